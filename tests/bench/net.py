@@ -155,8 +155,7 @@ def run_ranks(hosts: Iterable[tuple[str, int]], command: list[str], log: Path) -
     """Run a command on nodes of the lab, so many ranks on each; what it printed."""
     slots = dict(hosts)
     places = ",".join(f"{node}:{count}" for node, count in slots.items())
-    scratch = f"{os.environ['HPCPS_NET_DIR']}/tmp"
-    settings = [f"NET_HOSTS={places}", f"TMPDIR={scratch}", f"VENV={sys.prefix}", f"TIMEOUT_S={LIMIT_S:.0f}"]
+    settings = [f"NET_HOSTS={places}", f"VENV={sys.prefix}", f"TIMEOUT_S={LIMIT_S:.0f}"]
     launch = [MPIRUN, "system", str(sum(slots.values())), "--net", "--", *command]
     words = ["env", *settings, NETNS, "exec", "hpcps-1", *launch]
     return run_program(words, name=log.stem, limit_s=LIMIT_S + 15, log=log)

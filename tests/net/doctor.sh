@@ -57,7 +57,7 @@ for fault; do
     mkdir "$folder"
     "$here/netns.sh" rate all 1gbit # without a limit ranks that wait for a processor would look like slow links
     [ "$fault" != link ] || "$here/netns.sh" rate $sick 100mbit
-    TMPDIR=$HPCPS_NET_DIR/tmp TIMEOUT_S=60 "$here/netns.sh" exec hpcps-1 "$here/../mpirun.sh" "$stack" 4 --net -- \
+    TIMEOUT_S=60 "$here/netns.sh" exec hpcps-1 "$here/../mpirun.sh" "$stack" 4 --net -- \
         bash "$here/doctor.sh" rank "$fault" "$folder" >"$folder.json" 2>"$folder.err" 9>&- || true
     wanted=${finds[$fault]:+$sick ${finds[$fault]}}
     [ "$fault" != interface ] || wanted="hpcps-2 network, $wanted"

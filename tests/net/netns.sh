@@ -5,7 +5,8 @@
 #
 #   netns.sh up N           make nodes hpcps-1 .. hpcps-N, after taking down what an earlier run left
 #   netns.sh down           end every process of the lab and remove it; harmless when there is none
-#   netns.sh exec NODE CMD ARGS...   run a command in a node, environment and working directory kept
+#   netns.sh exec NODE CMD ARGS...   run a command in a node, environment and working directory kept; its TMPDIR goes
+#                           with the lab
 #   netns.sh counters       one line a node: name, bytes sent, bytes received on its eth0
 #   netns.sh rate NODE|all RATE|none   limit the links, each way by itself: 1gbit, 100mbit, ... as tc writes it
 #
@@ -116,6 +117,8 @@ enter() {
     shift
     pid=$(keeper) || die "cannot enter node '$node': there is no lab; run netns.sh up N first"
     [ -e "$state/$node.pid" ] || die "cannot enter node '$node': no such node; see the nodes by netns.sh counters"
+    # Every lab has the same process numbers, and Open MPI does not start where a killed one left files under its number.
+    export TMPDIR=$state/tmp
     exec nsenter --mount="/proc/$pid/ns/mnt" --pid="/proc/$pid/ns/pid_for_children" --wd="$PWD" \
         "$here/agent.sh" "$node" "$(printf '%q ' "$@")"
 }

@@ -29,7 +29,7 @@ trap 'exit 130' INT TERM HUP
 
 # The ranks' own timeout is the inner one. The outer one is for a launcher that does not end: then `down` ends it.
 rc=0
-TMPDIR="$HPCPS_NET_DIR/tmp" TIMEOUT_S="$timeout_s" timeout --kill-after=5 $((timeout_s + 30)) \
+TIMEOUT_S="$timeout_s" timeout --kill-after=5 $((timeout_s + 30)) \
     "$here/netns.sh" exec hpcps-1 "$here/../mpirun.sh" "$stack" "$ranks" --net -- "$@" 9>&- &
 wait $! || rc=$?
 
