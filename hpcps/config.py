@@ -419,11 +419,16 @@ class LogConfig:
     dir: str = _field("", "folder of per-rank logs and events; empty: none for one process, else hpcps-run")
     level: str = _field("info", "console level of rank 0: debug, info, warning, error")
     progress_s: float = _field(2.0, "seconds between two progress lines, above 0")
+    tensorboard: str = _field("", "folder of scalars for TensorBoard, as often as progress lines; empty: none")
+    prometheus: str = _field("", "PORT on the first server's loopback, or HOST:PORT, of a page of metrics; empty: none")
 
     def __post_init__(self) -> None:
         levels = ("debug", "info", "warning", "error")
         _need(self.level in levels, "log.level", self.level, " or ".join(levels), "choose one")
         _need(self.progress_s > 0, "log.progress_s", self.progress_s, "above 0", "try 2")
+        port = self.prometheus.rpartition(":")[2]
+        fits = not self.prometheus or (port.isdecimal() and 0 < int(port) < 65536)
+        _need(fits, "log.prometheus", self.prometheus, "PORT or HOST:PORT with a port of 1 to 65535", "try 9400")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

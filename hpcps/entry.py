@@ -30,6 +30,7 @@ from hpcps.cluster import Cluster, Host, RankPlace
 from hpcps.comm.channel import Channel
 from hpcps.comm.loopback import Hub, LoopbackChannel
 from hpcps.config import RunConfig
+from hpcps.display.choice import open_displays
 from hpcps.errors import ConfigError, HpcpsError, LaunchError, RankLost
 from hpcps.events import NetworkEvent, RunEvent
 from hpcps.launch.environment import (
@@ -45,6 +46,7 @@ from hpcps.launch.environment import (
     tell_launcher,
     usable_cores,
 )
+from hpcps.launch.probes import port_rates
 from hpcps.launch.slurm import check_step, component_of, components, seconds_left
 from hpcps.launch.sockets import told_of_silence
 from hpcps.launch.threads import share_of_cores, why_few_cores
@@ -57,6 +59,7 @@ from hpcps.runtime.metrics import EventLog
 from hpcps.runtime.watch import Watch, Watched
 from hpcps.server.checkpointing import goes_on
 from hpcps.server.loop import MakeRule, ServerLoop
+from hpcps.server.progress import ProgressMeter
 from hpcps.settings import COMMAND_LINE, SLURM
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.course import Course
@@ -166,6 +169,7 @@ def start(
     folder = run_dir(config.log.dir, world_size=world.size)
     set_aside(folder, rank=world.rank, world_size=world.size)
     open_logs(folder, rank=world.rank, world_size=world.size, host=facts.host, role=role, level=config.log.level)
+    displays = open_displays(config.log, is_alone=False) if world.rank == roles.servers[0] else []
     from hpcps.comm.start import open_channel
     from hpcps.comm.world import gather_texts
 
@@ -183,14 +187,26 @@ def start(
     _set_lifeline(channel.rank, channel.abort)
     events = EventLog(folder, rank=world.rank)
     began_s = world.ranks[0].began_s
-    events.write(RunEvent(began_s=began_s, role=role, host=facts.host, world_size=world.size, config=config))
+    events.write(
+        RunEvent(
+            began_s=began_s,
+            role=role,
+            host=facts.host,
+            world_size=world.size,
+            config=config,
+            ports_bytes_per_s=port_rates(),
+        )
+    )
+    progress = ProgressMeter(config, events, displays=displays)
     numbers = f"{world.size} ranks on {len(cluster.hosts)} hosts, servers {roles.servers}, workers {roles.workers}"
     logger.info("%s (%s), %s", numbers, decision.reason, world.library)
     logger.info("to the first server: %s", "; ".join(map(str, channel.links)))
     if config.sync_mode != "sync" and not config.heterogeneous:
         logger.info("parts of a batch are equal, so the slowest worker sets the pace; --heterogeneous follows speeds")
     if world.rank == roles.servers[0]:
-        events.write(NetworkEvent(links=tuple(channel.links)))
+        network = NetworkEvent(links=tuple(channel.links), hosts=tuple(each.host for each in world.ranks))
+        events.write(network)
+        progress.evidence.note(network)
     _set_threads(world, use_threads)
     number = _device_number(world, roles)
     alike = roles.servers if role == "server" else roles.workers
@@ -215,6 +231,7 @@ def start(
             events=events,
             hosts=hosts,
             memory=memory,
+            progress=progress,
         )
         _join_watch(
             watch,
@@ -225,8 +242,9 @@ def start(
             waits_for=lambda: "" if server.saves else "work",
             goes_on=lambda: goes_on(server.checkpoints, who=who, copied=copied),
         )
-        with contextlib.closing(events):
+        with contextlib.closing(events), contextlib.closing(progress):
             server.serve()
+            events.end()
         _leave(channel)
         return None
     client = WorkerClient(channel, config, roles=roles, events=events, memory=memory)
@@ -241,7 +259,12 @@ def start(
         waits_for=lambda: channel.waits_for,
         goes_on=lambda: goes_on(course.checkpoints.dir, who=who, copied=copied),
     )
-    return _begun(Job(course, events=events, device=name, close=lambda: _leave(channel), abort=_take_down))
+
+    def close() -> None:
+        events.end()
+        _leave(channel)
+
+    return _begun(Job(course, events=events, device=name, close=close, abort=_take_down))
 
 
 def _join_world(hint: LauncherHint, *, gpus: tuple[str, ...], versions: str, settings: Mapping[str, str]) -> World:
@@ -381,6 +404,7 @@ def _start_alone(config: RunConfig, *, rules_on: Callable[[str], MakeRule], devi
     roles = PlaceRoles(config.server_num, config.worker_num).decide(cluster).roles
     check_emulation(config.emulate, roles)
     folder = run_dir(config.log.dir, world_size=1)
+    displays = open_displays(config.log, is_alone=True)
     set_aside(folder, rank=0, world_size=1)
     open_logs(folder, rank=0, world_size=1, host=platform.node(), role="server and worker", level=config.log.level)
     num_tasks = sum(part.num_tasks for part in components(os.environ))
@@ -391,7 +415,10 @@ def _start_alone(config: RunConfig, *, rules_on: Callable[[str], MakeRule], devi
     hub = Hub(shared_memory=True)
     server_end = LoopbackChannel(hub, 0, serves=True, deadline_s=config.comm.deadline_s)
     worker_end = LoopbackChannel(hub, 0, serves=False, deadline_s=config.comm.deadline_s)
-    server = ServerLoop(server_end, _with_time_limit(config), roles=roles, make_rule=rules_on("cpu"), events=events)
+    progress = ProgressMeter(config, events, displays=displays)
+    server = ServerLoop(
+        server_end, _with_time_limit(config), roles=roles, make_rule=rules_on("cpu"), events=events, progress=progress
+    )
     hub.turn_server = server.turn
 
     def close() -> None:
@@ -400,10 +427,13 @@ def _start_alone(config: RunConfig, *, rules_on: Callable[[str], MakeRule], devi
             time.sleep(_SAVING_S)
             server.turn()
         server.stop_writing()
+        events.end()
+        progress.close()
         worker_end.close()
         server_end.close()
 
     def abort(error: BaseException) -> None:
+        progress.close()
         worker_end.close()
         server_end.close()
 

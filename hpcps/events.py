@@ -3,6 +3,7 @@
 A rank's file, ``events-rNNN.jsonl``, holds one JSON object a line: the event's name, when it ended by the wall clock,
 the rank, and the event's own fields, with units in their names. The first line is the ``run`` event, which says the
 format's version and when the run began: the same on all its ranks, so no reader takes files of two runs for one.
+The steps after the first thousand are rows of HDF5 tables with the same fields.
 
 ``str(event)`` is what a person reads on the console and in the report.
 """
@@ -16,7 +17,7 @@ import msgspec
 
 from hpcps.cluster import HostLink
 from hpcps.config import RunConfig
-from hpcps.units import format_bytes
+from hpcps.units import format_bytes, format_seconds
 
 __all__ = [
     "EVENT_VERSION",
@@ -24,6 +25,7 @@ __all__ = [
     "ChangeEvent",
     "CodecEvent",
     "CostsEvent",
+    "EndEvent",
     "Event",
     "GroupingEvent",
     "GroupingFixedEvent",
@@ -44,7 +46,7 @@ __all__ = [
     "SummaryEvent",
 ]
 
-EVENT_VERSION = 3
+EVENT_VERSION = 4
 """Changes when a reader of the one before would misread a field; a new event or a new field with a default does not."""
 
 
@@ -94,6 +96,7 @@ class RunEvent(Event, frozen=True, kw_only=True):
         host: of this rank.
         world_size: ranks of the run.
         config: its settings.
+        ports_bytes_per_s: what each network port of the host is made for, by name.
     """
 
     version: int = EVENT_VERSION
@@ -102,12 +105,21 @@ class RunEvent(Event, frozen=True, kw_only=True):
     host: str
     world_size: int
     config: RunConfig
+    ports_bytes_per_s: dict[str, float] = {}
+
+
+class EndEvent(Event, frozen=True, kw_only=True):
+    """The last line of a rank that ended well: the most memory that it had, and what its host has left."""
+
+    peak_bytes: int
+    free_bytes: int
 
 
 class NetworkEvent(Event, frozen=True, kw_only=True):
-    """How each host reaches the first server, measured at the start."""
+    """How each host reaches the first server, measured at the start, and the host of each rank."""
 
     links: tuple[HostLink, ...]
+    hosts: tuple[str, ...]
 
 
 class ProgressEvent(Event, frozen=True, kw_only=True):
@@ -116,16 +128,46 @@ class ProgressEvent(Event, frozen=True, kw_only=True):
     Args:
         num_samples: all that were trained on since the start.
         samples_per_s: of all workers together.
-        ideal_samples_per_s: what they would do with the best shares if the exchange took no time; 0: not known.
-        s_star: time of equal shares over that of the best ones.
         logged: what the script gave to ``job.log``, means over samples; None where one was not finite.
+        epoch: the newest, from 0.
+        num_epochs: of the script; 0: not known.
+        done_frac: part of all their samples; None: not known.
+        left_s: until the end; None: not known.
+        staleness: the largest, in versions; 0 in one group.
+        guard_level: see `GuardEvent`.
+        ideal_samples_per_s: what the workers would do if they computed all the time; 0: not known yet.
+        s_star: time of equal shares over that of the best ones.
+        verdict: the one thing that holds the run back, in few words.
     """
 
     num_samples: int
     samples_per_s: float
-    ideal_samples_per_s: float
-    s_star: float
     logged: Mapping[str, float | None]
+    epoch: int = 0
+    num_epochs: int = 0
+    done_frac: float | None = None
+    left_s: float | None = None
+    staleness: int = 0
+    guard_level: int = 0
+    ideal_samples_per_s: float = 0.0
+    s_star: float = 1.0
+    verdict: str = ""
+
+    def __str__(self) -> str:
+        parts = [f"epoch {self.epoch + 1}" + (f"/{self.num_epochs}" if self.num_epochs else "")]
+        if self.done_frac is not None:
+            parts.append(f"{int(100 * self.done_frac)}% done")
+        parts.append(f"{self.samples_per_s:,.{0 if self.samples_per_s >= 10 else 2}f} samples/s")
+        parts += [f"{name} {'nan' if value is None else f'{value:.4f}'}" for name, value in self.logged.items()]
+        if self.staleness:
+            parts.append(f"staleness up to {self.staleness}")
+        if self.guard_level:
+            parts.append(f"guard level {self.guard_level}")
+        if self.left_s is not None:
+            parts.append(
+                f"ETA {max(1, self.left_s):.0f} s" if self.left_s < 60 else f"ETA {format_seconds(self.left_s)}"
+            )
+        return f"{', '.join(parts)}; {self.verdict or 'warming up'}"
 
 
 class SummaryEvent(Event, frozen=True, kw_only=True):

@@ -6,7 +6,7 @@ import re
 
 from hpcps.errors import ConfigError
 
-__all__ = ["GiB", "KiB", "MiB", "format_bytes", "format_seconds", "parse_bytes"]
+__all__ = ["GiB", "KiB", "MiB", "format_bit_rate", "format_bytes", "format_seconds", "parse_bytes"]
 
 KiB = 1024
 MiB = 1024 * KiB
@@ -45,6 +45,12 @@ def format_bytes(num_bytes: int) -> str:
         if abs(num_bytes) >= factor:
             return f"{num_bytes / factor:.1f} {unit}"
     return f"{num_bytes} B"
+
+
+def format_bit_rate(bytes_per_s: float) -> str:
+    """Print the rate of a link as networks are named: ``94 Mb/s`` or ``25 Gb/s``."""
+    megabits = 8e-6 * bytes_per_s
+    return f"{megabits / 1000:.3g} Gb/s" if megabits >= 999.5 else f"{megabits:.3g} Mb/s"
 
 
 def format_seconds(duration_s: float) -> str:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+import msgspec
 import numpy as np
 
 from hpcps.config import RunConfig
@@ -19,8 +21,10 @@ from hpcps.events import (
     StepEvent,
 )
 from hpcps.report.events import RunEvents
+from hpcps.runtime.metrics import LINE_STEPS
+from hpcps.storage.steps import StepTables, as_steps
 
-__all__ = ["made_run"]
+__all__ = ["made_run", "save"]
 
 MODEL_BYTES = 8_000_000
 
@@ -101,7 +105,7 @@ def made_run(
                 config=RunConfig(sync_mode=mode, heterogeneous=balanced),
             ),
         ),
-        steps=tuple(sorted(steps, key=lambda step: (step.rank, step.step))),
+        steps=as_steps(sorted(steps, key=lambda step: (step.rank, step.step))),
         progress=tuple(progress),
         loads=tuple(loads),
         changes=tuple(changes),
@@ -120,3 +124,20 @@ def made_run(
             for rank, rate in (links or {}).items()
         ),
     )  # fmt: skip
+
+
+def save(run: RunEvents, folder: Path) -> Path:
+    """The files of a run, as its ranks would have written them."""
+    folder.mkdir(parents=True)
+    by_rank, events = run.by_rank(), [event for event in run.events if not isinstance(event, RunEvent)]
+    for rank in range(run.runs[0].world_size):
+        rows = by_rank[rank].tolist() if rank in by_rank else []
+        steps = [StepEvent(**dict(zip(run.steps.dtype.names, row, strict=True))) for row in rows]
+        role, host = "worker" if steps else "server", f"gpu-{rank // 4:02d}"
+        first = msgspec.structs.replace(run.runs[0], rank=rank, role=role, host=host)
+        lines = [first, *(event for event in events if max(event.rank, 0) == rank), *steps[:LINE_STEPS]]
+        (folder / f"events-r{rank:03d}.jsonl").write_bytes(msgspec.json.Encoder().encode_lines(lines))
+        with contextlib.closing(StepTables(folder, rank=rank, began_s=first.began_s)) as tables:
+            for step in steps[LINE_STEPS:]:
+                tables.add(step)
+    return folder

@@ -297,6 +297,8 @@ def _start(words: Sequence[str], environ: Mapping[str, str], *, saves: bool = Fa
         saves: the job saves itself and ends at USR1, which every launcher hands to its ranks; so the first signal that
             would end the launcher becomes that.
     """
+    from hpcps.display.console import is_terminal, relay
+
     print(f"hpcps launch: {shlex.join(words)}", file=sys.stderr, flush=True)
     # A signal that comes before the child waits for it. What is ignored (nohup) stays so.
     handlers = {number: signal.getsignal(number) for number in _SIGNALS}
@@ -332,9 +334,11 @@ def _start(words: Sequence[str], environ: Mapping[str, str], *, saves: bool = Fa
         for number in passed:
             signal.signal(number, take)
         source = subprocess.DEVNULL if saves else None
-        child = subprocess.Popen(list(words), env=dict(environ), preexec_fn=prepare, stdin=source)
+        errors = subprocess.PIPE if is_terminal() else None  # no rank can know of the terminal
+        child = subprocess.Popen(list(words), env=dict(environ), preexec_fn=prepare, stdin=source, stderr=errors)
         hand_on()
         _set_mask(mask)
+        relay(child)
         code = child.wait()
     except OSError as error:
         print(f"hpcps launch: cannot start {words[0]!r}: {error.strerror}; check that it runs", file=sys.stderr)

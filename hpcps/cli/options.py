@@ -47,6 +47,8 @@ _SETTING_FLAGS = (
     ("--comm-mode", "comm.mode", "MODE"),
     ("--compression", "compression.rules", "PATTERN=CODEC,..."),
     ("--log-dir", "log.dir", "FOLDER"),
+    ("--tensorboard", "log.tensorboard", "FOLDER"),
+    ("--prometheus", "log.prometheus", "[HOST:]PORT"),
     ("--survive", "survive", "on|off"),
     ("--checkpoint-dir", "checkpoint.dir", "FOLDER"),
     ("--checkpoint-every", "checkpoint.every", "10min|500"),

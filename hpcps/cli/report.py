@@ -13,6 +13,9 @@ from hpcps.errors import HpcpsError
 
 __all__ = ["main", "make_parser"]
 
+MOST_STEPS = 10_000
+"""Of a rank: more change no median and no line."""
+
 
 def make_parser() -> argparse.ArgumentParser:
     """The parser of this command's words."""
@@ -42,9 +45,9 @@ def main(arguments: Sequence[str]) -> int:
 
 def _report(options: argparse.Namespace) -> int:
     from hpcps.report.events import read_run
-    from hpcps.report.verdict import judge
+    from hpcps.report.summary import judge
 
-    runs = [read_run(folder) for folder in options.runs]
+    runs = [read_run(folder, most_steps=MOST_STEPS) for folder in options.runs]
     verdicts = [judge(run) for run in runs]
     if options.json:
         found = [{"run": str(run.folder), **verdict.described()} for run, verdict in zip(runs, verdicts, strict=True)]

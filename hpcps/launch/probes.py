@@ -19,6 +19,7 @@ __all__ = [
     "existing_part",
     "interfaces",
     "num_gpus",
+    "port_rates",
     "processors",
     "try_folders",
 ]
@@ -53,6 +54,12 @@ def interfaces(sys_root: Path = Path("/sys")) -> tuple[dict[str, int], list[str]
         if (folder / "device").exists() and not (folder / "master").exists():
             ports.append(folder.name)
     return speeds, ports
+
+
+def port_rates() -> dict[str, float]:
+    """Bytes a second that each of those ports is made for, 0: unknown."""
+    speeds, ports = interfaces()
+    return {name: 1e6 / 8 * speeds[name] for name in ports}
 
 
 def num_gpus(environ: Mapping[str, str], dev_root: Path = Path("/dev")) -> int:

@@ -255,6 +255,7 @@ class OrderRequest:
         timed: pairs (work, seconds) of finished steps, flattened; work is samples, or their cost where costs are known,
             in units of a mean sample.
         num_samples: samples of finished steps.
+        step: ``verdict.STEP_FIELDS`` of the last of them; empty: there is none with samples.
         features: where costs are learned, the sum of each feature over the samples of each timed step, flattened.
         link_s: seconds for which this worker's own link was busy in each timed step; empty: unknown.
         links: four numbers a server, from time to time: latency and bytes a second of its pushes, then of its pulls;
@@ -281,6 +282,7 @@ class OrderRequest:
     weights: list[float]
     staleness: int
     num_samples: int = 0
+    step: list[float] = dataclasses.field(default_factory=list)
     features: list[float] = dataclasses.field(default_factory=list)
     link_s: list[float] = dataclasses.field(default_factory=list)
     links: list[float] = dataclasses.field(default_factory=list)
@@ -643,9 +645,10 @@ class Written:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Done:
-    """Worker to every server: will send nothing more."""
+    """Worker to every server: will send nothing more; with the samples that no request has told of."""
 
     rank: int
+    num_samples: int = 0
 
 
 ControlMessage: TypeAlias = (

@@ -449,7 +449,8 @@ class Coordinator:
         for name, total, weight in zip(request.logged, request.sums, request.weights, strict=True):
             progress.sums[name] = progress.sums.get(name, 0.0) + total
             progress.weights[name] = progress.weights.get(name, 0.0) + weight
-        progress.epoch = max(progress.epoch, request.epoch)
+        if self.trains(request.loader):
+            progress.epoch = max(progress.epoch, request.epoch)
         progress.num_epochs = max(progress.num_epochs, request.num_epochs)
         progress.staleness = max(progress.staleness, request.staleness)
         self._links.take(request.rank, request.links)

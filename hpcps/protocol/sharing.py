@@ -39,11 +39,9 @@ class Progress:
     epoch: int = 0
     num_epochs: int = 0
     epoch_total: int = 0
-    ideal_samples_per_s: float = 0.0
     sums: dict[str, float] = field(default_factory=dict)
     weights: dict[str, float] = field(default_factory=dict)
     s_star: float = 1.0
-    slowest: int = -1
     staleness: int = 0
 
 
@@ -55,7 +53,7 @@ class Sharing:
         workers: world ranks of the workers, ascending.
         speeds: what each can do.
         partition: chooses the shares.
-        progress: told of the speed that the shares allow.
+        progress: told of what the shares gain.
         report: told of new shares.
 
     Attributes:
@@ -117,8 +115,6 @@ class Sharing:
             return  # the warm-up goes on: equal shares would never show what a sample costs
         times = [fit.seconds(n) for fit, n in zip(fits, shares.counts, strict=True)]
         progress.s_star = shares.speedup
-        progress.ideal_samples_per_s = batch / max(times) if max(times) > 0 else 0.0
-        progress.slowest = self._workers[times.index(max(times))]
         if any(self._behind.values()):
             late_s = [max(times) * min(0.5, self._behind[rank] / CATCH_UP_STEPS) for rank in self._workers]
             fits = [dataclasses.replace(fit, fixed_s=fit.fixed_s + s) for fit, s in zip(fits, late_s, strict=True)]

@@ -6,11 +6,15 @@ know are passed over. Everything else that does not fit is an error which names 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import itertools
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Union, get_args, get_type_hints
 
 import msgspec
+import numpy as np
+import numpy.typing as npt
 
 from hpcps.errors import DataError, HpcpsError
 from hpcps.events import (
@@ -19,6 +23,7 @@ from hpcps.events import (
     ChangeEvent,
     CodecEvent,
     CostsEvent,
+    EndEvent,
     Event,
     GroupingEvent,
     GroupingFixedEvent,
@@ -38,8 +43,12 @@ from hpcps.events import (
     StepEvent,
     SummaryEvent,
 )
+from hpcps.storage.steps import Steps, as_steps, join_steps, read_steps
 
-__all__ = ["RunEvents", "read_run"]
+__all__ = ["RunEvents", "RunReader", "read_run"]
+
+STRETCH_STEPS = 100
+"""Steps in a row, where only some of a rank's are read."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,7 +56,7 @@ class RunEvents:
     """All events of a run: steps in order of rank and step, the others in order of time."""
 
     folder: Path
-    steps: tuple[StepEvent, ...] = ()
+    steps: Steps = field(default_factory=lambda: as_steps(()))
     shares: tuple[SharesEvent, ...] = ()
     groupings: tuple[GroupingEvent, ...] = ()
     groupings_fixed: tuple[GroupingFixedEvent, ...] = ()
@@ -68,6 +77,25 @@ class RunEvents:
     progress: tuple[ProgressEvent, ...] = ()
     runs: tuple[RunEvent, ...] = ()
     summaries: tuple[SummaryEvent, ...] = ()
+    ends: tuple[EndEvent, ...] = ()
+
+    @property
+    def events(self) -> list[Event]:
+        """All but the steps, kind by kind."""
+        return [event for name in _FIELDS.values() for event in getattr(self, name)]
+
+    @property
+    def is_over(self) -> bool:
+        """True if all ranks that left files ended well."""
+        return len(self.ends) == len(self.runs)
+
+    def by_rank(self) -> dict[int, Steps]:
+        """The steps of each worker that made any."""
+        bounds = np.flatnonzero(np.diff(self.steps.rank, prepend=-1, append=-1))
+        return {
+            int(self.steps.rank[begin]): self.steps[begin:end].view(np.recarray)
+            for begin, end in itertools.pairwise(bounds)
+        }
 
     def metric(self, name: str) -> float:
         """A number that the training script reported; the last one where it did so twice.
@@ -85,9 +113,11 @@ class RunEvents:
         return value
 
 
-_FIELDS = {get_args(hint)[0]: name for name, hint in get_type_hints(RunEvents).items() if name != "folder"}
-_TAGS = {kind.__struct_config__.tag for kind in _FIELDS}
-_DECODER: msgspec.json.Decoder[Any] = msgspec.json.Decoder(Union[tuple(_FIELDS)])  # noqa: UP007
+_FIELDS = {
+    get_args(hint)[0]: name for name, hint in get_type_hints(RunEvents).items() if name not in ("folder", "steps")
+}
+_TAGS = {kind.__struct_config__.tag for kind in (*_FIELDS, StepEvent)}
+_DECODER: msgspec.json.Decoder[Any] = msgspec.json.Decoder(Union[(*_FIELDS, StepEvent)])
 
 
 class _Head(msgspec.Struct):
@@ -98,63 +128,118 @@ class _Head(msgspec.Struct):
     v: int = 0  # as versions 1 and 2 had it
 
 
-def read_run(folder: Path | str) -> RunEvents:
-    """Read every event file of a run. Where ranks left files of several runs, only those of the newest count.
-
-    Args:
-        folder: the folder that the run logged to.
-
-    Raises:
-        DataError: the folder holds no event, a file cannot be read, or a line does not fit; names file and line.
-    """
-    root = Path(folder)
-    files = [events for path in sorted(root.glob("events-r*.jsonl")) if (events := _read(path))]
-    if not files:
-        raise DataError(
-            f"cannot read run {str(root)!r}: got no event, need files events-r000.jsonl and so on; pass the run's"
-            " --log-dir"
-        )
-    newest_s = max(events[0].began_s for events in files)
-    found: dict[type[Event], list[Event]] = {kind: [] for kind in _FIELDS}
-    for events in files:
-        if events[0].began_s == newest_s:
-            for event in events:
-                found[type(event)].append(event)
-    for kind, events in found.items():
-        if kind is not StepEvent:
-            events.sort(key=lambda event: event.t_s)
-    return RunEvents(folder=root, **{_FIELDS[kind]: tuple(events) for kind, events in found.items()})  # type: ignore[arg-type]
+_HEADS = msgspec.json.Decoder(_Head)
 
 
-def _read(path: Path) -> list[Any]:
-    """Events of one file, the first of which is a `RunEvent`."""
-    try:
-        text = path.read_bytes()
-    except OSError as error:
-        raise DataError(
-            f"cannot read events of {str(path)!r}: {error.strerror}, need a file that you may read; let its owner run"
-            f" chmod a+r {path}",
-            op="read_run",
-        ) from error
-    text = text[: text.rfind(b"\n") + 1]
-    first = text.partition(b"\n")[0]
-    if not first:
-        return []
-    head = _decode(msgspec.json.Decoder(_Head), first, f"{str(path)!r} line 1")
-    if (head.event, head.version) != ("run", EVENT_VERSION):
-        raise _unfit(
-            f"{str(path)!r} line 1",
-            f"event {head.event!r} of version {head.version or head.v}",
-            "another hpcps wrote it",
-        )
-    try:
-        return _DECODER.decode_lines(text)
-    except (msgspec.MsgspecError, HpcpsError):  # find the line, or pass over events that are not known
-        lines = text.split(b"\n")[:-1]
-        places = [f"{str(path)!r} line {number}" for number in range(1, len(lines) + 1)]
-        heads = [_decode(msgspec.json.Decoder(_Head), line, place) for line, place in zip(lines, places, strict=True)]
-        known = zip(lines, places, heads, strict=True)
-        return [_decode(_DECODER, line, place) for line, place, head in known if head.event in _TAGS]
+def read_run(folder: Path | str, *, most_steps: int = 0) -> RunEvents:
+    """Read the events of a run once; see `RunReader.read`."""
+    return RunReader(Path(folder)).read(most_steps=most_steps)
+
+
+class RunReader:
+    """Reads the folder that a run logs to, again and again: each line once."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._files: dict[Path, _RankFile] = {}
+
+    def read(self, *, most_steps: int = 0) -> RunEvents:
+        """All events so far. Where ranks left files of several runs, only those of the newest count.
+
+        Args:
+            most_steps: of a rank, in stretches spread over the run, the newest among them; 0: all.
+
+        Raises:
+            DataError: the folder holds no event, a file cannot be read, or a line does not fit; names file and line.
+        """
+        paths = self._folder.glob("events-r*.jsonl")
+        self._files = {path: self._files.get(path) or _RankFile(path) for path in paths}
+        files = sorted((file for file in self._files.values() if file.read_on()), key=lambda file: file.run.rank)
+        if not files:
+            raise DataError(
+                f"cannot read run {str(self._folder)!r}: got no event, need files events-r000.jsonl and so on; pass the"
+                " run's --log-dir"
+            )
+        began_s = max(file.run.began_s for file in files)
+        files = [file for file in files if file.run.began_s == began_s]
+        found: dict[str, Any] = {name: [] for name in _FIELDS.values()}
+        for event in sorted((event for file in files for event in file.events), key=lambda event: event.t_s):
+            found[_FIELDS[type(event)]].append(event)
+        tables = ([file.steps, *read_steps(self._folder, rank=file.run.rank, began_s=began_s)] for file in files)
+        steps = join_steps(part for own in tables for part in _some(own, most_steps))
+        return RunEvents(folder=self._folder, steps=steps, **{name: tuple(events) for name, events in found.items()})
+
+
+def _some(tables: Sequence[npt.NDArray[Any]], most_steps: int) -> Sequence[npt.NDArray[Any]]:
+    """Stretches of the rows of tables that follow one another."""
+    *begins, total = itertools.accumulate(map(len, tables), initial=0)
+    if not 0 < most_steps < total:
+        return tables
+    length = min(STRETCH_STEPS, most_steps)
+    firsts = np.linspace(total - length, 0, most_steps // length, dtype=int)[::-1]
+    rows = np.add.outer(firsts, np.arange(length)).ravel()
+    parts = np.split(rows, np.searchsorted(rows, begins[1:]))
+    return [table[part - begin] for table, part, begin in zip(tables, parts, begins, strict=True)]
+
+
+class _RankFile:
+    """What was read of one rank's lines."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._begin(b"")
+
+    def _begin(self, first: bytes) -> None:
+        self._first = first
+        self._num_bytes = self._num_lines = 0
+        self.events: list[Event] = []
+        self.steps = as_steps(())
+
+    @property
+    def run(self) -> RunEvent:
+        assert isinstance(self.events[0], RunEvent)  # `_check_format` has seen to it
+        return self.events[0]
+
+    def read_on(self) -> bool:
+        """Take in the new lines, from the first one where another run writes the file now; True if it has any."""
+        try:
+            with self._path.open("rb") as file:
+                if (first := file.readline()) != self._first:
+                    self._begin(first)
+                file.seek(self._num_bytes)
+                text = file.read()
+        except FileNotFoundError:  # a new run has just put it aside
+            return False
+        except OSError as error:
+            raise DataError(
+                f"cannot read events of {str(self._path)!r}: {error.strerror}, need a file that you may read; let its"
+                f" owner run chmod a+r {self._path}",
+                op="read_run",
+            ) from error
+        text = text.partition(b"\0")[0]  # what a lost host, or a network's file system, has yet to fill in
+        if text := text[: text.rfind(b"\n") + 1]:
+            if not self._num_lines:
+                self._check_format(text.partition(b"\n")[0])
+            new = self._decode_lines(text)
+            self.events += [event for event in new if not isinstance(event, StepEvent)]
+            self.steps = join_steps([self.steps, as_steps(event for event in new if isinstance(event, StepEvent))])
+            self._num_bytes += len(text)
+            self._num_lines += text.count(b"\n")
+        return bool(self.events)
+
+    def _check_format(self, first: bytes) -> None:
+        place = f"{str(self._path)!r} line 1"
+        head = _decode(_HEADS, first, place)
+        if (head.event, head.version) != ("run", EVENT_VERSION):
+            raise _unfit(place, f"event {head.event!r} of version {head.version or head.v}", "another hpcps wrote it")
+
+    def _decode_lines(self, text: bytes) -> list[Event]:
+        try:
+            return _DECODER.decode_lines(text)
+        except (msgspec.MsgspecError, HpcpsError):  # find the line, or pass over events that are not known
+            numbered = enumerate(text.split(b"\n")[:-1], self._num_lines + 1)
+            lines = [(line, f"{str(self._path)!r} line {number}") for number, line in numbered]
+            return [_decode(_DECODER, *line) for line in lines if _decode(_HEADS, *line).event in _TAGS]
 
 
 def _decode(decoder: msgspec.json.Decoder[Any], line: bytes, place: str) -> Any:

@@ -15,16 +15,16 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcps.errors import NotBuiltError
-from hpcps.events import StepEvent
 from hpcps.report.events import RunEvents
-from hpcps.report.verdict import Verdict
+from hpcps.verdict import Verdict
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 __all__ = ["FIGURES", "Drawing", "Judged", "draw"]
 
-Line = tuple[npt.NDArray[np.float64], npt.NDArray[np.float64]]
+Numbers = npt.NDArray[Any]
+Line = tuple[Numbers, Numbers]
 
 MOST_LINES = 8
 NUM_BINS = 120
@@ -32,7 +32,7 @@ NUM_BINS = 120
 DARK, MIDDLE, LIGHT = "#0b3c5d", "#5b8db3", "#cddbe6"
 COLOURS = ("#000000", "#0072b2", "#d55e00", "#009e73", "#cc79a7", "#56b4e9", "#e69f00", "#8c8c8c")
 """Okabe and Ito's, for all kinds of colour vision."""
-DASHES = ("-", "--", ":", "-.")
+DASHES = ("-", "--", ":", "-.", (0, (9, 2)), (0, (5, 1.5, 1, 1.5, 1, 1.5)), (0, (2, 3)), (0, (9, 2, 3, 2)))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,10 +82,11 @@ def draw(drawing: Drawing, runs: Sequence[Judged]) -> str:
         drawn = [drawing.panel(axes, judged) for axes, judged in zip(panels, runs, strict=True)]
         if not any(drawn):
             return ""
+        low, high = min(axes.dataLim.y0 for axes in panels), max(axes.dataLim.y1 for axes in panels)
         for axes, judged, has_data in zip(panels, runs, drawn, strict=True):
             axes.spines[["top", "right"]].set_visible(False)
             axes.xaxis.set_major_locator(MaxNLocator(8, steps=[1, 2, 5, 10], integer=axes.get_xlabel() == "rank"))
-            axes.set_ylim(0, max(axes.get_ylim()[1], drawing.least_top))
+            axes.set_ylim(1.05 * min(0, low), 1.05 * max(high, drawing.least_top) if low or high else 1)
             axes.label_outer()
             if len(runs) > 1:
                 axes.set_title(judged.name, parse_math=False, fontsize=9)
@@ -101,7 +102,7 @@ def draw(drawing: Drawing, runs: Sequence[Judged]) -> str:
 
 def _lines(axes: Axes, judged: Judged, lines: Mapping[str, Line], *, label: str) -> bool:
     """Draw numbers over time: up to eight lines, else the bands that they fill."""
-    lines = {name: line for name, line in lines.items() if len(line[0])}
+    lines = {name: _binned(*line) for name, line in lines.items() if len(line[0])}
     if not lines:
         return False
     began_s = judged.began_s
@@ -111,7 +112,7 @@ def _lines(axes: Axes, judged: Judged, lines: Mapping[str, Line], *, label: str)
     if len(lines) <= MOST_LINES:
         for index, (name, (times, values)) in enumerate(lines.items()):
             (line,) = axes.plot((times - began_s) / unit_s, values, label=name)
-            line.set(color=COLOURS[index], linestyle=DASHES[index % len(DASHES)])
+            line.set(color=COLOURS[index], linestyle=DASHES[index], marker="o" if len(times) == 1 else "")
     else:
         grid = np.linspace(float(first_s), float(last_s), NUM_BINS)
         table = np.stack([np.interp(grid, *line) for line in lines.values()])
@@ -125,18 +126,19 @@ def _lines(axes: Axes, judged: Judged, lines: Mapping[str, Line], *, label: str)
     return True
 
 
-def _binned(rows: Sequence[tuple[float, float, float]]) -> Line:
-    """Of rows of time, value and weight: sums of values over sums of weights, in bins of equal counts."""
-    bins = np.array_split(np.array(rows, np.float64).reshape(-1, 3), min(NUM_BINS, max(1, len(rows))))
-    rates = [(part[-1, 0], part[:, 1].sum() / part[:, 2].sum()) for part in bins if part[:, 2].sum() > 0]
-    return np.array([time for time, _ in rates]), np.array([rate for _, rate in rates])
+def _binned(times: Numbers, values: Numbers, weights: Numbers | None = None) -> Line:
+    """Sums of values over sums of weights, or means, in bins of equal counts."""
+    bounds = np.linspace(0, len(times), min(NUM_BINS, len(times)) + 1).round().astype(int)
+    totals = np.diff(bounds) if weights is None else np.add.reduceat(weights, bounds[:-1])
+    counts = totals > 0
+    return times[bounds[1:] - 1][counts], np.add.reduceat(values, bounds[:-1])[counts] / totals[counts]
 
 
 def _step_times(axes: Axes, judged: Judged) -> bool:
     workers = judged.verdict.workers
     ranks = [worker.rank for worker in workers]
     compute_ms = np.array([1e3 * worker.compute_s for worker in workers])
-    rest_ms = np.array([1e3 * max(0.0, worker.step_s - worker.compute_s) for worker in workers])
+    rest_ms = np.array([1e3 * worker.idle_s for worker in workers])
     width = 0.7 if len(ranks) <= 40 else 1.0
     axes.bar(ranks, compute_ms, width=width, color=DARK, label="computes")
     axes.bar(ranks, rest_ms, width=width, bottom=compute_ms, color=LIGHT, label="waits for others")
@@ -148,7 +150,7 @@ def _step_times(axes: Axes, judged: Judged) -> bool:
 def _queues(axes: Axes, judged: Judged) -> bool:
     loads = judged.run.loads
     lines = {
-        f"server {server}": _binned([(load.t_s, load.queue, 1) for load in loads if load.server == server])
+        f"server {server}": _binned(*np.transpose([(load.t_s, load.queue) for load in loads if load.server == server]))
         for server in sorted({load.server for load in loads})
     }
     axes.locator_params(axis="y", integer=True)
@@ -168,23 +170,18 @@ def _rates(axes: Axes, judged: Judged) -> bool:
     return _lines(axes, judged, lines, label="samples/s")
 
 
-def _by_rank(judged: Judged, row: Callable[[StepEvent], tuple[float, float, float]]) -> dict[str, Line]:
-    own: dict[int, list[tuple[float, float, float]]] = {}
-    for step in judged.run.steps:
-        own.setdefault(step.rank, []).append(row(step))
-    return {f"rank {rank}": _binned(rows) for rank, rows in own.items()}
-
-
 def _shares(axes: Axes, judged: Judged) -> bool:
     lines = {}
-    for name, (times, counts) in _by_rank(judged, lambda step: (step.t_s, step.num_samples, 1.0)).items():
+    for rank, steps in judged.run.by_rank().items():
+        times, counts = _binned(steps.t_s, steps.num_samples)
         around = np.lib.stride_tricks.sliding_window_view(np.pad(counts, 2, mode="reflect"), 5)
-        lines[name] = times, np.median(around, axis=1)  # the last batch of an epoch is a smaller one
+        lines[f"rank {rank}"] = times, np.median(around, axis=1)  # the last batch of an epoch is a smaller one
     return _lines(axes, judged, lines, label="samples of a step")
 
 
 def _speeds(axes: Axes, judged: Judged) -> bool:
-    lines = _by_rank(judged, lambda step: (step.t_s, step.num_samples, step.compute_s))
+    by_rank = judged.run.by_rank().items()
+    lines = {f"rank {rank}": _binned(own.t_s, own.num_samples, own.compute_s) for rank, own in by_rank}
     return _lines(axes, judged, lines, label="samples/s while it computes")
 
 
@@ -196,7 +193,7 @@ def _efficiency(axes: Axes, judged: Judged) -> bool:
 
 
 def _staleness(axes: Axes, judged: Judged) -> bool:
-    late = np.array([step.staleness for step in judged.run.steps])
+    late = judged.run.steps.staleness
     if not late.any():
         return False
     counts = np.bincount(np.minimum(late, 20).astype(int))
@@ -222,10 +219,14 @@ def _loss_by_time(axes: Axes, judged: Judged) -> bool:
 
 def _loss_by_samples(axes: Axes, judged: Judged) -> bool:
     name, rows = _logged(judged)
-    axes.plot([num / 1e3 for _, num, _ in rows], [value for _, _, value in rows], color="black", label=name)
-    axes.set_xlabel("thousands of samples")
+    if not rows:
+        return False
+    samples, values = _binned(*np.transpose(rows)[1:])
+    unit, word = (1e6, "millions") if samples[-1] > 3e6 else (1e3, "thousands")
+    axes.plot(samples / unit, values, color="black", label=name, marker="o" if len(rows) == 1 else "")
+    axes.set_xlabel(f"{word} of samples")
     axes.set_ylabel(f"{name}, mean over samples", parse_math=False)
-    return bool(rows)
+    return True
 
 
 FIGURES = (

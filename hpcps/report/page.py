@@ -54,10 +54,10 @@ def _numbers(judged: Judged) -> dict[str, str]:
     verdict, run = judged.verdict, judged.run
     return {
         "samples/s": f"{verdict.samples_per_s:,.0f}",
-        "of the possible speed": f"{min(1.0, verdict.reached_frac):.0%}",
+        "of the possible speed": f"{verdict.reached_frac:.0%}",
         "S* of these workers": f"{verdict.s_star:.2f}",
         "workers": str(len(verdict.workers)),
-        "time": format_seconds(max(step.t_s for step in run.steps) - judged.began_s),
+        "time": format_seconds(run.steps.t_s.max() - judged.began_s),
     }
 
 
@@ -69,12 +69,14 @@ def make_text(runs: Sequence[Judged]) -> str:
         lines = [f"{judged.name}: " + "\nalso: ".join(map(str, judged.verdict.findings))]
         lines.append(", ".join(f"{name} {value}" for name, value in _numbers(judged).items()))
         lines.append(f"{'rank':>6} {'samples':>8} {'computes':>10} {'waits':>10} {'step':>10}")
-        for worker in workers[:MOST_ROWS]:
-            rest_s = max(0.0, worker.step_s - worker.compute_s)
-            times = " ".join(f"{format_seconds(seconds):>10}" for seconds in (worker.compute_s, rest_s, worker.step_s))
+        longest = sorted(workers, key=lambda worker: -worker.compute_s)[:MOST_ROWS]
+        for worker in workers if len(workers) <= MOST_ROWS else longest:
+            times = " ".join(
+                f"{format_seconds(seconds):>10}" for seconds in (worker.compute_s, worker.idle_s, worker.step_s)
+            )
             lines.append(f"{worker.rank:>6} {worker.num_samples:>8.0f} {times}")
         if len(workers) > MOST_ROWS:
-            lines.append(f"and {len(workers) - MOST_ROWS} more")
+            lines.append(f"and {len(workers) - MOST_ROWS} more, which compute shorter")
         parts.append("\n".join(lines))
     return "\n\n".join(filter(None, parts))
 

@@ -12,45 +12,19 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from hpcps.config import CapacityConfig
+import numpy as np
+import numpy.typing as npt
+
+from hpcps.config import CapacityConfig, RunConfig
 from hpcps.errors import ConfigError, DataError
-from hpcps.events import StepEvent
 from hpcps.report.events import RunEvents
+from hpcps.storage.steps import Steps, join_steps
+from hpcps.verdict import SETTLE_STEPS, STEP_FIELDS, Evidence, Verdict, WorkerTimes
 
-__all__ = [
-    "RunSummary",
-    "SETTLE_STEPS",
-    "WorkerTimes",
-    "efficiency",
-    "s_star_of_speeds",
-    "settled_s",
-    "summarize",
-    "times_of",
-]
+__all__ = ["RunSummary", "efficiency", "judge", "s_star_of_speeds", "summarize"]
 
-SETTLE_STEPS = CapacityConfig().drop_steps + CapacityConfig().warmup_steps
-"""First steps of a worker that are never steady: as many as the speed measurement takes."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerTimes:
-    """Medians over some steps of one worker.
-
-    Args:
-        rank: world rank.
-        num_steps: steps that the medians are taken over, at least 1.
-        num_samples: samples of a step.
-        compute_s: forward and backward.
-        wait_s: waiting for other ranks.
-        step_s: whole step.
-    """
-
-    rank: int
-    num_steps: int
-    num_samples: float
-    compute_s: float
-    wait_s: float
-    step_s: float
+LEAST_STEPS = 20
+"""Steps of a worker since a speed last changed, for medians that mean something."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,27 +56,27 @@ def summarize(run: RunEvents) -> RunSummary:
     Raises:
         DataError: a worker has no step in the steady part.
     """
-    since_s = settled_s(run)
+    since_s = _settled_s(run)
     before: list[WorkerTimes] = []
     after: list[WorkerTimes] = []
-    steady: list[StepEvent] = []
-    for rank in sorted({step.rank for step in run.steps}):
-        own = [step for step in run.steps if step.rank == rank]
-        late = [step for step in own[SETTLE_STEPS:] if step.t_s - step.step_s >= since_s]
-        if not late:
+    parts: list[Steps] = []
+    for rank, own in run.by_rank().items():
+        late = _steady(own, since_s)
+        if not len(late):
             raise DataError(
                 f"cannot sum up run {str(run.folder)!r}: rank {rank} has {len(own)} steps and none after the speed"
                 f" measurement, need more than {SETTLE_STEPS}; train for more steps",
                 rank=rank,
             )
         early = own[: len(own) - len(late)]
-        before.append(times_of(early[CapacityConfig().drop_steps :]))
-        after.append(times_of(late))
-        steady += late
-    if not steady:
+        before.append(_times_of(early[CapacityConfig().drop_steps :]))
+        after.append(_times_of(late))
+        parts.append(late)
+    if not parts:
         raise DataError(f"cannot sum up run {str(run.folder)!r}: got no worker step, need some; train for more steps")
-    span_s = max(step.t_s for step in steady) - min(step.t_s - step.step_s for step in steady)
-    num_samples = sum(step.num_samples for step in steady)
+    steady = join_steps(parts)
+    span_s = float(steady.t_s.max() - (steady.t_s - steady.step_s).min())
+    num_samples = int(steady.num_samples.sum())
     mean, largest = _staleness(run)
     return RunSummary(
         samples_per_s=num_samples / span_s,
@@ -113,6 +87,28 @@ def summarize(run: RunEvents) -> RunSummary:
         staleness_mean=mean,
         staleness_max=largest,
     )
+
+
+def judge(run: RunEvents) -> Verdict:
+    """Find what holds a run back, by its steps since speeds last changed, or as far back as it takes to tell.
+
+    Raises:
+        DataError: no worker made a step.
+    """
+    since_s = max([_settled_s(run), *(change.t_s for change in run.changes)])
+    workers = []
+    for steps in run.by_rank().values():
+        own = steps[(steps.num_samples > 0) & (steps.compute_s > 0) & (steps.step_s > 0)]
+        if len(own):
+            late = _steady(own, since_s)
+            workers.append(_times_of(late if len(late) >= LEAST_STEPS else own[-LEAST_STEPS:]))
+    if not workers:
+        remedy = "read batches by a DistributedLoader, which counts them" if len(run.steps) else "wait until it trains"
+        raise DataError(f"cannot judge run {str(run.folder)!r}: got no step with samples, need some; {remedy}")
+    evidence = Evidence(run.runs[0].config if run.runs else RunConfig())
+    for event in run.events:
+        evidence.note(event)
+    return evidence.judge(workers)
 
 
 def s_star_of_speeds(speeds: Sequence[float]) -> float:
@@ -142,21 +138,18 @@ def efficiency(measured_speedup: float, s_star: float) -> float:
     return measured_speedup / s_star
 
 
-def settled_s(run: RunEvents) -> float:
+def _settled_s(run: RunEvents) -> float:
     """When the first shares by speed came; long ago where none did."""
     return next((shares.t_s for shares in run.shares if not shares.reason.startswith("warm-up")), float("-inf"))
 
 
-def times_of(steps: Sequence[StepEvent]) -> WorkerTimes:
-    """Medians over steps of one worker."""
-    return WorkerTimes(
-        rank=steps[0].rank,
-        num_steps=len(steps),
-        num_samples=statistics.median(step.num_samples for step in steps),
-        compute_s=statistics.median(step.compute_s for step in steps),
-        wait_s=statistics.median(step.wait_s for step in steps),
-        step_s=statistics.median(step.step_s for step in steps),
-    )
+def _steady(steps: Steps, since_s: float) -> Steps:
+    late: Steps = steps[(np.arange(len(steps)) >= SETTLE_STEPS) & (steps.t_s - steps.step_s >= since_s)]
+    return late
+
+
+def _times_of(steps: npt.NDArray[np.void]) -> WorkerTimes:
+    return WorkerTimes.of(int(steps["rank"][0]), np.column_stack([steps[name] for name in STEP_FIELDS]))
 
 
 def _staleness(run: RunEvents) -> tuple[float, float]:
@@ -164,5 +157,4 @@ def _staleness(run: RunEvents) -> tuple[float, float]:
     if num_pushes:
         total = sum(server.staleness_mean * server.num_pushes for server in run.servers)
         return total / num_pushes, max(server.staleness_max for server in run.servers)
-    values = [step.staleness for step in run.steps]
-    return statistics.fmean(values), max(values)
+    return float(run.steps.staleness.mean()), float(run.steps.staleness.max())

@@ -57,7 +57,8 @@ def set_aside(folder: Path | None, *, rank: int, world_size: int) -> None:
     names = (re.fullmatch(r"events-r(\d+)\.jsonl", path.name) for path in folder.iterdir())
     there = {int(name[1]) for name in names if name}
     for each in (rank, *sorted(other for other in there if rank == 0 and other >= world_size)):
-        _set_aside(folder, [f"events-r{each:03d}.jsonl", f"rank-{each:03d}.log"])
+        tables = [path.name for path in folder.glob(f"steps-r{each:03d}-*.h5")]
+        _set_aside(folder, [f"events-r{each:03d}.jsonl", f"rank-{each:03d}.log", *tables])
 
 
 def _set_aside(folder: Path, names: Sequence[str]) -> None:

@@ -5,12 +5,13 @@ Only reads /proc and /sys. Where they say nothing, as on other systems than Linu
 
 from __future__ import annotations
 
+import resource
 from collections.abc import Iterator
 from pathlib import Path
 
 from hpcps.units import KiB
 
-__all__ = ["free_memory"]
+__all__ = ["free_memory", "peak_memory"]
 
 
 def free_memory(root: Path = Path("/"), *, parts: int = 1) -> int:
@@ -22,6 +23,11 @@ def free_memory(root: Path = Path("/"), *, parts: int = 1) -> int:
     """
     bounds = [*_available(root), *_left_in_groups(root)]
     return max(1, min(bounds) // parts) if bounds else 0
+
+
+def peak_memory() -> int:
+    """The most bytes that this process has had in memory."""
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * KiB
 
 
 def _available(root: Path) -> Iterator[int]:

@@ -1,9 +1,11 @@
 """Writes the events of a rank: one JSON object a line (`hpcps.events`), on the wall clock, so that the files of several
-ranks can be laid side by side.
+ranks can be laid side by side. The steps of a long run go to HDF5 tables (`hpcps.storage.steps`).
 """
 
 from __future__ import annotations
 
+import contextlib
+import logging
 import time
 from pathlib import Path
 from types import TracebackType
@@ -11,10 +13,17 @@ from typing import Any
 
 import msgspec
 
-from hpcps.events import Event
+from hpcps.events import EndEvent, Event, RunEvent, StepEvent
 from hpcps.runtime.logs import open_file
+from hpcps.runtime.memory import free_memory, peak_memory
+from hpcps.storage.steps import StepTables
 
 __all__ = ["EventLog"]
+
+logger = logging.getLogger(__name__)
+
+LINE_STEPS = 1000
+"""First steps of a rank, which are lines like all other events: 300 kB."""
 
 
 class EventLog:
@@ -26,23 +35,45 @@ class EventLog:
     """
 
     def __init__(self, folder: Path | None, *, rank: int) -> None:
+        self.folder = folder
         self._rank = rank
+        self._num_steps = 0
+        self._tables: StepTables | None = None
         self._encoder = msgspec.json.Encoder(enc_hook=_plain)
         self._file = None
         if folder is not None:
             self._file = open_file(folder / f"events-r{rank:03d}.jsonl")
 
     def write(self, event: Event) -> None:
-        """Add an event: one line, written at once, so that it outlives an abort."""
+        """Add an event, at once, so that it outlives an abort. A full disk ends the events, not the job."""
+        if self._file is None or self.folder is None:
+            return
+        event = msgspec.structs.replace(event, t_s=round(time.time(), 6), rank=self._rank)
+        if isinstance(event, RunEvent):
+            self._tables = StepTables(self.folder, rank=self._rank, began_s=event.began_s)
+        self._num_steps += isinstance(event, StepEvent)
+        try:
+            if isinstance(event, StepEvent) and self._num_steps > LINE_STEPS and self._tables is not None:
+                self._tables.add(event)
+            else:
+                self._file.write(self._encoder.encode(event).decode() + "\n")
+        except OSError as error:
+            logger.warning("cannot write events to %s: %s; this rank trains on without", self.folder, error.strerror)
+            self.close()
+
+    def end(self) -> None:
+        """Say that this rank is through, and close."""
         if self._file is not None:
-            line = msgspec.structs.replace(event, t_s=round(time.time(), 6), rank=self._rank)
-            self._file.write(self._encoder.encode(line).decode() + "\n")
+            self.write(EndEvent(peak_bytes=peak_memory(), free_bytes=free_memory()))
+        self.close()
 
     def close(self) -> None:
-        """Write out and end; a second call does nothing."""
-        if self._file is not None:
-            self._file.close()
-            self._file = None
+        """Write no more; a second call does nothing."""
+        for file in (self._file, self._tables):
+            if file is not None:
+                with contextlib.suppress(OSError):  # what could not be written is tried once more
+                    file.close()
+        self._file = self._tables = None
 
     def __enter__(self) -> EventLog:
         return self

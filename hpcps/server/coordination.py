@@ -1,18 +1,17 @@
 """The coordinator's runtime: hands messages to the state machines of work and of routes, sends their replies, logs
-their decisions, and prints the one progress line of a job. Runs on the first server.
+their decisions, and has its progress shown. Runs on the first server.
 """
 
 from __future__ import annotations
 
 import logging
-import sys
 import time
 from collections.abc import Sequence
 
 from hpcps.comm.channel import Channel
 from hpcps.config import RunConfig
 from hpcps.errors import ProtocolError
-from hpcps.events import CapacityEvent, ChangeEvent, Event, LinksEvent, MovedEvent, ProgressEvent, SharesEvent
+from hpcps.events import CapacityEvent, ChangeEvent, Event, LinksEvent, MovedEvent, SharesEvent
 from hpcps.plan import Roles, Route, TableSpec, TensorSpec
 from hpcps.policy.policies import Policies
 from hpcps.protocol.control import (
@@ -46,8 +45,8 @@ from hpcps.protocol.guard import Guard, is_together, ssp_bound
 from hpcps.protocol.router import Router
 from hpcps.runtime.metrics import EventLog
 from hpcps.server.checkpointing import Checkpointing
+from hpcps.server.progress import ProgressMeter
 from hpcps.server.recovery import Recovery
-from hpcps.units import format_seconds
 
 __all__ = ["Coordination"]
 
@@ -64,6 +63,7 @@ class Coordination:
         roles: who serves and who works.
         events: where events go.
         num_copies: files of a copy in memory that other hosts have too.
+        progress: shows how far the job is; None: one that prints lines.
     """
 
     def __init__(
@@ -75,11 +75,13 @@ class Coordination:
         roles: Roles,
         events: EventLog,
         num_copies: int = 0,
+        progress: ProgressMeter | None = None,
     ) -> None:
         self._channel = channel
         self._config = config
         self._events = events
         self._roles = roles
+        self._progress = progress or ProgressMeter(config, events)
         self._coordinator = Coordinator(config, roles.workers, policies, report=self._report)
         self._guard = Guard(config, roles.workers, rail=policies.guard, report=self._report)
         self._rebalance = policies.rebalance
@@ -118,9 +120,7 @@ class Coordination:
             tell=self._warn,
         )
         self._coordinator.begin_save = self._begin_save
-        self._shown_s = time.monotonic()
-        self._shown_samples = 0
-        self._shown_any = self._told_shares = False
+        self._told_shares = False
 
     @property
     def has_facts(self) -> bool:
@@ -170,6 +170,9 @@ class Coordination:
         """A worker is done: no shard begins to move any more, for servers leave soon."""
         self._done.add(message.rank)
         self._skip_save([message.rank])
+        self._coordinator.progress.num_samples += message.num_samples
+        if len(self._done) == len(self._roles.workers):
+            self._show_progress(is_last=True)
 
     def on_message(self, message: ControlMessage) -> None:
         """A message for the coordinator, from a worker or a server."""
@@ -188,13 +191,13 @@ class Coordination:
         elif isinstance(message, Restored):
             if self.recovery.on_restored(message):
                 self._coordinator.go_on(self.recovery.position)
-                self._shown_samples = self._coordinator.progress.num_samples
                 self.checkpoints.go_on(self.recovery.position, str(self.recovery.path))
         elif isinstance(message, AskPlace):
             self._on_ask_place(message)
         elif isinstance(message, ServerLoad | DrainTo | Moved):
             if isinstance(message, ServerLoad):
                 self._guard.on_load(message)
+                self._progress.evidence.note_load(message.server, busy_s=message.busy_s, seconds=message.seconds)
             if len(self._roles.servers) > 1 or not isinstance(message, ServerLoad):
                 self._on_route_news(message)
         else:
@@ -308,6 +311,7 @@ class Coordination:
         if isinstance(message, OrderRequest):
             self._skip_save(self._coordinator.who_passes_by_save(message))
             replies = self._coordinator.on_request(message)
+            self._progress.count(message)
             level = self._guard.on_request(
                 message,
                 trains=self._coordinator.trains(message.loader),
@@ -348,55 +352,18 @@ class Coordination:
         """Show progress if it is due, and go on with checkpoints; returns the seconds to the next time."""
         self._go_on_saving()
         now_s = time.monotonic()
-        left_s = self._shown_s + self._config.log.progress_s - now_s
-        if left_s <= 0:
-            self._show(now_s - self._shown_s)
-            self._shown_s = now_s
-            left_s = self._config.log.progress_s
-        return left_s
+        if now_s >= self._progress.due_s:
+            self._show_progress()
+        return max(0.0, self._progress.due_s - now_s)
+
+    def _show_progress(self, *, is_last: bool = False) -> None:
+        progress, is_async = self._coordinator.progress, len(self._coordinator.grouping.groups) > 1
+        self._progress.show(progress, is_async=is_async, guard_level=self._guard.level, is_last=is_last)
 
     def _report(self, event: Event) -> None:
         self._events.write(event)
+        self._progress.evidence.note(event)
         again = isinstance(event, SharesEvent) and self._told_shares
         self._told_shares |= isinstance(event, SharesEvent)
         quiet = again or isinstance(event, CapacityEvent | ChangeEvent | LinksEvent | MovedEvent)
         logger.log(logging.DEBUG if quiet else logging.INFO, "%s", event)
-
-    def _show(self, seconds: float) -> None:
-        progress = self._coordinator.progress
-        done = progress.num_samples - self._shown_samples
-        self._shown_samples = progress.num_samples
-        if done <= 0:
-            return
-        rate = done / seconds
-        total = f"/{progress.num_epochs}" if progress.num_epochs else ""
-        logged = {name: progress.sums[name] / weight for name, weight in progress.weights.items() if weight > 0}
-        progress.sums.update(dict.fromkeys(logged, 0.0))
-        progress.weights.update(dict.fromkeys(logged, 0.0))
-        self._events.write(
-            ProgressEvent(
-                num_samples=progress.num_samples,
-                samples_per_s=rate,
-                ideal_samples_per_s=progress.ideal_samples_per_s,
-                s_star=progress.s_star,
-                logged=logged,
-            )
-        )
-        parts = [f"epoch {progress.epoch + 1}{total}", f"{rate:,.0f} samples/s"]
-        parts += [f"{name} {value:.4f}" for name, value in logged.items()]
-        if progress.staleness and len(self._coordinator.grouping.groups) > 1:
-            parts.append(f"staleness up to {progress.staleness}")
-        progress.staleness = 0
-        if self._guard.level:
-            parts.append(f"guard level {self._guard.level}")
-        left = progress.num_epochs * progress.epoch_total - progress.num_samples
-        first, self._shown_any = not self._shown_any, True  # its rate has the start-up in it
-        if progress.num_epochs and left > 0 and not first:
-            left_s = max(1, round(left / rate))
-            parts.append(f"ETA {left_s} s" if left_s < 60 else f"ETA {format_seconds(left_s)}")
-        if progress.ideal_samples_per_s > 0:
-            reached = min(1.0, rate / progress.ideal_samples_per_s)
-            holds = f"rank {progress.slowest} is slowest" if reached > 0.9 else "communication or warm-up holds back"
-            parts.append(f"{reached:.0%} of the possible speed (S* {progress.s_star:.2f}), {holds}")
-        sys.stderr.write("hpcps: " + ", ".join(parts) + "\n")
-        sys.stderr.flush()

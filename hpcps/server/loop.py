@@ -56,6 +56,7 @@ from hpcps.server.decoding import DecodeReport
 from hpcps.server.load import LoadMeter, measure_rate
 from hpcps.server.migration import Migration
 from hpcps.server.parcels import unpack_head
+from hpcps.server.progress import ProgressMeter
 from hpcps.server.recall import Recall
 from hpcps.server.rows import Rows
 from hpcps.server.saving import Saving
@@ -100,6 +101,7 @@ class ServerLoop:
         measure: tells the gradient bytes a second that this server takes; the emulated rate, 0 for none, goes in.
         memory: tells the bytes that this server may still use, 0: unknown.
         clock: seconds, rising.
+        progress: shows how far the job is, on the first server.
     """
 
     def __init__(
@@ -114,6 +116,7 @@ class ServerLoop:
         measure: Callable[[float], float] = measure_rate,
         memory: Callable[[], int] = free_memory,
         clock: Callable[[], float] = time.monotonic,
+        progress: ProgressMeter | None = None,
     ) -> None:
         self._channel = channel
         self._config = config
@@ -129,7 +132,15 @@ class ServerLoop:
         holders = [find_holders(server, names, config.checkpoint.replicas) for server in range(len(names))]
         self._copies = Copies(channel, server=self._index, holders=holders[self._index])
         self._coordination = (
-            Coordination(channel, config, self._policies, roles=roles, events=events, num_copies=sum(map(len, holders)))
+            Coordination(
+                channel,
+                config,
+                self._policies,
+                roles=roles,
+                events=events,
+                num_copies=sum(map(len, holders)),
+                progress=progress,
+            )
             if self._index == 0
             else None
         )
@@ -342,8 +353,7 @@ class ServerLoop:
                 staleness=load.staleness,
             )
         )
-        if len(self._roles.servers) > 1 or self._config.sync_mode != "sync":
-            self._tell_coordinator(load)
+        self._tell_coordinator(load)
 
     def _set_guard(self, level: int) -> None:
         if self._parts is not None:

@@ -10,7 +10,8 @@ from __future__ import annotations
 import errno
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -22,7 +23,7 @@ from hpcps.errors import StorageError
 from hpcps.native import checksum
 from hpcps.units import MiB
 
-__all__ = ["FileFacts", "hdf5_version", "read_file", "write_file"]
+__all__ = ["FileFacts", "as_os_error", "hdf5_version", "lay_out", "read_file", "write_file"]
 
 Array: TypeAlias = npt.NDArray[Any]
 
@@ -53,6 +54,27 @@ def hdf5_version() -> str:
     return str(h5py.version.hdf5_version)
 
 
+def lay_out(file: Any, name: str, *, shape: tuple[int, ...], dtype: np.dtype[Any]) -> int:
+    """Make a dataset in one piece, with nothing written there; returns where it begins in the file."""
+    import h5py
+
+    layout = h5py.h5p.create(h5py.h5p.DATASET_CREATE)
+    layout.set_layout(h5py.h5d.CONTIGUOUS)
+    layout.set_alloc_time(h5py.h5d.ALLOC_TIME_EARLY)
+    layout.set_fill_time(h5py.h5d.FILL_TIME_NEVER)
+    return file.create_dataset(name, shape=shape, dtype=dtype, dcpl=layout).id.get_offset() or 0
+
+
+@contextmanager
+def as_os_error() -> Iterator[None]:
+    """Let what HDF5 cannot write be said in the system's words."""
+    try:
+        yield
+    except (OSError, RuntimeError) as error:
+        reason = _REASON.search(str(error))
+        raise OSError(errno.EIO, reason[1] if reason else str(error)) from error
+
+
 def write_file(path: Path, arrays: Mapping[str, Array]) -> FileFacts:
     """Write arrays to a file of their own, through to the disk; what was there is gone.
 
@@ -62,23 +84,12 @@ def write_file(path: Path, arrays: Mapping[str, Array]) -> FileFacts:
     import h5py  # takes a while, and most jobs need it late or never
 
     places: list[tuple[int, Array]] = []
-    try:
-        with h5py.File(path, "w", locking=False) as file:
-            for name, array in arrays.items():
-                if array.ndim == 0:
-                    file[name] = array
-                    continue
-                # in one piece, with its place known from the start and nothing written there
-                layout = h5py.h5p.create(h5py.h5p.DATASET_CREATE)
-                layout.set_layout(h5py.h5d.CONTIGUOUS)
-                layout.set_alloc_time(h5py.h5d.ALLOC_TIME_EARLY)
-                layout.set_fill_time(h5py.h5d.FILL_TIME_NEVER)
-                dataset = file.create_dataset(name, shape=array.shape, dtype=array.dtype, dcpl=layout)
-                if array.size:
-                    places.append((dataset.id.get_offset(), array))
-    except (OSError, RuntimeError) as error:
-        reason = _REASON.search(str(error))
-        raise OSError(errno.EIO, reason[1] if reason else str(error)) from error
+    with as_os_error(), h5py.File(path, "w", locking=False) as file:
+        for name, array in arrays.items():
+            if array.ndim == 0:
+                file[name] = array
+            else:
+                places.append((lay_out(file, name, shape=array.shape, dtype=array.dtype), array))
     with open(path, "r+b", buffering=0) as raw:
         for offset, array in places:
             _write(raw.fileno(), np.ascontiguousarray(array).reshape(-1).view(np.uint8), offset)

@@ -492,10 +492,10 @@ class WorkerClient:
         if route.num_servers > 1:
             self.mail.tell_coordinator(DrainTo(rank=self.rank, servers=sorted(servers)))
 
-    def leave(self) -> None:
-        """Say that nothing more will come."""
+    def leave(self, num_samples: int = 0) -> None:
+        """Say that nothing more will come, and tell of the last samples."""
         self._answers.clear()
-        self.mail.tell_servers(Done(rank=self.rank))
+        self.mail.tell_servers(Done(rank=self.rank, num_samples=num_samples))
 
     # --- inside ----------------------------------------------------------------------------------------
 

@@ -420,6 +420,6 @@ class Course:
         self.client.end_of_data()
         if self.client.registered:
             self.client.wait_answered()
-        self.client.leave()
+        self.client.leave(self.ledger.take()["num_samples"])
         if self.stepper is not None:
             self.stepper.close()

@@ -220,7 +220,6 @@ class Job:
         if not self._closed:
             self._closed = True
             self.course.close()
-            self._events.close()
             self._close()
 
     def __enter__(self) -> Job:

@@ -14,6 +14,7 @@ from hpcps.events import StepEvent
 from hpcps.protocol.control import Order
 from hpcps.runtime.emulation import EmulatedDevice, Pace
 from hpcps.runtime.metrics import EventLog
+from hpcps.verdict import STEP_FIELDS
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.observe import Clock, Lag, MemoryMeter, Observer, Stopwatch
 from hpcps.worker.work import BatchWork
@@ -84,6 +85,7 @@ class Ledger:
         self._is_first_batch = True
         self._step: dict[str, Any] = {}
         """Fields of the event of a step that some optimizers have made, and others have still to make."""
+        self._last_step: list[float] = []
         self._stepped: set[int] = set()
         """Who made it."""
         self._step_compute_s = 0.0
@@ -283,6 +285,8 @@ class Ledger:
         """Nobody makes a step of the last batch any more: tell of it, if that was not done."""
         if self._stepped:
             self._events.write(StepEvent(step=self.num_steps, **self._step))
+            if self._step["num_samples"]:
+                self._last_step = [self._step[name] for name in STEP_FIELDS]
             self._observer.end_step(self._num_batches)
         self._stepped, self._num_batches = set(), 0
 
@@ -335,10 +339,12 @@ class Ledger:
             "weights": [self._weights[name] for name in names],
             "staleness": self._staleness,
             "num_samples": self._num_unreported,
+            "step": self._last_step,
             "batches_per_step": self._batches_per_step,
             "link_s": seen.link_s,
             "links": seen.links,
             "max_samples": seen.max_samples,
         }
         self._sums, self._weights, self._num_unreported, self._staleness = {}, {}, 0, 0
+        self._last_step = []
         return report

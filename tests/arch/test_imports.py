@@ -30,7 +30,7 @@ class Rule:
 
 
 FACTS = ("cluster", "plan", "config")
-BELOW = (*FACTS, "events", "settings", "policy", "protocol", "native", "device", "codec", "update", "comm")
+BELOW = (*FACTS, "events", "verdict", "settings", "policy", "protocol", "native", "device", "codec", "update", "comm")
 RULES = {
     "errors": Rule(),
     "units": Rule(),
@@ -38,6 +38,8 @@ RULES = {
     "plan": Rule(ours=("cluster",)),
     "config": Rule(ours=("cluster", "plan")),
     "events": Rule(ours=("cluster", "config"), others=("msgspec",)),
+    "verdict": Rule(ours=("config", "events"), others=("numpy",)),
+    "display": Rule(ours=("config", "events", "verdict"), others=("enlighten", "prometheus_client", "tensorboard")),
     "settings": Rule(ours=FACTS, others=("tomli",)),
     "policy": Rule(ours=FACTS, others=("numpy",)),
     "protocol": Rule(ours=("plan", "config", "events", "policy"), others=("msgspec",)),
@@ -48,17 +50,20 @@ RULES = {
     "codec": Rule(ours=("plan", "native", "device"), others=("numpy",)),
     "update": Rule(ours=("plan", "native", "device"), others=("numpy",)),
     "comm": Rule(ours=("cluster", "protocol.messages", "device"), others=("mpi4py", "numpy")),
-    "storage": Rule(ours=("native", *FACTS), others=("h5py", "numpy")),
+    "storage": Rule(ours=("native", "events", *FACTS), others=("h5py", "numpy")),
     "launch": Rule(ours=FACTS),
-    "runtime": Rule(ours=BELOW, others=("msgspec", "numpy")),
+    "runtime": Rule(ours=(*BELOW, "storage.steps"), others=("msgspec", "numpy")),
     "worker": Rule(ours=(*BELOW, "runtime"), others=("numpy",)),
-    "server": Rule(ours=(*BELOW, "runtime", "storage"), others=("msgspec", "numpy")),
-    "entry": Rule(ours=(*BELOW, "runtime", "worker", "server", "launch")),
+    "server": Rule(ours=(*BELOW, "runtime", "storage", "display"), others=("msgspec", "numpy")),
+    "entry": Rule(ours=(*BELOW, "runtime", "worker", "server", "launch", "display")),
     "torch": Rule(
         ours=("root", "worker", "native", "device", "codec", "update", "storage", "plan", "config"),
         others=("torch", "numpy", "safetensors", "threadpoolctl"),
     ),
-    "report": Rule(ours=("events", *FACTS), others=("matplotlib", "msgspec", "numpy")),
+    "report": Rule(
+        ours=("events", "verdict", "storage.steps", *FACTS),
+        others=("matplotlib", "msgspec", "numpy", "rich", "textual"),
+    ),
     "cli": Rule(ours=("storage", "settings", *FACTS), lazy=True),
     "root": Rule(ours=("settings", *FACTS), lazy=True),
     "__main__": Rule(ours=("cli",)),

@@ -76,7 +76,7 @@ def run_seconds(run: RunEvents) -> float:
     Raises:
         DataError: the run has no step.
     """
-    if not run.steps:
+    if not len(run.steps):
         raise DataError(f"cannot time run {str(run.folder)!r}: got no worker step, need some; train for more steps")
     begin_s = min(step.t_s - step.compute_s - step.wait_s for step in run.steps)
     return max(step.t_s for step in run.steps) - begin_s

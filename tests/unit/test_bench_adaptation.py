@@ -15,6 +15,7 @@ from hpcps.config import EmulateConfig
 from hpcps.errors import ConfigError, DataError
 from hpcps.events import StepEvent
 from hpcps.report.events import RunEvents
+from hpcps.storage.steps import as_steps
 
 SPEEDS = (3.0, 2.0, 1.0, 1.0)
 THROTTLE = EmulateConfig(script=("300:0=1", "600:0=3", "10:s0=5", "2000:1=7")).parsed_script()
@@ -76,7 +77,7 @@ def run_of(counts: list[tuple[int, ...]], *, first_step: int = 1) -> RunEvents:
         for number, row in enumerate(counts, start=first_step)
         for worker, count in enumerate(row)
     ]
-    return RunEvents(folder=Path("run"), steps=tuple(steps))
+    return RunEvents(folder=Path("run"), steps=as_steps(steps))
 
 
 EQUAL, NEAR, BEST = (20, 20), (32, 8), (30, 10)  # of speeds 3 and 1: 2 x, 1.07 x and 1 x the best time
@@ -107,4 +108,4 @@ def test_a_step_that_is_missing_does_not_fit() -> None:
 def test_a_run_lasts_from_its_first_batch_to_its_last_step() -> None:
     assert run_seconds(run_of([BEST] * 7, first_step=3)) == 7.0
     with pytest.raises(DataError, match=r"cannot time run 'run': got no worker step, need some; train for more steps"):
-        run_seconds(RunEvents(folder=Path("run"), steps=()))
+        run_seconds(RunEvents(folder=Path("run")))

@@ -21,6 +21,7 @@ from runs import DATA  # noqa: E402
 from hpcps.events import SharesEvent, StepEvent  # noqa: E402
 from hpcps.report.events import RunEvents  # noqa: E402
 from hpcps.runtime.emulation import read_trace  # noqa: E402
+from hpcps.storage.steps import as_steps  # noqa: E402
 
 HEAD = ",worker,gpu,time,batch_time_norm\n"
 ROWS = [(0, 1, 100), (1, 11, 40), (0, 11, 80), (2, 21, 20), (0, 31, 60), (1, 41, 50), (2, 41, 30)]
@@ -125,7 +126,7 @@ def test_speeds_of_a_group_are_those_of_its_ranks() -> None:
 
 def test_a_rate_counts_the_part_of_a_step_that_is_inside() -> None:
     steps = (step_of(1, 1, 0.0, 4.0, 40), step_of(1, 2, 4.0, 6.0, 40), step_of(2, 1, 0.0, 8.0, 40))
-    run = RunEvents(folder=Path("run"), steps=steps)
+    run = RunEvents(folder=Path("run"), steps=as_steps(steps))
     assert classes.rate(run, 2.0, 6.0) == pytest.approx((20 + 40 + 20) / 4.0)
 
 
@@ -153,7 +154,7 @@ def test_relief_is_the_first_look_after_which_steps_are_near_the_ideal(
         end_s = now_s + (0.2 if number < relief.SLOW_STEP else after_s[look])
         steps.append(step_of(1, number, now_s, end_s, 4))
         now_s = end_s
-    run = RunEvents(folder=Path("run"), steps=tuple(steps))
+    run = RunEvents(folder=Path("run"), steps=as_steps(steps))
     of, found = relief.judge(run, by="script", server_s=None)
     assert (of.value, found.value) == (pytest.approx(of_ideal), looks)
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import dataclasses
 import json
 import subprocess
 import sys
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, get_type_hints
 
@@ -16,24 +16,24 @@ import pytest
 from hpcps.cluster import HostLink
 from hpcps.config import EmulateConfig, RunConfig
 from hpcps.errors import ConfigError, DataError
-from hpcps.events import Event, RunEvent
+from hpcps.events import EVENT_VERSION, Event, RunEvent, StepEvent
 from hpcps.report.events import read_run
 from hpcps.report.summary import (
-    SETTLE_STEPS,
-    WorkerTimes,
     efficiency,
     s_star_of_speeds,
     summarize,
 )
 from hpcps.runtime.metrics import EventLog
+from hpcps.verdict import SETTLE_STEPS, WorkerTimes
 
 Fields = dict[str, Any]
+times = partial(WorkerTimes, push_bytes=12, pull_bytes=40)
 
 
 def write(folder: Path, rank: int, events: list[Fields], *, tail: str = "", began_s: float = 1.0) -> Path:
     """Write one rank's file; rank 0 serves."""
     path = folder / f"events-r{rank:03d}.jsonl"
-    first = {"event": "run", "version": 3, "began_s": began_s, "host": "a", "world_size": 3, "config": {}}
+    first = {"event": "run", "version": EVENT_VERSION, "began_s": began_s, "host": "a", "world_size": 3, "config": {}}
     first["role"] = "server" if rank == 0 else "worker"
     head = {"t_s": 0.0, "rank": rank}
     path.write_text("".join(json.dumps({**head, **event}) + "\n" for event in [first, *events]) + tail)
@@ -42,7 +42,7 @@ def write(folder: Path, rank: int, events: list[Fields], *, tail: str = "", bega
 
 def step(number: int, end_s: float, step_s: float, num_samples: int, *, compute_s: float = 0.0) -> Fields:
     return {
-        "event": "step", "t_s": end_s, "step": number, "epoch": 0, "num_samples": num_samples, "staleness": 0,
+        "event": "step", "t_s": end_s, "step": number + 1, "epoch": 0, "num_samples": num_samples, "staleness": 0,
         "compute_s": compute_s, "wait_s": step_s - compute_s, "step_s": step_s,
         "push_bytes": 12, "pull_bytes": 40, "raw_bytes": 36,
     }  # fmt: skip
@@ -85,10 +85,11 @@ def balanced_run(folder: Path) -> None:
 def test_what_is_written_is_read(tmp_path: Path) -> None:
     """Whatever the writer writes, the reader has: an event of each kind, as one that is written says it."""
     samples = {
-        int: 3, float: 0.5, float | None: None, str: "why", tuple[int, ...]: (1, 2), tuple[float, ...]: (0.5, 2.0),
+        int: EVENT_VERSION, float: 0.5, float | None: None, str: "why", tuple[int, ...]: (1, 2),
+        tuple[float, ...]: (0.5, 2.0),
         tuple[tuple[int, ...], ...]: ((1, 2), (3,)), tuple[tuple[int, int], ...]: ((0, 1),),
         Mapping[str, float | None]: {"auc": 0.5, "loss": None}, dict[str, float]: {"fp16": 0.5},
-        dict[str, int]: {"fp16": 2},
+        dict[str, int]: {"fp16": 2}, tuple[str, ...]: ("a", "b"),
         tuple[HostLink, ...]: (HostLink(host="a", way="messages"),),
         RunConfig: RunConfig(emulate=EmulateConfig(speeds=(3.0, 1.0), script=("300:0=1",))),
     }  # fmt: skip
@@ -101,9 +102,10 @@ def test_what_is_written_is_read(tmp_path: Path) -> None:
         for event in made:
             log.write(event)
     run = read_run(tmp_path)
-    lists = [getattr(run, field.name) for field in dataclasses.fields(run) if field.name != "folder"]
-    found = {type(event): event for events in lists for event in events}
-    assert len(found) == len(kinds) == sum(map(len, lists))
+    [row] = run.steps.tolist()
+    events = [*run.events, StepEvent(**dict(zip(run.steps.dtype.names, row, strict=True)))]
+    found = {type(event): event for event in events}
+    assert len(found) == len(kinds) == len(events)
     for event in made:
         read = found[type(event)]
         assert read == msgspec.structs.replace(event, t_s=read.t_s, rank=2)
@@ -147,7 +149,7 @@ def test_a_file_that_cannot_be_read_is_an_error_with_a_remedy(tmp_path: Path) ->
 
 def test_events_of_another_format_are_refused(tmp_path: Path) -> None:
     (tmp_path / "events-r000.jsonl").write_text('{"v":2,"t_s":1.0,"rank":0,"role":"server","event":"run"}\n')
-    with pytest.raises(DataError, match=r"line 1: got event 'run' of version 2, need one of event format 3"):
+    with pytest.raises(DataError, match=r"line 1: got event 'run' of version 2, need one of event format 4"):
         read_run(tmp_path)
 
 
@@ -182,12 +184,12 @@ def test_throughput_is_of_the_steps_after_the_new_shares(tmp_path: Path) -> None
     assert summary.samples_per_s == pytest.approx(200 / 0.125)
     # By hand: 28 = 30 equal steps less the two that are not timed.
     assert summary.before == (
-        WorkerTimes(rank=1, num_steps=28, num_samples=100, compute_s=0.0625, wait_s=0.1875, step_s=0.25),
-        WorkerTimes(rank=2, num_steps=28, num_samples=100, compute_s=0.25, wait_s=0.0, step_s=0.25),
+        times(rank=1, num_steps=28, num_samples=100, compute_s=0.0625, wait_s=0.1875, step_s=0.25),
+        times(rank=2, num_steps=28, num_samples=100, compute_s=0.25, wait_s=0.0, step_s=0.25),
     )
     assert summary.after == (
-        WorkerTimes(rank=1, num_steps=10, num_samples=150, compute_s=0.125, wait_s=0.0, step_s=0.125),
-        WorkerTimes(rank=2, num_steps=10, num_samples=50, compute_s=0.09375, wait_s=0.03125, step_s=0.125),
+        times(rank=1, num_steps=10, num_samples=150, compute_s=0.125, wait_s=0.0, step_s=0.125),
+        times(rank=2, num_steps=10, num_samples=50, compute_s=0.09375, wait_s=0.03125, step_s=0.125),
     )
 
 
@@ -256,7 +258,7 @@ def test_efficiency_is_speed_up_over_s_star() -> None:
 def test_importing_the_room_loads_nothing_heavy() -> None:
     code = (
         "import sys, hpcps.report.events, hpcps.report.summary;"
-        "print([name for name in ('matplotlib', 'torch', 'mpi4py', 'numpy') if name in sys.modules])"
+        "print([name for name in ('matplotlib', 'torch', 'mpi4py', 'h5py') if name in sys.modules])"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60)
     assert done.stdout.strip() == "[]"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import json
 import os
 import re
@@ -11,25 +10,12 @@ import subprocess
 import sys
 from pathlib import Path
 
-import msgspec
 import pytest
-from made_runs import made_run
+from made_runs import made_run, save
 
 from hpcps.cli.main import main
-from hpcps.report.events import RunEvents
 
 SPEEDS = (300, 200, 100, 100)
-
-
-def save(run: RunEvents, folder: Path) -> Path:
-    """The event files of a run, as its ranks would have written them."""
-    folder.mkdir()
-    lists = [getattr(run, field.name) for field in dataclasses.fields(run) if field.name not in ("folder", "runs")]
-    for rank in range(run.runs[0].world_size):
-        own = [event for events in lists for event in events if max(event.rank, 0) == rank]
-        lines = [msgspec.json.encode(event) for event in (msgspec.structs.replace(run.runs[0], rank=rank), *own)]
-        (folder / f"events-r{rank:03d}.jsonl").write_bytes(b"\n".join(lines) + b"\n")
-    return folder
 
 
 def test_one_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -140,7 +140,7 @@ UNKNOWN = [
     ("quorum_frac", "unknown, nearest is 'window.quorum_frac' in section 'window'; write window.quorum_frac"),
     ("quorum_fraction", "unknown, nearest is 'window.quorum_frac' in section 'window'; write window.quorum_frac"),
     ("comm.seed", "unknown, nearest is 'seed' in the top level; write seed"),
-    ("log", "it is a section, need one setting; set one of log.dir, log.level, log.progress_s"),
+    ("data", "it is a section, need one setting; set one of data.prefetch_steps, data.buffers"),
     ("xyzzy", "unknown, and no name is near it; list all with hpcps run --show-config"),
 ]
 

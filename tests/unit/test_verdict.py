@@ -13,7 +13,7 @@ from hpcps.cluster import HostLink
 from hpcps.errors import DataError
 from hpcps.events import NetworkEvent
 from hpcps.report.events import RunEvents
-from hpcps.report.verdict import judge
+from hpcps.report.summary import judge
 
 FAST = 1e9
 LINKS = {1: FAST, 2: FAST, 3: FAST, 4: FAST}
@@ -33,13 +33,13 @@ RUNS = [
         "slow link",
         made_run(SPEEDS, exchange_s=1.4, links={**LINKS, 2: 12e6}),
         "link",
-        "workers wait 74% of the time for rank 2's link: 12 MB/s, 1.3 s of a step, others have 1,000 MB/s:",
+        "workers wait 74% of the time for rank 2's link: 96 Mb/s, 1.3 s of a step, others have 8 Gb/s:",
     ),
     (
         "slow links",
         made_run(SPEEDS, exchange_s=1.4, links=dict.fromkeys(LINKS, 12e6)),
         "links",
-        "workers wait 74% of the time for the links: 12 MB/s, 1.3 s of a step:",
+        "workers wait 74% of the time for the links: 96 Mb/s, 1.3 s of a step:",
     ),
     (
         "hot server",
@@ -77,12 +77,31 @@ def test_the_verdict(run: RunEvents, kind: str, said: str) -> None:
     assert verdict.described()["verdict"] == str(verdict)
 
 
-def test_a_slow_link_is_named_by_its_interface() -> None:
+@pytest.mark.parametrize(
+    ("with_port", "said"),
+    [
+        ((), "1.4 s of a step"),
+        ((2,), "1.4 s of a step"),  # alone it could not use it
+        ((0, 1), "1.4 s of a step"),
+        ((0, 2), "ib0 is not used: export OMPI_MCA_btl_tcp_if_include=ib0"),
+    ],
+)
+def test_a_slow_link_is_named_by_its_interface(with_port: tuple[int, ...], said: str) -> None:
     run = made_run(SPEEDS, exchange_s=1.4, links={**LINKS, 2: 12e6})
-    ranks = tuple(msgspec.structs.replace(run.runs[0], rank=rank, host=f"gpu-0{rank}") for rank in range(5))
-    network = NetworkEvent(links=(HostLink(host="gpu-02", way="messages", interface="eth0", bytes_per_s=12e6),))
-    verdict = judge(dataclasses.replace(run, runs=ranks, networks=(network,)))
-    assert "for rank 2's link (eth0 of gpu-02): 12 MB/s" in str(verdict)
+    hosts = tuple(f"gpu-0{rank}" for rank in range(5))
+    ports = [{"eth0": 125e6} | ({"ib0": 12e9} if rank in with_port else {}) for rank in range(5)]
+    ranks = tuple(
+        msgspec.structs.replace(run.runs[0], rank=rank, host=hosts[rank], ports_bytes_per_s=ports[rank])
+        for rank in range(5)
+    )
+    links = tuple(HostLink(host=host, way="messages", interface="eth0", bytes_per_s=FAST) for host in hosts)
+    verdict = judge(dataclasses.replace(run, runs=ranks, networks=(NetworkEvent(links=links, hosts=hosts),)))
+    assert f"for rank 2's link: eth0 of gpu-02 at 96 Mb/s, {said}" in str(verdict)
+
+
+def test_the_model_is_not_blamed_before_the_servers_have_reported() -> None:
+    run = made_run(SPEEDS, global_batch=7, exchange_s=0.05)
+    assert judge(dataclasses.replace(run, loads=())).findings[0].kind == "exchange"
 
 
 def test_a_worker_that_recovered_is_not_spoken_of() -> None:
