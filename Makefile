@@ -32,7 +32,7 @@ COVERAGE_MIN := 99
 JOBS := $(shell grep -l run_ranks tests/unit/*.py)
 export PYTHON VENV MPI_DIR FUZZ_SECONDS
 
-.PHONY: help venv demo test test-pure test-scripts test-mpi test-launch test-net test-slurm chaos sanitize asan tsan fuzz bench bench-codecs bench-rows bench-chooser bench-quality bench-adaptive bench-large bench-net gpu-compile gpu-check bench-idle bench-checkpoint bench-embeddings lint format type build native examples clean .mpi/openmpi .mpi/mpich
+.PHONY: help venv demo test test-pure test-scripts test-mpi test-launch test-net test-slurm chaos sanitize asan tsan fuzz bench bench-codecs bench-rows bench-chooser bench-quality bench-adaptive bench-large bench-net gpu-compile gpu-check bench-idle bench-checkpoint bench-embeddings bench-events bench-verdicts pictures lint format type build native examples clean .mpi/openmpi .mpi/mpich
 
 help: ## list the verbs
 	@grep -hE '^[a-z-]+:.*## ' Makefile | sed -E 's/^([a-z-]+):.*## /\1|/' | column -t -s '|'
@@ -76,6 +76,15 @@ bench-embeddings: build ## tables on a server beside torch's own in one process:
 
 bench-checkpoint: build ## what a checkpoint costs: steps with one beside steps without, its files beside plain h5py's
 	$(PY) tests/bench/checkpoint.py
+
+bench-events: build ## what events cost a step of 10 ms, and the report of 200 ranks of 10,000 steps
+	PYTHONPATH=tests $(PY) tests/bench/events.py
+
+bench-verdicts: build ## as root: jobs with one planted trouble each, over a network, and what the report says of them
+	$(PY) tests/bench/verdicts.py
+
+pictures: build ## report and top at 2, 8 and 200 ranks as PNG files in out/pictures, to be looked at; needs Chromium
+	$(PY) tests/pictures.py
 
 gpu-compile: build ## the CUDA sources by nvcc, where there is one, and by NVRTC, a wheel of 90 MB that this installs
 	$(PY) -m pip --disable-pip-version-check install -q -c constraints.txt nvidia-cuda-nvrtc-cu12

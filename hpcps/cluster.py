@@ -41,12 +41,14 @@ class HostLink:
         way: shared memory or messages.
         interface: that carried what was sent; empty: none of this host's did, so it went past the kernel.
         bytes_per_s: what was measured; 0: nothing was sent.
+        error_frac: its standard error; 0: too little was sent to tell.
     """
 
     host: str
     way: str
     interface: str = ""
     bytes_per_s: float = 0.0
+    error_frac: float = 0.0
 
     def __str__(self) -> str:
         rate = f"{self.bytes_per_s / 1e6:.0f} MB/s" if self.bytes_per_s else ""

@@ -68,8 +68,11 @@ class CapacityConfig:
         0.15, "step time off by more than this is told as a change; smaller ones are followed in silence"
     )
     history_steps: int = _field(64, "timed steps kept for each worker, at least 20; warmup_steps if that is more")
-    prior: tuple[float, ...] = _field((), "relative speeds by worker, in rank order; empty: unknown")
+    prior: tuple[float, ...] = _field(
+        (), "relative speeds by worker, in rank order, as a flag also a profile.json; empty: unknown"
+    )
     follow: bool = _field(True, "shares follow speeds while it runs; off: they stay as the warm-up found them")
+    probe: bool = _field(False, "the script ends after the warm-up and saves nothing; hpcps probe sets it")
 
     def __post_init__(self) -> None:
         _need(self.warmup_steps >= 20, "capacity.warmup_steps", self.warmup_steps, "at least 20", "raise it")
@@ -79,6 +82,11 @@ class CapacityConfig:
         _need(self.change_frac > 0, "capacity.change_frac", self.change_frac, "above 0", "try 0.15")
         _need(self.history_steps >= 20, "capacity.history_steps", self.history_steps, "at least 20", "raise it")
         _need(all(v > 0 for v in self.prior), "capacity.prior", self.prior, "positive speeds", "write 3:2:1:1")
+
+    @property
+    def probe_batches(self) -> int:
+        """Those that the first fit needs."""
+        return self.drop_steps + self.warmup_steps
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -419,6 +427,7 @@ class LogConfig:
     dir: str = _field("", "folder of per-rank logs and events; empty: none for one process, else hpcps-run")
     level: str = _field("info", "console level of rank 0: debug, info, warning, error")
     progress_s: float = _field(2.0, "seconds between two progress lines, above 0")
+    trace_at: tuple[int, ...] = _field((), "steps, 2 or later, with which a dozen are traced; see hpcps trace")
     tensorboard: str = _field("", "folder of scalars for TensorBoard, as often as progress lines; empty: none")
     prometheus: str = _field("", "PORT on the first server's loopback, or HOST:PORT, of a page of metrics; empty: none")
 
@@ -426,6 +435,7 @@ class LogConfig:
         levels = ("debug", "info", "warning", "error")
         _need(self.level in levels, "log.level", self.level, " or ".join(levels), "choose one")
         _need(self.progress_s > 0, "log.progress_s", self.progress_s, "above 0", "try 2")
+        _need(min(self.trace_at, default=2) >= 2, "log.trace_at", self.trace_at, "steps of 2 or more", "try 100")
         port = self.prometheus.rpartition(":")[2]
         fits = not self.prometheus or (port.isdecimal() and 0 < int(port) < 65536)
         _need(fits, "log.prometheus", self.prometheus, "PORT or HOST:PORT with a port of 1 to 65535", "try 9400")

@@ -53,9 +53,10 @@ from hpcps.launch.threads import share_of_cores, why_few_cores
 from hpcps.plan import Roles
 from hpcps.policy.placement import PlaceRoles, spread_devices
 from hpcps.runtime.emulation import check_emulation
-from hpcps.runtime.logs import open_logs, run_dir, set_aside
+from hpcps.runtime.logs import USUAL_DIR, open_logs, run_dir, set_aside
 from hpcps.runtime.memory import free_memory
 from hpcps.runtime.metrics import EventLog
+from hpcps.runtime.tracing import trace_on_signal
 from hpcps.runtime.watch import Watch, Watched
 from hpcps.server.checkpointing import goes_on
 from hpcps.server.loop import MakeRule, ServerLoop
@@ -183,9 +184,11 @@ def start(
         config.comm,
         link_bytes_per_s=config.emulate.link_bytes_per_s,
         survives=config.survive,
+        is_probe=config.capacity.probe,
     )
     _set_lifeline(channel.rank, channel.abort)
     events = EventLog(folder, rank=world.rank)
+    trace_on_signal(events.folder)
     began_s = world.ranks[0].began_s
     events.write(
         RunEvent(
@@ -246,6 +249,8 @@ def start(
             server.serve()
             events.end()
         _leave(channel)
+        if config.capacity.probe:  # as the workers do
+            raise SystemExit(0)
         return None
     client = WorkerClient(channel, config, roles=roles, events=events, memory=memory)
     name = device(number or 0)
@@ -403,7 +408,7 @@ def _start_alone(config: RunConfig, *, rules_on: Callable[[str], MakeRule], devi
     )
     roles = PlaceRoles(config.server_num, config.worker_num).decide(cluster).roles
     check_emulation(config.emulate, roles)
-    folder = run_dir(config.log.dir, world_size=1)
+    folder = run_dir(config.log.dir or (USUAL_DIR if config.log.trace_at else ""), world_size=1)
     displays = open_displays(config.log, is_alone=True)
     set_aside(folder, rank=0, world_size=1)
     open_logs(folder, rank=0, world_size=1, host=platform.node(), role="server and worker", level=config.log.level)
@@ -411,6 +416,7 @@ def _start_alone(config: RunConfig, *, rules_on: Callable[[str], MakeRule], devi
     if num_tasks > 1 and launcher_hint(os.environ) is None:
         logger.warning("one process trains, the Slurm job has %d tasks: start by srun or hpcps launch", num_tasks)
     events = EventLog(folder, rank=0)
+    trace_on_signal(events.folder)
     events.write(RunEvent(began_s=time.time(), role="worker", host=platform.node(), world_size=1, config=config))
     hub = Hub(shared_memory=True)
     server_end = LoopbackChannel(hub, 0, serves=True, deadline_s=config.comm.deadline_s)

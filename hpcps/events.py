@@ -21,6 +21,8 @@ from hpcps.units import format_bytes, format_seconds
 
 __all__ = [
     "EVENT_VERSION",
+    "SPAN_KINDS",
+    "TRACE_REQUEST",
     "CapacityEvent",
     "ChangeEvent",
     "CodecEvent",
@@ -41,13 +43,19 @@ __all__ = [
     "RunEvent",
     "ServerEvent",
     "SharesEvent",
+    "Span",
     "StaleEvent",
     "StepEvent",
     "SummaryEvent",
+    "TraceEvent",
 ]
 
 EVENT_VERSION = 4
 """Changes when a reader of the one before would misread a field; a new event or a new field with a default does not."""
+TRACE_REQUEST = "trace-wanted"
+"""A file of this name in its folder asks a running job for a trace."""
+SPAN_KINDS = ("step", "compute", "reduce", "push", "apply", "answer", "share", "wait")
+"""In the order of a step."""
 
 
 def _name(kind: str) -> str:
@@ -176,6 +184,30 @@ class SummaryEvent(Event, frozen=True, kw_only=True):
     values: Mapping[str, float | None]
 
 
+class Span(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Something that a rank did, of one of the ``SPAN_KINDS``, by its own rising clock."""
+
+    kind: str
+    began_s: float
+    ended_s: float
+    what: str
+    num_bytes: int
+
+
+class TraceEvent(Event, frozen=True, kw_only=True):
+    """A rank's part of some traced steps.
+
+    Args:
+        trace: their name, the same on all ranks.
+        spans: what it did.
+        lags_s: by rank, the least time from the leaving of its message, by its clock, to the coming, by this one's.
+    """
+
+    trace: str
+    spans: tuple[Span, ...]
+    lags_s: dict[int, float]
+
+
 # --- workers -------------------------------------------------------------------------------------------
 
 
@@ -261,6 +293,9 @@ class CapacityEvent(Event, frozen=True, kw_only=True):
         fixed_s: seconds of a step whatever its samples.
         per_sample_s: seconds of a sample.
         error_frac: what the line may be off by.
+        per_sample_error_s: standard error of its slope.
+        known_samples: where it was last seen to hold.
+        most_samples: the most where it was.
         link_s: seconds of a step for its exchange, 0: not known.
         caps: most samples that its memory takes.
         s_star: time of equal shares over that of the best ones.
@@ -270,6 +305,9 @@ class CapacityEvent(Event, frozen=True, kw_only=True):
     fixed_s: tuple[float, ...]
     per_sample_s: tuple[float, ...]
     error_frac: tuple[float, ...]
+    per_sample_error_s: tuple[float, ...]
+    known_samples: tuple[float, ...]
+    most_samples: tuple[float, ...]
     link_s: tuple[float, ...]
     caps: tuple[int, ...]
     s_star: float

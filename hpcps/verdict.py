@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import statistics
 from collections import defaultdict, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 
 import numpy as np
@@ -48,6 +48,7 @@ BUSY_FRAC = 0.6
 """A server that works for so much of the exchange is what the workers wait for; the same of a link."""
 APART = 2.0
 """A link so many times as slow as the median one is slow by itself; a port so many times as quick is the better one."""
+ALL_LINKS = "the links"
 KEPT_LOADS = 5
 """Last reports of a server whose median counts."""
 
@@ -88,7 +89,8 @@ class Finding:
     """One thing that holds the run back.
 
     Args:
-        kind: balanced, shares, slowest, throttled, server, groups, interface, link, links, model or exchange.
+        kind: balanced, shares, slowest, throttled, server, groups, interface, link, links, model, exchange or, in one
+            process, optimizer.
         lost_frac: part of the cluster's possible speed that it costs.
         brief: what is so, for the progress line.
         text: the same with its evidence.
@@ -268,6 +270,10 @@ class Evidence:
     def _exchange(self, groups: Sequence[_Group], lost_frac: float) -> Finding:
         """All workers wait for what lies between them: a busy server, a slow link, or more bytes than work."""
         dearest = max(groups, key=lambda group: group.exchange_s)
+        if not self._network.hosts and dearest.workers[0].rank == 0:
+            brief = f"the optimizer takes {lost_frac:.0%}"
+            text = f"one process, which waits for nobody: {brief} of a step"
+            return Finding(kind="optimizer", lost_frac=lost_frac, brief=brief, text=text)
         cause = self._server(dearest, len(groups)) or self._link(dearest, len(groups))
         brief, waits = f"waits {lost_frac:.0%} for", f"workers wait {lost_frac:.0%} of the time for"
         if cause is not None:
@@ -296,10 +302,16 @@ class Evidence:
         return _Cause(kind="server", what=what, evidence=evidence, remedy="add one by --server-num")
 
     def _link(self, group: _Group, num_groups: int) -> _Cause | None:
+        """By the rates of the start, when each link had nothing else to carry; else one that has become slow since."""
+        by_host = {link.host: link.bytes_per_s for link in self._network.links}
+        at_first = {rank: by_host[host] for rank, host in enumerate(self._network.hosts) if by_host[host]}
+        since = self._link_at({rank: rate for rank, rate in self._rates.items() if rate}, group, num_groups=1)
+        counts = since is not None and (since.what != ALL_LINKS or not at_first)
+        return self._link_at(at_first, group, num_groups=num_groups) or (since if counts else None)
+
+    def _link_at(self, rates: Mapping[int, float], group: _Group, *, num_groups: int) -> _Cause | None:
         """Bytes are on a member's link, or on those of the servers, for most of the exchange."""
         hosts, links = dict(enumerate(self._network.hosts)), {link.host: link for link in self._network.links}
-        at_first = {rank: links[host].bytes_per_s for rank, host in hosts.items() if links[host].bytes_per_s}
-        rates = at_first | {rank: rate for rank, rate in self._rates.items() if rate}
         known = [worker for worker in group.workers if worker.rank in rates]
         if not known:
             return None
@@ -307,14 +319,14 @@ class Evidence:
         rate, num_hosts = rates[worker.rank], len({hosts.get(each.rank) for each in group.workers})
         summed_bytes = 2 * (1 - 1 / num_hosts) * worker.pull_bytes  # round the hosts, twice
         seconds = (worker.push_bytes + worker.pull_bytes + summed_bytes) / rate
-        best = max(at_first.values(), default=0.0)
-        served_s = num_groups * worker.pull_bytes / self._config.server_num / best if best else 0.0
+        best = max(rates.values())
+        served_s = num_groups * worker.pull_bytes / self._config.server_num / best
         if max(seconds, served_s) < BUSY_FRAC * group.exchange_s:
             return None
         host = hosts.get(worker.rank, "")
         others = [each for rank, each in rates.items() if rank != worker.rank and hosts.get(rank) != host]
         is_alone = bool(others) and statistics.median(others) >= APART * rate
-        what = f"rank {worker.rank}'s link" if is_alone else "the links"
+        what = f"rank {worker.rank}'s link" if is_alone else ALL_LINKS
         used = links[host].interface if host else ""
         evidence = f": {f'{used} of {host} at ' if used else ''}{format_bit_rate(rate)}"
         if spare := self._spare_port(host, used, rate):

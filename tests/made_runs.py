@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import tarfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -24,7 +25,7 @@ from hpcps.report.events import RunEvents
 from hpcps.runtime.metrics import LINE_STEPS
 from hpcps.storage.steps import StepTables, as_steps
 
-__all__ = ["made_run", "save"]
+__all__ = ["made_run", "recorded", "save"]
 
 MODEL_BYTES = 8_000_000
 
@@ -140,4 +141,12 @@ def save(run: RunEvents, folder: Path) -> Path:
         with contextlib.closing(StepTables(folder, rank=rank, began_s=first.began_s)) as tables:
             for step in steps[LINE_STEPS:]:
                 tables.add(step)
+    return folder
+
+
+def recorded(kind: str, folder: Path) -> Path:
+    """The files of a real run with one planted trouble; tests/bench/verdicts.py says which, and records them."""
+    with tarfile.open(Path(__file__).parent / "recorded" / f"{kind}.tar.xz") as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(folder)
     return folder

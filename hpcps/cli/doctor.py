@@ -68,9 +68,9 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     try:
         request = read_request(make_parser(), arguments, environ)
         if request.num_ranks and hint is None:
-            from hpcps.cli.launch import start_doctor
+            from hpcps.cli.launch import start_ranks
 
-            return start_doctor(request, environ)
+            return start_ranks("doctor", request, environ)
     except HpcpsError as error:
         if is_first:
             print(f"hpcps doctor: {error}", file=sys.stderr)

@@ -25,7 +25,7 @@ from hpcps.config import REQUEUE, RunConfig
 from hpcps.errors import ConfigError, HpcpsError, LaunchError
 from hpcps.settings import DEFAULT_SOURCE
 
-__all__ = ["main", "make_parser", "start_doctor"]
+__all__ = ["main", "make_parser", "start_ranks"]
 
 _FORWARD = ("PYTHONPATH", "LD_LIBRARY_PATH", "MPI4PY_LIBMPI")
 """What ranks on other hosts need to find the same Python modules and the same MPI."""
@@ -180,13 +180,13 @@ def _keep_running(request: Request, words: Sequence[str], environ: Mapping[str, 
     return code, is_wanted
 
 
-def start_doctor(request: Request, environ: Mapping[str, str]) -> int:
-    """Start ``hpcps doctor`` on several ranks as a script would be; returns its exit code.
+def start_ranks(name: str, request: Request, environ: Mapping[str, str]) -> int:
+    """Start another command of ours on several ranks as a script would be; returns its exit code.
 
     Raises:
         HpcpsError: nothing can be launched.
     """
-    words, added = _command(request, environ, name="doctor")
+    words, added = _command(request, environ, name=name)
     return _start(words, {**environ, **added}, saves=False)[0]
 
 
@@ -317,7 +317,8 @@ def _start(words: Sequence[str], environ: Mapping[str, str], *, saves: bool = Fa
                 child.send_signal(number)
 
     def take(number: int, _frame: FrameType | None) -> None:
-        came.append(number)
+        if number != signal.SIGUSR2:  # which asks for a trace, and for no end
+            came.append(number)
         waiting.append(number)
         hand_on()
 

@@ -4,74 +4,37 @@ from __future__ import annotations
 
 import argparse
 import difflib
+import importlib
 import os
+import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from types import MappingProxyType
 
-__all__ = ["COMMANDS", "CliCommand", "main"]
+from hpcps.errors import ConfigError, HpcpsError
+
+__all__ = ["COMMANDS", "main"]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CliCommand:
-    """One command: a line of help, and what runs it on the words after its name."""
-
-    help: str
-    run: Callable[[Sequence[str]], int]
-
-
-def _run(arguments: Sequence[str]) -> int:
-    from hpcps.cli import run
-
-    return run.main(arguments)
-
-
-def _launch(arguments: Sequence[str]) -> int:
-    from hpcps.cli import launch
-
-    return launch.main(arguments)
-
-
-def _sbatch(arguments: Sequence[str]) -> int:
-    from hpcps.cli import sbatch
-
-    return sbatch.main(arguments)
-
-
-def _ckpt(arguments: Sequence[str]) -> int:
-    from hpcps.cli import ckpt
-
-    return ckpt.main(arguments)
-
-
-def _report(arguments: Sequence[str]) -> int:
-    from hpcps.cli import report
-
-    return report.main(arguments)
-
-
-def _doctor(arguments: Sequence[str]) -> int:
-    from hpcps.cli import doctor
-
-    return doctor.main(arguments)
-
-
-COMMANDS: Mapping[str, CliCommand] = MappingProxyType(
+COMMANDS: Mapping[str, str] = MappingProxyType(
     {
-        "run": CliCommand(help="run a script as one rank: by hand, or under mpirun or srun", run=_run),
-        "launch": CliCommand(help="find the launcher and start a script on several ranks", run=_launch),
-        "sbatch": CliCommand(help="write a script's batch job for Slurm, and submit it", run=_sbatch),
-        "doctor": CliCommand(help="look whether all hosts are fit to train together", run=_doctor),
-        "ckpt": CliCommand(help="list and check checkpoints, and export them for plain PyTorch", run=_ckpt),
-        "report": CliCommand(help="say what holds a run back, and write a page of figures", run=_report),
+        "run": "run a script as one rank: by hand, or under mpirun or srun",
+        "launch": "find the launcher and start a script on several ranks",
+        "sbatch": "write a script's batch job for Slurm, and submit it",
+        "doctor": "look whether all hosts are fit to train together",
+        "probe": "measure speeds, links and memory by the first steps of a script",
+        "ckpt": "list and check checkpoints, and export them for plain PyTorch",
+        "report": "say what holds a run back, and write a page of figures",
+        "top": "watch a run in the terminal",
+        "trace": "write a timeline of a dozen steps, for Perfetto",
     }
 )
+"""A line of help for each; the module of that name has the ``main`` that takes the words after it."""
 
 
 def _parser() -> argparse.ArgumentParser:
     width = max(map(len, COMMANDS))
-    listing = "\n".join(f"  {name:<{width}}  {command.help}" for name, command in COMMANDS.items())
+    listing = "\n".join(f"  {name:<{width}}  {text}" for name, text in COMMANDS.items())
     parser = argparse.ArgumentParser(
         prog="hpcps",
         usage="hpcps [--help] [--version] command ...",
@@ -100,13 +63,18 @@ def main(argv: Sequence[str] | None = None) -> int:
     """
     words = list(sys.argv[1:] if argv is None else argv)
     if words and words[0] in COMMANDS:
-        run = COMMANDS[words[0]].run
+        run: Callable[[Sequence[str]], int] = importlib.import_module(f"hpcps.cli.{words[0]}").main
         if words[0] == "run":  # what its script writes to is the script's own matter
             return run(words[1:])
         try:
             code = run(words[1:])
             sys.stdout.flush()
             return code
+        except HpcpsError as error:
+            print(f"hpcps {words[0]}: {error}", file=sys.stderr)
+            return 2 if isinstance(error, ConfigError) else 1
+        except KeyboardInterrupt:
+            return 128 + signal.SIGINT
         except BrokenPipeError:
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python writes the rest when it ends
             return 1

@@ -10,6 +10,7 @@ import argparse
 import difflib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from types import MappingProxyType
 
 from hpcps.errors import ConfigError
@@ -47,6 +48,7 @@ _SETTING_FLAGS = (
     ("--comm-mode", "comm.mode", "MODE"),
     ("--compression", "compression.rules", "PATTERN=CODEC,..."),
     ("--log-dir", "log.dir", "FOLDER"),
+    ("--trace-at", "log.trace_at", "STEP,..."),
     ("--tensorboard", "log.tensorboard", "FOLDER"),
     ("--prometheus", "log.prometheus", "[HOST:]PORT"),
     ("--survive", "survive", "on|off"),
@@ -192,6 +194,7 @@ def read_request(parser: argparse.ArgumentParser, arguments: Sequence[str], envi
     from hpcps.launch.slurm import settings_of
 
     flags, program = split_arguments(parser, arguments)
+    flags = list(map(_with_profile, flags))
     parsed = parser.parse_args(flags)
     own = Layer(source=COMMAND_LINE, values=MappingProxyType(dict(parsed.assignments or [])))
     from_file = file_layers(parsed.config, environ)
@@ -211,6 +214,16 @@ def read_request(parser: argparse.ArgumentParser, arguments: Sequence[str], envi
         launcher=getattr(parsed, "launcher", None) or "",
         requeue=getattr(parsed, "requeue", False),
     )
+
+
+def _with_profile(flag: str) -> str:
+    """The speeds of a profile in place of its file, which other hosts need not see then."""
+    name, _, value = flag.partition("=")
+    if name != "--capacity-prior" or not value.endswith(".json"):
+        return flag
+    from hpcps.report.profile import read_profile
+
+    return f"{name}={read_profile(Path(value)).prior}"
 
 
 def _whole(what: str, text: str | None) -> int:

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from hpcps.errors import HpcpsError
+from hpcps.cli.output import write_private
 
 __all__ = ["main", "make_parser"]
 
@@ -31,19 +29,15 @@ def make_parser() -> argparse.ArgumentParser:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the command. Returns 0, or 1 where a run cannot be read or drawn."""
+    """Run the command.
+
+    Raises:
+        HpcpsError: a run cannot be read or drawn.
+    """
     parser = make_parser()
     options = parser.parse_args(arguments)
     if len(options.runs) > 2:
         parser.error(f"cannot compare {len(options.runs)} runs: need one or two; leave some out")
-    try:
-        return _report(options)
-    except HpcpsError as error:
-        print(f"hpcps report: {error}", file=sys.stderr)
-        return 1
-
-
-def _report(options: argparse.Namespace) -> int:
     from hpcps.report.events import read_run
     from hpcps.report.summary import judge
 
@@ -62,12 +56,7 @@ def _report(options: argparse.Namespace) -> int:
     judged = [Judged(name=name, run=run, verdict=each) for name, run, each in zip(names, runs, verdicts, strict=True)]
     path = options.out or options.runs[0] / "report.html"
     try:
-        page = make_page(judged)
-        with open(path, "w", encoding="utf-8", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-            file.write(page)
-    except OSError as error:
-        print(f"hpcps report: cannot write {path}: {error.strerror}; name another file by --out", file=sys.stderr)
-        return 1
+        write_private(path, make_page(judged))
     finally:  # after the page, as whoever reads this may stop; also where there is none
         print(make_text(judged))
     print(f"\nfigures: {path}")

@@ -7,17 +7,18 @@ report; this module reports only what is wrong with the command line itself.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import difflib
 import os
 import runpy
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from hpcps.cli.options import Request, add_flags, read_request
 from hpcps.errors import ConfigError, HpcpsError, RankLost
 from hpcps.settings import set_pending, show
 
-__all__ = ["check_program", "main", "make_parser", "print_settings"]
+__all__ = ["check_program", "main", "make_parser", "print_settings", "told_once"]
 
 _NOTE = "# What the script gives to hpcps.init(...) replaces the defaults, and only these."
 
@@ -49,15 +50,11 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     hint = launcher_hint(environ)
     is_first = hint is None or hint.size == 1 or not hint.rank
     try:
-        request = read_request(make_parser(), arguments, environ)
-        if not request.show_config:
-            check_program(request.program, "hpcps run")
+        with told_once(is_rank=hint is not None and hint.size != 1):
+            request = read_request(make_parser(), arguments, environ)
+            if not request.show_config:
+                check_program(request.program, "hpcps run")
     except HpcpsError as error:
-        if hint is not None and hint.size != 1:
-            from hpcps.entry import guard
-
-            with guard():  # all ranks have the same command line, and one says it
-                raise
         print(f"hpcps run: {error}", file=sys.stderr)
         return 2
     if request.show_config:
@@ -71,6 +68,20 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
         interrupts.watch()
     _execute(request.program)
     return 0
+
+
+@contextlib.contextmanager
+def told_once(*, is_rank: bool) -> Iterator[None]:
+    """All ranks have the same command line: one says what is wrong with it, and ends them."""
+    try:
+        yield
+    except HpcpsError:
+        if not is_rank:
+            raise
+        from hpcps.entry import guard
+
+        with guard():
+            raise
 
 
 def print_settings(request: Request) -> None:

@@ -13,13 +13,14 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
 from hpcps.comm.link import LinkUse
+from hpcps.comm.timeline import Timeline, nothing
 from hpcps.errors import ChannelError, DeadlineError, RankLost
 
 logger = logging.getLogger(__name__)
@@ -46,12 +47,13 @@ Bytes: TypeAlias = npt.NDArray[np.uint8]
 
 
 class Ticket:
-    """An operation under way."""
+    """An operation under way, and what ends its span of a timeline."""
 
-    __slots__ = ("done",)
+    __slots__ = ("done", "end_span")
 
-    def __init__(self) -> None:
+    def __init__(self, end_span: Callable[[], None] = nothing) -> None:
         self.done = False
+        self.end_span = end_span
 
 
 class Letter:
@@ -100,6 +102,7 @@ class Control:
 
     source: int
     data: bytes
+    came_s: float = field(default_factory=time.monotonic, compare=False)
 
 
 class Push(Letter):
@@ -149,6 +152,7 @@ class Channel(abc.ABC):
         self.rank = rank
         self.deadline_s = deadline_s
         self.counters = Counters()
+        self.timeline = Timeline()
         self._inbox: deque[Event] = deque()
         self._changed = threading.Condition()
         self.waits_for = ""
@@ -318,6 +322,7 @@ class Channel(abc.ABC):
                     self._sleep(what, began_s, limit_s)
             finally:
                 self._until, self.waits_for = None, ""
+        self.timeline.add("wait", began_s, what=what)
 
     @property
     def num_events(self) -> int:
@@ -328,7 +333,9 @@ class Channel(abc.ABC):
         """Block until an event has come or the time is over."""
         with self._changed:
             if not self._inbox and self._failure is None:
+                began_s = time.monotonic()
                 self._changed.wait(timeout_s)
+                self.timeline.add("wait", began_s, what="a message")
 
     def _sleep(self, what: str, began_s: float, limit_s: float) -> None:
         """Sleep until something changed; for a minute at most, for then somebody may want to know."""
@@ -351,6 +358,7 @@ class Channel(abc.ABC):
             self._wake()
 
     def _finish(self, ticket: Ticket) -> None:
+        ticket.end_span()
         with self._changed:
             ticket.done = True
             self._wake()

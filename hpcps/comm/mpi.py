@@ -198,7 +198,7 @@ class MpiChannel(Channel):
         self._run(operation, "the other workers to regroup")
 
     def sum(self, buffer: Array, root: int, *, everybody: bool, is_there: Callable[[], bool] | None = None) -> Ticket:
-        ticket = Ticket()
+        ticket = Ticket(self.timeline.begin("reduce", to=root, num_bytes=buffer.nbytes))
         self.counters.reduced_bytes += buffer.nbytes
         if buffer.size == 0 or (self._group_size == 1 and is_there is None):
             ticket.done = True
@@ -240,8 +240,8 @@ class MpiChannel(Channel):
         return far
 
     def push(self, server: int, head: bytes, payload: Bytes) -> Ticket:
-        ticket, meter, rank = Ticket(), self._pushes[server], self._servers[server]
-        num_bytes = len(head) + payload.size
+        meter, rank, num_bytes = self._pushes[server], self._servers[server], len(head) + payload.size
+        ticket = Ticket(self.timeline.begin("push", to=rank, num_bytes=num_bytes))
 
         def go(since_s: float) -> None:
             self.counters.pushes += 1
@@ -259,7 +259,7 @@ class MpiChannel(Channel):
         return ticket
 
     def answer(self, worker: int, head: bytes, values: Array) -> Ticket:
-        ticket = Ticket()
+        ticket = Ticket(self.timeline.begin("answer", to=worker, num_bytes=values.nbytes))
         text, body = _ROOT.pack(-1) + head, values.view(np.uint8)
         self._actor.call(lambda: self._letters.send(worker, Tag.ANSWER, text, body, lambda _: self._finish(ticket)))
         return ticket
@@ -323,8 +323,14 @@ class MpiChannel(Channel):
         following = self._ring.following(self.rank, self.rank if first else root)
         answer.hold(len(following))
         turn = self._sums.num_begun  # behind the parts of the sums that others wait for, before those of the next step
+
+        def left(end_span: Callable[[], None], _: float) -> None:
+            end_span()
+            answer.release()
+
         for member in following:
-            self._letters.send(member, Tag.ANSWER, text, answer.body, lambda _: answer.release(), turn=turn)
+            end_span = self.timeline.begin("share", to=member, num_bytes=answer.body.size)
+            self._letters.send(member, Tag.ANSWER, text, answer.body, partial(left, end_span), turn=turn)
         if not first:
             self._put_into_inbox(answer)
             return

@@ -7,6 +7,7 @@ the first server, host after host, and looks which interface counted the bytes.
 from __future__ import annotations
 
 import json
+import statistics
 import time
 from dataclasses import asdict
 from pathlib import Path
@@ -19,24 +20,27 @@ from hpcps.comm.tags import Tag
 from hpcps.comm.world import World, gather_texts
 from hpcps.units import MiB
 
-__all__ = ["PROBE_BYTES", "measure_links", "receive_probe", "send_probe"]
+__all__ = ["PROBE_BYTES", "SURE_PIECES", "measure_links", "receive_probe", "send_probe"]
 
 PROBE_BYTES = MiB
 """Of a piece."""
 _ENOUGH_S = 0.025
 """Of sending: far above a start-up of a connection and the burst that a switch lets through."""
+SURE_PIECES = 10
+"""So many tell their spread."""
 _MOST_PIECES = 64
 _SMALLEST_FRAC = 0.5
 """An interface that counted less of the bytes did not carry them."""
 
 
-def measure_links(world: World, server: int, *, shares_memory: bool) -> tuple[HostLink, ...]:
+def measure_links(world: World, server: int, *, shares_memory: bool, least_pieces: int = 1) -> tuple[HostLink, ...]:
     """The links of all hosts, in the order of their first ranks. Collective: all ranks.
 
     Args:
         world: the opened world, which no other thread uses.
         server: world rank of the first server.
         shares_memory: ranks of this host read each other's memory.
+        least_pieces: that each host times.
     """
     hosts: dict[str, int] = {}
     for rank, facts in enumerate(world.ranks):
@@ -50,7 +54,7 @@ def measure_links(world: World, server: int, *, shares_memory: bool) -> tuple[Ho
         elif world.rank == server:
             receive_probe(world, sender)
         elif world.rank == sender:
-            own = _text(_send(world, server, host))
+            own = _text(_link(host, *send_probe(world, server, least_pieces=least_pieces)))
     found = [HostLink(**json.loads(text)) for text in gather_texts(world.control, own) if text]
     order = list(hosts)
     return tuple(sorted(found, key=lambda link: order.index(link.host)))
@@ -60,14 +64,15 @@ def _text(link: HostLink) -> str:
     return json.dumps(asdict(link))
 
 
-def _send(world: World, server: int, host: str) -> HostLink:
-    interface, seconds = send_probe(world, server)
+def _link(host: str, interface: str, seconds: list[float]) -> HostLink:
+    mean_s = statistics.fmean(seconds)
+    error_s = statistics.stdev(seconds) / len(seconds) ** 0.5 if len(seconds) > 1 else 0.0
     return HostLink(
-        host=host, way="messages", interface=interface, bytes_per_s=len(seconds) * PROBE_BYTES / sum(seconds)
+        host=host, way="messages", interface=interface, bytes_per_s=PROBE_BYTES / mean_s, error_frac=error_s / mean_s
     )
 
 
-def send_probe(world: World, receiver: int) -> tuple[str, list[float]]:
+def send_probe(world: World, receiver: int, *, least_pieces: int = 1) -> tuple[str, list[float]]:
     """Send pieces to a rank that receives the probe, each answered, until enough time is over.
 
     Returns: the interface that carried them, empty: none of this host's did; and the seconds of each piece but the
@@ -76,7 +81,7 @@ def send_probe(world: World, receiver: int) -> tuple[str, list[float]]:
     piece, word = np.zeros(PROBE_BYTES, np.uint8), np.zeros(1, np.uint8)
     world.data.Recv([word, MPI.BYTE], source=receiver, tag=Tag.PROBE)
     before, seconds = _sent_bytes(), list[float]()
-    while len(seconds) <= _MOST_PIECES and (len(seconds) < 2 or sum(seconds[1:]) < _ENOUGH_S):
+    while len(seconds) <= _MOST_PIECES and (len(seconds) <= least_pieces or sum(seconds[1:]) < _ENOUGH_S):
         began_s = time.monotonic()
         world.data.Send([piece, MPI.BYTE], dest=receiver, tag=Tag.PROBE)
         world.data.Recv([word, MPI.BYTE], source=receiver, tag=Tag.PROBE)

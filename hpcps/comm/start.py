@@ -12,7 +12,7 @@ from mpi4py import MPI
 from hpcps.cluster import HostLink
 from hpcps.comm.bell import Bell, Neighbours
 from hpcps.comm.mpi import MpiChannel
-from hpcps.comm.network import measure_links
+from hpcps.comm.network import SURE_PIECES, measure_links
 from hpcps.comm.shared_memory import Place, SharedMemory
 from hpcps.comm.world import World
 from hpcps.errors import ChannelError
@@ -47,6 +47,7 @@ def open_channel(
     *,
     link_bytes_per_s: float = 0.0,
     survives: bool = False,
+    is_probe: bool = False,
 ) -> MpiChannel:
     """Make this rank's channel. Collective: all ranks, same arguments.
 
@@ -56,11 +57,12 @@ def open_channel(
         settings: of the data path.
         link_bytes_per_s: rate of an emulated link; 0: the real one.
         survives: the job goes on when a rank dies.
+        is_probe: links are measured for as long as it takes to know how well.
     """
     memory, bell = SharedMemory(), Bell()
     near = find_near(world, memory, bell.rope) if settings.mode == "auto" else {}
     server = next(rank for rank in range(world.size) if rank not in workers)
-    links = measure_links(world, server, shares_memory=bool(near))
+    links = measure_links(world, server, shares_memory=bool(near), least_pieces=SURE_PIECES if is_probe else 1)
     is_rung = _all_ring(world, near, links)
     if is_rung:
         bell.add(world.event_loops)

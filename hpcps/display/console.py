@@ -1,18 +1,19 @@
 """The progress line: plain lines in a file, one live line with a bar in the last row of a terminal.
 
-enlighten keeps that row out of what scrolls, so whatever the script prints needs no care. Ranks write to their
-launcher and never see the terminal: they print plain lines, and ``hpcps launch`` makes the live one of them.
+That row is kept out of what scrolls, and the cursor stays where it is, so whatever the script prints, half lines too,
+needs no care. Ranks never see the terminal: they print plain lines, and ``hpcps launch`` makes the live one of them.
 """
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import os
 import re
 import select
 import subprocess
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from hpcps.events import ProgressEvent
@@ -24,6 +25,9 @@ _LINE = re.compile(rb"hpcps: (epoch \d+\S*, [^\n]* samples/s[^\n]*; [^\r\n]*)\r?
 _DONE = re.compile(r", (\d+)% done")
 _SHORTEST_BAR, _LONGEST_BAR = 6, 30
 """Columns."""
+_LEAST_ROWS = 3
+_SAVE, _RESTORE, _FREE_ROW = "\x1b7", "\x1b8", "\x1bD\x1b[J\x1bM"
+"""VT100: the cursor's place; and down, clear and up again, after which it is not in the last row."""
 _LOOK_S = 0.2
 """Between two looks at a child that says nothing: what it started may keep the pipe open after its end."""
 
@@ -42,31 +46,38 @@ class Console:
 
     def __init__(self, *, is_live: bool = False) -> None:
         self._is_live = is_live
-        self._row: Any = None
+        self._row = 0
+        """Of the live line, from 1; 0: there is none."""
         self._last = ""
 
     def show(self, progress: ProgressEvent | str, verdict: Verdict | None = None) -> None:
         self._last = str(progress)
-        if not self._is_live:
+        columns, row = os.get_terminal_size(sys.stderr.fileno()) if self._is_live and is_terminal() else (0, 0)
+        if row < _LEAST_ROWS:
             self._print()
             return
-        if self._row is None:
-            import enlighten
-
-            self._row = enlighten.Manager(stream=sys.stderr, threaded=True).status_bar("", leave=False, min_delta=0)
+        if row != self._row:
+            _write(f"{_FREE_ROW}{_SAVE}\x1b[1;{row - 1}r{_RESTORE}")
+            self._row = row
+            atexit.register(self.close)
         marks = "█░" if (sys.stderr.encoding or "").lower() == "utf-8" else "#-"
-        self._row.update(fitted(self._last, self._row.manager.width - 1, marks=marks))
+        _write(f"{_SAVE}\x1b[{row}H{fitted(self._last, columns - 1, marks=marks)}\x1b[K{_RESTORE}")
 
     def close(self) -> None:
-        if self._row is not None:
-            row, self._row = self._row, None
-            row.close(clear=True)
-            row.manager.stop()
+        if self._row:
             self._print()
 
     def _print(self) -> None:
-        sys.stderr.write(f"hpcps: {self._last}\n")
-        sys.stderr.flush()
+        if self._row:
+            _write(f"{_SAVE}\x1b[r\x1b[{self._row}H\x1b[K{_RESTORE}")
+            self._row = 0
+            atexit.unregister(self.close)
+        _write(f"hpcps: {self._last}\n")
+
+
+def _write(text: str) -> None:
+    sys.stderr.write(text)
+    sys.stderr.flush()
 
 
 def fitted(line: str, width: int, *, marks: str = "█░") -> str:

@@ -13,6 +13,7 @@ __all__ = [
     "AskMemory",
     "AskMove",
     "AskPlace",
+    "AskTrace",
     "BarrierEnter",
     "BarrierLeave",
     "ControlMessage",
@@ -43,6 +44,7 @@ __all__ = [
     "ServerFacts",
     "ServerLoad",
     "StepDropped",
+    "Tick",
     "Waypoint",
     "Whole",
     "Written",
@@ -644,6 +646,23 @@ class Written:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class AskTrace:
+    """Coordinator to workers: trace the next steps, under this name."""
+
+    trace: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Tick:
+    """A worker to every server between two traced steps, and back unless it is the last: the sender's clock."""
+
+    rank: int
+    trace: str
+    sent_s: float
+    is_last: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Done:
     """Worker to every server: will send nothing more; with the samples that no request has told of."""
 
@@ -686,5 +705,7 @@ ControlMessage: TypeAlias = (
     | Paused
     | Held
     | Written
+    | AskTrace
+    | Tick
     | Done
 )

@@ -46,6 +46,8 @@ Reply = tuple[int, Order | BarrierLeave | StepDropped]
 Position: TypeAlias = dict[str, Any]
 """Where a job stands, as JSON has it: global batches, and by loader the next epoch, its samples that are used, and all
 that it has."""
+PATIENCE = 10
+"""Warm-ups after which a probe gives up."""
 NOWHERE: Position = {"num_batches": 0, "num_samples": 0, "first_loader": 0, "loaders": []}
 
 
@@ -475,6 +477,10 @@ class Coordinator:
         passes = (pass_ for loader in self._loaders.values() if loader.trains for pass_ in loader.passes.values())
         return any(pass_.left and len(pass_.over) < len(self._workers) for pass_ in passes)
 
+    def _is_probed(self) -> bool:
+        """True once all speeds are measured, or will never be: some workers get no samples."""
+        return self._speeds.measured or self.num_made >= PATIENCE * self._config.capacity.probe_batches
+
     def _make(self, loader: Loader, pass_: Pass, request: OrderRequest) -> None:
         """Make the next batch of a pass, for a worker that is the first to come there."""
         grouping, least, beside = self._everyone, 0, False
@@ -495,6 +501,8 @@ class Coordinator:
             save, ends = self.begin_save(position, request.index - request.done)
             if save:
                 self._save_at = request.loader, request.epoch
+        if self._config.capacity.probe and loader.trains and not beside and self._is_probed():
+            ends = pass_.num_made % self._regrouping.batches_per_step == 0
         batch = loader.make(pass_, grouping, dict(zip(self._workers, shares, strict=True)), least=least)
         batch.save, batch.ends = save, ends
         self.num_made += loader.trains

@@ -1,4 +1,4 @@
-"""Reports: the events of a run (`events.read_run`), what holds it back (`summary.judge`), and the page (`page`).
+"""Reports: the events of a run (`events.read_run`), what holds it back (`summary.judge`), and what shows it.
 
 This room reads event files and nothing else. It measures nothing, decides nothing and never prints.
 """

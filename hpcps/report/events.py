@@ -42,13 +42,16 @@ from hpcps.events import (
     StaleEvent,
     StepEvent,
     SummaryEvent,
+    TraceEvent,
 )
 from hpcps.storage.steps import Steps, as_steps, join_steps, read_steps
 
-__all__ = ["RunEvents", "RunReader", "read_run"]
+__all__ = ["STRETCH_STEPS", "RunEvents", "RunReader", "read_run"]
 
 STRETCH_STEPS = 100
 """Steps in a row, where only some of a rank's are read."""
+SILENT_S = 60.0
+"""Time in which a network's file system shows what another host wrote."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,6 +80,7 @@ class RunEvents:
     progress: tuple[ProgressEvent, ...] = ()
     runs: tuple[RunEvent, ...] = ()
     summaries: tuple[SummaryEvent, ...] = ()
+    traces: tuple[TraceEvent, ...] = ()
     ends: tuple[EndEvent, ...] = ()
 
     @property
@@ -88,6 +92,25 @@ class RunEvents:
     def is_over(self) -> bool:
         """True if all ranks that left files ended well."""
         return len(self.ends) == len(self.runs)
+
+    @property
+    def last_s(self) -> float:
+        """When the newest event was written."""
+        newest = (event.t_s for name in _FIELDS.values() for event in getattr(self, name)[-1:])
+        return float(self.steps.t_s.max(initial=max(newest)))
+
+    def is_alive(self, now_s: float) -> bool:
+        """True unless it is over, or has written nothing for long: it may have been killed."""
+        return not self.is_over and now_s - self.last_s < SILENT_S + 3 * float(self.steps.step_s[-1:].sum())
+
+    @property
+    def decisions(self) -> list[Event]:
+        """What was found and decided, in order of time."""
+        kinds = (
+            self.shares, self.groupings, self.groupings_fixed, self.changes, self.costs, self.routes, self.row_moves,
+            self.guards, self.stale, self.codecs, self.not_finite,
+        )  # fmt: skip
+        return sorted((event for kind in kinds for event in kind), key=lambda event: event.t_s)
 
     def by_rank(self) -> dict[int, Steps]:
         """The steps of each worker that made any."""

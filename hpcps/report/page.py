@@ -116,12 +116,7 @@ def make_page(runs: Sequence[Judged]) -> str:
 
 def _decisions(judged: Judged, whose: str) -> str:
     """What was decided, newest last, with reasons."""
-    run = judged.run
-    kinds = (
-        run.shares, run.groupings, run.groupings_fixed, run.changes, run.costs, run.routes, run.row_moves, run.guards,
-        run.stale, run.codecs,
-    )  # fmt: skip
-    events = sorted((event for kind in kinds for event in kind), key=lambda event: event.t_s)
+    events = judged.run.decisions
     if not events:
         return ""
     left = len(events) - MOST_DECISIONS

@@ -17,8 +17,9 @@ from typing import IO
 
 from hpcps.errors import LaunchError
 
-__all__ = ["open_file", "open_logs", "run_dir", "set_aside"]
+__all__ = ["USUAL_DIR", "open_file", "open_logs", "run_dir", "set_aside"]
 
+USUAL_DIR = "hpcps-run"
 _FORMAT = "%(asctime)s %(levelname).1s %(place)s %(name)s: %(message)s"
 
 
@@ -32,7 +33,7 @@ def run_dir(setting: str, *, world_size: int) -> Path | None:
     Raises:
         LaunchError: it cannot be written.
     """
-    name = setting or ("hpcps-run" if world_size > 1 else "")
+    name = setting or (USUAL_DIR if world_size > 1 else "")
     if not name:
         return None
     path = Path(name)

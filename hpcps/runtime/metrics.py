@@ -35,7 +35,7 @@ class EventLog:
     """
 
     def __init__(self, folder: Path | None, *, rank: int) -> None:
-        self.folder = folder
+        self.folder = None if folder is None else folder.absolute()  # a script may change its directory
         self._rank = rank
         self._num_steps = 0
         self._tables: StepTables | None = None

@@ -18,6 +18,7 @@ from hpcps.protocol.control import (
     AskEnd,
     AskMove,
     AskPlace,
+    AskTrace,
     BarrierEnter,
     ControlMessage,
     Done,
@@ -44,6 +45,7 @@ from hpcps.protocol.coordinator import Coordinator, Position, Reply
 from hpcps.protocol.guard import Guard, is_together, ssp_bound
 from hpcps.protocol.router import Router
 from hpcps.runtime.metrics import EventLog
+from hpcps.runtime.tracing import TraceRequests
 from hpcps.server.checkpointing import Checkpointing
 from hpcps.server.progress import ProgressMeter
 from hpcps.server.recovery import Recovery
@@ -82,6 +84,7 @@ class Coordination:
         self._events = events
         self._roles = roles
         self._progress = progress or ProgressMeter(config, events)
+        self._trace_requests = TraceRequests(events.folder) if events.folder is not None else None
         self._coordinator = Coordinator(config, roles.workers, policies, report=self._report)
         self._guard = Guard(config, roles.workers, rail=policies.guard, report=self._report)
         self._rebalance = policies.rebalance
@@ -277,6 +280,11 @@ class Coordination:
         for rank in self._roles.servers[1:]:
             self._channel.send(rank, encode_control(message))
 
+    def _tell_workers(self, message: ControlMessage) -> None:
+        for rank in self._roles.workers:
+            if rank not in self._done:
+                self._channel.send(rank, encode_control(message))
+
     def _warn(self, text: str) -> None:
         logger.warning("%s", text)
 
@@ -297,9 +305,7 @@ class Coordination:
         else:
             moves = router.on_drain(message)
         for change in changes:
-            for rank in self._roles.workers:
-                if rank not in self._done:
-                    self._channel.send(rank, encode_control(change))
+            self._tell_workers(change)
         for server, move in moves if not self._done else ():
             self._num_under_way += 1
             if server == 0:
@@ -352,6 +358,8 @@ class Coordination:
         """Show progress if it is due, and go on with checkpoints; returns the seconds to the next time."""
         self._go_on_saving()
         now_s = time.monotonic()
+        if self._trace_requests is not None and (name := self._trace_requests.poll(now_s)):
+            self._tell_workers(AskTrace(trace=name))
         if now_s >= self._progress.due_s:
             self._show_progress()
         return max(0.0, self._progress.due_s - now_s)

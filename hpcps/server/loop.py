@@ -38,6 +38,7 @@ from hpcps.protocol.control import (
     Restore,
     Restored,
     ServerFacts,
+    Tick,
     Whole,
     Written,
 )
@@ -49,6 +50,7 @@ from hpcps.runtime.emulation import server_device
 from hpcps.runtime.interrupts import interrupts
 from hpcps.runtime.memory import free_memory
 from hpcps.runtime.metrics import EventLog
+from hpcps.runtime.tracing import ServerTraces
 from hpcps.runtime.wire import frame_shape, route_from_json, tensors_from_json
 from hpcps.server.coordination import Coordination
 from hpcps.server.copies import Copies, find_holders
@@ -151,6 +153,7 @@ class ServerLoop:
         """Shards to give away at the end of this turn, and when the order came."""
         self._decoding = DecodeReport(self._index)
         self._meter = LoadMeter(self._index, interval_steps=config.routing.interval_steps, memory=memory)
+        self._traces = ServerTraces(channel, events, num_workers=len(roles.workers))
         self.stats = ServerStats()
 
     def serve(self) -> None:
@@ -262,7 +265,10 @@ class ServerLoop:
     def _on_control(self, event: Control) -> None:
         message = decode_control(event.data)
         check_sender(message, event.source, servers=self._roles.servers, workers=self._roles.workers)
-        self._on_message(message, event.source)
+        if isinstance(message, Tick):
+            self._traces.on_tick(message, event.came_s)
+        else:
+            self._on_message(message, event.source)
 
     def _on_message(self, message: ControlMessage, source: int) -> None:
         parts = self._parts
@@ -297,6 +303,8 @@ class ServerLoop:
             self._copies.keep(message)
         elif isinstance(message, Done):
             self._done.add(message.rank)
+            if self._done.issuperset(self._roles.workers):
+                self._traces.close()
             if self._coordination is not None:
                 self._coordination.on_done(message)
         elif self._coordination is not None:
@@ -488,6 +496,7 @@ class ServerLoop:
             )
         if is_about_rows(kind):
             parts.rows.take(parcel)
+            self._channel.timeline.add("apply", began_s, what="rows of tables")
             return
         moved, actions = parts.migration.take(head, parcel.body, began_s=began_s)
         parcel.release()

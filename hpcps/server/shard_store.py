@@ -265,6 +265,7 @@ class ShardStore:
         state.window_bytes = 0
         state.presence = bytearray(len(state.shard.pieces))
         self._note(state, action.version)
+        self._channel.timeline.add("apply", began_s, what=f"shard {action.key}")
 
     def reply(self, action: Reply) -> None:
         """Send the values to those who wait for them."""
@@ -298,8 +299,10 @@ class ShardStore:
         """Decode what this turn brought and no window has closed on, so that its memory is free for the next."""
         for state in self._states.values():
             if state.pending:
+                began_s = time.monotonic()
                 state.total.settle()
                 self._free_pending(state)
+                self._channel.timeline.add("apply", began_s, what=f"a sum of shard {state.shard.key}")
 
     # --- what the optimizer remembers --------------------------------------------------------------
 

@@ -37,6 +37,7 @@ from hpcps.protocol.control import (
 from hpcps.protocol.messages import Kind
 from hpcps.protocol.worker import WorkerProtocol, owner_of
 from hpcps.runtime.metrics import EventLog
+from hpcps.runtime.tracing import WorkerTraces
 from hpcps.runtime.wire import frame_shape, to_json
 from hpcps.update.rule import RuleSpec
 from hpcps.worker.answers import Answers
@@ -84,7 +85,8 @@ class WorkerClient:
         self._route: Route | None = None
         self._protocol = WorkerProtocol(self.rank, num_keys=0)
         self._answers = Answers(self._protocol, num_keys=0)
-        self.mail = Mail(channel, roles=roles, on_answer=self._on_answer, on_news=self._on_news)
+        self.traces = WorkerTraces(channel, events, at_steps=config.log.trace_at)
+        self.mail = Mail(channel, roles=roles, on_answer=self._on_answer, on_news=self._on_news, traces=self.traces)
         self.min_share = config.partition.min_share
         """Samples that no worker gets fewer of, but none at all."""
         self._patience = Patience(config.staleness.patience)
@@ -495,6 +497,7 @@ class WorkerClient:
     def leave(self, num_samples: int = 0) -> None:
         """Say that nothing more will come, and tell of the last samples."""
         self._answers.clear()
+        self.traces.close()
         self.mail.tell_servers(Done(rank=self.rank, num_samples=num_samples))
 
     # --- inside ----------------------------------------------------------------------------------------

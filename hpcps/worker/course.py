@@ -322,6 +322,9 @@ class Course:
             self.client.end_of_data()
             self.client.wait_answered()
             pause(self.client, place, own)
+        if ends and self.config.capacity.probe:
+            self.close_job()
+            raise SystemExit(0)
         if ends:
             self._end_early(place)
 
@@ -339,6 +342,15 @@ class Course:
         """
         order = self.ledger.order
         if order is None:
+            if (
+                self.config.capacity.probe
+                and num_steps >= self.config.capacity.probe_batches
+                and not self.ledger.num_samples
+            ):
+                raise DataError(
+                    f"cannot probe the script: it made {num_steps} steps on batches that it reads by itself, need those"
+                    " of a DistributedLoader, which times them; train by one"
+                )
             if num_steps == 0 and not self.num_epochs:
                 interrupts.leave()
             if num_steps == 0 and self.worker_index == 0:

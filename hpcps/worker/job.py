@@ -128,7 +128,7 @@ class Job:
         given, usual = self.course.checkpoints, CheckpointConfig()
         config = dataclasses.replace(
             given,
-            dir=given.dir or folder,
+            dir="" if self.course.config.capacity.probe else given.dir or folder,
             every=given.every if given.every != usual.every else str(every) or usual.every,
             keep=given.keep if given.keep != usual.keep else keep or usual.keep,
         )

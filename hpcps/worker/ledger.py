@@ -59,6 +59,7 @@ class Ledger:
         self.emulates = device is not None
         self._client = client
         self._events = events
+        self._timeline = client.channel.timeline
         self._device = device
         self._pace = Pace()
         self._observer = Observer(client.channel, num_servers=num_servers)
@@ -74,7 +75,7 @@ class Ledger:
         self._sums: dict[str, float] = {}
         self._weights: dict[str, float] = {}
         self._staleness = 0
-        self._batch_began_s = self._step_ended_s = time.monotonic()
+        self._batch_began_s = self._step_ended_s = self._step_closed_s = time.monotonic()
         self._own = Stopwatch()
         """Of what this worker does by itself since the last gradient."""
         self._lag: Lag | None = None
@@ -214,6 +215,7 @@ class Ledger:
             self._pace.fill(self._batch_began_s, self._device.seconds(self.num_steps + 1, self.batch_work))
         self.pause()
         self._compute_s += self._own.take()
+        self._timeline.add("compute", max(self._batch_began_s, self._step_ended_s))
         if self._lag is not None:
             self._lag.end()
         if self.order is not None:
@@ -288,6 +290,9 @@ class Ledger:
             if self._step["num_samples"]:
                 self._last_step = [self._step[name] for name in STEP_FIELDS]
             self._observer.end_step(self._num_batches)
+            self._timeline.add("step", self._step_closed_s, what=str(self.num_steps))
+            self._step_closed_s = time.monotonic()
+            self._client.traces.after_step(self.num_steps)
         self._stepped, self._num_batches = set(), 0
 
     def _note_compute(self) -> None:

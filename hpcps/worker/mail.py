@@ -10,6 +10,7 @@ from hpcps.comm.channel import Answer, Channel, Control, Parcel, Ticket
 from hpcps.errors import ProtocolError
 from hpcps.plan import Roles
 from hpcps.protocol.control import (
+    AskTrace,
     BarrierLeave,
     ControlMessage,
     DecodeCosts,
@@ -23,9 +24,11 @@ from hpcps.protocol.control import (
     Saved,
     ServerFacts,
     StepDropped,
+    Tick,
 )
 from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
 from hpcps.protocol.costs import KnownTerms
+from hpcps.runtime.tracing import WorkerTraces
 
 __all__ = ["Mail"]
 
@@ -38,6 +41,7 @@ class Mail:
         roles: who serves and who works.
         on_answer: gets every answer at once.
         on_news: told at once of what concerns the data plane.
+        traces: likewise of what concerns them.
     """
 
     def __init__(
@@ -47,11 +51,13 @@ class Mail:
         roles: Roles,
         on_answer: Callable[[Answer], None],
         on_news: Callable[[RouteChange | DecodeCosts | StepDropped], None],
+        traces: WorkerTraces,
     ) -> None:
         self._channel = channel
         self._roles = roles
         self._on_answer = on_answer
         self._on_news = on_news
+        self._traces = traces
         self._orders: dict[tuple[int, int, int], Order] = {}
         self._terms = KnownTerms()
         self._replies: list[str] = []
@@ -135,7 +141,7 @@ class Mail:
             elif isinstance(event, Control):
                 message = decode_control(event.data)
                 check_sender(message, event.source, servers=self._roles.servers, workers=self._roles.workers)
-                self._keep(message)
+                self._keep(message, event.came_s)
 
     def wait_facts(self) -> dict[int, ServerFacts]:
         """Wait until every server has said what it can do; by index of the server."""
@@ -200,7 +206,7 @@ class Mail:
             tickets is not None and all(ticket.done for ticket in tickets)
         )
 
-    def _keep(self, message: ControlMessage) -> None:
+    def _keep(self, message: ControlMessage, came_s: float) -> None:
         if isinstance(message, Order):
             self._orders[message.loader, message.epoch, message.index] = self._terms.fill(message)
         elif isinstance(message, RouteChange | DecodeCosts | StepDropped):
@@ -221,6 +227,10 @@ class Mail:
             self._memories[message.key] = message.body
         elif isinstance(message, ServerFacts):
             self.facts[message.server] = message
+        elif isinstance(message, AskTrace):
+            self._traces.ask(message.trace)
+        elif isinstance(message, Tick):
+            self._traces.on_tick(message, came_s)
         else:
             raise ProtocolError(
                 f"cannot accept {type(message).__name__} on a worker; run the same hpcps on every rank",

@@ -357,7 +357,7 @@ def test_a_launcher_that_vanishes_is_an_error(capsys: pytest.CaptureFixture[str]
 def test_help_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([]) == 0
     out = capsys.readouterr().out
-    assert all(f"  {name}" in out and command.help in out for name, command in COMMANDS.items())
+    assert all(f"  {name}" in out and text in out for name, text in COMMANDS.items())
 
 
 @pytest.mark.parametrize("command", ["run", "launch"])

@@ -13,6 +13,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from tensorboard.util.tensor_util import make_ndarray
+from terminal import terminal
 
 from hpcps.config import LogConfig, RunConfig
 from hpcps.display.choice import open_displays
@@ -156,3 +157,17 @@ def test_a_missing_library_is_told_at_the_start(setting: str, module: str, monke
 def test_what_is_no_port_is_refused(address: str) -> None:
     with pytest.raises(ConfigError, match="cannot accept log.prometheus: got .*, need PORT or HOST:PORT"):
         LogConfig(prometheus=address)
+
+
+def test_half_a_line_of_the_script_outlives_the_live_one(tmp_path: Path) -> None:
+    code = """
+from hpcps.display.console import Console
+console = Console(is_live=True)
+for number in range(9):
+    print("evaluates ...", end="", flush=True)
+    console.show(f"epoch {number}, 1 samples/s; warming up")
+    print(number, flush=True)"""
+    with terminal([sys.executable, "-c", code], tmp_path, rows=6) as seen:
+        assert seen.finish() == 0
+    own = [f"evaluates ...{number}" for number in range(5, 9)]
+    assert seen.rows == [*own, "hpcps: epoch 8, 1 samples/s; warming up", ""]

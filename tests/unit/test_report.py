@@ -16,7 +16,7 @@ import pytest
 from hpcps.cluster import HostLink
 from hpcps.config import EmulateConfig, RunConfig
 from hpcps.errors import ConfigError, DataError
-from hpcps.events import EVENT_VERSION, Event, RunEvent, StepEvent
+from hpcps.events import EVENT_VERSION, Event, RunEvent, Span, StepEvent
 from hpcps.report.events import read_run
 from hpcps.report.summary import (
     efficiency,
@@ -86,7 +86,7 @@ def test_what_is_written_is_read(tmp_path: Path) -> None:
     """Whatever the writer writes, the reader has: an event of each kind, as one that is written says it."""
     samples = {
         int: EVENT_VERSION, float: 0.5, float | None: None, str: "why", tuple[int, ...]: (1, 2),
-        tuple[float, ...]: (0.5, 2.0),
+        tuple[float, ...]: (0.5, 2.0), tuple[Span, ...]: (Span("push", 1.0, 2.0, "", 8),), dict[int, float]: {1: 0.5},
         tuple[tuple[int, ...], ...]: ((1, 2), (3,)), tuple[tuple[int, int], ...]: ((0, 1),),
         Mapping[str, float | None]: {"auc": 0.5, "loss": None}, dict[str, float]: {"fp16": 0.5},
         dict[str, int]: {"fp16": 2}, tuple[str, ...]: ("a", "b"),

@@ -11,7 +11,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from made_runs import made_run, save
+from made_runs import made_run, recorded, save
+from pictures import BROWSER, shoot
 
 from hpcps.cli.main import main
 
@@ -85,3 +86,22 @@ def test_two_hundred_ranks_are_drawn_as_bands(tmp_path: Path) -> None:
     page = (folder / "report.html").read_text()
     assert "all 199" in page and "middle half" in page
     assert len(page) < 1_000_000
+
+
+@pytest.mark.skipif(not BROWSER, reason="no Chromium in PATH")
+def test_a_browser_finds_no_fault_and_no_text_over_another(tmp_path: Path) -> None:
+    page = tmp_path / "page.html"
+    assert (
+        main(["report", *(str(recorded(kind, tmp_path / kind)) for kind in ("groups", "server")), f"--out={page}"]) == 0
+    )
+    page.write_text(page.read_text() + OVERLAPS)
+    [said] = shoot(page, tmp_path / "page.png", height=600)
+    assert '"overlaps: []"' in said
+
+
+OVERLAPS = """<script>
+const texts = [...document.querySelectorAll("text, h1, h2, p, dt, dd")].map(e => [e, e.getBoundingClientRect()]);
+const meet = (a, b) => a.left < b.right - 1 && b.left < a.right - 1 && a.top < b.bottom - 1 && b.top < a.bottom - 1;
+const over = texts.filter(([one, a]) => texts.some(([other, b]) => one !== other && meet(a, b)));
+console.log(`overlaps: [${over.map(([each]) => each.textContent)}]`);
+</script>"""

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import dataclasses
+import re
 from pathlib import Path
 
 import msgspec
 import pytest
-from made_runs import made_run
+from made_runs import made_run, recorded
 
 from hpcps.cluster import HostLink
 from hpcps.errors import DataError
 from hpcps.events import NetworkEvent
-from hpcps.report.events import RunEvents
+from hpcps.report.events import RunEvents, read_run
 from hpcps.report.summary import judge
 
 FAST = 1e9
@@ -75,6 +76,24 @@ def test_the_verdict(run: RunEvents, kind: str, said: str) -> None:
     assert verdict.findings[0].kind == kind
     assert 0 < verdict.reached_frac <= 1
     assert verdict.described()["verdict"] == str(verdict)
+
+
+RECORDED = {
+    "balanced": r"balanced: 9\d% of what this cluster can do",
+    "shares": r"waiting for rank [34], .* --heterogeneous gives each its share and makes steps up to 1.7\d times",
+    "throttled": r"rank 1 takes (2.9|3.0|3.1) times as long",
+    "server": r"for server 1, which works \d+% of the time: add one",
+    "link": r"for rank 3's link: eth0 of hpcps-4 at 9\S+ Mb/s, .* others have",
+    "interface": r"for the links: eth0 of hpcps-\d at 9\S+ Mb/s, ib0 is not used",
+    "groups": r"7 groups send it the whole model each: form larger groups",
+    "model": r"the model is too small to gain",
+}
+
+
+@pytest.mark.parametrize(("kind", "said"), RECORDED.items(), ids=list(RECORDED))
+def test_the_verdict_of_a_real_run(kind: str, said: str, tmp_path: Path) -> None:
+    verdict = judge(read_run(recorded(kind, tmp_path)))
+    assert verdict.findings[0].kind == kind and re.search(said, str(verdict)), verdict
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,94 @@
+"""``hpcps probe``: run the warm-up of a script and no more; print and save what the cluster can do with it.
+
+By hand it starts the ranks as ``hpcps launch`` does; under mpirun or srun it is one of them. The script leaves its
+loop by ``SystemExit``, so what follows there is not run. No checkpoint is read or written.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from hpcps.cli import run
+from hpcps.cli.launch import start_ranks
+from hpcps.cli.options import add_flags, read_request
+from hpcps.cli.output import write_private
+from hpcps.errors import DataError
+
+__all__ = ["main", "make_parser"]
+
+_USUAL = ("--log-dir=hpcps-probe", "--set=capacity.warmup_steps=40")
+"""Unless flags say otherwise; never the folder that a file of settings gives the real run."""
+_ALWAYS = (
+    "--set=capacity.probe=on", "--set=capacity.follow=off", "--capacity-prior=", "--heterogeneous=on",
+    "--sync-mode=sync", "--checkpoint-dir=", "--survive=off", "--tensorboard=", "--prometheus=",
+)  # fmt: skip
+"""So the command line of a real run can be probed as it is."""
+
+
+def make_parser() -> argparse.ArgumentParser:
+    """The parser of this command's flags."""
+    parser = argparse.ArgumentParser(
+        prog="hpcps probe",
+        usage="hpcps probe [flags] script.py [arguments]",
+        description="Train some forty batches, in sync mode; print speeds, links and memory, and save them as"
+        " profile.json in --log-dir, by default hpcps-probe. Alone, on ranks that it starts, or under mpirun or srun.",
+        epilog="Flags are those of hpcps launch. Checkpoints are neither read nor written.",
+        allow_abbrev=False,
+    )
+    parser.add_argument("-n", "--num-ranks", metavar="N", help="ranks to start; else those of both roles, or Slurm's")
+    parser.add_argument("--launcher", choices=("srun", "mpirun"), help="else srun where it can start this MPI's ranks")
+    add_flags(parser)
+    return parser
+
+
+def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> int:
+    """Run the command; returns the job's exit code.
+
+    Raises:
+        HpcpsError: the command line is wrong, or the script trains too little to be measured.
+    """
+    from hpcps.launch.environment import launcher_hint
+    from hpcps.launch.slurm import components
+
+    hint = launcher_hint(environ)
+    is_rank = hint is not None and hint.size != 1
+    with run.told_once(is_rank=is_rank):
+        request = read_request(make_parser(), arguments, environ)
+        flags = [*_USUAL, *request.flags, *_ALWAYS]
+        config = read_request(make_parser(), flags, environ).resolved.config
+        if request.show_config:
+            return run.main(flags, environ)
+        run.check_program(request.program, "hpcps probe")
+    wants_ranks = (
+        config.worker_num or config.worker_endpoints or sum(each.num_tasks for each in components(environ)) > 1
+    )
+    if not is_rank and (request.num_ranks > 1 or (wants_ranks and not request.num_ranks)):
+        return start_ranks("probe", request, environ)
+    folder, began_s = Path(config.log.dir).absolute(), time.time()
+    try:
+        run.main([*flags, f"--log-dir={folder}", "--", *request.program], environ)
+    except SystemExit as end:
+        if end.code:
+            raise
+    if not (is_rank and hint is not None and hint.rank):
+        _tell(folder, began_s=began_s)
+    return 0
+
+
+def _tell(folder: Path, *, began_s: float) -> None:
+    from hpcps.report.events import read_run
+    from hpcps.report.profile import make_profile
+
+    events = read_run(folder) if any(folder.glob("events-r*.jsonl")) else None
+    if events is None or events.runs[0].began_s < began_s:
+        raise DataError(
+            "cannot probe the script: it began no job, need one that trains; write with hpcps.init() as job:"
+        )
+    profile, path = make_profile(events), folder / "profile.json"
+    print(profile)
+    write_private(path, profile.as_json(), flag="--log-dir")
+    print(f"\nprofile: {path}; with that file as --capacity-prior the same ranks begin balanced")

@@ -1,0 +1,48 @@
+"""``hpcps top``: a run as it is now, in a terminal. Reads events, so it runs wherever the folder can be seen."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from hpcps.errors import NotBuiltError
+
+__all__ = ["main", "make_parser"]
+
+
+def make_parser() -> argparse.ArgumentParser:
+    """The parser of this command's words."""
+    parser = argparse.ArgumentParser(
+        prog="hpcps top",
+        description="Watch a run, or look at one that is over: the verdict, the servers, and a row a worker.",
+        epilog="Keys: arrows and pages scroll, s sorts, q quits.",
+        allow_abbrev=False,
+    )
+    parser.add_argument("run", metavar="RUN", type=Path, help="folder of logs and events")
+    parser.add_argument("--once", action="store_true", help="print it and end, as without a terminal")
+    return parser
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run the command.
+
+    Raises:
+        HpcpsError: the run cannot be read, or textual is not installed.
+    """
+    options = make_parser().parse_args(arguments)
+    from hpcps.report.events import RunReader
+
+    try:
+        from hpcps.report.top import Top, as_text, look
+    except ImportError as error:
+        raise NotBuiltError(f"cannot show a run: {error}, need textual; run pip install textual") from error
+    reader = RunReader(options.run)
+    view = look(reader)
+    if options.once or not (sys.stdout.isatty() and sys.stdin.isatty()):
+        print(as_text(view).encode(sys.stdout.encoding, "replace").decode(sys.stdout.encoding))
+        return 0
+    top = Top(reader, view)
+    top.run(mouse=False)
+    return top.return_code or 0
