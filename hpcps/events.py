@@ -56,6 +56,8 @@ TRACE_REQUEST = "trace-wanted"
 """A file of this name in its folder asks a running job for a trace."""
 SPAN_KINDS = ("step", "compute", "reduce", "push", "apply", "answer", "share", "wait")
 """In the order of a step."""
+_MOST_NAMED = 16
+"""Ranks that a sentence lists."""
 
 
 def _name(kind: str) -> str:
@@ -323,6 +325,8 @@ class SharesEvent(Event, frozen=True, kw_only=True):
 
     def __str__(self) -> str:
         told = ", ".join(f"rank {rank} {count}" for rank, count in zip(self.workers, self.counts, strict=True))
+        if len(self.workers) > _MOST_NAMED:
+            told = f"{min(self.counts)} to {max(self.counts)} for {len(self.workers)} workers"
         return f"samples of a batch {'stay' if 'kept' in self.reason else 'are now'} {told}: {self.reason}"
 
 
@@ -380,6 +384,8 @@ class GroupingEvent(Event, frozen=True, kw_only=True):
 
     def __str__(self) -> str:
         groups = "; ".join(", ".join(map(str, group)) for group in self.groups)
+        if sum(sizes := list(map(len, self.groups))) > _MOST_NAMED:
+            groups = f"{len(sizes)}, the largest of {max(sizes)}"
         return f"groups of workers are now {groups}: {self.reason}"
 
 

@@ -29,7 +29,7 @@ Line = tuple[Numbers, Numbers]
 MOST_LINES = 8
 NUM_BINS = 120
 """Points of a line over time."""
-DARK, MIDDLE, LIGHT = "#0b3c5d", "#5b8db3", "#cddbe6"
+DARK, MIDDLE, LIGHT = "#0b3c5d", "#5b8db3", "#b9cbda"
 COLOURS = ("#000000", "#0072b2", "#d55e00", "#009e73", "#cc79a7", "#56b4e9", "#e69f00", "#8c8c8c")
 """Okabe and Ito's, for all kinds of colour vision."""
 DASHES = ("-", "--", ":", "-.", (0, (9, 2)), (0, (5, 1.5, 1, 1.5, 1, 1.5)), (0, (2, 3)), (0, (9, 2, 3, 2)))
@@ -85,7 +85,8 @@ def draw(drawing: Drawing, runs: Sequence[Judged]) -> str:
         low, high = min(axes.dataLim.y0 for axes in panels), max(axes.dataLim.y1 for axes in panels)
         for axes, judged, has_data in zip(panels, runs, drawn, strict=True):
             axes.spines[["top", "right"]].set_visible(False)
-            axes.xaxis.set_major_locator(MaxNLocator(8, steps=[1, 2, 5, 10], integer=axes.get_xlabel() == "rank"))
+            has_bars = bool(axes.containers)
+            axes.xaxis.set_major_locator(MaxNLocator(8, steps=[1, 2, 5, 10], integer=has_bars, min_n_ticks=1))
             axes.set_ylim(1.05 * min(0, low), 1.05 * max(high, drawing.least_top) if low or high else 1)
             axes.label_outer()
             if len(runs) > 1:
@@ -93,11 +94,15 @@ def draw(drawing: Drawing, runs: Sequence[Judged]) -> str:
             if not has_data:
                 axes.text(0.5, 0.5, "no data", transform=axes.transAxes, ha="center")
                 axes.set_axis_off()
-            elif len(axes.get_legend_handles_labels()[0]) > 1:
+            elif len(_labels(axes)) > 1 and (axes is panels[-1] or _labels(axes) != _labels(panels[-1])):
                 axes.legend(loc="center left", bbox_to_anchor=(1.0, 0.5), frameon=False, fontsize=8)
         text = io.StringIO()
         figure.savefig(text, format="svg", metadata={"Date": None, "Creator": None})
     return text.getvalue().partition("<svg")[1] + text.getvalue().partition("<svg")[2]
+
+
+def _labels(axes: Axes) -> list[str]:
+    return axes.get_legend_handles_labels()[1]
 
 
 def _lines(axes: Axes, judged: Judged, lines: Mapping[str, Line], *, label: str) -> bool:
@@ -105,10 +110,10 @@ def _lines(axes: Axes, judged: Judged, lines: Mapping[str, Line], *, label: str)
     lines = {name: _binned(*line) for name, line in lines.items() if len(line[0])}
     if not lines:
         return False
-    began_s = judged.began_s
+    began_s, seconds = judged.began_s, judged.run.last_s - judged.began_s
     first_s, last_s = min(line[0][0] for line in lines.values()), max(line[0][-1] for line in lines.values())
     units = ((3600.0, "hours"), (60.0, "minutes"), (1.0, "seconds"))
-    unit_s, unit = next((each for each in units if last_s - began_s > 3 * each[0]), units[-1])
+    unit_s, unit = next((each for each in units if seconds > 3 * each[0]), units[-1])
     if len(lines) <= MOST_LINES:
         for index, (name, (times, values)) in enumerate(lines.items()):
             (line,) = axes.plot((times - began_s) / unit_s, values, label=name)
@@ -121,6 +126,7 @@ def _lines(axes: Axes, judged: Judged, lines: Mapping[str, Line], *, label: str)
         axes.fill_between(times, low, high, color=LIGHT, label=f"all {len(lines)}")
         axes.fill_between(times, quarter, upper, color=MIDDLE, label="middle half")
         axes.plot(times, middle, color="black", label="median")
+    axes.set_xlim(0, 1.02 * seconds / unit_s)
     axes.set_xlabel(f"{unit} since the start")
     axes.set_ylabel(label, parse_math=False)
     return True
@@ -142,6 +148,7 @@ def _step_times(axes: Axes, judged: Judged) -> bool:
     width = 0.7 if len(ranks) <= 40 else 1.0
     axes.bar(ranks, compute_ms, width=width, color=DARK, label="computes")
     axes.bar(ranks, rest_ms, width=width, bottom=compute_ms, color=LIGHT, label="waits for others")
+    axes.set_xlim(ranks[0] - 0.9, ranks[-1] + 0.9)
     axes.set_xlabel("rank")
     axes.set_ylabel("milliseconds of a median step")
     return True
@@ -174,8 +181,9 @@ def _shares(axes: Axes, judged: Judged) -> bool:
     lines = {}
     for rank, steps in judged.run.by_rank().items():
         times, counts = _binned(steps.t_s, steps.num_samples)
-        around = np.lib.stride_tricks.sliding_window_view(np.pad(counts, 2, mode="reflect"), 5)
-        lines[f"rank {rank}"] = times, np.median(around, axis=1)  # the last batch of an epoch is a smaller one
+        # the last batch of an epoch is a smaller one, and the warm-up takes two sizes in turns
+        around = np.lib.stride_tricks.sliding_window_view(np.pad(counts, (2, 1), mode="reflect"), 4)
+        lines[f"rank {rank}"] = times, np.median(around, axis=1)
     return _lines(axes, judged, lines, label="samples of a step")
 
 
@@ -196,9 +204,11 @@ def _staleness(axes: Axes, judged: Judged) -> bool:
     late = judged.run.steps.staleness
     if not late.any():
         return False
-    counts = np.bincount(np.minimum(late, 20).astype(int))
-    axes.bar(range(len(counts)), 100 * counts / len(late), color=DARK)
-    axes.set_xlabel("versions behind (20: or more)")
+    most = max(20, int(np.percentile(late, 99)))
+    width = -(-most // 40)
+    counts = np.bincount(np.minimum(late, most).astype(int) // width)
+    axes.bar(width * np.arange(len(counts)), 100 * counts / len(late), width=0.8 * width, color=DARK)
+    axes.set_xlabel("versions behind" + (" (the last bar: or more)" if late.max() > most else ""))
     axes.set_ylabel("percent of steps")
     return True
 

@@ -14,8 +14,8 @@ from hpcps.units import format_seconds
 
 __all__ = ["compare", "make_page", "make_text"]
 
-MOST_DECISIONS = 100
-"""Newest ones that the page lists."""
+MOST_DECISIONS = 25
+"""Newest ones of each kind that the page lists."""
 MOST_ROWS = 16
 """Workers that the text lists."""
 
@@ -27,7 +27,7 @@ h1{font-size:1rem;font-weight:600;color:#52606d;margin:0}h2{font-size:1.15rem;ma
 .verdict{font-size:1.55rem;line-height:1.3;font-weight:600;margin:.3rem 0 .6rem}
 section .verdict::first-letter{text-transform:uppercase}
 p.note{color:#52606d;margin:.1rem 0 .6rem}ul{padding-left:1.2rem}
-dl{display:flex;gap:.8rem 1.5rem;flex-wrap:wrap;margin:1rem 0}
+dl{display:flex;gap:.8rem 1.2rem;flex-wrap:wrap;margin:1rem 0}
 dt{color:#52606d;font-size:.85rem}dd{margin:0;font-size:1.25rem}
 svg{display:block;width:100%;height:auto}
 table{border-collapse:collapse;font-size:.87rem;width:100%}td{border-top:1px solid #e4e8ec;padding:.3rem 1rem .3rem 0;
@@ -36,10 +36,10 @@ vertical-align:top;overflow-wrap:anywhere}td:first-child{white-space:nowrap;font
 
 
 def compare(runs: Sequence[Judged]) -> str:
-    """How much faster the first of two runs was; empty for one."""
+    """How much faster the balanced one of two runs was, or else the first; empty for one."""
     if len(runs) < 2:
         return ""
-    first, second = runs
+    first, second = runs = sorted(runs, key=lambda judged: not judged.run.runs[0].config.heterogeneous)
     gain = first.verdict.samples_per_s / second.verdict.samples_per_s
     text = f"{first.name} is {gain:.2f} times as fast as {second.name}"
     balanced, equal = (judged.run.runs[0].config.heterogeneous for judged in runs)
@@ -55,7 +55,7 @@ def _numbers(judged: Judged) -> dict[str, str]:
     return {
         "samples/s": f"{verdict.samples_per_s:,.0f}",
         "of the possible speed": f"{verdict.reached_frac:.0%}",
-        "S* of these workers": f"{verdict.s_star:.2f}",
+        "S*": f"{verdict.s_star:.2f}",
         "workers": str(len(verdict.workers)),
         "time": format_seconds(run.steps.t_s.max() - judged.began_s),
     }
@@ -96,7 +96,7 @@ def make_page(runs: Sequence[Judged]) -> str:
     for judged in runs:
         first, *others = judged.verdict.findings
         name = f"<h1>{escape(judged.name)}</h1>" if len(runs) > 1 else ""
-        remedy = f"<p>{escape(first.remedy[:1].upper() + first.remedy[1:])}.</p>" if first.remedy else ""
+        remedy = f"<p>What to do: {escape(first.remedy)}</p>" if first.remedy else ""
         also = "".join(f"<li>{escape(str(each))}</li>" for each in others)
         numbers = "".join(
             f"<div><dt>{escape(key)}</dt><dd>{value}</dd></div>" for key, value in _numbers(judged).items()
@@ -119,11 +119,13 @@ def _decisions(judged: Judged, whose: str) -> str:
     events = judged.run.decisions
     if not events:
         return ""
-    left = len(events) - MOST_DECISIONS
-    note = f"The newest {MOST_DECISIONS}; the event files have {left} more." if left > 0 else "Each with its reason."
+    kinds = ([each for each in events if type(each) is kind] for kind in dict.fromkeys(map(type, events)))
+    shown = sorted((each for kind in kinds for each in kind[-MOST_DECISIONS:]), key=lambda each: each.t_s)
+    left = len(events) - len(shown)
+    note = f"The newest of each kind; the event files have {left} more." if left else "Each with its reason."
     rows = "".join(
         f"<tr><td>{format_seconds(max(0.0, event.t_s - judged.began_s))}</td>"
         f"<td>{html.escape(textwrap.shorten(str(event), 400))}</td></tr>"
-        for event in events[-MOST_DECISIONS:]
+        for event in shown
     )
     return f'<h2>Decisions{html.escape(whose)}</h2><p class="note">{note}</p><table>{rows}</table>'

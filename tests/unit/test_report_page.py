@@ -85,6 +85,7 @@ def test_two_hundred_ranks_are_drawn_as_bands(tmp_path: Path) -> None:
     assert main(["report", str(folder)]) == 0
     page = (folder / "report.html").read_text()
     assert "all 199" in page and "middle half" in page
+    assert "50 to 149 for 199 workers: speeds as measured" in page
     assert len(page) < 1_000_000
 
 
