@@ -19,11 +19,12 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeGuard
+from typing import TYPE_CHECKING, TypeGuard
 
 from hpcps import native
 from hpcps.cluster import Cluster, Host, RankPlace
@@ -156,27 +157,53 @@ def start(
     if world.size == 1:
         _clear_lifeline()
         return _start_alone(config, rules_on=rules_on, device=device)
-    cluster = _cluster(world.ranks)
-    decision = PlaceRoles(
-        config.server_num,
-        config.worker_num,
-        server_endpoints=config.server_endpoints,
-        worker_endpoints=config.worker_endpoints,
-    ).decide(cluster)
-    roles = decision.roles
-    check_emulation(config.emulate, roles)
-    role = "server" if roles.is_server(world.rank) else "worker"
-    facts = world.ranks[world.rank]
-    folder = run_dir(config.log.dir, world_size=world.size)
-    set_aside(folder, rank=world.rank, world_size=world.size)
-    open_logs(folder, rank=world.rank, world_size=world.size, host=facts.host, role=role, level=config.log.level)
-    displays = open_displays(config.log, is_alone=False) if world.rank == roles.servers[0] else []
+    member = _join_job(world, config)
+    _set_threads(world, use_threads)
+    number = _device_number(world, member.roles)
+    if not member.roles.is_server(world.rank):
+        return _work(member, config, device=device(number or 0))
+    _serve(member, config, make_rule=rules_on("cpu" if number is None else device(number)))
+    if config.capacity.probe:  # as the workers do
+        raise SystemExit(0)
+    return None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Member:
+    """What a rank of either role has once all are connected; ``address`` is that of the first server's watch."""
+
+    world: World
+    roles: Roles
+    channel: Channel
+    events: EventLog
+    progress: ProgressMeter
+    watch: Watch
+    address: str
+
+    def memory(self) -> int:
+        """This rank's part of what its host has left for those of its role."""
+        rank, ranks = self.world.rank, self.world.ranks
+        alike = self.roles.servers if self.roles.is_server(rank) else self.roles.workers
+        return free_memory(parts=sum(ranks[each].host == ranks[rank].host for each in alike))
+
+
+def _join_job(world: World, config: RunConfig) -> _Member:
+    """Find this rank's role, open its files and its channel. Collective: all ranks."""
     from hpcps.comm.start import open_channel
     from hpcps.comm.world import gather_texts
 
-    watch = Watch(world.rank, _names(world, roles), hosts=[each.host for each in world.ranks], first=roles.servers[0])
-    address = gather_texts(world.control, watch.address)[roles.servers[0]]
     global _channel, _has_begun
+    endpoints = {"server_endpoints": config.server_endpoints, "worker_endpoints": config.worker_endpoints}
+    decision = PlaceRoles(config.server_num, config.worker_num, **endpoints).decide(_cluster(world.ranks))
+    roles, rank, hosts = decision.roles, world.rank, tuple(each.host for each in world.ranks)
+    check_emulation(config.emulate, roles)
+    role = "server" if roles.is_server(rank) else "worker"
+    folder = run_dir(config.log.dir, world_size=world.size)
+    set_aside(folder, rank=rank, world_size=world.size)
+    open_logs(folder, rank=rank, world_size=world.size, host=hosts[rank], role=role, level=config.log.level)
+    displays = open_displays(config.log, is_alone=False) if rank == roles.servers[0] else []
+    watch = Watch(rank, _names(world, roles), hosts=hosts, first=roles.servers[0])
+    address = gather_texts(world.control, watch.address)[roles.servers[0]]
     _has_begun = True
     _channel = channel = open_channel(
         world,
@@ -186,90 +213,77 @@ def start(
         survives=config.survive,
         is_probe=config.capacity.probe,
     )
-    _set_lifeline(channel.rank, channel.abort)
-    events = EventLog(folder, rank=world.rank)
-    trace_on_signal(events.folder)
-    began_s = world.ranks[0].began_s
-    events.write(
-        RunEvent(
-            began_s=began_s,
-            role=role,
-            host=facts.host,
-            world_size=world.size,
-            config=config,
-            ports_bytes_per_s=port_rates(),
-        )
-    )
+    _set_lifeline(rank, channel.abort)
+    events = _open_events(folder, config, rank=rank, role=role, hosts=hosts, began_s=world.ranks[0].began_s)
     progress = ProgressMeter(config, events, displays=displays)
-    numbers = f"{world.size} ranks on {len(cluster.hosts)} hosts, servers {roles.servers}, workers {roles.workers}"
+    numbers = f"{world.size} ranks on {len(set(hosts))} hosts, servers {roles.servers}, workers {roles.workers}"
     logger.info("%s (%s), %s", numbers, decision.reason, world.library)
     logger.info("to the first server: %s", "; ".join(map(str, channel.links)))
     if config.sync_mode != "sync" and not config.heterogeneous:
         logger.info("parts of a batch are equal, so the slowest worker sets the pace; --heterogeneous follows speeds")
-    if world.rank == roles.servers[0]:
-        network = NetworkEvent(links=tuple(channel.links), hosts=tuple(each.host for each in world.ranks))
+    if rank == roles.servers[0]:
+        network = NetworkEvent(links=channel.links, hosts=hosts)
         events.write(network)
         progress.evidence.note(network)
-    _set_threads(world, use_threads)
-    number = _device_number(world, roles)
-    alike = roles.servers if role == "server" else roles.workers
-    memory = partial(free_memory, parts=sum(world.ranks[rank].host == facts.host for rank in alike))
-    who, copied = "the job" if config.survive else "the same command", config.checkpoint.replicas > 0
-    if role == "server":
-        hosts = [world.ranks[rank].host for rank in roles.servers]
-        if world.rank == roles.servers[0]:
-            config = _with_time_limit(config)
-            if config.checkpoint.replicas >= len(set(hosts)):
-                logger.warning(
-                    "%d other hosts keep a copy of each server's state, not %d: servers are on %d in all",
-                    len(set(hosts)) - 1,
-                    config.checkpoint.replicas,
-                    len(set(hosts)),
-                )
+    return _Member(
+        world=world, roles=roles, channel=channel, events=events, progress=progress, watch=watch, address=address
+    )
+
+
+def _open_events(
+    folder: Path | None, config: RunConfig, *, rank: int, role: str, hosts: Sequence[str], began_s: float
+) -> EventLog:
+    events, host, ports = EventLog(folder, rank=rank), hosts[rank], port_rates()
+    events.write(
+        RunEvent(began_s=began_s, role=role, host=host, world_size=len(hosts), config=config, ports_bytes_per_s=ports)
+    )
+    trace_on_signal(events.folder)
+    return events
+
+
+def _serve(member: _Member, config: RunConfig, *, make_rule: MakeRule) -> None:
+    """Serve until the job is over."""
+    hosts = [member.world.ranks[rank].host for rank in member.roles.servers]
+    if member.world.rank == member.roles.servers[0]:
+        config = _with_time_limit(config)
+        if config.checkpoint.replicas >= len(set(hosts)):
+            logger.warning(
+                "%d other hosts keep a copy of each server's state, not %d: servers are on %d in all",
+                len(set(hosts)) - 1,
+                config.checkpoint.replicas,
+                len(set(hosts)),
+            )
+    with contextlib.closing(member.events), contextlib.closing(member.progress):
         server = ServerLoop(
-            channel,
+            member.channel,
             config,
-            roles=roles,
-            make_rule=rules_on("cpu" if number is None else device(number)),
-            events=events,
+            roles=member.roles,
+            make_rule=make_rule,
+            events=member.events,
             hosts=hosts,
-            memory=memory,
-            progress=progress,
+            memory=member.memory,
+            progress=member.progress,
         )
         _join_watch(
-            watch,
-            address,
-            channel,
-            config,
-            serves=True,
-            waits_for=lambda: "" if server.saves else "work",
-            goes_on=lambda: goes_on(server.checkpoints, who=who, copied=copied),
+            member, config, waits_for=lambda: "" if server.saves else "work", saves_to=lambda: server.checkpoints
         )
-        with contextlib.closing(events), contextlib.closing(progress):
-            server.serve()
-            events.end()
-        _leave(channel)
-        if config.capacity.probe:  # as the workers do
-            raise SystemExit(0)
-        return None
-    client = WorkerClient(channel, config, roles=roles, events=events, memory=memory)
-    name = device(number or 0)
-    course = Course(client, config, roles=roles, events=events)
-    _join_watch(
-        watch,
-        address,
-        channel,
-        config,
-        serves=False,
-        waits_for=lambda: channel.waits_for,
-        goes_on=lambda: goes_on(course.checkpoints.dir, who=who, copied=copied),
-    )
+        server.serve()
+        member.events.end()
+    _leave(member.channel)
+
+
+def _work(member: _Member, config: RunConfig, *, device: str) -> Job:
+    """The job, for the script."""
+    channel, events = member.channel, member.events
+    client = WorkerClient(channel, config, roles=member.roles, events=events, memory=member.memory)
+    course = Course(client, config, roles=member.roles, events=events)
+    _join_watch(member, config, waits_for=lambda: channel.waits_for, saves_to=lambda: course.checkpoints.dir)
 
     def close() -> None:
         events.end()
         _leave(channel)
 
-    return _begun(Job(course, events=events, device=name, close=close, abort=_take_down))
+    return _begun(Job(course, events=events, device=device, close=close, abort=_take_down))
 
 
 def _join_world(hint: LauncherHint, *, gpus: tuple[str, ...], versions: str, settings: Mapping[str, str]) -> World:
@@ -335,22 +349,27 @@ def _names(world: World, roles: Roles) -> list[str]:
     return [f"{kinds[rank]} (rank {rank} on {facts.host})" for rank, facts in enumerate(world.ranks)]
 
 
-def _join_watch(watch: Watch, address: str, channel: Channel, config: RunConfig, **job: Any) -> None:
+def _join_watch(
+    member: _Member, config: RunConfig, *, waits_for: Callable[[], str], saves_to: Callable[[], str]
+) -> None:
     """Let ranks hear of each other's deaths, and end what stands still; without it each wait has a deadline alone."""
     global _watch
+    channel, who = member.channel, "the job" if config.survive else "the same command"
     watched = Watched(
         deadline_s=config.comm.deadline_s,
         silence_s=config.comm.silence_s,
         end=partial(_end_job, channel),
         begin_anew=channel.lose if config.survive else None,
-        **job,
+        serves=member.roles.is_server(channel.rank),
+        waits_for=waits_for,
+        goes_on=lambda: goes_on(saves_to(), who=who, copied=config.checkpoint.replicas > 0),
     )
     try:
-        watch.join(address, watched)
+        member.watch.join(member.address, watched)
     except OSError as error:
         logger.warning("the first server cannot be reached by TCP (%s), so deaths and hangs are found late", error)
         return
-    _watch, channel.deadline_s = watch, math.inf
+    _watch, channel.deadline_s = member.watch, math.inf
 
 
 def _end_job(channel: Channel, lost_rank: bool) -> None:
@@ -415,9 +434,7 @@ def _start_alone(config: RunConfig, *, rules_on: Callable[[str], MakeRule], devi
     num_tasks = sum(part.num_tasks for part in components(os.environ))
     if num_tasks > 1 and launcher_hint(os.environ) is None:
         logger.warning("one process trains, the Slurm job has %d tasks: start by srun or hpcps launch", num_tasks)
-    events = EventLog(folder, rank=0)
-    trace_on_signal(events.folder)
-    events.write(RunEvent(began_s=time.time(), role="worker", host=platform.node(), world_size=1, config=config))
+    events = _open_events(folder, config, rank=0, role="worker", hosts=[platform.node()], began_s=time.time())
     hub = Hub(shared_memory=True)
     server_end = LoopbackChannel(hub, 0, serves=True, deadline_s=config.comm.deadline_s)
     worker_end = LoopbackChannel(hub, 0, serves=False, deadline_s=config.comm.deadline_s)
