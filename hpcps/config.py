@@ -17,6 +17,7 @@ from hpcps.units import MiB
 
 __all__ = [
     "REQUEUE",
+    "USUAL_DIR",
     "CapacityConfig",
     "CheckpointConfig",
     "CommConfig",
@@ -84,7 +85,7 @@ class CapacityConfig:
         _need(all(v > 0 for v in self.prior), "capacity.prior", self.prior, "positive speeds", "write 3:2:1:1")
 
     @property
-    def probe_batches(self) -> int:
+    def settle_steps(self) -> int:
         """Those that the first fit needs."""
         return self.drop_steps + self.warmup_steps
 
@@ -475,6 +476,8 @@ class CheckpointConfig:
         return _seconds(self.time_limit)
 
 
+USUAL_DIR = "hpcps-run"
+"""Of logs and events, where ``log.dir`` is empty."""
 REQUEUE = 85
 """Exit code of a job that was saved to go on later."""
 

@@ -30,7 +30,7 @@ from hpcps import native
 from hpcps.cluster import Cluster, Host, RankPlace
 from hpcps.comm.channel import Channel
 from hpcps.comm.loopback import Hub, LoopbackChannel
-from hpcps.config import RunConfig
+from hpcps.config import USUAL_DIR, RunConfig
 from hpcps.display.choice import open_displays
 from hpcps.errors import ConfigError, HpcpsError, LaunchError, RankLost
 from hpcps.events import NetworkEvent, RunEvent
@@ -54,7 +54,7 @@ from hpcps.launch.threads import share_of_cores, why_few_cores
 from hpcps.plan import Roles
 from hpcps.policy.placement import PlaceRoles, spread_devices
 from hpcps.runtime.emulation import check_emulation
-from hpcps.runtime.logs import USUAL_DIR, open_logs, run_dir, set_aside
+from hpcps.runtime.logs import open_logs, run_dir, set_aside
 from hpcps.runtime.memory import free_memory
 from hpcps.runtime.metrics import EventLog
 from hpcps.runtime.tracing import trace_on_signal
@@ -201,7 +201,7 @@ def _join_job(world: World, config: RunConfig) -> _Member:
     folder = run_dir(config.log.dir, world_size=world.size)
     set_aside(folder, rank=rank, world_size=world.size)
     open_logs(folder, rank=rank, world_size=world.size, host=hosts[rank], role=role, level=config.log.level)
-    displays = open_displays(config.log, is_alone=False) if rank == roles.servers[0] else []
+    displays = open_displays(config.log, is_alone=False, goes_on=_begins_again()) if rank == roles.servers[0] else []
     watch = Watch(rank, _names(world, roles), hosts=hosts, first=roles.servers[0])
     address = gather_texts(world.control, watch.address)[roles.servers[0]]
     _has_begun = True
@@ -228,6 +228,11 @@ def _join_job(world: World, config: RunConfig) -> _Member:
     return _Member(
         world=world, roles=roles, channel=channel, events=events, progress=progress, watch=watch, address=address
     )
+
+
+def _begins_again() -> bool:
+    """True after a death, and in a job that Slurm has requeued."""
+    return _num_lives > 1 or os.environ.get("SLURM_RESTART_COUNT", "0") != "0"
 
 
 def _open_events(
@@ -428,7 +433,7 @@ def _start_alone(config: RunConfig, *, rules_on: Callable[[str], MakeRule], devi
     roles = PlaceRoles(config.server_num, config.worker_num).decide(cluster).roles
     check_emulation(config.emulate, roles)
     folder = run_dir(config.log.dir or (USUAL_DIR if config.log.trace_at else ""), world_size=1)
-    displays = open_displays(config.log, is_alone=True)
+    displays = open_displays(config.log, is_alone=True, goes_on=_begins_again())
     set_aside(folder, rank=0, world_size=1)
     open_logs(folder, rank=0, world_size=1, host=platform.node(), role="server and worker", level=config.log.level)
     num_tasks = sum(part.num_tasks for part in components(os.environ))

@@ -163,6 +163,10 @@ class ProgressEvent(Event, frozen=True, kw_only=True):
     s_star: float = 1.0
     verdict: str = ""
 
+    def after(self, earlier: ProgressEvent | None) -> ProgressEvent:
+        """The same with the last value of what is logged seldom, such as once an epoch."""
+        return msgspec.structs.replace(self, logged={**earlier.logged, **self.logged}) if earlier else self
+
     def __str__(self) -> str:
         parts = [f"epoch {self.epoch + 1}" + (f"/{self.num_epochs}" if self.num_epochs else "")]
         if self.done_frac is not None:

@@ -7,6 +7,9 @@ is lost to somebody, and that is told apart for each group of workers that step 
     compute of the slowest member  | exchange       everybody waits for links and servers
     own compute | waits            | exchange       the others wait for the slowest member
 
+Who is slowest is asked step by step, and compute counts by its mean, so that stalls do. The exchange counts by its
+median, so that an evaluation between two steps does not: such pauses are told apart.
+
 A worker that became slower costs what it did before. The dearest loss is the verdict. The progress line, the
 report and ``hpcps top`` all judge by these rules.
 """
@@ -36,10 +39,11 @@ from hpcps.units import format_bit_rate, format_seconds
 
 __all__ = ["SETTLE_STEPS", "STEP_FIELDS", "Evidence", "Finding", "Verdict", "WorkerTimes"]
 
-SETTLE_STEPS = CapacityConfig().drop_steps + CapacityConfig().warmup_steps
+SETTLE_STEPS = CapacityConfig().settle_steps
 """First steps of a worker that are never steady: as many as the speed measurement takes."""
-STEP_FIELDS = ("num_samples", "compute_s", "wait_s", "step_s", "push_bytes", "pull_bytes")
+STEP_FIELDS = ("step", "num_samples", "compute_s", "wait_s", "step_s", "push_bytes", "pull_bytes")
 """What a step is judged by."""
+_STEP, _COMPUTE, _WHOLE = map(STEP_FIELDS.index, ("step", "compute_s", "step_s"))
 WORTH_FRAC = 0.10
 """A run that gets more than all but this of what its cluster can do is balanced."""
 TOLD_FRAC = 0.05
@@ -55,7 +59,7 @@ KEPT_LOADS = 5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerTimes:
-    """Medians over some steps of one worker, at least 1; see `StepEvent`."""
+    """The usual one of some steps of a worker; see `StepEvent`."""
 
     rank: int
     num_steps: int
@@ -65,13 +69,6 @@ class WorkerTimes:
     step_s: float
     push_bytes: float
     pull_bytes: float
-
-    @classmethod
-    def of(cls, rank: int, steps: npt.ArrayLike) -> WorkerTimes:
-        """From a row of ``STEP_FIELDS`` a step."""
-        rows = np.asarray(steps)
-        medians = np.median(rows, axis=0).tolist()
-        return cls(rank=rank, num_steps=len(rows), **dict(zip(STEP_FIELDS, medians, strict=True)))
 
     @property
     def speed(self) -> float:
@@ -89,8 +86,8 @@ class Finding:
     """One thing that holds the run back.
 
     Args:
-        kind: balanced, shares, slowest, throttled, server, groups, interface, link, links, model, exchange or, in one
-            process, optimizer.
+        kind: balanced, shares, slowest, varies, throttled, server, groups, interface, link, links, model, exchange or,
+            in one process, optimizer; and pauses.
         lost_frac: part of the cluster's possible speed that it costs.
         brief: what is so, for the progress line.
         text: the same with its evidence.
@@ -115,9 +112,9 @@ class Verdict:
         samples_per_s: of all workers, as it was in the end.
         possible_samples_per_s: if all workers computed all the time.
         s_star: time of equal shares over that of the best ones, from the workers' speeds.
-        workers: median steps, in rank order.
+        workers: usual steps, in rank order.
         busy_frac: part of the time that each server works, by its index.
-        findings: the dearest first; never empty.
+        findings: of the steps, the dearest first, then of pauses; never empty.
     """
 
     samples_per_s: float
@@ -142,16 +139,35 @@ class Verdict:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Group:
-    """Workers that step together, how long the slowest of them computes, and what a step takes longer."""
+    """Workers that step together, how long the slowest of them computes, and what a step takes longer; besides,
+    the part of all time in pauses, which are longer than a step.
+    """
 
     workers: tuple[WorkerTimes, ...]
     compute_s: float
     exchange_s: float
+    pause_frac: float
 
     @classmethod
-    def of(cls, workers: tuple[WorkerTimes, ...]) -> _Group:
-        compute_s, step_s = max(each.compute_s for each in workers), statistics.median(each.step_s for each in workers)
-        return cls(workers=workers, compute_s=compute_s, exchange_s=max(0.0, step_s - compute_s))
+    def of(cls, steps: Mapping[int, npt.NDArray[np.float64]]) -> _Group:
+        """From its members' steps; one that has no samples is none of its workers."""
+        means = {rank: (own.sum(axis=0) / len(own)).tolist() for rank, own in steps.items()}
+        rows = np.concatenate(list(steps.values()))
+        if len(steps) > 1:  # the slowest member's row of each step that most have told of
+            rows = rows[np.lexsort((-rows[:, _COMPUTE], rows[:, _STEP]))]
+            _, firsts, counts = np.unique(rows[:, _STEP], return_index=True, return_counts=True)
+            rows = rows[firsts[counts == counts.max()]]
+        compute_s = max(float(rows[:, _COMPUTE].mean()), *(own[_COMPUTE] for own in means.values()))
+        rests_s = (rows[:, _WHOLE] - rows[:, _COMPUTE]).tolist()
+        exchange_s = max(0.0, statistics.median(rests_s))
+        paused_s = sum(rest_s - exchange_s for rest_s in rests_s if rest_s - exchange_s > compute_s + exchange_s)
+        pause_frac = paused_s and paused_s / float(rows[:, _WHOLE].sum())
+        workers = []
+        for rank, own in means.items():
+            usual = dict(zip(STEP_FIELDS[1:], own[1:], strict=True), step_s=compute_s + exchange_s)
+            if usual["num_samples"] > 0 and usual["compute_s"] > 0:
+                workers.append(WorkerTimes(rank=rank, num_steps=len(steps[rank]), **usual))
+        return cls(workers=tuple(workers), compute_s=compute_s, exchange_s=exchange_s, pause_frac=pause_frac)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -203,12 +219,19 @@ class Evidence:
         if seconds > 0:
             self._busy[server].append(busy_s / seconds)
 
-    def judge(self, workers: Sequence[WorkerTimes]) -> Verdict:
-        """Find what holds these workers back: at least one, in rank order."""
+    def judge(self, steps: Mapping[int, npt.ArrayLike]) -> Verdict | None:
+        """Find what holds a run back; None where no step has samples.
+
+        Args:
+            steps: by rank, a row of ``STEP_FIELDS`` for each of its last steps, at least one.
+        """
+        groups = self._groups(steps)
+        workers = sorted((each for group in groups for each in group.workers), key=lambda each: each.rank)
+        if not workers:
+            return None
         speeds = [worker.speed for worker in workers]
         possible, rate = sum(speeds), sum(worker.num_samples / worker.step_s for worker in workers)
         s_star = self._s_star or statistics.fmean(speeds) / min(speeds)
-        groups = self._groups(workers)
         members = [(group, each) for group in groups for each in group.workers]
         uneven = sum(each.speed * (group.compute_s - each.compute_s) / each.step_s for group, each in members)
         between = sum(each.speed * group.exchange_s / each.step_s for group, each in members)
@@ -222,6 +245,10 @@ class Evidence:
             part = f"balanced: {min(1.0, rate / possible):.0%} of"
             brief, text = f"{part} the possible", f"{part} what this cluster can do"
             findings.insert(0, Finding(kind="balanced", lost_frac=0.0, brief=brief, text=text))
+        if (paused := statistics.fmean(group.pause_frac for group in groups)) >= TOLD_FRAC:
+            brief = f"pauses take {paused:.0%}"
+            text, remedy = f"between those steps, {brief} of all time", "if they are evaluations or saves, make fewer"
+            findings.append(Finding(kind="pauses", lost_frac=paused, brief=brief, text=text, remedy=remedy))
         return Verdict(
             samples_per_s=rate,
             possible_samples_per_s=possible,
@@ -234,19 +261,31 @@ class Evidence:
     def _busy_frac(self) -> dict[int, float]:
         return {server: statistics.median(busy) for server, busy in sorted(self._busy.items())}
 
-    def _groups(self, workers: Sequence[WorkerTimes]) -> list[_Group]:
+    def _groups(self, steps: Mapping[int, npt.ArrayLike]) -> list[_Group]:
         """Those of now. Hybrid mode begins with one, and may stay so."""
-        by_rank = {worker.rank: worker for worker in workers}
-        first = [(rank,) for rank in by_rank] if self._config.sync_mode == "async" else [tuple(by_rank)]
-        groups = [tuple(by_rank[rank] for rank in group if rank in by_rank) for group in self._members or first]
-        return [_Group.of(group) for group in groups if group]
+        first = [(rank,) for rank in steps] if self._config.sync_mode == "async" else [tuple(steps)]
+        rows = {rank: np.asarray(own, np.float64) for rank, own in steps.items()}
+        members = ({rank: rows[rank] for rank in group if rank in rows} for group in self._members or first)
+        return [group for group in map(_Group.of, filter(None, members)) if group.workers]
 
     def _slowest(self, groups: Sequence[_Group], lost_frac: float, *, s_star: float) -> Finding:
         """Members of a group wait for the one that computes longest."""
         widest = max(groups, key=lambda group: group.compute_s - min(each.compute_s for each in group.workers))
-        rank = max(widest.workers, key=lambda each: each.compute_s).rank
+        slowest = max(widest.workers, key=lambda each: each.compute_s)
+        rank, mean_s = slowest.rank, statistics.fmean(each.compute_s for each in widest.workers)
+        if widest.compute_s - slowest.compute_s > slowest.compute_s - mean_s:
+            return Finding(
+                kind="varies",
+                lost_frac=lost_frac,
+                brief=f"waits {lost_frac:.0%} as compute varies",
+                text=f"workers wait {lost_frac:.0%} of the time for each other, as each step has another slowest one",
+                remedy="tell the loader what samples cost, read data ahead by num_workers, give each rank its cores",
+            )
         text = f"{lost_frac:.0%} of the cluster's speed is lost waiting for rank {rank}, which computes longest"
-        kind, remedy = "slowest", "look at what else runs there, and at partition.min_share and its memory"
+        kind, remedy = (
+            "slowest",
+            "look at how it reads its data, what else runs there, its memory and partition.min_share",
+        )
         if not self._config.heterogeneous:
             kind, text = "shares", f"{text}, as all get equal shares"
             remedy = f"--heterogeneous gives each its share and makes steps up to {s_star:.2f} times as fast"
@@ -254,8 +293,10 @@ class Evidence:
         return Finding(kind=kind, lost_frac=lost_frac, brief=brief, text=text, remedy=remedy)
 
     def _throttled(self, workers: Sequence[WorkerTimes]) -> Iterator[Finding]:
-        """Workers that are slower than they were."""
+        """Workers that are slower than they were; where all are, the script asks more of them."""
         changes = [(worker, *self._slower.get(worker.rank, (1.0, 0.0))) for worker in workers]
+        common = max(1.0, min(ratio for _, ratio, _ in changes))
+        changes = [(worker, ratio / common, since_s) for worker, ratio, since_s in changes]
         before = sum(worker.speed * max(1.0, ratio) for worker, ratio, _ in changes)
         for worker, ratio, since_s in changes:
             lost_frac, since = worker.speed * (ratio - 1.0) / before, format_seconds(since_s - self._began_s)

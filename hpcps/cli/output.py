@@ -10,8 +10,8 @@ from hpcps.errors import StorageError
 __all__ = ["write_private"]
 
 
-def write_private(path: Path, text: str, *, flag: str = "--out") -> None:
-    """Write a file that a flag names the place of.
+def write_private(path: Path, text: str) -> None:
+    """Write a file that ``--out`` names the place of.
 
     Raises:
         StorageError: it cannot be written.
@@ -20,4 +20,4 @@ def write_private(path: Path, text: str, *, flag: str = "--out") -> None:
         with open(path, "w", encoding="utf-8", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
             file.write(text)
     except OSError as error:
-        raise StorageError(f"cannot write {path}: {error.strerror}; name another place by {flag}") from error
+        raise StorageError(f"cannot write {path}: {error.strerror}; name another place by --out") from error

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import sys
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -20,13 +21,13 @@ from hpcps.errors import DataError
 
 __all__ = ["main", "make_parser"]
 
-_USUAL = ("--log-dir=hpcps-probe", "--set=capacity.warmup_steps=40")
-"""Unless flags say otherwise; never the folder that a file of settings gives the real run."""
+_USUAL = "--set=capacity.warmup_steps=40"
 _ALWAYS = (
     "--set=capacity.probe=on", "--set=capacity.follow=off", "--capacity-prior=", "--heterogeneous=on",
     "--sync-mode=sync", "--checkpoint-dir=", "--survive=off", "--tensorboard=", "--prometheus=",
 )  # fmt: skip
-"""So the command line of a real run can be probed as it is."""
+"""So the command line of a real run can be probed as it is, and its files stay."""
+_CARE = "the script is left after its warm-up; what it saves by itself until then is saved as in any run"
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -35,12 +36,13 @@ def make_parser() -> argparse.ArgumentParser:
         prog="hpcps probe",
         usage="hpcps probe [flags] script.py [arguments]",
         description="Train some forty batches, in sync mode; print speeds, links and memory, and save them as"
-        " profile.json in --log-dir, by default hpcps-probe. Alone, on ranks that it starts, or under mpirun or srun.",
-        epilog="Flags are those of hpcps launch. Checkpoints are neither read nor written.",
+        " profile.json in --out. Alone, on ranks that it starts, or under mpirun or srun.",
+        epilog=f"Checkpoints and --log-dir are left alone. {_CARE.capitalize()}.",
         allow_abbrev=False,
     )
     parser.add_argument("-n", "--num-ranks", metavar="N", help="ranks to start; else those of both roles, or Slurm's")
     parser.add_argument("--launcher", choices=("srun", "mpirun"), help="else srun where it can start this MPI's ranks")
+    parser.add_argument("--out", metavar="FOLDER", type=Path, default="hpcps-probe", help="else hpcps-probe")
     add_flags(parser)
     return parser
 
@@ -58,7 +60,9 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     is_rank = hint is not None and hint.size != 1
     with run.told_once(is_rank=is_rank):
         request = read_request(make_parser(), arguments, environ)
-        flags = [*_USUAL, *request.flags, *_ALWAYS]
+        folder = make_parser().parse_args(request.flags).out.absolute()
+        given = [flag for flag in request.flags if not flag.startswith("--out=")]
+        flags = [_USUAL, *given, *_ALWAYS, f"--log-dir={folder}"]
         config = read_request(make_parser(), flags, environ).resolved.config
         if request.show_config:
             return run.main(flags, environ)
@@ -68,13 +72,15 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     )
     if not is_rank and (request.num_ranks > 1 or (wants_ranks and not request.num_ranks)):
         return start_ranks("probe", request, environ)
-    folder, began_s = Path(config.log.dir).absolute(), time.time()
+    began_s, is_first = time.time(), not (is_rank and hint is not None and hint.rank)
+    if is_first:
+        print(f"hpcps probe: {_CARE}", file=sys.stderr, flush=True)
     try:
-        run.main([*flags, f"--log-dir={folder}", "--", *request.program], environ)
+        run.main([*flags, "--", *request.program], environ)
     except SystemExit as end:
         if end.code:
             raise
-    if not (is_rank and hint is not None and hint.rank):
+    if is_first:
         _tell(folder, began_s=began_s)
     return 0
 
@@ -90,5 +96,5 @@ def _tell(folder: Path, *, began_s: float) -> None:
         )
     profile, path = make_profile(events), folder / "profile.json"
     print(profile)
-    write_private(path, profile.as_json(), flag="--log-dir")
+    write_private(path, profile.as_json())
     print(f"\nprofile: {path}; with that file as --capacity-prior the same ranks begin balanced")

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hpcps.cli.output import write_private
+from hpcps.config import USUAL_DIR
 
 __all__ = ["main", "make_parser"]
 
@@ -22,7 +23,9 @@ def make_parser() -> argparse.ArgumentParser:
         description="Say what holds a run back, finished or not, and write a page of figures.",
         allow_abbrev=False,
     )
-    parser.add_argument("runs", metavar="RUN", nargs="+", type=Path, help="folder of logs and events; two are compared")
+    parser.add_argument(
+        "runs", metavar="RUN", nargs="*", type=Path, default=[Path(USUAL_DIR)], help="its --log-dir; two are compared"
+    )
     parser.add_argument("--out", metavar="FILE", type=Path, help="the page; else report.html in the first folder")
     parser.add_argument("--json", action="store_true", help="print the findings for a machine, and write no page")
     return parser

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from hpcps.config import USUAL_DIR
 from hpcps.errors import NotBuiltError
 
 __all__ = ["main", "make_parser"]
@@ -20,7 +21,9 @@ def make_parser() -> argparse.ArgumentParser:
         epilog="Keys: arrows and pages scroll, s sorts, q quits.",
         allow_abbrev=False,
     )
-    parser.add_argument("run", metavar="RUN", type=Path, help="folder of logs and events")
+    parser.add_argument(
+        "run", metavar="RUN", type=Path, nargs="?", default=USUAL_DIR, help=f"its --log-dir; else {USUAL_DIR}"
+    )
     parser.add_argument("--once", action="store_true", help="print it and end, as without a terminal")
     return parser
 
@@ -35,14 +38,16 @@ def main(arguments: Sequence[str]) -> int:
     from hpcps.report.events import RunReader
 
     try:
-        from hpcps.report.top import Top, as_text, look
+        from hpcps.report.top import Top, View, as_text, look
     except ImportError as error:
         raise NotBuiltError(f"cannot show a run: {error}, need textual; run pip install textual") from error
     reader = RunReader(options.run)
-    view = look(reader)
     if options.once or not (sys.stdout.isatty() and sys.stdin.isatty()):
-        print(as_text(view).encode(sys.stdout.encoding, "replace").decode(sys.stdout.encoding))
+        print(as_text(look(reader)).encode(sys.stdout.encoding, "replace").decode(sys.stdout.encoding))
         return 0
-    top = Top(reader, view)
+    has_begun = any(options.run.glob("events-r*.jsonl"))
+    top = Top(
+        reader, look(reader) if has_begun else View(title=str(options.run), verdict="waits for a job to log there")
+    )
     top.run(mouse=False)
     return top.return_code or 0

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hpcps.cli.output import write_private
+from hpcps.config import USUAL_DIR
 from hpcps.errors import DataError
 from hpcps.units import format_seconds
 
@@ -30,7 +31,9 @@ def make_parser() -> argparse.ArgumentParser:
         epilog="A job traces by itself with --trace-at STEP, and when a rank gets the signal USR2.",
         allow_abbrev=False,
     )
-    parser.add_argument("run", metavar="RUN", type=Path, help="folder of logs and events")
+    parser.add_argument(
+        "run", metavar="RUN", type=Path, nargs="?", default=USUAL_DIR, help=f"its --log-dir; else {USUAL_DIR}"
+    )
     parser.add_argument("--name", help="a trace that is there already, such as step-100 or request-1")
     parser.add_argument("--out", metavar="FILE", type=Path, help="the timeline; else trace.json in the folder")
     return parser
@@ -64,6 +67,8 @@ def main(arguments: Sequence[str]) -> int:
     error = format_seconds(max(clock.error_s for clock in trace.clocks.values()))
     ranks = f"{len(trace.clocks)} of {run.runs[0].world_size} ranks"
     print(f"{name}: {format_seconds(trace.seconds)} on {ranks}, clocks aligned to within {error}")
+    age_s = time.time() - max(part.t_s for part in run.traces if part.trace == name)
+    print(f"traced {format_seconds(max(0.0, age_s))} ago")
     if len(names) > 1:
         print(f"others, for --name: {', '.join(each for each in names if each != name)}")
     print(f"timeline: {path}; open it in https://ui.perfetto.dev or chrome://tracing")
@@ -71,10 +76,11 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _ask(reader: RunReader, run: RunEvents) -> RunEvents:
-    """The run once all its ranks have written a new trace, or it goes on no more."""
+    """The run once all its ranks have written a new trace, or the others will not."""
     from hpcps.events import TRACE_REQUEST
+    from hpcps.report.events import SILENT_S
 
-    request, before = run.folder / TRACE_REQUEST, {part.trace for part in run.traces}
+    request, began_s, before = run.folder / TRACE_REQUEST, run.runs[0].began_s, {part.trace for part in run.traces}
     try:
         request.touch(0o600)
     except OSError as error:
@@ -82,11 +88,12 @@ def _ask(reader: RunReader, run: RunEvents) -> RunEvents:
     print("hpcps trace: waits for the job's next dozen steps", file=sys.stderr)
     try:
         num_parts = max(2, len(run.runs))  # one process has a worker's part and a server's
-        while run.is_alive(time.time()) and sum(part.trace not in before for part in run.traces) < num_parts:
+        while run.is_alive(time.time()) and run.runs[0].began_s == began_s:
+            new = [part.t_s for part in run.traces if part.trace not in before]
+            if len(new) >= num_parts or (new and time.time() > new[-1] + SILENT_S):
+                break
             time.sleep(_LOOK_S)
             run = reader.read(most_steps=1)
     finally:
         request.unlink(missing_ok=True)
-    if before and {part.trace for part in run.traces} <= before:
-        print("hpcps trace: it made none, so this is an earlier trace", file=sys.stderr)
     return run

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Protocol
 
 from hpcps.config import LogConfig
 from hpcps.display.console import Console, is_terminal
 from hpcps.display.prometheus import Prometheus
 from hpcps.display.tensorboard import TensorBoard
+from hpcps.errors import LaunchError
 from hpcps.events import ProgressEvent
 from hpcps.verdict import Verdict
 
 __all__ = ["Display", "open_displays"]
+
+logger = logging.getLogger(__name__)
 
 
 class Display(Protocol):
@@ -24,19 +28,23 @@ class Display(Protocol):
         """The job is over."""
 
 
-def open_displays(config: LogConfig, *, is_alone: bool) -> list[Display]:
+def open_displays(config: LogConfig, *, is_alone: bool, goes_on: bool = False) -> list[Display]:
     """Those that the settings ask for.
 
     Args:
         config: the settings.
         is_alone: no launcher stands between this process and the terminal.
+        goes_on: the job begins again by itself, perhaps elsewhere: no display is worth its end.
 
     Raises:
         LaunchError: a library is missing, a folder cannot be written, or a port is taken.
     """
     displays: list[Display] = [Console(is_live=is_alone and is_terminal())]
-    if config.tensorboard:
-        displays.append(TensorBoard(config.tensorboard))
-    if config.prometheus:
-        displays.append(Prometheus(config.prometheus))
+    for kind, place in ((TensorBoard, config.tensorboard), (Prometheus, config.prometheus)):
+        try:
+            displays += [kind(place)] if place else []
+        except LaunchError as error:
+            if not goes_on:
+                raise
+            logger.warning("%s; the job goes on without", error)
     return displays

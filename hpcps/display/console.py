@@ -49,9 +49,15 @@ class Console:
         self._row = 0
         """Of the live line, from 1; 0: there is none."""
         self._last = ""
+        self._progress: ProgressEvent | None = None
 
-    def show(self, progress: ProgressEvent | str, verdict: Verdict | None = None) -> None:
-        self._last = str(progress)
+    def show(self, progress: ProgressEvent, verdict: Verdict | None) -> None:
+        self._progress = progress.after(self._progress)
+        self.show_line(str(self._progress))
+
+    def show_line(self, line: str) -> None:
+        """The same, of its text."""
+        self._last = line
         columns, row = os.get_terminal_size(sys.stderr.fileno()) if self._is_live and is_terminal() else (0, 0)
         if row < _LEAST_ROWS:
             self._print()
@@ -116,6 +122,6 @@ def relay(child: subprocess.Popen[bytes]) -> None:
                 sys.stderr.buffer.write(_LINE.sub(b"", text))
                 sys.stderr.flush()
                 for line in _LINE.findall(text):
-                    console.show(line.decode(errors="replace"))
+                    console.show_line(line.decode(errors="replace"))
     with contextlib.suppress(OSError):
         console.close()

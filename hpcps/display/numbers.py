@@ -39,7 +39,7 @@ def gauges(progress: ProgressEvent, verdict: Verdict | None) -> list[Gauge]:
             ("s_star", "The most that balancing can bring over equal shares", verdict.s_star),
         ]
         lost: dict[str, float] = {}
-        for finding in verdict.findings:
+        for finding in (each for each in verdict.findings if each.lost_frac):
             lost[finding.kind] = lost.get(finding.kind, 0.0) + finding.lost_frac
         busy = {str(server): part for server, part in verdict.busy_frac.items()}
         ranks = [(str(worker.rank), worker) for worker in verdict.workers]

@@ -28,6 +28,7 @@ class Prometheus:
         host, _, port = address.rpartition(":")
         host = host or "127.0.0.1"
         what = f"metrics at http://{host}:{port}/metrics on {socket.gethostname()}"
+        self._last: ProgressEvent | None = None
         self._gauges: list[Gauge] = []
         try:
             from prometheus_client import CollectorRegistry, start_http_server
@@ -43,7 +44,8 @@ class Prometheus:
         logger.info("%s", what)
 
     def show(self, progress: ProgressEvent, verdict: Verdict | None) -> None:
-        self._gauges = gauges(progress, verdict)
+        self._last = progress.after(self._last)
+        self._gauges = gauges(self._last, verdict)
 
     def collect(self) -> Iterator[Any]:
         """The page, for the thread that serves it."""

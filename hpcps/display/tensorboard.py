@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import statistics
 
 from hpcps.display.numbers import gauges
@@ -30,7 +31,7 @@ class TensorBoard:
         try:
             from tensorboard.summary import Writer
 
-            self._writer = Writer(folder)
+            self._writer = Writer(folder if "://" in folder else os.path.abspath(folder))
         except ImportError as error:
             raise LaunchError(
                 f"{self._what}: {error}; run pip install tensorboard, or leave out --tensorboard"

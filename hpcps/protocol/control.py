@@ -257,7 +257,8 @@ class OrderRequest:
         timed: pairs (work, seconds) of finished steps, flattened; work is samples, or their cost where costs are known,
             in units of a mean sample.
         num_samples: samples of finished steps.
-        step: ``verdict.STEP_FIELDS`` of the last of them; empty: there is none with samples.
+        step: ``verdict.STEP_FIELDS`` of the last of them; empty: there is none.
+        sent_s: by the worker's own rising clock.
         features: where costs are learned, the sum of each feature over the samples of each timed step, flattened.
         link_s: seconds for which this worker's own link was busy in each timed step; empty: unknown.
         links: four numbers a server, from time to time: latency and bytes a second of its pushes, then of its pulls;
@@ -284,6 +285,7 @@ class OrderRequest:
     weights: list[float]
     staleness: int
     num_samples: int = 0
+    sent_s: float = 0.0
     step: list[float] = dataclasses.field(default_factory=list)
     features: list[float] = dataclasses.field(default_factory=list)
     link_s: list[float] = dataclasses.field(default_factory=list)
@@ -664,10 +666,13 @@ class Tick:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Done:
-    """Worker to every server: will send nothing more; with the samples that no request has told of."""
+    """Worker to every server: will send nothing more; with what no `OrderRequest` has told of."""
 
     rank: int
     num_samples: int = 0
+    logged: list[str] = field(default_factory=list)
+    sums: list[float] = field(default_factory=list)
+    weights: list[float] = field(default_factory=list)
 
 
 ControlMessage: TypeAlias = (

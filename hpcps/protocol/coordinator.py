@@ -447,10 +447,7 @@ class Coordinator:
 
     def _take_report(self, request: OrderRequest) -> None:
         progress = self.progress
-        progress.num_samples += request.num_samples
-        for name, total, weight in zip(request.logged, request.sums, request.weights, strict=True):
-            progress.sums[name] = progress.sums.get(name, 0.0) + total
-            progress.weights[name] = progress.weights.get(name, 0.0) + weight
+        progress.add(request)
         if self.trains(request.loader):
             progress.epoch = max(progress.epoch, request.epoch)
         progress.num_epochs = max(progress.num_epochs, request.num_epochs)
@@ -479,7 +476,7 @@ class Coordinator:
 
     def _is_probed(self) -> bool:
         """True once all speeds are measured, or will never be: some workers get no samples."""
-        return self._speeds.measured or self.num_made >= PATIENCE * self._config.capacity.probe_batches
+        return self._speeds.measured or self.num_made >= PATIENCE * self._config.capacity.settle_steps
 
     def _make(self, loader: Loader, pass_: Pass, request: OrderRequest) -> None:
         """Make the next batch of a pass, for a worker that is the first to come there."""

@@ -16,7 +16,7 @@ from hpcps.events import SharesEvent
 from hpcps.plan import Grouping
 from hpcps.policy.partition import Partition, equal_shares, least_cap, warmup_shares
 from hpcps.protocol.batches import Loader
-from hpcps.protocol.control import LoaderOpen
+from hpcps.protocol.control import Done, LoaderOpen, OrderRequest
 from hpcps.protocol.speeds import Report, Speeds
 
 __all__ = ["Progress", "Sharing"]
@@ -43,6 +43,13 @@ class Progress:
     weights: dict[str, float] = field(default_factory=dict)
     s_star: float = 1.0
     staleness: int = 0
+
+    def add(self, told: OrderRequest | Done) -> None:
+        """Count what a worker has trained on and logged."""
+        self.num_samples += told.num_samples
+        for name, total, weight in zip(told.logged, told.sums, told.weights, strict=True):
+            self.sums[name] = self.sums.get(name, 0.0) + total
+            self.weights[name] = self.weights.get(name, 0.0) + weight
 
 
 class Sharing:

@@ -46,7 +46,7 @@ from hpcps.events import (
 )
 from hpcps.storage.steps import Steps, as_steps, join_steps, read_steps
 
-__all__ = ["STRETCH_STEPS", "RunEvents", "RunReader", "read_run"]
+__all__ = ["SILENT_S", "STRETCH_STEPS", "RunEvents", "RunReader", "read_run"]
 
 STRETCH_STEPS = 100
 """Steps in a row, where only some of a rank's are read."""

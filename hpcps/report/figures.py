@@ -150,7 +150,7 @@ def _step_times(axes: Axes, judged: Judged) -> bool:
     axes.bar(ranks, rest_ms, width=width, bottom=compute_ms, color=LIGHT, label="waits for others")
     axes.set_xlim(ranks[0] - 0.9, ranks[-1] + 0.9)
     axes.set_xlabel("rank")
-    axes.set_ylabel("milliseconds of a median step")
+    axes.set_ylabel("milliseconds of a step")
     return True
 
 

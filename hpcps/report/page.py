@@ -43,7 +43,10 @@ def compare(runs: Sequence[Judged]) -> str:
     gain = first.verdict.samples_per_s / second.verdict.samples_per_s
     text = f"{first.name} is {gain:.2f} times as fast as {second.name}"
     balanced, equal = (judged.run.runs[0].config.heterogeneous for judged in runs)
-    if balanced and not equal:
+    sizes = [sum(worker.num_samples for worker in judged.verdict.workers) for judged in runs]
+    if max(sizes) > 1.2 * min(sizes):
+        text += f", with steps of {sizes[0]:,.0f} samples against {sizes[1]:,.0f}"
+    elif balanced and not equal:
         best = second.verdict.s_star
         rest = f"so this is {gain / best:.0%} of it" if gain <= 1.05 * best else "so they differ in more than that"
         text += f"; balancing can bring {best:.2f} times (S*), {rest}"
@@ -52,13 +55,24 @@ def compare(runs: Sequence[Judged]) -> str:
 
 def _numbers(judged: Judged) -> dict[str, str]:
     verdict, run = judged.verdict, judged.run
-    return {
+    steps = [own[-max(1, len(own) - 1) :] for own in run.by_rank().values()]  # the first one has the start in it
+
+    def per_s(name: str) -> float:
+        return float(sum(own[name].sum() / own["step_s"].sum() for own in steps))
+
+    numbers = {
         "samples/s": f"{verdict.samples_per_s:,.0f}",
         "of the possible speed": f"{verdict.reached_frac:.0%}",
         "S*": f"{verdict.s_star:.2f}",
         "workers": str(len(verdict.workers)),
         "time": format_seconds(run.steps.t_s.max() - judged.began_s),
+        "samples/s with warm-up and pauses": f"{per_s('num_samples'):,.0f}",
     }
+    if rows_per_s := per_s("num_rows"):
+        numbers["rows/s"] = f"{rows_per_s:,.0f}"
+        numbers["rows found on workers"] = f"{per_s('num_kept_rows') / rows_per_s:.0%}"
+        numbers["waiting for rows"] = f"{per_s('rows_wait_s') / len(steps):.0%}"
+    return numbers
 
 
 def make_text(runs: Sequence[Judged]) -> str:

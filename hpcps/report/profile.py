@@ -122,12 +122,12 @@ def make_profile(run: RunEvents) -> Profile:
     if len(ends) < first.world_size:
         raise DataError(
             f"cannot make a profile of {str(run.folder)!r}: got the events of {len(ends)} ranks to their end, need"
-            f" {first.world_size}; choose a --log-dir that all hosts see"
+            f" {first.world_size}; choose an --out that all hosts see"
         )
     if not (run.capacities and run.shares):
         raise DataError(
             f"cannot make a profile: speeds were not known after {run.steps.step.max(initial=0)} steps, need"
-            f" {first.config.capacity.probe_batches} batches with samples for every worker; give the script more"
+            f" {first.config.capacity.settle_steps} batches with samples for every worker; give the script more"
             " epochs, or a larger global batch"
         )
     found, speeds = run.capacities[-1], {}

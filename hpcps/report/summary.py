@@ -24,7 +24,7 @@ from hpcps.verdict import SETTLE_STEPS, STEP_FIELDS, Evidence, Verdict, WorkerTi
 __all__ = ["RunSummary", "efficiency", "judge", "s_star_of_speeds", "summarize"]
 
 LEAST_STEPS = 20
-"""Steps of a worker since a speed last changed, for medians that mean something."""
+"""Steps of a worker that a verdict rests on at least."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,25 +90,25 @@ def summarize(run: RunEvents) -> RunSummary:
 
 
 def judge(run: RunEvents) -> Verdict:
-    """Find what holds a run back, by its steps since speeds last changed, or as far back as it takes to tell.
+    """Find what holds a run back, by its steps since speeds, groups, codecs or routes last changed.
 
     Raises:
         DataError: no worker made a step.
     """
-    since_s = max([_settled_s(run), *(change.t_s for change in run.changes)])
-    workers = []
-    for steps in run.by_rank().values():
-        own = steps[(steps.num_samples > 0) & (steps.compute_s > 0) & (steps.step_s > 0)]
-        if len(own):
-            late = _steady(own, since_s)
-            workers.append(_times_of(late if len(late) >= LEAST_STEPS else own[-LEAST_STEPS:]))
-    if not workers:
-        remedy = "read batches by a DistributedLoader, which counts them" if len(run.steps) else "wait until it trains"
-        raise DataError(f"cannot judge run {str(run.folder)!r}: got no step with samples, need some; {remedy}")
+    changes = (*run.changes, *run.groupings, *run.codecs, *run.moves)
+    since_s, steps = max([_settled_s(run), *(change.t_s for change in changes)]), {}
+    for rank, own in run.by_rank().items():
+        late = _steady(own, since_s)
+        some = late if len(late) >= LEAST_STEPS else own[-min(LEAST_STEPS, max(1, len(own) - 1)) :]
+        steps[rank] = np.column_stack([some[name] for name in STEP_FIELDS])
     evidence = Evidence(run.runs[0].config if run.runs else RunConfig())
     for event in run.events:
         evidence.note(event)
-    return evidence.judge(workers)
+    verdict = evidence.judge(steps)
+    if verdict is None:
+        remedy = "read batches by a DistributedLoader, which counts them" if steps else "wait until it trains"
+        raise DataError(f"cannot judge run {str(run.folder)!r}: got no step with samples, need some; {remedy}")
+    return verdict
 
 
 def s_star_of_speeds(speeds: Sequence[float]) -> float:
@@ -149,7 +149,8 @@ def _steady(steps: Steps, since_s: float) -> Steps:
 
 
 def _times_of(steps: npt.NDArray[np.void]) -> WorkerTimes:
-    return WorkerTimes.of(int(steps["rank"][0]), np.column_stack([steps[name] for name in STEP_FIELDS]))
+    medians = {name: float(np.median(steps[name])) for name in STEP_FIELDS[1:]}
+    return WorkerTimes(rank=int(steps["rank"][0]), num_steps=len(steps), **medians)
 
 
 def _staleness(run: RunEvents) -> tuple[float, float]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import functools
 import shutil
 import time
 from collections.abc import Callable, Sequence
@@ -34,7 +35,8 @@ MOST_SERVERS = 3
 """The busiest ones are shown."""
 _HOST_WIDTH = 12
 _LEVELS = "▁▂▃▄▅▆▇█"
-_NUM_RATES = 30
+_NUM_RATES, _NUM_LOGGED = 30, 10_000
+"""Last events of progress whose rates are drawn, and in which logged values are looked for."""
 _ORDERS: dict[str, Callable[[WorkerTimes], float]] = {
     "longest compute": lambda worker: -worker.compute_s,
     "longest wait": lambda worker: -worker.idle_s,
@@ -104,9 +106,10 @@ def _lines(run: RunEvents, verdict: Verdict) -> list[str]:
     lines = [f"also: {finding.text}" for finding in verdict.findings[1:3]]
     speed = f"{verdict.reached_frac:.0%} of the possible speed, S* {verdict.s_star:.2f}"
     if run.progress:
-        lines.append(str(run.progress[-1]).rpartition("; ")[0])
+        last = functools.reduce(lambda earlier, each: each.after(earlier), run.progress[-_NUM_LOGGED:])
+        lines.append(str(last).rpartition("; ")[0])
         rates = [each.samples_per_s for each in run.progress[-_NUM_RATES:]]
-        speed += ", samples/s " + "".join(_LEVELS[round(7 * rate / max(rates))] for rate in rates)
+        speed += ", samples/s " + "".join(_LEVELS[round(7 * rate / (max(rates) or 1))] for rate in rates)
     lines.append(speed)
     queues = {load.server: load.queue for load in run.loads}
     for server in sorted(verdict.busy_frac, key=lambda each: -verdict.busy_frac[each])[:MOST_SERVERS]:
@@ -168,7 +171,8 @@ class Top(App[None]):
 
     def _draw(self) -> None:
         view, order = self._view, self._orders[0]
-        lines = (Text(line, no_wrap=True, overflow="ellipsis") for line in view.lines)
+        is_full = len(view.workers) + 2 * len(view.lines) > self.size.height - 6
+        lines = (Text(line, no_wrap=is_full, overflow="ellipsis") for line in view.lines)
         self.query_one("#run", Static).update(Group(Text(view.title), Text(view.verdict, "bold"), *lines))
         self.query_one("#rows", Static).update("\n".join(view.rows(self.size.width - 2, order)))
         keys = f"workers: {len(view.workers)}, by {order}    s sort    ↑ ↓ PgUp PgDn scroll    q quit"

@@ -78,7 +78,7 @@ def make_trace(run: RunEvents, name: str) -> Trace:
         process = {"pid": rank + 1}  # 0 is the kernel's
         events += _named("process", f"rank {rank}: {places[rank].role} on {places[rank].host}", process, order=rank)
         for order, kind in enumerate(SPAN_KINDS):
-            track = {**process, "tid": 1_000_000 + len(SPAN_KINDS) * rank + order}
+            track = {**process, "tid": max(spans) + 2 + len(SPAN_KINDS) * rank + order}  # no process has it
             slices = list(_overlapping(span for span in own if span.kind == kind))
             events += _named("thread", kind, track, order=order) if slices else []
             events += [{**track, **_slice(each, zero_s=first_s + clocks[rank].ahead_s)} for each in slices]

@@ -15,11 +15,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import IO
 
+from hpcps.config import USUAL_DIR
 from hpcps.errors import LaunchError
 
-__all__ = ["USUAL_DIR", "open_file", "open_logs", "run_dir", "set_aside"]
+__all__ = ["open_file", "open_logs", "run_dir", "set_aside"]
 
-USUAL_DIR = "hpcps-run"
 _FORMAT = "%(asctime)s %(levelname).1s %(place)s %(name)s: %(message)s"
 
 

@@ -173,7 +173,7 @@ class Coordination:
         """A worker is done: no shard begins to move any more, for servers leave soon."""
         self._done.add(message.rank)
         self._skip_save([message.rank])
-        self._coordinator.progress.num_samples += message.num_samples
+        self._coordinator.progress.add(message)
         if len(self._done) == len(self._roles.workers):
             self._show_progress(is_last=True)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from hpcps.config import RunConfig
 from hpcps.display.choice import Display
@@ -13,7 +13,7 @@ from hpcps.events import ProgressEvent
 from hpcps.protocol.control import OrderRequest
 from hpcps.protocol.sharing import Progress
 from hpcps.runtime.metrics import EventLog
-from hpcps.verdict import SETTLE_STEPS, STEP_FIELDS, Evidence, Verdict, WorkerTimes
+from hpcps.verdict import STEP_FIELDS, Evidence, Verdict
 
 __all__ = ["ProgressMeter"]
 
@@ -30,7 +30,6 @@ class ProgressMeter:
         config: the run's settings.
         events: where events go.
         displays: show it; None: plain lines do.
-        clock: seconds, rising.
 
     Attributes:
         evidence: to be told of what else happens.
@@ -43,18 +42,17 @@ class ProgressMeter:
         events: EventLog,
         *,
         displays: Sequence[Display] | None = None,
-        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._interval_s = config.log.progress_s
+        self._settle_steps = config.capacity.settle_steps
         self._events = events
         self._displays = [Console()] if displays is None else displays
-        self._clock = clock
         self.evidence = Evidence(config)
-        self.due_s = clock() + self._interval_s
-        self._steps: dict[int, deque[list[float]]] = defaultdict(lambda: deque(maxlen=SETTLE_STEPS + KEPT_STEPS))
+        self.due_s = time.monotonic() + self._interval_s
+        self._steps: dict[int, deque[list[float]]] = defaultdict(lambda: deque(maxlen=self._settle_steps + KEPT_STEPS))
         self._num_shown = 0
         self._counts: dict[int, tuple[float, int]] = {}
-        """By rank: when it last told of samples, and of how many in all."""
+        """By rank: when it last told of steps, by its own clock, and of how many samples in all."""
         self._marks: dict[int, deque[tuple[float, int]]] = {}
         """By rank: the same when it began, and at the last lines before which it got on. A rate is taken from the end
         of a step to the end of another, so it is right also where a step takes longer than a line."""
@@ -63,21 +61,22 @@ class ProgressMeter:
         """A worker told of its steps."""
         rank = request.rank
         if rank not in self._counts:
-            self._counts[rank] = self._clock(), 0
+            self._counts[rank] = request.sent_s, 0
             self._marks[rank] = deque([self._counts[rank]], maxlen=KEPT_LINES)
-        if request.num_samples:
-            self._counts[rank] = self._clock(), self._counts[rank][1] + request.num_samples
+        if request.num_samples or request.step:
+            self._counts[rank] = request.sent_s, self._counts[rank][1] + request.num_samples
         if len(request.step) == len(STEP_FIELDS):
             self._steps[rank].append(request.step)
 
     def show(self, progress: Progress, *, is_async: bool, guard_level: int, is_last: bool = False) -> None:
         """Show how far the job is, if it got on, and begin the means of the next line."""
-        self.due_s = self._clock() + self._interval_s
+        self.due_s = time.monotonic() + self._interval_s
         news = [rank for rank, count in self._counts.items() if count != self._marks[rank][-1]]
         for rank in news:
             self._marks[rank].append(self._counts[rank])
         moved = [marks for marks in self._marks.values() if len(marks) > 1]
-        if not (news or (is_last and moved and progress.num_samples != self._num_shown)):
+        has_more = progress.num_samples != self._num_shown or any(progress.weights.values())
+        if not (news or (is_last and moved and has_more)):
             return
         self._num_shown = progress.num_samples
         pace = sum(_rate(marks[1 if len(marks) > 2 else 0], marks[-1]) for marks in moved)  # the start is slower
@@ -89,7 +88,9 @@ class ProgressMeter:
             epoch=progress.epoch,
             num_epochs=progress.num_epochs,
             done_frac=min(1.0, progress.num_samples / total) if total else None,
-            left_s=(total - progress.num_samples) / pace if total > progress.num_samples and not is_last else None,
+            left_s=(total - progress.num_samples) / pace
+            if total > progress.num_samples and pace and not is_last
+            else None,
             staleness=progress.staleness if is_async else 0,
             guard_level=guard_level,
             ideal_samples_per_s=verdict.possible_samples_per_s if verdict else 0.0,
@@ -109,10 +110,8 @@ class ProgressMeter:
             display.close()
 
     def _judge(self) -> Verdict | None:
-        settled = ((rank, list(steps)[SETTLE_STEPS:]) for rank, steps in sorted(self._steps.items()))
-        times = (WorkerTimes.of(rank, steps) for rank, steps in settled if steps)
-        workers = [each for each in times if min(each.num_samples, each.compute_s, each.step_s) > 0]
-        return self.evidence.judge(workers) if workers else None
+        settled = ((rank, list(steps)[self._settle_steps :]) for rank, steps in sorted(self._steps.items()))
+        return self.evidence.judge({rank: steps for rank, steps in settled if steps})
 
 
 def _rate(first: tuple[float, int], last: tuple[float, int]) -> float:

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
+from typing import Any
 
 import numpy as np
 
@@ -494,11 +495,11 @@ class WorkerClient:
         if route.num_servers > 1:
             self.mail.tell_coordinator(DrainTo(rank=self.rank, servers=sorted(servers)))
 
-    def leave(self, num_samples: int = 0) -> None:
-        """Say that nothing more will come, and tell of the last samples."""
+    def leave(self, **last: Any) -> None:
+        """Say that nothing more will come, with the other fields of `Done`."""
         self._answers.clear()
         self.traces.close()
-        self.mail.tell_servers(Done(rank=self.rank, num_samples=num_samples))
+        self.mail.tell_servers(Done(rank=self.rank, **last))
 
     # --- inside ----------------------------------------------------------------------------------------
 

@@ -344,7 +344,7 @@ class Course:
         if order is None:
             if (
                 self.config.capacity.probe
-                and num_steps >= self.config.capacity.probe_batches
+                and num_steps >= self.config.capacity.settle_steps
                 and not self.ledger.num_samples
             ):
                 raise DataError(
@@ -432,6 +432,7 @@ class Course:
         self.client.end_of_data()
         if self.client.registered:
             self.client.wait_answered()
-        self.client.leave(self.ledger.take()["num_samples"])
+        last = self.ledger.take()
+        self.client.leave(**{name: last[name] for name in ("num_samples", "logged", "sums", "weights")})
         if self.stepper is not None:
             self.stepper.close()

@@ -286,9 +286,9 @@ class Ledger:
     def close_step(self) -> None:
         """Nobody makes a step of the last batch any more: tell of it, if that was not done."""
         if self._stepped:
-            self._events.write(StepEvent(step=self.num_steps, **self._step))
-            if self._step["num_samples"]:
-                self._last_step = [self._step[name] for name in STEP_FIELDS]
+            event = StepEvent(step=self.num_steps, **self._step)
+            self._events.write(event)
+            self._last_step = [getattr(event, name) for name in STEP_FIELDS]
             self._observer.end_step(self._num_batches)
             self._timeline.add("step", self._step_closed_s, what=str(self.num_steps))
             self._step_closed_s = time.monotonic()
@@ -344,6 +344,7 @@ class Ledger:
             "weights": [self._weights[name] for name in names],
             "staleness": self._staleness,
             "num_samples": self._num_unreported,
+            "sent_s": time.monotonic(),
             "step": self._last_step,
             "batches_per_step": self._batches_per_step,
             "link_s": seen.link_s,

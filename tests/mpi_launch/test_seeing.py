@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import signal
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -30,6 +32,8 @@ import torch, hpcps, hpcps.torch as ht
 torch.manual_seed(0)
 data = torch.utils.data.TensorDataset(torch.randn(1200, 8))
 with hpcps.init(log={"progress_s": 0.2}) as job:
+    if job.is_first:
+        print(os.getpid(), file=open(os.path.join(job.course.config.log.dir or "hpcps-run", "pid"), "w"), flush=True)
     model = torch.nn.Linear(8, 1)
     optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
     job.checkpoint(os.environ.get("SAVES_TO", ""), every=5)
@@ -43,6 +47,7 @@ with hpcps.init(log={"progress_s": 0.2}) as job:
             sys.stderr.write(f"the script's line {epoch}\\n")
         if job.any(os.path.exists("enough")):
             break
+    job.log(last=7)
     open("model.pt", "w").close()
 """
 
@@ -59,13 +64,15 @@ def test_a_job_in_a_terminal_is_watched_and_traced(
         assert "samples/s" not in "".join(job.rows[:-1]), "there is one line"
         assert main(["top", str(folder)]) == 0
         assert capsys.readouterr().out.startswith("hpcps-run: running for ")
-        assert main(["trace", str(folder)]) == 0
+        tracing = ThreadPoolExecutor().submit(main, ["trace", str(folder)])
+        job.wait(tracing.done)
+        assert tracing.result() == 0
         said = re.match(
             rf"request-1: .* on {num_ranks} of {num_ranks} ranks, .* within (.*) ms", capsys.readouterr().out
         )
         assert said is not None
         check_order(folder / "trace.json", error_us=2e3 * (float(said[1]) + 0.1))
-        job.child.send_signal(signal.SIGUSR2)
+        os.kill(int((folder / "pid").read_text()), signal.SIGUSR2)
         job.wait(lambda: "request-2" in {part.trace for part in read_run(folder).traces})
         (run_mpi.folder / "enough").touch()
         assert job.finish() == 0
@@ -75,7 +82,7 @@ def test_a_job_in_a_terminal_is_watched_and_traced(
     assert job.screen.margins in (None, (0, 23)), "all rows scroll again"
     run = read_run(folder)
     assert run.is_over and {part.trace for part in run.traces} == {"step-5", "request-1", "request-2"}
-    assert run.progress[-1].num_samples == 1200 * (own[-1] + 1)
+    assert run.progress[-1].num_samples == 1200 * (own[-1] + 1) and run.progress[-1].logged == {"last": 7}
 
 
 def check_order(path: Path, *, error_us: float) -> None:
@@ -94,7 +101,7 @@ def test_a_probe_measures_saves_nothing_else_and_gives_a_prior(
     run_mpi: RunMpi, capsys: pytest.CaptureFixture[str]
 ) -> None:
     script = run_mpi.script(SCRIPT)
-    flags = ["-n3", "--emulate-speeds=3:1", "--sync-mode=async", "--set=partition.caps=110:0"]
+    flags = ["-n3", "--emulate-speeds=3:1", "--sync-mode=async", "--log-dir=real", "--set=partition.caps=110:0"]
     job = run_mpi.finish(*run_mpi.start([*HPCPS, "probe", *flags, script, "10000"], {"SAVES_TO": "saved"}))
     assert job.rc == 0 and job.output.count("times as fast as equal shares (S*)") == 1, job.output
     assert {path.name for path in run_mpi.folder.iterdir()} == {"script.py", "output.txt", "hpcps-probe"}

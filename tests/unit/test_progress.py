@@ -31,28 +31,29 @@ class Made:
     def __init__(self, compute_s: Sequence[float], *, step_s: float, **log: str) -> None:
         self.now_s, self._compute_s, self._step_s = 100.0, compute_s, step_s
         displays = open_displays(LogConfig(**log), is_alone=False)  # type: ignore[arg-type]
-        self.meter = ProgressMeter(RunConfig(), EventLog(None, rank=0), displays=displays, clock=lambda: self.now_s)
+        self.meter = ProgressMeter(RunConfig(), EventLog(None, rank=0), displays=displays)
         self.progress = Progress(num_epochs=2, epoch_total=1000)
         self.now_s += 60  # the script reads its data
         self._ask(0)
 
-    def _ask(self, num_samples: int) -> None:
+    def _ask(self, share: int, idle: int = 0) -> None:
         for rank, own_s in enumerate(self._compute_s, 1):
-            step = [num_samples, own_s, self._step_s - own_s, self._step_s, 8, 8] if num_samples else []
+            num_samples = 0 if rank == idle else share
+            step = [self.now_s, num_samples, own_s, self._step_s - own_s, self._step_s, 8, 8] if share else []
             self.meter.count(
                 OrderRequest(
                     rank=rank, loader=0, epoch=0, index=0, num_epochs=2, timed=[], logged=[], sums=[], weights=[],
-                    staleness=0, num_samples=num_samples, step=step,
+                    staleness=0, num_samples=num_samples, step=step, sent_s=self.now_s + 50 * rank,
                 )
             )  # fmt: skip
             self.progress.num_samples += num_samples
 
-    def train(self, num_steps: int) -> None:
+    def train(self, num_steps: int, *, idle: int = 0, logs: str = "loss") -> None:
         """Then it is time for a line."""
         for _ in range(num_steps):
             self.now_s += self._step_s
-            self._ask(10)
-        self.progress.sums, self.progress.weights = {"loss": 1.0}, {"loss": 4.0}
+            self._ask(10, idle)
+        self.progress.sums, self.progress.weights = {logs: 1.0}, {logs: 4.0}
         self.meter.show(self.progress, is_async=False, guard_level=0)
 
 
@@ -76,6 +77,13 @@ def test_the_line_names_what_holds_the_job_back(
         "hpcps: epoch 1/2, 20% done, 200 samples/s, loss 0.2500, ETA 8 s; warming up",
         f"hpcps: epoch 1/2, 40% done, 200 samples/s, loss 0.2500, ETA 6 s; {said}",
     ]
+
+
+def test_a_worker_that_gets_no_more_samples_counts_no_more(capsys: pytest.CaptureFixture[str]) -> None:
+    job = Made((0.1, 0.1), step_s=0.1)
+    job.train(30)
+    job.train(30, idle=2)
+    assert [line.split(", ")[2] for line in capsys.readouterr().err.splitlines()] == ["200 samples/s", "100 samples/s"]
 
 
 def test_steps_that_take_longer_than_a_line_have_their_true_rate(capsys: pytest.CaptureFixture[str]) -> None:
@@ -127,9 +135,11 @@ def test_prometheus_reads_the_page_on_loopback_alone() -> None:
         port = taken.getsockname()[1]
         with pytest.raises(LaunchError, match=rf"cannot serve metrics at .*:{port}/.*in use; choose another by --prom"):
             Made((0.1,), step_s=0.1, prometheus=str(port))
+        assert len(open_displays(LogConfig(prometheus=str(port)), is_alone=False, goes_on=True)) == 1
     job = Made((0.025, 0.1), step_s=0.1, prometheus=str(port))
     with contextlib.closing(job.meter):
-        job.train(40)
+        job.train(20, logs="seldom")
+        job.train(20)
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
             f"http://127.0.0.1:{port}/metrics"
         ) as page:
@@ -138,6 +148,7 @@ def test_prometheus_reads_the_page_on_loopback_alone() -> None:
             socket.create_connection(("127.0.0.2", port))
     found = {(each.name, *each.labels.items()): each.value for family in families for each in family.samples}
     assert found["hpcps_samples",] == 800
+    assert found["hpcps_logged", ("name", "seldom")] == 0.25
     assert found["hpcps_lost_ratio", ("cause", "shares")] == pytest.approx(0.6)
     assert found["hpcps_worker_wait_seconds", ("rank", "1")] == pytest.approx(0.075)
     with pytest.raises(ConnectionRefusedError):
@@ -165,7 +176,7 @@ from hpcps.display.console import Console
 console = Console(is_live=True)
 for number in range(9):
     print("evaluates ...", end="", flush=True)
-    console.show(f"epoch {number}, 1 samples/s; warming up")
+    console.show_line(f"epoch {number}, 1 samples/s; warming up")
     print(number, flush=True)"""
     with terminal([sys.executable, "-c", code], tmp_path, rows=6) as seen:
         assert seen.finish() == 0

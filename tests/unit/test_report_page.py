@@ -43,11 +43,18 @@ def test_two_runs_are_compared(tmp_path: Path, capsys: pytest.CaptureFixture[str
     assert said in page and "Decisions of off" in page
 
 
+def test_rows_of_tables_are_told(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    run = made_run(SPEEDS, exchange_s=0.5)
+    run.steps.num_rows[:], run.steps.num_kept_rows[:], run.steps.rows_wait_s[:] = 1000, 600, 0.25
+    assert main(["report", str(save(run, tmp_path / "run"))]) == 0
+    assert "rows/s 4,000, rows found on workers 60%, waiting for rows 25%" in capsys.readouterr().out
+
+
 def test_findings_for_a_machine(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = save(made_run(SPEEDS, balanced=False), tmp_path / "off")
     assert main(["report", "--json", str(folder)]) == 0
     [found] = json.loads(capsys.readouterr().out)
-    assert (found["run"], found["findings"][0]["kind"], found["s_star"]) == (str(folder), "shares", 1.75)
+    assert (found["run"], found["findings"][0]["kind"], found["s_star"]) == (str(folder), "shares", pytest.approx(1.75))
     assert [worker["rank"] for worker in found["workers"]] == [1, 2, 3, 4]
     assert not (folder / "report.html").exists()
 

@@ -11,10 +11,12 @@ import pytest
 from made_runs import made_run, recorded
 
 from hpcps.cluster import HostLink
+from hpcps.config import RunConfig
 from hpcps.errors import DataError
 from hpcps.events import NetworkEvent
 from hpcps.report.events import RunEvents, read_run
 from hpcps.report.summary import judge
+from hpcps.verdict import Evidence
 
 FAST = 1e9
 LINKS = {1: FAST, 2: FAST, 3: FAST, 4: FAST}
@@ -151,3 +153,29 @@ def test_one_worker_is_not_told_to_use_fewer() -> None:
 def test_a_run_without_steps_cannot_be_judged() -> None:
     with pytest.raises(DataError, match=r"cannot judge run 'x': got no step with samples, need some; wait until"):
         judge(RunEvents(folder=Path("x")))
+
+
+@pytest.mark.parametrize(
+    ("compute_ms", "pause_ms", "brief"),
+    [
+        ([(40, 10, 10), (10, 40, 10), (10, 10, 40)], 0, "waits 50% as compute varies"),
+        ([(210, 10, 10), *[(10, 10, 10)] * 3], 0, "waits 77% for rank 1"),
+        ([(10, 10, 10)] * 10, 500, "balanced: 100% of the possible"),
+    ],
+    ids=["in turns", "a loader that stalls", "an evaluation"],
+)
+def test_steps_that_are_not_alike(compute_ms: list[tuple[int, ...]], pause_ms: int, brief: str) -> None:
+    steps: dict[int, list[list[float]]] = {1: [], 2: [], 3: []}
+    for number, row in enumerate(compute_ms * 10):
+        step_ms = max(row) + pause_ms * (number % len(compute_ms) == 0)
+        for rank, own_ms in enumerate(row, 1):
+            steps[rank].append([number, 8, own_ms / 1e3, (max(row) - own_ms) / 1e3, step_ms / 1e3, 0, 0])
+    verdict = Evidence(RunConfig()).judge(steps)
+    assert verdict is not None and verdict.findings[0].brief == brief
+    assert [each.brief for each in verdict.findings[1:]] == (["pauses take 83%"] if pause_ms else [])
+
+
+def test_where_all_become_slower_no_device_is_blamed() -> None:
+    run = made_run(SPEEDS, slower=(1, 2.5))
+    changes = tuple(msgspec.structs.replace(run.changes[0], worker=rank) for rank in range(1, 5))
+    assert [finding.kind for finding in judge(dataclasses.replace(run, changes=changes)).findings] == ["balanced"]
