@@ -18,6 +18,23 @@ namespace {
 constexpr int64_t HUGE_PAGE = int64_t{1} << 21;
 constexpr int64_t MOST_BYTES = int64_t{1} << 44;  // of addresses, of which there are 2^47
 constexpr int64_t TMPFS = 0x01021994;             // its f_type, see statfs(2)
+constexpr int64_t LEAST_SHARED_BYTES = 4096;      // so that a small table takes no huge page for its index
+
+// So that what is far away costs one miss, and not those of the page tables too.
+void want_huge_pages([[maybe_unused]] void* memory, [[maybe_unused]] size_t num_bytes) {
+#if defined(MADV_HUGEPAGE)
+    madvise(memory, num_bytes, MADV_HUGEPAGE);
+#endif
+}
+
+void* allocate(int64_t num_bytes) {
+    const int64_t unit = num_bytes < HUGE_PAGE ? 64 : HUGE_PAGE;
+    const size_t whole = static_cast<size_t>((num_bytes + unit - 1) / unit * unit);
+    void* const memory = std::aligned_alloc(static_cast<size_t>(unit), whole);
+    if (memory == nullptr) throw std::bad_alloc();
+    if (unit == HUGE_PAGE) want_huge_pages(memory, whole);
+    return memory;
+}
 
 }  // namespace
 
@@ -115,15 +132,19 @@ void Slabs::make_room(int64_t num_rows) {
     }
 }
 
-void* allocate(int64_t num_bytes) {
-    const int64_t unit = num_bytes < HUGE_PAGE ? 64 : HUGE_PAGE;
-    const size_t whole = static_cast<size_t>((num_bytes + unit - 1) / unit * unit);
-    void* const memory = std::aligned_alloc(static_cast<size_t>(unit), whole);
-    if (memory == nullptr) throw std::bad_alloc();
-#if defined(MADV_HUGEPAGE)
-    if (unit == HUGE_PAGE) madvise(memory, whole, MADV_HUGEPAGE);
-#endif
-    return memory;
+std::shared_ptr<void> SharedPages::take(int64_t num_bytes, bool shares) {
+    if (!shares || num_bytes < LEAST_SHARED_BYTES || num_bytes >= HUGE_PAGE)
+        return {std::memset(allocate(num_bytes), 0, static_cast<size_t>(num_bytes)), std::free};
+    if (end_ - next_ < num_bytes) {  // not from the heap, which may have small pages there already
+        const size_t whole = static_cast<size_t>((8 * num_bytes / HUGE_PAGE + 2) * HUGE_PAGE);
+        void* const mapped = mmap(nullptr, whole, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+        if (mapped == MAP_FAILED) throw std::bad_alloc();
+        newest_.reset(mapped, [whole](void* its) { munmap(its, whole); });
+        want_huge_pages(mapped, whole);
+        next_ = static_cast<char*>(mapped) + -reinterpret_cast<uintptr_t>(mapped) % HUGE_PAGE;
+        end_ = next_ + whole - HUGE_PAGE;
+    }
+    return {newest_, std::exchange(next_, next_ + num_bytes)};
 }
 
 }  // namespace hpcps

@@ -75,7 +75,15 @@ private:
     std::vector<float*> slabs_;
 };
 
-// Large blocks ask for huge pages, so that a row far away costs one miss and not those of the page tables too.
-void* allocate(int64_t num_bytes);
+// Zeros for blocks that come and go at about the same time, as the parts of an index do. Each is too small for huge
+// pages of its own, so they share some, which go with the last of them.
+class SharedPages {
+public:
+    std::shared_ptr<void> take(int64_t num_bytes, bool shares);  // throws where there is no room
+
+private:
+    std::shared_ptr<void> newest_;
+    char *next_ = nullptr, *end_ = nullptr;
+};
 
 }  // namespace hpcps

@@ -35,12 +35,13 @@ void RowStore::make_room(const std::vector<int64_t>& num_new) {
         if (num_new[index] == 0 || need * 3 < before * 2) continue;
         uint64_t capacity = part.memory ? before : 16 + index / 16;
         while (need * 3 >= capacity * 2) capacity *= 2;
-        const Slots larger{static_cast<Slot*>(allocate(static_cast<int64_t>(capacity * sizeof(Slot)))), capacity};
-        std::fill_n(larger.first, capacity, Slot{0, 0});
+        const bool shares = rows_.memory == nullptr;  // a bound could not count what shared pages keep
+        const std::shared_ptr<void> memory = pages_.take(static_cast<int64_t>(capacity * sizeof(Slot)), shares);
+        const Slots larger{static_cast<Slot*>(memory.get()), capacity};
         for (const Slot* slot = part.slots.first; slot < part.slots.first + before; ++slot)
             if (slot->number != 0) *larger.find(slot->key, [](uint32_t) { return false; }) = *slot;
         count_index(static_cast<int64_t>((capacity - (part.memory ? before : 0)) * sizeof(Slot)));
-        part.slots = larger, part.memory.reset(larger.first);
+        part.slots = larger, part.memory = memory;
     }
 }
 

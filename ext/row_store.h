@@ -125,7 +125,7 @@ public:
 private:
     struct Part {
         Slots slots;
-        Block<Slot> memory;
+        std::shared_ptr<void> memory;
         int64_t num_taken;
     };
 
@@ -144,6 +144,7 @@ private:
 
     const bool is_exact_;
     Slabs rows_, ids_;
+    SharedPages pages_;
     std::vector<Part> parts_;
     std::unique_ptr<Copy> copy_;
     std::vector<uint32_t> free_;                      // numbers; those from num_free_ on are in use again

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cmath>
+#include <cstring>
 #include <mutex>
 #include <new>
 #include <numeric>
@@ -21,6 +22,38 @@ uint64_t mix(uint64_t x) {
     return x ^ x >> 31;
 }
 
+struct Term {
+    int64_t id;
+    const float* values;
+};
+
+// All gradients by rising id, those of one id in the order given. Ids that rise already, as a batch's do, cost least.
+std::vector<Term> by_id(const std::vector<RowGradients>& gradients, int64_t dim) {
+    const auto is_before = [](const Term& one, const Term& other) { return one.id < other.id; };
+    std::vector<int64_t> ends{0};
+    for (const RowGradients& each : gradients) ends.push_back(ends.back() + each.num_ids);
+    std::vector<Term> terms(static_cast<size_t>(ends.back()));
+    const auto begin_of = [&](size_t list) { return terms.data() + ends[std::min(list, gradients.size())]; };
+    for (size_t list = 0; list < gradients.size(); ++list) {
+        const auto [ids, values, num_ids] = gradients[list];
+        Term* const own = begin_of(list);
+        for (int64_t i = 0; i < num_ids; ++i) own[i] = {ids[i], values + i * dim};
+        if (!std::is_sorted(ids, ids + num_ids)) std::stable_sort(own, own + num_ids, is_before);
+    }
+    for (size_t num = 1; num < gradients.size(); num *= 2)
+        for (size_t list = 0; list + num < gradients.size(); list += 2 * num)
+            std::inplace_merge(begin_of(list), begin_of(list + num), begin_of(list + 2 * num), is_before);
+    return terms;
+}
+
+// Zero, a term, and those of its id that follow.
+const float* add_up(const Term* first, const Term* end, int64_t dim, float* __restrict sum) {
+    for (int64_t column = 0; column < dim; ++column) sum[column] = 0.0f + first->values[column];
+    for (const Term* term = first + 1; term < end && term->id == first->id; ++term)
+        for (int64_t column = 0; column < dim; ++column) sum[column] += term->values[column];
+    return sum;
+}
+
 }  // namespace
 
 RowTable::RowTable(uint64_t num_rows, int64_t dim, uint64_t seed, double scale, Rule rule,
@@ -36,13 +69,20 @@ RowTable::RowTable(uint64_t num_rows, int64_t dim, uint64_t seed, double scale, 
 // Two columns from each number of SplitMix64, started at a place of the row's own: with x and y the sums of two of its
 // 16-bit pieces, x + y less the mean and x - y. They are uncorrelated, and each a sum of four uniform pieces.
 void RowTable::write_first_values(int64_t id, float* values) const {
-    constexpr uint64_t STEP = 0x9e3779b97f4a7c15, PIECES = 0x0000ffff0000ffff;
-    uint64_t at = mix(seed_ + mix(static_cast<uint64_t>(id)));
-    for (int64_t column = 0; column < dim; column += 2) {
-        const uint64_t bits = mix(at += STEP), sums = (bits & PIECES) + (bits >> 16 & PIECES);
-        const int32_t x = static_cast<int32_t>(sums), y = static_cast<int32_t>(sums >> 32);
-        values[column] = static_cast<float>(x + y - 2 * 65535) * unit_;
-        if (column + 1 < dim) values[column + 1] = static_cast<float>(x - y) * unit_;
+    using Bits = uint64_t __attribute__((vector_size(16)));
+    using Ints = int32_t __attribute__((vector_size(16)));
+    using Floats = float __attribute__((vector_size(16)));
+    constexpr uint64_t STEP = 0x9e3779b97f4a7c15, PIECES = 0x0000ffff0000ffff, LOW = 0xffffffff;
+    auto next_four = [at = mix(seed_ + mix(static_cast<uint64_t>(id))), unit = unit_]() mutable {
+        const Bits bits{mix(at + STEP), mix(at + 2 * STEP)}, sums = (bits & PIECES) + (bits >> 16 & PIECES);
+        const Bits x = sums & LOW, y = sums >> 32, pairs = ((x + y - 2 * 65535) & LOW) | (x - y) << 32;
+        at += 2 * STEP;
+        return __builtin_convertvector(reinterpret_cast<Ints>(pairs), Floats) * unit;
+    };
+    for (int64_t num_left = dim; num_left > 0; num_left -= 4, values += 4) {
+        const Floats four = next_four();
+        if (num_left >= 4) std::memcpy(values, &four, sizeof four);
+        else for (int64_t i = 0; i < num_left; ++i) values[i] = four[i];
     }
 }
 
@@ -78,64 +118,43 @@ void RowTable::apply(float* __restrict row, const float* __restrict gradient, fl
     }
 }
 
-// Gradients are dealt out to the parts of the index in the order given. One thread does all of a part: adds up what
-// belongs to one row, then steps the rows.
+// One thread has all rows of a part of the index. It goes through them by rising id, so gradients are read as they lie.
 void RowTable::step(const std::vector<RowGradients>& gradients, float factor, const RuleNumbers& numbers) {
-    struct Entry {
-        int64_t id;
-        const float* values;
-    };
-    std::vector<int64_t> num_of(NUM_PARTS), end_of(NUM_PARTS);
-    for (const RowGradients& each : gradients)
-        for (int64_t i = 0; i < each.num_ids; ++i) ++num_of[part_of(each.ids[i])];
-    std::partial_sum(num_of.begin(), num_of.end() - 1, end_of.begin() + 1);
-    std::vector<Entry> entries(static_cast<size_t>(end_of.back() + num_of.back()));
-    for (const RowGradients& each : gradients)
-        for (int64_t i = 0; i < each.num_ids; ++i)
-            entries[end_of[part_of(each.ids[i])]++] = {each.ids[i], each.values + i * dim};
-
-    struct Sums {
-        std::vector<Slot> slots;  // number n: sum n - 1
+    const std::vector<Term> terms = by_id(gradients, dim);
+    struct Share {
         std::vector<int64_t> ids;
-        std::vector<float> values;
+        std::vector<const Term*> first_terms;
+        std::vector<float> sum;
     };
-    const size_t most = static_cast<size_t>(*std::max_element(num_of.begin(), num_of.end()));
-    const size_t num_threads = static_cast<size_t>(num_parts_of(static_cast<int64_t>(entries.size()) * dim));
-    std::vector<Sums> sums_of(num_threads, {std::vector<Slot>(2 * most), std::vector<int64_t>(most),
-                                            std::vector<float>(most * static_cast<size_t>(dim))});
+    std::vector<Share> shares(static_cast<size_t>(num_parts_of(static_cast<int64_t>(terms.size()) * dim)));
+    for (Share& share : shares) {
+        share.ids.reserve(terms.size() / shares.size()), share.first_terms.reserve(terms.size() / shares.size());
+        share.sum.resize(static_cast<size_t>(dim) + 16);  // a line of the cache away from that of another thread
+    }
+    std::vector<int64_t> num_of(NUM_PARTS);
+    const Term* const end = terms.data() + terms.size();
+    for (const Term* term = terms.data(); term < end; ++term) {
+        if (term > terms.data() && term[-1].id == term->id) continue;
+        const size_t part = part_of(term->id);
+        Share& share = shares[part * shares.size() / NUM_PARTS];
+        share.ids.push_back(term->id), share.first_terms.push_back(term), ++num_of[part];
+    }
     const std::unique_lock<std::shared_mutex> lock(mutex_);
     rows_.make_room(num_of);
-    run_parts(static_cast<int64_t>(num_threads), [&](int64_t thread) {
-        Sums& sums = sums_of[static_cast<size_t>(thread)];
-        for (size_t part = static_cast<size_t>(thread); part < NUM_PARTS; part += num_threads) {
-            const Slots slots{sums.slots.data(), static_cast<uint64_t>(2 * num_of[part])};
-            std::fill_n(slots.first, slots.capacity, Slot{0, 0});
-            uint32_t num_sums = 0;
-            const Entry* const end = entries.data() + end_of[part];
-            for (const Entry* entry = end - num_of[part]; entry < end; ++entry) {
-                if (end - entry > 8) prefetch(entry[8].values, dim);
-                Slot* const slot = slots.find(
-                    slot_key_of(entry->id), [&](uint32_t number) { return sums.ids[number - 1] == entry->id; });
-                if (slot->number == 0) {
-                    sums.ids[num_sums] = entry->id;
-                    std::fill_n(&sums.values[num_sums * dim], dim, 0.0f);
-                    *slot = {slot_key_of(entry->id), ++num_sums};
-                }
-                float* const __restrict sum = &sums.values[(slot->number - 1) * dim];
-                const float* const __restrict term = entry->values;
-                for (int64_t column = 0, num = dim; column < num; ++column) sum[column] += term[column];
+    run_parts(static_cast<int64_t>(shares.size()), [&](int64_t thread) {
+        Share& share = shares[static_cast<size_t>(thread)];
+        const int64_t num_ids = static_cast<int64_t>(share.ids.size());
+        rows_.for_rows(1, share.ids.data(), num_ids, rows_.width, [&](int64_t i, float* row, uint32_t number) {
+            if (i + 8 < num_ids) prefetch(share.first_terms[i + 8]->values, dim);
+            if (row != nullptr) {
+                rows_.keep_old(number);
+            } else {
+                row = rows_.add(share.ids[i]);
+                write_first_values(share.ids[i], row);
+                std::fill_n(row + dim, state_dim, numbers.first_state);
             }
-            rows_.for_rows(1, sums.ids.data(), num_sums, rows_.width, [&](int64_t i, float* row, uint32_t number) {
-                if (row != nullptr) {
-                    rows_.keep_old(number);
-                } else {
-                    row = rows_.add(sums.ids[i]);
-                    write_first_values(sums.ids[i], row);
-                    std::fill_n(row + dim, state_dim, numbers.first_state);
-                }
-                apply(row, &sums.values[i * dim], factor, numbers);
-            });
-        }
+            apply(row, add_up(share.first_terms[i], end, dim, share.sum.data()), factor, numbers);
+        });
     });
 }
 
