@@ -221,6 +221,38 @@ int64_t RowTable::num_bytes() const {
     return rows_.num_bytes();
 }
 
+// Most ids of a batch come again: so they get numbers as they come, and only those that differ are sorted, by digits.
+int64_t unique_ids(const int64_t* ids, int64_t num_ids, int64_t* unique, int64_t* places) {
+    constexpr uint64_t SIGN = uint64_t{1} << 63, DIGIT_BITS = 11, DIGITS = (1 << DIGIT_BITS) - 1;
+    std::vector<uint32_t> slots(static_cast<size_t>(2 * num_ids));  // numbers from 1
+    const auto home = [&](int64_t id) { return (mix(static_cast<uint64_t>(id)) >> 32) * slots.size() >> 32; };
+    uint32_t num = 0;
+    for (int64_t i = 0; i < num_ids; ++i) {
+        if (i + AHEAD < num_ids) __builtin_prefetch(&slots[home(ids[i + AHEAD])]);
+        size_t at = home(ids[i]);
+        while (slots[at] != 0 && unique[slots[at] - 1] != ids[i])
+            if (++at == slots.size()) at = 0;
+        if (slots[at] == 0) unique[num] = ids[i], slots[at] = ++num;
+        places[i] = slots[at] - 1;
+    }
+    const std::vector<uint64_t> keys(unique, unique + num);
+    uint64_t differ = 0;
+    for (const uint64_t key : keys) differ |= key ^ keys[0];
+    uint32_t *order = slots.data(), *other = order + num;
+    std::iota(order, order + num, 0);
+    for (uint64_t shift = 0; shift < 64 && differ >> shift != 0; shift += DIGIT_BITS) {
+        const auto digit = [&](uint32_t number) { return (keys[number] ^ SIGN) >> shift & DIGITS; };
+        uint32_t next[DIGITS + 2] = {};
+        for (uint32_t number = 0; number < num; ++number) ++next[digit(number) + 1];
+        std::partial_sum(std::begin(next), std::end(next), next);
+        for (uint32_t i = 0; i < num; ++i) other[next[digit(order[i])]++] = order[i];
+        std::swap(order, other);
+    }
+    for (uint32_t i = 0; i < num; ++i) unique[i] = static_cast<int64_t>(keys[order[i]]), other[order[i]] = i;
+    for (int64_t i = 0; i < num_ids; ++i) places[i] = other[places[i]];
+    return num;
+}
+
 void sum_rows(const int64_t* places, int64_t num_gradients, int64_t num_each, const float* gradients, int64_t dim,
               float* out, int64_t num_rows) {
     std::fill_n(out, num_rows * dim, 0.0f);

@@ -166,6 +166,18 @@ nb::ndarray<nb::numpy, int64_t, nb::ndim<1>> touched(const RowTable& self, int p
     return {ids->data(), {ids->size()}, owner};
 }
 
+int64_t find_unique(const Input& ids, const Output& unique, const Output& places) {
+    const View from = look_typed<int64_t>(ids, "unique_ids ids");
+    const View once = look_typed<int64_t>(unique, "unique_ids unique");
+    const View at = look_typed<int64_t>(places, "unique_ids places");
+    if (once.numel != from.numel || at.numel != from.numel || from.numel > INT32_MAX)
+        refuse("unique_ids", std::to_string(from.numel) + ", " + std::to_string(once.numel) + " and " +
+                                 std::to_string(at.numel) + " elements; pass arrays of one size, below 2^31");
+    refuse_overlap(once, from, "ids"), refuse_overlap(at, from, "ids"), refuse_overlap(at, once, "unique");
+    nb::gil_scoped_release released;
+    return unique_ids(readable<int64_t>(from), from.numel, writable<int64_t>(once), writable<int64_t>(at));
+}
+
 void sum_gradients(const Input& places, const Input& gradients, const Output& out, int64_t dim) {
     const View at = look_typed<int64_t>(places, "sum_rows places");
     const View from = look_typed<float>(gradients, "sum_rows gradients");
@@ -199,6 +211,7 @@ void add_row_table(nb::module_& module) {
     });
     nb::class_<RowMemory>(module, "RowMemory", "See hpcps.native.reference.rows")
         .def("__init__", &make_memory, "folder"_a, "num_bytes"_a);
+    module.def("unique_ids", &find_unique, "ids"_a.noconvert(), "unique"_a.noconvert(), "places"_a.noconvert());
     module.def("sum_rows", &sum_gradients, "places"_a.noconvert(), "gradients"_a.noconvert(), "out"_a.noconvert(),
                "dim"_a);
     nb::class_<RowTable>(module, "RowTable", "See hpcps.native.reference.rows")

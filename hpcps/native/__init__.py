@@ -34,6 +34,7 @@ __all__ = [
     "num_threads",
     "set_num_threads",
     "sum_rows",
+    "unique_ids",
     "why_not",
 ]
 
@@ -46,6 +47,7 @@ decode_accumulate = _kernels.decode_accumulate
 set_num_threads = _kernels.set_num_threads
 num_threads = _kernels.num_threads
 sum_rows = _kernels.sum_rows
+unique_ids = _kernels.unique_ids
 if not TYPE_CHECKING:
     RowMemory = _kernels.RowMemory
     RowTable = _kernels.RowTable

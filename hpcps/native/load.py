@@ -100,6 +100,19 @@ class Kernels(Protocol):
                 what it needs), or memory is shared or misaligned. Nothing is changed.
         """
 
+    def unique_ids(self, ids: Ids, unique: Ids, places: Ids) -> int:
+        """Find each id of a batch once; returns how many there are.
+
+        Args:
+            ids: any int64.
+            unique: of the same size; they are written to its beginning, rising.
+            places: of the same size; written: where each id stands among them.
+
+        Raises:
+            TypeError: an array of another kind.
+            ValueError: sizes differ, or memory is shared.
+        """
+
     def sum_rows(self, places: Ids, gradients: Floats, out: Floats, dim: int) -> None:
         """Give each row of a batch the sum of its gradients, added up in the order given.
 

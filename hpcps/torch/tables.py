@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from hpcps import native
 from hpcps.errors import ConfigError
 from hpcps.plan import Codec, TableSpec
 from hpcps.torch.embedding import ServerTable, check_settings, describe_table
@@ -168,7 +169,7 @@ class Tables:
                     " name tables of the model"
                 )
             batch = torch.as_tensor(each).detach().to("cpu", torch.int64, copy=True)  # the script may change its own
-            unique, places = torch.unique(batch, return_inverse=True)  # three times as fast as numpy's
+            unique, places = _unique(batch)
             sorted_out[numbers[table]] = batch, unique, places
             some = unique.numpy()
             is_there = (some >= 0) & (some <= table.num_embeddings - 1)  # the script may correct others
@@ -180,8 +181,7 @@ class Tables:
         for expected in self._expected:
             if table in expected.batches and torch.equal(expected.batches[table][0], ids):
                 return expected.batches[table][1:]
-        unique, places = torch.unique(ids, return_inverse=True)
-        return unique, places
+        return _unique(ids)
 
     def look_up(self, table: int, ids: torch.Tensor, device: torch.device, *, exact: bool = False) -> torch.Tensor:
         """The rows of unique ids; with gradients on, theirs will be pushed."""
@@ -300,6 +300,13 @@ class Tables:
         gradient, rows.grad = rows.grad, None
         assert gradient is not None  # it was just accumulated
         self._gradients.add_rows(table, ids, ferry.fetch(gradient) if ferry is not None else gradient.numpy)
+
+
+def _unique(ids: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """As ``torch.unique`` with the inverse, which sorts all ids however few differ."""
+    unique, places = np.empty(ids.numel(), np.int64), np.empty(ids.numel(), np.int64)
+    num_unique = native.unique_ids(ids.numpy().ravel(), unique, places)
+    return torch.from_numpy(unique[:num_unique]), torch.from_numpy(places).view(ids.shape)
 
 
 def _numbers(group: Mapping[str, Any]) -> dict[str, float]:

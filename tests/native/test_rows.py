@@ -395,3 +395,21 @@ def test_places_that_do_not_fit_are_refused(codecs, places, num_gradients: int, 
     with pytest.raises(ValueError, match=message):
         codecs.sum_rows(np.array(places), np.zeros(num_gradients * dim, np.float32), out, dim)
     assert (out == 1).all()
+
+
+@pytest.mark.parametrize(("low", "high"), [(7, 8), (0, 50), (-3, 5000), (0, 10**8), (-(2**63), 2**63 - 1)])
+@pytest.mark.parametrize("size", [0, 1, 3000])
+def test_each_id_of_a_batch_is_found_once(codecs, low: int, high: int, size: int) -> None:
+    rng = np.random.default_rng(0)
+    ids, (unique, places) = rng.choice(rng.integers(low, high, 2000), size), np.empty((2, size), np.int64)
+    num_unique = codecs.unique_ids(ids, unique, places)
+    assert unique[:num_unique].tolist() == sorted(set(ids.tolist()))
+    assert np.array_equal(unique[:num_unique][places], ids)
+
+
+def test_no_room_for_unique_ids_is_refused(codecs) -> None:
+    ids, other = np.zeros((2, 3), np.int64)
+    with pytest.raises(ValueError, match="3, 2 and 3 elements; pass arrays of one size"):
+        codecs.unique_ids(ids, np.empty(2, np.int64), other)
+    with pytest.raises(ValueError, match="places: it shares memory with unique"):
+        codecs.unique_ids(ids, other, other)

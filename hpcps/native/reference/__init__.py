@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from hpcps.native.reference.checksum import checksum
 from hpcps.native.reference.codecs import decode, decode_accumulate, encode, num_threads, set_num_threads
-from hpcps.native.reference.rows import RowMemory, RowTable, sum_rows
+from hpcps.native.reference.rows import RowMemory, RowTable, sum_rows, unique_ids
 
 __all__ = [
     "RowMemory",
@@ -21,6 +21,7 @@ __all__ = [
     "num_threads",
     "set_num_threads",
     "sum_rows",
+    "unique_ids",
 ]
 
 isa = "numpy"

@@ -10,7 +10,7 @@ import numpy.typing as npt
 
 from hpcps.native.reference.arrays import Floats, check_apart, check_typed, check_writable
 
-__all__ = ["Ids", "RowMemory", "RowTable", "sum_rows"]
+__all__ = ["Ids", "RowMemory", "RowTable", "sum_rows", "unique_ids"]
 
 Ids: TypeAlias = npt.NDArray[np.int64]
 
@@ -235,6 +235,24 @@ class RowTable:
         if array.size != ids.size * dim:
             need = f"need {ids.size * dim} for {ids.size} ids; pass {dim} an id"
             raise ValueError(f"cannot {what}: {array.size} elements, {need}")
+
+
+def unique_ids(ids: Ids, unique: Ids, places: Ids) -> int:
+    """See `hpcps.native.load.Kernels`."""
+    for name, array in (("ids", ids), ("unique", unique), ("places", places)):
+        check_typed(array, f"unique_ids {name}", np.int64)
+    if not unique.size == places.size == ids.size < 2**31:
+        raise ValueError(
+            f"cannot unique_ids: {ids.size}, {unique.size} and {places.size} elements; pass arrays of one size, below"
+            " 2^31"
+        )
+    for name, array in (("unique", unique), ("places", places)):
+        check_writable(array, f"unique_ids {name}")
+        check_apart(array, f"unique_ids {name}", ids, "ids")
+    check_apart(places, "unique_ids places", unique, "unique")
+    found, places[:] = np.unique(ids, return_inverse=True)
+    unique[: found.size] = found
+    return found.size
 
 
 def sum_rows(places: Ids, gradients: Floats, out: Floats, dim: int) -> None:
