@@ -45,7 +45,7 @@ class RowRequest:
         clock: steps of the group that the worker has made in this generation.
         counts: ids of each table, which follow one table after the other.
         early: answer at once with the rows as they are; what changes until they are needed is asked for then.
-        since: number of an early request of this worker: only its rows that have changed, please; no ids follow.
+        again: it was asked early before, by the same number: only its rows that have changed, please; no ids follow.
         exact: the rows are to come as they are, whatever the table's codec.
     """
 
@@ -55,7 +55,7 @@ class RowRequest:
     clock: int
     counts: list[int]
     early: bool = False
-    since: int = 0
+    again: bool = False
     exact: bool = False
 
 
@@ -65,8 +65,7 @@ class RowAnswer:
 
     Args:
         number: of the request.
-        changed: where that was for what has changed since another one: rows of each table, whose places among that
-            one's ids come first; else empty.
+        changed: where that was asked again: rows of each table, whose places among its ids come first; else empty.
         busy_s: seconds that the server has worked on rows since the job began.
         num_rows: rows that it looked up and stepped meanwhile.
         num_stored: rows that it stores.

@@ -276,8 +276,8 @@ class Rows:
     def _answer(self, request: _Came) -> None:
         said: RowRequest = request.said
         ids, places = request.ids, [np.empty(0, np.int64)]
-        if said.since:
-            early = self._early.pop((request.parcel.source, said.since))
+        if said.again:
+            early = self._early.pop((request.parcel.source, said.number))
             places = early.places()
             ids = [own[there] for own, there in zip(early.ids, places, strict=True)]
         elif said.early:
@@ -300,7 +300,7 @@ class Rows:
         request.parcel.release()
         answer = RowAnswer(
             number=said.number,
-            changed=[own.size for own in ids[: len(said.counts)]] if said.since else [],
+            changed=[own.size for own in ids[: len(said.counts)]] if said.again else [],
             busy_s=self._busy_s,
             num_rows=self._num_rows,
             num_stored=sum(table.num_touched for table in self._tables),

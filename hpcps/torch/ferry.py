@@ -37,6 +37,8 @@ class RowGradient:
     @cached_property
     def values(self) -> Array:
         """The gradient, a row for each id."""
+        if self._scale == 1 and not isinstance(self._fetch, _Crossing):  # whose memory is used again
+            return self._fetch()
         found: Array = self._fetch() * self._scale
         return found
 

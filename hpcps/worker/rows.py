@@ -6,7 +6,8 @@ push    ids and gradients ──▶ each server, which steps once all members of
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import TypeAlias
 
 import numpy as np
@@ -24,6 +25,25 @@ from hpcps.worker.row_watch import RowWatch
 __all__ = ["Ids", "Rows"]
 
 Ids: TypeAlias = npt.NDArray[np.int64]
+_Places: TypeAlias = list[list[npt.NDArray[np.intp]]]
+"""By server and table: where some of its ids stand among all of that table, rising."""
+
+
+@dataclass(slots=True, kw_only=True)
+class _Asked:
+    """A request, whose rows are put into their places as they come.
+
+    Args:
+        num_missing: answers.
+        places: of the ids.
+        rows: by table.
+        exact: they come without a codec.
+    """
+
+    num_missing: int
+    places: _Places = field(default_factory=list)
+    rows: dict[int, Array] = field(default_factory=dict)
+    exact: bool = False
 
 
 class Rows:
@@ -51,16 +71,12 @@ class Rows:
         counts &= not client.config.tables.memory_bytes  # rows on their way would be beyond it
         self._watch = RowWatch(client.config.routing, len(self._servers)) if counts else None
         self._num_asked = 0
-        self._places: dict[int, list[list[npt.NDArray[np.intp]]]] = {}
-        """By request: of each server, for each table, the places of its ids among all."""
+        self._asked: dict[int, _Asked] = {}
+        """By number of the request."""
         self._early: dict[int, Mapping[int, Ids]] = {}
         """By request: ids whose rows may change before they are needed."""
-        self._news: dict[int, tuple[int, tuple[int, int]]] = {}
-        """By early request: that for what has changed since, and this worker's clock then."""
-        self._exact: set[int] = set()
-        """Requests whose rows come without a codec."""
-        self._came: dict[int, dict[int, tuple[list[int], Bytes]]] = {}
-        """By request and rank of the server: how many rows have changed, by table, and the body."""
+        self._renewed: dict[int, tuple[int, int]] = {}
+        """By early request: this worker's clock when it asked for what has changed since."""
         client.mail.on_parcel = self._on_parcel
 
     def begin(self) -> None:
@@ -80,110 +96,65 @@ class Rows:
             exact: as the servers have them, without the digits that a codec takes.
         """
         places = self._spread(ids)
-        wanted = [
-            [ids[table][own] if table in ids else own for table, own in enumerate(of_tables)] for of_tables in places
-        ]
-        number = self._request(wanted, early=early, exact=exact)
-        self._places[number] = places
+        rows = {
+            table: np.empty((own.size, self._tables[table].dim), np.float32) for table, own in ids.items() if own.size
+        }
+        number = self._number(_Asked(num_missing=len(self._servers), places=places, rows=rows, exact=exact))
+        self._request(number, ids, places, early=early)
         if early:
             self._early[number] = ids
-        if exact:
-            self._exact.add(number)
         return number
 
     def _renew(self, number: int) -> None:
-        """Ask for what has changed of an early request's rows."""
-        if number in self._news:
-            return  # the script made nothing of the batch that it was for
-        news = self._request([[] for _ in self._servers], since=number)
-        self._news[number] = news, self._clock
+        """Ask for what has changed of an early request's rows, once."""
+        if number not in self._renewed:
+            self._asked[number].num_missing += len(self._servers)
+            self._request(number, {}, self._spread({}), again=True)
+            self._renewed[number] = self._clock
 
     def take(self, number: int) -> dict[int, Array]:
         """The rows of a request, by table, in the order of its ids, after all steps of this worker; waits for them."""
-        if number in self._early and number not in self._news:
+        if number in self._early:
             self._renew(number)
-        ids, (news, clock) = self._early.pop(number, {}), self._news.pop(number, (0, self._clock))
-        found = self._take(number, news)
+        ids, clock = self._early.pop(number, {}), self._renewed.pop(number, self._clock)
+        found = self._wait(number)
         self._generation()
         return found if clock == self._clock else self.look_up(ids)
 
-    def _take(self, number: int, news: int) -> dict[int, Array]:
-        """What came for a request, with what came since."""
-        places = self._places.pop(number)
-        codecs = [Codec.NONE if number in self._exact else spec.codec for spec in self._tables]
-        self._exact.discard(number)
-        found: dict[int, Array] = {}
-        for table, spec in enumerate(self._tables):
-            size = sum(of_tables[table].size for of_tables in places)
-            if size:
-                found[table] = np.empty((size, spec.dim), np.float32)
-        for rank, (_, body) in self._wait(number).items():
-            self._put(found, places[self._servers.index(rank)], body, codecs)
-        if news:
-            for rank, (counts, body) in self._wait(news).items():
-                split = 4 * sum(counts)
-                changed = np.split(body[:split].view(np.uint32), np.cumsum(counts)[:-1])
-                of_tables = places[self._servers.index(rank)]
-                there = [own[some] for own, some in zip(of_tables, changed, strict=True)]
-                self._put(found, there, body[split:], codecs)
-        return found
-
-    def _put(
-        self,
-        found: dict[int, Array],
-        places: Sequence[npt.NDArray[np.intp]],
-        payload: Bytes,
-        codecs: Sequence[Codec],
-    ) -> None:
-        """Put a server's rows, of one table after the other, into their places."""
-        at = 0
-        for table, (own, codec) in enumerate(zip(places, codecs, strict=True)):
-            dim = self._tables[table].dim
-            end = at + rows_bytes(codec, own.size, dim)
-            rows = decode_rows(codec, payload[at:end], own.size, dim).reshape(own.size, dim)
-            if own.size == len(found.get(table, ())):  # all of them, in their order
-                found[table] = rows
-            elif own.size:
-                found[table][own] = rows
-            at = end
-
     def _request(
-        self, wanted: Sequence[Sequence[Ids]], *, early: bool = False, since: int = 0, exact: bool = False
-    ) -> int:
-        number, generation = self._number(), self._generation()
-        for rank, ids in zip(self._servers, wanted, strict=True):
+        self, number: int, ids: Mapping[int, Ids], places: _Places, *, early: bool = False, again: bool = False
+    ) -> None:
+        for rank, of_tables in zip(self._servers, places, strict=True):
             said = RowRequest(
                 number=number,
-                generation=generation,
+                generation=self._generation(),
                 group=self._client.group.index,
                 clock=self._clock[1],
-                counts=[each.size for each in ids] or [0] * len(self._tables),
+                counts=[own.size for own in of_tables],
                 early=early,
-                since=since,
-                exact=exact,
+                again=again,
+                exact=self._asked[number].exact,
             )
-            sent = [encode_ids(each, spec.num_rows) for each, spec in zip(ids, self._tables, strict=False)]
-            self._send(rank, said, sent)
-        return number
+            self._client.channel.parcel_parts(rank, pack_rows(said), self._encode_ids(ids, of_tables))
 
-    def _number(self) -> int:
+    def _number(self, asked: _Asked) -> int:
         """That of a new request."""
         self._num_asked += 1
-        self._came[self._num_asked] = {}
+        self._asked[self._num_asked] = asked
         return self._num_asked
 
     def _give(self, cut: RowCut) -> None:
         """Let the servers give each other what is theirs by another cut; returns when all have it."""
-        number = self._number()
+        number = self._number(_Asked(num_missing=len(self._servers)))
         for rank in self._servers:
-            self._send(rank, NewCut(number=number, ends=list(cut.ends)), [])
+            self._client.channel.parcel_parts(rank, pack_rows(NewCut(number=number, ends=list(cut.ends))), [])
         self._wait(number)
 
-    def _wait(self, number: int) -> dict[int, tuple[list[int], Bytes]]:
-        """What the servers answered to a request, by rank."""
-        came = self._came[number]
-        self._client.mail.wait("rows of embedding tables", until=lambda: len(came) == len(self._servers))
-        return self._came.pop(number)
+    def _wait(self, number: int) -> dict[int, Array]:
+        """The rows of a request, once all servers have answered."""
+        asked = self._asked[number]
+        self._client.mail.wait("rows of embedding tables", until=lambda: not asked.num_missing)
+        return self._asked.pop(number).rows
 
     def push(
         self,
@@ -209,27 +180,25 @@ class Rows:
         codecs = [codec_of_gradients(spec.codec) for spec in self._tables]
         num_members = len(self._client.group.workers)
         is_cut = self._cuts_steps and renews and bool(self._early) and num_members == 1
-        for goes_on, part in enumerate(self._wanted_first(gradients) if is_cut else [gradients]):
+        ids = {table: own for table, (own, _) in gradients.items()}
+        for goes_on, places in enumerate(self._wanted_first(ids) if is_cut else [self._spread(ids)]):
             before, self._clock = self._clock, (self._clock[0], self._clock[1] + 1)
-            for rank, counts, arrays in self._spread_rows(part, codecs):
+            for rank, of_tables in zip(self._servers, places, strict=True):
                 said = RowGradients(
                     generation=self._clock[0],
                     group=self._client.group.index,
                     clock=self._clock[1],
                     num_members=num_members,
                     share_frac=share_frac,
-                    counts=counts,
+                    counts=[own.size for own in of_tables],
                     touched=touched,
                     num_steps=num_steps,
                     options=[dict(each) for each in options],
                     goes_on=bool(goes_on),
                 )
-                self._send(rank, said, arrays)
+                self._send_rows(rank, said, given=gradients, places=of_tables, codecs=codecs)
             if goes_on:  # with rows that the news are not about
-                self._news = {
-                    number: (news, self._clock if clock == before else clock)
-                    for number, (news, clock) in self._news.items()
-                }
+                self._renewed |= {number: self._clock for number, clock in self._renewed.items() if clock == before}
             elif renews:
                 for number in self._early:
                     self._renew(number)
@@ -240,18 +209,14 @@ class Rows:
                     AskMove(rank=self._client.rank, generation=self._clock[0], reason=reason)
                 )
 
-    def _wanted_first(self, gradients: Mapping[int, tuple[Ids, Array]]) -> list[dict[int, tuple[Ids, Array]]]:
-        """Gradients of the rows that were asked for early, and all others."""
-        parts: list[dict[int, tuple[Ids, Array]]] = [{}, {}]
-        for table, (ids, rows) in gradients.items():
-            is_wanted = np.zeros(ids.size, np.bool_)
-            for early in self._early.values():
-                own = early.get(table, ids[:0])
-                if own.size:
-                    is_wanted |= own[np.searchsorted(own, ids).clip(max=own.size - 1)] == ids
-            for part, some in zip(parts, (is_wanted, ~is_wanted), strict=True):
-                part[table] = ids[some], rows[some]
-        return parts
+    def _wanted_first(self, ids: Mapping[int, Ids]) -> list[_Places]:
+        """Places of the ids that were asked for early, and of all others."""
+        is_wanted = {table: np.zeros(own.size, np.bool_) for table, own in ids.items()}
+        for early in self._early.values():
+            for table, own in early.items():
+                if table in ids and own.size:
+                    is_wanted[table] |= own.take(np.searchsorted(own, ids[table]), mode="clip") == ids[table]
+        return [self._spread(ids, is_wanted), self._spread(ids, {table: ~some for table, some in is_wanted.items()})]
 
     def move(self) -> None:
         """Let rows go where the first worker wants them. Collective over the workers, whose steps all count."""
@@ -267,8 +232,10 @@ class Rows:
 
     def load(self, table: int, ids: Ids, values: Array) -> None:
         """Give rows their first values, before anyone asks; see ``settle``."""
-        for rank, counts, arrays in self._spread_rows({table: (ids, values)}, [Codec.NONE] * len(self._tables)):
-            self._send(rank, RowValues(counts=counts), arrays)
+        codecs = [Codec.NONE] * len(self._tables)
+        for rank, of_tables in zip(self._servers, self._spread({table: ids}), strict=True):
+            said = RowValues(counts=[own.size for own in of_tables])
+            self._send_rows(rank, said, given={table: (ids, values)}, places=of_tables, codecs=codecs)
 
     def meet(self) -> None:
         """Wait until the servers have all that any worker gave them. Collective over the workers."""
@@ -286,43 +253,72 @@ class Rows:
             self._clock = generation, 0
         return generation
 
-    def _spread(self, ids: Mapping[int, Ids]) -> list[list[npt.NDArray[np.intp]]]:
-        """By server and table: places of the ids whose rows it has."""
+    def _spread(self, ids: Mapping[int, Ids], only: Mapping[int, npt.NDArray[np.bool_]] | None = None) -> _Places:
+        """Places of the ids whose rows each server has: of all, or only of some."""
         none, num_servers = np.empty(0, np.intp), len(self._servers)
         found = [[none] * len(self._tables) for _ in self._servers]
         for table, wanted in ids.items():
-            owners = self._cut.owners(wanted) if num_servers > 1 else np.zeros(wanted.size, np.intp)
+            owners = self._cut.owners(wanted) if num_servers > 1 else np.zeros(wanted.size, np.uint8)
             for server in range(num_servers):
-                found[server][table] = np.flatnonzero(owners == server)
+                is_own = owners == server
+                found[server][table] = np.flatnonzero(is_own if only is None else is_own & only[table])
         return found
 
-    def _spread_rows(
-        self, given: Mapping[int, tuple[Ids, Array]], codecs: Sequence[Codec]
-    ) -> Iterator[tuple[int, list[int], list[Array]]]:
-        """By server: its rank, ids of each table, and its part of ids and rows."""
-        places = self._spread({table: ids for table, (ids, _) in given.items()})
-        for rank, of_tables in zip(self._servers, places, strict=True):
-            ids = [
-                encode_ids(_some(given[table][0], own), self._tables[table].num_rows)
-                for table, own in enumerate(of_tables)
-                if table in given
-            ]
-            rows = [
-                encode_rows(codecs[table], _some(given[table][1], own).reshape(-1), self._tables[table].dim)
-                for table, own in enumerate(of_tables)
-                if table in given
-            ]
-            yield rank, [each.size for each in of_tables], [*ids, *rows]
+    def _encode_ids(self, ids: Mapping[int, Ids], places: Sequence[npt.NDArray[np.intp]]) -> list[Bytes]:
+        return [encode_ids(_some(ids[table], places[table]), self._tables[table].num_rows) for table in sorted(ids)]
 
-    def _send(self, rank: int, said: RowRequest | RowGradients | RowValues | NewCut, arrays: Sequence[Array]) -> None:
-        self._client.channel.parcel_parts(rank, pack_rows(said), arrays)
+    def _send_rows(
+        self,
+        rank: int,
+        said: RowGradients | RowValues,
+        *,
+        given: Mapping[int, tuple[Ids, Array]],
+        places: Sequence[npt.NDArray[np.intp]],
+        codecs: Sequence[Codec],
+    ) -> None:
+        """Send a server the ids and rows at some places, by table; rows without a codec are copied once."""
+        ids = self._encode_ids({table: own for table, (own, _) in given.items()}, places)
+        sizes = {table: rows_bytes(codecs[table], places[table].size, self._tables[table].dim) for table in given}
+        at = sum(own.size for own in ids)
+        body, then = self._client.channel.borrow(rank, at + sum(sizes.values()))
+        if ids:
+            np.concatenate(ids, out=body[:at])
+        for table, size in sorted(sizes.items()):
+            rows, own, dim, part = given[table][1], places[table], self._tables[table].dim, body[at : at + size]
+            if codecs[table] is Codec.NONE and own.size < len(rows):  # without "clip" numpy would go by way of a copy
+                rows.take(own, axis=0, out=part.view(np.float32).reshape(-1, dim), mode="clip")
+            else:
+                part[:] = encode_rows(codecs[table], _some(rows, own).ravel(), dim)
+            at += size
+        self._client.channel.parcel(rank, pack_rows(said), body, then=then)
 
     def _on_parcel(self, parcel: Parcel) -> None:
+        """A server's answer; that with what has changed comes after the first."""
         answer: RowAnswer = unpack_rows(parcel.head)
-        self._came[answer.number][parcel.source] = answer.changed, parcel.body.copy()
+        asked, server = self._asked[answer.number], self._servers.index(parcel.source)
+        at = 4 * sum(answer.changed)
+        changed = parcel.body[:at].view(np.uint32)
+        for table in sorted(asked.rows):
+            spec, own = self._tables[table], asked.places[server][table]
+            if answer.changed:
+                own, changed = own.take(changed[: answer.changed[table]]), changed[answer.changed[table] :]
+            codec = Codec.NONE if asked.exact else spec.codec
+            end = at + rows_bytes(codec, own.size, spec.dim)
+            _put(asked.rows[table], own, decode_rows(codec, parcel.body[at:end], own.size, spec.dim))
+            at = end
+        asked.num_missing -= 1
         if self._watch is not None and answer.num_rows:
-            self._watch.hear(self._servers.index(parcel.source), answer)
+            self._watch.hear(server, answer)
         parcel.release()
+
+
+def _put(rows: Array, places: npt.NDArray[np.intp], flat: Array) -> None:
+    """Write those at some places, which rise; a row as one element, which is three times as fast."""
+    if places.size == len(rows):
+        rows.reshape(-1)[:] = flat
+    else:
+        whole = f"V{rows[0].nbytes}"
+        rows.view(whole).put(places, flat.view(whole))
 
 
 def _some(rows: Array, places: npt.NDArray[np.intp]) -> Array:
