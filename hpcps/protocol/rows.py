@@ -44,7 +44,7 @@ class RowRequest:
         group: its group.
         clock: steps of the group that the worker has made in this generation.
         counts: ids of each table, which follow one table after the other.
-        early: answer at once with the rows as they are; what changes until they are needed is asked for then.
+        early: they are needed after steps that are still to come; what those change is asked for then.
         again: it was asked early before, by the same number: only its rows that have changed, please; no ids follow.
         exact: the rows are to come as they are, whatever the table's codec.
     """
@@ -206,4 +206,4 @@ class RowProtocol:
         return parts + [token for _, token in self._requests]
 
     def _sees_all(self, request: RowRequest) -> bool:
-        return request.early or self._clocks.get((request.generation, request.group), 0) >= request.clock
+        return self._clocks.get((request.generation, request.group), 0) >= request.clock

@@ -61,11 +61,11 @@ def test_who_asks_sees_its_own_steps() -> None:
         "early": request(1, early=True),
     }.items():
         protocol.on_request(wanted, name)
-    assert protocol.take_ready() == ["first", "early"]
+    assert protocol.take_ready() == ["first"]
     assert protocol.take_ready() == []
-    assert protocol.waiting() == ["later", "other group"]
+    assert protocol.waiting() == ["later", "other group", "early"]
     list(protocol.on_gradients(part(1, num_members=1), 4, "a"))
-    assert protocol.take_ready() == ["later"]
+    assert protocol.take_ready() == ["later", "early"], "else its rows take the link first, and some come twice"
 
 
 @pytest.mark.parametrize(
