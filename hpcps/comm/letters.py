@@ -24,7 +24,7 @@ from mpi4py import MPI
 
 from hpcps.comm.bell import Neighbours
 from hpcps.comm.channel import Answer, Bytes, Letter, Parcel, Push
-from hpcps.comm.pieces import PIECE_BYTES, pieces
+from hpcps.comm.pieces import parcel_pieces, pieces
 from hpcps.comm.requests import Requests
 from hpcps.comm.shared_memory import Buffers, Place, SharedMemory
 from hpcps.comm.tags import NUM_BODIES, Tag
@@ -53,10 +53,6 @@ _LOOK_AGAIN_S = 0.01
 """After this time the letters that wait are looked at although nothing changed."""
 _LONGEST_BYTES = {Tag.CONTROL: GiB}
 """A longer one was never sent; all others are checked against the shard that they name."""
-
-_PIECE_BYTES = {Tag.PARCEL: 256 * 1024}
-"""Of bodies that cross others: where all of one is given to a connection at once, what MPI says to let another one come
-the other way waits behind it."""
 
 _KINDS: dict[Tag, type[Letter]] = {Tag.PUSH: Push, Tag.ANSWER: Answer, Tag.PARCEL: Parcel}
 
@@ -227,7 +223,7 @@ class Letters:
 
     def _send_pieces(self, letter: _Outgoing, tag: int) -> None:
         """Send a body, few pieces at a time; until they have left no other one may have its tag, see ``NUM_BODIES``."""
-        parts = pieces(letter.body, _PIECE_BYTES.get(letter.tag, PIECE_BYTES))
+        parts = parcel_pieces(letter.body) if letter.tag is Tag.PARCEL else pieces(letter.body)
         sends = [partial(self._bodies.Isend, [piece, MPI.BYTE], dest=letter.rank, tag=tag) for piece in parts]
         self._requests.add_in_turn(sends, lambda: self._left(letter), at_once=_NUM_AT_ONCE, are_sends=True)
 
@@ -365,7 +361,7 @@ class Letters:
 
         incoming.letter.on_release = lambda: self._call(done_with)
         place = number % NUM_BODIES
-        parts = pieces(body, _PIECE_BYTES.get(tag, PIECE_BYTES))
+        parts = parcel_pieces(body) if tag is Tag.PARCEL else pieces(body)
         receives = [partial(self._bodies.Irecv, [piece, MPI.BYTE], source=source, tag=place) for piece in parts]
         self._requests.add_in_turn(receives, here, at_once=_NUM_AT_ONCE)
 

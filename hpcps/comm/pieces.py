@@ -3,15 +3,24 @@
 from __future__ import annotations
 
 from hpcps.comm.channel import Array
-from hpcps.units import MiB
+from hpcps.units import KiB, MiB
 
-__all__ = ["PIECE_BYTES", "pieces"]
+__all__ = ["PIECE_BYTES", "parcel_pieces", "pieces"]
 
 PIECE_BYTES = 64 * MiB
 """Longest piece."""
+_UNASKED_BYTES, _ASKED_BYTES = 60 * KiB, 256 * KiB
+"""Open MPI sends up to 64 KiB over TCP without asking the receiver first."""
+_MOST_UNASKED_BYTES = 16 * MiB
+"""Of one parcel: the receiver's MPI may have to keep them for a while."""
 
 
 def pieces(buffer: Array, longest_bytes: int = PIECE_BYTES) -> list[Array]:
     """A one-dimensional buffer in order, each piece a view of it; one of no elements is one piece."""
     step = max(1, longest_bytes // buffer.dtype.itemsize)
     return [buffer[at : at + step] for at in range(0, max(1, buffer.size), step)]
+
+
+def parcel_pieces(body: Array) -> list[Array]:
+    """Small, for parcels cross each other: what MPI says to let a piece come waits behind all that goes its way."""
+    return pieces(body, _UNASKED_BYTES if body.nbytes <= _MOST_UNASKED_BYTES else _ASKED_BYTES)
