@@ -253,6 +253,17 @@ int64_t unique_ids(const int64_t* ids, int64_t num_ids, int64_t* unique, int64_t
     return num;
 }
 
+void find_ids(const int64_t* known, int64_t num_known, const int64_t* ids, int64_t num_ids, int64_t* places) {
+    constexpr int64_t NEAR = 8;  // known ids after the last one found: counted without a branch
+    for (int64_t i = 0, at = 0; i < num_ids; ++i) {
+        const int64_t id = ids[i];
+        if (i > 0 && id >= ids[i - 1] && at + NEAR < num_known && id <= known[at + NEAR])
+            for (int64_t from = at, near = 0; near < NEAR; ++near) at += known[from + near] < id;
+        else at = std::lower_bound(known, known + num_known, id) - known;
+        places[i] = at < num_known ? at | -int64_t{known[at] != id} : -1;
+    }
+}
+
 void sum_rows(const int64_t* places, int64_t num_gradients, int64_t num_each, const float* gradients, int64_t dim,
               float* out, int64_t num_rows) {
     std::fill_n(out, num_rows * dim, 0.0f);

@@ -68,6 +68,9 @@ private:
 // Writes each id once, rising, and the place of each among them; returns how many differ. num_ids is below 2^31.
 int64_t unique_ids(const int64_t* ids, int64_t num_ids, int64_t* unique, int64_t* places);
 
+// Writes where each id stands among the known ones, which rise; -1 where it does not. Quickest where ids rise too.
+void find_ids(const int64_t* known, int64_t num_known, const int64_t* ids, int64_t num_ids, int64_t* places);
+
 // Adds each row of gradients to the places of its ids, which follow each other, num_each a row: what the rows of a batch
 // get from it. Places are from 0 to below num_rows; out has as many rows, whatever they held.
 void sum_rows(const int64_t* places, int64_t num_gradients, int64_t num_each, const float* gradients, int64_t dim,

@@ -178,6 +178,18 @@ int64_t find_unique(const Input& ids, const Output& unique, const Output& places
     return unique_ids(readable<int64_t>(from), from.numel, writable<int64_t>(once), writable<int64_t>(at));
 }
 
+void find_places(const Input& known, const Input& ids, const Output& places) {
+    const View among = look_typed<int64_t>(known, "find_ids known");
+    const View from = look_typed<int64_t>(ids, "find_ids ids");
+    const View at = look_typed<int64_t>(places, "find_ids places");
+    if (at.numel != from.numel)
+        refuse("find_ids",
+               std::to_string(at.numel) + " places for " + std::to_string(from.numel) + " ids; pass as many");
+    refuse_overlap(at, among, "known"), refuse_overlap(at, from, "ids");
+    nb::gil_scoped_release released;
+    find_ids(readable<int64_t>(among), among.numel, readable<int64_t>(from), from.numel, writable<int64_t>(at));
+}
+
 void sum_gradients(const Input& places, const Input& gradients, const Output& out, int64_t dim) {
     const View at = look_typed<int64_t>(places, "sum_rows places");
     const View from = look_typed<float>(gradients, "sum_rows gradients");
@@ -212,6 +224,7 @@ void add_row_table(nb::module_& module) {
     nb::class_<RowMemory>(module, "RowMemory", "See hpcps.native.reference.rows")
         .def("__init__", &make_memory, "folder"_a, "num_bytes"_a);
     module.def("unique_ids", &find_unique, "ids"_a.noconvert(), "unique"_a.noconvert(), "places"_a.noconvert());
+    module.def("find_ids", &find_places, "known"_a.noconvert(), "ids"_a.noconvert(), "places"_a.noconvert());
     module.def("sum_rows", &sum_gradients, "places"_a.noconvert(), "gradients"_a.noconvert(), "out"_a.noconvert(),
                "dim"_a);
     nb::class_<RowTable>(module, "RowTable", "See hpcps.native.reference.rows")

@@ -30,6 +30,7 @@ __all__ = [
     "decode",
     "decode_accumulate",
     "encode",
+    "find_ids",
     "isa",
     "num_threads",
     "set_num_threads",
@@ -47,6 +48,7 @@ decode_accumulate = _kernels.decode_accumulate
 set_num_threads = _kernels.set_num_threads
 num_threads = _kernels.num_threads
 sum_rows = _kernels.sum_rows
+find_ids = _kernels.find_ids
 unique_ids = _kernels.unique_ids
 if not TYPE_CHECKING:
     RowMemory = _kernels.RowMemory

@@ -113,6 +113,19 @@ class Kernels(Protocol):
             ValueError: sizes differ, or memory is shared.
         """
 
+    def find_ids(self, known: Ids, ids: Ids, places: Ids) -> None:
+        """Find ids among others.
+
+        Args:
+            known: rising.
+            ids: any; it is quickest where they rise too.
+            places: one for each id; written: where it stands among the known ones, or -1.
+
+        Raises:
+            TypeError: an array of another kind.
+            ValueError: sizes differ, or memory is shared.
+        """
+
     def sum_rows(self, places: Ids, gradients: Floats, out: Floats, dim: int) -> None:
         """Give each row of a batch the sum of its gradients, added up in the order given.
 

@@ -92,7 +92,7 @@ class RowGradients:
         touched: of each table, whether this member has gradients of any row, also on other servers.
         num_steps: that the member's script made: of all, the options of the one with the most count.
         options: the optimizer's numbers for each table, by name.
-        goes_on: it is the rest of the step before, whose first rows the worker needed soon.
+        goes_on: it has more rows of the step before, whose first ones the worker needed soon.
     """
 
     generation: int

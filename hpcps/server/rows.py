@@ -70,10 +70,9 @@ class _Early:
     def note(self, touched: list[Array]) -> None:
         """A step changed these rows, by table."""
         for own, changed, some in zip(self.ids, self._changed, touched, strict=True):
-            if own.size:
-                places = np.searchsorted(own, some)
-                places[places == own.size] = 0
-                changed[places[own[places] == some]] = True
+            places = np.empty_like(some)
+            native.find_ids(own, some, places)
+            changed[places.compress(places >= 0)] = True
 
     def places(self) -> list[Array]:
         """Where the changed ones stand, by table."""
@@ -280,8 +279,8 @@ class Rows:
             early = self._early.pop((request.parcel.source, said.number))
             places = early.places()
             ids = [own[there] for own, there in zip(early.ids, places, strict=True)]
-        elif said.early:
-            self._early[request.parcel.source, said.number] = _Early(ids)
+        if said.early:
+            self._early[request.parcel.source, said.number] = _Early(early.ids if said.again else ids)
         wanted = [
             (table, own, spec.dim, Codec.NONE if said.exact else spec.codec)
             for table, own, spec in zip(self._tables, ids, self._specs, strict=True)

@@ -13,6 +13,7 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from hpcps import native
 from hpcps.codec.rows import codec_of_gradients, decode_rows, encode_ids, encode_rows, rows_bytes
 from hpcps.comm.channel import Array, Bytes, Parcel
 from hpcps.plan import Codec, TableSpec
@@ -27,6 +28,10 @@ __all__ = ["Ids", "Rows"]
 Ids: TypeAlias = npt.NDArray[np.int64]
 _Places: TypeAlias = list[list[npt.NDArray[np.intp]]]
 """By server and table: where some of its ids stand among all of that table, rising."""
+
+_TURN_S, _MOST_TURNS = 0.004, 4
+"""Rows that the next batch wants are stepped in turns, so that the first come back while the last still leave. A turn
+has to take the link so long to be worth its messages; measured by `make bench-embeddings`."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -105,12 +110,13 @@ class Rows:
             self._early[number] = ids
         return number
 
-    def _renew(self, number: int) -> None:
-        """Ask for what has changed of an early request's rows, once."""
+    def _renew(self, number: int, *, early: bool = False) -> None:
+        """Ask for what has changed of an early request's rows: for the last time, unless it is still early."""
         if number not in self._renewed:
             self._asked[number].num_missing += len(self._servers)
-            self._request(number, {}, self._spread({}), again=True)
-            self._renewed[number] = self._clock
+            self._request(number, {}, self._spread({}), early=early, again=True)
+            if not early:
+                self._renewed[number] = self._clock
 
     def take(self, number: int) -> dict[int, Array]:
         """The rows of a request, by table, in the order of its ids, after all steps of this worker; waits for them."""
@@ -181,7 +187,9 @@ class Rows:
         num_members = len(self._client.group.workers)
         is_cut = self._cuts_steps and renews and bool(self._early) and num_members == 1
         ids = {table: own for table, (own, _) in gradients.items()}
-        for goes_on, places in enumerate(self._wanted_first(ids) if is_cut else [self._spread(ids)]):
+        num_wanted, turns = self._wanted_first(ids, codecs) if is_cut else (1, {})
+        for turn in range(num_wanted + is_cut):
+            places = self._spread(ids, {table: own == turn for table, own in turns.items()})
             before, self._clock = self._clock, (self._clock[0], self._clock[1] + 1)
             for rank, of_tables in zip(self._servers, places, strict=True):
                 said = RowGradients(
@@ -194,14 +202,14 @@ class Rows:
                     touched=touched,
                     num_steps=num_steps,
                     options=[dict(each) for each in options],
-                    goes_on=bool(goes_on),
+                    goes_on=turn > 0,
                 )
                 self._send_rows(rank, said, given=gradients, places=of_tables, codecs=codecs)
-            if goes_on:  # with rows that the news are not about
+            if turn == num_wanted:  # with rows that the news are not about
                 self._renewed |= {number: self._clock for number, clock in self._renewed.items() if clock == before}
             elif renews:
                 for number in self._early:
-                    self._renew(number)
+                    self._renew(number, early=turn + 1 < num_wanted)
         if self._watch is not None and self._better is None:
             self._better, reason = self._watch.end_step(self._cut)
             if self._better is not None:
@@ -209,14 +217,18 @@ class Rows:
                     AskMove(rank=self._client.rank, generation=self._clock[0], reason=reason)
                 )
 
-    def _wanted_first(self, ids: Mapping[int, Ids]) -> list[_Places]:
-        """Places of the ids that were asked for early, and of all others."""
-        is_wanted = {table: np.zeros(own.size, np.bool_) for table, own in ids.items()}
-        for early in self._early.values():
-            for table, own in early.items():
-                if table in ids and own.size:
-                    is_wanted[table] |= own.take(np.searchsorted(own, ids[table]), mode="clip") == ids[table]
-        return [self._spread(ids, is_wanted), self._spread(ids, {table: ~some for table, some in is_wanted.items()})]
+    def _wanted_first(self, ids: Mapping[int, Ids], codecs: Sequence[Codec]) -> tuple[int, dict[int, Ids]]:
+        """Turns for the ids that were asked for early, and by table the turn of each id: all others have one more."""
+        is_wanted, num_bytes = {}, 0
+        for table, own in ids.items():
+            is_wanted[table], places = np.zeros(own.size, np.bool_), np.empty_like(own)
+            for early in self._early.values():
+                native.find_ids(early.get(table, own[:0]), own, places)
+                is_wanted[table] |= places >= 0
+            num_bytes += rows_bytes(codecs[table], int(np.count_nonzero(is_wanted[table])), self._tables[table].dim)
+        link_s = num_bytes / self._client.channel.slowest_link_bytes_per_s
+        num = min(max(int(link_s / _TURN_S), 1), _MOST_TURNS)
+        return num, {table: np.where(is_wanted[table], own % num, num) for table, own in ids.items()}
 
     def move(self) -> None:
         """Let rows go where the first worker wants them. Collective over the workers, whose steps all count."""
@@ -261,7 +273,7 @@ class Rows:
             owners = self._cut.owners(wanted) if num_servers > 1 else np.zeros(wanted.size, np.uint8)
             for server in range(num_servers):
                 is_own = owners == server
-                found[server][table] = np.flatnonzero(is_own if only is None else is_own & only[table])
+                found[server][table] = np.flatnonzero(is_own & only[table] if only else is_own)
         return found
 
     def _encode_ids(self, ids: Mapping[int, Ids], places: Sequence[npt.NDArray[np.intp]]) -> list[Bytes]:

@@ -413,3 +413,25 @@ def test_no_room_for_unique_ids_is_refused(codecs) -> None:
         codecs.unique_ids(ids, np.empty(2, np.int64), other)
     with pytest.raises(ValueError, match="places: it shares memory with unique"):
         codecs.unique_ids(ids, other, other)
+
+
+@pytest.mark.parametrize("num_known", [0, 1, 9, 400])
+def test_ids_are_found_among_others(codecs, num_known: int) -> None:
+    rng = np.random.default_rng(0)
+    known, some = np.sort(rng.permutation(600)[:num_known]), rng.integers(0, 600, 60)
+    ids = np.concatenate([np.arange(-2, 603).repeat(2), np.sort(some), some])
+    places, place_of = np.empty_like(ids), {each: place for place, each in enumerate(known)}
+    codecs.find_ids(known, ids, places)
+    assert places.tolist() == [place_of.get(each, -1) for each in ids]
+    with pytest.raises(ValueError, match="2 places for 60 ids"):
+        codecs.find_ids(known, some, places[:2])
+
+
+@needs_built
+@pytest.mark.parametrize("num_members", [2, 5, 8])
+def test_rising_ids_of_many_members_are_added_up_in_their_order(num_members: int) -> None:
+    ids, grads = random_step(np.random.default_rng(0), 30, 6, [25] * num_members)
+    tables = [each.RowTable(30, 6, seed=0, scale=0.1, rule="adagrad") for each in (native, reference)]
+    for table in tables:
+        table.step([np.sort(own) for own in ids], grads, 1.0, NUMBERS["adagrad"])
+    assert all(map(np.array_equal, *(read(table, "adagrad", 6) for table in tables)))

@@ -138,8 +138,11 @@ def test_they_train_as_sparse_ones_do(name: str, kind: str, num_workers: int, nu
     assert all(torch.equal(mine, other) for values, _ in results for mine, other in zip(got, values[1:], strict=True))
 
 
-def test_over_links_rows_that_the_next_batch_wants_are_stepped_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each step comes in two parts, which count as one: the numbers are the same, to the bit."""
+@pytest.mark.parametrize(("bytes_per_s", "num_turns"), [(1e8, 1), (1e3, 4)])
+def test_over_links_rows_that_the_next_batch_wants_are_stepped_first(
+    monkeypatch: pytest.MonkeyPatch, bytes_per_s: float, num_turns: int
+) -> None:
+    """Each step comes in several parts, which count as one: the numbers are the same, to the bit."""
 
     def worker(job: Job) -> tuple[list[torch.Tensor], int]:
         model = nn.ModuleList([ht.ServerEmbedding(NUM_ROWS, DIM, seed=3), ht.ServerEmbedding(9, 2, seed=4)])
@@ -151,17 +154,18 @@ def test_over_links_rows_that_the_next_batch_wants_are_stepped_first(monkeypatch
         for _ in job.epochs(2):
             for (ids,) in loader:
                 optimizer.zero_grad()
-                (model[0](ids).square().sum() + model[1](ids % 9).sum()).backward()
+                twice = model[0](ids).sum()  # a row with two gradients is stepped once
+                (model[0](ids).square().sum() + twice + model[1](ids % 9).sum()).backward()
                 optimizer.step()
         return [
             table.rows(torch.arange(table.num_embeddings)) for table in model
         ], job.course.client.channel.counters.parcels
 
     ((whole, few),) = run_ranks(worker, num_workers=1, num_servers=2).results
-    monkeypatch.setattr(LoopbackChannel, "slowest_link_bytes_per_s", 1e8)
+    monkeypatch.setattr(LoopbackChannel, "slowest_link_bytes_per_s", bytes_per_s)
     ((in_parts, more),) = run_ranks(worker, num_workers=1, num_servers=2).results
     assert all(map(torch.equal, in_parts, whole))
-    assert more - few == 2 * 8, "to each server another one in all steps but the last of an epoch"
+    assert more - few == 2 * 8 * (2 * num_turns - 1), "to each server, in all steps but the last of an epoch"
 
 
 @pytest.mark.parametrize(("codec", "error"), [("fp16", 0.002), ("bf16", 0.02), ("int8", 0.02)])

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from hpcps.native.reference.checksum import checksum
 from hpcps.native.reference.codecs import decode, decode_accumulate, encode, num_threads, set_num_threads
-from hpcps.native.reference.rows import RowMemory, RowTable, sum_rows, unique_ids
+from hpcps.native.reference.rows import RowMemory, RowTable, find_ids, sum_rows, unique_ids
 
 __all__ = [
     "RowMemory",
@@ -17,6 +17,7 @@ __all__ = [
     "decode",
     "decode_accumulate",
     "encode",
+    "find_ids",
     "isa",
     "num_threads",
     "set_num_threads",

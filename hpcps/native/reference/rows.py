@@ -10,7 +10,7 @@ import numpy.typing as npt
 
 from hpcps.native.reference.arrays import Floats, check_apart, check_typed, check_writable
 
-__all__ = ["Ids", "RowMemory", "RowTable", "sum_rows", "unique_ids"]
+__all__ = ["Ids", "RowMemory", "RowTable", "find_ids", "sum_rows", "unique_ids"]
 
 Ids: TypeAlias = npt.NDArray[np.int64]
 
@@ -253,6 +253,19 @@ def unique_ids(ids: Ids, unique: Ids, places: Ids) -> int:
     found, places[:] = np.unique(ids, return_inverse=True)
     unique[: found.size] = found
     return found.size
+
+
+def find_ids(known: Ids, ids: Ids, places: Ids) -> None:
+    """See `hpcps.native.load.Kernels`."""
+    for name, array in (("known", known), ("ids", ids), ("places", places)):
+        check_typed(array, f"find_ids {name}", np.int64)
+    if places.size != ids.size:
+        raise ValueError(f"cannot find_ids: {places.size} places for {ids.size} ids; pass as many")
+    check_writable(places, "find_ids places")
+    check_apart(places, "find_ids places", known, "known")
+    check_apart(places, "find_ids places", ids, "ids")
+    found = np.searchsorted(known, ids)
+    places[:] = np.where(known.take(found, mode="clip") == ids, found, -1) if known.size else -1
 
 
 def sum_rows(places: Ids, gradients: Floats, out: Floats, dim: int) -> None:
