@@ -11,8 +11,8 @@ PIECE_BYTES = 64 * MiB
 """Longest piece."""
 _UNASKED_BYTES, _ASKED_BYTES = 60 * KiB, 256 * KiB
 """Open MPI sends up to 64 KiB over TCP without asking the receiver first."""
-_MOST_UNASKED_BYTES = 16 * MiB
-"""Of one parcel: the receiver's MPI may have to keep them for a while."""
+_MOST_UNASKED_BYTES = 4 * MiB
+"""Of one parcel: the receiver's MPI may have to keep them for a while, and they fill the link's queue at once."""
 
 
 def pieces(buffer: Array, longest_bytes: int = PIECE_BYTES) -> list[Array]:
