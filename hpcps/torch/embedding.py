@@ -113,7 +113,7 @@ class ServerTable(torch.nn.Module):
         self.weight = torch.nn.Parameter(torch.empty(0, embedding_dim))
         """Stands for the rows in the optimizer, whose settings for it are theirs; it has none itself."""
         self._source: RowSource | None = None
-        self._number = 0
+        self._number, self._name = 0, ""
 
     @classmethod
     def from_pretrained(cls: type[_Table], embeddings: Any, *, freeze: bool = True, **options: Any) -> _Table:
@@ -133,9 +133,9 @@ class ServerTable(torch.nn.Module):
         table.weight.requires_grad = not freeze
         return table
 
-    def join(self, source: RowSource, number: int) -> None:
+    def join(self, source: RowSource, number: int, *, name: str) -> None:
         """Belong to a job, as one of its tables."""
-        self._source, self._number = source, number
+        self._source, self._number, self._name = source, number, name
 
     def rows(self, ids: torch.Tensor) -> torch.Tensor:
         """The values of some rows as they are now, on the host. Any worker may ask by itself."""
@@ -171,8 +171,9 @@ class ServerTable(torch.nn.Module):
         if given.numel() and (unique[0] < 0 or unique[-1] > self.num_embeddings - 1):
             outside = (given < 0) | (given > self.num_embeddings - 1)
             place = tuple(outside.nonzero()[0].tolist())
+            which = f"table {self._name!r}" if self._name else "the table"
             raise DataError(
-                f"cannot look up id {given[place].item()} at {list(place)}: the table has {self.num_embeddings} rows;"
+                f"cannot look up id {given[place].item()} at {list(place)}: {which} has {self.num_embeddings} rows;"
                 " correct the data, or make the table larger"
             )
         rows = self._source.look_up(self._number, unique, device, exact=exact).to(self.weight.dtype)

@@ -121,7 +121,7 @@ class Tables:
         """What the next batches will look up, the next one first."""
         gradients.has_rows = any(table.is_trained for table in tables)
         for number, table in enumerate(tables):
-            table.module.join(self, number)
+            table.module.join(self, number, name=table.spec.name)
 
     def load(self, *, gives: bool) -> None:
         """Let the servers have the rows that tables begin with; one worker gives them. Collective over the workers."""

@@ -121,7 +121,9 @@ KINDS: dict[str, tuple[Make, Make, bool]] = {
 
 @pytest.mark.parametrize("name", KINDS)
 @pytest.mark.parametrize("kind", ["SGD", "Adagrad"])
-@pytest.mark.parametrize(("num_workers", "num_servers", "ahead"), [(1, 1, False), (3, 2, False), (3, 2, True)])
+@pytest.mark.parametrize(
+    ("num_workers", "num_servers", "ahead"), [(1, 1, False), (3, 2, False), (3, 2, True), (3, 3, True)]
+)
 def test_they_train_as_sparse_ones_do(name: str, kind: str, num_workers: int, num_servers: int, ahead: bool) -> None:
     ours, theirs, weighs = KINDS[name]
     uneven = {"heterogeneous": True, "partition": PartitionConfig(caps=(2, 0, 0))} if num_workers > 1 else {}
@@ -328,8 +330,8 @@ def test_any_id_has_its_own_row() -> None:
 @pytest.mark.parametrize(
     ("ids", "message"),
     [
-        ([[3, 1], [2, 9]], r"^cannot look up id 9 at \[1, 1\]: the table has 9 rows; correct the data"),
-        ([[-1, 9]], r"^cannot look up id -1 at \[0, 0\]: the table has 9 rows"),
+        ([[3, 1], [2, 9]], r"^cannot look up id 9 at \[1, 1\]: table '0' has 9 rows; correct the data"),
+        ([[-1, 9]], r"^cannot look up id -1 at \[0, 0\]: table '0' has 9 rows"),
     ],
 )
 def test_an_id_out_of_range_is_named(ids: list[list[int]], message: str) -> None:
