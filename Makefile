@@ -71,7 +71,7 @@ bench-net: build ## as root: a step over a network beside torch DDP on the same 
 bench-large: build ## a model of 2.2 GB in one tensor: two workers and a server, 18 GB of memory
 	$(PY) -m hpcps launch -n 3 --server-num 1 tests/bench/large.py
 
-bench-embeddings: build ## tables on a server beside torch's own in one process: time of a step
+bench-embeddings: build ## tables on servers: beside torch's own and a peer, over links (as root), cache, budget, 1e8 rows
 	$(PY) tests/bench/embeddings.py
 
 bench-checkpoint: build ## what a checkpoint costs: steps with one beside steps without, its files beside plain h5py's

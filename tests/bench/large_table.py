@@ -1,6 +1,7 @@
 """What a look-up takes in a table of 100,000 rows and in one of 100 million, all stored on one server, in turns.
 
-hpcps launch -n 2 --server-num 1 tests/bench/large_table.py
+Started by embeddings.py. Ids are drawn evenly, which is the worst for caches, and all differ: else the small table
+would be asked for a sixth fewer rows. The server needs 10 GB.
 """
 
 from __future__ import annotations
@@ -37,10 +38,11 @@ def main() -> None:
         began_s = time.perf_counter()
         ht.DistributedOptimizer(torch.optim.SGD(tables.parameters(), lr=0.1), tables, job)
         filled_s = time.perf_counter() - began_s
+        rng = np.random.default_rng(0)
         taken: list[list[float]] = [[], []]
         for _ in range(NUM_ROUNDS):
             for table, num_rows, seconds in zip(tables, sizes, taken, strict=True):
-                ids = torch.randint(num_rows, (NUM_IDS,))
+                ids = torch.from_numpy(rng.choice(num_rows, NUM_IDS, replace=False))
                 began_s = time.perf_counter()
                 with torch.no_grad():
                     table(ids)

@@ -7,14 +7,22 @@ long between forward and backward.
 from __future__ import annotations
 
 import argparse
+import os
 import time
+from pathlib import Path
 
 import torch
+from runs import write_result
 from table import BATCH, NUM_ROWS, draw_ids
 from torch import nn
 
 import hpcps
 import hpcps.torch as ht
+
+
+def idle_s() -> float:
+    """Seconds that the machine's cores had nothing to do, the mean of them."""
+    return float(Path("/proc/uptime").read_text().split()[1]) / (os.cpu_count() or 1)
 
 
 def main() -> None:
@@ -30,6 +38,7 @@ def main() -> None:
         optimizer = ht.DistributedOptimizer(torch.optim.Adagrad(model.parameters(), lr=0.01), model, job)
         dataset = torch.utils.data.TensorDataset(ids)
         loader = ht.DistributedLoader(dataset, BATCH, job, shuffle=False, rows=lambda batch: {table: batch[0]})
+        marks = []
         for _ in job.epochs(1):
             for (batch,) in loader:
                 optimizer.zero_grad()
@@ -37,6 +46,9 @@ def main() -> None:
                 time.sleep(args.dense_s)
                 loss.backward()
                 optimizer.step()
+                marks.append((time.monotonic(), idle_s()))
+        (began_s, before_s), (ended_s, after_s) = marks[len(marks) // 5], marks[-1]
+        write_result(busy_frac=1 - (after_s - before_s) / (ended_s - began_s))
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 A round pulls the rows of a batch's different ids and pushes a gradient for each, which the server steps by Adagrad:
 ours on a server rank, torch's ``nn.Embedding(sparse=True)`` and its optimizer in a process that the worker starts.
+Torch's rows are all made before the first round; ours when they are first stepped, unless they are --stored before too.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ def join(name: str, rank: int, port: int) -> None:
     rpc.init_rpc(name, rank=rank, world_size=2, rpc_backend_options=options)
 
 
-def ours(job: Job, width: int) -> Round:
+def ours(job: Job, width: int, *, stored: bool) -> Round:
     """A round of hpcps, on a job that has this table and next to nothing else."""
     client = job.course.client
     tensors = (TensorSpec(name="tensor", numel=1, dtype="float32", param_group=0),)
@@ -79,6 +80,8 @@ def ours(job: Job, width: int) -> Round:
     client.register(route, tensors, rules=[RULE], tables=[table])
     load(client, [np.zeros(1, np.float32)], [RULE.options[0]], {})
     rows = Rows(client, [table])
+    for some in np.array_split(np.arange(NUM_ROWS), 32) if stored else ():
+        rows.load(0, some, rows.look_up({0: some})[0])
     num_steps = 0
 
     def round_(ids: torch.Tensor, gradient: torch.Tensor) -> torch.Tensor:
@@ -109,6 +112,7 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--width", type=int, required=True)
     parser.add_argument("--serve", type=int, default=0, help="be torch's server, at this port")
+    parser.add_argument("--stored", action="store_true", help="make all our rows before the first round")
     args = parser.parse_args()
     if args.serve:
         SERVED.append(Peer(args.width))
@@ -122,7 +126,7 @@ def main() -> None:
         words = [sys.executable, __file__, "--width", str(args.width), "--serve", str(port)]
         with subprocess.Popen(words, stdin=subprocess.PIPE):
             join("worker", 0, port)
-            mine = ours(job, args.width)
+            mine = ours(job, args.width, stored=args.stored)
             pairs = []
             for ids in batches:
                 gradient = torch.ones(len(ids), args.width)
