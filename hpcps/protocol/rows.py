@@ -44,8 +44,8 @@ class RowRequest:
         group: its group.
         clock: steps of the group that the worker has made in this generation.
         counts: ids of each table, which follow one table after the other.
-        early: answer at once with the rows as they are; what changes until they are needed is asked for then.
-        since: number of an early request of this worker: only its rows that have changed, please; no ids follow.
+        early: they are needed after steps that are still to come; what those change is asked for then.
+        again: it was asked early before, by the same number: only its rows that have changed, please; no ids follow.
         exact: the rows are to come as they are, whatever the table's codec.
     """
 
@@ -55,7 +55,7 @@ class RowRequest:
     clock: int
     counts: list[int]
     early: bool = False
-    since: int = 0
+    again: bool = False
     exact: bool = False
 
 
@@ -65,8 +65,7 @@ class RowAnswer:
 
     Args:
         number: of the request.
-        changed: where that was for what has changed since another one: rows of each table, whose places among that
-            one's ids come first; else empty.
+        changed: where that was asked again: rows of each table, whose places among its ids come first; else empty.
         busy_s: seconds that the server has worked on rows since the job began.
         num_rows: rows that it looked up and stepped meanwhile.
         num_stored: rows that it stores.
@@ -93,7 +92,7 @@ class RowGradients:
         touched: of each table, whether this member has gradients of any row, also on other servers.
         num_steps: that the member's script made: of all, the options of the one with the most count.
         options: the optimizer's numbers for each table, by name.
-        goes_on: it is the rest of the step before, whose first rows the worker needed soon.
+        goes_on: it has more rows of the step before, whose first ones the worker needed soon.
     """
 
     generation: int
@@ -207,4 +206,4 @@ class RowProtocol:
         return parts + [token for _, token in self._requests]
 
     def _sees_all(self, request: RowRequest) -> bool:
-        return request.early or self._clocks.get((request.generation, request.group), 0) >= request.clock
+        return self._clocks.get((request.generation, request.group), 0) >= request.clock

@@ -70,10 +70,9 @@ class _Early:
     def note(self, touched: list[Array]) -> None:
         """A step changed these rows, by table."""
         for own, changed, some in zip(self.ids, self._changed, touched, strict=True):
-            if own.size:
-                places = np.searchsorted(own, some)
-                places[places == own.size] = 0
-                changed[places[own[places] == some]] = True
+            places = np.empty_like(some)
+            native.find_ids(own, some, places)
+            changed[places.compress(places >= 0)] = True
 
     def places(self) -> list[Array]:
         """Where the changed ones stand, by table."""
@@ -276,12 +275,12 @@ class Rows:
     def _answer(self, request: _Came) -> None:
         said: RowRequest = request.said
         ids, places = request.ids, [np.empty(0, np.int64)]
-        if said.since:
-            early = self._early.pop((request.parcel.source, said.since))
+        if said.again:
+            early = self._early.pop((request.parcel.source, said.number))
             places = early.places()
             ids = [own[there] for own, there in zip(early.ids, places, strict=True)]
-        elif said.early:
-            self._early[request.parcel.source, said.number] = _Early(ids)
+        if said.early:
+            self._early[request.parcel.source, said.number] = _Early(early.ids if said.again else ids)
         wanted = [
             (table, own, spec.dim, Codec.NONE if said.exact else spec.codec)
             for table, own, spec in zip(self._tables, ids, self._specs, strict=True)
@@ -300,7 +299,7 @@ class Rows:
         request.parcel.release()
         answer = RowAnswer(
             number=said.number,
-            changed=[own.size for own in ids[: len(said.counts)]] if said.since else [],
+            changed=[own.size for own in ids[: len(said.counts)]] if said.again else [],
             busy_s=self._busy_s,
             num_rows=self._num_rows,
             num_stored=sum(table.num_touched for table in self._tables),

@@ -395,3 +395,43 @@ def test_places_that_do_not_fit_are_refused(codecs, places, num_gradients: int, 
     with pytest.raises(ValueError, match=message):
         codecs.sum_rows(np.array(places), np.zeros(num_gradients * dim, np.float32), out, dim)
     assert (out == 1).all()
+
+
+@pytest.mark.parametrize(("low", "high"), [(7, 8), (0, 50), (-3, 5000), (0, 10**8), (-(2**63), 2**63 - 1)])
+@pytest.mark.parametrize("size", [0, 1, 3000])
+def test_each_id_of_a_batch_is_found_once(codecs, low: int, high: int, size: int) -> None:
+    rng = np.random.default_rng(0)
+    ids, (unique, places) = rng.choice(rng.integers(low, high, 2000), size), np.empty((2, size), np.int64)
+    num_unique = codecs.unique_ids(ids, unique, places)
+    assert unique[:num_unique].tolist() == sorted(set(ids.tolist()))
+    assert np.array_equal(unique[:num_unique][places], ids)
+
+
+def test_no_room_for_unique_ids_is_refused(codecs) -> None:
+    ids, other = np.zeros((2, 3), np.int64)
+    with pytest.raises(ValueError, match="3, 2 and 3 elements; pass arrays of one size"):
+        codecs.unique_ids(ids, np.empty(2, np.int64), other)
+    with pytest.raises(ValueError, match="places: it shares memory with unique"):
+        codecs.unique_ids(ids, other, other)
+
+
+@pytest.mark.parametrize("num_known", [0, 1, 9, 400])
+def test_ids_are_found_among_others(codecs, num_known: int) -> None:
+    rng = np.random.default_rng(0)
+    known, some = np.sort(rng.permutation(600)[:num_known]), rng.integers(0, 600, 60)
+    ids = np.concatenate([np.arange(-2, 603).repeat(2), np.sort(some), some])
+    places, place_of = np.empty_like(ids), {each: place for place, each in enumerate(known)}
+    codecs.find_ids(known, ids, places)
+    assert places.tolist() == [place_of.get(each, -1) for each in ids]
+    with pytest.raises(ValueError, match="2 places for 60 ids"):
+        codecs.find_ids(known, some, places[:2])
+
+
+@needs_built
+@pytest.mark.parametrize("num_members", [2, 5, 8])
+def test_rising_ids_of_many_members_are_added_up_in_their_order(num_members: int) -> None:
+    ids, grads = random_step(np.random.default_rng(0), 30, 6, [25] * num_members)
+    tables = [each.RowTable(30, 6, seed=0, scale=0.1, rule="adagrad") for each in (native, reference)]
+    for table in tables:
+        table.step([np.sort(own) for own in ids], grads, 1.0, NUMBERS["adagrad"])
+    assert all(map(np.array_equal, *(read(table, "adagrad", 6) for table in tables)))
