@@ -11,6 +11,7 @@ import pytest
 
 from hpcps import native
 from hpcps.comm.channel import Push, Ticket
+from hpcps.comm.timeline import Timeline
 from hpcps.config import StalenessConfig, WindowConfig
 from hpcps.native import RealArray
 from hpcps.plan import Codec, CodecSpec, Shard
@@ -209,6 +210,7 @@ class Line:
 
     rank = 0
     shares_memory = False
+    timeline = Timeline()
 
     def __init__(self) -> None:
         self.answered: list[RealArray] = []

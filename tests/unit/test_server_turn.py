@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from hpcps.comm.channel import Control, Event, Parcel, Push
+from hpcps.comm.timeline import Timeline
 from hpcps.config import RunConfig
 from hpcps.errors import ProtocolError
 from hpcps.plan import Roles
@@ -25,7 +26,7 @@ PARCEL = Parcel(0, pack_frame(b""), NOTHING)
 
 
 def loop_of(events: list[Event]) -> ServerLoop:
-    channel = SimpleNamespace(rank=1, take=lambda: events, send=lambda rank, data: None)
+    channel = SimpleNamespace(rank=1, take=lambda: events, send=lambda rank, data: None, timeline=Timeline())
     return ServerLoop(
         channel,  # type: ignore[arg-type]
         RunConfig(server_num=2),

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 from hpcps.comm.channel import Bytes, Letter, Push, Ticket
+from hpcps.comm.timeline import Timeline
 from hpcps.config import StalenessConfig, WindowConfig
 from hpcps.errors import ProtocolError
 from hpcps.plan import Piece, Route, Shard, TensorSpec
@@ -60,6 +61,7 @@ class NotingChannel:
     """Does nothing at once; the test says when a parcel has left."""
 
     shares_memory = False
+    timeline = Timeline()
     servers = range(9)
 
     def __init__(self, rank: int) -> None:
