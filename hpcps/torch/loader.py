@@ -8,9 +8,14 @@ others, which weigh nothing.
 
 from __future__ import annotations
 
+import atexit
+import ctypes
+import functools
+import os
 import signal
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from multiprocessing.sharedctypes import RawValue
 from typing import Any, TypeAlias, cast
 
 import numpy as np
@@ -352,18 +357,32 @@ class _Sampler:
         return (numbers.tolist() for numbers in self._samples)
 
 
+@functools.cache
+def _rank_exits() -> Any:
+    """True, also in loading processes, once this one is about to end its children by TERM and to wait for them."""
+    exits = RawValue(ctypes.c_bool)
+    atexit.register(setattr, exits, "value", True)  # registered after multiprocessing's own, so called before it
+    return exits
+
+
 class _Begin:
     """What a loading process begins with: the first TERM does not end it, for its rank, which had that too, needs the
-    samples of the steps before all is saved.
+    samples of the steps before all is saved. That of its rank does.
     """
 
     def __init__(self, then: Callable[[int], None] | None) -> None:
         self._then = then
+        self._rank_exits = _rank_exits()
 
     def __call__(self, number: int) -> None:
-        signal.signal(signal.SIGTERM, lambda came, frame: signal.signal(came, signal.SIG_DFL))
+        signal.signal(signal.SIGTERM, self._on_term)
         if self._then is not None:
             self._then(number)
+
+    def _on_term(self, *_: object) -> None:
+        if self._rank_exits.value:
+            os._exit(0)
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
 class _SkipEmpty:

@@ -99,3 +99,32 @@ def test_a_signal_ends_what_cannot_be_saved(run_mpi: RunMpi, epochs: str) -> Non
     wait_for_script(run_mpi)
     child.send_signal(signal.SIGTERM)
     assert run_mpi.finish(child, mark).rc == -signal.SIGTERM
+
+
+WITH_READERS = """
+import os, signal, torch
+import hpcps.torch as ht
+
+if __name__ == "__main__":
+    with ht.init() as job:
+        model = torch.nn.Linear(8, 1)
+        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
+        data = torch.utils.data.TensorDataset(torch.ones(400, 8))
+        loader = ht.DistributedLoader(data, 4, job, num_workers=1)
+        other = ht.DistributedLoader(data, 4, job, train=False, num_workers=1, multiprocessing_context="spawn")
+        next(kept := iter(other))
+        for epoch in job.epochs(2):
+            for (inputs,) in loader:
+                optimizer.zero_grad()
+                model(inputs).mean().backward()
+                optimizer.step()
+                if job.num_steps == 5:
+                    os.kill(os.getpid(), signal.SIGUSR1)
+"""
+
+
+def test_a_job_that_saved_itself_does_not_wait_for_its_loading_processes(run_mpi: RunMpi) -> None:
+    words = [sys.executable, "-m", "hpcps", "run", "--checkpoint-dir", "saved", run_mpi.script(WITH_READERS)]
+    job = run_mpi.finish(*run_mpi.start(words))
+    assert job.rc == 85 and "Traceback" not in job.output, job.output
+    assert job.wait_until_gone(10) == []
