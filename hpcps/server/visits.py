@@ -51,7 +51,7 @@ class Visits:
         if is_in.all():
             return list(ids), list(gradients)
         places = [is_in[np.searchsorted(some, own)] for own in ids]
-        rows = [each.reshape(own.size, -1) for each, own in zip(gradients, ids, strict=True)]
+        rows = [each.reshape(own.size, self._spec.dim) for each, own in zip(gradients, ids, strict=True)]
         return (
             [own[there] for own, there in zip(ids, places, strict=True)],
             [each[there].reshape(-1) for each, there in zip(rows, places, strict=True)],

@@ -23,7 +23,7 @@ def value_of(table: native.RowTable) -> np.ndarray:
 
 @pytest.mark.parametrize(("admit_after", "expire_after"), [(3, 0), (1, 40), (3, 40), (1, 2048)])
 def test_ids_are_trained_once_they_came_often_and_forgotten_when_they_stay_away(admit_after, expire_after):
-    """Against a record of all steps, of two workers; a row's value counts its steps."""
+    """Against a record of all steps, of three workers, one without ids; a row's value counts its steps."""
     spec = TableSpec(
         name="", num_rows=2**63, dim=1, seed=0, scale=0, rule="sgd", admit_after=admit_after, expire_after=expire_after
     )
@@ -33,7 +33,7 @@ def test_ids_are_trained_once_they_came_often_and_forgotten_when_they_stay_away(
     num_forgotten = 0
     for step in range(1, most + 500):
         rare = 1 + rng.integers(0, NUM_IDS, 4) // (1 + 3 * (step > 400))
-        ids = [np.unique(rare % NUM_IDS), np.unique(np.append(rare[:2], 0) % NUM_IDS)]
+        ids = [np.unique(rare % NUM_IDS), np.unique(np.append(rare[:2], 0) % NUM_IDS), rare[:0]]
         visits = Visits(spec, seen, step)
         own, gradients = visits.admit(ids, [np.full(each.size, -0.5, np.float32) for each in ids])
         for id in visits.forget(table).tolist():
