@@ -135,16 +135,18 @@ void Slabs::make_room(int64_t num_rows) {
 std::shared_ptr<void> SharedPages::take(int64_t num_bytes, bool shares) {
     if (!shares || num_bytes < LEAST_SHARED_BYTES || num_bytes >= HUGE_PAGE)
         return {std::memset(allocate(num_bytes), 0, static_cast<size_t>(num_bytes)), std::free};
-    if (end_ - next_ < num_bytes) {  // not from the heap, which may have small pages there already
+    std::shared_ptr<void> pages = newest_.lock();
+    if (!pages || end_ - next_ < num_bytes) {  // not from the heap, which may have small pages there already
         const size_t whole = static_cast<size_t>((8 * num_bytes / HUGE_PAGE + 2) * HUGE_PAGE);
         void* const mapped = mmap(nullptr, whole, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
         if (mapped == MAP_FAILED) throw std::bad_alloc();
-        newest_.reset(mapped, [whole](void* its) { munmap(its, whole); });
+        pages.reset(mapped, [whole](void* its) { munmap(its, whole); });
+        newest_ = pages;
         want_huge_pages(mapped, whole);
         next_ = static_cast<char*>(mapped) + -reinterpret_cast<uintptr_t>(mapped) % HUGE_PAGE;
         end_ = next_ + whole - HUGE_PAGE;
     }
-    return {newest_, std::exchange(next_, next_ + num_bytes)};
+    return {pages, std::exchange(next_, next_ + num_bytes)};
 }
 
 }  // namespace hpcps

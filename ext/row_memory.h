@@ -82,7 +82,7 @@ public:
     std::shared_ptr<void> take(int64_t num_bytes, bool shares);  // throws where there is no room
 
 private:
-    std::shared_ptr<void> newest_;
+    std::weak_ptr<void> newest_;
     char *next_ = nullptr, *end_ = nullptr;
 };
 
