@@ -31,6 +31,8 @@ COVERAGE_MIN := 99
 # tests that run whole jobs in one process: tracing makes them twice as slow, and the others cover the pure rooms
 JOBS := $(shell grep -l run_ranks tests/unit/*.py)
 export PYTHON VENV MPI_DIR FUZZ_SECONDS
+# many containers set it: then each of the hundreds of ranks that the checks start compiles the package anew
+unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help venv demo test test-pure test-scripts test-mpi test-launch test-net test-slurm chaos sanitize asan tsan fuzz bench bench-codecs bench-rows bench-chooser bench-quality bench-adaptive bench-large bench-net gpu-compile gpu-check bench-idle bench-checkpoint bench-embeddings bench-events bench-verdicts pictures lint format type build native examples clean .mpi/openmpi .mpi/mpich
 
@@ -153,7 +155,9 @@ type: venv ## mypy, strict
 	$(PY) -m mypy
 
 build: venv # the kernels again where their sources are newer
-	@mkdir -p build && $(PY) setup.py -q build_ext --inplace >build/build.log 2>&1 || { cat build/build.log; exit 1; }
+	@mkdir -p build
+	@newer=$$(find setup.py ext hpcps/cuda_src/*h -newer hpcps/_native.*.so 2>/dev/null) && [ -z "$$newer" ] || \
+	    $(PY) setup.py -q build_ext --inplace >build/build.log 2>&1 || { cat build/build.log; exit 1; }
 
 native: venv ## build the kernels, an error when they cannot be built, and test them
 	HPCPS_EXT=on $(PY) setup.py build_ext --inplace
