@@ -145,13 +145,21 @@ def _put_back(environ: Mapping[str, str], what: str) -> None:
     """Let Slurm start this job again; it ends the process then."""
     from hpcps.launch.slurm import put_back
 
-    problem = put_back(environ)
-    if problem:
-        print(f"hpcps launch: the job is {what}, and not put back into Slurm's queue: {problem}", file=sys.stderr)
-        return
-    goes_on = "the next start goes on from the newest checkpoint"
-    print(f"hpcps launch: the job is {what} and back in Slurm's queue; {goes_on}", file=sys.stderr, flush=True)
-    time.sleep(_REQUEUE_S)
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # Slurm's may come before scontrol has answered
+    came: list[bool] = []  # by way of another thread, such as numpy's
+    before = signal.signal(signal.SIGTERM, lambda *_: came.append(True))
+    try:
+        problem = put_back(environ)
+        goes_on = " and back in Slurm's queue; the next start goes on from the newest checkpoint"
+        rest = f", and not put back into Slurm's queue: {problem}" if problem else goes_on
+        print(f"hpcps launch: the job is {what}{rest}", file=sys.stderr, flush=True)
+    finally:
+        signal.signal(signal.SIGTERM, before)
+        _set_mask(mask)
+    if came:
+        signal.raise_signal(signal.SIGTERM)
+    if not problem:
+        time.sleep(_REQUEUE_S)
 
 
 def _keep_running(request: Request, words: Sequence[str], environ: Mapping[str, str]) -> tuple[int, bool]:
