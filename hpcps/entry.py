@@ -48,7 +48,7 @@ from hpcps.launch.environment import (
     usable_cores,
 )
 from hpcps.launch.probes import port_rates
-from hpcps.launch.slurm import check_step, component_of, components, seconds_left
+from hpcps.launch.slurm import check_step, component_of, components, is_requeued, seconds_left
 from hpcps.launch.sockets import told_of_silence
 from hpcps.launch.threads import share_of_cores, why_few_cores
 from hpcps.plan import Roles
@@ -232,7 +232,7 @@ def _join_job(world: World, config: RunConfig) -> _Member:
 
 def _begins_again() -> bool:
     """True after a death, and in a job that Slurm has requeued."""
-    return _num_lives > 1 or os.environ.get("SLURM_RESTART_COUNT", "0") != "0"
+    return _num_lives > 1 or is_requeued(os.environ)
 
 
 def _open_events(

@@ -107,7 +107,9 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     code, is_wanted = _keep_running(request, words, {**environ, **added})
     is_lost = (code > 128 or code == _LEFT_ALONE) and not is_wanted
     if request.requeue and (code == REQUEUE or is_lost):
-        if is_lost and environ.get("SLURM_RESTART_COUNT", "0") != "0" and _newest(request) == before:
+        from hpcps.launch.slurm import is_requeued
+
+        if is_lost and is_requeued(environ) and _newest(request) == before:
             print("hpcps launch: lost again before it saved anything, so it does not come back", file=sys.stderr)
         else:
             _put_back(environ, "lost" if is_lost else "saved")

@@ -24,7 +24,7 @@ from mpi4py import MPI
 
 from hpcps.comm.bell import Neighbours
 from hpcps.comm.channel import Answer, Bytes, Letter, Parcel, Push
-from hpcps.comm.pieces import parcel_pieces, pieces
+from hpcps.comm.pieces import body_pieces
 from hpcps.comm.requests import Requests
 from hpcps.comm.shared_memory import Buffers, Place, SharedMemory
 from hpcps.comm.tags import NUM_BODIES, Tag
@@ -223,7 +223,7 @@ class Letters:
 
     def _send_pieces(self, letter: _Outgoing, tag: int) -> None:
         """Send a body, few pieces at a time; until they have left no other one may have its tag, see ``NUM_BODIES``."""
-        parts = parcel_pieces(letter.body) if letter.tag is Tag.PARCEL else pieces(letter.body)
+        parts = body_pieces(letter.body, letter.tag)
         sends = [partial(self._bodies.Isend, [piece, MPI.BYTE], dest=letter.rank, tag=tag) for piece in parts]
         self._requests.add_in_turn(sends, lambda: self._left(letter), at_once=_NUM_AT_ONCE, are_sends=True)
 
@@ -361,7 +361,7 @@ class Letters:
 
         incoming.letter.on_release = lambda: self._call(done_with)
         place = number % NUM_BODIES
-        parts = parcel_pieces(body) if tag is Tag.PARCEL else pieces(body)
+        parts = body_pieces(body, tag)
         receives = [partial(self._bodies.Irecv, [piece, MPI.BYTE], source=source, tag=place) for piece in parts]
         self._requests.add_in_turn(receives, here, at_once=_NUM_AT_ONCE)
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from hpcps.comm.channel import Array
+from hpcps.comm.tags import Tag
 from hpcps.units import KiB, MiB
 
-__all__ = ["PIECE_BYTES", "parcel_pieces", "pieces"]
+__all__ = ["PIECE_BYTES", "body_pieces", "pieces"]
 
 PIECE_BYTES = 64 * MiB
 """Longest piece."""
@@ -21,6 +22,11 @@ def pieces(buffer: Array, longest_bytes: int = PIECE_BYTES) -> list[Array]:
     return [buffer[at : at + step] for at in range(0, max(1, buffer.size), step)]
 
 
-def parcel_pieces(body: Array) -> list[Array]:
-    """Small, for parcels cross each other: what MPI says to let a piece come waits behind all that goes its way."""
+def body_pieces(body: Array, tag: Tag) -> list[Array]:
+    """Of a letter, the same for sender and receiver.
+
+    Parcels cross each other, so theirs are small: what MPI says to let a piece come waits behind all that goes its way.
+    """
+    if tag is not Tag.PARCEL:
+        return pieces(body)
     return pieces(body, _UNASKED_BYTES if body.nbytes <= _MOST_UNASKED_BYTES else _ASKED_BYTES)

@@ -13,7 +13,17 @@ from itertools import accumulate
 from hpcps.errors import LaunchError
 from hpcps.launch.environment import in_slurm_step, output_of
 
-__all__ = ["Component", "check_step", "component_of", "components", "job_of", "put_back", "seconds_left", "settings_of"]
+__all__ = [
+    "Component",
+    "check_step",
+    "component_of",
+    "components",
+    "is_requeued",
+    "job_of",
+    "put_back",
+    "seconds_left",
+    "settings_of",
+]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,6 +51,11 @@ def components(environ: Mapping[str, str]) -> tuple[Component, ...]:
         )
         for suffix in ([f"_HET_GROUP_{index}" for index in range(size)] if size > 1 else [""])
     )
+
+
+def is_requeued(environ: Mapping[str, str]) -> bool:
+    """True in a job that Slurm has started before."""
+    return environ.get("SLURM_RESTART_COUNT", "0") != "0"
 
 
 def job_of(environ: Mapping[str, str]) -> str:

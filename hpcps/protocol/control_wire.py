@@ -54,8 +54,9 @@ _COUNTS = {
 _TOGETHER = (("logged", "sums", "weights"), ("keys", "pushes"), ("keys", "servers"), ("codecs", "elem_s"))
 _SAME_LENGTH = {cls: [names for names in _TOGETHER if fields.keys() >= set(names)] for cls, fields in _FIELDS.items()}
 """Lists of one message that belong together."""
-_OF_STEPS = Order | BarrierLeave | RouteChange | GuardLevel | Move | AskTrace
-_OF_CHECKPOINTS = Recovered | Restore | Gather | Whole | Place | Saved
+_OF_COORDINATOR = (
+    Order, BarrierLeave, RouteChange, GuardLevel, Move, AskTrace, Recovered, Restore, Gather, Whole, Place, Saved,
+)  # fmt: skip
 """What the coordinator alone says."""
 _LARGEST = 1 << 62
 """Of whole numbers: any count or size fits, and arithmetic in floats does."""
@@ -110,7 +111,7 @@ def check_sender(message: ControlMessage, source: int, *, servers: Sequence[int]
     Raises:
         ProtocolError: it was for another rank to say.
     """
-    if isinstance(message, _OF_STEPS | _OF_CHECKPOINTS):
+    if isinstance(message, _OF_COORDINATOR):
         named: object = servers[0]
     elif isinstance(message, ServerFacts | ServerLoad | Moved | DecodeCosts | Held | Written | Restored):
         named = servers[message.server] if message.server < len(servers) else None

@@ -120,10 +120,10 @@ class Sharing:
         self._began = step if self._began is None else self._began
         if shares.is_open and not loader.shares and capacity.follow and step - self._began < capacity.history_steps:
             return  # the warm-up goes on: equal shares would never show what a sample costs
-        times = [fit.seconds(n) for fit, n in zip(fits, shares.counts, strict=True)]
         progress.s_star = shares.speedup
         if any(self._behind.values()):
-            late_s = [max(times) * min(0.5, self._behind[rank] / CATCH_UP_STEPS) for rank in self._workers]
+            step_s = max(fit.seconds(n) for fit, n in zip(fits, shares.counts, strict=True))
+            late_s = [step_s * min(0.5, self._behind[rank] / CATCH_UP_STEPS) for rank in self._workers]
             fits = [dataclasses.replace(fit, fixed_s=fit.fixed_s + s) for fit, s in zip(fits, late_s, strict=True)]
             shares = decide(fits)
         changed = shares.counts != loader.shares

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import fnmatch
 import json
 import logging
 import os
@@ -55,10 +56,11 @@ def set_aside(folder: Path | None, *, rank: int, world_size: int) -> None:
     """
     if folder is None:
         return
-    names = (re.fullmatch(r"events-r(\d+)\.jsonl", path.name) for path in folder.iterdir())
+    files = os.listdir(folder)
+    names = (re.fullmatch(r"events-r(\d+)\.jsonl", file) for file in files)
     there = {int(name[1]) for name in names if name}
     for each in (rank, *sorted(other for other in there if rank == 0 and other >= world_size)):
-        tables = [path.name for path in folder.glob(f"steps-r{each:03d}-*.h5")]
+        tables = fnmatch.filter(files, f"steps-r{each:03d}-*.h5")
         _set_aside(folder, [f"events-r{each:03d}.jsonl", f"rank-{each:03d}.log", *tables])
 
 
