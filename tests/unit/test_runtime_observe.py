@@ -114,7 +114,12 @@ def test_the_memory_of_a_device(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_job_tells_what_it_sees_of_itself() -> None:
-    """Memory of a made-up device caps the first worker, whose emulated speed asks for more; links are told too."""
+    """Memory of a made-up device caps the first worker, whose emulated speed asks for more; links are told too.
+
+    On a busy machine the timings leave it open who is quicker, so the job outlasts the longest warm-up.
+    """
+    config = RunConfig(heterogeneous=True, emulate=EmulateConfig(speeds=(3.0, 1.0), sample_s=0.0005))
+    num_steps = 2 * config.capacity.warmup_steps + config.capacity.history_steps
 
     def worker(job: Job) -> list[int]:
         if job.is_first:
@@ -123,14 +128,13 @@ def test_a_job_tells_what_it_sees_of_itself() -> None:
         model = torch.nn.Linear(1, 1)
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
         counts = []
-        for (values,) in ht.DistributedLoader(torch.utils.data.TensorDataset(torch.zeros(480, 1)), 16, job):
+        for (values,) in ht.DistributedLoader(torch.utils.data.TensorDataset(torch.zeros(16 * num_steps, 1)), 16, job):
             optimizer.zero_grad()
             model(values).mean().backward()
             optimizer.step()
             counts.append(len(values))
         return counts
 
-    config = RunConfig(heterogeneous=True, emulate=EmulateConfig(speeds=(3.0, 1.0), sample_s=0.0005))
     outcome = run_ranks(worker, num_workers=2, config=config)
     assert max(outcome.results[0]) == 10, "12 would be even; 10 ran in the warm-up, though memory says 8"
     capacity = outcome.of_event("capacity")[-1]
