@@ -16,12 +16,16 @@ import os
 import shutil
 import subprocess
 import sys
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
 
 MODES = ("auto", "on", "off")
+MOST_COMPILERS = 4  # at a time: a login node has many cores, and many users
 SOURCES = [
     "ext/module.cpp",
     "ext/codec_module.cpp",
@@ -127,6 +131,12 @@ def compile_cuda(nvcc: str, build_dir: Path) -> Path:
     return made
 
 
+def compile_side_by_side(compile_some: Callable[..., list[str]], sources: list[str], **options: object) -> list[str]:
+    """The object files of an extension, whose sources setuptools would take one after the other."""
+    with ThreadPoolExecutor(min(os.cpu_count() or 1, MOST_COMPILERS)) as pool:
+        return list(pool.map(lambda source: compile_some([source], **options)[0], sources))
+
+
 class BuildKernels(build_ext):
     """Adds nanobind's sources and flags; turns a failure into a warning where HPCPS_EXT allows it."""
 
@@ -134,6 +144,7 @@ class BuildKernels(build_ext):
         try:
             self._add_nanobind(ext)
             self._add_cuda(ext)
+            self.compiler.compile = partial(compile_side_by_side, self.compiler.compile)
             super().build_extension(ext)
         except Exception as error:
             if not ext.optional or CUDA_MODE == "on":
