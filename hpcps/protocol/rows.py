@@ -19,6 +19,7 @@ from hpcps.errors import ProtocolError
 from hpcps.protocol.messages import ParcelKind
 
 __all__ = [
+    "NUM_PARTS",
     "NewCut",
     "RowAnswer",
     "RowGradients",
@@ -29,6 +30,9 @@ __all__ = [
     "pack_rows",
     "unpack_rows",
 ]
+
+NUM_PARTS = 256
+"""Of a table on a server; an id alone decides which has its row."""
 
 Token: TypeAlias = Any
 """The runtime's own handle of what came."""
@@ -127,10 +131,12 @@ class NewCut:
     Args:
         number: of the request, for its answer.
         ends: where the piece of each server ends, see `hpcps.policy.row_cut.RowCut`.
+        parts: of each table, whose rows go now; the others follow by more requests.
     """
 
     number: int
     ends: list[int]
+    parts: list[int]
 
 
 _KINDS = {

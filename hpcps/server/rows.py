@@ -129,7 +129,7 @@ class Rows:
         said = unpack_rows(parcel.head)
         if isinstance(said, NewCut):
             self._asked_cut = parcel.source, said.number
-            self._give(RowCut(said.ends))
+            self._give(RowCut(said.ends), said.parts)
             parcel.release()
         else:
             self._take(said, parcel)
@@ -209,10 +209,10 @@ class Rows:
         self._num_givers += came.said.moved
         came.parcel.release()
 
-    def _give(self, cut: RowCut) -> None:
-        """Give the other servers what is theirs by another cut."""
+    def _give(self, cut: RowCut, parts: Sequence[int]) -> None:
+        """Give the other servers what is theirs by another cut, of some parts of each table."""
         self._cut = cut
-        all_ids = [table.touched() for table in self._tables]
+        all_ids = [np.concatenate([table.touched(part) for part in parts]) for table in self._tables]
         owners = [cut.owners(ids) for ids in all_ids]
         for server, rank in enumerate(self._channel.servers):
             if server == self._server:

@@ -14,11 +14,9 @@ import numpy as np
 from hpcps import native
 from hpcps.comm.channel import Array
 from hpcps.plan import Codec, TableSpec
+from hpcps.protocol.rows import NUM_PARTS
 
 __all__ = ["Visits", "visits_spec"]
-
-_NUM_PARTS = 256
-"""Of a table, one of which is looked through at a time."""
 
 
 def visits_spec(spec: TableSpec) -> TableSpec:
@@ -62,10 +60,10 @@ class Visits:
 
         The parts take turns, so that all are looked through within a quarter of that time, or 256 steps.
         """
-        pause = max(1, self._spec.expire_after // (4 * _NUM_PARTS))
+        pause = max(1, self._spec.expire_after // (4 * NUM_PARTS))
         if not self._spec.expire_after or self._step % pause:
             return np.empty(0, np.int64)
-        ids = self._visits.touched(self._step // pause % _NUM_PARTS)
+        ids = self._visits.touched(self._step // pause % NUM_PARTS)
         old = ids[self._step - self._look_up(ids)[:, 1] >= self._spec.expire_after]
         table.forget(old)
         self._visits.forget(old)

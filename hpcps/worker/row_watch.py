@@ -40,6 +40,11 @@ class RowWatch:
         """A server answers, and tells what it has done so far."""
         self._said[server] = answer
 
+    @property
+    def num_stored(self) -> int:
+        """Rows that all servers store."""
+        return sum(answer.num_stored for answer in self._said)
+
     def end_step(self, cut: RowCut) -> tuple[RowCut | None, str]:
         """Another step is pushed. Returns a cut that is better than the present one, None: there is none; and why."""
         self._num_steps += 1
@@ -51,7 +56,7 @@ class RowWatch:
                 step_s=(self._clock() - self._began_s) / steps,
                 busy_s=tuple((after.busy_s - before.busy_s) / steps for before, after in pairs),
                 num_rows=tuple((after.num_rows - before.num_rows) / steps for before, after in pairs),
-                num_stored=sum(answer.num_stored for answer in self._said),
+                num_stored=self.num_stored,
             )
         )
         self._looks = self._looks[-CutRows.num_looks :]

@@ -19,7 +19,17 @@ from hpcps.comm.channel import Array, Bytes, Parcel
 from hpcps.plan import Codec, TableSpec
 from hpcps.policy.row_cut import RowCut, first_cut
 from hpcps.protocol.control import AskMove
-from hpcps.protocol.rows import NewCut, RowAnswer, RowGradients, RowRequest, RowValues, pack_rows, unpack_rows
+from hpcps.protocol.rows import (
+    NUM_PARTS,
+    NewCut,
+    RowAnswer,
+    RowGradients,
+    RowRequest,
+    RowValues,
+    pack_rows,
+    unpack_rows,
+)
+from hpcps.units import MiB
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.row_watch import RowWatch
 
@@ -32,6 +42,9 @@ _Places: TypeAlias = list[list[npt.NDArray[np.intp]]]
 _TURN_S, _MOST_TURNS = 0.004, 4
 """Rows that the next batch wants are stepped in turns, so that the first come back while the last still leave. A turn
 has to take the link so long to be worth its messages; measured by `make bench-embeddings`."""
+
+_MOVING_BYTES, _MOVING_FRAC = 64 * MiB, 0.01
+"""Values of rows that are looked through at a time for another cut; where memory has a bound, a part of that."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -73,7 +86,6 @@ class Rows:
         self._better: RowCut | None = None
         """That the workers shall meet for."""
         counts = len(self._servers) > 1 and client.rank == client.roles.workers[0]
-        counts &= not client.config.tables.memory_bytes  # rows on their way would be beyond it
         self._watch = RowWatch(client.config.routing, len(self._servers)) if counts else None
         self._num_asked = 0
         self._asked: dict[int, _Asked] = {}
@@ -151,10 +163,15 @@ class Rows:
 
     def _give(self, cut: RowCut) -> None:
         """Let the servers give each other what is theirs by another cut; returns when all have it."""
-        number = self._number(_Asked(num_missing=len(self._servers)))
-        for rank in self._servers:
-            self._client.channel.parcel_parts(rank, pack_rows(NewCut(number=number, ends=list(cut.ends))), [])
-        self._wait(number)
+        num_stored = self._watch.num_stored if self._watch is not None else 0
+        num_bytes = 4 * num_stored * max(spec.dim for spec in self._tables)
+        most_bytes = _MOVING_FRAC * self._client.config.tables.memory_bytes or _MOVING_BYTES
+        for parts in np.array_split(np.arange(NUM_PARTS), min(1 + int(num_bytes / most_bytes), NUM_PARTS)):
+            number = self._number(_Asked(num_missing=len(self._servers)))
+            head = pack_rows(NewCut(number=number, ends=list(cut.ends), parts=parts.tolist()))
+            for rank in self._servers:
+                self._client.channel.parcel_parts(rank, head, [])
+            self._wait(number)
 
     def _wait(self, number: int) -> dict[int, Array]:
         """The rows of a request, once all servers have answered."""

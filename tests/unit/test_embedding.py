@@ -185,9 +185,10 @@ def test_rows_travel_as_a_rule_says(codec: str, error: float) -> None:
         assert 0 < (mine - other).abs().max() < error
 
 
-@pytest.mark.parametrize("mode", ["sync", "async"])
-def test_rows_leave_a_server_that_becomes_slow(mode: str) -> None:
+@pytest.mark.parametrize(("mode", "memory_bytes"), [("sync", 0), ("sync", 16 << 20), ("async", 0)])
+def test_rows_leave_a_server_that_becomes_slow(monkeypatch: pytest.MonkeyPatch, mode: str, memory_bytes: int) -> None:
     """From its 20th step on it takes 30 ms a KB. In one group the model learns the same as without."""
+    monkeypatch.setattr("hpcps.worker.rows._MOVING_FRAC", 1e-5)  # five turns
 
     def worker(job: Job) -> list[torch.Tensor]:
         model = Net(ht.ServerEmbedding(NUM_ROWS, DIM, seed=5))
@@ -202,7 +203,10 @@ def test_rows_leave_a_server_that_becomes_slow(mode: str) -> None:
 
     def run(*script: str) -> Outcome:
         config = RunConfig(
-            sync_mode=mode, emulate=EmulateConfig(script=script), routing=RoutingConfig(interval_steps=10)
+            sync_mode=mode,
+            emulate=EmulateConfig(script=script),
+            routing=RoutingConfig(interval_steps=10),
+            tables=TablesConfig(memory_bytes=memory_bytes),
         )
         return run_ranks(worker, num_workers=2, num_servers=2, config=config)
 

@@ -70,7 +70,13 @@ def test_who_asks_sees_its_own_steps() -> None:
 
 @pytest.mark.parametrize(
     "said",
-    [request(3), part(3), RowValues(counts=[4]), RowAnswer(number=7, changed=[1, 2]), NewCut(number=1, ends=[9])],
+    [
+        request(3),
+        part(3),
+        RowValues(counts=[4]),
+        RowAnswer(number=7, changed=[1, 2]),
+        NewCut(number=1, ends=[9], parts=[0]),
+    ],
     ids=lambda said: type(said).__name__,
 )
 def test_what_is_said_comes_as_it_was(said: RowRequest | RowGradients | RowValues | RowAnswer | NewCut) -> None:
