@@ -173,16 +173,29 @@ int64_t RowTable::read(const int64_t* ids, int64_t num_ids, float* values, float
     return -1;
 }
 
-void RowTable::restore(const int64_t* ids, int64_t num_ids, const float* values, const float* state) {
+template <typename SetState>
+void RowTable::store(const int64_t* ids, int64_t num_ids, const float* values, const SetState& set_state) {
     std::vector<int64_t> num_of(NUM_PARTS);
     for (int64_t i = 0; i < num_ids; ++i) ++num_of[part_of(ids[i])];
     const std::unique_lock<std::shared_mutex> lock(mutex_);
     rows_.make_room(num_of);
     rows_.for_rows(1, ids, num_ids, rows_.width, [&](int64_t i, float* row, uint32_t number) {
-        if (row != nullptr) rows_.keep_old(number);
-        else row = rows_.add(ids[i]);
+        const bool is_new = row == nullptr;
+        if (is_new) row = rows_.add(ids[i]);
+        else rows_.keep_old(number);
         std::copy_n(values + i * dim, dim, row);
-        std::copy_n(state + i * state_dim, state_dim, row + dim);
+        set_state(i, row + dim, is_new);
+    });
+}
+
+void RowTable::restore(const int64_t* ids, int64_t num_ids, const float* values, const float* state) {
+    store(ids, num_ids, values,
+          [&](int64_t i, float* own, bool) { std::copy_n(state + i * state_dim, state_dim, own); });
+}
+
+void RowTable::write(const int64_t* ids, int64_t num_ids, const float* values, float first_state) {
+    store(ids, num_ids, values, [&](int64_t, float* own, bool is_new) {
+        if (is_new) std::fill_n(own, state_dim, first_state);
     });
 }
 

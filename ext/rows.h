@@ -41,6 +41,8 @@ public:
     // Returns the position of the first id that is not stored, without effect; else -1.
     int64_t read(const int64_t* ids, int64_t num_ids, float* values, float* state) const;
     void restore(const int64_t* ids, int64_t num_ids, const float* values, const float* state);
+    // Rows that are stored keep their state, that of the others begins with first_state.
+    void write(const int64_t* ids, int64_t num_ids, const float* values, float first_state);
 
     void forget(const int64_t* ids, int64_t num_ids);    // they have their first values again
     std::vector<int64_t> touched(int part = -1) const;  // ascending; of one of NUM_PARTS, or all
@@ -57,6 +59,8 @@ public:
     const Rule rule;
 
 private:
+    template <typename SetState>
+    void store(const int64_t* ids, int64_t num_ids, const float* values, const SetState& set_state);
     void write_first_values(int64_t id, float* values) const;
     void apply(float* row, const float* gradient, float factor, const RuleNumbers& numbers) const;
     const uint64_t seed_;

@@ -140,6 +140,13 @@ void restore(RowTable& self, const Input& ids, const Input& values, const Input&
     self.restore(readable<int64_t>(rows), rows.numel, readable<float>(first), readable<float>(second));
 }
 
+void write(RowTable& self, const Input& ids, const Input& values, float first_state) {
+    const View rows = look_ids(self, ids, "write ids");
+    const View given = look_rows(values, "write values", rows, self.dim);
+    nb::gil_scoped_release released;
+    self.write(readable<int64_t>(rows), rows.numel, readable<float>(given), first_state);
+}
+
 int64_t copy(RowTable& self, const Output& ids, const Output& values, const Output& state) {
     const View rows = look_typed<int64_t>(ids, "copy ids");
     const View first = look_rows(values, "copy values", rows, self.dim);
@@ -234,6 +241,7 @@ void add_row_table(nb::module_& module) {
         .def("step", &step, "ids"_a, "grads"_a, "factor"_a, "numbers"_a)
         .def("read", &read, "ids"_a.noconvert(), "values"_a.noconvert(), "state"_a.noconvert())
         .def("restore", &restore, "ids"_a.noconvert(), "values"_a.noconvert(), "state"_a.noconvert())
+        .def("write", &write, "ids"_a.noconvert(), "values"_a.noconvert(), "first_state"_a)
         .def("forget", &forget, "ids"_a.noconvert())
         .def("touched", &touched, "part"_a = -1)
         .def("begin_copy", &RowTable::begin_copy, nb::call_guard<nb::gil_scoped_release>())

@@ -333,8 +333,10 @@ class TablesConfig:
         0, "memory that a server's rows may take, such as 64GB, the rest lies on its disk; 0: no bound"
     )
     dir: str = _field("", "folder on that disk; empty: the system's own for temporary files")
+    state_dict_bytes: int = _field(4096 * MiB, "largest table whose rows state_dict has, in a temporary file")
 
     def __post_init__(self) -> None:
+        _need(self.state_dict_bytes >= 0, "tables.state_dict_bytes", self.state_dict_bytes, "0 or more", "raise it")
         fits = self.memory_bytes == 0 or self.memory_bytes >= 16 * MiB
         _need(fits, "tables.memory_bytes", self.memory_bytes, "0 or at least 16 MiB", "raise it")
 

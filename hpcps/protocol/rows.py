@@ -113,7 +113,7 @@ class RowGradients:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RowValues:
-    """Values of some rows: the first ones from a worker, or those that go from one server to another.
+    """Values of some rows: those that a script gives, or those that go from one server to another.
 
     Args:
         counts: ids of each table; ids and then values follow, one table after the other.

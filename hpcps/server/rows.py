@@ -203,9 +203,10 @@ class Rows:
     def _load(self, came: _Came) -> None:
         for table, spec, ids, payload in zip(self._tables, self._specs, came.ids, came.payloads, strict=True):
             values, state = np.split(payload.view(np.float32), [ids.size * spec.dim])
-            if not came.said.moved:
-                state = np.full(_NUM_STATES[spec.rule] * values.size, spec.first_state, np.float32)
-            table.restore(ids, values, state)
+            if came.said.moved:
+                table.restore(ids, values, state)
+            else:
+                table.write(ids, values, spec.first_state)
         self._num_givers += came.said.moved
         came.parcel.release()
 

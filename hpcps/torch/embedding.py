@@ -8,6 +8,7 @@ step        to the servers, which step the rows that were touched, as torch does
 from __future__ import annotations
 
 import copy
+from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Protocol, TypeVar
 
@@ -18,6 +19,7 @@ from torch.nn import functional
 from hpcps import native
 from hpcps.errors import ConfigError, DataError
 from hpcps.plan import Codec, TableSpec
+from hpcps.torch.table_weight import TableWeight, refuse_gradients
 
 __all__ = [
     "ANY_ID",
@@ -27,6 +29,7 @@ __all__ = [
     "ServerTable",
     "check_settings",
     "describe_table",
+    "take_weights",
 ]
 
 ANY_ID = 2**63
@@ -54,6 +57,12 @@ class RowSource(Protocol):
     def bring(self, tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
         """The same on a device."""
 
+    def read_all(self, table: int, module: ServerTable) -> torch.Tensor | None:
+        """All rows, for the ``state_dict`` of a module; None: it cannot have them."""
+
+    def write_all(self, table: int, module: ServerTable, matrix: torch.Tensor) -> None:
+        """The reverse. Collective over the workers."""
+
 
 class ServerTable(torch.nn.Module):
     """What the two kinds of tables share.
@@ -63,7 +72,7 @@ class ServerTable(torch.nn.Module):
         embedding_dim: numbers of a row.
         padding_idx: id of a row that is never trained; it begins with zeros.
         sparse: for scripts that have it; a step always moves those rows alone that its batch has.
-        std: standard deviation of the first values.
+        std: standard deviation of the first values; None: 1, as in torch.
         seed: that they come from, with the id; None: torch's next random number.
         admit_after: an id gets a row of its own, and is trained, from that one of its steps on.
         expire_after: a row that none of the table's last so many steps had is forgotten, soon; 0: never.
@@ -80,7 +89,7 @@ class ServerTable(torch.nn.Module):
         padding_idx: int | None = None,
         *,
         sparse: bool = True,
-        std: float = 1.0,
+        std: float | None = None,
         seed: int | None = None,
         admit_after: int = 1,
         expire_after: int = 0,
@@ -110,7 +119,7 @@ class ServerTable(torch.nn.Module):
         self.seed = int(torch.randint(2**62, ())) if seed is None else seed
         self.first_values: Any = None
         """A matrix that the rows begin with, of whatever can be cut into slices; None: they begin at random."""
-        self.weight = torch.nn.Parameter(torch.empty(0, embedding_dim))
+        self.weight: torch.nn.Parameter = TableWeight(torch.empty(0, embedding_dim))
         """Stands for the rows in the optimizer, whose settings for it are theirs; it has none itself."""
         self._source: RowSource | None = None
         self._number, self._name = 0, ""
@@ -125,13 +134,32 @@ class ServerTable(torch.nn.Module):
             freeze: leave the rows as they are.
             options: of the class.
         """
-        if options.get("expire_after"):
-            raise ConfigError("cannot forget rows of a matrix: they would come back as others; leave out expire_after")
         num_embeddings, embedding_dim = embeddings.shape
         table = cls(num_embeddings, embedding_dim, **options)
+        table._check_matrix(embeddings)
         table.first_values = embeddings
         table.weight.requires_grad = not freeze
         return table
+
+    def take_weight(self, name: str) -> None:
+        """Begin with the matrix that the script has put in the place of ``weight``, if it has.
+
+        Raises:
+            ConfigError: it has another shape, or the script drew first values into a weight without elements.
+        """
+        if self.weight.numel():
+            self._check_matrix(self.weight)
+            self.first_values = self.weight.detach()
+            self.weight.data = self.weight.new_empty(0, self.embedding_dim)
+        if self._source is not None:
+            return
+        if self.weight._version and self.std is None and self.first_values is None:
+            raise ConfigError(
+                f"cannot give table {name!r} first values by changing its weight in place, as nn.init does: the rows"
+                " are drawn on the servers; make the table with std= for their standard deviation, or write"
+                " table.weight.data = matrix"
+            )
+        refuse_gradients(self.weight, name)
 
     def join(self, source: RowSource, number: int, *, name: str) -> None:
         """Belong to a job, as one of its tables."""
@@ -154,8 +182,41 @@ class ServerTable(torch.nn.Module):
         return twin
 
     def __getstate__(self) -> dict[str, Any]:
-        """What a file has of it: not the rows, and no way to them."""
-        return {**self.__dict__, **dict.fromkeys(_SHARED)}
+        """What a file has of it: its rows, to begin another job with, and no way to the servers."""
+        return {**self.__dict__, "_source": None, "first_values": self._matrix()}
+
+    def _matrix(self) -> torch.Tensor | None:
+        """All rows, where they can be had."""
+        if self._source is not None:
+            return self._source.read_all(self._number, self)
+        return self.first_values if isinstance(self.first_values, torch.Tensor) else None
+
+    def _save_to_state_dict(self, destination: dict[str, Any], prefix: str, keep_vars: bool) -> None:
+        super()._save_to_state_dict(destination, prefix, keep_vars)
+        if not keep_vars and not self.weight.numel() and (matrix := self._matrix()) is not None:
+            destination[f"{prefix}weight"] = matrix
+
+    def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *others: Any) -> None:
+        """A weight without elements leaves the rows as they are."""
+        key = f"{prefix}weight"
+        if key in state_dict and not self.weight.numel():
+            matrix, state_dict = state_dict[key], {**state_dict, key: self.weight}
+            if matrix.numel():
+                self._check_matrix(matrix)
+                if self._source is not None:
+                    self._source.write_all(self._number, self, matrix)
+                self.first_values = matrix
+        with torch.autograd._unsafe_preserve_version_counter(self.weight):  # type: ignore[attr-defined]
+            super()._load_from_state_dict(state_dict, prefix, *others)
+
+    def _check_matrix(self, matrix: Any) -> None:
+        if self.expire_after:
+            raise ConfigError("cannot forget rows of a matrix: they would come back as others; leave out expire_after")
+        if tuple(matrix.shape) != (self.num_embeddings, self.embedding_dim):
+            raise ConfigError(
+                f"cannot give {self!r} its rows: got a matrix of {tuple(matrix.shape)}, need one of its own size; make"
+                " the table as large as the matrix"
+            )
 
     def _find(
         self, ids: torch.Tensor, device: torch.device, *, exact: bool = False
@@ -281,6 +342,30 @@ class ServerEmbeddingBag(ServerTable):
         return pooled
 
 
+def take_weights(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
+    """A model is about to be trained: what the script did to the weights of its tables counts, or is refused.
+
+    Raises:
+        ConfigError: servers cannot have one of them so.
+    """
+    num_owners = Counter(id(param) for module in model.modules() for param in module.parameters(recurse=False))
+    for name, table in model.named_modules():
+        if not isinstance(table, ServerTable):
+            continue
+        if num_owners[id(table.weight)] > 1:
+            raise ConfigError(
+                f"cannot share the weight of table {name!r} with another module: its rows are on the servers; use the"
+                " same table in both places, or torch.nn.Embedding where a step needs all rows"
+            )
+        if optimizer.state.get(table.weight, {}).get("step"):
+            raise ConfigError(
+                f"cannot give table {name!r} what its optimizer remembers: servers take that from checkpoints alone;"
+                " go on by --checkpoint-dir, or with a new optimizer"
+            )
+        table.take_weight(name)
+        optimizer.state.pop(table.weight, None)
+
+
 def check_settings(name: str, table: ServerTable, group: Mapping[str, Any]) -> None:
     """Check the parameter group of a table, whose numbers may change while it is trained.
 
@@ -322,7 +407,7 @@ def describe_table(
         num_rows=table.num_embeddings,
         dim=table.embedding_dim,
         seed=table.seed,
-        scale=table.std,
+        scale=1.0 if table.std is None else table.std,
         rule=_RULES[kind] if moves else "sgd",
         first_state=float(group.get("initial_accumulator_value", 0.0)),
         codec=codec,

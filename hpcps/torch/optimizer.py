@@ -12,6 +12,7 @@ from typing import Any, Literal, cast
 import torch
 
 from hpcps.errors import ConfigError, DataError
+from hpcps.torch.embedding import take_weights
 from hpcps.torch.flat import describe_parameters
 from hpcps.torch.server_optim import describe_optimizer, needs_whole, num_moments
 from hpcps.torch.sharding import Sharding, choose_servers, spread
@@ -72,6 +73,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             raise ConfigError(f"cannot leave gradients {gradients!r}; need 'whole' or 'owned'")
         if loss not in ("mean", "sum"):
             raise ConfigError(f"cannot take a loss that is a {loss!r}; need 'mean' or 'sum'")
+        take_weights(model, optimizer)
         self.defaults = optimizer.defaults
         self.state = optimizer.state
         self.param_groups = optimizer.param_groups
@@ -182,6 +184,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         Any worker may call it by itself, such as the first one to save it. Plain PyTorch loads it.
         """
+        self._steps.warn_of_tables(self._model)
         groups = self._wrapped.state_dict()["param_groups"]
         return {"state": self._steps.memories(self._model), "param_groups": groups}
 

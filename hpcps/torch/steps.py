@@ -177,8 +177,8 @@ class Steps:
         )
         frozen = [number for number, table in enumerate(tables) if not table.is_trained]
         rows = KeptRows(self._client, [table.spec for table in tables], frozen)
-        self._tables = Tables(tables, rows, self.gradients, ledger=course.ledger)
-        self._tables.load(gives=course.worker_index == 0)
+        self._tables = Tables(tables, rows, self.gradients, course=course)
+        self._tables.load()
         self._edits = Edits(route.shards, self._values)
         self._edits.note(self._watched())
 
@@ -261,6 +261,10 @@ class Steps:
         numbers = model.numbers
         return {numbers[tensor - first]: kept for tensor, kept in found.items()}
 
+    def warn_of_tables(self, model: TrainedModel) -> None:
+        """The script asks what a model's optimizer remembers, and will not be told that of rows."""
+        self._tables.warn_of_memories(self.models.index(model))
+
     def remember(self, model: TrainedModel, state: State) -> None:
         """The reverse. Collective over the workers: the servers take what the first one has."""
         memories = self._split(model, state)
@@ -288,6 +292,8 @@ class Steps:
         self._settle_edits()
         self._tables.settle()
         ledger = self._course.ledger
+        with self._tables.left_out():
+            kept = {name: _state_of(each) for name, each in self._course.kept.items()}
         return pack_tree(
             {
                 "counts": [ledger.epoch, ledger.num_steps, ledger.num_samples, self._num_steps],
@@ -295,7 +301,7 @@ class Steps:
                 "scale": self._precision.save(),
                 "buffers": self._buffers.tensors,
                 "groups": [model.numbered_groups for model in self.models],
-                "kept": {name: _state_of(each) for name, each in self._course.kept.items()},
+                "kept": kept,
                 "numbers": [model.numbers for model in self.models],
                 "shapes": [param.detach().to("meta") for param in self._params],
                 "models": describe_modules(

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+import logging
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -14,19 +16,23 @@ import torch
 from hpcps import native
 from hpcps.errors import ConfigError
 from hpcps.plan import Codec, TableSpec
-from hpcps.torch.embedding import ServerTable, check_settings, describe_table
+from hpcps.torch.embedding import ANY_ID, ServerTable, check_settings, describe_table
 from hpcps.torch.ferry import Ferry
 from hpcps.torch.gradients import GroupGradients
+from hpcps.torch.table_weight import in_a_file
+from hpcps.units import format_bytes
 from hpcps.worker.client import Array
+from hpcps.worker.course import Course
 from hpcps.worker.hot_rows import KeptRows
-from hpcps.worker.ledger import Ledger, RowUse
+from hpcps.worker.ledger import RowUse
 from hpcps.worker.rows import Ids
 
 __all__ = ["Tables", "TrainedTable", "find_tables"]
 
+logger = logging.getLogger(__name__)
 
 _PIECE_ROWS = 1 << 16
-"""Of first values, so that no worker holds a table."""
+"""That are read or written at a time, so that no worker holds a table."""
 _NO_IDS: Ids = np.empty(0, np.int64)
 
 
@@ -104,17 +110,19 @@ class Tables:
         tables: all of the job.
         rows: the way to them.
         gradients: of this worker, which take those of rows.
-        ledger: told when the script waits.
+        course: of this worker.
     """
 
     def __init__(
-        self, tables: Sequence[TrainedTable], rows: KeptRows, gradients: GroupGradients, *, ledger: Ledger
+        self, tables: Sequence[TrainedTable], rows: KeptRows, gradients: GroupGradients, *, course: Course
     ) -> None:
         self._tables = tuple(tables)
         self._rows = rows
         self._gradients = gradients
-        self._ledger = ledger
-        self._is_over = False
+        self._course = course
+        self._ledger = course.ledger
+        self._is_over = self._are_left_out = False
+        self._warned: set[str] = set()
         self._use = RowUse()
         self._ferries: dict[torch.device, Ferry] = {}
         self._expected: list[_Expected] = []
@@ -123,20 +131,18 @@ class Tables:
         for number, table in enumerate(tables):
             table.module.join(self, number, name=table.spec.name)
 
-    def load(self, *, gives: bool) -> None:
+    def load(self) -> None:
         """Let the servers have the rows that tables begin with; one worker gives them. Collective over the workers."""
         if not self._tables:
             return
+        gives = self._course.worker_index == 0
         if gives:
             self._rows.begin()
         for number, table in enumerate(self._tables if gives else ()):
             given, padding = table.module.first_values, table.module.padding_idx
-            for begin in range(0, table.spec.num_rows if given is not None else 0, _PIECE_ROWS):
-                piece = given[begin : begin + _PIECE_ROWS]
-                piece = piece.detach().float().cpu() if isinstance(piece, torch.Tensor) else piece
-                self._rows.load(number, np.arange(begin, begin + len(piece)), np.asarray(piece, np.float32))
-                self._rows.settle()
-            if given is None and padding is not None:
+            if given is not None:
+                self._write(number, given)
+            elif padding is not None:
                 self._rows.load(number, np.array([padding]), np.zeros((1, table.spec.dim), np.float32))
         self._rows.meet()
 
@@ -152,6 +158,87 @@ class Tables:
     def close(self) -> None:
         """The job is over."""
         self._is_over = True
+
+    # --- whole tables ----------------------------------------------------------------------------------
+
+    def read_all(self, table: int, module: ServerTable) -> torch.Tensor | None:
+        """All rows, for the ``state_dict`` of a module; None: it cannot have them, which the user is told."""
+        spec = self._tables[table].spec
+        if self._are_left_out:
+            return None
+        if why := self._why_unreachable(table, module) or self._why_too_large(spec):
+            self._warn(f"the state of the model lacks the rows of table {spec.name!r}: {why}")
+            return None
+        pieces = (
+            self._rows.look_up({table: np.arange(begin, min(begin + _PIECE_ROWS, spec.num_rows))}, exact=True)[table]
+            for begin in range(0, spec.num_rows, _PIECE_ROWS)
+        )
+        self._ledger.pause()
+        is_small = spec.num_rows <= _PIECE_ROWS
+        matrix = torch.from_numpy(next(pieces)) if is_small else in_a_file(pieces, (spec.num_rows, spec.dim))
+        self._ledger.resume()
+        return matrix
+
+    def write_all(self, table: int, module: ServerTable, matrix: torch.Tensor) -> None:
+        """The reverse. Collective over the workers: the servers take what the first one has.
+
+        Raises:
+            ConfigError: the module has no rows of its own.
+        """
+        name = self._tables[table].spec.name
+        if why := self._why_unreachable(table, module):
+            raise ConfigError(f"cannot load the rows of table {name!r}: {why}")
+        self._course.meet(f"loads the rows of table {name!r}")
+        self._course.client.end_of_data()
+        self._ledger.pause()
+        self._forget()
+        self._rows.meet()
+        if self._course.worker_index == 0:
+            self._write(table, matrix)
+        self._rows.meet()
+        self._rows.forget()
+        self._ledger.resume()
+
+    @contextlib.contextmanager
+    def left_out(self) -> Iterator[None]:
+        """States of modules are for a checkpoint, to which the servers add the rows."""
+        self._are_left_out = True
+        try:
+            yield
+        finally:
+            self._are_left_out = False
+
+    def warn_of_memories(self, part: int) -> None:
+        """The script asks for the state of an optimizer."""
+        if not self._are_left_out and any(table.spec.rule != "sgd" for table in self.of(part).values()):
+            self._warn("the state of the optimizer lacks what it remembers of tables; --checkpoint-dir saves that too")
+
+    def _write(self, table: int, matrix: Any) -> None:
+        for begin in range(0, self._tables[table].spec.num_rows, _PIECE_ROWS):
+            piece = matrix[begin : begin + _PIECE_ROWS]
+            piece = piece.detach().float().cpu() if isinstance(piece, torch.Tensor) else piece
+            self._rows.load(table, np.arange(begin, begin + len(piece)), np.asarray(piece, np.float32))
+            self._rows.settle()
+
+    def _why_unreachable(self, table: int, module: ServerTable) -> str:
+        if self._is_over:
+            return "the job is over, and its servers have gone; do so inside of 'with hpcps.init()'"
+        if module is not self._tables[table].module:
+            return "a copy of a model has none of its own; use state_dict and load_state_dict of the model itself"
+        return ""
+
+    def _why_too_large(self, spec: TableSpec) -> str:
+        num_bytes, most = 4 * spec.num_rows * spec.dim, self._course.config.tables.state_dict_bytes
+        remedy = "save the job by --checkpoint-dir, from which hpcps ckpt export gives them"
+        if spec.num_rows == ANY_ID:
+            return f"it takes any id; {remedy}"
+        sizes = f"they have {format_bytes(num_bytes)}, tables.state_dict_bytes is {format_bytes(most)}"
+        return f"{sizes}; raise that, or {remedy}" if num_bytes > most else ""
+
+    def _warn(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            logger.warning("%s", text)
 
     # --- rows ------------------------------------------------------------------------------------------
 

@@ -260,7 +260,7 @@ class Rows:
         self._cut, self._better = RowCut(ends.astype(int).tolist()), None
 
     def load(self, table: int, ids: Ids, values: Array) -> None:
-        """Give rows their first values, before anyone asks; see ``settle``."""
+        """Give rows values, while nobody asks; see ``settle``."""
         codecs = [Codec.NONE] * len(self._tables)
         for rank, of_tables in zip(self._servers, self._spread({table: ids}), strict=True):
             said = RowValues(counts=[own.size for own in of_tables])
@@ -269,7 +269,7 @@ class Rows:
     def meet(self) -> None:
         """Wait until the servers have all that any worker gave them. Collective over the workers."""
         self.settle()
-        self._client.meet("the other workers to give embedding tables their first rows")
+        self._client.meet("the other workers to give embedding tables their rows")
 
     def settle(self) -> None:
         """Wait until all steps of this worker's group count."""

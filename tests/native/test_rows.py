@@ -192,6 +192,7 @@ def test_a_copy_has_rows_as_they_were_when_it_began(rule, sizes, seed):
             some = table.touched()[:3]
             table.restore(some, np.zeros(3 * DIM, np.float32), np.zeros(3 * DIM * STATE[rule], np.float32))
             table.forget(rng.integers(0, NUM_ROWS, 10))
+            table.write(rng.integers(0, NUM_ROWS, 3), np.ones(3 * DIM, np.float32), 0.5)
 
         change()
         before, found, at = read(table, rule), [], 0
@@ -435,3 +436,12 @@ def test_rising_ids_of_many_members_are_added_up_in_their_order(num_members: int
     for table in tables:
         table.step([np.sort(own) for own in ids], grads, 1.0, NUMBERS["adagrad"])
     assert all(map(np.array_equal, *(read(table, "adagrad", 6) for table in tables)))
+
+
+@pytest.mark.parametrize("kernels", [native, reference])
+def test_rows_that_are_written_keep_their_state(kernels):
+    table = kernels.RowTable(9, 1, seed=1, scale=1, rule="sparse_adam")
+    table.restore(np.array([4]), np.float32([1]), np.float32([2, 3]))
+    table.write(np.array([7, 4]), np.float32([5, 6]), 0.5)
+    table.read(np.array([4, 7]), values := np.empty(2, np.float32), state := np.empty(4, np.float32))
+    assert (values.tolist(), state.tolist()) == ([6, 5], [2, 3, 0.5, 0.5])

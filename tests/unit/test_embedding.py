@@ -482,7 +482,7 @@ def test_a_table_may_have_an_optimizer_of_its_own(order: int) -> None:
     torch.testing.assert_close(got, [param.detach() for param in model.parameters()], **CLOSE)
 
 
-def test_copies_of_a_model_see_the_same_rows_and_files_have_none(tmp_path: Path) -> None:
+def test_copies_of_a_model_see_the_same_rows_and_files_have_them(tmp_path: Path) -> None:
     """As people keep an average of the weights, or save the whole model."""
 
     def worker(job: Job) -> None:
@@ -495,6 +495,7 @@ def test_copies_of_a_model_see_the_same_rows_and_files_have_none(tmp_path: Path)
         torch.save(model, tmp_path / "model")
         again = torch.load(tmp_path / "model", weights_only=False)
         assert torch.equal(again.dense[0].weight, model.dense[0].weight)
+        assert torch.equal(again.state_dict()["table.weight"], model.table.rows(torch.arange(NUM_ROWS)))
         with pytest.raises(ConfigError, match="belongs to no job"):
             again(IDS[:4], WEIGHTS[:4])
 

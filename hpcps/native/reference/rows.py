@@ -158,6 +158,14 @@ class RowTable:
         rows = np.concatenate([values.reshape(-1, self._dim), state.reshape(ids.size, self._state_dim)], axis=1)
         self._rows.update(zip(ids.tolist(), rows, strict=True))
 
+    def write(self, ids: Ids, values: Floats, first_state: float) -> None:
+        """Give rows other values. Those that are stored keep their state, that of the others begins so."""
+        self._check_ids(ids, "write ids")
+        self._check_rows(values, "write values", ids, self._dim)
+        for each, row in zip(ids.tolist(), values.reshape(-1, self._dim), strict=True):
+            new = np.full(self._dim + self._state_dim, first_state, np.float32)
+            self._rows.setdefault(each, new)[: self._dim] = row
+
     def begin_copy(self) -> None:
         """Begin a copy of all stored rows as they are now; see ``copy``."""
         self._copy = [(each, row.copy()) for each, row in self._rows.items()]

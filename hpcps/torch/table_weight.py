@@ -1,0 +1,50 @@
+"""The ``weight`` of a table on the servers. It has no elements, so what a script does to it is honoured or refused."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterable
+from typing import NoReturn
+
+import numpy as np
+import torch
+from torch.utils.hooks import unserializable_hook
+
+from hpcps.errors import ConfigError
+from hpcps.worker.client import Array
+
+__all__ = ["TableWeight", "in_a_file", "refuse_gradients"]
+
+
+class TableWeight(torch.nn.Parameter):
+    """A parameter whose version counts changes by way of ``data`` too, which torch hides."""
+
+    @property
+    def data(self) -> torch.Tensor:
+        """The same elements, without gradients."""
+        return self.detach()
+
+    @data.setter
+    def data(self, values: torch.Tensor) -> None:
+        torch.Tensor.data.__set__(self, values)  # type: ignore[attr-defined]
+
+
+def refuse_gradients(weight: torch.Tensor, name: str) -> None:
+    """Let a backward fail whose loss was computed from a table's weight, and so from no rows at all."""
+
+    def refuse(gradient: torch.Tensor) -> NoReturn:
+        raise ConfigError(
+            f"cannot make the gradient of the weight of table {name!r}: the loss uses it, but its rows are on the"
+            " servers; use the rows that the table looks up, or torch.nn.Embedding where a step needs all of them"
+        )
+
+    if weight.requires_grad:
+        weight.register_hook(unserializable_hook(refuse))  # type: ignore[no-untyped-call]
+
+
+def in_a_file(pieces: Iterable[Array], shape: tuple[int, int]) -> torch.Tensor:
+    """A matrix whose memory is a temporary file, which goes with it."""
+    with tempfile.TemporaryFile() as file:
+        file.writelines(piece.data for piece in pieces)
+        file.flush()
+        return torch.from_numpy(np.memmap(file, np.float32, "r+", shape=shape))
