@@ -68,6 +68,8 @@ class Course:
         self.kept: dict[str, Any] = {}
         """What else of the script is saved, by name."""
         self._recovers = True
+        self._owes_save = False
+        """Training has begun, and has not come to the end where it is saved."""
         self._first_epochs: list[int] = []
         """By loader, where an earlier life of the job ended."""
         self._skips: list[int] = []
@@ -267,6 +269,7 @@ class Course:
             self.stepper.go_on(found.body)
         else:
             self.stepper.begin_to_save()
+        self._owes_save = True
         return bool(found.path)
 
     def skips(self, loader: int) -> bool:
@@ -280,6 +283,7 @@ class Course:
     def open_epoch(self, number: int) -> None:
         """An epoch of the script is about to begin: all is saved first if it is time. Collective over the workers."""
         if self.checkpoints.dir and not self._recovers:
+            self._owes_save = True
             interrupts.watch()
             self.leave_epochs(lambda epoch: epoch.left)
             self._tell_signal()
@@ -312,6 +316,7 @@ class Course:
         elif self.worker_index == 0:
             sys.stderr.write(f"hpcps: ends without a new checkpoint: {saved.problem}\n")
         interrupts.ignore()
+        self._owes_save = False
         self.close_job()
         raise SystemExit(REQUEUE if saved.path else 1)
 
@@ -417,12 +422,17 @@ class Course:
         self.client.end_of_data()
         if self.stepper is not None:
             self.stepper.finish()
-            if self.checkpoints.dir and not self._recovers:
-                place = self._ask_place(over=True).path
-                if place:
-                    self._save(place, ends=False, between_epochs=True)
-                    self.client.mail.wait_saved(place)
-                interrupts.leave()
+            self._save_end()
+
+    def _save_end(self) -> None:
+        """Let all be saved that was trained since the last checkpoint. Collective over the workers."""
+        self._owes_save = False
+        if self.checkpoints.dir and not self._recovers:
+            place = self._ask_place(over=True).path
+            if place:
+                self._save(place, ends=False, between_epochs=True)
+                self.client.mail.wait_saved(place)
+            interrupts.leave()
 
     def close(self) -> None:
         """Nothing more will come of this worker. Collective over the workers."""
@@ -430,6 +440,9 @@ class Course:
         self.leave_epochs(lambda epoch: True)
         self.meet("ends the job")
         self.client.end_of_data()
+        if self._owes_save and self.stepper is not None:
+            self.stepper.let_go()
+            self._save_end()
         if self.client.registered:
             self.client.wait_answered()
         last = self.ledger.take()

@@ -593,3 +593,31 @@ def test_a_schedule_that_is_not_saved_is_told(
     assert "schedule" not in caplog.text
     run_ranks(worker, num_workers=1)
     assert "checkpoints lack the learning-rate schedule" in caplog.text
+
+
+@pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
+@pytest.mark.parametrize("habit", ["counts by itself", "stops early", "leaves a gradient"])
+def test_a_script_that_just_ends_is_saved(tmp_path: Path, mode: str, habit: str) -> None:
+    """As it was trained, whatever one worker did to its model afterwards."""
+
+    def worker(job: Job) -> torch.Tensor:
+        loader, optimizer, model = made(job)
+        if job.checkpoint():
+            return torch.nn.utils.parameters_to_vector(model.parameters())
+        for _ in job.epochs(5) if habit == "stops early" else range(5):
+            steps(job, loader, optimizer, model)
+            break
+        trained = torch.nn.utils.parameters_to_vector(model.parameters())
+        if habit == "leaves a gradient":
+            with optimizer.no_sync():
+                trained.sum().backward()
+        for param in model.parameters() if job.is_first else ():
+            nn.init.zeros_(param)
+        return trained
+
+    config = config_of(tmp_path, every="1h", sync_mode=mode)
+    trained = run_ranks(worker, num_workers=3, config=config).results[0]
+    (saved,) = tmp_path.glob("step-*")
+    later = run_ranks(worker, num_workers=2, config=config).results[0]
+    assert torch.equal(later, trained) if mode == "sync" else later.all()
+    assert list(tmp_path.glob("step-*")) == [saved]
