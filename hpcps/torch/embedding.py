@@ -63,6 +63,9 @@ class RowSource(Protocol):
     def write_all(self, table: int, module: ServerTable, matrix: torch.Tensor) -> None:
         """The reverse. Collective over the workers."""
 
+    def warn(self, text: str) -> None:
+        """Tell the user, once."""
+
 
 class ServerTable(torch.nn.Module):
     """What the two kinds of tables share.
@@ -176,6 +179,11 @@ class ServerTable(torch.nn.Module):
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ServerTable:
         """Another module with the same rows, such as that of an averaged model."""
+        if self._source is not None and self.weight.requires_grad:
+            self._source.warn(
+                "a copy of a model has no embedding tables of its own, it looks up those that are trained on; to keep"
+                " them as they are now keep model.state_dict()"
+            )
         twin = memo[id(self)] = type(self).__new__(type(self))
         own = {name: value for name, value in self.__dict__.items() if name not in _SHARED}
         twin.__dict__ |= copy.deepcopy(own, memo) | {name: self.__dict__[name] for name in _SHARED}
@@ -223,10 +231,7 @@ class ServerTable(torch.nn.Module):
     ) -> tuple[torch.Tensor, torch.Tensor, int | None]:
         """Each row of a batch once, the place of each id among them, and that of the row that is never trained."""
         if self._source is None:
-            raise ConfigError(
-                "cannot look up rows of a table that belongs to no job; make the DistributedOptimizer that has its"
-                " weight first"
-            )
+            return self._own_rows(ids, device)
         given = ids.detach().cpu().long()
         unique, places = self._source.sort_out(self._number, given)
         if given.numel() and (unique[0] < 0 or unique[-1] > self.num_embeddings - 1):
@@ -238,11 +243,25 @@ class ServerTable(torch.nn.Module):
                 " correct the data, or make the table larger"
             )
         rows = self._source.look_up(self._number, unique, device, exact=exact).to(self.weight.dtype)
-        padding = None
-        if self.padding_idx is not None:
-            padded = (unique == self.padding_idx).nonzero()
-            padding = int(padded) if padded.numel() else None
-        return rows, self._source.bring(places, device), padding
+        return rows, self._source.bring(places, device), self._padding_among(unique)
+
+    def _own_rows(self, ids: torch.Tensor, device: torch.device) -> tuple[torch.Tensor, torch.Tensor, int | None]:
+        """The same without a job, of the matrix that was loaded."""
+        matrix = self.weight if self.weight.numel() else self._matrix()
+        if matrix is None or (torch.is_grad_enabled() and self.weight.requires_grad):
+            raise ConfigError(
+                "cannot look up rows of a table that belongs to no job; make the DistributedOptimizer that has its"
+                " weight first, or load its rows and predict under torch.no_grad()"
+            )
+        unique, places = ids.to(matrix.device).unique(return_inverse=True)  # type: ignore[no-untyped-call]
+        rows = functional.embedding(unique, matrix).to(device, self.weight.dtype)
+        return rows, places.to(device), self._padding_among(unique)
+
+    def _padding_among(self, unique: torch.Tensor) -> int | None:
+        if self.padding_idx is None:
+            return None
+        padded = (unique == self.padding_idx).nonzero()
+        return int(padded) if padded.numel() else None
 
     def _device(self, ids: torch.Tensor) -> torch.device:
         """Where the model computes; ids may stay on the host, which has to read them."""

@@ -167,7 +167,7 @@ class Tables:
         if self._are_left_out:
             return None
         if why := self._why_unreachable(table, module) or self._why_too_large(spec):
-            self._warn(f"the state of the model lacks the rows of table {spec.name!r}: {why}")
+            self.warn(f"the state of the model lacks the rows of table {spec.name!r}: {why}")
             return None
         pieces = (
             self._rows.look_up({table: np.arange(begin, min(begin + _PIECE_ROWS, spec.num_rows))}, exact=True)[table]
@@ -211,7 +211,13 @@ class Tables:
     def warn_of_memories(self, part: int) -> None:
         """The script asks for the state of an optimizer."""
         if not self._are_left_out and any(table.spec.rule != "sgd" for table in self.of(part).values()):
-            self._warn("the state of the optimizer lacks what it remembers of tables; --checkpoint-dir saves that too")
+            self.warn("the state of the optimizer lacks what it remembers of tables; --checkpoint-dir saves that too")
+
+    def warn(self, text: str) -> None:
+        """Tell the user, once."""
+        if text not in self._warned:
+            self._warned.add(text)
+            logger.warning("%s", text)
 
     def _write(self, table: int, matrix: Any) -> None:
         for begin in range(0, self._tables[table].spec.num_rows, _PIECE_ROWS):
@@ -234,11 +240,6 @@ class Tables:
             return f"it takes any id; {remedy}"
         sizes = f"they have {format_bytes(num_bytes)}, tables.state_dict_bytes is {format_bytes(most)}"
         return f"{sizes}; raise that, or {remedy}" if num_bytes > most else ""
-
-    def _warn(self, text: str) -> None:
-        if text not in self._warned:
-            self._warned.add(text)
-            logger.warning("%s", text)
 
     # --- rows ------------------------------------------------------------------------------------------
 

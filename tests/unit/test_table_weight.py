@@ -151,7 +151,14 @@ def test_a_state_that_lacks_something_says_so_once(warnings: list[str]) -> None:
 
     config = RunConfig(tables=TablesConfig(state_dict_bytes=4 * NUM_ROWS * DIM))
     run_ranks(worker, num_workers=1, config=config).results[0].state_dict()
-    reasons = ["what it remembers", "state_dict_bytes is", "takes any id", "a copy", "the job is over"]
+    reasons = [
+        "what it remembers",
+        "state_dict_bytes is",
+        "takes any id",
+        "it looks up those",
+        "a copy",
+        "the job is over",
+    ]
     assert all(reason in text for reason, text in zip(reasons, warnings, strict=True))
 
 
@@ -160,6 +167,7 @@ def test_a_checkpoint_has_the_rows_of_a_kept_copy_from_the_servers(tmp_path: Pat
         model = model_of(ht.ServerEmbedding(NUM_ROWS, DIM, seed=1))
         optimizer = optimizer_of(model, job)
         goes_on = job.checkpoint(average=copy.deepcopy(model))
+        warnings.clear()
         for _ in job.epochs(1):
             train(model, optimizer, job)
         return goes_on, model.state_dict()["table.weight"]
@@ -168,3 +176,12 @@ def test_a_checkpoint_has_the_rows_of_a_kept_copy_from_the_servers(tmp_path: Pat
     first, second = (run_ranks(worker, num_workers=2, config=config).results[0] for _ in range(2))
     assert (first[0], second[0], warnings) == (False, True, [])
     assert torch.equal(first[1], second[1])
+
+
+@pytest.mark.parametrize("way", GIVES)
+def test_a_model_with_its_rows_predicts_without_a_job(way: str) -> None:
+    ours, plain = (model_of(kind(NUM_ROWS, DIM, padding_idx=5)) for kind in (ht.ServerEmbeddingBag, nn.EmbeddingBag))
+    for model in (ours, plain):
+        GIVES[way](model)
+    with torch.no_grad():
+        torch.testing.assert_close(ours.table(BATCHES), plain.table(BATCHES))
