@@ -172,7 +172,7 @@ class ProgressEvent(Event, frozen=True, kw_only=True):
         if self.done_frac is not None:
             parts.append(f"{int(100 * self.done_frac)}% done")
         parts.append(f"{self.samples_per_s:,.{0 if self.samples_per_s >= 10 else 2}f} samples/s")
-        parts += [f"{name} {'nan' if value is None else f'{value:.4f}'}" for name, value in self.logged.items()]
+        parts += [f"{name} {_digits(value)}" for name, value in self.logged.items()]
         if self.staleness:
             parts.append(f"staleness up to {self.staleness}")
         if self.guard_level:
@@ -552,3 +552,7 @@ class ServerEvent(Event, frozen=True, kw_only=True):
     num_decayed: tuple[int, ...]
     num_dropped: tuple[int, ...]
     num_late: tuple[int, ...]
+
+
+def _digits(value: float | None) -> str:
+    return "nan" if value is None else format(value, ".4f" if abs(value) < 1e9 else ".4g")
