@@ -12,7 +12,7 @@ from ranks import as_read
 from hpcps.config import CapacityConfig, PartitionConfig, RunConfig
 from hpcps.errors import DataError, ProtocolError
 from hpcps.policy.policies import Policies
-from hpcps.protocol.control import BarrierEnter, BarrierLeave, LoaderOpen, Order, OrderRequest, Waypoint
+from hpcps.protocol.control import BarrierEnter, BarrierLeave, LoaderOpen, Order, OrderRequest, StepDropped, Waypoint
 from hpcps.protocol.coordinator import Coordinator
 
 Events = list[tuple[str, dict[str, object]]]
@@ -369,3 +369,26 @@ def test_progress_adds_up_what_workers_report() -> None:
     progress = made.progress
     assert (progress.num_samples, progress.num_epochs, progress.epoch_total) == (7, 2, 20)
     assert (progress.sums, progress.weights, progress.staleness) == ({"loss": 4.0}, {"loss": 8.0}, 2)
+
+
+def test_the_first_to_drop_a_step_has_its_group_told() -> None:
+    made = coordinator((1, 2, 3))
+    first, second = (StepDropped(member=rank, generation=0, number=4) for rank in (2, 3))
+    assert made.on_dropped(StepDropped(member=2, generation=7, number=4)) == []
+    assert made.on_dropped(first) == [(1, first), (3, first)]
+    assert made.on_dropped(second) == []
+
+
+def test_another_life_goes_on_in_an_epoch_of_the_same_data_only() -> None:
+    position = {"num_batches": 4, "num_samples": 0, "first_loader": 0, "loaders": [[1, 8, 20, 0]]}
+    made = coordinator((1, 2))
+    made.go_on(position)
+    assert (made.num_made, made.progress.num_samples) == (4, 28)
+    with pytest.raises(DataError, match="it has 21 samples, had 20"):
+        coordinator((1, 2), num_samples=21).go_on(position)
+
+
+def test_a_script_that_reads_batches_by_itself_stands_where_its_steps_say() -> None:
+    made = coordinator((1, 2), trains=False)
+    made.on_epoch(17)
+    assert (made.position()["num_batches"], made.position()["first_loader"]) == (17, 1)

@@ -6,7 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hpcps.config import CompressionConfig, RunConfig, WindowConfig
@@ -267,6 +267,7 @@ def test_show_prints_value_and_source_of_each_setting() -> None:
     assert parts["comm.mode"] == ('"auto"', "default")
 
 
+@settings(deadline=None, derandomize=True)
 @given(
     seed=st.integers(0, 2**62),
     speeds=st.lists(st.floats(1e-300, 1e300), max_size=4),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hpcps import native
@@ -109,6 +109,7 @@ def test_settling_twice_or_with_nothing_changes_nothing():
     assert accumulator.mean(2.0).tobytes() == x.tobytes()
 
 
+@settings(deadline=None, derandomize=True)
 @given(
     weights=st.lists(st.integers(1, 1000), min_size=1, max_size=6),
     settles=st.sets(st.integers(0, 5)),

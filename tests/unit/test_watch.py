@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 
 import pytest
 
@@ -113,7 +114,8 @@ def test_a_good_end_says_nothing(log: pytest.LogCaptureFixture) -> None:
 def test_a_hang_is_told_with_the_place_of_each_rank(
     log: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watch_module, "_LOOK_S", 0.5)
+    """All ranks share this process with what other tests have left, so what it uses is nobody's work."""
+    monkeypatch.setattr(watch_module, "position", lambda job: replace(position(job), cpu_s=0.0, num_blocks=0))
     ranks = Ranks(["a", "a", "a"], deadline_s=12.0)
     assert ranks.ends[0].wait(30.0)
     assert said(log, ") has waited")
