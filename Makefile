@@ -28,7 +28,8 @@ SIDE_BY_SIDE := -n 2 --dist worksteal
 # the rooms that decide and compute without MPI, torch or a network
 PURE := hpcps/errors.py,hpcps/units.py,hpcps/config.py,hpcps/cluster.py,hpcps/plan.py,hpcps/policy/*,hpcps/protocol/*
 COVERAGE_MIN := 99
-# tests that run whole jobs in one process: tracing makes them twice as slow, and the others cover the pure rooms
+# tests that run whole jobs in one process: tracing would make them, and tests/prop, twice as slow; the others cover the
+# pure rooms
 JOBS := $(shell grep -l run_ranks tests/unit/*.py)
 export PYTHON VENV MPI_DIR FUZZ_SECONDS
 # many containers set it: then each of the hundreds of ranks that the checks start compiles the package anew
@@ -90,7 +91,7 @@ pictures: build ## report and top at 2, 8 and 200 ranks as PNG files in out/pict
 
 gpu-compile: build ## the CUDA sources by nvcc, where there is one, and by NVRTC, a wheel of 90 MB that this installs
 	$(PY) -m pip --disable-pip-version-check install -q -c constraints.txt nvidia-cuda-nvrtc-cu12
-	$(PY) -m pytest tests/gpu/test_compile.py
+	$(PY) -m pytest $(SIDE_BY_SIDE) tests/gpu/test_compile.py
 
 # the machine's own torch, which knows its GPU: that of `make venv` is for the CPU
 gpu-check: ## on a machine with a GPU and a torch for it: build, test and time everything there, under 5 minutes
@@ -103,10 +104,11 @@ test: lint type test-pure test-scripts test-mpi test-launch examples ## every ch
 
 test-pure: build ## tests without MPI, and the coverage of the pure rooms
 	@mkdir -p $(REPORTS)
-	$(ONE_THREAD) COVERAGE_FILE=$(REPORTS)/coverage $(PY) -m pytest $(SIDE_BY_SIDE) tests/arch tests/unit tests/prop \
+	$(ONE_THREAD) COVERAGE_FILE=$(REPORTS)/coverage $(PY) -m pytest $(SIDE_BY_SIDE) tests/unit \
 	    $(JOBS:%=--ignore=%) --cov=hpcps --cov-report= --junitxml=$(REPORTS)/pure.xml
-	COVERAGE_FILE=$(REPORTS)/coverage $(PY) -m coverage report --include='$(PURE)' --fail-under=$(COVERAGE_MIN)
-	$(ONE_THREAD) $(PY) -m pytest $(SIDE_BY_SIDE) $(JOBS) tests/native tests/gpu --junitxml=$(REPORTS)/jobs.xml
+	COVERAGE_FILE=$(REPORTS)/coverage $(PY) -m coverage report --include='$(PURE)' --precision=1 --fail-under=$(COVERAGE_MIN)
+	$(ONE_THREAD) $(PY) -m pytest $(SIDE_BY_SIDE) $(JOBS) tests/arch tests/prop tests/native tests/gpu \
+	    --junitxml=$(REPORTS)/jobs.xml
 	$(ONE_THREAD) $(PY) -m pytest $(SIDE_BY_SIDE) tests/device --junitxml=$(REPORTS)/device.xml
 	STANDIN_DELAY_US=0 $(ONE_THREAD) $(PY) -m pytest -q $(SIDE_BY_SIDE) tests/device
 	STANDIN_DELAY_US=2000 $(ONE_THREAD) $(PY) -m pytest -q $(SIDE_BY_SIDE) tests/device -k 'int8 or overlap'

@@ -1,10 +1,12 @@
 """Ranks that tests start, twice as quick: with its first optimizer torch loads its compiler, only to leave that out.
 
-It is loaded as ever as soon as somebody wants more of it.
+It is loaded as ever as soon as somebody wants more of it. And Python does not look through all that torch has loaded so
+far for garbage again and again, which is a fifth of the rest.
 """
 
 from __future__ import annotations
 
+import gc
 import importlib
 import sys
 import types
@@ -29,3 +31,4 @@ class _Later(types.ModuleType):
 
 
 sys.modules["torch._dynamo"] = _Later("torch._dynamo")
+gc.set_threshold(100_000)
