@@ -232,7 +232,7 @@ class Channel(abc.ABC):
     def allreduce(self, buffer: Array, *, everyone: bool = False) -> Ticket:
         """Sum a small float buffer in place over the group, or one of any size over all workers.
 
-        Collective: the members start their reductions in the same order.
+        Of bytes the bits are joined instead. Collective: the members start their reductions in the same order.
         """
 
     @abc.abstractmethod

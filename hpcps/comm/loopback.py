@@ -112,7 +112,7 @@ class LoopbackChannel(Channel):
         members = self._hub.workers if everyone else self._group()
 
         def add(buffers: list[Array]) -> None:
-            total = _total(buffers)
+            total = np.bitwise_or.reduce(buffers) if buffer.itemsize == 1 else _total(buffers)
             for each in buffers:
                 each[...] = total
 

@@ -212,11 +212,11 @@ class MpiChannel(Channel):
 
     def allreduce(self, buffer: Array, *, everyone: bool = False) -> Ticket:
         self.counters.reduced_bytes += buffer.nbytes
-        datatype = {4: MPI.FLOAT, 8: MPI.DOUBLE}[buffer.itemsize]
+        datatype, op = {1: (MPI.BYTE, MPI.BOR), 4: (MPI.FLOAT, MPI.SUM), 8: (MPI.DOUBLE, MPI.SUM)}[buffer.itemsize]
 
         def start(piece: Array) -> MPI.Request:
             comm = self._worker_comm if everyone else self._group_comm
-            return comm.Iallreduce(MPI.IN_PLACE, [piece, datatype], op=MPI.SUM)
+            return comm.Iallreduce(MPI.IN_PLACE, [piece, datatype], op=op)
 
         return self._in_pieces(buffer, start, size=len(self._workers) if everyone else self._group_size)
 

@@ -65,6 +65,8 @@ class GroupGradients:
         self.custom_weight: float | None = None
         self.has_rows = False
         """There are embedding tables, whose rows have gradients too."""
+        self.beside_sums: Callable[[], list[Ticket]] = list
+        """Begins what else the members tell each other at the end of each gradient."""
         self._rows: list[RowGradient] = []
         """By table: ids, and the gradient of each row, weighted as all others."""
         self._last_rows: list[tuple[int, Ids, Array]] = []
@@ -630,7 +632,8 @@ class GroupGradients:
         self.num_summed += 1
         tail = self._tail(own_row)
         sums = () if self.owned else self._sums.values()
-        self._client.mail.wait("the gradients of the group", tickets=[*sums, self._client.allreduce(tail)])
+        tickets = [*sums, self._client.allreduce(tail), *self.beside_sums()]
+        self._client.mail.wait("the gradients of the group", tickets=tickets)
         self._near.wait()
         own_s = self._course.ledger.catch_up() if sums else 0.0  # the last one has left the device
         self.waited_s = time.monotonic() - began_s - own_s + self._leaving_s

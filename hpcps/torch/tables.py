@@ -128,6 +128,8 @@ class Tables:
         self._expected: list[_Expected] = []
         """What the next batches will look up, the next one first."""
         gradients.has_rows = any(table.is_trained for table in tables)
+        if gradients.has_rows:
+            gradients.beside_sums = rows.tell_wanted
         for number, table in enumerate(tables):
             table.module.join(self, number, name=table.spec.name)
 

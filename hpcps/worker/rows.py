@@ -13,9 +13,8 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from hpcps import native
 from hpcps.codec.rows import codec_of_gradients, decode_rows, encode_ids, encode_rows, rows_bytes
-from hpcps.comm.channel import Array, Bytes, Parcel
+from hpcps.comm.channel import Array, Bytes, Parcel, Ticket
 from hpcps.plan import Codec, TableSpec
 from hpcps.policy.row_cut import RowCut, first_cut
 from hpcps.protocol.control import AskMove
@@ -31,17 +30,13 @@ from hpcps.protocol.rows import (
 )
 from hpcps.units import MiB
 from hpcps.worker.client import WorkerClient
+from hpcps.worker.row_turns import Ids, RowTurns, Turns
 from hpcps.worker.row_watch import RowWatch
 
 __all__ = ["Ids", "Rows"]
 
-Ids: TypeAlias = npt.NDArray[np.int64]
 _Places: TypeAlias = list[list[npt.NDArray[np.intp]]]
 """By server and table: where some of its ids stand among all of that table, rising."""
-
-_TURN_S, _MOST_TURNS = 0.004, 4
-"""Rows that the next batch wants are stepped in turns, so that the first come back while the last still leave. A turn
-has to take the link so long to be worth its messages; measured by `make bench-embeddings`."""
 
 _MOVING_BYTES, _MOVING_FRAC = 64 * MiB, 0.01
 """Values of rows that are looked through at a time for another cut; where memory has a bound, a part of that."""
@@ -79,8 +74,7 @@ class Rows:
         self._clock = (-1, 0)
         """Generation, and pushes that this worker has made in it."""
         self._num_steps = 0
-        self._cuts_steps = client.channel.slowest_link_bytes_per_s > 0
-        self._cuts_steps &= not any(spec.comes_and_goes for spec in tables)  # any step may forget any row
+        self._turns = RowTurns(client, tables)
         facts = client.mail.facts
         self._cut = first_cut([facts[server].bytes_per_s for server in sorted(facts)] or [1.0])
         self._better: RowCut | None = None
@@ -179,6 +173,10 @@ class Rows:
         self._client.mail.wait("rows of embedding tables", until=lambda: not asked.num_missing)
         return self._asked.pop(number).rows
 
+    def tell_wanted(self) -> list[Ticket]:
+        """Begin to tell the group which rows are needed after its next step. Collective over it."""
+        return self._turns.tell(self._early)
+
     def push(
         self,
         gradients: Mapping[int, tuple[Ids, Array]],
@@ -202,11 +200,11 @@ class Rows:
         touched = [table in gradients for table in range(len(self._tables))]
         codecs = [codec_of_gradients(spec.codec) for spec in self._tables]
         num_members = len(self._client.group.workers)
-        is_cut = self._cuts_steps and renews and bool(self._early) and num_members == 1
         ids = {table: own for table, (own, _) in gradients.items()}
-        num_wanted, turns = self._wanted_first(ids, codecs) if is_cut else (1, {})
-        for turn in range(num_wanted + is_cut):
-            places = self._spread(ids, {table: own == turn for table, own in turns.items()})
+        cut = self._turns.cut(ids, self._early) if renews else None
+        turns = cut or Turns(1, {}, self._early.keys() if renews else ())
+        for turn in range(turns.num_wanted + (cut is not None)):
+            places = self._spread(ids, {table: own == turn for table, own in turns.of_ids.items()})
             before, self._clock = self._clock, (self._clock[0], self._clock[1] + 1)
             for rank, of_tables in zip(self._servers, places, strict=True):
                 said = RowGradients(
@@ -222,30 +220,17 @@ class Rows:
                     goes_on=turn > 0,
                 )
                 self._send_rows(rank, said, given=gradients, places=of_tables, codecs=codecs)
-            if turn == num_wanted:  # with rows that the news are not about
+            if turn == turns.num_wanted:  # with rows that the news are not about
                 self._renewed |= {number: self._clock for number, clock in self._renewed.items() if clock == before}
-            elif renews:
-                for number in self._early:
-                    self._renew(number, early=turn + 1 < num_wanted)
+            else:
+                for number in self._early.keys() & turns.requests:
+                    self._renew(number, early=turn + 1 < turns.num_wanted)
         if self._watch is not None and self._better is None:
             self._better, reason = self._watch.end_step(self._cut)
             if self._better is not None:
                 self._client.mail.tell_coordinator(
                     AskMove(rank=self._client.rank, generation=self._clock[0], reason=reason)
                 )
-
-    def _wanted_first(self, ids: Mapping[int, Ids], codecs: Sequence[Codec]) -> tuple[int, dict[int, Ids]]:
-        """Turns for the ids that were asked for early, and by table the turn of each id: all others have one more."""
-        is_wanted, num_bytes = {}, 0
-        for table, own in ids.items():
-            is_wanted[table], places = np.zeros(own.size, np.bool_), np.empty_like(own)
-            for early in self._early.values():
-                native.find_ids(early.get(table, own[:0]), own, places)
-                is_wanted[table] |= places >= 0
-            num_bytes += rows_bytes(codecs[table], int(np.count_nonzero(is_wanted[table])), self._tables[table].dim)
-        link_s = num_bytes / self._client.channel.slowest_link_bytes_per_s
-        num = min(max(int(link_s / _TURN_S), 1), _MOST_TURNS)
-        return num, {table: np.where(is_wanted[table], own % num, num) for table, own in ids.items()}
 
     def move(self) -> None:
         """Let rows go where the first worker wants them. Collective over the workers, whose steps all count."""

@@ -20,7 +20,7 @@ from ranks import Outcome, run_ranks, seeded
 from torch import nn
 
 import hpcps.torch as ht
-from hpcps.comm.loopback import LoopbackChannel
+from hpcps.comm.loopback import Faults, LoopbackChannel
 from hpcps.config import (
     CheckpointConfig,
     CompressionConfig,
@@ -168,6 +168,35 @@ def test_over_links_rows_that_the_next_batch_wants_are_stepped_first(
     ((in_parts, more),) = run_ranks(worker, num_workers=1, num_servers=2).results
     assert all(map(torch.equal, in_parts, whole))
     assert more - few == 2 * 8 * (2 * num_turns - 1), "to each server, in all steps but the last of an epoch"
+
+
+@pytest.mark.parametrize("habit", ["plain", "one does not announce", "accumulates", "drops", "announces late"])
+def test_members_agree_on_the_turn_of_each_row(monkeypatch: pytest.MonkeyPatch, habit: str) -> None:
+    """The last batch has no sample for one of them."""
+    data = torch.randint(400, (86, 7), generator=torch.Generator().manual_seed(1)) << 8
+
+    def worker(job: Job) -> tuple[torch.Tensor, int]:
+        table = ht.ServerEmbedding(400 << 8, 16, seed=3)
+        optimizer = ht.DistributedOptimizer(torch.optim.Adagrad(table.parameters(), lr=0.1, lr_decay=0.5), table, job)
+        is_silent = habit in ("one does not announce", "announces late") and job.is_first
+        loader = ht.DistributedLoader(data, BATCH, job, rows=None if is_silent else lambda ids: {table: ids})
+        for _ in job.epochs(2):
+            for index, ids in enumerate(loader):
+                table(ids).sum(1).square().mean().backward()
+                if habit == "announces late" and is_silent:
+                    job.course.stepper.expect_rows({table: data})
+                if habit == "accumulates" and index == 2:
+                    continue
+                if habit != "drops" or index != 2:
+                    optimizer.step()
+                optimizer.zero_grad()
+        return table.rows(data), job.course.client.channel.counters.parcels
+
+    whole, few = run_ranks(worker, num_workers=3, num_servers=2).results[0]
+    monkeypatch.setattr(LoopbackChannel, "slowest_link_bytes_per_s", 1e3)
+    in_parts, more = run_ranks(worker, num_workers=3, num_servers=2, faults=Faults(seed=1, delay_s=0.002)).results[0]
+    assert torch.equal(in_parts, whole)
+    assert more > few + 2 * 10 * 4, "to each server, in most steps, four more turns"
 
 
 @pytest.mark.parametrize(("codec", "error"), [("fp16", 0.002), ("bf16", 0.02), ("int8", 0.02)])
