@@ -155,7 +155,6 @@ class Steps:
         if not course.roles.embedded and self._params and self._params[0].device.type != "cpu":
             course.ledger.watch_device(DeviceClock(self._params[0].device))  # where the backward ends
         self._warned_unused = self._is_over = False
-        self._takes_edits = True
         self._load(states)
         self.bookmark = Bookmark(course.worker_index)
         self._num_steps = 0
@@ -290,8 +289,7 @@ class Steps:
         """All that a later life of the script is to be told; None: it is in the middle of a step."""
         if not self.gradients.is_between_steps:
             return None
-        if self._takes_edits:
-            self._settle_edits()
+        self._settle_edits()
         self._tables.settle()
         ledger = self._course.ledger
         with self._tables.left_out():
@@ -465,11 +463,6 @@ class Steps:
         self._flat.settle()
         self._buffers.finish()
         self._client.barrier()
-
-    def let_go(self) -> None:
-        """The script is over: what it did to gradients and weights since its last step is its own affair."""
-        self.drop_gradients()
-        self._takes_edits = False
 
     def close(self) -> None:
         """The job is over: the model is the script's alone."""

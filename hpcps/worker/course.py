@@ -68,8 +68,8 @@ class Course:
         self.kept: dict[str, Any] = {}
         """What else of the script is saved, by name."""
         self._recovers = True
-        self._owes_save = False
-        """Training has begun, and has not come to the end where it is saved."""
+        self._saved_steps = 0
+        """Steps that the script had made when it was last saved for its end, or went on from a checkpoint."""
         self._first_epochs: list[int] = []
         """By loader, where an earlier life of the job ended."""
         self._skips: list[int] = []
@@ -267,9 +267,9 @@ class Course:
         if found.path:
             self._first_epochs, self._skips, self._first_loader = found.epochs, found.skips, found.first_loader
             self.stepper.go_on(found.body)
+            self._saved_steps = self.ledger.num_steps
         else:
             self.stepper.begin_to_save()
-        self._owes_save = True
         return bool(found.path)
 
     def skips(self, loader: int) -> bool:
@@ -283,7 +283,6 @@ class Course:
     def open_epoch(self, number: int) -> None:
         """An epoch of the script is about to begin: all is saved first if it is time. Collective over the workers."""
         if self.checkpoints.dir and not self._recovers:
-            self._owes_save = True
             interrupts.watch()
             self.leave_epochs(lambda epoch: epoch.left)
             self._tell_signal()
@@ -316,7 +315,7 @@ class Course:
         elif self.worker_index == 0:
             sys.stderr.write(f"hpcps: ends without a new checkpoint: {saved.problem}\n")
         interrupts.ignore()
-        self._owes_save = False
+        self._saved_steps = self.ledger.num_steps
         self.close_job()
         raise SystemExit(REQUEUE if saved.path else 1)
 
@@ -422,27 +421,26 @@ class Course:
         self.client.end_of_data()
         if self.stepper is not None:
             self.stepper.finish()
-            self._save_end()
-
-    def _save_end(self) -> None:
-        """Let all be saved that was trained since the last checkpoint. Collective over the workers."""
-        self._owes_save = False
-        if self.checkpoints.dir and not self._recovers:
-            place = self._ask_place(over=True).path
-            if place:
-                self._save(place, ends=False, between_epochs=True)
-                self.client.mail.wait_saved(place)
-            interrupts.leave()
+            if self.checkpoints.dir and not self._recovers:
+                place = self._ask_place(over=True).path
+                if place:
+                    self._save(place, ends=False, between_epochs=True)
+                    self.client.mail.wait_saved(place)
+                self._saved_steps = self.ledger.num_steps
+                interrupts.leave()
 
     def close(self) -> None:
         """Nothing more will come of this worker. Collective over the workers."""
+        if not self._recovers and self.ledger.num_steps > self._saved_steps and self.worker_index == 0:
+            logger.warning(
+                "the end of training is in no checkpoint of %s; call job.finish() on all workers after the last step,"
+                " which the end of job.epochs does by itself",
+                self.checkpoints.dir,
+            )
         self.ledger.close_step()
         self.leave_epochs(lambda epoch: True)
         self.meet("ends the job")
         self.client.end_of_data()
-        if self._owes_save and self.stepper is not None:
-            self.stepper.let_go()
-            self._save_end()
         if self.client.registered:
             self.client.wait_answered()
         last = self.ledger.take()

@@ -54,9 +54,6 @@ class Stepper(Protocol):
     def drop_summed(self) -> None:
         """Forget a gradient that the group has summed, and nobody will push."""
 
-    def let_go(self) -> None:
-        """The script is over: what it did to gradients and weights since its last step is its own affair."""
-
     def close(self) -> None:
         """The job is over."""
 

@@ -595,29 +595,22 @@ def test_a_schedule_that_is_not_saved_is_told(
     assert "checkpoints lack the learning-rate schedule" in caplog.text
 
 
-@pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
-@pytest.mark.parametrize("habit", ["counts by itself", "stops early", "leaves a gradient"])
-def test_a_script_that_just_ends_is_saved(tmp_path: Path, mode: str, habit: str) -> None:
-    """As it was trained, whatever one worker did to its model afterwards."""
+@pytest.mark.parametrize(("habit", "num_told"), [("counts by itself", 1), ("breaks", 1), ("finishes", 0), ("plain", 0)])
+def test_an_end_that_is_not_saved_is_told(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, habit: str, num_told: int
+) -> None:
+    told: list[str] = []
+    monkeypatch.setattr("hpcps.worker.course.logger.warning", lambda text, *_: told.append(text))
 
-    def worker(job: Job) -> torch.Tensor:
+    def worker(job: Job) -> None:
         loader, optimizer, model = made(job)
-        if job.checkpoint():
-            return torch.nn.utils.parameters_to_vector(model.parameters())
-        for _ in job.epochs(5) if habit == "stops early" else range(5):
+        for _ in range(1) if habit == "counts by itself" else job.epochs(1):
             steps(job, loader, optimizer, model)
-            break
-        trained = torch.nn.utils.parameters_to_vector(model.parameters())
-        if habit == "leaves a gradient":
-            with optimizer.no_sync():
-                trained.sum().backward()
-        for param in model.parameters() if job.is_first else ():
-            nn.init.zeros_(param)
-        return trained
+            if habit != "plain":
+                break
+        if habit == "finishes":
+            job.finish()
 
-    config = config_of(tmp_path, every="1h", sync_mode=mode)
-    trained = run_ranks(worker, num_workers=3, config=config).results[0]
-    (saved,) = tmp_path.glob("step-*")
-    later = run_ranks(worker, num_workers=2, config=config).results[0]
-    assert torch.equal(later, trained) if mode == "sync" else later.all()
-    assert list(tmp_path.glob("step-*")) == [saved]
+    run_ranks(worker, num_workers=2, config=config_of(tmp_path, every="1h"))
+    assert sum("is in no checkpoint" in text for text in told) == num_told
+    assert len(list(tmp_path.glob("step-*"))) == 1 - num_told
