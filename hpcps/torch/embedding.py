@@ -8,8 +8,6 @@ step        to the servers, which step the rows that were touched, as torch does
 from __future__ import annotations
 
 import copy
-from collections import Counter
-from collections.abc import Mapping
 from typing import Any, Protocol, TypeVar
 
 import torch
@@ -18,8 +16,7 @@ from torch.nn import functional
 
 from hpcps import native
 from hpcps.errors import ConfigError, DataError
-from hpcps.plan import Codec, TableSpec
-from hpcps.torch.table_weight import TableWeight, refuse_gradients
+from hpcps.torch.table_weight import TableWeight, join_pieces, pieces_of, refuse_gradients
 
 __all__ = [
     "ANY_ID",
@@ -27,18 +24,10 @@ __all__ = [
     "ServerEmbedding",
     "ServerEmbeddingBag",
     "ServerTable",
-    "check_settings",
-    "describe_table",
-    "take_weights",
 ]
 
 ANY_ID = 2**63
 """Rows of a table that takes any id."""
-
-_ZERO = ("dampening", "momentum", "nesterov", "maximize", "weight_decay")
-"""Settings that would change rows that a batch does not touch, or that tables do not know."""
-_RULES = {"SGD": "sgd", "Adagrad": "adagrad", "SparseAdam": "sparse_adam"}
-
 
 _SHARED = ("_source", "first_values")
 
@@ -47,6 +36,8 @@ _Table = TypeVar("_Table", bound="ServerTable")
 
 class RowSource(Protocol):
     """What a table needs of the job."""
+
+    is_over: bool
 
     def sort_out(self, table: int, ids: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Each id of a batch once, rising, and the place of each among them."""
@@ -57,7 +48,7 @@ class RowSource(Protocol):
     def bring(self, tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
         """The same on a device."""
 
-    def read_all(self, table: int, module: ServerTable) -> torch.Tensor | None:
+    def read_all(self, table: int) -> torch.Tensor | None:
         """All rows, for the ``state_dict`` of a module; None: it cannot have them."""
 
     def write_all(self, table: int, module: ServerTable, matrix: torch.Tensor) -> None:
@@ -124,6 +115,8 @@ class ServerTable(torch.nn.Module):
         """A matrix that the rows begin with, of whatever can be cut into slices; None: they begin at random."""
         self.weight: torch.nn.Parameter = TableWeight(torch.empty(0, embedding_dim))
         """Stands for the rows in the optimizer, whose settings for it are theirs; it has none itself."""
+        self._unchanged = self.weight._version
+        """Version of the weight beyond which the script has changed it."""
         self._source: RowSource | None = None
         self._number, self._name = 0, ""
 
@@ -148,15 +141,19 @@ class ServerTable(torch.nn.Module):
         """Begin with the matrix that the script has put in the place of ``weight``, if it has.
 
         Raises:
-            ConfigError: it has another shape, or the script drew first values into a weight without elements.
+            ConfigError: the rows would be others than the script means.
         """
         if self.weight.numel():
             self._check_matrix(self.weight)
             self.first_values = self.weight.detach()
             self.weight.data = self.weight.new_empty(0, self.embedding_dim)
-        if self._source is not None:
-            return
-        if self.weight._version and self.std is None and self.first_values is None:
+            self._unchanged = self.weight._version
+        elif self._source is not None and self._source.is_over and self.weight.requires_grad:
+            raise ConfigError(
+                f"cannot train table {name!r} on: its rows have gone with the servers of the last job; take"
+                " model.state_dict() in that job, and load it before this one's optimizer is made"
+            )
+        elif self._is_changed and self.std is None:
             raise ConfigError(
                 f"cannot give table {name!r} first values by changing its weight in place, as nn.init does: the rows"
                 " are drawn on the servers; make the table with std= for their standard deviation, or write"
@@ -185,37 +182,67 @@ class ServerTable(torch.nn.Module):
                 " them as they are now keep model.state_dict()"
             )
         twin = memo[id(self)] = type(self).__new__(type(self))
-        own = {name: value for name, value in self.__dict__.items() if name not in _SHARED}
-        twin.__dict__ |= copy.deepcopy(own, memo) | {name: self.__dict__[name] for name in _SHARED}
+        own = {name: value for name, value in self._state().items() if name not in _SHARED}
+        twin.__setstate__(copy.deepcopy(own, memo) | {name: self.__dict__[name] for name in _SHARED})
         return twin
 
     def __getstate__(self) -> dict[str, Any]:
         """What a file has of it: its rows, to begin another job with, and no way to the servers."""
-        return {**self.__dict__, "_source": None, "first_values": self._matrix()}
+        return {**self._state(), "_source": None, "first_values": self._matrix()}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.__dict__ |= state
+        self._unchanged += self.weight._version
+
+    def _state(self) -> dict[str, Any]:
+        """For a copy, whose weight counts its versions anew."""
+        return {**self.__dict__, "_unchanged": -self._is_changed}
+
+    @property
+    def _is_changed(self) -> bool:
+        """True if the script wrote into the weight, which has no elements, before there was a job."""
+        return self._source is None and self.weight._version > self._unchanged
 
     def _matrix(self) -> torch.Tensor | None:
         """All rows, where they can be had."""
         if self._source is not None:
-            return self._source.read_all(self._number, self)
+            self._refuse_late_weight()
+            return self._source.read_all(self._number)
+        if self.weight.numel():
+            return self.weight.detach()
         return self.first_values if isinstance(self.first_values, torch.Tensor) else None
 
     def _save_to_state_dict(self, destination: dict[str, Any], prefix: str, keep_vars: bool) -> None:
         super()._save_to_state_dict(destination, prefix, keep_vars)
-        if not keep_vars and not self.weight.numel() and (matrix := self._matrix()) is not None:
+        if not keep_vars and (matrix := self._matrix()) is not None:
             destination[f"{prefix}weight"] = matrix
 
     def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *others: Any) -> None:
         """A weight without elements leaves the rows as they are."""
         key = f"{prefix}weight"
+        is_changed = self._is_changed
         if key in state_dict and not self.weight.numel():
-            matrix, state_dict = state_dict[key], {**state_dict, key: self.weight}
-            if matrix.numel():
-                self._check_matrix(matrix)
-                if self._source is not None:
-                    self._source.write_all(self._number, self, matrix)
-                self.first_values = matrix
-        with torch.autograd._unsafe_preserve_version_counter(self.weight):  # type: ignore[attr-defined]
-            super()._load_from_state_dict(state_dict, prefix, *others)
+            self._take_matrix(state_dict[key])
+            is_changed &= not state_dict[key].numel()
+            state_dict = {**state_dict, key: self.weight}
+        super()._load_from_state_dict(state_dict, prefix, *others)
+        self._unchanged = self.weight._version - is_changed
+
+    def _take_matrix(self, matrix: torch.Tensor) -> None:
+        if matrix.numel():
+            self._check_matrix(matrix)
+        if self._source is not None and not self._source.is_over:
+            self._source.write_all(self._number, self, matrix)
+        elif matrix.numel():
+            self._source = None
+            self.first_values = join_pieces(pieces_of(matrix), (self.num_embeddings, self.embedding_dim))
+
+    def _refuse_late_weight(self) -> None:
+        if self.weight.numel():
+            raise ConfigError(
+                f"cannot put a matrix in the place of the weight of table {self._name!r}: its rows are on the servers"
+                " by now; do so before the DistributedOptimizer is made, or use load_state_dict"
+            )
 
     def _check_matrix(self, matrix: Any) -> None:
         if self.expire_after:
@@ -232,6 +259,7 @@ class ServerTable(torch.nn.Module):
         """Each row of a batch once, the place of each id among them, and that of the row that is never trained."""
         if self._source is None:
             return self._own_rows(ids, device)
+        self._refuse_late_weight()
         given = ids.detach().cpu().long()
         unique, places = self._source.sort_out(self._number, given)
         if given.numel() and (unique[0] < 0 or unique[-1] > self.num_embeddings - 1):
@@ -247,7 +275,7 @@ class ServerTable(torch.nn.Module):
 
     def _own_rows(self, ids: torch.Tensor, device: torch.device) -> tuple[torch.Tensor, torch.Tensor, int | None]:
         """The same without a job, of the matrix that was loaded."""
-        matrix = self.weight if self.weight.numel() else self._matrix()
+        matrix = self._matrix()
         if matrix is None or (torch.is_grad_enabled() and self.weight.requires_grad):
             raise ConfigError(
                 "cannot look up rows of a table that belongs to no job; make the DistributedOptimizer that has its"
@@ -359,77 +387,3 @@ class ServerEmbeddingBag(ServerTable):
             padding_idx=padding,
         )
         return pooled
-
-
-def take_weights(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    """A model is about to be trained: what the script did to the weights of its tables counts, or is refused.
-
-    Raises:
-        ConfigError: servers cannot have one of them so.
-    """
-    num_owners = Counter(id(param) for module in model.modules() for param in module.parameters(recurse=False))
-    for name, table in model.named_modules():
-        if not isinstance(table, ServerTable):
-            continue
-        if num_owners[id(table.weight)] > 1:
-            raise ConfigError(
-                f"cannot share the weight of table {name!r} with another module: its rows are on the servers; use the"
-                " same table in both places, or torch.nn.Embedding where a step needs all rows"
-            )
-        if optimizer.state.get(table.weight, {}).get("step"):
-            raise ConfigError(
-                f"cannot give table {name!r} what its optimizer remembers: servers take that from checkpoints alone;"
-                " go on by --checkpoint-dir, or with a new optimizer"
-            )
-        table.take_weight(name)
-        optimizer.state.pop(table.weight, None)
-
-
-def check_settings(name: str, table: ServerTable, group: Mapping[str, Any]) -> None:
-    """Check the parameter group of a table, whose numbers may change while it is trained.
-
-    Raises:
-        ConfigError: servers cannot step rows so.
-    """
-    wrong = [setting for setting in _ZERO if group.get(setting)] if table.weight.requires_grad else []
-    if wrong:
-        raise ConfigError(
-            f"cannot train table {name!r} with {wrong[0]}={group[wrong[0]]}, which moves rows that a batch does not"
-            " touch; leave it out; OneCycleLR sets none with cycle_momentum=False"
-        )
-
-
-def describe_table(
-    name: str, table: ServerTable, kind: str, group: Mapping[str, Any], *, codec: Codec = Codec.NONE
-) -> TableSpec:
-    """A table as the servers need it.
-
-    Args:
-        name: of the module.
-        table: itself.
-        kind: class of the optimizer.
-        group: the parameter group that its weight is in.
-        codec: how its rows travel.
-
-    Raises:
-        ConfigError: servers cannot step rows so.
-    """
-    moves = table.weight.requires_grad
-    if moves and kind not in _RULES:
-        raise ConfigError(
-            f"cannot train table {name!r} by {kind}, which moves rows that a batch does not touch; use SGD or Adagrad,"
-            " or give the table's weight to a DistributedOptimizer of its own, around SparseAdam"
-        )
-    check_settings(name, table, group)
-    return TableSpec(
-        name=name,
-        num_rows=table.num_embeddings,
-        dim=table.embedding_dim,
-        seed=table.seed,
-        scale=1.0 if table.std is None else table.std,
-        rule=_RULES[kind] if moves else "sgd",
-        first_state=float(group.get("initial_accumulator_value", 0.0)),
-        codec=codec,
-        admit_after=table.admit_after,
-        expire_after=table.expire_after,
-    )

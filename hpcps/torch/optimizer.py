@@ -12,11 +12,11 @@ from typing import Any, Literal, cast
 import torch
 
 from hpcps.errors import ConfigError, DataError
-from hpcps.torch.embedding import take_weights
 from hpcps.torch.flat import describe_parameters
 from hpcps.torch.server_optim import describe_optimizer, needs_whole, num_moments
 from hpcps.torch.sharding import Sharding, choose_servers, spread
 from hpcps.torch.steps import Steps, TrainedModel
+from hpcps.torch.table_specs import refuse_memories, take_weights
 from hpcps.worker.job import Job
 
 __all__ = ["DistributedOptimizer"]
@@ -214,6 +214,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             for group, new in zip(self._model.numbered_groups, groups, strict=True)
             for here, saved in zip(group["params"], new["params"], strict=True)
         }
+        params = [param for group in self.param_groups for param in group["params"]]
+        refuse_memories(self._model.module, {params[places[saved]]: kept for saved, kept in state.items()})
         self._steps.remember(self._model, {places[saved]: kept for saved, kept in state.items()})
         for group, new in zip(self.param_groups, groups, strict=True):
             group.update({name: value for name, value in new.items() if name != "params"})

@@ -30,7 +30,8 @@ from hpcps.torch.moments import join_memories, split_memories
 from hpcps.torch.noise import Bookmark
 from hpcps.torch.precision import choose_precision
 from hpcps.torch.server_optim import option_row
-from hpcps.torch.tables import Tables, find_tables
+from hpcps.torch.table_specs import find_tables
+from hpcps.torch.tables import Tables
 from hpcps.torch.trees import pack_tree, unpack_tree
 from hpcps.update.rule import RuleSpec
 from hpcps.worker.client import Array
@@ -337,8 +338,9 @@ class Steps:
                 if own != before and "initial_lr" not in group and self._course.worker_index == 0:
                     logger.warning("the learning rate is %g, as it was saved; the script has %g", before, own)
                 group.update({name: value for name, value in saved.items() if name != "params"})
-        for name, each in kept.items():
-            each.update(found["kept"][name]) if isinstance(each, dict) else each.load_state_dict(found["kept"][name])
+        with self._tables.left_out():
+            for name, each in kept.items():
+                (each.update if isinstance(each, dict) else each.load_state_dict)(found["kept"][name])
         self.bookmark.go_on(found["random"])
         self._precision.go_on(found["scale"])
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Iterable
-from typing import NoReturn
+from collections.abc import Iterator
+from typing import Any, NoReturn
 
 import numpy as np
 import torch
@@ -13,7 +13,10 @@ from torch.utils.hooks import unserializable_hook
 from hpcps.errors import ConfigError
 from hpcps.worker.client import Array
 
-__all__ = ["TableWeight", "in_a_file", "refuse_gradients"]
+__all__ = ["PIECE_ROWS", "TableWeight", "join_pieces", "pieces_of", "refuse_gradients"]
+
+PIECE_ROWS = 1 << 16
+"""That are read or written at a time, so that no worker holds a table."""
 
 
 class TableWeight(torch.nn.Parameter):
@@ -42,8 +45,17 @@ def refuse_gradients(weight: torch.Tensor, name: str) -> None:
         weight.register_hook(unserializable_hook(refuse))  # type: ignore[no-untyped-call]
 
 
-def in_a_file(pieces: Iterable[Array], shape: tuple[int, int]) -> torch.Tensor:
-    """A matrix whose memory is a temporary file, which goes with it."""
+def pieces_of(matrix: Any) -> Iterator[Array]:
+    """The rows of whatever has a shape and can be cut into slices."""
+    for begin in range(0, matrix.shape[0], PIECE_ROWS):
+        piece = matrix[begin : begin + PIECE_ROWS]
+        yield np.ascontiguousarray(piece.detach().float().cpu() if isinstance(piece, torch.Tensor) else piece, "f4")
+
+
+def join_pieces(pieces: Iterator[Array], shape: tuple[int, int]) -> torch.Tensor:
+    """A matrix of its own. The memory of several pieces is a temporary file, which goes with it."""
+    if shape[0] <= PIECE_ROWS:
+        return torch.tensor(next(pieces))
     with tempfile.TemporaryFile() as file:
         file.writelines(piece.data for piece in pieces)
         file.flush()

@@ -15,11 +15,12 @@ import torch
 
 from hpcps import native
 from hpcps.errors import ConfigError
-from hpcps.plan import Codec, TableSpec
-from hpcps.torch.embedding import ANY_ID, ServerTable, check_settings, describe_table
+from hpcps.plan import TableSpec
+from hpcps.torch.embedding import ANY_ID, ServerTable
 from hpcps.torch.ferry import Ferry
 from hpcps.torch.gradients import GroupGradients
-from hpcps.torch.table_weight import in_a_file
+from hpcps.torch.table_specs import TrainedTable, check_settings
+from hpcps.torch.table_weight import PIECE_ROWS, join_pieces, pieces_of
 from hpcps.units import format_bytes
 from hpcps.worker.client import Array
 from hpcps.worker.course import Course
@@ -27,27 +28,11 @@ from hpcps.worker.hot_rows import KeptRows
 from hpcps.worker.ledger import RowUse
 from hpcps.worker.rows import Ids
 
-__all__ = ["Tables", "TrainedTable", "find_tables"]
+__all__ = ["Tables"]
 
 logger = logging.getLogger(__name__)
 
-_PIECE_ROWS = 1 << 16
-"""That are read or written at a time, so that no worker holds a table."""
 _NO_IDS: Ids = np.empty(0, np.int64)
-
-
-@dataclass(frozen=True, slots=True)
-class TrainedTable:
-    """A table, what servers need to know of it, its optimizer, and the parameter group whose numbers are its own.
-
-    Its rows stay as they are unless it ``is_trained``: it was frozen, or no optimizer has its weight.
-    """
-
-    module: ServerTable
-    spec: TableSpec
-    part: int
-    group: Mapping[str, Any]
-    is_trained: bool
 
 
 @dataclass(slots=True, eq=False)
@@ -59,48 +44,6 @@ class _Expected:
     """All ids, each once, and the place of each."""
     request: int
     rows: dict[int, Array] | None = None
-
-
-def find_tables(
-    models: Sequence[torch.nn.Module],
-    optimizers: Sequence[tuple[str, Sequence[Mapping[str, Any]]]],
-    *,
-    codecs: Mapping[int, Codec],
-) -> list[TrainedTable]:
-    """The tables of a job.
-
-    Args:
-        models: all that is trained.
-        optimizers: class and parameter groups of each.
-        codecs: how rows travel whose weight is a trained parameter, by its id.
-
-    Raises:
-        ConfigError: servers cannot train one of them so.
-    """
-    modules = {module: name for model in models for name, module in model.named_modules()}
-    tables = {module: name for module, name in modules.items() if isinstance(module, ServerTable)}
-    owners = {
-        id(param): (part, kind, group)
-        for part, (kind, groups) in enumerate(optimizers)
-        for group in groups
-        for param in group["params"]
-    }
-    found = []
-    for table, name in tables.items():
-        if id(table.weight) not in owners and table.weight.requires_grad:
-            continue  # an optimizer that is still to come may have it
-        part, kind, group = owners.get(id(table.weight), (0, "", {}))
-        codec = codecs.get(id(table.weight), Codec.NONE)
-        found.append(
-            TrainedTable(
-                table,
-                describe_table(name, table, kind, group, codec=codec),
-                part,
-                group,
-                bool(group) and table.weight.requires_grad,
-            )
-        )
-    return found
 
 
 class Tables:
@@ -121,7 +64,7 @@ class Tables:
         self._gradients = gradients
         self._course = course
         self._ledger = course.ledger
-        self._is_over = self._are_left_out = False
+        self.is_over = self._are_left_out = False
         self._warned: set[str] = set()
         self._use = RowUse()
         self._ferries: dict[torch.device, Ferry] = {}
@@ -159,37 +102,34 @@ class Tables:
 
     def close(self) -> None:
         """The job is over."""
-        self._is_over = True
+        self.is_over = True
 
     # --- whole tables ----------------------------------------------------------------------------------
 
-    def read_all(self, table: int, module: ServerTable) -> torch.Tensor | None:
+    def read_all(self, table: int) -> torch.Tensor | None:
         """All rows, for the ``state_dict`` of a module; None: it cannot have them, which the user is told."""
         spec = self._tables[table].spec
         if self._are_left_out:
             return None
-        if why := self._why_unreachable(table, module) or self._why_too_large(spec):
+        if why := self._why_no_matrix(spec):
             self.warn(f"the state of the model lacks the rows of table {spec.name!r}: {why}")
             return None
         pieces = (
-            self._rows.look_up({table: np.arange(begin, min(begin + _PIECE_ROWS, spec.num_rows))}, exact=True)[table]
-            for begin in range(0, spec.num_rows, _PIECE_ROWS)
+            self._rows.look_up({table: np.arange(begin, min(begin + PIECE_ROWS, spec.num_rows))}, exact=True)[table]
+            for begin in range(0, spec.num_rows, PIECE_ROWS)
         )
         self._ledger.pause()
-        is_small = spec.num_rows <= _PIECE_ROWS
-        matrix = torch.from_numpy(next(pieces)) if is_small else in_a_file(pieces, (spec.num_rows, spec.dim))
+        matrix = join_pieces(pieces, (spec.num_rows, spec.dim))
         self._ledger.resume()
         return matrix
 
     def write_all(self, table: int, module: ServerTable, matrix: torch.Tensor) -> None:
-        """The reverse. Collective over the workers: the servers take what the first one has.
-
-        Raises:
-            ConfigError: the module has no rows of its own.
-        """
+        """The reverse. Collective over the workers: the servers take what the first one has."""
         name = self._tables[table].spec.name
-        if why := self._why_unreachable(table, module):
-            raise ConfigError(f"cannot load the rows of table {name!r}: {why}")
+        if not matrix.numel() or module is not self._tables[table].module:
+            why = "a copy of a model has none of its own" if matrix.numel() else "the state that is loaded lacks them"
+            self.warn(f"the rows of table {name!r} stay as they are: {why}")
+            return
         self._course.meet(f"loads the rows of table {name!r}")
         self._course.client.end_of_data()
         self._ledger.pause()
@@ -200,6 +140,8 @@ class Tables:
         self._rows.meet()
         self._rows.forget()
         self._ledger.resume()
+        if not self._gradients.num_uses:  # with another optimizer the servers would begin anew
+            module.first_values = matrix
 
     @contextlib.contextmanager
     def left_out(self) -> Iterator[None]:
@@ -212,34 +154,29 @@ class Tables:
 
     def warn_of_memories(self, part: int) -> None:
         """The script asks for the state of an optimizer."""
-        if not self._are_left_out and any(table.spec.rule != "sgd" for table in self.of(part).values()):
+        if any(table.spec.rule != "sgd" for table in self.of(part).values()):
             self.warn("the state of the optimizer lacks what it remembers of tables; --checkpoint-dir saves that too")
 
     def warn(self, text: str) -> None:
         """Tell the user, once."""
-        if text not in self._warned:
+        if text not in self._warned and not self._are_left_out:
             self._warned.add(text)
             logger.warning("%s", text)
 
     def _write(self, table: int, matrix: Any) -> None:
-        for begin in range(0, self._tables[table].spec.num_rows, _PIECE_ROWS):
-            piece = matrix[begin : begin + _PIECE_ROWS]
-            piece = piece.detach().float().cpu() if isinstance(piece, torch.Tensor) else piece
-            self._rows.load(table, np.arange(begin, begin + len(piece)), np.asarray(piece, np.float32))
+        for index, piece in enumerate(pieces_of(matrix)):
+            self._rows.load(table, index * PIECE_ROWS + np.arange(len(piece)), piece)
             self._rows.settle()
 
-    def _why_unreachable(self, table: int, module: ServerTable) -> str:
-        if self._is_over:
-            return "the job is over, and its servers have gone; do so inside of 'with hpcps.init()'"
-        if module is not self._tables[table].module:
-            return "a copy of a model has none of its own; use state_dict and load_state_dict of the model itself"
-        return ""
-
-    def _why_too_large(self, spec: TableSpec) -> str:
+    def _why_no_matrix(self, spec: TableSpec) -> str:
+        if self.is_over:
+            return "the job is over, and its servers have gone; ask for it inside of 'with hpcps.init()'"
         num_bytes, most = 4 * spec.num_rows * spec.dim, self._course.config.tables.state_dict_bytes
         remedy = "save the job by --checkpoint-dir, from which hpcps ckpt export gives them"
         if spec.num_rows == ANY_ID:
             return f"it takes any id; {remedy}"
+        if spec.expire_after:
+            return f"they expire; {remedy}"
         sizes = f"they have {format_bytes(num_bytes)}, tables.state_dict_bytes is {format_bytes(most)}"
         return f"{sizes}; raise that, or {remedy}" if num_bytes > most else ""
 
@@ -275,7 +212,7 @@ class Tables:
 
     def look_up(self, table: int, ids: torch.Tensor, device: torch.device, *, exact: bool = False) -> torch.Tensor:
         """The rows of unique ids; with gradients on, theirs will be pushed."""
-        if self._is_over:
+        if self.is_over:
             raise ConfigError(
                 "cannot look up rows of embedding tables: the job is over, and its servers have gone; do so inside of"
                 " 'with hpcps.init()'"

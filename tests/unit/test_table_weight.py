@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import pickle
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,7 @@ from torch import nn
 import hpcps.torch as ht
 from hpcps.config import CheckpointConfig, RunConfig, TablesConfig
 from hpcps.errors import ConfigError, HpcpsError
-from hpcps.torch import tables
+from hpcps.torch import table_weight, tables
 from hpcps.worker.job import Job
 
 NUM_ROWS, DIM = 40, 5
@@ -57,7 +58,8 @@ GIVES: dict[str, Callable[[Any], object]] = {
 def test_a_script_gives_rows_saves_them_and_goes_back(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, way: str
 ) -> None:
-    monkeypatch.setattr(tables, "_PIECE_ROWS", 16)
+    for module in (tables, table_weight):
+        monkeypatch.setattr(module, "PIECE_ROWS", 16)
 
     def script(job: Job | None) -> list[dict[str, torch.Tensor]]:
         model = model_of((ht.ServerEmbedding if job else nn.Embedding)(NUM_ROWS, DIM))
@@ -140,13 +142,15 @@ def test_a_state_that_lacks_something_says_so_once(warnings: list[str]) -> None:
     def worker(job: Job) -> nn.Module:
         model = nn.ModuleList(ht.ServerEmbedding(size, DIM) for size in (NUM_ROWS, NUM_ROWS + 1, None))
         model.load_state_dict(model.state_dict())
-        optimizer_of(model, job).state_dict()
-        model.load_state_dict(model.state_dict())
-        assert [len(each) for each in model.state_dict().values()] == [NUM_ROWS, 0, 0]
+        model.append(ht.ServerEmbedding(3, DIM, expire_after=9))
+        optimizer = optimizer_of(model, job)
+        optimizer.load_state_dict(optimizer.state_dict())
+        assert [len(each) for each in model.state_dict().values()] == [NUM_ROWS, 0, 0, 0]
+        model[3].load_state_dict(model[3].state_dict())
         twin = copy.deepcopy(model[0])
-        twin.state_dict()
-        with pytest.raises(ConfigError, match="a copy of a model has none of its own"):
-            twin.load_state_dict({"weight": FIRST})
+        before = twin.state_dict()
+        twin.load_state_dict({"weight": FIRST})
+        torch.testing.assert_close(model[0].state_dict(), before)
         return model[0]
 
     config = RunConfig(tables=TablesConfig(state_dict_bytes=4 * NUM_ROWS * DIM))
@@ -155,6 +159,8 @@ def test_a_state_that_lacks_something_says_so_once(warnings: list[str]) -> None:
         "what it remembers",
         "state_dict_bytes is",
         "takes any id",
+        "expire",
+        "is loaded lacks",
         "it looks up those",
         "a copy",
         "the job is over",
@@ -185,3 +191,39 @@ def test_a_model_with_its_rows_predicts_without_a_job(way: str) -> None:
         GIVES[way](model)
     with torch.no_grad():
         torch.testing.assert_close(ours.table(BATCHES), plain.table(BATCHES))
+
+
+@pytest.mark.parametrize("clone", [copy.deepcopy, lambda model: pickle.loads(pickle.dumps(model))])
+def test_a_copy_is_refused_where_its_original_is(clone: Callable[[Any], Any]) -> None:
+    model = model_of(ht.ServerEmbedding.from_pretrained(FIRST, freeze=False))
+    ht.run(lambda job: optimizer_of(clone(model), job))
+    model.table.weight.data.mul_(0.1)
+    with pytest.raises(ConfigError, match="in place"):
+        ht.run(lambda job: optimizer_of(clone(model), job))
+
+
+def test_a_second_job_needs_the_state_of_the_first() -> None:
+    def script(job: Job | None, model: nn.Module) -> dict[str, torch.Tensor]:
+        train(model, optimizer := optimizer_of(model, job), job)
+        optimizer.load_state_dict(optimizer.state_dict())
+        return model.state_dict()
+
+    ours, plain = (model_of(kind(NUM_ROWS, DIM)) for kind in (ht.ServerEmbedding, nn.Embedding))
+    plain.load_state_dict(ht.run(lambda job: script(job, ours)))
+    with pytest.raises(ConfigError, match="have gone with the servers"):
+        ht.run(lambda job: script(job, ours))
+    ours.load_state_dict(plain.state_dict())
+    expected = script(None, plain)
+    torch.testing.assert_close(ht.run(lambda job: script(job, ours)), expected)
+
+
+def test_what_comes_too_late_is_refused() -> None:
+    ours, plain = (model_of(kind(NUM_ROWS, DIM)) for kind in (ht.ServerEmbedding, nn.Embedding))
+    train(plain, optimizer := optimizer_of(plain, None), None)
+    with ht.init() as job:
+        with pytest.raises(ConfigError, match="what its optimizer remembers"):
+            optimizer_of(ours, job).load_state_dict(optimizer.state_dict())
+        GIVES["parameter"](ours)
+        for use in (ours.state_dict, lambda: ours.table(BATCHES)):
+            with pytest.raises(ConfigError, match="on the servers by now"):
+                use()
