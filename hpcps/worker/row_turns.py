@@ -121,9 +121,9 @@ class RowTurns:
         return Turns(num, of_ids, requests)
 
     def _marks_bytes(self) -> int:
-        """A byte for each id that was wanted last time, which all members know; none where that does not pay."""
-        num_ids, num_bytes = int(self._sizes[:, 0].sum()), self._sizes[:, 1].max()
-        return num_ids if num_bytes >= self._turn_bytes and num_ids <= _MARKS_FRAC * num_bytes else 0
+        """Two bytes for each id that was wanted last time, which all members know; none where that does not pay."""
+        size, num_bytes = 2 * int(self._sizes[:, 0].sum()), self._sizes[:, 1].max()
+        return size if num_bytes >= self._turn_bytes and size <= _MARKS_FRAC * num_bytes else 0
 
     def _bytes(self, table: int, num_rows: int) -> int:
         return rows_bytes(codec_of_gradients(self._tables[table].codec), num_rows, self._tables[table].dim)
