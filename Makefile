@@ -25,6 +25,8 @@ INSTALLED := $(VENV)/.installed
 ONE_THREAD := OMP_NUM_THREADS=1 OPENBLAS_NUM_THREADS=1
 # tests without MPI, two at a time
 SIDE_BY_SIDE := -n 2 --dist worksteal
+# tests that mostly wait for a late device
+WAITING := -n 4 --dist worksteal
 # the rooms that decide and compute without MPI, torch or a network
 PURE := hpcps/errors.py,hpcps/units.py,hpcps/config.py,hpcps/cluster.py,hpcps/plan.py,hpcps/policy/*,hpcps/protocol/*
 COVERAGE_MIN := 99
@@ -109,9 +111,9 @@ test-pure: build ## tests without MPI, and the coverage of the pure rooms
 	COVERAGE_FILE=$(REPORTS)/coverage $(PY) -m coverage report --include='$(PURE)' --precision=1 --fail-under=$(COVERAGE_MIN)
 	$(ONE_THREAD) $(PY) -m pytest $(SIDE_BY_SIDE) $(JOBS) tests/arch tests/prop tests/native tests/gpu \
 	    --junitxml=$(REPORTS)/jobs.xml
-	$(ONE_THREAD) $(PY) -m pytest $(SIDE_BY_SIDE) tests/device --junitxml=$(REPORTS)/device.xml
+	$(ONE_THREAD) $(PY) -m pytest $(WAITING) tests/device --junitxml=$(REPORTS)/device.xml
 	STANDIN_DELAY_US=0 $(ONE_THREAD) $(PY) -m pytest -q $(SIDE_BY_SIDE) tests/device
-	STANDIN_DELAY_US=2000 $(ONE_THREAD) $(PY) -m pytest -q $(SIDE_BY_SIDE) tests/device -k 'int8 or overlap'
+	STANDIN_DELAY_US=2000 $(ONE_THREAD) $(PY) -m pytest -q $(WAITING) tests/device -k 'int8 or overlap'
 
 test-scripts: build ## scripts as people write them, beside plain PyTorch: one process, two workers and three, every mode
 	@mkdir -p $(REPORTS)
