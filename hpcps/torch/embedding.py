@@ -8,7 +8,7 @@ step        to the servers, which step the rows that were touched, as torch does
 from __future__ import annotations
 
 import copy
-from typing import Any, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol, TypeVar
 
 import torch
 from torch.autograd.function import once_differentiable
@@ -276,13 +276,12 @@ class ServerTable(torch.nn.Module):
     def _own_rows(self, ids: torch.Tensor, device: torch.device) -> tuple[torch.Tensor, torch.Tensor, int | None]:
         """The same without a job, of the matrix that was loaded."""
         matrix = self._matrix()
-        if matrix is None or (torch.is_grad_enabled() and self.weight.requires_grad):
-            raise ConfigError(
-                "cannot look up rows of a table that belongs to no job; make the DistributedOptimizer that has its"
-                " weight first, or load its rows and predict under torch.no_grad()"
-            )
+        if matrix is None:
+            _refuse_without_job()
         unique, places = ids.to(matrix.device).unique(return_inverse=True)  # type: ignore[no-untyped-call]
         rows = functional.embedding(unique, matrix).to(device, self.weight.dtype)
+        if torch.is_grad_enabled() and self.weight.requires_grad:
+            rows.requires_grad_().register_hook(_refuse_without_job)  # type: ignore[no-untyped-call]
         return rows, places.to(device), self._padding_among(unique)
 
     def _padding_among(self, unique: torch.Tensor) -> int | None:
@@ -294,6 +293,13 @@ class ServerTable(torch.nn.Module):
     def _device(self, ids: torch.Tensor) -> torch.device:
         """Where the model computes; ids may stay on the host, which has to read them."""
         return self.weight.device if ids.device.type == "cpu" else ids.device
+
+
+def _refuse_without_job(*_: object) -> NoReturn:
+    raise ConfigError(
+        "cannot use a table that belongs to no job; make the DistributedOptimizer that has its weight first, or load"
+        " its rows if it is only to predict"
+    )
 
 
 class _Gather(torch.autograd.Function):

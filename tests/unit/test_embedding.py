@@ -370,7 +370,7 @@ def test_any_id_has_its_own_row() -> None:
 def test_an_id_out_of_range_is_named(ids: list[list[int]], message: str) -> None:
     def worker(job: Job) -> None:
         model = nn.Sequential(ht.ServerEmbedding(9, 3))
-        with pytest.raises(ConfigError, match="^cannot look up rows of a table that belongs to no job"):
+        with pytest.raises(ConfigError, match="^cannot use a table that belongs to no job"):
             model(torch.tensor([1]))
         ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1.0), model, job)
         with pytest.raises(DataError, match=message):
@@ -526,7 +526,7 @@ def test_copies_of_a_model_see_the_same_rows_and_files_have_them(tmp_path: Path)
         assert torch.equal(again.dense[0].weight, model.dense[0].weight)
         assert torch.equal(again.state_dict()["table.weight"], model.table.rows(torch.arange(NUM_ROWS)))
         with pytest.raises(ConfigError, match="belongs to no job"):
-            again(IDS[:4], WEIGHTS[:4])
+            again(IDS[:4], WEIGHTS[:4]).sum().backward()
 
     ht.run(worker)
 

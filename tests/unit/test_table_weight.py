@@ -189,8 +189,10 @@ def test_a_model_with_its_rows_predicts_without_a_job(way: str) -> None:
     ours, plain = (model_of(kind(NUM_ROWS, DIM, padding_idx=5)) for kind in (ht.ServerEmbeddingBag, nn.EmbeddingBag))
     for model in (ours, plain):
         GIVES[way](model)
-    with torch.no_grad():
-        torch.testing.assert_close(ours.table(BATCHES), plain.table(BATCHES))
+    torch.testing.assert_close(ours.table(BATCHES), plain.table(BATCHES))
+    for model in (ours, model_of(ht.ServerEmbedding(NUM_ROWS, DIM))):
+        with pytest.raises(ConfigError, match="belongs to no job"):
+            model.table(BATCHES).sum().backward()
 
 
 @pytest.mark.parametrize("clone", [copy.deepcopy, lambda model: pickle.loads(pickle.dumps(model))])
