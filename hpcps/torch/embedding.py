@@ -119,6 +119,8 @@ class ServerTable(torch.nn.Module):
         """Version of the weight beyond which the script has changed it."""
         self._source: RowSource | None = None
         self._number, self._name = 0, ""
+        self._has_moved = False
+        """The rows on the servers may be others than the first ones."""
 
     @classmethod
     def from_pretrained(cls: type[_Table], embeddings: Any, *, freeze: bool = True, **options: Any) -> _Table:
@@ -148,9 +150,9 @@ class ServerTable(torch.nn.Module):
             self.first_values = self.weight.detach()
             self.weight.data = self.weight.new_empty(0, self.embedding_dim)
             self._unchanged = self.weight._version
-        elif self._source is not None and self._source.is_over and self.weight.requires_grad:
+        elif self._source is not None and self._source.is_over and self._has_moved:
             raise ConfigError(
-                f"cannot train table {name!r} on: its rows have gone with the servers of the last job; take"
+                f"cannot go on with table {name!r}: its rows have gone with the servers of the last job; take"
                 " model.state_dict() in that job, and load it before this one's optimizer is made"
             )
         elif self._is_changed and self.std is None:
@@ -164,6 +166,7 @@ class ServerTable(torch.nn.Module):
     def join(self, source: RowSource, number: int, *, name: str) -> None:
         """Belong to a job, as one of its tables."""
         self._source, self._number, self._name = source, number, name
+        self._has_moved |= self.weight.requires_grad
 
     def rows(self, ids: torch.Tensor) -> torch.Tensor:
         """The values of some rows as they are now, on the host. Any worker may ask by itself."""
@@ -233,14 +236,15 @@ class ServerTable(torch.nn.Module):
             self._check_matrix(matrix)
         if self._source is not None and not self._source.is_over:
             self._source.write_all(self._number, self, matrix)
+            self._has_moved |= matrix.numel() > 0
         elif matrix.numel():
-            self._source = None
+            self._source, self._has_moved = None, False
             self.first_values = join_pieces(pieces_of(matrix), (self.num_embeddings, self.embedding_dim))
 
     def _refuse_late_weight(self) -> None:
         if self.weight.numel():
             raise ConfigError(
-                f"cannot put a matrix in the place of the weight of table {self._name!r}: its rows are on the servers"
+                f"cannot put a matrix in the place of the weight of table {self._name!r}: it has joined a job"
                 " by now; do so before the DistributedOptimizer is made, or use load_state_dict"
             )
 

@@ -137,11 +137,11 @@ class Tables:
         self._rows.meet()
         if self._course.worker_index == 0:
             self._write(table, matrix)
+            if not self._gradients.num_uses:  # with another optimizer the servers would begin anew
+                module.first_values = join_pieces(pieces_of(matrix), (module.num_embeddings, module.embedding_dim))
         self._rows.meet()
         self._rows.forget()
         self._ledger.resume()
-        if not self._gradients.num_uses:  # with another optimizer the servers would begin anew
-            module.first_values = matrix
 
     @contextlib.contextmanager
     def left_out(self) -> Iterator[None]:

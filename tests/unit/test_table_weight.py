@@ -212,8 +212,10 @@ def test_a_second_job_needs_the_state_of_the_first() -> None:
 
     ours, plain = (model_of(kind(NUM_ROWS, DIM)) for kind in (ht.ServerEmbedding, nn.Embedding))
     plain.load_state_dict(ht.run(lambda job: script(job, ours)))
-    with pytest.raises(ConfigError, match="have gone with the servers"):
-        ht.run(lambda job: script(job, ours))
+    for is_trained in (False, True):
+        ours.requires_grad_(is_trained)
+        with pytest.raises(ConfigError, match="have gone with the servers"):
+            ht.run(lambda job: script(job, ours))
     ours.load_state_dict(plain.state_dict())
     expected = script(None, plain)
     torch.testing.assert_close(ht.run(lambda job: script(job, ours)), expected)
@@ -227,5 +229,17 @@ def test_what_comes_too_late_is_refused() -> None:
             optimizer_of(ours, job).load_state_dict(optimizer.state_dict())
         GIVES["parameter"](ours)
         for use in (ours.state_dict, lambda: ours.table(BATCHES)):
-            with pytest.raises(ConfigError, match="on the servers by now"):
+            with pytest.raises(ConfigError, match="joined a job by now"):
                 use()
+
+
+def test_rows_that_are_loaded_between_two_optimizers_stay() -> None:
+    def worker(job: Job) -> None:
+        model = model_of(ht.ServerEmbedding(NUM_ROWS, DIM))
+        optimizer_of(model, job)
+        model.load_state_dict({"table.weight": (given := FIRST.clone())})
+        given.zero_()
+        optimizer_of(nn.Linear(1, 1), job)
+        assert torch.equal(model.state_dict()["table.weight"], FIRST)
+
+    run_ranks(worker, num_workers=2)
