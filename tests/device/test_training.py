@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import os
 import shutil
 import statistics
 import threading
@@ -32,7 +33,7 @@ made_up = pytest.mark.usefixtures("made_up")
 torch.manual_seed(4)
 MODEL = nn.Sequential(nn.Linear(16, 30), nn.Tanh(), nn.Linear(30, 6), nn.Tanh(), nn.Linear(6, 1))
 POINTS = torch.randn(70, 16)
-BUSY_S = 0.2
+BUSY_S = max(0.2, 500e-6 * int(os.environ["STANDIN_DELAY_US"]))  # far more than all delays of a batch add up to
 Change = Callable[[ht.DistributedOptimizer, nn.Module], object]
 
 
