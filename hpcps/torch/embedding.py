@@ -139,6 +139,10 @@ class ServerTable(torch.nn.Module):
         table.weight.requires_grad = not freeze
         return table
 
+    def begin_with(self, matrix: torch.Tensor) -> None:
+        """Keep a copy of a matrix, which the script may change, as the rows that servers begin with."""
+        self.first_values = join_pieces(pieces_of(matrix), (self.num_embeddings, self.embedding_dim))
+
     def take_weight(self, name: str) -> None:
         """Begin with the matrix that the script has put in the place of ``weight``, if it has.
 
@@ -239,7 +243,7 @@ class ServerTable(torch.nn.Module):
             self._has_moved |= matrix.numel() > 0
         elif matrix.numel():
             self._source, self._has_moved = None, False
-            self.first_values = join_pieces(pieces_of(matrix), (self.num_embeddings, self.embedding_dim))
+            self.begin_with(matrix)
 
     def _refuse_late_weight(self) -> None:
         if self.weight.numel():

@@ -138,7 +138,7 @@ class Tables:
         if self._course.worker_index == 0:
             self._write(table, matrix)
             if not self._gradients.num_uses:  # with another optimizer the servers would begin anew
-                module.first_values = join_pieces(pieces_of(matrix), (module.num_embeddings, module.embedding_dim))
+                module.begin_with(matrix)
         self._rows.meet()
         self._rows.forget()
         self._ledger.resume()
