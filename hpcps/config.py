@@ -224,14 +224,14 @@ class CommConfig:
     mode: str = _field("auto", "auto: ranks of one host read each other's memory, others get messages; messages: all")
     sums: str = _field(
         "auto",
-        "who sums a group's gradients: its GPUs by NCCL, where all are on one host (auto), or always the hosts (host)",
+        "who sums the gradients of one host: its GPUs by NCCL where they can (auto), or always its CPUs (host)",
     )
     pushes_at_once: int = _field(2, "pushes of one worker that a server takes in at once, at least 2")
-    shard_bytes: int = _field(0, "largest shard in bytes, at least 1024; 0: by the size of the model")
+    shard_bytes: int = _field(0, "largest shard or chunk in bytes, at least 1024; 0: by model and links")
     poll_max_s: float = _field(0.001, "longest sleep of the communication thread, 20 us to 2 ms")
     deadline_s: float = _field(1800.0, "seconds for which no rank may work while one waits for another, above 0")
     silence_s: float = _field(6.0, "seconds after which a host that answers nothing is lost, above 0")
-    checksum: bool = _field(False, "push payloads carry a checksum that servers verify")
+    checksum: bool = _field(False, "gradient payloads carry a checksum that their receivers verify")
     gpu_aware: bool = _field(True, "an MPI that can sends payloads from a GPU's memory; off: by way of the host")
 
     def __post_init__(self) -> None:
@@ -266,7 +266,7 @@ def _codec_text(setting: str, text: str, *, auto: bool) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CompressionConfig:
-    """How gradients are encoded on their way to the servers."""
+    """How gradients are encoded on their way to other hosts."""
 
     rules: tuple[str, ...] = _field(
         (),
@@ -503,6 +503,9 @@ class RunConfig:
     sync_mode: str = _field("sync", "sync: one group, async: every worker its own, hybrid: groups of like speed")
     sync_group_size: int = _field(0, "workers in a group of hybrid mode; 0: found from the speeds")
     overlap: int = _field(0, "1: the next forward runs while push and pull are under way")
+    optimizer_on: str = _field(
+        "auto", "where the optimizer steps: workers, servers, or auto: on the workers while they are one group"
+    )
     seed: int = _field(0, "seed of the sample order, 0 or more")
     precision: tuple[str, ...] = _field(
         (), "fp32, bf16 or fp16 inside of job.autocast(), for all workers or each, in rank order; empty: by device"
@@ -532,6 +535,8 @@ class RunConfig:
         _need(self.sync_mode in modes, "sync_mode", self.sync_mode, " or ".join(modes), "choose one")
         _need(self.sync_group_size >= 0, "sync_group_size", self.sync_group_size, "0 or more", "raise it")
         _need(self.overlap in (0, 1), "overlap", self.overlap, "0 or 1", "choose one")
+        places = ("auto", "workers", "servers")
+        _need(self.optimizer_on in places, "optimizer_on", self.optimizer_on, " or ".join(places), "choose one")
         _need(self.seed >= 0, "seed", self.seed, "0 or more", "raise it")
         known = all(name in ("fp32", "bf16", "fp16") for name in self.precision)
         _need(

@@ -68,7 +68,7 @@ from hpcps.worker.course import Course
 from hpcps.worker.job import Job
 
 if TYPE_CHECKING:
-    from hpcps.comm.world import RankFacts, World
+    from hpcps.transport.world import RankFacts, World
 
 __all__ = ["begin_anew", "guard", "leave", "start"]
 
@@ -190,7 +190,7 @@ class _Member:
 def _join_job(world: World, config: RunConfig) -> _Member:
     """Find this rank's role, open its files and its channel. Collective: all ranks."""
     from hpcps.comm.start import open_channel
-    from hpcps.comm.world import gather_texts
+    from hpcps.transport.world import gather_texts
 
     global _channel, _has_begun
     endpoints = {"server_endpoints": config.server_endpoints, "worker_endpoints": config.worker_endpoints}
@@ -298,7 +298,7 @@ def _join_world(hint: LauncherHint, *, gpus: tuple[str, ...], versions: str, set
         raise conflict
     exceed = local_size(os.environ, hint.size) > usable_cores()
     os.environ.update(mpi_defaults(os.environ, has_infiniband=has_infiniband(), ranks_exceed_cores=exceed))
-    from hpcps.comm.world import open_world
+    from hpcps.transport.world import open_world
 
     with told_of_silence(hint.rank or 0, after_s=_SILENCE_S):
         world = open_world(versions=versions, gpus=gpus, settings=settings, component=component_of(os.environ))
@@ -492,7 +492,7 @@ def begin_anew() -> None:
         _channel.abandon()
     _watch = _channel = _job = None
     gc.collect()
-    from hpcps.comm.world import leave_out_dead
+    from hpcps.transport.world import leave_out_dead
 
     leave_out_dead()
 
@@ -507,7 +507,7 @@ def leave(error: BaseException | None = None) -> None:
     """
     if not survives_deaths(os.environ) or "mpi4py.MPI" not in sys.modules:
         return
-    from hpcps.comm.world import leave_launcher
+    from hpcps.transport.world import leave_launcher
 
     code = 0 if error is None else _FAILED
     if isinstance(error, SystemExit) and (error.code is None or isinstance(error.code, int)):
@@ -571,7 +571,7 @@ def _end_before_joining(code: int) -> None:
     """
     hint = launcher_hint(os.environ)
     if hint is not None and hint.launcher == "srun":
-        from hpcps.comm.world import end_world
+        from hpcps.transport.world import end_world
 
         end_world(code)
     _end_process(code)
@@ -596,7 +596,7 @@ def _refuse(lifeline: _Lifeline, error: HpcpsError) -> None:
     if not rank:
         os.write(2, f"hpcps: {error}\n".encode())
     if hint is not None and hint.launcher == "srun":
-        from hpcps.comm.world import load_library
+        from hpcps.transport.world import load_library
 
         with contextlib.suppress(LaunchError):
             load_library()  # srun ends the others by itself only with --kill-on-bad-exit, MPI always does

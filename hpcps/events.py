@@ -17,7 +17,7 @@ import msgspec
 
 from hpcps.cluster import HostLink
 from hpcps.config import RunConfig
-from hpcps.units import format_bytes, format_seconds
+from hpcps.units import format_bit_rate, format_bytes, format_seconds
 
 __all__ = [
     "EVENT_VERSION",
@@ -29,6 +29,7 @@ __all__ = [
     "CostsEvent",
     "EndEvent",
     "Event",
+    "ExchangeEvent",
     "GroupingEvent",
     "GroupingFixedEvent",
     "GuardEvent",
@@ -37,6 +38,7 @@ __all__ = [
     "MovedEvent",
     "NetworkEvent",
     "NotFiniteEvent",
+    "OptimizerEvent",
     "ProgressEvent",
     "RouteEvent",
     "RowsEvent",
@@ -228,8 +230,8 @@ class StepEvent(Event, frozen=True, kw_only=True):
         wait_s: time spent waiting for other ranks.
         step_s: from the end of the step before to the end of this one.
         staleness: versions between the parameters used and those on the servers.
-        push_bytes: put into the servers' memory in this step.
-        pull_bytes: read from it.
+        push_bytes: gradient bytes sent in this step: pushes, and the replies of the two-hop exchange.
+        pull_bytes: bytes received likewise.
         raw_bytes: what the payloads of the pushes would have been without a codec.
         num_rows: rows of embedding tables that it looked up, each once a batch.
         num_kept_rows: those of them that the worker had kept.
@@ -280,8 +282,58 @@ class CodecEvent(Event, frozen=True, kw_only=True):
         return f"rank {self.rank} sends shard {self.key} as {self.codec}, before as {self.codec_before}: {self.reason}"
 
 
+class OptimizerEvent(Event, frozen=True, kw_only=True):
+    """Where the optimizer steps from now on, ``workers`` or ``servers``, and why."""
+
+    on: str
+    reason: str
+
+    def __str__(self) -> str:
+        return f"the optimizer runs on the {self.on}: {self.reason}"
+
+
+class ExchangeEvent(Event, frozen=True, kw_only=True):
+    """A plan of the two-hop gradient exchange.
+
+    Args:
+        hosts: world ranks that take part, by host: first the nodes of workers, then the hosts of servers.
+        num_nodes: of workers.
+        link_bytes_per_s: by host, as measured; empty on one host.
+        fractions: by host, the part of the gradient that it sums.
+        num_chunks: of the gradient.
+        chunk_bytes: of the largest, uncompressed.
+        push_codecs: by node; several are joined by +.
+        reply_codec: likewise.
+        predicted_s: for which the busiest link or processor is busy in a step.
+        reason: for this plan.
+    """
+
+    hosts: tuple[tuple[int, ...], ...]
+    num_nodes: int
+    link_bytes_per_s: tuple[float, ...]
+    fractions: tuple[float, ...]
+    num_chunks: int
+    chunk_bytes: int
+    push_codecs: tuple[str, ...]
+    reply_codec: str
+    predicted_s: float
+    reason: str
+
+    def __str__(self) -> str:
+        if self.num_nodes == 1:
+            return "gradients are summed within one host, uncompressed"
+        rates = [format_bit_rate(pick(self.link_bytes_per_s)) for pick in (min, max) if self.link_bytes_per_s]
+        links = f"over links of {' to '.join(dict.fromkeys(rates))}" if rates else "as if each rank had a host"
+        return (
+            f"gradients are summed in two hops {links}, {sum(self.fractions[self.num_nodes :]):.0%} of"
+            f" them on servers: {self.num_chunks} chunks of {format_bytes(self.chunk_bytes)}, codecs"
+            f" {', '.join(sorted(set(self.push_codecs)))} out and {self.reply_codec} back,"
+            f" {format_seconds(self.predicted_s)} a step ({self.reason})"
+        )
+
+
 class NotFiniteEvent(Event, frozen=True, kw_only=True):
-    """The gradient of a shard had elements that are no numbers."""
+    """The gradient of a shard, or of a segment of the two-hop exchange, had elements that are no numbers."""
 
     step: int
     key: int

@@ -29,10 +29,12 @@ from hpcps.events import (
     CapacityEvent,
     ChangeEvent,
     Event,
+    ExchangeEvent,
     GroupingEvent,
     LinksEvent,
     LoadEvent,
     NetworkEvent,
+    OptimizerEvent,
     RunEvent,
 )
 from hpcps.units import format_bit_rate, format_seconds
@@ -53,6 +55,8 @@ BUSY_FRAC = 0.6
 APART = 2.0
 """A link so many times as slow as the median one is slow by itself; a port so many times as quick is the better one."""
 ALL_LINKS = "the links"
+INT8_FRAC = 0.25
+"""Of the bytes of float32."""
 KEPT_LOADS = 5
 """Last reports of a server whose median counts."""
 
@@ -195,6 +199,9 @@ class Evidence:
         """By rank: bytes a second to and from the servers, as found while it trains."""
         self._network = NetworkEvent(links=(), hosts=())
         self._ports: dict[str, dict[str, float]] = {}
+        self._on_workers = False
+        self._plan: ExchangeEvent | None = None
+        """Of the two-hop exchange, which is in use while the optimizer is on the workers."""
 
     def note(self, event: Event) -> None:
         """Take in any event; those of one kind in order of time."""
@@ -203,6 +210,10 @@ class Evidence:
                 self._began_s, self._ports[event.host] = event.began_s, event.ports_bytes_per_s
             case NetworkEvent():
                 self._network = event
+            case OptimizerEvent():
+                self._on_workers = event.on == "workers"
+            case ExchangeEvent():
+                self._plan = event
             case CapacityEvent():
                 self._s_star = event.s_star
             case GroupingEvent():
@@ -315,7 +326,10 @@ class Evidence:
             brief = f"the optimizer takes {lost_frac:.0%}"
             text = f"one process, which waits for nobody: {brief} of a step"
             return Finding(kind="optimizer", lost_frac=lost_frac, brief=brief, text=text)
-        cause = self._server(dearest, len(groups)) or self._link(dearest, len(groups))
+        if self._on_workers:
+            cause = self._two_hops(dearest)
+        else:
+            cause = self._server(dearest, len(groups)) or self._link(dearest, len(groups))
         brief, waits = f"waits {lost_frac:.0%} for", f"workers wait {lost_frac:.0%} of the time for"
         if cause is not None:
             brief, text = f"{brief} {cause.what}", f"{waits} {cause.what}{cause.evidence}"
@@ -325,7 +339,7 @@ class Evidence:
         if dearest.exchange_s >= dearest.compute_s:
             if sum(len(group.workers) for group in groups) == 1:
                 kind, text, remedy = "model", "steps are too short", "use a larger global batch"
-            elif self._busy:  # else it may be a server, which has yet to report
+            elif self._busy or self._on_workers:  # else it may be a server, which has yet to report
                 kind, text = "model", "the model is too small to gain from more workers"
                 remedy = "use fewer, or a larger global batch"
         brief, text = f"{brief} the exchange", f"{text}: {took}"
@@ -342,6 +356,25 @@ class Evidence:
             return _too_many(what, evidence, num_groups)
         return _Cause(kind="server", what=what, evidence=evidence, remedy="add one by --server-num")
 
+    def _two_hops(self, group: _Group) -> _Cause | None:
+        """The links carry the gradient for most of the time that workers wait, by the rates of its plan."""
+        plan = self._plan
+        if plan is None or not plan.link_bytes_per_s or plan.predicted_s < BUSY_FRAC * group.exchange_s:
+            return None
+        rates = {
+            rank: rate
+            for node, rate in zip(plan.hosts[: plan.num_nodes], plan.link_bytes_per_s, strict=False)
+            for rank in node
+        }
+        advice = "send less by --compression '*=auto'"
+        if plan.reply_codec == "none":
+            saved_s = min(group.exchange_s, (1 - INT8_FRAC) * plan.predicted_s)
+            step_s = group.compute_s + group.exchange_s
+            advice += f" (up to {step_s / (step_s - saved_s):.2f} times the throughput)"
+        return self._name_link(
+            rates, min(rates, key=rates.__getitem__), min(plan.predicted_s, group.exchange_s), advice
+        )
+
     def _link(self, group: _Group, num_groups: int) -> _Cause | None:
         """By the rates of the start, when each link had nothing else to carry; else one that has become slow since."""
         by_host = {link.host: link.bytes_per_s for link in self._network.links}
@@ -352,7 +385,7 @@ class Evidence:
 
     def _link_at(self, rates: Mapping[int, float], group: _Group, *, num_groups: int) -> _Cause | None:
         """Bytes are on a member's link, or on those of the servers, for most of the exchange."""
-        hosts, links = dict(enumerate(self._network.hosts)), {link.host: link for link in self._network.links}
+        hosts = dict(enumerate(self._network.hosts))
         known = [worker for worker in group.workers if worker.rank in rates]
         if not known:
             return None
@@ -364,24 +397,30 @@ class Evidence:
         served_s = num_groups * worker.pull_bytes / self._config.server_num / best
         if max(seconds, served_s) < BUSY_FRAC * group.exchange_s:
             return None
-        host = hosts.get(worker.rank, "")
-        others = [each for rank, each in rates.items() if rank != worker.rank and hosts.get(rank) != host]
+        cause = self._name_link(
+            rates, worker.rank, min(seconds, group.exchange_s), "send less by --compression '*=auto'"
+        )
+        if cause.kind != "interface" and num_groups > 2 and served_s >= BUSY_FRAC * group.exchange_s:
+            return _too_many("a server's link", f" of {format_bit_rate(best)}", num_groups)
+        return cause
+
+    def _name_link(self, rates: Mapping[int, float], rank: int, seconds: float, advice: str) -> _Cause:
+        """The slowest link, that of a rank, holds a step up for some time: by itself, as all do, or by its port."""
+        hosts, links = dict(enumerate(self._network.hosts)), {link.host: link for link in self._network.links}
+        host, rate = hosts.get(rank, ""), rates[rank]
+        others = [each for other, each in rates.items() if other != rank and hosts.get(other) != host]
         is_alone = bool(others) and statistics.median(others) >= APART * rate
-        what = f"rank {worker.rank}'s link" if is_alone else ALL_LINKS
+        what = f"rank {rank}'s link" if is_alone else ALL_LINKS
         used = links[host].interface if host else ""
         evidence = f": {f'{used} of {host} at ' if used else ''}{format_bit_rate(rate)}"
         if spare := self._spare_port(host, used, rate):
             remedy = f"export OMPI_MCA_btl_tcp_if_include={spare}, for MPICH FI_TCP_IFACE={spare}"
             return _Cause(kind="interface", what=what, evidence=f"{evidence}, {spare} is not used", remedy=remedy)
-        if num_groups > 2 and served_s >= BUSY_FRAC * group.exchange_s:
-            return _too_many("a server's link", f" of {format_bit_rate(best)}", num_groups)
-        evidence += f", {format_seconds(min(seconds, group.exchange_s))} of a step"
+        evidence += f", {format_seconds(seconds)} of a step"
         if is_alone:
             evidence += f", others have {format_bit_rate(statistics.median(others))}"
-            remedy = "look at its cable and port, or send less by --compression '*=auto'"
-            return _Cause(kind="link", what=what, evidence=evidence, remedy=remedy)
-        remedy = "send less by --compression '*=auto', or raise the global batch"
-        return _Cause(kind="links", what=what, evidence=evidence, remedy=remedy)
+            return _Cause(kind="link", what=what, evidence=evidence, remedy=f"look at its cable and port, or {advice}")
+        return _Cause(kind="links", what=what, evidence=evidence, remedy=f"{advice}, or raise the global batch")
 
     def _spare_port(self, host: str, used: str, bytes_per_s: float) -> str:
         """A much quicker port of a host than the one that it uses, if another host has such a one too."""

@@ -13,7 +13,7 @@ import json
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
@@ -131,6 +131,7 @@ def run_ranks(
     faults: Faults | None = None,
     timeout_s: float = 60.0,
     make_rule: MakeRule = make_torch_rule,
+    hosts: Mapping[int, int] | None = None,
 ) -> Outcome:
     """Run a worker function on every worker; returns when all ranks have left, or raises the first error.
 
@@ -142,11 +143,12 @@ def run_ranks(
         faults: what happens to frames, answers and acks.
         timeout_s: longest time of the whole job; past it the stacks of all threads are printed.
         make_rule: makes the servers' optimizers.
+        hosts: by world rank, a number that the ranks of one host have in common; others have a host each.
     """
     config = dataclasses.replace(config or RunConfig(), server_num=num_servers)
     config = dataclasses.replace(config, log=dataclasses.replace(config.log, progress_s=_QUIET_S))
     roles = Roles(servers=tuple(range(num_servers)), workers=tuple(range(num_servers, num_servers + num_workers)))
-    hub = Hub(faults=faults)
+    hub = Hub(faults=faults, hosts=hosts)
     group = _Threads(hub)
     server_logs = [EventList(rank=rank) for rank in roles.servers]
     worker_logs = [EventList(rank=rank) for rank in roles.workers]

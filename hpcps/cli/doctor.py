@@ -22,10 +22,10 @@ from hpcps.cli.options import add_flags, read_request
 from hpcps.errors import HpcpsError
 
 if TYPE_CHECKING:
-    from hpcps.comm.world import World
     from hpcps.config import RunConfig
     from hpcps.launch.environment import LauncherHint
     from hpcps.launch.health import RankHealth
+    from hpcps.transport.world import World
 
 __all__ = ["main", "make_parser"]
 
@@ -94,11 +94,11 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
 
 def _look(hint: LauncherHint | None, config: RunConfig, environ: Mapping[str, str]) -> list[RankHealth]:
     """What all ranks found out; where this one is alone, what it did."""
-    from hpcps.comm.world import load_library
     from hpcps.errors import LaunchError
     from hpcps.launch.environment import check_world, installed_wheels_conflict, is_installed
     from hpcps.launch.mpirun import find_launcher
     from hpcps.launch.probes import try_folders
+    from hpcps.transport.world import load_library
 
     own = _examine(environ, launcher="" if hint is None else hint.launcher)
     conflict = installed_wheels_conflict()
@@ -191,8 +191,8 @@ def _folders(config: RunConfig, *, is_alone: bool) -> dict[str, Path]:
 
 def _join() -> World:
     """Begin MPI, as a run does, but with whatever software this rank has."""
-    from hpcps.comm.world import open_world
     from hpcps.launch.environment import has_infiniband, mpi_defaults
+    from hpcps.transport.world import open_world
 
     os.environ.update(mpi_defaults(os.environ, has_infiniband=has_infiniband(), ranks_exceed_cores=True))
     return open_world(versions="")
@@ -202,10 +202,10 @@ def _look_together(
     world: World, own: RankHealth, errors: Sequence[tuple[str, str]], folders: Mapping[str, Path]
 ) -> list[RankHealth]:
     """Measure what lies between hosts, and gather what all ranks found. Collective: all ranks."""
-    from hpcps.comm.survey import survey_hosts
-    from hpcps.comm.world import gather_texts
     from hpcps.launch.health import Folder, RankHealth
     from hpcps.launch.probes import PREFIX, existing_part, try_folders
+    from hpcps.transport.survey import survey_hosts
+    from hpcps.transport.world import gather_texts
 
     survey = survey_hosts(world)
     with contextlib.ExitStack() as files:

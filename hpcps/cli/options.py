@@ -37,6 +37,7 @@ _SETTING_FLAGS = (
     ("--worker-endpoints", "worker_endpoints", "HOST[:PORT],..."),
     ("--server-endpoints", "server_endpoints", "HOST[:PORT],..."),
     ("--overlap", "overlap", "0|1"),
+    ("--optimizer-on", "optimizer_on", "auto|workers|servers"),
     ("--seed", "seed", "N"),
     ("--precision", "precision", "bf16,fp16,..."),
     ("--emulate-speeds", "emulate.speeds", "3:2:1:1"),

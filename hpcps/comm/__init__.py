@@ -1,1 +1,5 @@
-"""The MPI room: one channel interface and its three transports. Nothing heavy is loaded on import."""
+"""The channel between workers and servers, on MPI or inside one process. Nothing heavy is loaded on import."""
+
+from hpcps.comm.moved import keep_old_paths
+
+keep_old_paths()

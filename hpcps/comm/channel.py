@@ -17,11 +17,12 @@ from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
 import numpy as np
-import numpy.typing as npt
 
-from hpcps.comm.link import LinkUse
-from hpcps.comm.timeline import Timeline, nothing
 from hpcps.errors import ChannelError, DeadlineError, RankLost
+from hpcps.exchange.endpoint import Endpoint
+from hpcps.transport.base import Array, Bytes, Letter, Transport
+from hpcps.transport.link import LinkUse
+from hpcps.transport.timeline import Timeline, nothing
 
 logger = logging.getLogger(__name__)
 
@@ -42,9 +43,6 @@ __all__ = [
     "Ticket",
 ]
 
-Array: TypeAlias = npt.NDArray[Any]
-Bytes: TypeAlias = npt.NDArray[np.uint8]
-
 
 class Ticket:
     """An operation under way, and what ends its span of a timeline."""
@@ -54,46 +52,6 @@ class Ticket:
     def __init__(self, end_span: Callable[[], None] = nothing) -> None:
         self.done = False
         self.end_span = end_span
-
-
-class Letter:
-    """What came from another rank: a head, and a body that stays as it is until ``release``.
-
-    Args:
-        source: world rank of the sender.
-        head: its text.
-        body: its bytes, which may lie in the sender's memory.
-        on_release: gives the body's memory back.
-
-    Attributes:
-        began_s: when a body that had to be sent began to come, 0 for any other.
-    """
-
-    __slots__ = ("_holders", "began_s", "body", "head", "on_release", "source")
-
-    def __init__(self, source: int, head: bytes, body: Bytes, on_release: Callable[[], None] | None = None) -> None:
-        self.source = source
-        self.head = head
-        self.body = body
-        self.on_release = on_release
-        self.began_s = 0.0
-        self._holders = 1
-
-    def hold(self, times: int) -> None:
-        """So many more will call ``release``."""
-        with _holding:
-            self._holders += times
-
-    def release(self) -> None:
-        """The body is not needed any more; any thread."""
-        with _holding:
-            self._holders -= 1
-            is_free = self._holders == 0
-        if is_free and self.on_release is not None:
-            self.on_release()
-
-
-_holding = threading.Lock()
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,7 +104,14 @@ class Channel(abc.ABC):
     Args:
         rank: world rank.
         deadline_s: longest time that one ``wait`` may last.
+
+    Attributes:
+        transport: moves this rank's bytes.
+        exchange: this rank's part in the two-hop gradient exchange.
     """
+
+    transport: Transport
+    exchange: Endpoint
 
     def __init__(self, rank: int, *, deadline_s: float) -> None:
         self.rank = rank
@@ -357,7 +322,8 @@ class Channel(abc.ABC):
             self._inbox.extend(events)
             self._wake()
 
-    def _finish(self, ticket: Ticket) -> None:
+    def finish(self, ticket: Ticket) -> None:
+        """An operation is over: wake whoever waits for it. Any thread."""
         ticket.end_span()
         with self._changed:
             ticket.done = True

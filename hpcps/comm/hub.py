@@ -13,11 +13,12 @@ import threading
 import time
 from bisect import insort
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from hpcps.comm.channel import Array
+from hpcps.transport.loopback import Fabric
 
 if TYPE_CHECKING:
     from hpcps.comm.loopback import LoopbackChannel
@@ -48,9 +49,13 @@ class Hub:
     Args:
         faults: what to do to the traffic; none by default.
         shared_memory: hand arrays over by reference (a world of one); else copy as a network does.
+        hosts: by rank, a number that the ranks of one host have in common; other ranks have a host each.
     """
 
-    def __init__(self, *, faults: Faults | None = None, shared_memory: bool = False) -> None:
+    def __init__(
+        self, *, faults: Faults | None = None, shared_memory: bool = False, hosts: Mapping[int, int] | None = None
+    ) -> None:
+        self.fabric = Fabric(self.deliver_in_order, hosts=hosts or {})
         self.lock = threading.RLock()
         self.faults = faults
         self.shared_memory = shared_memory

@@ -16,12 +16,15 @@ import numpy as np
 
 from hpcps.comm.channel import Answer, Array, Bytes, Channel, Control, Parcel, Push, Ticket
 from hpcps.comm.hub import Faults, Hub, Share
-from hpcps.comm.link import NO_USE, LinkUse
 from hpcps.errors import ChannelError, DeadlineError
+from hpcps.exchange.endpoint import Endpoint
+from hpcps.exchange.ring import Ring
+from hpcps.exchange.sums import Sums
+from hpcps.transport.link import NO_USE, LinkUse
+from hpcps.transport.loopback import LoopbackTransport
 
 __all__ = ["Faults", "Hub", "LoopbackChannel"]
 
-_LOOK_S = 50e-6
 _PUSHES_AT_ONCE = 2
 """Frames of one worker that a server takes in before it is done with them."""
 
@@ -52,6 +55,11 @@ class LoopbackChannel(Channel):
         self._lines: dict[int, _Line] = {}
         self._sequence: dict[object, itertools.count[int]] = {}
         self._generation = 0
+        self.transport = LoopbackTransport(hub.fabric, rank)
+        self.exchange = Endpoint(self.transport, timeline=self.timeline)
+        self._sums = Sums(self.transport)
+        self._ring_of: tuple[int, list[int]] = -1, []
+        """Generation and members of the group that the sums go round."""
         hub.join(self, serves=serves)
 
     @property
@@ -87,25 +95,29 @@ class LoopbackChannel(Channel):
         def adopt(_: list[Array]) -> None:
             self._hub.groups = [list(group) for group in groups]
 
-        share = Share(np.empty(0), adopt, lambda: self._finish(ticket))
+        share = Share(np.empty(0), adopt, lambda: self.finish(ticket))
         self._hub.meet(("regroup", self._next("regroup")), self._hub.workers, rank=self.rank, share=share)
         self.wait(lambda: ticket.done, "the other workers to regroup")
         self._generation += 1
 
     def sum(self, buffer: Array, root: int, *, everybody: bool, is_there: Callable[[], bool] | None = None) -> Ticket:
         """Where the sum does not go, the buffer is spoilt: nobody may read it."""
-        while is_there is not None and not is_there():
-            time.sleep(_LOOK_S)
         self.counters.reduced_bytes += buffer.nbytes
-        members = self._group()
-        place = members.index(root)
+        ticket, members = Ticket(), self._group()
 
-        def add(buffers: list[Array]) -> None:
-            total = _total(buffers)
-            for index, each in enumerate(buffers):
-                each[...] = total if everybody or index == place else np.nan
+        def finish() -> None:
+            if not everybody and root != self.rank:
+                buffer[...] = np.nan
+            self.finish(ticket)
 
-        return self._collective(self._group_name(members), members, buffer, add)
+        def begin() -> None:
+            if self._ring_of != (self._generation, members):
+                self._ring_of = self._generation, members
+                self._sums.join(Ring(members, {rank: str(self._hub.fabric.hosts.get(rank)) for rank in members}))
+            self._sums.queue(buffer, root, everybody=everybody, is_there=is_there, finish=finish)
+
+        self.transport.call(begin)
+        return ticket
 
     def allreduce(self, buffer: Array, *, everyone: bool = False) -> Ticket:
         self.counters.reduced_bytes += buffer.nbytes
@@ -216,7 +228,7 @@ class LoopbackChannel(Channel):
         """The server is done with a frame."""
         with self._hub.lock:
             line.num_there -= 1
-        self._finish(ticket)
+        self.finish(ticket)
         self._go_on(line)
 
     def _collective(
@@ -226,7 +238,7 @@ class LoopbackChannel(Channel):
         if len(members) == 1:
             ticket.done = True
             return ticket
-        share = Share(buffer, combine, lambda: self._finish(ticket))
+        share = Share(buffer, combine, lambda: self.finish(ticket))
         self._hub.meet((*name, self._next(name)), members, rank=self.rank, share=share)
         return ticket
 

@@ -7,7 +7,6 @@ import math
 import os
 import struct
 import time
-from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeAlias
@@ -17,21 +16,21 @@ import numpy.typing as npt
 from mpi4py import MPI
 
 from hpcps.cluster import HostLink
-from hpcps.comm.actor import Actor, Operation
-from hpcps.comm.backoff import Backoff
-from hpcps.comm.bell import Bell, Neighbours
-from hpcps.comm.channel import Answer, Array, Bytes, Channel, Control, Event, Letter, Ticket
-from hpcps.comm.device_memory import is_built_for_devices, reads_devices
-from hpcps.comm.letters import Letters
-from hpcps.comm.link import LinkMeter, LinkUse, Throttle
-from hpcps.comm.pieces import pieces
-from hpcps.comm.requests import Requests
-from hpcps.comm.ring import Ring
-from hpcps.comm.shared_memory import SharedMemory
-from hpcps.comm.sums import Sums
-from hpcps.comm.tags import Tag
-from hpcps.comm.world import World
+from hpcps.comm.channel import Answer, Array, Bytes, Channel, Control, Event, Letter, Parcel, Push, Ticket
 from hpcps.errors import ChannelError, RankLost
+from hpcps.exchange.endpoint import Endpoint
+from hpcps.exchange.ring import Ring
+from hpcps.exchange.sums import Sums
+from hpcps.transport.actor import Operation
+from hpcps.transport.backoff import Backoff
+from hpcps.transport.bell import Bell, Neighbours
+from hpcps.transport.device_memory import is_built_for_devices, reads_devices
+from hpcps.transport.link import LinkMeter, LinkUse, Throttle
+from hpcps.transport.mpi import MpiTransport
+from hpcps.transport.pieces import pieces
+from hpcps.transport.shared_memory import SharedMemory
+from hpcps.transport.tags import Tag
+from hpcps.transport.world import World
 
 __all__ = ["MpiChannel"]
 
@@ -66,6 +65,7 @@ class MpiChannel(Channel):
         pushes_at_once: bodies of frames that a server takes in of one worker before it is done with them.
         link_bytes_per_s: rate of an emulated link between workers and servers, in each direction; 0: the real one.
         survives: the job goes on when a rank dies.
+        memories: by rank, a number that those have in common which share memory; empty: none do.
     """
 
     def __init__(
@@ -82,6 +82,7 @@ class MpiChannel(Channel):
         pushes_at_once: int,
         link_bytes_per_s: float = 0.0,
         survives: bool = False,
+        memories: Sequence[int] = (),
     ) -> None:
         super().__init__(world.rank, deadline_s=deadline_s)
         self.world = world
@@ -103,28 +104,24 @@ class MpiChannel(Channel):
         self._pushes = [LinkMeter() for _ in self._servers]
         self._answers = [LinkMeter() for _ in self._servers]
         self._bell = bell
-        self._actor = Actor(
-            f"hpcps-comm-{world.rank}",
-            self._look,
-            is_moving=lambda: self._letters.moving,
+        self.transport = transport = MpiTransport(
+            world,
+            memory=memory,
+            memories=memories or range(world.size),
+            neighbours=neighbours,
             bell=bell,
             backoff=Backoff(longest_sleep_s, is_rung=is_rung),
+            at_once={Tag.PUSH: pushes_at_once, Tag.PART: _PARTS_AT_ONCE},
+            kinds={Tag.PUSH: Push, Tag.ANSWER: Answer, Tag.PARCEL: Parcel},
+            link_bytes_per_s=link_bytes_per_s if works else 0.0,
+            survives=survives,
             on_error=self._fail,
         )
-        self._requests = Requests(survives=survives)
-        self._letters = Letters(
-            world.control,
-            world.data,
-            requests=self._requests,
-            memory=memory,
-            neighbours=neighbours,
-            at_once={Tag.PUSH: pushes_at_once, Tag.PART: _PARTS_AT_ONCE},
-            deliver=self._take_in,
-            call=self._actor.call,
-        )
-        self._sums = Sums(self._letters, world.rank)
-        self._coming: deque[tuple[Callable[[], None], Callable[[], bool] | None]] = deque()
-        """Sums that have not begun, each with what tells whether its buffer is filled."""
+        self._actor, self._requests = transport.actor, transport.requests
+        self._letters, self._streams = transport.letters, transport.streams
+        transport.handlers |= dict.fromkeys((Tag.CONTROL, Tag.PUSH, Tag.ANSWER, Tag.PARCEL), self._take_in)
+        self._sums = Sums(transport)
+        self.exchange = Endpoint(transport, timeline=self.timeline)
         if works:
             self._join(self._workers)
         self._actor.start()
@@ -192,7 +189,7 @@ class MpiChannel(Channel):
             self._group_comm = self._worker_comm.Split(color, self.rank)
             self._join(groups[color])
             old.Free()
-            self._finish(ticket)
+            self.finish(ticket)
             yield True
 
         self._run(operation, "the other workers to regroup")
@@ -203,11 +200,8 @@ class MpiChannel(Channel):
         if buffer.size == 0 or (self._group_size == 1 and is_there is None):
             ticket.done = True
             return ticket
-
-        def begin() -> None:
-            self._sums.begin(buffer, root, everybody=everybody, finish=lambda: self._finish(ticket))
-
-        self._actor.call(lambda: self._begin_in_turn(begin, is_there))
+        finish = partial(self.finish, ticket)
+        self._actor.call(partial(self._sums.queue, buffer, root, everybody=everybody, is_there=is_there, finish=finish))
         return ticket
 
     def allreduce(self, buffer: Array, *, everyone: bool = False) -> Ticket:
@@ -253,7 +247,7 @@ class MpiChannel(Channel):
         def left(began_s: float) -> None:
             if rank not in self._near:
                 meter.add(num_bytes, began_s=began_s, now_s=time.monotonic())
-            self._finish(ticket)
+            self.finish(ticket)
 
         self._over(self._up, num_bytes, go)
         return ticket
@@ -261,7 +255,7 @@ class MpiChannel(Channel):
     def answer(self, worker: int, head: bytes, values: Array) -> Ticket:
         ticket = Ticket(self.timeline.begin("answer", to=worker, num_bytes=values.nbytes))
         text, body = _ROOT.pack(-1) + head, values.view(np.uint8)
-        self._actor.call(lambda: self._letters.send(worker, Tag.ANSWER, text, body, lambda _: self._finish(ticket)))
+        self._actor.call(lambda: self._letters.send(worker, Tag.ANSWER, text, body, lambda _: self.finish(ticket)))
         return ticket
 
     def parcel(self, rank: int, head: bytes, body: Array, *, then: Callable[[], None] | None = None) -> None:
@@ -298,21 +292,14 @@ class MpiChannel(Channel):
             error = RankLost()
         super()._fail(error)
 
-    def _look(self) -> bool:
-        return self._requests.look() | self._letters.send_waiting()
-
-    def _take_in(self, tag: Tag, letter: Letter) -> None:
-        if tag is Tag.PART:
-            self._sums.on_part(letter)
-        elif tag is Tag.TOTAL:
-            self._sums.on_total(letter)
-        elif isinstance(letter, Answer):
+    def _take_in(self, letter: Letter) -> None:
+        if isinstance(letter, Answer):
             self._hand_on(letter)
-        elif tag is Tag.CONTROL:
+        elif isinstance(letter, Push | Parcel):
+            self._put_into_inbox(letter)
+        else:
             self._put_into_inbox(Control(letter.source, letter.head + letter.body.tobytes()))
             letter.release()
-        else:
-            self._put_into_inbox(letter)  # type: ignore[arg-type]
 
     def _hand_on(self, answer: Answer) -> None:
         """Give an answer to the other members of the group, each host once, and to this one."""
@@ -349,25 +336,6 @@ class MpiChannel(Channel):
         else:
             self._deliver(event)
 
-    def _begin_in_turn(self, begin: Callable[[], None], is_there: Callable[[], bool] | None) -> None:
-        """Begin a sum once its buffer is filled, and all before it have begun."""
-        if is_there is None and not self._coming:
-            begin()
-            return
-        self._coming.append((begin, is_there))
-        if len(self._coming) == 1:
-            self._actor.submit(self._begin_coming())
-
-    def _begin_coming(self) -> Operation:
-        while self._coming:
-            begin, is_there = self._coming[0]
-            if is_there is None or is_there():
-                begin()
-                self._coming.popleft()
-                yield True
-            else:
-                yield False
-
     def _join(self, group: Sequence[int]) -> None:
         hosts = {rank: self.world.ranks[rank].host for rank in group}
         self._ring = Ring(sorted(group), hosts)
@@ -395,7 +363,7 @@ class MpiChannel(Channel):
 
         def operation() -> Operation:
             starts = [partial(start, piece) for piece in pieces(buffer)]
-            self._requests.add_in_turn(starts, lambda: self._finish(ticket), at_once=len(starts))
+            self._requests.add_in_turn(starts, lambda: self.finish(ticket), at_once=len(starts))
             while self._near and not ticket.done:  # what MPI does within a host rings no bell
                 yield False
 
@@ -414,15 +382,16 @@ class MpiChannel(Channel):
         """End together: nobody leaves before everything has come that was sent to it, or is back that it lent."""
         yield from _tested(self.world.control.Ibarrier())
         self._is_closing = True
+        self._streams.close()
         for event in self.take():
             if isinstance(event, Letter):
                 event.release()
-        while not self._letters.at_rest:
+        while not self._letters.at_rest or self._streams.moving:
             yield False
         yield from _tested(self.world.control.Ibarrier())
         yield from self._drain(self._letters.sent, self._letters.received)
         self._requests.cancel()
-        self._finish(ticket)
+        self.finish(ticket)
 
     def _drain(self, sent: Counts, received: Counts) -> Operation:
         """Wait until everything has come that other ranks sent to this one. Collective: all ranks.

@@ -10,12 +10,12 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcps.cluster import HostLink
-from hpcps.comm.bell import Bell, Neighbours
 from hpcps.comm.mpi import MpiChannel
-from hpcps.comm.network import SURE_PIECES, measure_links
-from hpcps.comm.shared_memory import Place, SharedMemory
-from hpcps.comm.world import World
 from hpcps.errors import ChannelError
+from hpcps.transport.bell import Bell, Neighbours
+from hpcps.transport.network import SURE_PIECES, measure_links
+from hpcps.transport.shared_memory import Place, SharedMemory
+from hpcps.transport.world import World
 
 __all__ = ["CommSettings", "find_near", "open_channel"]
 
@@ -78,9 +78,17 @@ def open_channel(
         pushes_at_once=settings.pushes_at_once,
         link_bytes_per_s=link_bytes_per_s,
         survives=survives,
+        memories=_memories(world, near),
     )
     channel.links = links
     return channel
+
+
+def _memories(world: World, near: Mapping[int, tuple[int, int]]) -> list[int]:
+    """By rank, the first rank whose memory it can read. Collective: all ranks."""
+    firsts = np.empty(world.size, np.int64)
+    world.control.Allgather([np.array([min([world.rank, *near])], np.int64), MPI.INT64_T], [firsts, MPI.INT64_T])
+    return [int(first) for first in firsts]
 
 
 def _all_ring(world: World, near: Mapping[int, tuple[int, int]], links: Sequence[HostLink]) -> bool:

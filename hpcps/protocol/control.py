@@ -6,6 +6,7 @@ import dataclasses
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
+from hpcps.events import ExchangeEvent, OptimizerEvent
 from hpcps.plan import TableSpec
 
 __all__ = [
@@ -17,6 +18,7 @@ __all__ = [
     "BarrierEnter",
     "BarrierLeave",
     "ControlMessage",
+    "Decided",
     "DecodeCosts",
     "Done",
     "DrainTo",
@@ -63,6 +65,7 @@ class Register:
         rules: JSON of the server-side rule of each optimizer, likewise.
         tables: embedding tables, likewise.
         min_share: samples that the model needs at a time, for example 2 for BatchNorm; 0: any number.
+        on_workers: the optimizers may never run on servers, so one that a server cannot make is no error.
     """
 
     rank: int
@@ -72,6 +75,7 @@ class Register:
     rules: list[str]
     tables: list[TableSpec] = field(default_factory=list)
     min_share: int = 0
+    on_workers: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -411,10 +415,25 @@ class BarrierLeave:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AskMemory:
-    """Worker to a shard's server, and on to where the shard went: tell what the optimizer remembers of it."""
+    """Worker to a shard's server, and on to where the shard went: tell what the optimizer remembers of it.
+
+    Args:
+        rank: world rank of the worker.
+        key: the shard.
+        wants: ``values``: those too; ``residual/<name>``: only that residual of a checkpoint; empty: as said.
+    """
 
     rank: int
     key: int
+    wants: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Decided:
+    """First worker to coordinator: a decision for the log and the diagnosis."""
+
+    rank: int
+    event: OptimizerEvent | ExchangeEvent
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -695,6 +714,7 @@ ControlMessage: TypeAlias = (
     | BarrierEnter
     | BarrierLeave
     | AskMemory
+    | Decided
     | Memory
     | Recover
     | Recovered

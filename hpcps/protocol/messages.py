@@ -61,6 +61,7 @@ class ParcelKind(enum.IntEnum):
     ROW_VALUES = 6
     ROWS = 7
     ROW_CUT = 8
+    STATE = 9
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

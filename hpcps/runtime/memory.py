@@ -11,7 +11,7 @@ from pathlib import Path
 
 from hpcps.units import KiB
 
-__all__ = ["free_memory", "peak_memory"]
+__all__ = ["free_memory", "peak_memory", "released_memory"]
 
 
 def free_memory(root: Path = Path("/"), *, parts: int = 1) -> int:
@@ -28,6 +28,12 @@ def free_memory(root: Path = Path("/"), *, parts: int = 1) -> int:
 def peak_memory() -> int:
     """The most bytes that this process has had in memory."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * KiB
+
+
+def released_memory() -> int:
+    """Bytes by which this process is below its peak."""
+    pages = _read(Path("/proc/self/statm")).split()
+    return max(0, peak_memory() - int(pages[1]) * resource.getpagesize()) if len(pages) > 1 else 0
 
 
 def _available(root: Path) -> Iterator[int]:

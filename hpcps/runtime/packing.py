@@ -17,7 +17,7 @@ import numpy.typing as npt
 
 from hpcps.errors import ProtocolError
 
-__all__ = ["pack_arrays", "read_arrays", "unpack_arrays", "write_arrays"]
+__all__ = ["Array", "Bytes", "pack_arrays", "packed_bytes", "read_arrays", "unpack_arrays", "write_arrays"]
 
 Array: TypeAlias = npt.NDArray[Any]
 Bytes: TypeAlias = npt.NDArray[np.uint8]
@@ -47,8 +47,15 @@ def read_arrays(data: bytes) -> dict[str, Array]:
         raise ProtocolError(f"cannot read arrays of {len(data)} bytes: {error}; use one version") from error
 
 
-def pack_arrays(arrays: Mapping[str, Array]) -> tuple[list[str], list[str], list[list[int]], Bytes]:
-    """Names, dtypes and shapes of arrays, and all of their bytes.
+def packed_bytes(arrays: Mapping[str, Array]) -> int:
+    """Size of the bytes that `pack_arrays` gives."""
+    return sum(_padded(array.nbytes) for array in arrays.values())
+
+
+def pack_arrays(
+    arrays: Mapping[str, Array], out: Bytes | None = None
+) -> tuple[list[str], list[str], list[list[int]], Bytes]:
+    """Names, dtypes and shapes of arrays, and all of their bytes, in ``out`` if that is given.
 
     Raises:
         ProtocolError: an array has a dtype that does not travel.
@@ -58,7 +65,7 @@ def pack_arrays(arrays: Mapping[str, Array]) -> tuple[list[str], list[str], list
             raise ProtocolError(
                 f"cannot send {name!r} to another rank: its dtype is {array.dtype}, need one of {', '.join(_DTYPES)}"
             )
-    body = np.zeros(sum(_padded(array.nbytes) for array in arrays.values()), np.uint8)
+    body = np.zeros(packed_bytes(arrays), np.uint8) if out is None else out
     at = 0
     for array in arrays.values():
         body[at : at + array.nbytes] = np.ascontiguousarray(array).reshape(-1).view(np.uint8)

@@ -21,6 +21,7 @@ from hpcps.protocol.control import (
     AskTrace,
     BarrierEnter,
     ControlMessage,
+    Decided,
     Done,
     DrainTo,
     GuardLevel,
@@ -183,6 +184,8 @@ class Coordination:
             self._facts[message.server] = message
         elif isinstance(message, ServerLoad | DrainTo) and self.checkpoints.busy:
             self._held_up.append(message)
+        elif isinstance(message, Decided):
+            self._report(message.event)
         elif isinstance(message, Written):
             self.checkpoints.on_written(message)
         elif isinstance(message, AskEnd):

@@ -10,6 +10,7 @@ import tempfile
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TypeAlias
 
@@ -65,6 +66,7 @@ from hpcps.server.saving import Saving
 from hpcps.server.shard_store import ShardStore
 from hpcps.server.stats import ServerStats
 from hpcps.update.rule import Rule, RuleSpec
+from hpcps.update.stored import stored_unless
 
 __all__ = ["MakeRule", "ServerLoop", "ServerStats"]
 
@@ -394,15 +396,23 @@ class ServerLoop:
         if refusal:
             return
         route, tensors = route_from_json(first.route), tensors_from_json(first.tensors)
-        self._parts = self._make_parts(route, [RuleSpec.from_json(rule) for rule in first.rules], tensors, first.tables)
+        specs = [RuleSpec.from_json(rule) for rule in first.rules]
+        self._parts = self._make_parts(route, specs, tensors, first.tables, on_workers=first.on_workers)
         if self._coordination is not None:
             self._coordination.open(route, tensors, rules=first.rules, tables=first.tables, min_share=first.min_share)
 
     def _make_parts(
-        self, route: Route, specs: Sequence[RuleSpec], tensors: Sequence[TensorSpec], tables: Sequence[TableSpec]
+        self,
+        route: Route,
+        specs: Sequence[RuleSpec],
+        tensors: Sequence[TensorSpec],
+        tables: Sequence[TableSpec],
+        *,
+        on_workers: bool,
     ) -> _Parts:
         def make_rule(shard: Shard) -> Rule:
-            return self._make_rule(shard, specs[shard.part], tensors)
+            make = partial(self._make_rule, shard, specs[shard.part], tensors)
+            return stored_unless(make, shard, specs[shard.part]) if on_workers else make()
 
         store = ShardStore(
             self._channel,
@@ -432,7 +442,9 @@ class ServerLoop:
             stats=self.stats,
             clock=self._clock,
         )
-        recall = Recall(self._channel, store, servers=self._roles.servers, target=migration.target)
+        recall = Recall(
+            self._channel, store, servers=self._roles.servers, target=migration.target, renew=protocol.renew
+        )
         device, bound = server_device(self._config.emulate, self._index), self._config.tables
         folder = (bound.dir or tempfile.gettempdir()) if tables and bound.memory_bytes else ""
         memory = native.RowMemory(folder, bound.memory_bytes) if folder else None
@@ -494,6 +506,9 @@ class ServerLoop:
                 rank=self._channel.rank,
                 op="move",
             )
+        if kind is ParcelKind.STATE:
+            parts.recall.take(parcel)
+            return
         if is_about_rows(kind):
             parts.rows.take(parcel)
             self._channel.timeline.add("apply", began_s, what="rows of tables")

@@ -121,6 +121,8 @@ class Saving:
         for rank in self._workers:
             self._channel.send(rank, held)
         if any(each.skips for each in came.values()):
+            for key in self._store.keys:
+                self._store.take_residuals(key)
             return self._told(message.place)
         self._saves = False
         try:
@@ -170,7 +172,8 @@ class Saving:
         self._rows.go_on()
         found, self._read = self._read, {}
         for key, shard in found.items():
-            self._store.go_on(key, shard.values, shard.memory, owed=shard.owed, version=self._protocol.renew(key))
+            owed = {"owed": shard.owed, **shard.residuals}
+            self._store.go_on(key, shard.values, shard.memory, owed=owed, version=self._protocol.renew(key))
         return ""
 
     def _told(self, place: str, facts: FileFacts | None = None, *, problem: str = "") -> Written:

@@ -11,6 +11,7 @@ import math
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from types import MappingProxyType
 
 import numpy as np
 
@@ -132,7 +133,8 @@ class ShardStore:
         self._device = device
         self._pace = Pace()
         self._states: dict[int, _Held] = {}
-        self._owed: dict[int, Array] = {}
+        self._owed: dict[int, dict[str, Array]] = {}
+        self._deposited: dict[int, dict[str, Array]] = {}
         self._newest = -1
         self._left: list[tuple[Bytes, list[Ticket]]] = []
         """Memory that shards left, and the answers that read it, or did."""
@@ -327,18 +329,36 @@ class ShardStore:
         self.before_change(key)
         self._states[key].rule.restore(arrays)
 
-    def go_on(self, key: int, values: Array, memory: Mapping[str, Array], *, owed: Array, version: int) -> None:
-        """Let a shard go on from another state; ``owed`` is for who asks what it remembers."""
+    def go_on(
+        self,
+        key: int,
+        values: Array,
+        memory: Mapping[str, Array],
+        *,
+        owed: Mapping[str, Array] = MappingProxyType({}),
+        version: int,
+    ) -> None:
+        """Let a shard go on from another state; ``owed`` are residuals of a checkpoint, by name, for who asks."""
+        self.before_change(key)
         state = self._states[key]
         self._leave_to_readers(state)
         state.rule.load(values)
         state.rule.restore(memory)
-        self._owed |= {key: owed} if owed.any() else {}
+        self._owed[key] = {name: residual for name, residual in owed.items() if residual.any()}
         self._note(state, version)
 
-    def owed(self, key: int) -> dict[str, Array]:
-        """Until the first update, what codecs of an earlier life of the job owe of a shard, as ``owed``."""
-        return {"owed": self._owed[key]} if key in self._owed else {}
+    def owed(self, key: int, name: str = "owed") -> dict[str, Array]:
+        """Until the first update, a residual of the checkpoint that the job resumed from; ``owed`` is their sum."""
+        return {name: self._owed[key][name]} if name in self._owed.get(key, {}) else {}
+
+    def deposit_residuals(self, key: int, residuals: Mapping[str, Array]) -> None:
+        """Keep residuals of the two-hop exchange, by name, for the next checkpoint."""
+        self.before_change(key)
+        self._deposited.setdefault(key, {}).update(residuals)
+
+    def take_residuals(self, key: int) -> dict[str, Array]:
+        """Those that were deposited; they are kept no longer."""
+        return self._deposited.pop(key, {})
 
     # --- moving ------------------------------------------------------------------------------------
 

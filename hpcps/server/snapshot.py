@@ -74,4 +74,4 @@ class Snapshot:
         if key in self._missing:
             self._missing.remove(key)
             state = self._store.shard(key), self._store.values(key), self._store.memory(key)
-            self._copies[key] = lay_out(*state, spare=self._copies[key])
+            self._copies[key] = lay_out(*state, spare=self._copies[key]) | self._store.take_residuals(key)

@@ -7,13 +7,14 @@ A server's file holds of each shard, below ``shards/<key>/``:
     marks/<word>      by piece, whether it does
     counts/<word>     by piece, what it remembers in one number, for example step; nan: nothing
     other/<piece>/..  what has another shape than the tensor
-    owed              where codecs owe something
+    owed              the residual of pushes to the servers' optimizer, where there is one
+    residual/<name>   those of the two-hop exchange: of a worker's pushes by its number, and of the replies
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, TypeAlias
 
@@ -37,12 +38,14 @@ class SavedShard:
     Args:
         values: its parameters.
         memory: what the optimizer remembers, by ``<piece>/<word>``.
-        owed: what codecs owe of it.
+        owed: the sum of all its residuals.
+        residuals: those of the two-hop exchange, by ``residual/<name>``.
     """
 
     values: Array
     memory: dict[str, Array]
     owed: Array
+    residuals: dict[str, Array] = field(default_factory=dict)
 
 
 class Saved:
@@ -141,7 +144,10 @@ class Saved:
             if word == "values":
                 found.values[into] = array[since]
             elif word == "owed":
-                found.owed[into] = array[since]
+                found.owed[into] += array[since]
+            elif kind == "residual":
+                found.owed[into] += array[since]
+                found.residuals.setdefault(word, np.zeros_like(found.owed))[into] = array[since]
             elif kind == "memory" and self._of(old)[f"marks/{name}"][old_index]:
                 whole = found.memory.setdefault(f"{index}/{name}", np.zeros(piece.numel, array.dtype))
                 whole[into.start - piece.offset : into.stop - piece.offset] = array[since]

@@ -18,7 +18,7 @@ from hpcps.errors import DataError
 from hpcps.torch.flat import FlatTensors
 from hpcps.worker.client import Array, Ticket, WorkerClient
 
-__all__ = ["Decisions"]
+__all__ = ["Decisions", "OwnedDecisions"]
 
 
 class _Wish(enum.IntEnum):
@@ -31,52 +31,30 @@ class _Wish(enum.IntEnum):
 
 
 class Decisions:
-    """Decisions of one member, and the parts of the gradient that it pushes.
+    """Whether a step counts, for the members that had no part in it.
 
     Args:
-        flat: the model's flat space.
-        shards: the flat gradients of every shard, by key.
         client: this worker's end.
     """
 
-    def __init__(self, flat: FlatTensors, shards: Sequence[Array], client: WorkerClient) -> None:
-        self._flat = flat
-        self._shards = shards
+    def __init__(self, client: WorkerClient) -> None:
         self._client = client
-        self._sums: dict[int, Ticket] = {}
-        """By shard: sums that nobody waited for yet."""
-        self._divisors: Sequence[float] = ()
-        self._num_computing = 0
+        self._num_params = self._num_computing = 0
         self._computes = False
         self.is_open = False
         """Members without samples wait for what the others decide."""
 
-    def begin(self, sums: dict[int, Ticket], *, divisors: Sequence[float], num_computing: int, computes: bool) -> None:
-        """A backward is over.
-
-        Args:
-            sums: by shard, those under way.
-            divisors: of the sums, by shard, where they are not means yet.
-            num_computing: members that had samples.
-            computes: this one had.
-        """
-        self._sums, self._divisors, self._num_computing = dict(sums), divisors, num_computing
-        self._computes, self.is_open = computes, num_computing < len(self._client.group.workers)
-
-    def wait(self, key: int) -> None:
-        """Wait for the sum of a shard that this member pushes."""
-        ticket = self._sums.pop(key, None)
-        if ticket is not None:
-            self._client.mail.wait("the gradients of the group", tickets=(ticket,))
-            if self._divisors[key] != 1.0:
-                self._shards[key][:] /= self._divisors[key]
+    def begin(self, *, num_computing: int, computes: bool) -> None:
+        """A gradient is summed; so many members had samples, and this one had or not."""
+        self._num_computing, self._computes = num_computing, computes
+        self.is_open = num_computing < len(self._client.group.workers)
 
     def clip(self, max_norm: float) -> torch.Tensor:
-        """Scale the gradient so that its norm is at most this; returns the norm before. Collective."""
+        """Scale an owned gradient so that its norm is at most this; returns the norm before. Collective."""
         return torch.tensor(self._decide(_Wish.CLIP if self._computes else None, max_norm)[1])
 
     def unscale(self, indices: Sequence[int], factor: float) -> bool:
-        """Multiply the gradients of some parameters; tells whether all of them are finite. Collective."""
+        """Multiply the owned gradients of some parameters; tells whether all of them are finite. Collective."""
         return math.isfinite(self._decide(_Wish.UNSCALE, factor, indices)[1])
 
     def end(self, *, commits: bool) -> None:
@@ -98,7 +76,7 @@ class Decisions:
 
     def _decide(self, wish: _Wish | None, value: float = 0.0, indices: Sequence[int] = ()) -> tuple[_Wish, float]:
         """One decision of the group, and the norm that it saw. Collective: all members."""
-        num_params, num_wishes = len(self._flat.params), len(_Wish)
+        num_params, num_wishes = self._num_params, len(_Wish)
         words = np.zeros(num_wishes + 1 + 2 * num_params)
         if wish is not None:
             words[wish], words[num_wishes] = 1.0, value / self._num_computing
@@ -126,6 +104,44 @@ class Decisions:
             norm = 0.0
         return made, norm
 
+    def _squares(self) -> Array:
+        """Sums of squares of what this member holds, by parameter."""
+        return np.zeros(self._num_params)
+
+    def _scale(self, indices: Sequence[int], factor: float) -> None:
+        """Multiply what this member holds of some parameters."""
+
+
+class OwnedDecisions(Decisions):
+    """The same where a member may hold only the parts of the gradient that it pushes.
+
+    Args:
+        client: this worker's end.
+        flat: the model's flat space.
+        shards: the flat gradients of every shard, by key.
+    """
+
+    def __init__(self, client: WorkerClient, flat: FlatTensors, shards: Sequence[Array]) -> None:
+        super().__init__(client)
+        self._flat = flat
+        self._shards = shards
+        self._num_params = len(flat.params)
+        self._sums: dict[int, Ticket] = {}
+        """By shard: sums that nobody waited for yet."""
+        self._divisors: Sequence[float] = ()
+
+    def expect(self, sums: dict[int, Ticket], divisors: Sequence[float]) -> None:
+        """Sums are under way, by shard, which these numbers turn into means."""
+        self._sums, self._divisors = dict(sums), divisors
+
+    def wait(self, key: int) -> None:
+        """Wait for the sum of a shard that this member pushes."""
+        ticket = self._sums.pop(key, None)
+        if ticket is not None:
+            self._client.mail.wait("the gradients of the group", tickets=(ticket,))
+            if self._divisors[key] != 1.0:
+                self._shards[key][:] /= self._divisors[key]
+
     def _parts(self, index: int) -> Iterator[Array]:
         """What this member holds of a parameter's gradient."""
         for key in self._flat.keys_of[index]:
@@ -136,7 +152,6 @@ class Decisions:
                         yield self._shards[key][piece.offset : piece.offset + piece.numel]
 
     def _squares(self) -> Array:
-        """Sums of squares of what this member holds, by parameter."""
         sums = [sum(map(_square, self._parts(index))) for index in range(len(self._flat.params))]
         return np.array(sums, np.float64)
 

@@ -11,6 +11,8 @@ from typing import Any
 import torch
 from threadpoolctl import threadpool_limits  # type: ignore[import-untyped]
 
+from hpcps.worker.observe import released_memory
+
 __all__ = [
     "DeviceClock",
     "accelerator",
@@ -20,8 +22,13 @@ __all__ = [
     "memory_meter",
     "on_host",
     "pin",
+    "spare_memory",
     "use_threads",
 ]
+
+
+_last_peaks: dict[torch.device, int] = {}
+"""What `memory_meter` last read, before it reset torch's own count."""
 
 
 def accelerator(device: torch.device | None = None) -> Any:
@@ -116,13 +123,33 @@ def memory_meter(name: str) -> Callable[[], tuple[int, int] | None]:
     def measure() -> tuple[int, int] | None:
         if not hasattr(module, "mem_get_info"):
             return None
-        peak_bytes = module.max_memory_allocated(device)
+        peak_bytes = _last_peaks[device] = module.max_memory_allocated(device)
         free_bytes, _ = module.mem_get_info(device)
         total_bytes = free_bytes + module.memory_reserved(device)
         module.reset_peak_memory_stats(device)
         return peak_bytes, total_bytes
 
     return measure
+
+
+def spare_memory(device: torch.device, of_host: Callable[[], int], *, at_peak: bool) -> int | None:
+    """Bytes that this process can still take of a device, now or when it has used the most lately; None: unknown.
+
+    Args:
+        device: which.
+        of_host: tells what this process may still take of the host's memory, 0: unknown.
+        at_peak: at the peak.
+    """
+    if device.type == "cpu":
+        free_bytes = of_host()
+        return free_bytes - (released_memory() if at_peak else 0) if free_bytes else None
+    module = accelerator(device)
+    if not hasattr(module, "mem_get_info"):
+        return None
+    used_bytes = module.memory_stats(device).get("allocated_bytes.all.current", 0)
+    if at_peak:
+        used_bytes = max(module.max_memory_allocated(device), _last_peaks.get(device, 0))
+    return int(module.mem_get_info(device)[0] + module.memory_reserved(device) - used_bytes)
 
 
 def memory_failures(name: str) -> Callable[[], int]:

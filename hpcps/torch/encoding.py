@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -101,6 +101,14 @@ class DeviceEncoder:
                 self._slot(key, crosses.numel()).copy_(crosses, non_blocking=True)
         self._stream.synchronize()
         return {key: self._read(key, task, made[key]) for key, task in tasks.items()}
+
+    def start(self, tasks: Mapping[int, Task]) -> dict[int, Callable[[], tuple[Any, int]]]:
+        """Queue the same on the current stream and wait for nothing; once that is through, each function tells."""
+        with self._module.device(self._device):
+            made = {key: self._begin(task) for key, task in tasks.items()}
+        for key, each in made.items():
+            self._slot(key, each.numel()).copy_(each, non_blocking=True)
+        return {key: partial(self._read, key, task, made[key]) for key, task in tasks.items()}
 
     def _begin(self, task: Task) -> torch.Tensor:
         """Head and room for the largest payload, which the device fills."""

@@ -56,10 +56,13 @@ def join_states(
     ]
     moments = join_memories(memories, tensors, dict(enumerate(shapes)))
     optimizers: States = []
-    first = 0
+    first, rests = 0, found.get("on_workers", {}).get("optimizers")
     for numbers, groups in zip(found["numbers"], found["groups"], strict=True):
         state = {number: moments[tensor] for tensor, number in enumerate(numbers, first) if tensor in moments}
-        optimizers.append({"state": state, "param_groups": groups})
+        rest = rests[len(optimizers)] if rests else {}
+        for number, more in rest.pop("state", {}).items():
+            state[number] = state[number] | more if number in state else more
+        optimizers.append({"state": state, "param_groups": groups, **rest})
         first += len(numbers)
     return models, optimizers
 

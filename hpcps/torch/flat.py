@@ -20,7 +20,7 @@ from hpcps.torch.arrays import as_array
 from hpcps.torch.bridge import Bridge, read_together
 from hpcps.worker.client import Array, Bytes
 
-__all__ = ["FlatTensors", "describe_parameters"]
+__all__ = ["FlatTensors", "describe_parameters", "describe_tensor", "shaped", "wire_dtype"]
 
 _WIRE = {
     torch.float16: torch.float32,
@@ -31,6 +31,33 @@ _WIRE = {
     torch.complex128: torch.float64,
 }
 _NAMES = {torch.float32: "float32", torch.float64: "float64"}
+
+
+def wire_dtype(dtype: torch.dtype) -> torch.dtype:
+    """In which real dtype gradients of a dtype are summed."""
+    return _WIRE[dtype]
+
+
+def describe_tensor(param: torch.Tensor, name: str, *, param_group: int = 0, whole: bool = False) -> TensorSpec:
+    """A trainable parameter as other ranks know it.
+
+    Raises:
+        DataError: it has no shape yet, or a dtype that cannot be trained.
+    """
+    if torch.nn.parameter.is_lazy(param):
+        raise DataError(
+            f"cannot train parameter {name!r}: it is of a lazy module and has no shape yet; call the model on one batch"
+            " before DistributedOptimizer is made"
+        )
+    wire = _WIRE.get(param.dtype)
+    if wire is None:
+        raise DataError(
+            f"cannot train parameter {name!r}: its dtype is {param.dtype}, need one of"
+            f" {', '.join(str(dtype) for dtype in _WIRE)}; convert it or freeze it"
+        )
+    numel = param.numel() * (2 if param.is_complex() else 1)
+    shape = tuple(param.shape) or (1,) if whole else ()
+    return TensorSpec(name=name, numel=numel, dtype=_NAMES[wire], param_group=param_group, shape=shape)
 
 
 def describe_parameters(
@@ -53,16 +80,8 @@ def describe_parameters(
             if not param.requires_grad:
                 continue
             name = names.get(id(param), f"param_groups[{group_index}][{len(params)}]")
-            wire = _WIRE.get(param.dtype)
-            if wire is None:
-                raise DataError(
-                    f"cannot train parameter {name!r}: its dtype is {param.dtype}, need one of"
-                    f" {', '.join(str(dtype) for dtype in _WIRE)}; convert it or freeze it"
-                )
-            numel = param.numel() * (2 if param.is_complex() else 1)
+            specs.append(describe_tensor(param, name, param_group=group_index, whole=whole))
             params.append(param)
-            shape = tuple(param.shape) or (1,) if whole else ()
-            specs.append(TensorSpec(name=name, numel=numel, dtype=_NAMES[wire], param_group=group_index, shape=shape))
     return params, tuple(specs)
 
 
@@ -116,8 +135,8 @@ class FlatTensors:
             space = spec.space
             begin, end = begins[space], begins[space] + spec.numel
             begins[space] = end
-            self.value_views.append(_shaped(near_values, spec, begin, end, param))
-            self.grad_views.append(_shaped(near_grads, spec, begin, end, param))
+            self.value_views.append(shaped(near_values.get(space), begin, end, param))
+            self.grad_views.append(shaped(near_grads.get(space), begin, end, param))
             _adopt(param, self.value_views[-1])
         for bridge in self._bridges.values():
             bridge.fetch_values()
@@ -261,11 +280,6 @@ class FlatTensors:
                 edited.add(space)
         return edited
 
-    def grad_is_view(self, index: int) -> bool:
-        """True if the parameter's gradient may be a range of the flat gradients."""
-        param, view = self.params[index], self.grad_views[index]
-        return param.dtype == view.dtype and param.device == view.device
-
     def is_pushed(self, index: int, gradient: torch.Tensor) -> bool:
         """True if a push reads a parameter's gradient where it lies."""
         return self._spaces[index] not in self._bridges and gradient is self.grad_views[index]
@@ -301,14 +315,12 @@ def _adopt(param: torch.nn.Parameter, view: torch.Tensor) -> None:
             param.data = view
 
 
-def _shaped(
-    flats: Mapping[Space, torch.Tensor], spec: TensorSpec, begin: int, end: int, param: torch.nn.Parameter
-) -> torch.Tensor:
-    """A range of the flat space in the shape of a parameter; a complex one as pairs."""
-    if spec.numel == 0:
+def shaped(flat: torch.Tensor | None, begin: int, end: int, param: torch.nn.Parameter) -> torch.Tensor:
+    """A range of a flat tensor in the shape of a parameter, a complex one as pairs; an empty range needs no tensor."""
+    if flat is None or begin == end:
         return torch.empty_like(param, dtype=_WIRE[param.dtype] if not param.is_complex() else param.dtype)
     # a storage of its own, so that who saves a part of a model saves no more
-    flat = dlpack.from_dlpack(dlpack.to_dlpack(flats[spec.space][begin:end]))  # type: ignore[attr-defined]
+    own: torch.Tensor = dlpack.from_dlpack(dlpack.to_dlpack(flat[begin:end]))  # type: ignore[attr-defined]
     if param.is_complex():
-        return torch.view_as_complex(flat.view(*param.shape, 2))
-    return flat.view(param.shape)
+        return torch.view_as_complex(own.view(*param.shape, 2))
+    return own.view(param.shape)

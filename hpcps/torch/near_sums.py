@@ -1,7 +1,7 @@
 """Members of a group that have a GPU each on one host sum their gradients there, by NCCL: none crosses for it.
 
     all workers    say where they train, once
-    a new group    of one host, with as many GPUs of one kind: tries NCCL by a sum that all members check
+    a new group    or its part on one host, with as many GPUs of one kind: tries NCCL by a sum that all members check
     each shard     is summed on a stream of its own, beside the backward
 
 Whatever is in the way, the hosts sum, on all members alike.
@@ -32,6 +32,7 @@ logger = logging.getLogger(__name__)
 
 _TRY_S = 60.0
 """A member that fails may leave the others waiting in NCCL; to load it takes some seconds."""
+_MOST_TRIAL_ELEMS = 1 << 23
 _LOOK_S = 1e-4
 """Between the first looks at the device: to wait in CUDA would take a core, and not hear of a rank that is lost."""
 
@@ -53,13 +54,13 @@ class NearSums:
         self._generation = -1
         """Of the grouping that it has chosen for."""
         self._members: tuple[int, ...] = ()
-        """Of that group."""
+        """Of that group, or of this worker's part of it."""
         self._problem = ""
         """Why this worker has no NCCL."""
         devices = {each.device if each is not None else torch.device("cpu") for each in gradients}
         self._device = devices.pop() if len(devices) == 1 else torch.device("cpu")
         self._module: Any = accelerator(self._device) if self._device.type != "cpu" else None
-        self._stream: Any = self._module.Stream(device=self._device) if self._module is not None else None
+        self.stream: Any = self._module.Stream(device=self._device) if self._module is not None else None
         self._places = (
             client.gather(self._describe(), "the other workers to say where they train") if gradients else None
         )
@@ -74,24 +75,44 @@ class NearSums:
         """True once ``choose`` was called for this group."""
         return self._generation == self._client.grouping.generation
 
-    def choose(self) -> None:
-        """Before the first sum of a group: find out whether its GPUs can. Collective over the group."""
+    @property
+    def num_members(self) -> int:
+        """Workers whose GPUs sum with this one's, itself included; 0: none do."""
+        return len(self._members) if self.is_used else 0
+
+    def choose(self, nodes: Sequence[tuple[int, ...]] = ()) -> None:
+        """Before the first sum of a group: find out whether its GPUs can. Collective over the group.
+
+        Args:
+            nodes: parts of the group, each of which may sum by itself where the whole cannot.
+        """
         if self.has_chosen:
             return
         self._generation = self._client.grouping.generation
-        members = self._client.group.workers
-        if self.is_used and members == self._members:
+        group = self._client.group.workers
+        if self.is_used and group == self._members:
             return
         self.close()
-        self._members = members
-        if self._places is None or len(members) == 1:
+        if self._places is None or len(group) == 1:
             return
-        places = self._places[[self._client.roles.workers.index(rank) for rank in members]]
-        why_not = self._problem or _obstacle(places) or self._join()
+        teams = {team: self._obstacle(team) for team in (group, *nodes)}
+        if not teams[group] or not nodes:
+            teams = {group: teams[group]}
+        elif group not in nodes:
+            del teams[group]
+        self._members = next(team for team in teams if self._client.rank in team)
+        why_not = self._problem or teams[self._members]
+        if not all(teams.values()):
+            why_not = self._join(why_not)
         if not why_not:
-            logger.info("%d GPUs of this host sum gradients by NCCL", len(members))
+            logger.info("%d GPUs of this host sum gradients by NCCL", len(self._members))
         elif self._module is not None:
             logger.info("the host sums gradients: %s", why_not)
+
+    def sum_(self, gradient: torch.Tensor) -> None:
+        """Queue a sum on ``stream``, behind all that the current stream has to do; the same order on all members."""
+        assert self._communicator is not None  # `choose` saw to it
+        self._sum(self._communicator, gradient)
 
     def begin(self, key: int) -> Ticket:
         """Sum a shard, whose gradient is whole; all members begin their sums in the same order.
@@ -99,8 +120,8 @@ class NearSums:
         Returns: a ticket that is done, for the host has no part in it; ``wait`` waits for all sums.
         """
         gradient = self.gradients[key]
-        assert gradient is not None and self._communicator is not None  # `choose` saw to it
-        self._sum(self._communicator, gradient)
+        assert gradient is not None  # `choose` saw to it
+        self.sum_(gradient)
         ticket = Ticket()
         ticket.done = True
         return ticket
@@ -115,7 +136,7 @@ class NearSums:
         began_s = time.monotonic()
         channel.waits_for = "NCCL to sum gradients"
         waited_s = 0.0
-        while self.is_used and not self._client.mail.wait_a_little(_LOOK_S + waited_s / 100, self._stream.query):
+        while self.is_used and not self._client.mail.wait_a_little(_LOOK_S + waited_s / 100, self.stream.query):
             waited_s = time.monotonic() - began_s
             if waited_s > limit_s:
                 raise DeadlineError(
@@ -142,18 +163,27 @@ class NearSums:
                 self._problem = str(error)
         return [0.0, 0.0, 0.0]
 
-    def _join(self) -> str:
-        """Meet the other members in NCCL. Returns: why it does not work; empty: it does, on all of them."""
-        problems = ["NCCL does not work on all members"]
+    def _obstacle(self, team: Sequence[int]) -> str:
+        assert self._places is not None  # `choose` saw to it
+        reason = _obstacle(self._places[[self._client.roles.workers.index(rank) for rank in team]])
+        return reason or ("it has one worker of the group" if len(team) == 1 else "")
+
+    def _join(self, obstacle: str) -> str:
+        """Meet the other members in NCCL. Returns: why it does not work; empty: it does, on all of them.
+
+        All of the group come here; who knows of an obstacle only lets the others talk.
+        """
+        problems = [obstacle or "NCCL does not work on all members"]
+        places = [self._client.group.workers.index(rank) for rank in self._members]
         name = bytes(NAME_BYTES)
-        if self._client.rank == self._client.group.workers[0]:
+        if self._client.rank == self._members[0] and not obstacle:
             try:
                 name = new_name()
             except Exception as error:
                 problems.append(str(error))
-        name = bytes(self._gather([*name])[0].astype(np.uint8))
+        name = bytes(self._gather([*name])[places[0]].astype(np.uint8))
         found = self._try(name, problems) if any(name) else None
-        if self._gather([found is not None]).all():
+        if self._gather([found is not None])[places].all():
             self._communicator = found
             return ""
         if found is not None:
@@ -162,9 +192,10 @@ class NearSums:
 
     def _try(self, name: bytes, problems: list[str]) -> Communicator | None:
         """A communicator that has given the right sum; in a thread, for NCCL may wait for ever."""
-        members = self._client.group.workers
+        members = self._members
         size, index = len(members), members.index(self._client.rank)
         most = max(each.numel() for each in self.gradients if each is not None)  # NCCL has other ways for small sums
+        most = min(most, _MOST_TRIAL_ELEMS)
         made: list[Communicator] = []
         is_right = threading.Event()
 
@@ -175,7 +206,7 @@ class NearSums:
                     made.append(Communicator(name, size=size, index=index))
                     trial = torch.full((most,), 2.0**index, dtype=torch.float32, device=self._device)
                     self._sum(made[0], trial)
-                    self._stream.synchronize()
+                    self.stream.synchronize()
                     if bool((trial == 2**size - 1).all()):
                         is_right.set()
             except Exception as error:
@@ -191,8 +222,8 @@ class NearSums:
         return None
 
     def _sum(self, communicator: Communicator, gradient: torch.Tensor) -> None:
-        self._stream.wait_stream(self._module.current_stream(self._device))
-        communicator.all_reduce_(as_array(gradient), self._stream.cuda_stream)
+        self.stream.wait_stream(self._module.current_stream(self._device))
+        communicator.all_reduce_(as_array(gradient), self.stream.cuda_stream)
 
     def _gather(self, row: Sequence[float]) -> Array:
         return self._client.gather(row, "the group to choose who sums gradients", everyone=False)

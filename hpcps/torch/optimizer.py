@@ -1,4 +1,4 @@
-"""``DistributedOptimizer``: an ordinary optimizer whose update runs on the servers.
+"""``DistributedOptimizer``: an ordinary optimizer that steps with the gradient of all workers.
 
 What a script sees of ``steps.py``.
 """
@@ -7,31 +7,36 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Literal, cast
 
 import torch
 
 from hpcps.errors import ConfigError, DataError
+from hpcps.torch.autograd import uncompiled
 from hpcps.torch.flat import describe_parameters
 from hpcps.torch.server_optim import describe_optimizer, needs_whole, num_moments
 from hpcps.torch.sharding import Sharding, choose_servers, spread
 from hpcps.torch.steps import Steps, TrainedModel
 from hpcps.torch.table_specs import refuse_memories, take_weights
+from hpcps.update.stored import stored_spec
 from hpcps.worker.job import Job
 
 __all__ = ["DistributedOptimizer"]
 
 
 class DistributedOptimizer(torch.optim.Optimizer):
-    """Wraps an optimizer of torch.optim. Collective over all ranks when made: same model on every worker.
+    """Wraps an optimizer. Collective over all ranks when made: same model on every worker.
 
-    Schedulers may be attached to it or to the wrapped optimizer: both share the parameter groups, whose numbers
-    travel with every push. A job may have several, all made before the first gradient: one for each model of a GAN, or
-    for the parts of one model.
+    While the workers are one group, each steps the wrapped optimizer itself. With several groups, embedding tables,
+    owned gradients or ``optimizer_on=servers`` the servers run it; the log says which, and why.
+
+    Schedulers may be attached to it or to the wrapped optimizer: both share the parameter groups. A job may have
+    several, all made before the first gradient: one for each model of a GAN, or for the parts of one model.
 
     Args:
-        optimizer: of torch.optim, but for LBFGS, or a class made from one. The servers go on from its
-            state, the first worker's, and hold it from then on: here it is empty.
+        optimizer: any; servers can run those of torch.optim but LBFGS, and classes made from one. Training goes on
+            from the first worker's state. While servers hold that, it is empty here.
         model: the model; its parameters and buffers start as the first worker's.
         job: the job.
         max_grad_norm: clip the global norm of the group's mean gradient to this before the push; None: do not.
@@ -74,17 +79,17 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if loss not in ("mean", "sum"):
             raise ConfigError(f"cannot take a loss that is a {loss!r}; need 'mean' or 'sum'")
         take_weights(model, optimizer)
-        self.defaults = optimizer.defaults
-        self.state = optimizer.state
-        self.param_groups = optimizer.param_groups
         self._wrapped = optimizer
-        self._optimizer_step_pre_hooks = optimizer._optimizer_step_pre_hooks
-        self._optimizer_step_post_hooks = optimizer._optimizer_step_post_hooks
         self._course = job.course
         self._max_grad_norm = max_grad_norm
         names = {id(param): name for name, param in reversed(list(model.named_parameters(remove_duplicate=False)))}
-        rule = describe_optimizer(optimizer)
-        trained = [name for name, param in model.named_parameters() if param.requires_grad]
+        refusal = None
+        try:
+            rule = describe_optimizer(optimizer)
+        except ConfigError as error:
+            kind = f"{type(optimizer).__module__}:{type(optimizer).__qualname__}"
+            rule, refusal = stored_spec(kind, len(self.param_groups)), error
+        trained = [name for name, _ in model.named_parameters()]
         whole, roles = needs_whole(optimizer), job.course.roles
         params, specs = describe_parameters(self.param_groups, names, whole=whole)
         specs = job.course.client.with_rules(specs, trained)
@@ -94,22 +99,29 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 specs = spread(specs, servers=job.course.config.routing.servers or range(len(roles.servers)))
         self._model = TrainedModel(
             module=model,
-            param_groups=self.param_groups,
+            optimizer=optimizer,
             params=params,
             specs=specs,
             rule=rule,
+            refusal=refusal,
             num_moments=num_moments(optimizer),
             owned=gradients == "owned",
             adds=loss == "sum",
         )
-        models, states = [self._model], [optimizer.state_dict()["state"]]
-        if isinstance(others, Steps):  # the servers begin anew with all models
-            known = [others.memories(each) if job.is_first else {} for each in others.models]
-            models, states = [*others.models, *models], [*known, *states]
-        job.course.stepper = Steps(job.course, models, states)
-        optimizer.state.clear()
+        models = [self._model]
+        if isinstance(others, Steps):  # all models begin anew together
+            for each in others.models if job.is_first and others.site.on_servers else ():
+                each.load_state(others.state_dict(each)["state"], exact=True)
+            models = [*others.models, *models]
+        job.course.stepper = Steps(job.course, models)
         if others is not None:
             others.close()
+
+    def __getattr__(self, name: str) -> Any:
+        """All else is the wrapped optimizer's: its state, its groups, its hooks, and methods of its own."""
+        if name == "_wrapped" or name.startswith("__"):
+            raise AttributeError(name)
+        return getattr(self._wrapped, name)
 
     @property
     def _steps(self) -> Steps:
@@ -119,7 +131,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     @property
     def _step_supports_amp_scaling(self) -> bool:
         """A ``GradScaler`` asks before each step."""
-        if self._steps.gradients.has_rows:
+        if self._steps.gradients.rows.is_used:
             raise ConfigError(
                 "cannot train embedding tables by a GradScaler, which sees no gradients of rows; use job.autocast() and"
                 " job.backward(loss)"
@@ -131,12 +143,13 @@ class DistributedOptimizer(torch.optim.Optimizer):
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
         """Accumulate only: a backward inside adds to the gradients and starts no exchange."""
-        gradients = self._steps.gradients
-        before, gradients.sync_enabled = gradients.sync_enabled, False
+        state = self._steps.gradients.state
+        before = state.syncs
+        state.set_syncs(False)
         try:
             yield
         finally:
-            gradients.sync_enabled = before
+            state.set_syncs(before)
 
     def set_batch_weight(self, weight: float) -> None:
         """Weigh this step's gradient by something else than samples, for example valid tokens.
@@ -149,47 +162,60 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """
         if not 0 <= weight < float("inf"):
             raise DataError(f"cannot weigh a batch by {weight}; need a finite number of 0 or more")
-        if self._steps.gradients.adds:
+        if self._model.adds:
             raise DataError("cannot weigh a batch whose loss is a sum: it weighs itself; leave set_batch_weight out")
-        self._steps.gradients.custom_weight = float(weight)
+        self._steps.gradients.state.set_weight(float(weight))
 
+    @uncompiled
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Forget gradients that were not pushed; owned ones have no elements to set to zero, and become None."""
-        set_to_none = set_to_none or self._model.owned or self._steps.gradients.has_rows
-        for param in self._model.params:
+        """Forget gradients that made no step; owned ones have no elements to set to zero, and become None."""
+        set_to_none = set_to_none or self._model.owned or self._steps.gradients.rows.is_used
+        for param in self._model.all_params:
             if set_to_none:
                 param.grad = None
             elif param.grad is not None:
                 param.grad.zero_()
         self._steps.forget(self._model)
 
+    @uncompiled
     def clip_grad_norm_(self, max_norm: float) -> torch.Tensor:
         """Clip the global norm of the group's mean gradient; between backward and step. Returns the norm before."""
         return self._steps.clip(self._model, max_norm)
 
-    @torch.optim.Optimizer.profile_hook_step
+    @uncompiled
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Push the group's gradient, wait as the mode says, and take newer parameters."""
+        """Step with the group's gradient; where servers do, wait as the mode says and take newer parameters."""
+        steps, model = self._steps, self._model
+        if steps.site.on_servers:
+            return self._step_on_servers() if closure is None else self._step_on_servers(closure)
+        if closure is None or model.refusal is None:
+            return self._step(closure)
+        # an optimizer that is not known to call its closure once, first of all
+        loss = self._wrapped.step(partial(steps.evaluate, model, closure, max_grad_norm=self._max_grad_norm))
+        steps.step(model, lambda: None, max_grad_norm=None)
+        return loss
+
+    step.hooked = True  # type: ignore[attr-defined]  # step hooks run once: here, or in the wrapped optimizer's step
+
+    def _step(self, closure: Callable[[], Any] | None = None) -> Any:
         loss = None
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
-        self._steps.step(self._model, max_grad_norm=self._max_grad_norm)
+        self._steps.step(self._model, self._wrapped.step, max_grad_norm=self._max_grad_norm)
         return loss
 
-    step.hooked = True  # type: ignore[attr-defined]  # torch need not do it again
+    _step_on_servers = torch.optim.Optimizer.profile_hook_step(_step)
 
     def state_dict(self) -> dict[str, Any]:
-        """As torch's, moments included: they come from the servers, as they are after this worker's last step.
+        """As torch's, also where servers hold the state: as it is after this worker's last step.
 
         Any worker may call it by itself, such as the first one to save it. Plain PyTorch loads it.
         """
-        self._steps.warn_of_tables(self._model)
-        groups = self._wrapped.state_dict()["param_groups"]
-        return {"state": self._steps.memories(self._model), "param_groups": groups}
+        return self._steps.state_dict(self._model)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Go on from what this optimizer, or one of plain PyTorch, remembered. Collective over the workers.
+        """Resume from the state of this optimizer, or of one of plain PyTorch. Collective over the workers.
 
         Raises:
             ConfigError: it is of another model, or of an optimizer with other settings; nothing was changed.
@@ -204,11 +230,15 @@ class DistributedOptimizer(torch.optim.Optimizer):
         fixed = {name for flags in self._model.rule.flags for name, _ in flags} - {"foreach", "fused"}
         for index, (group, new) in enumerate(zip(self.param_groups, groups, strict=True)):
             unlike = sorted(name for name in fixed & new.keys() if group[name] != new[name])
-            if unlike:
+            if unlike and self._steps.site.needs_servers:
                 raise ConfigError(
                     f"cannot load an optimizer's state: parameter group {index} has {unlike[0]}={new[unlike[0]]}, need"
                     f" {group[unlike[0]]}; make the optimizer with the settings that it was saved with"
                 )
+        if not self._steps.site.on_servers:
+            self._model.load(state_dict)
+            self._steps.load_state(self._model, {})
+            return
         places = {
             saved: here
             for group, new in zip(self._model.numbered_groups, groups, strict=True)
@@ -216,16 +246,17 @@ class DistributedOptimizer(torch.optim.Optimizer):
         }
         params = [param for group in self.param_groups for param in group["params"]]
         refuse_memories(self._model.module, {params[places[saved]]: kept for saved, kept in state.items()})
-        self._steps.remember(self._model, {places[saved]: kept for saved, kept in state.items()})
+        self._steps.load_state(self._model, {places[saved]: kept for saved, kept in state.items()})
         for group, new in zip(self.param_groups, groups, strict=True):
             group.update({name: value for name, value in new.items() if name != "params"})
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Refused: the servers' plan is made once."""
-        raise ConfigError(
-            "cannot add a parameter group to DistributedOptimizer: the servers hold the tensors that it was made with;"
-            " give all parameter groups to the wrapped optimizer first"
-        )
+        """As torch's; the parameters begin as the first worker's. Collective over the workers.
+
+        Raises:
+            ConfigError: the servers run the optimizer, or may: their plan is made once.
+        """
+        self._steps.add_group(self._model, param_group)
 
     def __repr__(self) -> str:
         return f"DistributedOptimizer({self._wrapped!r})"

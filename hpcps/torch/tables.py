@@ -70,9 +70,8 @@ class Tables:
         self._ferries: dict[torch.device, Ferry] = {}
         self._expected: list[_Expected] = []
         """What the next batches will look up, the next one first."""
-        gradients.has_rows = any(table.is_trained for table in tables)
-        if gradients.has_rows:
-            gradients.beside_sums = rows.tell_wanted
+        if any(table.is_trained for table in tables):
+            gradients.rows.use(rows.tell_wanted)
         for number, table in enumerate(tables):
             table.module.join(self, number, name=table.spec.name)
 
@@ -137,7 +136,7 @@ class Tables:
         self._rows.meet()
         if self._course.worker_index == 0:
             self._write(table, matrix)
-            if not self._gradients.num_uses:  # with another optimizer the servers would begin anew
+            if not self._gradients.state.num_uses:  # with another optimizer the servers would begin anew
                 module.begin_with(matrix)
         self._rows.meet()
         self._rows.forget()

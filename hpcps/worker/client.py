@@ -20,12 +20,14 @@ from hpcps.codec.encoder import Encoded, plain
 from hpcps.comm.channel import Answer, Array, Bytes, Channel, Ticket
 from hpcps.config import RunConfig
 from hpcps.errors import DataError, PlanMismatchError, ProtocolError
+from hpcps.events import ExchangeEvent, OptimizerEvent
 from hpcps.native import checksum
 from hpcps.plan import Codec, Group, Grouping, Roles, Route, Shard, TableSpec, TensorSpec, digest
 from hpcps.policy.codec_rules import codec_of_rows
 from hpcps.policy.patience import Patience
 from hpcps.protocol.control import (
     BarrierEnter,
+    Decided,
     DecodeCosts,
     Done,
     DrainTo,
@@ -79,7 +81,8 @@ class WorkerClient:
         self.config = config
         self.roles = roles
         self.rank = channel.rank
-        self._memory = memory
+        self.events = events
+        self.free_memory = memory
         self.compression = Compression(channel, config, events=events)
         self.grouping = Grouping(generation=0, groups=(Group(index=0, workers=roles.workers),))
         self._group = self.grouping.groups[0]
@@ -112,7 +115,7 @@ class WorkerClient:
         Raises:
             PlanError: a server or this worker has too little memory.
         """
-        check_memory(tensors, rank=self.rank, free_bytes=self._memory())
+        check_memory(tensors, rank=self.rank, free_bytes=self.free_memory())
         facts = {} if self.roles.embedded else self.mail.wait_facts()
         return place_shards(
             tensors,
@@ -141,6 +144,7 @@ class WorkerClient:
         rules: Sequence[RuleSpec],
         tables: Sequence[TableSpec] = (),
         min_share: int = 0,
+        on_workers: bool = False,
     ) -> None:
         """Agree on the plan with all ranks, and on the samples that the model needs at a time. Collective.
 
@@ -159,6 +163,7 @@ class WorkerClient:
             rules=rule_texts if first else [],
             tables=list(tables) if first else [],
             min_share=min_share,
+            on_workers=on_workers,
         )
         # another worker may hear from all servers first, and hand on their answers before this one does
         parts = [shard.part for shard in route.shards]
@@ -276,6 +281,15 @@ class WorkerClient:
                 rank=self.rank,
             )
 
+    def commit_step(self, number: int) -> None:
+        """This member steps with a gradient of its group, by its number.
+
+        Raises:
+            DataError: at once or when the news comes: another member dropped it.
+        """
+        self._pushed.append((self.grouping.generation, number))
+        self._check_dropped()
+
     def push(
         self,
         gradients: Sequence[Array],
@@ -296,8 +310,7 @@ class WorkerClient:
             encoded: payloads that are made already, by key; those gradients are not read either.
             wait: returns when the gradient of a shard is there; asked from the last shard on.
         """
-        self._pushed.append((self.grouping.generation, number))
-        self._check_dropped()
+        self.commit_step(number)
         self._protocol.advance(part)
         self.compression.share_frac = contribution.share_frac
         tickets = []
@@ -394,10 +407,24 @@ class WorkerClient:
         """Sum a few numbers over the group, or any over all workers, in place."""
         return self.channel.allreduce(buffer, everyone=everyone)
 
-    def broadcast(self, buffer: Array) -> None:
-        """Give all workers the first worker's buffer."""
-        ticket = self.channel.broadcast(buffer, self.roles.workers[0])
+    def broadcast(self, buffer: Array, *, source: int = 0) -> None:
+        """Give all workers the buffer of one, by its index."""
+        ticket = self.channel.broadcast(buffer, self.roles.workers[source])
         self.mail.wait("the first worker's values", tickets=(ticket,))
+
+    def broadcast_bytes(self, data: bytes, *, source: int = 0) -> bytes:
+        """The bytes of one worker, by its index; what the others give does not matter."""
+        size = np.array([len(data)], np.int64)
+        self.broadcast(size, source=source)
+        is_source = self.rank == self.roles.workers[source]
+        buffer = np.frombuffer(data, np.uint8).copy() if is_source else np.empty(int(size[0]), np.uint8)
+        self.broadcast(buffer, source=source)
+        return buffer.tobytes()
+
+    def report(self, event: OptimizerEvent | ExchangeEvent) -> None:
+        """Let the coordinator record a decision that all workers share; only the first one's call counts."""
+        if self.rank == self.roles.workers[0]:
+            self.mail.tell_coordinator(Decided(rank=self.rank, event=event))
 
     # --- groups and servers ---------------------------------------------------------------------------
 

@@ -234,15 +234,15 @@ class Compression:
         self._step += 1
 
     def volume(self) -> dict[str, int]:
-        """Bytes since the last call: put into servers' memory, read from it, and what plain payloads would have been.
+        """Bytes since the last call: sent, received, and what plain payloads would have been.
 
         A push that is still on its way counts in the step in which it leaves.
         """
-        counters = self._channel.counters
+        counters, traffic = self._channel.counters, self._channel.exchange.traffic
         total = {
-            "push_bytes": counters.pushed_bytes,
-            "pull_bytes": counters.answered_bytes,
-            "raw_bytes": self._raw_bytes,
+            "push_bytes": counters.pushed_bytes + traffic.sent_bytes,
+            "pull_bytes": counters.answered_bytes + traffic.received_bytes,
+            "raw_bytes": self._raw_bytes + traffic.raw_bytes,
         }
         fresh = {name: num_bytes - self._reported.get(name, 0) for name, num_bytes in total.items()}
         self._reported = total

@@ -202,8 +202,11 @@ class Course:
             return False
         if self.stepper is not None:
             groups = [list(group.workers) for group in self.client.grouping.groups]
-            self.stepper.leave_group(stays=order.groups == groups)
-        return self.client.adopt(order, refresh=self.stepper.join_group if self.stepper is not None else None)
+            self.stepper.leave_group(stays=order.groups == groups, num_groups=len(order.groups))
+        self.client.adopt(order, refresh=self.stepper.join_group if self.stepper is not None else None)
+        if self.stepper is not None:
+            self.stepper.enter_group()
+        return True
 
     def end_epoch(self, epoch: WorkerEpoch) -> None:
         """An epoch is over. Groups that it was to end with, and did not come to, are joined now: the others wait."""
@@ -334,12 +337,12 @@ class Course:
 
     # --- the same way for all --------------------------------------------------------------------------
 
-    def begin_step(self, num_steps: int, options: Sequence[float]) -> None:
+    def begin_step(self, num_steps: int, options: Callable[[], Sequence[float]]) -> None:
         """This worker is about to wait for its group; in the first step of an epoch the others learn where it is.
 
         Args:
             num_steps: steps that its script made.
-            options: the optimizer's numbers, the same on all workers with as many steps.
+            options: gives the optimizer's numbers, the same on all workers with as many steps.
 
         Raises:
             DataError: groups have changed since the script got the batch.
@@ -368,7 +371,7 @@ class Course:
             )
         if self._told_epoch != (order.loader, order.epoch):
             self._told_epoch = order.loader, order.epoch
-            self._tell(f"trains in epoch {order.epoch + 1} of loader {order.loader}", num_steps, options)
+            self._tell(f"trains in epoch {order.epoch + 1} of loader {order.loader}", num_steps, options())
 
     def _say_unheard(self) -> None:
         """Some settings work through a ``DistributedLoader`` alone."""

@@ -2,17 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import numpy as np
 
 from hpcps.config import CheckpointConfig
 from hpcps.errors import ConfigError
+from hpcps.plan import Shard
 from hpcps.protocol.control import AskMemory, Memory, Paused, Recover, Recovered
-from hpcps.runtime.packing import read_arrays, write_arrays
+from hpcps.runtime.deposit import RESIDUAL, VALUES, pack_deposit
+from hpcps.runtime.packing import packed_bytes, read_arrays, write_arrays
+from hpcps.units import MiB
 from hpcps.worker.client import Array, WorkerClient
 
-__all__ = ["ask_memories", "give_memories", "load", "pause", "read_arrays", "recover", "write_arrays"]
+__all__ = [
+    "RESIDUAL",
+    "VALUES",
+    "ask_memories",
+    "deposit",
+    "give_memories",
+    "load",
+    "pause",
+    "read_arrays",
+    "recall",
+    "recover",
+    "write_arrays",
+]
+
+_DEPOSIT_BYTES = 32 * MiB
+"""Of states that a worker sends before it waits for its servers."""
 
 
 def load(
@@ -89,12 +107,25 @@ def recover(client: WorkerClient, config: CheckpointConfig) -> Recovered:
     found = client.mail.wait_recovered()
     if found.refusal:
         raise ConfigError(found.refusal)
-    owing = [shard for shard in client.route.shards if client.owns(shard.key) and client.compression.may_owe(shard)]
-    if found.path and owing:
-        for shard in owing:
-            client.mail.tell_server(shard.server, AskMemory(rank=client.rank, key=shard.key))
-        for key, body in client.mail.wait_memories([shard.key for shard in owing]).items():
-            owed = read_arrays(body).get("owed")
-            if owed is not None:
-                client.compression.owe(client.route.shards[key], owed)
     return found
+
+
+def recall(client: WorkerClient, shard: Shard, wants: str = "") -> dict[str, Array]:
+    """What a shard's server holds of it; see `AskMemory`."""
+    client.mail.tell_server(shard.server, AskMemory(rank=client.rank, key=shard.key, wants=wants))
+    return read_arrays(client.mail.wait_memories([shard.key])[shard.key])
+
+
+def deposit(client: WorkerClient, states: Iterable[tuple[Shard, Mapping[str, Array]]]) -> None:
+    """Hand the state of some shards to their servers, and wait until they have it; few are under way at a time."""
+    channel, keys, num_bytes = client.channel, [], 0
+    for shard, arrays in states:
+        rank = client.roles.servers[shard.server]
+        body, then = channel.borrow(rank, packed_bytes(arrays))
+        channel.parcel(rank, pack_deposit(client.rank, shard.key, arrays, body), body, then=then)
+        keys.append(shard.key)
+        num_bytes += body.size
+        if num_bytes >= _DEPOSIT_BYTES:
+            client.mail.wait_memories(keys)
+            keys, num_bytes = [], 0
+    client.mail.wait_memories(keys)

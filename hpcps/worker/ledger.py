@@ -135,6 +135,10 @@ class Ledger:
         """
         self._observer.watch_memory(meter, num_failures)
 
+    def forget_memory(self) -> None:
+        """Batches so far were measured without the optimizer state, which is on this worker from now on."""
+        self._observer.forget_peaks()
+
     def begin_epoch(self) -> None:
         """What the script did since the last batch is not a part of the next one."""
         self.catch_up()

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from hpcps.comm.link import NO_USE, LinkUse
 from hpcps.policy.link_estimate import LinkEstimate
+from hpcps.transport.link import NO_USE, LinkUse
 
 __all__ = ["LinkWatch"]
 

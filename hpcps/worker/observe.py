@@ -12,11 +12,12 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from hpcps.comm.channel import Channel
-from hpcps.comm.link import LinkUse
 from hpcps.policy.memory import FitMemory
+from hpcps.runtime.memory import released_memory
+from hpcps.transport.link import LinkUse
 from hpcps.worker.link_watch import LinkWatch
 
-__all__ = ["Clock", "Lag", "MemoryMeter", "Observer", "Sight", "Stopwatch"]
+__all__ = ["Clock", "Lag", "MemoryMeter", "Observer", "Sight", "Stopwatch", "released_memory"]
 
 logger = logging.getLogger(__name__)
 
@@ -158,6 +159,10 @@ class Observer:
             num_failures: how often there was too little memory so far.
         """
         self._meter, self._num_failures = meter, num_failures
+
+    def forget_peaks(self) -> None:
+        """Measure the sizes of batches anew."""
+        self._peaks = {}
 
     def miss_batch(self, num_samples: int) -> None:
         """The script got no gradient of a batch; where memory was the reason, the next ones are smaller."""

@@ -33,7 +33,7 @@ class Contribution:
 
 
 class Stepper(Protocol):
-    """What the job needs of an optimizer that works on the servers."""
+    """What the job needs of its optimizers."""
 
     @property
     def num_uses(self) -> int:
@@ -60,11 +60,14 @@ class Stepper(Protocol):
     def before_barrier(self) -> None:
         """This worker is about to wait for all others: let nobody wait for what it does next."""
 
-    def leave_group(self, *, stays: bool) -> None:
-        """Groups begin anew: unless they stay, end what this one began, or raise where a step is not over."""
+    def leave_group(self, *, stays: bool, num_groups: int) -> None:
+        """So many groups begin anew: unless they stay, end what this one began, or raise where a step is not over."""
 
     def join_group(self) -> None:
         """Take the newest parameters; all pushes are answered. Collective over the workers."""
+
+    def enter_group(self) -> None:
+        """The new groups are in force. Collective over the workers."""
 
     def save(self, *, between_epochs: bool = False) -> bytes | None:
         """All that a later life of the script is to be told; None: it is in the middle of a step."""

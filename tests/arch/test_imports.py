@@ -30,7 +30,21 @@ class Rule:
 
 
 FACTS = ("cluster", "plan", "config")
-BELOW = (*FACTS, "events", "verdict", "settings", "policy", "protocol", "native", "device", "codec", "update", "comm")
+BELOW = (
+    *FACTS,
+    "events",
+    "verdict",
+    "settings",
+    "policy",
+    "protocol",
+    "native",
+    "device",
+    "codec",
+    "update",
+    "comm",
+    "transport",
+    "exchange",
+)
 RULES = {
     "errors": Rule(),
     "units": Rule(),
@@ -49,15 +63,30 @@ RULES = {
     "device": Rule(others=("cupy", "numpy")),
     "codec": Rule(ours=("plan", "native", "device"), others=("numpy",)),
     "update": Rule(ours=("plan", "native", "device"), others=("numpy",)),
-    "comm": Rule(ours=("cluster", "events.Span", "protocol.messages", "device"), others=("mpi4py", "numpy")),
+    "transport": Rule(ours=("cluster", "events.Span"), others=("mpi4py", "numpy")),
+    "exchange": Rule(ours=("plan", "policy", "native", "codec", "transport"), others=("msgspec", "numpy")),
+    "comm": Rule(ours=("cluster", "protocol.messages", "transport", "exchange"), others=("mpi4py", "numpy")),
     "storage": Rule(ours=("native", "events", *FACTS), others=("h5py", "numpy")),
     "launch": Rule(ours=FACTS),
     "runtime": Rule(ours=(*BELOW, "storage.steps"), others=("msgspec", "numpy")),
-    "worker": Rule(ours=(*BELOW, "runtime"), others=("numpy",)),
+    "worker": Rule(ours=(*BELOW, "runtime"), others=("msgspec", "numpy")),
     "server": Rule(ours=(*BELOW, "runtime", "storage", "display"), others=("msgspec", "numpy")),
     "entry": Rule(ours=(*BELOW, "runtime", "worker", "server", "launch", "display")),
     "torch": Rule(
-        ours=("root", "worker", "native", "device", "codec", "update", "storage", "plan", "config"),
+        ours=(
+            "root",
+            "worker",
+            "native",
+            "device",
+            "codec",
+            "update",
+            "storage",
+            "plan",
+            "config",
+            "events",
+            "policy.optimizer_place",
+            "exchange",
+        ),
         others=("torch", "numpy", "safetensors", "threadpoolctl"),
     ),
     "report": Rule(

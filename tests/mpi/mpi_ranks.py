@@ -20,9 +20,9 @@ from mpi4py import MPI
 from hpcps.comm.channel import Channel, Event, Ticket
 from hpcps.comm.mpi import MpiChannel
 from hpcps.comm.start import open_channel
-from hpcps.comm.world import World, open_world
 from hpcps.config import CommConfig
 from hpcps.plan import Roles
+from hpcps.transport.world import World, open_world
 
 T = TypeVar("T")
 E = TypeVar("E")

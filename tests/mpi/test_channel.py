@@ -20,14 +20,14 @@ from mpi_ranks import DEADLINE_S, Inbox, Ranks, all_done, free_world
 
 from hpcps.comm import device_memory, mpi, pieces, start
 from hpcps.comm.channel import Answer, Bytes, Channel, Control, Parcel, Push
-from hpcps.comm.device_memory import is_built_for_devices
-from hpcps.comm.letters import ENVELOPE_BYTES
 from hpcps.comm.mpi import MpiChannel
-from hpcps.comm.shared_memory import SharedMemory
 from hpcps.comm.start import find_near, open_channel
-from hpcps.comm.world import open_world
 from hpcps.config import CommConfig
 from hpcps.errors import ChannelError, DeadlineError
+from hpcps.transport.device_memory import is_built_for_devices
+from hpcps.transport.letters import ENVELOPE_BYTES
+from hpcps.transport.shared_memory import SharedMemory
+from hpcps.transport.world import open_world
 from hpcps.units import MiB
 
 MODES = pytest.mark.parametrize("mode", ["auto", "messages"])

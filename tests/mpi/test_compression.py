@@ -15,10 +15,10 @@ from mpi_ranks import Ranks
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.comm.letters import Letters
-from hpcps.comm.tags import Tag
 from hpcps.protocol.messages import Kind, PushHeader
 from hpcps.report.events import read_run
+from hpcps.transport.letters import Letters
+from hpcps.transport.tags import Tag
 
 MODES = pytest.mark.parametrize("mode", ["auto", "messages"])
 SAMPLES, FEATURES, WIDTH, BATCH, RATE = 96, 6, 200, 8, 0.5

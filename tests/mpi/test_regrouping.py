@@ -17,7 +17,7 @@ from scripted_groups import Groups, cycle, follow
 import hpcps
 import hpcps.torch as ht
 from hpcps.comm import letters
-from hpcps.comm.tags import Tag
+from hpcps.transport.tags import Tag
 
 SAMPLES, EPOCHS, SHARE, FEATURES = 600, 2, 2, 6
 

@@ -8,7 +8,7 @@ import pytest
 from mpi4py import MPI
 from mpi_ranks import Ranks
 
-from hpcps.comm.world import _wait_for_all
+from hpcps.transport.world import _wait_for_all
 
 
 @pytest.mark.mpi(min_size=2)

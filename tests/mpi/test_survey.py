@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 from mpi_ranks import Ranks, free_world
 
-from hpcps.comm.survey import HostSurvey, survey_hosts
-from hpcps.comm.world import open_world
+from hpcps.transport.survey import HostSurvey, survey_hosts
+from hpcps.transport.world import open_world
 
 
 @pytest.mark.mpi(min_size=1)

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 import pytest
 
-import hpcps.comm.bell as bell_module
-from hpcps.comm.bell import Bell, Neighbours, find_event_loops
+import hpcps.transport.bell as bell_module
+from hpcps.transport.bell import Bell, Neighbours, find_event_loops
 
 LONG_S = 30.0
 

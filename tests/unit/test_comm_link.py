@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hpcps.comm.link import LinkMeter, Throttle
+from hpcps.transport.link import LinkMeter, Throttle
 
 
 def test_a_throttle_takes_turns_and_never_saves_up() -> None:

@@ -7,7 +7,7 @@ from collections import Counter
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpcps.comm.ring import Ring
+from hpcps.exchange.ring import Ring
 
 HOSTS = st.dictionaries(st.integers(0, 40), st.sampled_from("abcd"), min_size=1, max_size=12)
 

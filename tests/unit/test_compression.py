@@ -10,13 +10,13 @@ from ranks import Outcome, run_ranks
 import hpcps
 import hpcps.torch as ht
 from hpcps.comm.channel import Letter
-from hpcps.comm.link import LinkUse
 from hpcps.comm.loopback import Faults, LoopbackChannel
 from hpcps.config import CommConfig, CompressionConfig, EmulateConfig, RunConfig, StalenessConfig, WindowConfig
 from hpcps.errors import ConfigError
 from hpcps.plan import Codec, CodecSpec
 from hpcps.protocol.messages import HEADER_BYTES, Kind, PushHeader
 from hpcps.server.loop import ServerLoop
+from hpcps.transport.link import LinkUse
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.compression import Compression
 from hpcps.worker.job import Job

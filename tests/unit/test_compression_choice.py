@@ -11,13 +11,13 @@ from ranks import as_read
 
 from hpcps.codec.costs import Trial
 from hpcps.comm.channel import Counters
-from hpcps.comm.link import LinkUse
 from hpcps.config import CompressionConfig, RunConfig
 from hpcps.events import Event
 from hpcps.plan import Codec, CodecSpec, Piece, Shard
 from hpcps.policy.codec_choice import CodecChoice, CodecFacts
 from hpcps.protocol.control import DecodeCosts
 from hpcps.runtime.metrics import EventLog
+from hpcps.transport.link import LinkUse
 from hpcps.worker import compression
 from hpcps.worker.compression import Compression
 

@@ -54,7 +54,7 @@ def test_an_mpi_that_does_not_load_is_a_finding(
         raise LaunchError("cannot load MPI: no libmpi.so; install one")
 
     monkeypatch.setattr("hpcps.launch.environment.is_installed", lambda name: name == "mpi4py")
-    monkeypatch.setattr("hpcps.comm.world.load_library", fail)
+    monkeypatch.setattr("hpcps.transport.world.load_library", fail)
     assert main(["doctor"]) == 1
     text = capsys.readouterr().out
     assert "NOT WELL: cannot load MPI: no libmpi.so\n              mend it:  install one\n" in text

@@ -12,12 +12,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hpcps.comm.backoff import Backoff
 from hpcps.config import RunConfig
 from hpcps.errors import LaunchError
 from hpcps.events import RowsEvent, RunEvent, SummaryEvent
 from hpcps.runtime.logs import open_logs, run_dir, set_aside
 from hpcps.runtime.metrics import EventLog
+from hpcps.transport.backoff import Backoff
 
 
 @pytest.fixture

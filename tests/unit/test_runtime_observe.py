@@ -11,9 +11,9 @@ from ranks import run_ranks
 
 import hpcps.torch as ht
 from hpcps.comm.channel import Channel
-from hpcps.comm.link import LinkUse
 from hpcps.config import EmulateConfig, RunConfig
 from hpcps.torch.devices import memory_meter
+from hpcps.transport.link import LinkUse
 from hpcps.units import GiB, MiB
 from hpcps.worker.job import Job
 from hpcps.worker.observe import Observer

@@ -11,7 +11,6 @@ import pytest
 
 from hpcps import native
 from hpcps.comm.channel import Push, Ticket
-from hpcps.comm.timeline import Timeline
 from hpcps.config import StalenessConfig, WindowConfig
 from hpcps.native import RealArray
 from hpcps.plan import Codec, CodecSpec, Shard
@@ -25,6 +24,7 @@ from hpcps.server.agreement import AgreementMeter
 from hpcps.server.load import LoadMeter
 from hpcps.server.shard_store import ShardStore
 from hpcps.server.stats import ServerStats
+from hpcps.transport.timeline import Timeline
 from hpcps.update.rule import Rule
 
 Vector = npt.NDArray[np.float64]

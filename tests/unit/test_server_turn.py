@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 
 from hpcps.comm.channel import Control, Event, Parcel, Push
-from hpcps.comm.timeline import Timeline
 from hpcps.config import RunConfig
 from hpcps.errors import ProtocolError
 from hpcps.plan import Roles
@@ -17,6 +16,7 @@ from hpcps.protocol.control_wire import encode_control
 from hpcps.runtime.metrics import EventLog
 from hpcps.server.loop import ServerLoop
 from hpcps.server.parcels import pack_frame
+from hpcps.transport.timeline import Timeline
 
 ROLES = Roles(servers=(0, 1), workers=(2, 3))
 END = Control(2, encode_control(EndOfData(generation=0, group=0, clock=1)))

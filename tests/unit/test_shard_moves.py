@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 
 from hpcps.comm.channel import Bytes, Letter, Push, Ticket
-from hpcps.comm.timeline import Timeline
 from hpcps.config import StalenessConfig, WindowConfig
 from hpcps.errors import ProtocolError
 from hpcps.plan import Piece, Route, Shard, TensorSpec
@@ -28,6 +27,7 @@ from hpcps.server.parcels import ParcelKind, unpack_head, unpack_shard
 from hpcps.server.shard_store import ShardArrays, ShardStore
 from hpcps.server.stats import ServerStats
 from hpcps.torch.server_optim import TorchRule
+from hpcps.transport.timeline import Timeline
 from hpcps.update.rule import Rule, RuleSpec
 
 NUMEL = 4

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from hpcps.comm.shared_memory import Buffers, SharedMemory
+from hpcps.transport.shared_memory import Buffers, SharedMemory
 
 
 def test_payloads_of_ever_new_sizes_use_the_same_memory() -> None:

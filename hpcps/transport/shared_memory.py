@@ -11,12 +11,11 @@ import mmap
 import os
 import threading
 from bisect import bisect_right
-from typing import NamedTuple
 
 import numpy as np
 
-from hpcps.comm.channel import Array, Bytes
 from hpcps.errors import ChannelError
+from hpcps.transport.base import Array, Bytes, Place
 from hpcps.units import MiB
 
 __all__ = ["Buffers", "Place", "SharedMemory"]
@@ -25,14 +24,6 @@ _SEGMENT_BYTES = 64 * MiB
 """Small arrays share a segment of this size; pages that nobody touches cost nothing."""
 _ALIGN_BYTES = 64
 _PAGE_BYTES = 4096
-
-
-class Place(NamedTuple):
-    """Where something lies: in which segment of which process, and from which byte on."""
-
-    process: int
-    segment: int
-    offset: int
 
 
 class SharedMemory:

@@ -101,10 +101,11 @@ class Requests:
             pair[1](MPI.Status())
         return bool(left)
 
-    def cancel(self) -> None:
-        """Take back what is left: receives of what nobody sends."""
-        for request in self._requests:
-            request.Cancel()
-            request.Wait()
-        self._requests.clear()
-        self._then.clear()
+    def cancel(self, chosen: Callable[[Callable[[MPI.Status], None]], bool] = lambda then: True) -> None:
+        """Take back receives of what nobody sends: all that are left, or those whose callback is chosen."""
+        for place in reversed(range(len(self._requests))):
+            if chosen(self._then[place]):
+                request = self._requests.pop(place)
+                del self._then[place]
+                request.Cancel()
+                request.Wait()

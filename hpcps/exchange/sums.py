@@ -12,13 +12,13 @@ import struct
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 import numpy as np
 
-from hpcps.comm.channel import Array, Letter
-from hpcps.comm.letters import Letters
-from hpcps.comm.ring import Ring
-from hpcps.comm.tags import Tag
+from hpcps.exchange.ring import Ring
+from hpcps.transport.base import Array, Letter, Transport
+from hpcps.transport.tags import Tag
 
 __all__ = ["Sums"]
 
@@ -49,13 +49,15 @@ class Sums:
     """The sums of one member.
 
     Args:
-        letters: this rank's letters.
-        rank: this rank.
+        transport: this rank's end.
     """
 
-    def __init__(self, letters: Letters, rank: int) -> None:
-        self._letters = letters
-        self._rank = rank
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+        self._rank = transport.rank
+        transport.handlers |= {Tag.PART: self.on_part, Tag.TOTAL: self.on_total}
+        self._coming: deque[tuple[Callable[[], None], Callable[[], bool] | None]] = deque()
+        """Sums that have not begun, each with what tells whether its buffer is filled."""
         self._ring: Ring | None = None
         self.num_begun = 0
         self._sums: dict[int, _Sum] = {}
@@ -65,6 +67,29 @@ class Sums:
     def join(self, ring: Ring) -> None:
         """Belong to another group; no sum is under way in either."""
         self._ring, self.num_begun = ring, 0
+
+    def queue(
+        self,
+        buffer: Array,
+        root: int,
+        *,
+        everybody: bool,
+        is_there: Callable[[], bool] | None,
+        finish: Callable[[], None],
+    ) -> None:
+        """`begin` a sum once ``is_there`` says that its buffer is filled, and all before it have begun."""
+        self._coming.append((partial(self.begin, buffer, root, everybody=everybody, finish=finish), is_there))
+        if len(self._coming) == 1:
+            self._begin_coming()
+
+    def _begin_coming(self) -> None:
+        while self._coming:
+            begin, is_there = self._coming[0]
+            if is_there is not None and not is_there():
+                self._transport.call(self._begin_coming, when=is_there)
+                return
+            begin()
+            self._coming.popleft()
 
     def begin(self, buffer: Array, root: int, *, everybody: bool, finish: Callable[[], None]) -> None:
         """Give this member's part; all members begin their sums in the same order.
@@ -134,4 +159,4 @@ class Sums:
 
         turn = number if tag is Tag.PART else self.num_begun
         for rank in ranks:
-            self._letters.send(rank, tag, _NUMBER.pack(number), sum_.buffer.view(np.uint8), left, turn=turn)
+            self._transport.send(rank, tag, _NUMBER.pack(number), sum_.buffer.view(np.uint8), left, turn=turn)

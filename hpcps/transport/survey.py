@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 import numpy as np
 from mpi4py import MPI
 
-from hpcps.comm.network import PROBE_BYTES, receive_probe, send_probe
-from hpcps.comm.tags import Tag
-from hpcps.comm.world import World
+from hpcps.transport.network import PROBE_BYTES, receive_probe, send_probe
+from hpcps.transport.tags import Tag
+from hpcps.transport.world import World
 
 __all__ = ["HostSurvey", "partner", "survey_hosts"]
 

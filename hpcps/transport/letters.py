@@ -17,24 +17,20 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeAlias
 
 import numpy as np
 from mpi4py import MPI
 
-from hpcps.comm.bell import Neighbours
-from hpcps.comm.channel import Answer, Bytes, Letter, Parcel, Push
-from hpcps.comm.pieces import body_pieces
-from hpcps.comm.requests import Requests
-from hpcps.comm.shared_memory import Buffers, Place, SharedMemory
-from hpcps.comm.tags import NUM_BODIES, Tag
 from hpcps.errors import ProtocolError
+from hpcps.transport.base import NO_BYTES, Bytes, Done, Letter
+from hpcps.transport.bell import Neighbours
+from hpcps.transport.pieces import body_pieces
+from hpcps.transport.requests import Requests
+from hpcps.transport.shared_memory import Buffers, Place, SharedMemory
+from hpcps.transport.tags import NUM_BODIES, Tag
 from hpcps.units import GiB
 
 __all__ = ["Done", "Letters"]
-
-Done: TypeAlias = Callable[[float], None]
-"""Told when the body of a letter may be changed again, with the time at which it had begun to leave."""
 
 ENVELOPE_BYTES = 4000
 """Below the size from which on any MPI asks the receiver first."""
@@ -53,10 +49,6 @@ _LOOK_AGAIN_S = 0.01
 """After this time the letters that wait are looked at although nothing changed."""
 _LONGEST_BYTES = {Tag.CONTROL: GiB}
 """A longer one was never sent; all others are checked against the shard that they name."""
-
-_KINDS: dict[Tag, type[Letter]] = {Tag.PUSH: Push, Tag.ANSWER: Answer, Tag.PARCEL: Parcel}
-
-_NOTHING: Bytes = np.empty(0, np.uint8)
 
 
 @dataclass(slots=True, eq=False)
@@ -93,6 +85,7 @@ class Letters:
         memory: this rank's shared memory.
         neighbours: ranks that can read it, and whose memory this one can read.
         at_once: by tag, bodies that a receiver may hold of one sender at a time; the others wait at the sender.
+        kinds: by tag, the class of its letters where it is not `Letter`.
         deliver: takes each letter.
         call: lets the communication thread carry something out soon (any thread).
     """
@@ -106,6 +99,7 @@ class Letters:
         memory: SharedMemory,
         neighbours: Neighbours,
         at_once: Mapping[Tag, int],
+        kinds: Mapping[Tag, type[Letter]],
         deliver: Callable[[Tag, Letter], None],
         call: Callable[[Callable[[], None]], None],
     ) -> None:
@@ -117,6 +111,7 @@ class Letters:
         self._neighbours = neighbours
         self._near = neighbours.ranks
         self._at_once = at_once
+        self._kinds = kinds
         self._deliver = deliver
         self._call = call
         self.sent = np.zeros(envelopes.size, np.int64)
@@ -154,7 +149,7 @@ class Letters:
     # --- out -------------------------------------------------------------------------------------------
 
     def send(
-        self, rank: int, tag: Tag, head: bytes, body: Bytes = _NOTHING, done: Done | None = None, *, turn: int = 0
+        self, rank: int, tag: Tag, head: bytes, body: Bytes = NO_BYTES, done: Done | None = None, *, turn: int = 0
     ) -> None:
         """Send a letter.
 
@@ -315,12 +310,12 @@ class Letters:
             self.send_waiting()
             return
         if where[0] == _FOLLOWS:
-            body = _NOTHING
+            body = NO_BYTES
         elif where[0] == _INSIDE:
             body = np.frombuffer(rest, np.uint8)[head_bytes:].copy()
         else:
             body = self._memory.read(Place(*where), body_bytes)
-        letter = _KINDS.get(tag, Letter)(source, rest[:head_bytes], body)
+        letter = self._kinds.get(tag, Letter)(source, rest[:head_bytes], body)
         if where[0] >= 0:
             letter.on_release = lambda: self._call(lambda: self._give_back(source, number))
         missing_bytes = body_bytes if where[0] == _FOLLOWS else 0

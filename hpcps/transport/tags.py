@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 
-__all__ = ["NUM_BODIES", "Tag"]
+__all__ = ["NUM_BODIES", "Stream", "Tag"]
 
 
 class Tag(enum.IntEnum):
@@ -22,7 +22,19 @@ class Tag(enum.IntEnum):
     """Numbers of letters whose bodies the receiver read and needs no more."""
     PROBE = 17
     """A measurement of the network, before there are letters."""
+    REQUEST = 18
+    """A request to the two-hop exchange of a rank, or its response."""
+    PROGRESS = 19
+    """How far a rank of this host is with a gradient."""
 
 
 NUM_BODIES = 32_000
 """Bodies of one sender that may be under way at once, each with a tag of its own."""
+
+
+class Stream(enum.IntEnum):
+    """Streams, the most urgent first; they share the bodies' communicator."""
+
+    REPLY = NUM_BODIES
+    PUSH = NUM_BODIES + 1
+    PROBE = NUM_BODIES + 2

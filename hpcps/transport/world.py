@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
-from hpcps.comm.bell import find_event_loops
 from hpcps.errors import LaunchError
+from hpcps.transport.bell import find_event_loops
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -16,8 +16,8 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcps.cluster import HostLink
-from hpcps.comm.tags import Tag
-from hpcps.comm.world import World, gather_texts
+from hpcps.transport.tags import Tag
+from hpcps.transport.world import World, gather_texts
 from hpcps.units import MiB
 
 __all__ = ["PROBE_BYTES", "SURE_PIECES", "measure_links", "receive_probe", "send_probe"]

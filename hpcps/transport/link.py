@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Callable
 from typing import NamedTuple
 
 __all__ = ["NO_USE", "LinkMeter", "LinkUse", "Throttle"]
@@ -47,6 +49,8 @@ class Throttle:
     def __init__(self, bytes_per_s: float = 0.0) -> None:
         self._bytes_per_s = bytes_per_s
         self._free_s = 0.0
+        self.waiting: deque[tuple[float, Callable[[], None]]] = deque()
+        """When each transfer of a stream is over, and what follows it."""
 
     @property
     def is_real(self) -> bool:

@@ -31,7 +31,9 @@ class Timeline:
             self.spans.append(Span(kind, began_s, time.monotonic(), what, num_bytes))
 
     def begin(self, kind: str, *, to: int, num_bytes: int) -> Callable[[], None]:
-        """Bytes set out for a rank; returns what to call when they are there."""
+        """Bytes set out for a rank, or for -1: the group; returns what to call when they are there."""
         if not self.is_on:
             return nothing
-        return partial(self.add, kind, time.monotonic(), what=f"to rank {to}", num_bytes=num_bytes)
+        return partial(
+            self.add, kind, time.monotonic(), what=f"to rank {to}" if to >= 0 else "to all", num_bytes=num_bytes
+        )

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from hpcps.comm.channel import Array
-from hpcps.comm.tags import Tag
+from hpcps.transport.base import Array
+from hpcps.transport.tags import Tag
 from hpcps.units import KiB, MiB
 
 __all__ = ["PIECE_BYTES", "body_pieces", "pieces"]

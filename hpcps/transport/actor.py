@@ -13,8 +13,8 @@ from collections import deque
 from collections.abc import Callable, Generator
 from typing import TypeAlias
 
-from hpcps.comm.backoff import Backoff
-from hpcps.comm.bell import Bell
+from hpcps.transport.backoff import Backoff
+from hpcps.transport.bell import Bell
 
 __all__ = ["Actor", "Operation"]
 
@@ -29,6 +29,7 @@ class Actor:
         name: of the thread, for stack dumps.
         look: called every round: take in news, return True if there was any.
         is_moving: tells whether something is under way that only looks move on.
+        is_polled: tells whether something is under way for which no bell will ring.
         bell: wakes the thread.
         backoff: how long it sleeps.
         on_error: called once with what an operation or a look raised; the thread then ends.
@@ -40,12 +41,14 @@ class Actor:
         look: Callable[[], bool],
         *,
         is_moving: Callable[[], bool],
+        is_polled: Callable[[], bool] = lambda: False,
         bell: Bell,
         backoff: Backoff,
         on_error: Callable[[BaseException], None],
     ) -> None:
         self._look = look
         self._is_moving = is_moving
+        self._is_polled = is_polled
         self._on_error = on_error
         self._bell = bell
         self._backoff = backoff
@@ -95,7 +98,7 @@ class Actor:
                 if self._look() or progressed:
                     self._backoff.reset()
                     continue
-                sleep_s = self._backoff.next_s(under_way=bool(active), moving=self._is_moving())
+                sleep_s = self._backoff.next_s(under_way=bool(active) or self._is_polled(), moving=self._is_moving())
                 if sleep_s > 0 and self._bell.listen(sleep_s, unless=self._has_new):
                     self._backoff.look_again()
         except BaseException as error:  # whatever it is, the rank's main thread must hear of it

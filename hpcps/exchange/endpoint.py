@@ -1,0 +1,148 @@
+"""One rank's part in the two-hop exchange, and the requests by which the group's first worker sets up all of them.
+
+Servers need nothing else: their progress thread answers requests and sums chunks, whatever their main thread does.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from functools import partial
+from typing import TypeAlias
+
+import msgspec
+import numpy as np
+
+from hpcps.errors import ProtocolError
+from hpcps.exchange.aggregator import Aggregator
+from hpcps.exchange.member import Member
+from hpcps.exchange.plan import ExchangePlan
+from hpcps.exchange.probe import LinkProbe, flood, measure_summing
+from hpcps.exchange.traffic import Traffic
+from hpcps.transport.base import NO_BYTES, Bytes, Letter, Transport
+from hpcps.transport.tags import Tag
+from hpcps.transport.timeline import Timeline
+
+__all__ = ["Endpoint", "GetResiduals", "Install", "Measure", "Request", "SetResiduals"]
+
+
+class Install(msgspec.Struct, frozen=True, tag=True):
+    """Aggregate by this plan from now on."""
+
+    plan: ExchangePlan
+
+
+class Measure(msgspec.Struct, frozen=True, tag=True):
+    """Respond with two float64: bytes a second that your link takes from these senders, and that you add up."""
+
+    senders: tuple[int, ...]
+    piece_bytes: int
+    seconds: float
+
+
+class GetResiduals(msgspec.Struct, frozen=True, tag=True):
+    """Respond with the residuals of your replies for a segment."""
+
+    segment: int
+
+
+class SetResiduals(msgspec.Struct, frozen=True, tag=True):
+    """The body holds them from now on; empty: there are none."""
+
+    segment: int
+
+
+class _Flood(msgspec.Struct, frozen=True, tag=True):
+    piece_bytes: int
+    seconds: float
+
+
+class _Response(msgspec.Struct, frozen=True, tag=True):
+    """Its body is the result."""
+
+
+Request: TypeAlias = Install | Measure | GetResiduals | SetResiduals
+_Respond: TypeAlias = Callable[[Bytes], None]
+_DECODER = msgspec.msgpack.Decoder(tuple[int, Request | _Flood | _Response])
+
+
+class Endpoint:
+    """The exchange on one rank.
+
+    Args:
+        transport: its end.
+        timeline: notes its work.
+    """
+
+    def __init__(self, transport: Transport, *, timeline: Timeline) -> None:
+        self._transport = transport
+        self.traffic = Traffic()
+        self.member: Member = Member(transport, traffic=self.traffic, add_own=lambda *part: self._sums.add_own(*part))
+        self._sums = Aggregator(transport, traffic=self.traffic, timeline=timeline, on_reply=self.member.on_reply)
+        self._numbers = itertools.count()
+        self._waiting: dict[int, _Respond] = {}
+        self._summed = 0, 0.0
+        """The counters of sums at the last measurement."""
+        transport.handlers[Tag.REQUEST] = self._on_letter
+
+    def ask(self, rank: int, request: Request, body: Bytes, respond: _Respond) -> None:
+        """Send a request to any rank, this one too. Any thread; ``respond`` runs on the progress thread."""
+        if rank == self._transport.rank:
+            self._transport.call(partial(self._serve, request, body, respond))
+            return
+        number = next(self._numbers)
+        self._waiting[number] = respond
+        self._transport.call(partial(self._send, rank, number, request, body))
+
+    def _send(self, rank: int, number: int, message: Request | _Flood | _Response, body: Bytes = NO_BYTES) -> None:
+        self._transport.send(rank, Tag.REQUEST, msgspec.msgpack.encode((number, message)), body)
+
+    def _on_letter(self, letter: Letter) -> None:
+        try:
+            number, message = _DECODER.decode(letter.head)
+        except msgspec.DecodeError as error:
+            raise ProtocolError(
+                f"cannot read a request of rank {letter.source}: {error}; run the same hpcps on every rank",
+                rank=self._transport.rank,
+                op="exchange",
+            ) from error
+        body = letter.body.copy()
+        letter.release()
+        if isinstance(message, _Response):
+            self._waiting.pop(number)(body)
+        elif isinstance(message, _Flood):
+            flood(self._transport, letter.source, piece_bytes=message.piece_bytes, seconds=message.seconds)
+        else:
+            self._serve(message, body, partial(self._send, letter.source, number, _Response()))
+
+    def _serve(self, request: Request, body: Bytes, respond: _Respond) -> None:
+        match request:
+            case Install(plan):
+                self._sums.configure(plan)
+                if self._transport.rank in plan.in_flight_bytes:
+                    self._transport.limit_writes(plan.in_flight_bytes[self._transport.rank])
+                respond(NO_BYTES)
+            case GetResiduals(segment):
+                respond(self._sums.residuals(segment))
+            case SetResiduals(segment):
+                self._sums.set_residuals(segment, body)
+                respond(NO_BYTES)
+            case Measure():
+                self._measure(request, respond)
+
+    def _measure(self, request: Measure, respond: _Respond) -> None:
+        def done(link_bytes_per_s: float) -> None:
+            respond(np.array([link_bytes_per_s, self._summing_rate()], np.float64).view(np.uint8))
+
+        if stated := self._transport.stated_bytes_per_s:
+            respond(np.array([stated, np.inf], np.float64).view(np.uint8))
+            return
+        LinkProbe(self._transport, request.senders, piece_bytes=request.piece_bytes, seconds=request.seconds, done=done)
+        for sender in request.senders:
+            self._send(sender, 0, _Flood(request.piece_bytes, request.seconds))
+
+    def _summing_rate(self) -> float:
+        """By the real sums since the last call, which show what else this processor has to do; else by a trial."""
+        (num_bytes, seconds), self._summed = self._summed, (self.traffic.summed_bytes, self.traffic.summing_s)
+        seconds = self._summed[1] - seconds
+        return (self._summed[0] - num_bytes) / seconds if seconds > 0 else measure_summing()

@@ -1,0 +1,267 @@
+"""A worker's end of the two hops: its gradient goes in chunk by chunk, and the group's sum comes back in its place.
+
+    backward    chunks become ready in the plan's order; the other workers of the node are told how many
+    delegate    adds the node's gradients in shared memory, in rank order; encodes; pushes to the aggregator
+    reply       the delegate decodes it and copies it into the gradient of every worker of the node
+
+With one node the first step is all there is. Progress thread only.
+"""
+
+from __future__ import annotations
+
+import struct
+import time
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TypeAlias
+
+import numpy as np
+
+from hpcps import native
+from hpcps.exchange.payload import Format, push_format, reply_format
+from hpcps.exchange.plan import ExchangePlan
+from hpcps.exchange.traffic import Traffic
+from hpcps.transport.base import NO_BYTES, Array, Bytes, Letter, Transport
+from hpcps.transport.tags import Stream, Tag
+
+__all__ = ["Batch", "Member", "NodeMemory", "Round"]
+
+Payloads: TypeAlias = Mapping[int, Callable[[], tuple[Bytes, int]]]
+"""By number of a chunk that a device has encoded: gives its payload and how many elements were not finite."""
+
+_PROGRESS = struct.Struct("<qq")
+"""Since the plan began: chunks that the sender had ready, and gradients whose delegated chunks it has finished."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeMemory:
+    """A segment as a node has it: the gradient of each worker in rank order, and the node's residual, if any."""
+
+    gradients: Sequence[Array]
+    residual: Array | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Batch:
+    """Chunks that became ready together.
+
+    Args:
+        stop: all chunks below this number are ready.
+        is_there: tells whether a device has copied them to the host; None: they are there.
+        payloads: of those that a device has encoded.
+    """
+
+    stop: int
+    is_there: Callable[[], bool] | None = None
+    payloads: Payloads = field(default_factory=dict)
+
+
+@dataclass(slots=True, kw_only=True)
+class Round:
+    """The exchange of one gradient.
+
+    Args:
+        finish: called when the sum stands in this worker's gradient.
+        is_node_sum: the devices have added up the node's gradients, and each delegate holds its chunks of that.
+        ready: when chunks were there, and up to which number.
+        ended_s: when it ended.
+        num_not_finite: by segment, elements that this delegate's codec found so.
+    """
+
+    finish: Callable[[], None]
+    is_node_sum: bool = False
+    ready: list[tuple[float, int]] = field(default_factory=list)
+    ended_s: float = 0.0
+    num_not_finite: dict[int, int] = field(default_factory=dict)
+
+
+@dataclass(slots=True, eq=False)
+class _Task:
+    """A chunk that this worker is the delegate of."""
+
+    number: int
+    segment: int
+    aggregator: int
+    gradients: list[Array]
+    raw: list[Bytes]
+    """The same memory as bytes."""
+    residual: Array | None
+    push: Format
+    reply: Format
+    outgoing: Bytes
+    incoming: Bytes
+
+
+class Member:
+    """One worker.
+
+    Args:
+        transport: its end.
+        traffic: counts its bytes.
+        add_own: gives number and payload of a chunk to this rank's own aggregator.
+    """
+
+    def __init__(self, transport: Transport, *, traffic: Traffic, add_own: Callable[[int, Bytes], None]) -> None:
+        self._transport = transport
+        self._traffic = traffic
+        self._add_own = add_own
+        self._tasks: dict[int, _Task] = {}
+        self._num_chunks = self._place = 0
+        self._is_only_node = True
+        self._peers: dict[int, tuple[int, int]] = {}
+        """By other worker of the node: what it last said of its progress."""
+        self._num_ready = self._num_finished = self._num_rounds = self._num_open = 0
+        self._round: Round | None = None
+        self._batches: deque[Batch] = deque()
+        self._waiting: deque[_Task] = deque()
+        self._payloads: dict[int, Callable[[], tuple[Bytes, int]]] = {}
+        transport.handlers[Tag.PROGRESS] = self._on_progress
+
+    def configure(self, plan: ExchangePlan, memory: Sequence[NodeMemory]) -> None:
+        """Follow another plan; no worker of the node has a gradient under way."""
+        rank = self._transport.rank
+        node = plan.node_of(rank)
+        self._place, self._is_only_node = plan.nodes[node].index(rank), len(plan.nodes) == 1
+        self._num_chunks = len(plan.chunks)
+        self._peers = {peer: (0, 0) for peer in plan.nodes[node] if peer != rank}
+        self._num_ready = self._num_finished = self._num_rounds = 0
+        numbers = [number for number in range(self._num_chunks) if plan.delegate(node, number) == rank]
+        self._tasks = {number: _make_task(plan, number, node, memory) for number in numbers}
+
+    def begin(self, round_: Round) -> None:
+        """The next gradient begins."""
+        self._round, self._waiting, self._num_open = round_, deque(self._tasks.values()), len(self._tasks)
+
+    def submit(self, batch: Batch) -> None:
+        """More of its chunks are ready, or on their way from a device."""
+        self._batches.append(batch)
+        if len(self._batches) == 1:
+            self._take_batches()
+
+    def on_reply(self, number: int, payload: Bytes) -> None:
+        """Take a sum from this rank's own aggregator."""
+        task = self._tasks[number]
+        native.decode(task.reply.codec, task.reply.open(payload, task.aggregator), task.gradients[self._holder])
+        self._hand_out(task)
+
+    @property
+    def _holder(self) -> int:
+        """Place in the node of the worker in whose gradient the node's sums stand."""
+        return self._place if self._round is not None and self._round.is_node_sum else 0
+
+    def _take_batches(self) -> None:
+        assert self._round is not None  # `begin` came first
+        while self._batches:
+            batch = self._batches[0]
+            if batch.is_there is not None and not batch.is_there():
+                self._transport.call(self._take_batches, when=batch.is_there)
+                break
+            self._batches.popleft()
+            self._payloads.update(batch.payloads)
+            self._round.ready.append((time.monotonic(), batch.stop))
+            self._num_ready = self._num_rounds * self._num_chunks + batch.stop
+            self._tell_peers()
+        self._advance()
+
+    def _tell_peers(self) -> None:
+        for peer in self._peers:
+            self._transport.send(peer, Tag.PROGRESS, _PROGRESS.pack(self._num_ready, self._num_finished))
+
+    def _on_progress(self, letter: Letter) -> None:
+        self._peers[letter.source] = _PROGRESS.unpack(letter.head)
+        letter.release()
+        self._advance()
+
+    def _advance(self) -> None:
+        """Push every chunk that all workers of the node have ready."""
+        round_ = self._round
+        if round_ is None:
+            return
+        num_ready = min([self._num_ready, *(ready for ready, _ in self._peers.values())])
+        stop = num_ready - self._num_rounds * self._num_chunks
+        while self._waiting and self._waiting[0].number < stop:
+            self._push(self._waiting.popleft(), round_)
+        self._end_if_complete()
+
+    def _push(self, task: _Task, round_: Round) -> None:
+        if self._peers and not round_.is_node_sum:
+            others = task.raw[1:]
+            native.decode_accumulate(task.gradients[0], others, [0] * len(others), [1.0] * len(others))
+        if self._is_only_node:
+            self._hand_out(task)
+            return
+        payload, raw = self._encode(task, round_), task.raw[self._holder]
+        if task.aggregator == self._transport.rank:
+            self._add_own(task.number, task.push.open(payload, task.aggregator))
+            return
+        # the reply cannot come before the aggregator has the whole push, so both may use the gradient's memory
+        into = raw if task.reply.is_plain else task.incoming
+        self._transport.read(task.aggregator, Stream.REPLY, into, partial(self._came, task))
+        self._transport.write(task.aggregator, Stream.PUSH, payload)
+        self._traffic.note_sent(payload.size, raw_bytes=raw.size)
+
+    def _encode(self, task: _Task, round_: Round) -> Bytes:
+        if task.push.is_plain and task.residual is None:
+            return task.raw[self._holder]
+        if task.number in self._payloads:
+            payload, num_not_finite = self._payloads.pop(task.number)()
+            payload = task.push.seal(payload, task.outgoing)
+        else:
+            payload, num_not_finite = task.push.encode(task.gradients[self._holder], task.outgoing, task.residual)
+        if not task.push.is_lossy:  # what an earlier codec left out has been sent
+            task.residual = None
+        if num_not_finite:
+            round_.num_not_finite[task.segment] = round_.num_not_finite.get(task.segment, 0) + num_not_finite
+        return payload
+
+    def _came(self, task: _Task, size: int) -> None:
+        self._traffic.received_bytes += size
+        if task.reply.is_plain:
+            self._hand_out(task)
+        else:
+            self.on_reply(task.number, task.incoming[:size])
+
+    def _hand_out(self, task: _Task) -> None:
+        """The sum of a chunk is there: give it to all workers of the node."""
+        if self._peers:
+            total = task.raw[self._holder]
+            for raw in task.raw:
+                if raw is not total:
+                    np.copyto(raw, total)
+        self._num_open -= 1
+        if self._num_open == 0:
+            self._end_if_complete()
+
+    def _end_if_complete(self) -> None:
+        round_, following = self._round, self._num_rounds + 1
+        if round_ is None or self._num_open or self._num_ready < following * self._num_chunks:
+            return
+        if self._num_finished < following:
+            self._num_finished = following
+            self._tell_peers()
+        if all(finished >= following for _, finished in self._peers.values()):
+            self._round, self._num_rounds, round_.ended_s = None, following, time.monotonic()
+            round_.finish()
+
+
+def _make_task(plan: ExchangePlan, number: int, node: int, memory: Sequence[NodeMemory]) -> _Task:
+    chunk = plan.chunks[number]
+    shared, push, reply = memory[chunk.segment], push_format(plan, chunk, node), reply_format(plan, chunk)
+    gradients = [gradient[chunk.begin : chunk.end] for gradient in shared.gradients]
+    residual = None if shared.residual is None else shared.residual[chunk.begin : chunk.end]
+    if residual is not None and not (push.is_lossy or residual.any()):
+        residual = None
+    return _Task(
+        number=number,
+        segment=chunk.segment,
+        aggregator=chunk.aggregator,
+        gradients=gradients,
+        raw=[gradient.view(np.uint8) for gradient in gradients],
+        residual=residual,
+        push=push,
+        reply=reply,
+        outgoing=NO_BYTES if push.is_plain and residual is None else np.empty(push.num_bytes, np.uint8),
+        incoming=NO_BYTES if reply.is_plain else np.empty(reply.num_bytes, np.uint8),
+    )

@@ -1,0 +1,289 @@
+"""Sums for an optimizer on the workers, by the two-hop exchange: buckets are its chunks, and all members get the sum.
+
+Gradients lie end to end in *segments*, one for each dtype and compression rule. Parameters that the script begins to
+train later get segments of their own, so nothing ever moves. The parameters themselves are not touched.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+
+from hpcps.errors import DataError
+from hpcps.torch.bridge import read_together
+from hpcps.torch.device_stage import DeviceStage
+from hpcps.torch.encoding import choose_encoder, is_encoded
+from hpcps.torch.flat import describe_tensor, shaped
+from hpcps.torch.near_sums import NearSums
+from hpcps.torch.reducer import Reducer
+from hpcps.worker.client import Array, Ticket, WorkerClient
+from hpcps.worker.exchange import NUM_FACTS, Batch, GroupExchange
+from hpcps.worker.exchange_control import SegmentRule
+from hpcps.worker.readiness import Buckets
+from hpcps.worker.step_state import GroupSum
+
+__all__ = ["ChunkReducer", "Residuals"]
+
+_TRIAL_ELEMS = 1 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Residuals:
+    """By parameter, flat: what a worker's pushes have left out, and on the first worker what the replies have."""
+
+    push: Mapping[int, Array]
+    reply: Mapping[int, Array]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Segment:
+    """Its parameters that have elements, where each begins and the last one ends, and the flat gradient."""
+
+    rule: SegmentRule
+    indices: list[int]
+    bounds: list[int]
+    flat: torch.Tensor
+
+    def overlapping(self, begin: int, end: int) -> list[int]:
+        return self.indices[bisect_right(self.bounds, begin) - 1 : bisect_left(self.bounds, end)]
+
+    def split(self, flat: Array | None) -> dict[int, Array]:
+        pairs = zip(self.indices, self.bounds, self.bounds[1:], strict=False)
+        return {} if flat is None else {index: flat[begin:end] for index, begin, end in pairs}
+
+
+class ChunkReducer(Reducer):
+    """For a group of all workers, two or more.
+
+    Args:
+        params: those that are trained.
+        codecs: the compression rule of each.
+        client: this worker's end.
+        exchange: of the group.
+    """
+
+    def __init__(
+        self, params: Sequence[torch.nn.Parameter], codecs: Sequence[str], client: WorkerClient, exchange: GroupExchange
+    ) -> None:
+        super().__init__([], client)
+        self._exchange = exchange
+        self._segments: list[_Segment] = []
+        self._views: list[torch.Tensor] = []
+        device = params[0].device if params else torch.device("cpu")
+        self._stage = DeviceStage(device, client.rank) if device.type != "cpu" else None
+        self._near: NearSums | None = None
+        self._is_planned = False
+        self._arrivals: Sequence[int] = ()
+        self._present: Sequence[bool] = ()
+        self._restored = Residuals({}, {})
+        """Those of a checkpoint or of the servers' optimizer, until the first plan."""
+        self._has_restored = False
+        self.add(params, codecs)
+        self.num_shared, self._num_planned = len(self.params), len(self._segments)
+
+    @property
+    def may_overlap(self) -> bool:
+        return self._is_planned
+
+    def view(self, index: int) -> torch.Tensor:
+        return self._views[index]
+
+    def add(self, params: Sequence[torch.nn.Parameter], codecs: Sequence[str]) -> None:
+        first, specs = len(self.params), [describe_tensor(param, "") for param in params]
+        self.params += params
+        self._views += [shaped(None, 0, 0, param) if not param.numel() else param for param in params]
+        for dtype, codec in sorted({(spec.dtype, codec) for spec, codec in zip(specs, codecs, strict=True)}):
+            own = [at for at, spec in enumerate(specs) if (spec.dtype, codecs[at]) == (dtype, codec) and spec.numel]
+            own.sort(key=lambda at: not params[at].is_complex())  # pairs must lie at even places
+            bounds = np.cumsum([0, *(specs[at].numel for at in own)]).tolist()
+            if own:
+                self._add_segment(
+                    SegmentRule(numel=bounds[-1], dtype=dtype, codec=codec), [first + at for at in own], bounds
+                )
+
+    def prepare(self, arrivals: Sequence[int]) -> None:
+        self._arrivals = arrivals or self._arrivals
+        if not self._is_planned:
+            self._check_shared(self._client.gather([self._growth()], "the other workers' first gradient")[:, 0])
+            self._replan()
+
+    def start(self, begin: int, stop: int) -> None:
+        near = self._near if self._uses_nccl else None
+        batch = Batch(stop=stop) if self._stage is None else self._stage.leave(begin, stop, near)
+        if not self._stays_on_devices:
+            self._exchange.submit(batch, is_node_sum=near is not None)
+
+    def clear(self, begin: int) -> None:
+        plan = self._exchange.plan
+        for segment in self._segments[self._num_planned if begin else 0 :]:
+            segment.flat.zero_()
+        for chunk in plan.chunks[begin:] if begin and plan is not None else ():
+            self._segments[chunk.segment].flat[chunk.begin : chunk.end].zero_()
+
+    def is_finite(self) -> bool:
+        return all(read_together([segment.flat.isfinite().all() for segment in self._segments]))
+
+    def facts(self) -> list[float]:
+        return [self._growth(), *self._exchange.facts()]
+
+    def wait(self, tickets: Sequence[Ticket] = ()) -> bool:
+        own = self._exchange.ticket
+        super().wait([*tickets, own] if own is not None else tickets)
+        if self._near is not None:
+            self._near.wait()
+        return True
+
+    def note_present(self, present: Sequence[bool]) -> None:
+        self._present = present
+
+    def finish(self, summed: GroupSum, *, computed: bool) -> Sequence[bool]:
+        wants_plan = self._exchange.end_round(summed.rows[:, -NUM_FACTS:])
+        growths = summed.rows[:, -NUM_FACTS - 1]
+        self._check_shared(growths, is_summed=False)
+        if self._stage is not None and not self._stays_on_devices:
+            self._stage.show(range(self._num_planned))
+        present = [*summed.present, *self._sum_new()] if growths[0] else summed.present
+        self._divide(summed)
+        if wants_plan or growths[0]:
+            self.num_shared = len(self.params)
+            self._replan()
+        return present
+
+    def reset(self, *, discarded: bool) -> None:
+        if discarded:  # what the codecs left out of that gradient must not come with the next one
+            self.drop_residuals()
+
+    def close(self) -> None:
+        if self._near is not None:
+            self._near.close()
+
+    # --- residuals -------------------------------------------------------------------------------------
+
+    def residuals(self) -> Residuals:
+        """Copies of this worker's; with those of all others they are all that the codecs have left out."""
+        if not self._is_planned:
+            return self._restored
+        push: dict[int, Array] = {}
+        reply: dict[int, Array] = {}
+        for number, segment in enumerate(self._segments[: self._num_planned]):
+            shared, own = self._exchange.residual(number), self._exchange.own_residual(number)
+            if shared is not None:
+                flat = np.zeros_like(shared) if own is None else own.copy()
+                if self._stage is not None:
+                    self._stage.add_residuals_to(number, flat)
+                push |= segment.split(flat if flat.any() else None)
+                reply |= segment.split(self._exchange.reply_residual(number))
+        return Residuals(push, reply)
+
+    def restore_residuals(self, residuals: Residuals) -> None:
+        """Begin with these; before the first gradient, on all workers."""
+        self._restored, self._has_restored = residuals, True
+
+    def drop_residuals(self) -> None:
+        """Forget all of this worker's."""
+        self._exchange.drop_residuals()
+        if self._stage is not None:
+            self._stage.drop_residuals()
+
+    def _join(self, parts: Mapping[int, Array]) -> dict[int, Array]:
+        """By segment, what is given by parameter."""
+        joined: dict[int, Array] = {}
+        for number, segment in enumerate(self._segments):
+            if segment.rule.codec != "none" and not parts.keys().isdisjoint(segment.indices):
+                joined[number] = np.zeros(segment.rule.numel, segment.rule.dtype)
+                for index, part in segment.split(joined[number]).items():
+                    part[:] = parts.get(index, 0)
+        return joined
+
+    # --- inside ----------------------------------------------------------------------------------------
+
+    @property
+    def _uses_nccl(self) -> bool:
+        return self._near is not None and self._near.is_used
+
+    @property
+    def _stays_on_devices(self) -> bool:
+        """True if NCCL sums over all workers."""
+        return self._near is not None and self._near.num_members == len(self._client.roles.workers)
+
+    def _add_segment(self, rule: SegmentRule, indices: list[int], bounds: list[int]) -> None:
+        number, stage = len(self._segments), self._stage
+        flat = torch.from_numpy(self._exchange.segment(number, rule))
+        if stage is not None and all(self.params[index].device == stage.device for index in indices):
+            flat = stage.add(number, flat)
+            if stage.encoder is None and is_encoded(rule.codec) and len(self._exchange.nodes) > 1:
+                where = self._client.config.compression.where
+                stage.encoder = choose_encoder(stage.device, where=where, numel=min(rule.numel, _TRIAL_ELEMS))
+        self._segments.append(_Segment(rule=rule, indices=indices, bounds=bounds, flat=flat))
+        for index, begin, end in zip(indices, bounds, bounds[1:], strict=False):
+            self._views[index] = shaped(flat, begin, end, self.params[index])
+
+    def _growth(self) -> float:
+        """A number for the parameters that the other members may not know of; 0: there are none."""
+        return float(sum(place * (1 + param.numel()) for place, param in enumerate(self.params[self.num_shared :], 1)))
+
+    def _check_shared(self, growths: Array, *, is_summed: bool = True) -> None:
+        if np.ptp(growths):
+            raise DataError(
+                f"cannot sum gradients at rank {self._client.rank}: the workers train different parameters; unfreeze"
+                " parameters and add parameter groups on all workers before the same batch"
+            )
+        if is_summed:
+            self.num_shared = len(self.params)
+
+    def _sum_new(self) -> list[bool]:
+        """Sum the segments that no plan covers yet; returns by parameter whether any member had a gradient."""
+        present = np.array(self._present[self.num_shared :], np.uint8)
+        new = [segment.flat for segment in self._segments[self._num_planned :]]
+        hosts = [flat.cpu() for flat in new]
+        super().wait([self._client.allreduce(each) for each in (present, *(host.numpy() for host in hosts))])
+        for flat, host in zip(new, hosts, strict=True):
+            flat.copy_(host)
+        return [bool(each) for each in present]
+
+    def _divide(self, summed: GroupSum) -> None:
+        plan, (_, last) = self._exchange.plan, summed.bucket_divisors[-1]
+        has_failed = len(summed.bucket_divisors) > 1 and plan is not None
+        for segment in self._segments[self._num_planned if has_failed else 0 :] if last != 1.0 else ():
+            segment.flat.div_(last)
+        for number, chunk in enumerate(plan.chunks if has_failed and plan is not None else ()):
+            self._segments[chunk.segment].flat[chunk.begin : chunk.end].div_(summed.divisor_of(number))
+
+    def _replan(self) -> None:
+        """Plan for all segments and for the order of the last backward. Collective over the workers."""
+        exchange, stage = self._exchange, self._stage
+        for number in range(self._num_planned) if stage is not None else ():
+            if stage is not None and (residual := exchange.residual(number)) is not None:
+                stage.move_residuals_to(number, residual)
+        if self._has_restored:
+            exchange.add_residuals(self._join(self._restored.push), self._join(self._restored.reply))
+            self._restored, self._has_restored = Residuals({}, {}), False
+        if not self._is_planned or self._num_planned < len(self._segments):
+            self._choose_nccl()
+        came = {index: place for place, index in enumerate(self._arrivals)}
+
+        def ready_at(segment: int, begin: int, end: int) -> int:
+            return max(
+                came.get(index, len(self._arrivals)) for index in self._segments[segment].overlapping(begin, end)
+            )
+
+        plan = exchange.replan(ready_at, as_one_node=self._stays_on_devices)
+        starts: Sequence[int] = range(len(plan.chunks))
+        if stage is not None:
+            starts = stage.adopt(plan, exchange.residual, is_node_sum=self._uses_nccl)
+        firsts = [len(plan.chunks)] * len(self.params)
+        for start, chunk in zip(starts, plan.chunks, strict=True):
+            for index in self._segments[chunk.segment].overlapping(chunk.begin, chunk.end):
+                firsts[index] = min(firsts[index], start)
+        self.buckets, self._is_planned, self._num_planned = Buckets(len(plan.chunks), firsts), True, len(self._segments)
+
+    def _choose_nccl(self) -> None:
+        config, mirrors = self._client.config, self._stage.mirrors if self._stage is not None else {}
+        self.close()
+        if not (config.survive or config.comm.sums == "host" or self._exchange.is_separate):
+            self._near = NearSums(self._client, [mirrors.get(number) for number in range(len(self._segments))])
+            self._near.choose(self._exchange.nodes)

@@ -1,0 +1,129 @@
+"""Sums for an optimizer on the servers: each shard goes round the group to the member that will push it.
+
+Buckets are the shards from the last to the first. All members get the sums, or with owned gradients only the owners.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+
+from hpcps.torch.decisions import OwnedDecisions
+from hpcps.torch.flat import FlatTensors
+from hpcps.torch.near_sums import NearSums
+from hpcps.torch.reducer import Reducer
+from hpcps.worker.client import Ticket
+from hpcps.worker.course import Course
+from hpcps.worker.readiness import Buckets
+from hpcps.worker.step_state import GroupSum
+
+__all__ = ["ShardReducer"]
+
+
+class ShardReducer(Reducer):
+    """Collective over the workers when made.
+
+    Args:
+        flat: the model's flat space.
+        course: of this worker.
+        owned: leave each shard's gradient with the member that pushes it.
+
+    Attributes:
+        shards: the flat gradients of every shard, by key.
+        sums: by key, those of this step.
+        pushes: that may still read the flat gradients.
+    """
+
+    def __init__(self, flat: FlatTensors, course: Course, *, owned: bool) -> None:
+        super().__init__(flat.params, course.client)
+        self.shards = flat.shard_grads()
+        self.sums: dict[int, Ticket] = {}
+        self.pushes: list[Ticket] = []
+        self._flat = flat
+        self._ledger = course.ledger
+        self._owned = owned
+        self._leaving_s = 0.0
+        self._last = len(self.shards) - 1
+        self.buckets = Buckets(len(self.shards), [self._last - max(keys, default=-1) for keys in flat.keys_of])
+        self.decisions: OwnedDecisions = OwnedDecisions(course.client, flat, self.shards)
+        config, keys = course.config, range(len(self.shards))
+        on_hosts = owned or config.survive or config.comm.sums == "host" or course.num_workers == 1
+        self._near = NearSums(course.client, [] if on_hosts else [flat.near_gradient(key) for key in keys])
+
+    @property
+    def may_overlap(self) -> bool:
+        return self._near.has_chosen
+
+    @property
+    def is_leaving(self) -> bool:
+        """True while a push may still read the gradients."""
+        return not all(ticket.done for ticket in self.pushes)
+
+    def view(self, index: int) -> torch.Tensor:
+        return self._flat.grad_views[index]
+
+    def shown(self, index: int) -> torch.Tensor:
+        param = self.params[index]
+        return self.view(index).to(param.device, param.dtype)
+
+    def prepare(self, arrivals: Sequence[int]) -> None:
+        self._near.choose()
+
+    def start(self, begin: int, stop: int) -> None:
+        for key in range(self._last - begin, self._last - stop, -1):
+            if self._near.is_used:
+                self.sums[key] = self._near.begin(key)
+            else:
+                is_there = self._flat.leave(key)
+                self.sums[key] = self._client.sum(key, self.shards[key], everybody=not self._owned, is_there=is_there)
+
+    def clear(self, begin: int) -> None:
+        for key in range(len(self.shards) - begin):
+            self._flat.clear_gradient(key)
+
+    def is_finite(self) -> bool:
+        return self._flat.has_finite_gradients()
+
+    def wait(self, tickets: Sequence[Ticket] = ()) -> bool:
+        sums = () if self._owned else self.sums.values()
+        super().wait([*sums, *tickets])
+        self._near.wait()
+        return bool(sums)
+
+    def finish(self, summed: GroupSum, *, computed: bool) -> Sequence[bool]:
+        divisors = [summed.divisor_of(self._last - key) for key in range(len(self.shards))]
+        if self._owned:
+            self.decisions.expect(self.sums, divisors)
+            return summed.present
+        gradients: Sequence[Any] = self._near.gradients if self._near.is_used else self.shards
+        for gradient, divisor in zip(gradients, divisors, strict=True):
+            if divisor != 1.0:
+                gradient /= divisor
+        if self.sums:
+            self._flat.show_gradients()
+        return summed.present
+
+    def wait_idle(self) -> None:
+        self._near.wait()
+        super().wait(list(self.sums.values()))
+
+    def wait_free(self) -> None:
+        began_s = time.monotonic()
+        with self._ledger.waiting():
+            self._client.mail.wait("the last push to leave its buffers", tickets=self.pushes)
+        self._leaving_s += time.monotonic() - began_s
+
+    def take_leaving_s(self) -> float:
+        """What was waited for pushes to leave since the last call."""
+        seconds, self._leaving_s = self._leaving_s, 0.0
+        return seconds
+
+    def reset(self, *, discarded: bool) -> None:
+        self._flat.forget_gradients()
+        self.sums = {}
+
+    def close(self) -> None:
+        self._near.close()

@@ -1,0 +1,144 @@
+"""The transport inside one process, where ranks are threads. There is no progress thread: callbacks of all ranks run
+one at a time, on whichever thread comes first.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable, Mapping
+from functools import partial
+from types import MappingProxyType
+
+import numpy as np
+
+from hpcps.transport.base import NO_BYTES, Bytes, Done, Letter, Place, Transport
+from hpcps.transport.tags import Stream, Tag
+
+__all__ = ["Fabric", "LoopbackTransport"]
+
+_POLL_S = 50e-6
+_USUAL_BYTES_PER_S = 1e9
+
+
+class Fabric:
+    """Joins the transports of one process.
+
+    Args:
+        carry: runs an action for a pair of ranks, now or later, in the order of that pair.
+        hosts: by rank, a number that ranks with shared memory have in common; other ranks share none.
+    """
+
+    def __init__(
+        self, carry: Callable[[int, int, Callable[[], None]], None], *, hosts: Mapping[int, int] = MappingProxyType({})
+    ) -> None:
+        self.hosts = hosts
+        self.rates: dict[int, float] = {}
+        """By rank: bytes a second that its link is said to carry; nothing is slowed by it."""
+        self.ends: dict[int, LoopbackTransport] = {}
+        self.shared: dict[int, Bytes] = {}
+        self._carry = carry
+        self._lock = threading.Lock()
+        self._calls: deque[Callable[[], None]] = deque()
+        self._is_running = False
+
+    def call(self, function: Callable[[], None]) -> None:
+        """Run a function after all earlier ones."""
+        with self._lock:
+            self._calls.append(function)
+            if self._is_running:
+                return
+            self._is_running = True
+        while True:
+            with self._lock:
+                if not self._calls:
+                    self._is_running = False
+                    return
+                function = self._calls.popleft()
+            function()
+
+    def carry(self, source: int, target: int, arrive: Callable[[], None]) -> None:
+        """Let something arrive at another rank."""
+        self._carry(source, target, partial(self.call, arrive))
+
+
+class LoopbackTransport(Transport):
+    """One end of a fabric.
+
+    Args:
+        fabric: joins the ends.
+        rank: world rank.
+    """
+
+    def __init__(self, fabric: Fabric, rank: int) -> None:
+        super().__init__(rank)
+        self._fabric = fabric
+        self._reads: dict[tuple[int, Stream], deque[tuple[Bytes, Callable[[int], None]]]] = defaultdict(deque)
+        self._writes: dict[tuple[int, Stream], deque[tuple[Bytes, Callable[[], None] | None]]] = defaultdict(deque)
+        fabric.ends[rank] = self
+
+    def memory_of(self, rank: int) -> int:
+        return self._fabric.hosts.get(rank, -1 - rank)
+
+    @property
+    def stated_bytes_per_s(self) -> float:
+        return self._fabric.rates.get(self.rank, _USUAL_BYTES_PER_S)
+
+    def call(self, function: Callable[[], None], *, when: Callable[[], bool] | None = None) -> None:
+        if when is None or when():
+            self._fabric.call(function)
+            return
+
+        def wait() -> None:
+            while not when():
+                time.sleep(_POLL_S)
+            self._fabric.call(function)
+
+        threading.Thread(target=wait, name="hpcps-poll", daemon=True).start()
+
+    def send(
+        self, rank: int, tag: Tag, head: bytes, body: Bytes = NO_BYTES, done: Done | None = None, *, turn: int = 0
+    ) -> None:
+        letter = Letter(self.rank, head, body.copy())
+        self._fabric.carry(self.rank, rank, lambda: self._fabric.ends[rank].handlers[tag](letter))
+        if done is not None:
+            self._fabric.call(partial(done, time.monotonic()))
+
+    def write(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[], None] | None = None) -> None:
+        end, line = self._fabric.ends[rank], (self.rank, stream)
+
+        def arrive() -> None:
+            end._writes[line].append((buffer, done))
+            end._match(line)
+
+        self._fabric.carry(self.rank, rank, arrive)
+
+    def read(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[int], None]) -> None:
+        self._reads[rank, stream].append((buffer, done))
+        self._match((rank, stream))
+
+    def cancel_reads(self, stream: Stream) -> None:
+        for (_, each), reads in self._reads.items():
+            if each is stream:
+                reads.clear()
+
+    def limit_writes(self, num_bytes: int) -> None:
+        """A write stays in its sender's memory until it is read, so there is nothing to bound."""
+
+    def share(self, num_bytes: int) -> tuple[Bytes, Place]:
+        shared = np.zeros(num_bytes, np.uint8)
+        self._fabric.shared[id(shared)] = shared
+        return shared, Place(0, id(shared), 0)
+
+    def attach(self, place: Place, num_bytes: int) -> Bytes:
+        return self._fabric.shared[place.segment][:num_bytes]
+
+    def _match(self, line: tuple[int, Stream]) -> None:
+        reads, writes = self._reads[line], self._writes[line]
+        while reads and writes:
+            (into, came), (buffer, taken) = reads.popleft(), writes.popleft()
+            into[: buffer.size] = buffer
+            self._fabric.call(partial(came, buffer.size))
+            if taken is not None:
+                self._fabric.call(taken)

@@ -1,0 +1,98 @@
+"""Streams over MPI: one synchronous send a buffer, and a bounded number of bytes in flight.
+
+A send is done when its receiver has matched it, so the bound is what lies in socket buffers and switch queues. With
+less the link idles between acknowledgements; with much more, urgent bytes wait behind others. Progress thread only.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+
+from mpi4py import MPI
+
+from hpcps.transport.base import Bytes
+from hpcps.transport.bell import Neighbours
+from hpcps.transport.requests import Requests
+from hpcps.transport.tags import Stream
+from hpcps.units import MiB
+
+__all__ = ["Streams"]
+
+_FIRST_LIMIT_BYTES = 16 * MiB
+
+
+class Streams:
+    """The streams of one rank.
+
+    Args:
+        comm: their communicator.
+        requests: of this rank.
+        neighbours: ranks of this host, which no network wakes.
+    """
+
+    def __init__(self, comm: MPI.Intracomm, *, requests: Requests, neighbours: Neighbours) -> None:
+        self.limit_bytes = _FIRST_LIMIT_BYTES
+        self.num_local = 0
+        """Writes in flight to ranks of this host."""
+        self._comm = comm
+        self._requests = requests
+        self._neighbours = neighbours
+        self._near = neighbours.ranks
+        self._queues: dict[Stream, deque[tuple[int, Bytes, Callable[[], None] | None]]] = {
+            stream: deque() for stream in sorted(Stream)
+        }
+        self._flying_bytes = self._num_flying = 0
+        self._is_closed = False
+
+    @property
+    def moving(self) -> bool:
+        """True while a write is in flight."""
+        return self._num_flying > 0
+
+    def write(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[], None] | None) -> None:
+        """See `Transport.write`."""
+        if self._is_closed:
+            return
+        if self._flying_bytes < self.limit_bytes:  # so nothing is queued
+            self._start(rank, stream, buffer, done)
+        else:
+            self._queues[stream].append((rank, buffer, done))
+
+    def read(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[int], None]) -> None:
+        """See `Transport.read`."""
+        self._requests.add(self._comm.Irecv(buffer, rank, stream), partial(_count, done, stream))
+
+    def cancel_reads(self, stream: Stream) -> None:
+        """See `Transport.cancel_reads`."""
+        self._requests.cancel(lambda then: isinstance(then, partial) and then.func is _count and then.args[1] is stream)
+
+    def close(self) -> None:
+        """Start no more writes."""
+        self._is_closed = True
+        for queue in self._queues.values():
+            queue.clear()
+
+    def _start(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[], None] | None) -> None:
+        self._flying_bytes += buffer.size
+        self._num_flying += 1
+        self._requests.add_send(self._comm.Issend(buffer, rank, stream), partial(self._taken, rank, buffer, done))
+        if rank in self._near:
+            self.num_local += 1
+            self._neighbours.ring(rank)
+
+    def _taken(self, rank: int, buffer: Bytes, done: Callable[[], None] | None, _: MPI.Status) -> None:
+        self._flying_bytes -= buffer.size
+        self._num_flying -= 1
+        self.num_local -= rank in self._near
+        for stream, queue in self._queues.items():
+            while queue and self._flying_bytes < self.limit_bytes:
+                target, waiting, then = queue.popleft()
+                self._start(target, stream, waiting, then)
+        if done is not None:
+            done()
+
+
+def _count(done: Callable[[int], None], _: Stream, status: MPI.Status) -> None:
+    done(status.count)

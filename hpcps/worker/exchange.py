@@ -1,0 +1,229 @@
+"""A worker's handle on the two-hop exchange, for the script's thread: gradient memory, plans, rounds and residuals.
+
+The first worker decides (`ExchangeControl`); it tells the others in the summary of a gradient that a new plan follows.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+import msgspec
+import numpy as np
+
+from hpcps.events import NotFiniteEvent
+from hpcps.exchange.member import Batch, NodeMemory, Round
+from hpcps.exchange.plan import ExchangePlan
+from hpcps.exchange.planner import find_topology
+from hpcps.plan import CodecSpec
+from hpcps.policy.codec_rules import AUTO
+from hpcps.policy.link_watch import RoundTimes
+from hpcps.transport.base import Place
+from hpcps.worker.client import Array, Ticket, WorkerClient
+from hpcps.worker.exchange_control import ExchangeControl, SegmentRule
+
+__all__ = ["NUM_FACTS", "Batch", "ExchangePlan", "GroupExchange"]
+
+logger = logging.getLogger(__name__)
+
+NUM_FACTS = 3
+"""Numbers that each member adds to a summary."""
+_NOWHERE = Place(0, 0, 0)
+
+
+@dataclass(slots=True, kw_only=True)
+class _Segment:
+    """This worker's gradient of a segment, and the node's residual, which its first worker holds."""
+
+    rule: SegmentRule
+    gradient: Array
+    residual: Array | None
+    places: tuple[Place, Place]
+    memory: NodeMemory | None = None
+    """With those of the node's other workers, once they are known."""
+
+
+class GroupExchange:
+    """The exchange of a group of all workers.
+
+    Args:
+        client: this worker's end.
+
+    Attributes:
+        is_separate: ranks share a host, but send messages as if each had its own: a codec or an emulated link asks so.
+        plan: in force; None before the first gradient.
+    """
+
+    def __init__(self, client: WorkerClient) -> None:
+        self._client = client
+        self._channel = client.channel
+        self._transport = transport = client.channel.transport
+        self._member = client.channel.exchange.member
+        config, workers = client.config, client.roles.workers
+        codecs = {codec for _, codec in config.compression.parsed_rules()} - {AUTO}
+        wants_links = config.emulate.link_bytes_per_s > 0 or not all(CodecSpec.parse(each).lossless for each in codecs)
+        self.is_separate = wants_links and len(set(map(transport.memory_of, workers))) == 1
+        self._memory_of: Callable[[int], int] = (lambda rank: rank) if self.is_separate else transport.memory_of
+        self.nodes = find_topology(workers, (), self._memory_of).nodes
+        self._node = next(node for node in self.nodes if client.rank in node)
+        self._control = ExchangeControl(client, self._memory_of) if client.rank == workers[0] else None
+        self._segments: list[_Segment] = []
+        self.plan: ExchangePlan | None = None
+        self._round: Round | None = None
+        self._last: Round | None = None
+        self.ticket: Ticket | None = None
+        """Of the round that has begun."""
+        self._num_rounds = 0
+        self._told_not_finite = False
+
+    def segment(self, number: int, rule: SegmentRule) -> Array:
+        """The host memory of a segment's gradient; the next number makes another one, which the next plan covers."""
+        if number == len(self._segments):
+            keeps = rule.codec != "none" and self._client.config.compression.error_feedback and len(self.nodes) > 1
+            gradient, place = self._allocate(rule)
+            is_first = self._client.rank == self._node[0]
+            residual, other = self._allocate(rule) if keeps and is_first else (None, _NOWHERE)
+            self._segments.append(_Segment(rule=rule, gradient=gradient, residual=residual, places=(place, other)))
+        return self._segments[number].gradient
+
+    def replan(self, ready_at: Callable[[int, int, int], int], *, as_one_node: bool = False) -> ExchangePlan:
+        """Agree on a new plan; no round is under way. Collective over the workers.
+
+        Args:
+            ready_at: see `make_plan`.
+            as_one_node: the devices of all workers sum by themselves.
+        """
+        self._attach()
+        decided = b""
+        if self._control is not None:
+            rules = [each.rule for each in self._segments]
+            decided = msgspec.msgpack.encode(self._control.install(rules, ready_at, as_one_node=as_one_node))
+        self.plan = msgspec.msgpack.decode(self._client.broadcast_bytes(decided), type=ExchangePlan)
+        if not as_one_node:
+            self._configure(self.plan)
+        self._last = None
+        return self.plan
+
+    # --- one gradient ----------------------------------------------------------------------------------
+
+    def submit(self, batch: Batch, *, is_node_sum: bool = False) -> None:
+        """More chunks are ready; the first ones of a gradient begin its round."""
+        if self._round is None:
+            num_bytes = sum(each.gradient.nbytes for each in self._segments)
+            self.ticket = Ticket(self._channel.timeline.begin("reduce", to=-1, num_bytes=num_bytes))
+            self._round = Round(finish=partial(self._channel.finish, self.ticket), is_node_sum=is_node_sum)
+            self._transport.call(partial(self._member.begin, self._round))
+        self._transport.call(partial(self._member.submit, batch))
+
+    def facts(self) -> list[float]:
+        """For the summary: whether a new plan is to follow, and how long the round before took and was waited for."""
+        wants = self._control is not None and self._control.wants_plan
+        last = self._last
+        if last is None:
+            return [wants, 0.0, 0.0]
+        return [wants, last.ended_s - last.ready[0][0], last.ended_s - last.ready[-1][0]]
+
+    def end_round(self, facts: Array) -> bool:
+        """The sum is there, and the members' `facts`. Returns whether all are to call `replan` now."""
+        before, ended = self._last, self._round
+        self._last, self._round, self.ticket = ended, None, None
+        self._num_rounds += 1
+        if ended is None:
+            return False
+        self._note_not_finite(ended)
+        if self._control is not None and before is not None and len(self.nodes) > 1:
+            transfer_s, wait_s = facts[:, 1:].min(axis=0).tolist()
+            times = RoundTimes(transfer_s=transfer_s, wait_s=wait_s, step_s=ended.ended_s - before.ended_s)
+            self._control.note_round(times, ended.ready, now_s=time.monotonic())
+        return bool(facts[0, 0])
+
+    # --- residuals -------------------------------------------------------------------------------------
+
+    def residual(self, segment: int) -> Array | None:
+        """The node's residual of a segment, which all its workers can write; None: there is none, or no plan yet."""
+        memory = self._segments[segment].memory
+        return None if memory is None else memory.residual
+
+    def own_residual(self, segment: int) -> Array | None:
+        """The same on the worker that holds it."""
+        return self._segments[segment].residual
+
+    def reply_residual(self, segment: int) -> Array | None:
+        """On the first worker: what the aggregators' codecs have left out of a segment; None: nothing."""
+        return None if self._control is None else self._control.reply_residual(segment)
+
+    def add_residuals(self, own: dict[int, Array], reply: dict[int, Array]) -> None:
+        """By segment: add to the node's residuals, and set those of replies before the next plan. Collective."""
+        self._attach()
+        for turn in range(max(map(len, self.nodes))):
+            for segment, values in own.items() if self._node.index(self._client.rank) == turn else ():
+                if (residual := self.residual(segment)) is not None:
+                    residual += values
+            self._client.meet("the other workers to restore their residuals")
+        if self._control is not None:
+            self._control.keep_reply_residuals(reply)
+
+    def drop_residuals(self) -> None:
+        """Forget this delegate's residuals, and on the first worker those of all replies; no round is under way."""
+        plan = self.plan
+        if plan is None or len(plan.nodes) == 1:
+            return
+        node = plan.node_of(self._client.rank)
+        for number, chunk in enumerate(plan.chunks):
+            residual = self.residual(chunk.segment)
+            if residual is not None and plan.delegate(node, number) == self._client.rank:
+                residual[chunk.begin : chunk.end] = 0
+        if self._control is not None:
+            self._control.drop_reply_residuals()
+
+    # --- inside ----------------------------------------------------------------------------------------
+
+    def _allocate(self, rule: SegmentRule) -> tuple[Array, Place]:
+        if len(self._node) == 1:
+            return np.zeros(rule.numel, rule.dtype), _NOWHERE
+        shared, place = self._transport.share(rule.numel * np.dtype(rule.dtype).itemsize)
+        return shared.view(rule.dtype), place
+
+    def _attach(self) -> None:
+        """Meet all workers, and map the segments of this node's others."""
+        new = [each for each in self._segments if each.memory is None]
+        row = [float(number) for each in new for place in each.places for number in place]
+        rows = self._client.gather([*row, 0.0], "the other workers to plan the exchange")[:, :-1]
+        places = rows.astype(np.int64).reshape(len(rows), len(new), 2, len(_NOWHERE))
+        near = places[[self._client.roles.workers.index(rank) for rank in self._node]].tolist()
+        for number, each in enumerate(new):
+            gradients = [
+                each.gradient if rank == self._client.rank else self._map(each, Place(*shown[number][0]))
+                for rank, shown in zip(self._node, near, strict=True)
+            ]
+            residual, place = each.residual, Place(*near[0][number][1])
+            if residual is None and place != _NOWHERE:
+                residual = self._map(each, place)
+            each.memory = NodeMemory(gradients=gradients, residual=residual)
+
+    def _map(self, segment: _Segment, place: Place) -> Array:
+        return self._transport.attach(place, segment.gradient.nbytes).view(segment.gradient.dtype)
+
+    def _configure(self, plan: ExchangePlan) -> None:
+        memory: Sequence[NodeMemory] = [each.memory for each in self._segments if each.memory is not None]
+        ticket = Ticket()
+
+        def configure() -> None:
+            self._member.configure(plan, memory)
+            self._channel.finish(ticket)
+
+        self._transport.call(configure)
+        self._client.mail.wait("the progress thread to take the plan", tickets=(ticket,))
+        self._client.meet("the other workers to take the plan")
+
+    def _note_not_finite(self, ended: Round) -> None:
+        for segment, count in ended.num_not_finite.items():
+            self._client.events.write(NotFiniteEvent(step=self._num_rounds, key=segment, num_elems=count))
+            if not self._told_not_finite:
+                self._told_not_finite = True
+                logger.warning(
+                    "%d gradient elements are not finite; they are sent as such and enter no residual", count
+                )

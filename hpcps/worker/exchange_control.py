@@ -1,0 +1,304 @@
+"""The first worker's part in the two-hop exchange: measure the hosts, let the policies decide, install the plan."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+import numpy as np
+
+from hpcps.codec.costs import try_codec
+from hpcps.events import ExchangeEvent
+from hpcps.exchange.endpoint import GetResiduals, Install, Measure, Request, SetResiduals
+from hpcps.exchange.plan import ExchangePlan, Segment
+from hpcps.exchange.planner import Topology, find_topology, make_plan, payload_bytes, volume_of
+from hpcps.plan import WIRE_DTYPES
+from hpcps.policy.chunk_placement import CHUNK_S, HostRates, Volume, chunk_bytes
+from hpcps.policy.codec_rules import AUTO, auto_candidates
+from hpcps.policy.link_codecs import Candidate, LinkCodecChoice, LinkCodecs, LinkFacts
+from hpcps.policy.link_watch import KEPT_ROUNDS, RoundTimes, WatchLinks
+from hpcps.policy.routing import LIKE_FACTOR, even_rates
+from hpcps.transport.base import NO_BYTES
+from hpcps.units import KiB
+from hpcps.worker.client import Array, Bytes, Ticket, WorkerClient
+
+__all__ = ["ExchangeControl", "SegmentRule"]
+
+_PROBE_S = 0.08
+"""For which each host is sent to: its rate is then known to about 3 %."""
+_PROBE_SENDERS = 4
+_LEAST_PIECE_BYTES = 8 * KiB
+_UNKNOWN_BYTES_PER_S = 1e9
+_TRIAL_ELEMS = 1 << 16
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SegmentRule:
+    """Size and dtype of a segment, and its compression rule: a codec or ``auto``."""
+
+    numel: int
+    dtype: str
+    codec: str
+
+
+class ExchangeControl:
+    """Decides for all.
+
+    Args:
+        client: this worker's end.
+        memory_of: by rank, a number that the ranks of a node have in common.
+
+    Attributes:
+        wants_plan: a new plan is to follow the next gradient.
+    """
+
+    def __init__(self, client: WorkerClient, memory_of: Callable[[int], int]) -> None:
+        self._client = client
+        self._config = client.config
+        self._memory_of = memory_of
+        self._watch = WatchLinks()
+        self._topology = Topology(nodes=(), servers=())
+        self._rates: list[HostRates] = []
+        self._rules: Sequence[SegmentRule] = ()
+        self._plan: ExchangePlan | None = None
+        self._auto: LinkCodecs | None = None
+        self._trials: dict[str, tuple[float, float]] = {}
+        """By codec: seconds an element to encode and decode, and relative error."""
+        self._kept: dict[int, Array] = {}
+        """By segment: residuals of replies that no aggregator holds."""
+        self._num_rounds = self._switched = 0
+        self._wants_rates = self.wants_plan = self._has_links = False
+        self._reason = "first gradient"
+
+    def note_round(self, times: RoundTimes, ready: Sequence[tuple[float, int]], *, now_s: float) -> None:
+        """A round is over, whose chunks became ready at these times; find out whether another plan is better."""
+        self._num_rounds += 1
+        if self.wants_plan:
+            return
+        if self._watch.decide(times, now_s=now_s) and self._has_links:
+            self._wants_rates = self.wants_plan = True
+            self._reason = "the links were measured again"
+        elif self._num_rounds % KEPT_ROUNDS == 0 and self._find_topology() != self._topology:
+            self.wants_plan, self._reason = True, "other servers are in use"
+        elif self._num_rounds % KEPT_ROUNDS == 0 and (usual := self._watch.usual) is not None:
+            self._choose_codecs(usual, ready)
+
+    def install(
+        self, rules: Sequence[SegmentRule], ready_at: Callable[[int, int, int], int], *, as_one_node: bool
+    ) -> ExchangePlan:
+        """Make a plan, and return it once all aggregators follow it and hold the residuals of their chunks."""
+        for segment in range(len(self._rules)):
+            if (residual := self.reply_residual(segment)) is not None:
+                self._kept[segment] = residual
+        before, self._rules = self._topology, tuple(rules)
+        self._topology = (
+            Topology(nodes=(self._client.roles.workers,), servers=()) if as_one_node else self._find_topology()
+        )
+        if len(self._topology.nodes) > 1 and (self._wants_rates or self._topology != before):
+            self._measure(is_new=self._topology != before)
+        self._plan, placement = make_plan(
+            self._topology,
+            self._rates,
+            self._segments(self._auto),
+            ready_at=ready_at,
+            most_bytes=self._config.comm.shard_bytes,
+            error_feedback=self._config.compression.error_feedback,
+            checksum=self._config.comm.checksum,
+        )
+        ranks = sorted({rank for host in (*before.hosts, *self._topology.hosts) for rank in host})
+        self._ask([(rank, Install(self._plan), NO_BYTES) for rank in ranks])
+        self._give_reply_residuals(self._plan)
+        self._watch.note_plan()
+        self._wants_rates = self.wants_plan = False
+        self._report(self._plan, placement.fractions, placement.seconds)
+        return self._plan
+
+    # --- residuals of replies --------------------------------------------------------------------------
+
+    def reply_residual(self, segment: int) -> Array | None:
+        """A copy of what the aggregators' codecs have left out of a segment; None: nothing."""
+        plan = self._plan
+        if segment in self._kept or plan is None or segment not in self._with_residuals():
+            return self._kept.get(segment)
+        ranges = _ranges_by_rank(plan, segment)
+        found = self._ask([(rank, GetResiduals(segment), NO_BYTES) for rank in ranges])
+        whole = np.zeros(plan.segments[segment].numel, plan.segments[segment].dtype)
+        for own, body in zip(ranges.values(), found, strict=True):
+            values, at = body.view(whole.dtype), 0
+            for part in own if body.size else ():
+                whole[part] = values[at : at + part.stop - part.start]
+                at += part.stop - part.start
+        return whole if whole.any() else None
+
+    def keep_reply_residuals(self, residuals: Mapping[int, Array]) -> None:
+        """These are the residuals of replies from the next plan on."""
+        self._kept |= residuals
+
+    def drop_reply_residuals(self) -> None:
+        """There are none any more."""
+        plan, self._kept = self._plan, {}
+        if plan is not None:
+            wanted = [(rank, segment) for segment in self._with_residuals() for rank in _ranges_by_rank(plan, segment)]
+            self._ask([(rank, SetResiduals(segment), NO_BYTES) for rank, segment in wanted])
+
+    def _with_residuals(self) -> list[int]:
+        if not self._config.compression.error_feedback or len(self._topology.nodes) < 2:
+            return []
+        return [number for number, rule in enumerate(self._rules) if rule.codec != "none"]
+
+    def _give_reply_residuals(self, plan: ExchangePlan) -> None:
+        kept, self._kept = self._kept, {}
+        for segment, whole in kept.items():
+            ranges = _ranges_by_rank(plan, segment)
+            bodies = {rank: np.concatenate([whole[part] for part in own]) for rank, own in ranges.items()}
+            self._ask([(rank, SetResiduals(segment), body.view(np.uint8)) for rank, body in bodies.items()])
+
+    # --- facts -----------------------------------------------------------------------------------------
+
+    def _find_topology(self) -> Topology:
+        """Servers sum as long as they hold shards, so that ``job.use_servers`` frees the others."""
+        roles = self._client.roles
+        servers = {roles.servers[shard.server] for shard in self._client.route.shards}
+        return find_topology(roles.workers, servers, self._memory_of)
+
+    def _measure(self, *, is_new: bool) -> None:
+        began_s, transport = time.monotonic(), self._client.channel.transport
+        hosts = [host[0] for host in self._topology.hosts]
+        emulated = self._config.emulate.link_bytes_per_s
+        self._has_links = len(set(map(transport.memory_of, hosts))) > 1 or bool(
+            emulated or transport.stated_bytes_per_s
+        )
+        if not self._has_links:
+            self._rates = [HostRates(link_bytes_per_s=_UNKNOWN_BYTES_PER_S)] * len(hosts)
+            return
+        known = [] if is_new else [each.link_bytes_per_s for each in self._rates]
+        slowest = min(known, default=emulated or self._client.channel.slowest_link_bytes_per_s or _UNKNOWN_BYTES_PER_S)
+        found = self._probe(hosts, slowest)
+        if found[:, 0].min() < slowest / 3 and not transport.stated_bytes_per_s:  # too few pieces for a good fit
+            found = self._probe(hosts, found[:, 0].min())
+        links, sums = (even_rates(column) for column in found.T.tolist())
+        self._rates = [HostRates(link_bytes_per_s=a, sum_bytes_per_s=b) for a, b in zip(links, sums, strict=True)]
+        changed = is_new or any(max(a / b, b / a) > LIKE_FACTOR for a, b in zip(known, links, strict=True))
+        self._watch.note_measured(now_s=time.monotonic(), cost_s=time.monotonic() - began_s, changed=changed)
+
+    def _probe(self, hosts: Sequence[int], slowest: float) -> Array:
+        """Rates of link and sums, a row a host. Hosts take turns within blocks of five to nine, all blocks at once."""
+        piece_bytes = int(min(chunk_bytes(slowest), max(_LEAST_PIECE_BYTES, slowest * CHUNK_S)))
+        blocks = [each.tolist() for each in np.array_split(hosts, max(1, len(hosts) // (_PROBE_SENDERS + 1)))]
+        rates: dict[int, Array] = {}
+        for turn in range(len(blocks[0])):
+            orders = [block[turn:] + block[:turn] for block in blocks if turn < len(block)]
+            asked = [
+                (rank, Measure(tuple(rest[:_PROBE_SENDERS]), piece_bytes, _PROBE_S), NO_BYTES) for rank, *rest in orders
+            ]
+            rates |= {order[0]: body.view(np.float64) for order, body in zip(orders, self._ask(asked), strict=True)}
+        return np.array([rates[host] for host in hosts])
+
+    def _ask(self, requests: Sequence[tuple[int, Request, Bytes]]) -> list[Bytes]:
+        """Send all requests, and return the bodies of their responses."""
+        channel, tickets = self._client.channel, [Ticket() for _ in requests]
+        bodies = [NO_BYTES] * len(requests)
+
+        def respond(number: int, body: Bytes) -> None:
+            bodies[number] = body
+            channel.finish(tickets[number])
+
+        for number, (rank, request, body) in enumerate(requests):
+            channel.exchange.ask(rank, request, body, partial(respond, number))
+        self._client.mail.wait("the hosts of the gradient exchange to respond", tickets=tickets)
+        return bodies
+
+    # --- codecs ----------------------------------------------------------------------------------------
+
+    def _segments(self, auto: LinkCodecs | None) -> list[Segment]:
+        num_nodes, segments = len(self._topology.nodes), []
+        for rule in self._rules:
+            codec = "none" if rule.codec == AUTO or num_nodes == 1 else rule.codec
+            codecs = (
+                auto if auto is not None and _is_chosen(rule) else LinkCodecs(push=(codec,) * num_nodes, reply=codec)
+            )
+            segments.append(Segment(numel=rule.numel, dtype=rule.dtype, push=codecs.push, reply=codecs.reply))
+        return segments
+
+    def _choose_codecs(self, usual: RoundTimes, ready: Sequence[tuple[float, int]]) -> None:
+        plan, numel = self._plan, sum(rule.numel for rule in self._rules if _is_chosen(rule))
+        if plan is None or not numel:
+            return
+        if self._switched and self._num_rounds < self._switched + self._config.compression.hold_steps:
+            return
+        num_nodes = len(plan.nodes)
+        fixed = volume_of(
+            [each for each, rule in zip(plan.segments, self._rules, strict=True) if not _is_chosen(rule)], num_nodes
+        )
+        left = [*itertools.accumulate(chunk.end - chunk.begin for chunk in reversed(plan.chunks))][::-1]
+        begins = [0, *(stop for _, stop in ready[:-1])]
+        current = self._auto or LinkCodecs(push=("none",) * num_nodes, reply="none")
+        facts = LinkFacts(
+            hosts=self._rates,
+            others=Volume(
+                raw_bytes=fixed.raw_bytes + 4 * numel, push_bytes=fixed.push_bytes, reply_bytes=fixed.reply_bytes
+            ),
+            candidates=self._candidates(numel),
+            backlog=[
+                (ready[-1][0] - at_s, left[begin] / left[0]) for (at_s, _), begin in zip(ready, begins, strict=True)
+            ],
+            compute_s=max(0.0, usual.step_s - usual.wait_s),
+            current=current.reply,
+        )
+        chosen, reason = LinkCodecChoice(self._config.compression).decide(facts)
+        if chosen != current:
+            self._auto, self._switched, self._reason, self.wants_plan = chosen, self._num_rounds, reason, True
+
+    def _candidates(self, numel: int) -> list[Candidate]:
+        """The codecs that ``auto`` may take, with what they cost on this host."""
+        config, found = self._config.compression, []
+        for spec in auto_candidates(config, "float32"):
+            name = str(spec)
+            if name not in self._trials:
+                trial = try_codec(spec, np.random.default_rng(0).standard_normal(_TRIAL_ELEMS, np.float32))
+                self._trials[name] = (trial.encode_s + trial.decode_s) / _TRIAL_ELEMS * (not spec.lossless), trial.error
+            elem_s, error = self._trials[name]
+            if config.error_feedback or error <= config.max_error:
+                found.append(
+                    Candidate(name=name, num_bytes=payload_bytes(name, numel, "float32"), seconds=elem_s * numel)
+                )
+        return found
+
+    def _report(self, plan: ExchangePlan, fractions: Sequence[float], seconds: float) -> None:
+        sizes = [(chunk.end - chunk.begin) * WIRE_DTYPES[plan.segments[chunk.segment].dtype] for chunk in plan.chunks]
+        self._client.report(
+            ExchangeEvent(
+                hosts=self._topology.hosts,
+                num_nodes=len(plan.nodes),
+                link_bytes_per_s=tuple(
+                    each.link_bytes_per_s for each in self._rates if self._has_links and len(plan.nodes) > 1
+                ),
+                fractions=tuple(fractions),
+                num_chunks=len(sizes),
+                chunk_bytes=max(sizes, default=0),
+                push_codecs=tuple(
+                    "+".join(sorted({each.push[node] for each in plan.segments})) for node in range(len(plan.nodes))
+                ),
+                reply_codec="+".join(sorted({each.reply for each in plan.segments})),
+                predicted_s=seconds,
+                reason=self._reason,
+            )
+        )
+        self._reason = "other parameters are trained"
+
+
+def _is_chosen(rule: SegmentRule) -> bool:
+    """True for a segment whose codec is chosen; float64 travels as it is."""
+    return rule.codec == AUTO and rule.dtype == "float32"
+
+
+def _ranges_by_rank(plan: ExchangePlan, segment: int) -> dict[int, list[slice]]:
+    """The ranges of a segment that each rank sums, in the plan's order."""
+    ranges: dict[int, list[slice]] = {}
+    for chunk in plan.chunks if len(plan.nodes) > 1 else ():
+        if chunk.segment == segment:
+            ranges.setdefault(chunk.aggregator, []).append(slice(chunk.begin, chunk.end))
+    return ranges
