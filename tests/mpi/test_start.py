@@ -13,9 +13,16 @@ from hpcps.comm.world import _wait_for_all
 
 @pytest.mark.mpi(min_size=2)
 def test_ranks_wait_for_the_last_one_without_a_message(ranks: Ranks) -> None:
-    time.sleep(0.2 if ranks.rank == 0 else 0.0)
+    waits = MPI.get_vendor()[0] == "Open MPI"
+    if ranks.rank == 0 and waits:
+        time.sleep(0.2)  # lets a missing wait show; the test passes with any delay
+    elif ranks.rank == 0:
+        ranks.comm.Barrier()  # until the others have left
     came_s = time.monotonic()
     _wait_for_all()
-    times_s = ranks.gather((came_s, time.monotonic()))
+    left_s = time.monotonic()
+    if ranks.rank != 0 and not waits:
+        ranks.comm.Barrier()
+    times_s = ranks.gather((came_s, left_s))
     waited = min(left for _, left in times_s) >= max(came for came, _ in times_s)
-    ranks.agree("" if waited == (MPI.get_vendor()[0] == "Open MPI") else f"came and left at {times_s}")
+    ranks.agree("" if waited == waits else f"came and left at {times_s}")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import select
 import threading
-import time
 from collections.abc import Iterator
 
 import pytest
@@ -28,11 +27,9 @@ def loop() -> Iterator[tuple[select.epoll, int]]:
 
 def test_who_listens_hears_another_thread() -> None:
     bell = Bell()
-    thread = threading.Thread(target=lambda: [time.sleep(0.05), bell.ring()])
-    thread.start()
-    began_s = time.monotonic()
-    assert bell.listen(LONG_S, unless=lambda: False)
-    assert time.monotonic() - began_s < LONG_S / 2
+    thread = threading.Thread(target=bell.ring)
+    # `unless` is called once the listener is registered; a sleep that times out returns False
+    assert bell.listen(LONG_S, unless=thread.start)
     thread.join()
     assert not bell.listen(0.001, unless=lambda: False), "one ring is heard once"
     bell.close()

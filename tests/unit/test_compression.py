@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
+from clocks import ThreadClock, simulate_time
 from ranks import Outcome, run_ranks
 
 import hpcps
@@ -101,12 +102,13 @@ def test_what_a_group_owed_every_group_after_it_owes(codec: str, monkeypatch: py
         after.append(residuals(self))
 
     monkeypatch.setattr(WorkerClient, "_pool_owed", note)
+    simulate_time(monkeypatch)
     x = constant_gradients(3, 96)
     config = RunConfig(
         sync_mode="hybrid",
         heterogeneous=True,
         sync_group_size=2,
-        emulate=EmulateConfig(speeds=(2.0, 2.0, 1.0, 1.0), sample_s=0.0005),
+        emulate=EmulateConfig(speeds=(2.0, 2.0, 1.0, 1.0), sample_s=10.0),
         comm=CommConfig(shard_bytes=1024),
         compression=CompressionConfig(rules=(f"*={codec}",)),
     )
@@ -275,6 +277,7 @@ def test_what_is_not_finite_is_reported_reaches_the_servers_and_is_never_owed(co
 
 def with_link(monkeypatch: pytest.MonkeyPatch, bytes_per_s: float) -> None:
     """Let the channel report that its frames took what a link of this rate takes, and exchanges as long as them."""
+    monkeypatch.setitem(Compression.__init__.__kwdefaults__, "clock", ThreadClock().monotonic)  # times the codecs
     real = LoopbackChannel.link_use
 
     def link_use(self: LoopbackChannel, server: int) -> LinkUse:

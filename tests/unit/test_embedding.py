@@ -7,7 +7,6 @@ import dataclasses
 import re
 import shutil
 import statistics
-import time
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
@@ -16,6 +15,7 @@ from typing import Any
 
 import pytest
 import torch
+from clocks import simulate_time
 from ranks import Outcome, run_ranks, seeded
 from torch import nn
 
@@ -34,6 +34,7 @@ from hpcps.errors import ConfigError, DataError
 from hpcps.server import row_copy
 from hpcps.torch.embedding import ServerTable
 from hpcps.worker.job import Job
+from hpcps.worker.mail import Mail
 
 NUM_ROWS, DIM, BATCH = 40, 5, 12
 IDS = torch.randint(NUM_ROWS, (50, 7), generator=torch.Generator().manual_seed(1))
@@ -531,8 +532,16 @@ def test_copies_of_a_model_see_the_same_rows_and_files_have_them(tmp_path: Path)
     ht.run(worker)
 
 
-def test_waiting_for_rows_is_no_work() -> None:
+def test_waiting_for_rows_is_no_work(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else the quick workers would seem as slow as those that they wait for, and get as little."""
+    wait, clock = Mail.wait, simulate_time(monkeypatch)
+
+    def wait_long(self: Mail, what: str, *args: Any, **options: Any) -> None:
+        if what == "rows of embedding tables":
+            clock.sleep(100.0)
+        wait(self, what, *args, **options)
+
+    monkeypatch.setattr(Mail, "wait", wait_long)
 
     def worker(job: Job) -> None:
         table = ht.ServerEmbeddingBag(NUM_ROWS, DIM)
@@ -540,7 +549,7 @@ def test_waiting_for_rows_is_no_work() -> None:
         loader = ht.DistributedLoader(torch.utils.data.TensorDataset(torch.arange(len(IDS))), BATCH, job)
         for _ in job.epochs(1):
             for (batch,) in loader:
-                time.sleep(0.2 * job.worker_index)
+                clock.sleep(0.2 * job.worker_index)
                 table(IDS[batch]).square().mean().backward()
                 optimizer.step()
                 optimizer.zero_grad()
@@ -550,6 +559,7 @@ def test_waiting_for_rows_is_no_work() -> None:
     assert all(0 < fields["num_rows"] <= 7 * BATCH / 2 for fields in quick + slow)
     own, other = (statistics.median(fields["compute_s"] for fields in each) for each in (quick, slow))
     assert own < other / 2
+    assert all(fields["rows_wait_s"] >= 100.0 for fields in quick)
 
 
 @pytest.mark.parametrize("habit", ["scales", "accumulates", "sets to zero"])

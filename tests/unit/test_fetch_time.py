@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from functools import partial
-from statistics import median
 from typing import Any
 
 import pytest
 import torch
+from clocks import simulate_time
 from ranks import run_ranks
 from torch.utils.data import TensorDataset
 
@@ -17,7 +16,8 @@ from hpcps.protocol.control import Order
 from hpcps.worker.job import Job
 from hpcps.worker.mail import Mail
 
-WITHHELD_S = 0.2
+WITHHELD_S = 100.0
+"""Simulated."""
 
 
 def train(job: Job, *, num_loading: int) -> None:
@@ -33,28 +33,28 @@ def train(job: Job, *, num_loading: int) -> None:
 
 @pytest.mark.parametrize("num_loading", [0, 1])
 def test_an_order_that_is_withheld_makes_no_worker_slow(monkeypatch: pytest.MonkeyPatch, num_loading: int) -> None:
-    answered = Mail.wait_order
+    answered, clock = Mail.wait_order, simulate_time(monkeypatch)
 
     def late(self: Mail, loader: int, epoch: int, index: int) -> Order:
-        time.sleep(WITHHELD_S)
+        clock.sleep(WITHHELD_S)
         return answered(self, loader, epoch, index)
 
     monkeypatch.setattr(Mail, "wait_order", late)
     steps = run_ranks(partial(train, num_loading=num_loading), num_workers=1).of_event("step")
     assert len(steps) == 10
-    assert median(step["compute_s"] for step in steps[3:]) < WITHHELD_S / 2
+    assert max(step["compute_s"] for step in steps[3:]) < WITHHELD_S / 2
 
 
 def test_a_push_that_leaves_late_makes_no_worker_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     """With several groups a worker may begin the next batch before a busy server took its last push."""
-    waited = Mail.wait
+    waited, clock = Mail.wait, simulate_time(monkeypatch)
 
     def late(self: Mail, what: str, *args: Any, **options: Any) -> Any:
         if what == "the last push to leave its buffers":
-            time.sleep(WITHHELD_S)
+            clock.sleep(WITHHELD_S)
         return waited(self, what, *args, **options)
 
     monkeypatch.setattr(Mail, "wait", late)
     steps = run_ranks(partial(train, num_loading=0), num_workers=1).of_event("step")
-    assert median(step["compute_s"] for step in steps[3:]) < WITHHELD_S / 2
-    assert median(step["wait_s"] for step in steps[3:]) >= WITHHELD_S
+    assert max(step["compute_s"] for step in steps[3:]) < WITHHELD_S / 2
+    assert min(step["wait_s"] for step in steps[3:]) >= WITHHELD_S

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from functools import partial
 
 import pytest
 import torch
+from clocks import Clock, simulate_time
 from ranks import run_ranks, seeded
 from torch.utils.data import TensorDataset
 
@@ -15,11 +15,11 @@ from hpcps.config import RunConfig
 from hpcps.worker.job import Job
 
 NUM_BATCHES, BATCH = 150, 64
-FIXED_S = 0.002
-"""What the second gradient takes at any size: nearly all of the step."""
+FIXED_S = 100.0
+"""Simulated time of the second gradient at any size: nearly all of the step."""
 
 
-def train(job: Job, *, is_joint: bool) -> int:
+def train(job: Job, *, is_joint: bool, clock: Clock) -> int:
     """One gradient for two models, or a gradient and a step for each in turn, as a GAN does. Returns the steps made."""
     with seeded(0):
         judge, maker = torch.nn.Linear(4, 1), torch.nn.Linear(4, 4)
@@ -33,7 +33,7 @@ def train(job: Job, *, is_joint: bool) -> int:
                 (judge(x) - judge(maker(x).detach())).mean().backward()
                 optimizers[0].step()
             optimizers[1].zero_grad()
-            time.sleep(FIXED_S)
+            clock.sleep(FIXED_S)
             judge(maker(x)).mean().backward()
             for optimizer in optimizers[0 if is_joint else 1 :]:
                 optimizer.step()
@@ -41,9 +41,10 @@ def train(job: Job, *, is_joint: bool) -> int:
 
 
 @pytest.mark.parametrize("is_joint", [True, False])
-def test_steps_of_two_optimizers_are_measured_as_one(is_joint: bool) -> None:
+def test_steps_of_two_optimizers_are_measured_as_one(monkeypatch: pytest.MonkeyPatch, is_joint: bool) -> None:
     config = RunConfig(heterogeneous=True, sync_mode="hybrid")
-    outcome = run_ranks(partial(train, is_joint=is_joint), num_workers=2, config=config)
+    clock = simulate_time(monkeypatch)
+    outcome = run_ranks(partial(train, is_joint=is_joint, clock=clock), num_workers=2, config=config)
     assert outcome.results == [NUM_BATCHES] * 2
     for events in outcome.worker_events:
         steps = [fields for name, fields in events if name == "step"]

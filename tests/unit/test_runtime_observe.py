@@ -7,6 +7,7 @@ from typing import Any, cast
 
 import pytest
 import torch
+from clocks import simulate_time
 from ranks import run_ranks
 
 import hpcps.torch as ht
@@ -113,12 +114,10 @@ def test_the_memory_of_a_device(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [(device.type, device.index) for device in resets] == [("cuda", 1)]
 
 
-def test_a_job_tells_what_it_sees_of_itself() -> None:
-    """Memory of a made-up device caps the first worker, whose emulated speed asks for more; links are told too.
-
-    On a busy machine the timings leave it open who is quicker, so the job outlasts the longest warm-up.
-    """
-    config = RunConfig(heterogeneous=True, emulate=EmulateConfig(speeds=(3.0, 1.0), sample_s=0.0005))
+def test_a_job_tells_what_it_sees_of_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Memory of a made-up device caps the first worker, whose emulated speed asks for more; links are told too."""
+    simulate_time(monkeypatch)
+    config = RunConfig(heterogeneous=True, emulate=EmulateConfig(speeds=(3.0, 1.0), sample_s=10.0))
     num_steps = 2 * config.capacity.warmup_steps + config.capacity.history_steps
 
     def worker(job: Job) -> list[int]:

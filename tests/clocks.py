@@ -1,0 +1,59 @@
+"""Simulated time for what workers measure, so that assertions on it hold on a host of any speed.
+
+Deadlines and servers keep the real clock: a test that hangs still ends.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from functools import partial
+from typing import Protocol
+
+import pytest
+
+from hpcps.runtime.emulation import Pace
+
+__all__ = ["Clock", "ThreadClock", "simulate_time"]
+
+TICK_S = 1e-6
+"""Added by each reading of a clock, because a batch that took no time counts as one without gradients."""
+MEASURING = ("hpcps.torch.", "hpcps.worker.")
+"""Packages whose modules get the simulated clock in place of the module ``time``."""
+WAITING = ("hpcps.torch.near_sums", "hpcps.worker.client", "hpcps.worker.mail")
+"""Modules of those packages that keep the real clock, because they read it for deadlines."""
+
+
+class Clock(Protocol):
+    """The part of the module ``time`` that workers measure with."""
+
+    def monotonic(self) -> float: ...
+    def perf_counter(self) -> float: ...
+    def sleep(self, seconds: float) -> None: ...
+
+
+class ThreadClock(threading.local):
+    """A clock for each thread, so for each rank of ``run_ranks``. ``sleep`` advances it and returns at once."""
+
+    now_s = 0.0
+
+    def monotonic(self) -> float:
+        self.now_s += TICK_S
+        return self.now_s
+
+    perf_counter = monotonic
+
+    def sleep(self, seconds: float) -> None:
+        self.now_s += seconds
+
+
+def simulate_time(monkeypatch: pytest.MonkeyPatch, clock: Clock | None = None) -> Clock:
+    """Let workers time their steps, and emulated workers take their time, by a clock (default: a ``ThreadClock``)."""
+    clock = clock or ThreadClock()
+    for name, module in list(sys.modules.items()):
+        if name.startswith(MEASURING) and name not in WAITING:
+            if "time" in vars(module):
+                monkeypatch.setattr(module, "time", clock)
+            if "Pace" in vars(module):
+                monkeypatch.setattr(module, "Pace", partial(Pace, clock=clock.monotonic, sleep=clock.sleep))
+    return clock
