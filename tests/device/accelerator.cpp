@@ -5,6 +5,10 @@
 // that torch shows cannot be touched by the host. Copies follow CUDA's rules: those between a device and pinned memory
 // return at once, all others with the host wait. What crosses, and who waits, is counted.
 //
+// Two modes make tests independent of the host's speed. With `set_lazy`, a stream runs a task only when somebody waits
+// for it or polls it, so a missing wait always shows. With `set_simulated`, events give simulated time: it passes on a
+// stream by `work`, and on a device's host by `host_time` and by waits for that device.
+//
 // Operators run on the processor by torch's own fall-back, which copies to it and back; these copies are not counted.
 #include <ATen/ATen.h>
 #include <ATen/EmptyTensor.h>
@@ -43,6 +47,12 @@ thread_local int64_t current_streams[kNumDevices] = {};
 thread_local bool counts = true;  // false inside of torch's fall-back
 
 std::atomic<int64_t> bytes_in{0}, bytes_out{0}, num_waits{0};
+std::atomic<bool> lazy{false}, simulated{false};
+std::atomic<double> host_s[kNumDevices] = {};  // simulated time of the rank that uses each device
+
+void raise_to(std::atomic<double>& time_s, double least_s) {
+  for (double now_s = time_s; now_s < least_s && !time_s.compare_exchange_weak(now_s, least_s);) continue;
+}
 
 size_t whole_pages(size_t bytes) { return std::max(kPage, (bytes + kPage - 1) / kPage * kPage); }
 
@@ -181,21 +191,31 @@ void Pinned::release(void* start) {
 
 class Queue {
  public:
-  Queue() { std::thread([this] { run(); }).detach(); }
+  explicit Queue(int device) : device(device) { std::thread([this] { run(); }).detach(); }
+
+  const int device;
+  std::atomic<double> end_s{0};  // simulated time at which all that is queued is done
 
   int64_t add(std::function<void()> task, bool late = true) {
     std::lock_guard<std::mutex> hold(lock_);
     tasks_.emplace_back(std::move(task), late);
+    raise_to(end_s, host_s[device]);
     changed_.notify_all();
     return ++num_added_;
   }
   void wait(int64_t number) {
     std::unique_lock<std::mutex> hold(lock_);
+    want(number);
     changed_.wait(hold, [&] { return num_done_ >= number; });
   }
-  void wait_all() { wait(num_added()); }
+  void host_wait(int64_t number) {
+    raise_to(host_s[device], end_s);
+    wait(number);
+  }
+  void wait_all() { host_wait(num_added()); }
   bool is_done(int64_t number) {
     std::lock_guard<std::mutex> hold(lock_);
+    want(number);
     return num_done_ >= number;
   }
   int64_t num_added() {
@@ -204,6 +224,11 @@ class Queue {
   }
 
  private:
+  void want(int64_t number) {
+    if (number <= num_wanted_) return;
+    num_wanted_ = number;
+    changed_.notify_all();
+  }
   void run() {
     const char* text = getenv("STANDIN_DELAY_US");
     std::chrono::microseconds delay(text ? atoi(text) : 0);
@@ -211,7 +236,7 @@ class Queue {
       std::pair<std::function<void()>, bool> task;
       {
         std::unique_lock<std::mutex> hold(lock_);
-        changed_.wait(hold, [&] { return !tasks_.empty(); });
+        changed_.wait(hold, [&] { return !tasks_.empty() && (!lazy || num_done_ < num_wanted_); });
         task = std::move(tasks_.front());
         tasks_.pop_front();
       }
@@ -227,7 +252,7 @@ class Queue {
   std::mutex lock_;
   std::condition_variable changed_;
   std::deque<std::pair<std::function<void()>, bool>> tasks_;
-  int64_t num_added_ = 0, num_done_ = 0;
+  int64_t num_added_ = 0, num_done_ = 0, num_wanted_ = 0;
 };
 
 std::mutex queues_lock;
@@ -235,7 +260,7 @@ std::deque<Queue>* queues[kNumDevices] = {new std::deque<Queue>, new std::deque<
 
 Queue& queue_of(int device, int64_t stream) {
   std::lock_guard<std::mutex> hold(queues_lock);
-  while (static_cast<int64_t>(queues[device]->size()) <= stream) queues[device]->emplace_back();
+  while (static_cast<int64_t>(queues[device]->size()) <= stream) queues[device]->emplace_back(device);
   return (*queues[device])[stream];
 }
 Queue& current_queue(int device) { return queue_of(device, current_streams[device]); }
@@ -247,6 +272,7 @@ struct Mark {
   Queue* queue;
   int64_t number;
   std::shared_ptr<std::chrono::steady_clock::time_point> when;
+  double simulated_s;
 };
 
 struct Guard final : c10::impl::DeviceGuardImplInterface {
@@ -312,13 +338,14 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
     auto when = std::make_shared<std::chrono::steady_clock::time_point>();
     auto number = queue.add([when] { *when = std::chrono::steady_clock::now(); });
     delete static_cast<Mark*>(*event);
-    *event = new Mark{&queue, number, when};
+    *event = new Mark{&queue, number, when, queue.end_s};
   }
   void block(void* event, const c10::Stream& stream) const override {
     if (event == nullptr) return;
     Mark mark = *static_cast<Mark*>(event);
     auto& queue = queue_of(stream.device_index(), stream.id());
     if (&queue != mark.queue) queue.add([mark] { mark.queue->wait(mark.number); });
+    raise_to(queue.end_s, mark.simulated_s);
   }
   bool queryEvent(void* event) const override {
     auto* mark = static_cast<Mark*>(event);
@@ -326,12 +353,17 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
   }
   void synchronizeEvent(void* event) const override {
     ++num_waits;
-    if (event != nullptr) static_cast<Mark*>(event)->queue->wait(static_cast<Mark*>(event)->number);
+    auto* mark = static_cast<Mark*>(event);
+    if (mark == nullptr) return;
+    raise_to(host_s[mark->queue->device], mark->simulated_s);
+    mark->queue->wait(mark->number);
   }
   void destroyEvent(void* event, c10::DeviceIndex) const noexcept override { delete static_cast<Mark*>(event); }
   double elapsedTime(void* from, void* to, c10::DeviceIndex) const override {
-    std::chrono::duration<double, std::milli> time = *static_cast<Mark*>(to)->when - *static_cast<Mark*>(from)->when;
-    return time.count();
+    auto *first = static_cast<Mark*>(from), *last = static_cast<Mark*>(to);
+    raise_to(host_s[last->queue->device], last->simulated_s);  // only an event in the past has a time
+    std::chrono::duration<double, std::milli> time = *last->when - *first->when;
+    return simulated ? 1e3 * (last->simulated_s - first->simulated_s) : time.count();
   }
 };
 
@@ -401,7 +433,7 @@ at::Tensor copy_from(const at::Tensor& from, const at::Tensor& to, bool non_bloc
     (from.is_cpu() ? bytes_in : bytes_out) += from.nbytes();
     num_waits += waits;
   }
-  if (waits) queue.wait(number);
+  if (waits) queue.host_wait(number);
   return to;
 }
 
@@ -462,10 +494,16 @@ TORCH_LIBRARY(standin, library) {
   library.def("call(int function, int number) -> ()", [](int64_t function, int64_t number) {
     current_queue(current_device).add([=] { reinterpret_cast<void (*)(int64_t)>(function)(number); });
   });
-  // The current stream is busy for so long.
-  library.def("sleep(float seconds) -> ()", [](double seconds) {
-    current_queue(current_device).add([=] { std::this_thread::sleep_for(std::chrono::duration<double>(seconds)); });
+  // The current stream is busy for so long, in simulated time.
+  library.def("work(float seconds) -> ()", [](double seconds) {
+    auto& queue = current_queue(current_device);
+    queue.add([] {});
+    queue.end_s += seconds;
   });
+  // Advances the simulated time of the current device's host, and returns it.
+  library.def("host_time(float seconds) -> float", [](double seconds) { return host_s[current_device] += seconds; });
+  library.def("set_simulated(bool on) -> ()", [](bool on) { simulated = on; });
+  library.def("set_lazy(bool on) -> ()", [](bool on) { lazy = on; });
   library.def("usable(int address) -> int", [](int64_t address) {
     return reinterpret_cast<int64_t>(memory.usable(reinterpret_cast<void*>(address)));
   });

@@ -9,7 +9,6 @@ from __future__ import annotations
 import itertools
 import os
 import threading
-import time
 from typing import Any
 
 import numpy as np
@@ -18,8 +17,6 @@ from kernels import memory_at, queue
 
 NCCL_SUM, NCCL_FLOAT32, NCCL_FLOAT64 = 0, 7, 8
 available = True
-sum_s = 0.0
-"""What each sum takes."""
 
 _KINDS = {NCCL_FLOAT32: np.float32, NCCL_FLOAT64: np.float64}
 _changed = threading.Condition()
@@ -48,7 +45,6 @@ class NcclCommunicator:
         number = next(self._numbers)
 
         def add() -> None:
-            time.sleep(sum_s)
             own = memory_at(source, count, _KINDS[kind])
             parts = self._meet(number, own.copy())
             is_whole = len({(part.size, part.dtype) for part in parts}) == 1 and len(parts) == self._size

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import shutil
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 os.environ.setdefault("STANDIN_DELAY_US", "300")
@@ -20,6 +21,7 @@ import kernels
 import pytest
 import standin
 import torch
+from clocks import TICK_S, simulate_time
 
 import hpcps.torch.encoding
 
@@ -31,6 +33,18 @@ if not torch.cuda.is_available():
         collect_ignore_glob = ["test_*.py"]
 
 
+class HostClock:
+    """The simulated time of the rank that uses the current device; it advances when the rank waits for the device."""
+
+    def monotonic(self) -> float:
+        return torch.ops.standin.host_time(TICK_S)
+
+    perf_counter = monotonic
+
+    def sleep(self, seconds: float) -> None:
+        torch.ops.standin.host_time(seconds)
+
+
 @pytest.fixture
 def made_up() -> None:
     """For tests of what only the made-up accelerator does: it counts, and is late."""
@@ -39,10 +53,22 @@ def made_up() -> None:
 
 
 @pytest.fixture
-def late(made_up: None) -> None:
-    """For tests that a missing wait is seen."""
-    if os.environ["STANDIN_DELAY_US"] == "0":
-        pytest.skip("no stream is late in this run")
+def late(made_up: None) -> Iterator[None]:
+    """For tests that a missing wait is seen: a stream runs a task only when somebody waits for it or polls it."""
+    torch.ops.standin.set_lazy(True)
+    yield
+    torch.ops.standin.set_lazy(False)
+    for index in range(torch.accelerator.device_count()):
+        torch.accelerator.synchronize(index)
+
+
+@pytest.fixture
+def simulated(made_up: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """For tests of measured times: workers and their devices read the simulated clock of the mock device."""
+    simulate_time(monkeypatch, HostClock())
+    torch.ops.standin.set_simulated(True)
+    yield
+    torch.ops.standin.set_simulated(False)
 
 
 @pytest.fixture

@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import os
 import shutil
-import statistics
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -33,7 +31,7 @@ made_up = pytest.mark.usefixtures("made_up")
 torch.manual_seed(4)
 MODEL = nn.Sequential(nn.Linear(16, 30), nn.Tanh(), nn.Linear(30, 6), nn.Tanh(), nn.Linear(6, 1))
 POINTS = torch.randn(70, 16)
-BUSY_S = max(0.2, 500e-6 * int(os.environ["STANDIN_DELAY_US"]))  # far more than all delays of a batch add up to
+BUSY_S = 100.0  # simulated
 Change = Callable[[ht.DistributedOptimizer, nn.Module], object]
 
 
@@ -224,6 +222,7 @@ def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch, missing: 
     assert not all(map(torch.equal, got[0], expected[0]))
 
 
+@pytest.mark.usefixtures("simulated")
 @pytest.mark.parametrize(("mode", "sums"), [("sync", "made_up"), ("sync", "nccl"), ("async", "made_up")])
 @pytest.mark.parametrize("habit", ["", "reads the gradient", "accumulates"])
 def test_the_time_of_the_device_is_the_workers(
@@ -238,7 +237,7 @@ def test_the_time_of_the_device_is_the_workers(
         model = copy.deepcopy(MODEL).to(place)
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
         loader = ht.DistributedLoader(torch.utils.data.TensorDataset(POINTS), 12, job)
-        model[0].weight.register_hook(lambda _: torch.ops.standin.sleep(BUSY_S * job.rank))
+        model[0].weight.register_hook(lambda _: torch.ops.standin.work(BUSY_S * job.rank))
         for _ in job.epochs(1):
             for number, (x,) in enumerate(loader):
                 first = habit == "accumulates" and number % 2 == 0
@@ -252,9 +251,10 @@ def test_the_time_of_the_device_is_the_workers(
 
     events = run_ranks(worker, num_workers=2, config=RunConfig(sync_mode=mode)).worker_events
     for rank, each in enumerate(events, start=1):
-        seconds = statistics.median(fields["compute_s"] for name, fields in each if name == "step")
+        seconds = [fields["compute_s"] for name, fields in each if name == "step"]
         num_batches = 1 + (habit == "accumulates")
-        assert rank < seconds / (num_batches * BUSY_S) < rank + 0.8
+        assert seconds
+        assert seconds == pytest.approx([rank * num_batches * BUSY_S] * len(seconds), rel=1e-3)
 
 
 def counts() -> list[int]:
