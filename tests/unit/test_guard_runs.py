@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import logging
 import random
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -114,8 +115,38 @@ def follow(levels: Callable[[int], int], monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(GuardRail, "decide", decide)
 
 
+class Straggler:
+    """Holds each step of the last worker until the others have made more steps, or have finished the epoch."""
+
+    def __init__(self, *, num_workers: int, lag_steps: int) -> None:
+        self._last, self._lag_steps = num_workers - 1, lag_steps
+        self._changed = threading.Condition()
+        self._num_steps = self._num_epochs = 0
+        """Of all the other workers together."""
+
+    def before_step(self, job: Job, epoch: int) -> None:
+        with self._changed:
+            if job.worker_index == self._last:
+                until = self._num_steps + self._lag_steps
+                self._changed.wait_for(lambda: self._num_steps >= until or self._num_epochs >= self._last * (epoch + 1))
+            else:
+                self._num_steps += 1
+                self._changed.notify_all()
+
+    def after_epoch(self, job: Job) -> None:
+        with self._changed:
+            self._num_epochs += job.worker_index != self._last
+            self._changed.notify_all()
+
+
 def run_job(
-    config: RunConfig, *, num_workers: int, num_servers: int, num_samples: int, faults: Faults | None
+    config: RunConfig,
+    *,
+    num_workers: int,
+    num_servers: int,
+    num_samples: int,
+    faults: Faults | None,
+    straggler: Straggler | None = None,
 ) -> Outcome:
     """Four epochs of batches of eight; every worker returns what it used of each, and its parameters."""
     x = torch.randn(num_samples, 3, generator=torch.Generator().manual_seed(num_samples))
@@ -128,15 +159,19 @@ def run_job(
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.001), model, job)
         loader = ht.DistributedLoader(data, 8, job)
         used: list[list[int]] = []
-        for _ in job.epochs(4):
+        for epoch in job.epochs(4):
             used.append([])
             for ids, inputs in loader:
                 used[-1] += ids[: job.course.ledger.order.count].tolist()
                 optimizer.zero_grad()
                 loss = (model(inputs) ** 2).mean()
                 loss.backward()
+                if straggler is not None:
+                    straggler.before_step(job, epoch)
                 optimizer.step()
                 job.log(loss=loss)
+            if straggler is not None:
+                straggler.after_epoch(job)
             job.barrier()
         return used, model.weight.detach().clone()
 
@@ -228,11 +263,11 @@ def capped(cap: int, over_cap: str) -> list[dict[str, Any]]:
     config = RunConfig(
         sync_mode="async",
         guard=GuardConfig(enabled=False),
-        emulate=EmulateConfig(speeds=(8.0, 8.0, 8.0, 1.0), sample_s=0.025),
         window=WindowConfig(quorum_frac=0.25, deadline="fixed", fixed_s=0.0005),
         staleness=StalenessConfig(cap=cap, over_cap=over_cap, bound=1),
     )
-    outcome = run_job(config, num_workers=4, num_servers=1, num_samples=400, faults=None)
+    straggler = Straggler(num_workers=4, lag_steps=16)
+    outcome = run_job(config, num_workers=4, num_servers=1, num_samples=400, faults=None, straggler=straggler)
     return outcome.of_event("server")
 
 
