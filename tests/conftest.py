@@ -1,8 +1,25 @@
-"""Stands here so that pytest puts this folder on the path: tests import ``ranks`` from it."""
+"""The option ``--quick`` (see ``tiers.py``). This file also puts its folder on the path: tests import ``ranks``."""
 
 from __future__ import annotations
 
 import gc
+
+import pytest
+from tiers import limit_examples, read_limits, select_quick
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--quick", action="store_true", help="run only the quick tier, as `make test` does")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if not config.getoption("quick"):
+        return
+    kept = select_quick(items, read_limits())
+    config.hook.pytest_deselected(items=[item for item in items if item not in kept])
+    items[:] = [item for item in items if item in kept]
+    for item in items:
+        limit_examples(item)
 
 
 def pytest_collection_finish() -> None:
