@@ -162,7 +162,7 @@ def test_a_batch_that_one_worker_skips_is_an_error() -> None:
     with pytest.raises(
         DataError, match=r"a batch has no gradient on some workers|another worker skipped a batch of it"
     ):
-        run_ranks(worker, num_workers=2, timeout_s=5)
+        run_ranks(worker, num_workers=2)
 
 
 def test_an_optimizer_forgets_only_what_its_own_model_accumulated() -> None:
