@@ -5,12 +5,16 @@
 #
 #   tests/net/suite.sh [STACK...]      default: openmpi mpich
 #
+# Environment: TIER  quick: only the quick tier of tests/mpi (default full)
+#
 # A check that is missing fails. The last line is `net: N passed, N failed`, counted in checks.
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.." || exit 2
 python=${VENV:-.venv}/bin/python
 [ $# -gt 0 ] || set -- openmpi mpich
 passed=0 failed=0
+quick=()
+[ "${TIER:-full}" != quick ] || quick=(-- --quick)
 
 check() { # check NAME COMMAND...
     local name=$1 started=$SECONDS rc=0
@@ -30,7 +34,8 @@ export OMP_NUM_THREADS=1
 for stack; do
     TIMEOUT_S=120 check "$stack: one-sided ring of 16 MiB" \
         tests/net/run.sh "$stack" 3 --min-bytes 16777216 -- python tests/net/put_probe.py
-    TIMEOUT_S=420 check "$stack: tests/mpi" "$python" tests/mpi_suite.py run --net --stack "$stack" --sizes 2 4
+    TIMEOUT_S=420 check "$stack: tests/mpi" \
+        "$python" tests/mpi_suite.py run --net --stack "$stack" --sizes 2 4 "${quick[@]}"
     TIMEOUT_S=180 check "$stack: examples/digits.py" \
         tests/net/run.sh "$stack" 4 --min-bytes 100000 -- python -m hpcps run --server-num 1 \
         --log-dir "build/reports/$stack-net/digits" examples/digits.py
