@@ -18,6 +18,7 @@ import torch
 from torch.utils.data import Dataset, TensorDataset
 
 from hpcps.errors import DataError
+from hpcps.torch.samples import reads_like
 
 __all__ = ["Cost", "Floats", "LearnedCost", "Numbers", "SampleCosts", "read_costs"]
 
@@ -128,7 +129,7 @@ def read_costs(dataset: Dataset[Any], cost: Cost, num_samples: int) -> SampleCos
 def _table(dataset: Dataset[Any], column: Column, num_samples: int, *, what: str) -> Floats:
     """One row a sample."""
     values: Any = column
-    if isinstance(column, int) and isinstance(dataset, TensorDataset):
+    if isinstance(column, int) and reads_like(dataset, TensorDataset):
         _check_place(column, len(dataset.tensors), what=what)
         values = dataset.tensors[column]
     elif callable(column):

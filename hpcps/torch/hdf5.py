@@ -38,10 +38,17 @@ class HDF5Dataset(Dataset[Any]):
         return self._file.num_rows
 
     def __getitem__(self, number: int) -> Any:
-        return self.__getitems__([number])[0]
+        return (self._samples if self._overrides_item_only() else self.__getitems__)([number])[0]
 
     def __getitems__(self, numbers: Iterable[int]) -> list[Any]:
-        """The samples of a batch."""
+        """The samples of a batch; one by one where a subclass overrides ``__getitem__``."""
+        return [self[number] for number in numbers] if self._overrides_item_only() else self._samples(numbers)
+
+    def _overrides_item_only(self) -> bool:
+        own = type(self)
+        return own.__getitem__ is not HDF5Dataset.__getitem__ and own.__getitems__ is HDF5Dataset.__getitems__
+
+    def _samples(self, numbers: Iterable[int]) -> list[Any]:
         samples = zip(*self.read(numbers), strict=True)
         return list(samples) if self._transform is None else [self._transform(*sample) for sample in samples]
 

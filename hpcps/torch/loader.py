@@ -27,7 +27,7 @@ from hpcps.torch.costs import Cost, Numbers, read_costs
 from hpcps.torch.devices import on_host
 from hpcps.torch.embedding import ServerTable
 from hpcps.torch.noise import Noise
-from hpcps.torch.samples import digest_samples
+from hpcps.torch.samples import digest_samples, reads_like, without_bypass
 from hpcps.torch.steps import Steps
 from hpcps.torch.stream import Stream
 from hpcps.worker.job import Job
@@ -288,7 +288,7 @@ class DistributedLoader:
         return own
 
     def _batches(self, samples: Iterator[Numbers], epoch: int) -> Iterator[_Batch]:
-        dataset = self.dataset
+        dataset = without_bypass(self.dataset)
         if self.num_workers == 0 and not self.pin_memory:
             for numbers in samples:
                 began_s = time.monotonic()
@@ -313,7 +313,7 @@ class DistributedLoader:
             yield batch, 0.0
 
     def _fetch(self, dataset: Dataset[Any], numbers: Numbers) -> Any:
-        if isinstance(dataset, TensorDataset) and self.collate_fn is None:
+        if reads_like(dataset, TensorDataset) and self.collate_fn is None:
             chosen = torch.from_numpy(numbers)
             return [tensor.index_select(0, chosen.to(tensor.device)) for tensor in dataset.tensors]
         get_many = getattr(dataset, "__getitems__", None)

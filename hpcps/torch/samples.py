@@ -1,9 +1,12 @@
-"""Whether all workers hold the same samples, as far as a look at a few tells."""
+"""Reading datasets: which shortcuts give the same samples as ``dataset[i]``, and whether all workers hold the same.
+
+No shortcut bypasses a method that a subclass overrides.
+"""
 
 from __future__ import annotations
 
 import hashlib
-from typing import Any
+from typing import Any, TypeGuard, TypeVar
 
 import numpy as np
 import torch
@@ -11,19 +14,71 @@ from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from hpcps.torch.hdf5 import HDF5Dataset
 
-__all__ = ["digest_samples"]
+__all__ = ["digest_samples", "reads_like", "without_bypass"]
 
+_Base = TypeVar("_Base")
+_READERS = ("__getitem__", "__getitems__", "__len__")
 _ROWS = 16
 """Samples of a dataset of tensors, or of a file, that are looked at."""
 
 
+def reads_like(dataset: Any, base: type[_Base]) -> TypeGuard[_Base]:
+    """True for an instance of a dataset class that overrides none of the methods which say what its samples are."""
+    return (
+        isinstance(dataset, base)
+        and "__getitems__" not in vars(dataset)
+        and all(getattr(type(dataset), name, None) is getattr(base, name, None) for name in _READERS)
+    )
+
+
+def without_bypass(dataset: Any) -> Any:
+    """The dataset, with its ``__getitems__`` hidden if that would bypass a ``__getitem__``."""
+    return _SampleBySample(dataset) if _bypasses(dataset) else dataset
+
+
+def _bypasses(dataset: Any) -> bool:
+    """True if ``__getitems__`` is inherited from above ``__getitem__``, or forwarded by a wrapper's ``__getattr__``."""
+    if getattr(dataset, "__getitems__", None) is None or "__getitems__" in getattr(dataset, "__dict__", ()):
+        return False
+    for owner in type(dataset).__mro__:
+        if "__getitems__" in vars(owner):
+            return owner is Subset and _bypasses(dataset.dataset)
+        if "__getitem__" in vars(owner):
+            break
+    return True
+
+
+class _SampleBySample:
+    """A dataset without its batched read. A ``worker_init_fn`` gets and sets the dataset's attributes through it."""
+
+    __getitems__ = None
+
+    def __init__(self, dataset: Any) -> None:
+        vars(self)["_wrapped"] = dataset
+
+    def __len__(self) -> int:
+        return len(self._wrapped)
+
+    def __getitem__(self, number: int) -> Any:
+        return self._wrapped[number]
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._wrapped, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._wrapped, name, value)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _SampleBySample, (self._wrapped,)
+
+
 def digest_samples(dataset: Any) -> str:
     """A short hash of which samples a dataset of torch's has; empty for any other, whose samples may cost much."""
-    if isinstance(dataset, Subset):
+    if reads_like(dataset, Subset):
         return _hash(np.asarray(dataset.indices, np.int64).tobytes(), digest_samples(dataset.dataset).encode())
-    if isinstance(dataset, ConcatDataset):
+    if reads_like(dataset, ConcatDataset):
         return _hash(*(digest_samples(each).encode() for each in dataset.datasets))
-    if isinstance(dataset, TensorDataset | HDF5Dataset):
+    if reads_like(dataset, TensorDataset) or reads_like(dataset, HDF5Dataset):
         rows = torch.linspace(0, len(dataset) - 1, min(_ROWS, len(dataset)), dtype=torch.float64, device="cpu").long()
         if isinstance(dataset, HDF5Dataset):
             some = dataset.read(rows)
