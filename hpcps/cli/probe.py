@@ -21,6 +21,7 @@ from hpcps.errors import DataError
 
 __all__ = ["main", "make_parser"]
 
+_HEAD = rb'\{\s*"version": \d+,\s*"s_star"'
 _USUAL = "--set=capacity.warmup_steps=40"
 _ALWAYS = (
     "--set=capacity.probe=on", "--set=capacity.follow=off", "--capacity-prior=", "--heterogeneous=on",
@@ -96,5 +97,5 @@ def _tell(folder: Path, *, began_s: float) -> None:
         )
     profile, path = make_profile(events), folder / "profile.json"
     print(profile)
-    write_private(path, profile.as_json())
+    write_private(path, profile.as_json(), replaces=_HEAD)
     print(f"\nprofile: {path}; with that file as --capacity-prior the same ranks begin balanced")

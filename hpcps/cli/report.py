@@ -12,6 +12,8 @@ from hpcps.config import USUAL_DIR
 
 __all__ = ["main", "make_parser"]
 
+_HEAD = rb'<!doctype html><html lang=en><head><meta charset="utf-8"><meta name="viewport" content="width=device-width">'
+
 MOST_STEPS = 10_000
 """Of a rank: more change no median and no line."""
 
@@ -59,7 +61,7 @@ def main(arguments: Sequence[str]) -> int:
     judged = [Judged(name=name, run=run, verdict=each) for name, run, each in zip(names, runs, verdicts, strict=True)]
     path = options.out or options.runs[0] / "report.html"
     try:
-        write_private(path, make_page(judged))
+        write_private(path, make_page(judged), replaces=b"" if options.out else _HEAD)
     finally:  # after the page, as whoever reads this may stop; also where there is none
         print(make_text(judged))
     print(f"\nfigures: {path}")

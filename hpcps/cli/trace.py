@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 __all__ = ["main", "make_parser"]
 
+_HEAD = rb'\{"traceEvents": \[(\]|\{"ph": "M", "name": "process_name", "pid": \d+, "args": \{"name": "rank )'
 _LOOK_S = 0.25
 
 
@@ -63,7 +64,8 @@ def main(arguments: Sequence[str]) -> int:
     if name not in names:
         raise DataError(f"cannot show trace {name!r}: there is none, need one of {', '.join(names)}; correct --name")
     trace, path = make_trace(run, name), options.out or options.run / "trace.json"
-    write_private(path, json.dumps({"traceEvents": trace.events, "displayTimeUnit": "ms"}))
+    text = json.dumps({"traceEvents": trace.events, "displayTimeUnit": "ms"})
+    write_private(path, text, replaces=b"" if options.out else _HEAD)
     error = format_seconds(max(clock.error_s for clock in trace.clocks.values()))
     ranks = f"{len(trace.clocks)} of {run.runs[0].world_size} ranks"
     print(f"{name}: {format_seconds(trace.seconds)} on {ranks}, clocks aligned to within {error}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import fnmatch
+import itertools
 import json
 import logging
 import os
@@ -77,7 +78,8 @@ def _set_aside(folder: Path, names: Sequence[str]) -> None:
     earlier.mkdir(mode=0o700, exist_ok=True)
     for name in names:
         with contextlib.suppress(FileNotFoundError):
-            os.replace(folder / name, earlier / name)
+            goals = (earlier / (f"{name}.{count}" if count else name) for count in itertools.count())
+            os.rename(folder / name, next(goal for goal in goals if not os.path.lexists(goal)))
 
 
 def open_file(path: Path) -> IO[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -106,7 +107,7 @@ def write_states(path: Path, models: States, optimizers: States) -> None:
     from safetensors import SafetensorError
     from safetensors.torch import save_file
 
-    part = path.with_name(f"{path.name}.partial")
+    part = path.with_name(f"{path.name}.{uuid.uuid4().hex[:8]}.partial")
     try:
         part.touch()
         mode = part.stat().st_mode
