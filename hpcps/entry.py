@@ -461,6 +461,7 @@ def _start_alone(config: RunConfig, *, rules_on: Callable[[str], MakeRule], devi
         server_end.close()
 
     def abort(error: BaseException) -> None:
+        server.release_folder()
         progress.close()
         worker_end.close()
         server_end.close()

@@ -17,12 +17,12 @@ from hpcps.protocol.coordinator import Position
 from hpcps.runtime.wire import to_json
 from hpcps.storage.checkpoints import Checkpoints, index_of, read_checkpoint
 from hpcps.storage.files import FileFacts
+from hpcps.storage.stop import StopFile
 
 __all__ = ["Checkpointing", "goes_on"]
 
 logger = logging.getLogger(__name__)
 
-_STOP = "stop"
 _SPARE_S, _SPARE = 60.0, 0.1
 """Seconds before the time limit in which a job saves itself, for a short one this part of the limit."""
 _SOONER = 8
@@ -119,6 +119,7 @@ class Checkpointing:
         """What the longest of the checkpoints took."""
         self._wish: Recover | None = None
         self._folder = Checkpoints(Path())
+        self._stop = StopFile(Path())
         self._save: _Save | None = None
         self._saved: Saved | None = None
         """What became of the last one that workers wait for, until somebody asks."""
@@ -165,8 +166,8 @@ class Checkpointing:
         """Save the job from now on."""
         self._wish, self._folder = wish, folder
         self._plan(self._newest)
-        with contextlib.suppress(OSError):
-            (folder.folder / _STOP).unlink(missing_ok=True)  # it was meant for an earlier life
+        self._stop = StopFile(folder.folder)
+        self._stop.poll()  # one that is there was meant for an earlier attempt
 
     def go_on(self, position: Position, path: str) -> None:
         """The job goes on from a checkpoint: nothing is new until it has trained."""
@@ -178,8 +179,9 @@ class Checkpointing:
         return self._newest_path if num_batches == self._newest else ""
 
     def close(self) -> None:
-        """Wait for the checkpoint that gets its name."""
+        """Wait for the checkpoint that gets its name, and release the folder."""
         self._finishing.shutdown(cancel_futures=True)
+        self._folder.unlock()
 
     def look_for_stop(self, ahead: int) -> str:
         """Why the job is to end: its time is over, or a user made a file ``stop`` in the folder; empty: it is not.
@@ -195,11 +197,7 @@ class Checkpointing:
             self._end_s = math.inf
             return "the time limit is near"
         self._looked_s = now_s
-        path = self._folder.folder / _STOP
-        if not path.exists():
-            return ""
-        path.unlink(missing_ok=True)  # the next life of the job goes on
-        return f"{path} is there"
+        return f"{self._stop.path} is there" if self._stop.poll() else ""
 
     def due(self, num_batches: int) -> bool:
         """True if it is time for another one, after so many global batches."""

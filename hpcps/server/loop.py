@@ -163,6 +163,8 @@ class ServerLoop:
         except RankLost:
             self.stop_writing(ends=False)
             raise
+        finally:
+            self.release_folder()
 
     def _serve(self) -> None:
         self._tell_facts()
@@ -191,6 +193,10 @@ class ServerLoop:
             self._parts.saving.close()
             ends &= not self._parts.saving.failed
         self._copies.close(drops=ends)
+        self.release_folder()
+
+    def release_folder(self) -> None:
+        """Let another job use the checkpoint folder; also after an error, which the process may outlive."""
         if self._coordination is not None:
             self._coordination.checkpoints.close()
 

@@ -8,7 +8,6 @@ one could not                       the checkpoint before it
 
 from __future__ import annotations
 
-import contextlib
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -18,7 +17,7 @@ from hpcps.plan import TensorSpec
 from hpcps.protocol.control import ControlMessage, Gather, Recover, Recovered, Restore, Restored
 from hpcps.protocol.coordinator import NOWHERE, Position
 from hpcps.runtime.wire import route_from_json, tensors_from_json
-from hpcps.storage.checkpoints import Checkpoints, read_checkpoint
+from hpcps.storage.checkpoints import Checkpoints, mark_damaged, read_checkpoint
 from hpcps.storage.files import read_file
 from hpcps.storage.saved import Saved, misfits
 from hpcps.update.rule import RuleSpec
@@ -99,9 +98,13 @@ class Recovery:
         self._asked = {}
         folder = Checkpoints(Path(message.folder).absolute(), keep=message.keep)
         try:
-            folder.folder.mkdir(parents=True, exist_ok=True)
+            folder.lock()
             home = folder.home() if self._replicas else ""
+        except ConfigError as error:
+            self._answer("", refusal=str(error))
+            return None
         except OSError as error:
+            folder.unlock()
             refusal = (
                 f"cannot write checkpoints to {folder.folder}: {error.strerror}; name a folder that servers can write"
             )
@@ -211,8 +214,7 @@ class Recovery:
             )
             return False
         self._tell(f"{why}; the checkpoint before it is tried")
-        with contextlib.suppress(OSError):
-            self.path.rename(self.path.with_name(f"{self.path.name}.damaged"))
+        mark_damaged(self.path)
         return True
 
     def _answer(self, path: str, *, refusal: str = "") -> None:

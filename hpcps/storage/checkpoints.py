@@ -4,18 +4,23 @@
         server-0.h5 ...
         index.json              sizes and checksums of the files, its own checksum, and all that is no array
     step-00001300-1797.partial/ being written, under a number of its own; what a killed one leaves goes at the next one
+    step-00001400.hpcps/        a checkpoint whose usual name was taken by something of the user's
 
 The name is taken last, so a checkpoint that has it was written to its end. Bytes may change even so: they are checked
 when it is read, and who finds a damaged one takes the one before.
+
+Users keep their own files here too, even inside a checkpoint. So a checkpoint is recognized by its content, and files
+are removed one by one, by the names that hpcps gives them; a folder goes only once it is empty.
 """
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import itertools
 import json
 import os
 import re
-import shutil
 import time
 import uuid
 from collections.abc import Sequence
@@ -29,6 +34,7 @@ import numpy as np
 from hpcps.errors import ConfigError, HpcpsError, StorageError
 from hpcps.native import checksum
 from hpcps.storage.files import FileFacts, read_file
+from hpcps.storage.lock import FolderLock
 
 __all__ = [
     "Checkpoint",
@@ -36,6 +42,7 @@ __all__ = [
     "find_checkpoints",
     "find_faults",
     "index_of",
+    "mark_damaged",
     "read_checkpoint",
     "write_index",
 ]
@@ -43,7 +50,12 @@ __all__ = [
 _FORMAT = 4
 _INDEX = "index.json"
 _PARTIAL = ".partial"
-_NAME = re.compile(r"step-(\d+)(-\d+\.partial|\.damaged)?")
+_DAMAGED = ".damaged"
+_NAME = re.compile(r"step-(\d+)(\.hpcps\d*)?(-\d+\.partial|\.damaged)?")
+_DIGITS = 8
+_OWN_FILE = re.compile(r"(index\.json|server-\d+\.h5)(\.\d+)?")
+"""The ending is that of a file which a server is copying from its host's memory."""
+_INDEX_HEAD = re.compile(rb'\{"format": \d+, "checksum": \d+, "text": ')
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,20 +85,43 @@ class Checkpoints:
         self.folder = folder
         self._keep = keep
         self._place = int(time.time())
+        self._lock: FolderLock | None = None
+
+    def lock(self) -> None:
+        """Make the folder, and keep other jobs out of it until ``unlock``.
+
+        Raises:
+            OSError: it cannot be made.
+            ConfigError: another live job uses it.
+        """
+        self.folder.mkdir(parents=True, exist_ok=True)
+        self._lock = FolderLock(self.folder)
+        self._lock.acquire()
+
+    def unlock(self) -> None:
+        """Let other jobs use the folder; this one writes no more."""
+        if self._lock is not None:
+            self._lock.release()
+
+    def _confirm_lock(self) -> None:
+        if self._lock is not None:
+            self._lock.confirm()
 
     def name(self, number: int) -> str:
         """The folder to write one to; none before had its name, so that no news of another is taken for its."""
         self._place += 1
-        return f"step-{number:08d}-{self._place}{_PARTIAL}"
+        return f"step-{number:0{_DIGITS}d}-{self._place}{_PARTIAL}"
 
     def place(self, number: int) -> Path:
         """Make that folder.
 
         Raises:
-            OSError: it cannot be made.
+            OSError: it cannot be made, or another job has taken the folder over.
         """
+        self.folder.mkdir(parents=True, exist_ok=True)
+        self._confirm_lock()
         path = self.folder / self.name(number)
-        path.mkdir(parents=True, exist_ok=True)
+        path.mkdir(exist_ok=True)
         return path
 
     def finish(self, place: Path, number: int, files: Sequence[FileFacts], about: dict[str, Any]) -> Path:
@@ -102,19 +137,21 @@ class Checkpoints:
             OSError: it cannot be written; the others are as before.
             StorageError: a file is not in the folder.
         """
+        self._confirm_lock()
         for facts in files:
             if not (place / facts.name).exists():
                 raise StorageError(
                     f"cannot finish checkpoint {place}: {facts.name} is not there; use a folder that all servers share"
                 )
         write_index(place, index_of(files, about))
-        path = self.folder / f"step-{number:08d}"
-        if path.exists():
-            shutil.rmtree(path)
+        for same in filter(_is_own, self.newest_first()):
+            if _number(same) == number:
+                _remove(same)
+        path = _free_name(self.folder, number)
         place.rename(path)
         _sync(self.folder)
-        for old in self.newest_first()[self._keep :]:
-            shutil.rmtree(old, ignore_errors=True)
+        for old in list(filter(_is_own, self.newest_first()))[self._keep :]:
+            _remove(old)
         self.clear()
         return path
 
@@ -129,26 +166,40 @@ class Checkpoints:
 
     def clear(self) -> None:
         """Remove what was not written to its end; nothing is being written."""
-        for debris in self.folder.glob(f"step-*{_PARTIAL}"):
-            shutil.rmtree(debris, ignore_errors=True)
+        for debris in self._partial():
+            _remove(debris)
+
+    def _partial(self) -> list[Path]:
+        return [path for path in _listing(self.folder) if path.suffix == _PARTIAL and _is_own(path)]
 
     def take_in(self) -> None:
         """Servers brought copies here: the newest whole one that is newer than all checkpoints becomes one."""
         newest = max((_number(path) for path in self.newest_first()), default=-1)
-        for place in sorted(self.folder.glob(f"step-*{_PARTIAL}"), reverse=True):
+        for place in self._partial():
             if _number(place) > newest and (place / _INDEX).exists() and not find_faults(place, reads=False):
-                place.rename(self.folder / f"step-{_number(place):08d}")
+                place.rename(_free_name(self.folder, _number(place)))
                 break
         self.clear()
 
     def give_up(self, place: Path) -> None:
         """Remove what was written of a checkpoint."""
-        shutil.rmtree(place, ignore_errors=True)
+        _remove(place)
 
     def newest_first(self) -> list[Path]:
         """Folders of the checkpoints that were written to their end."""
-        found = [path for path in self.folder.glob("step-*") if path.name.removeprefix("step-").isdigit()]
-        return sorted(found, key=_number, reverse=True)
+        return [path for path in _listing(self.folder) if path.suffix not in (_PARTIAL, _DAMAGED)]
+
+
+def mark_damaged(path: Path) -> None:
+    """Move the files of a checkpoint to a folder that no job resumes from; a user's link or renamed copy stays."""
+    if not _is_own(path):
+        return
+    with contextlib.suppress(OSError):
+        goal = _free_name(path.parent, _number(path), _DAMAGED)
+        goal.mkdir()
+        for file in _own_files(path):
+            file.rename(goal / file.name)
+        path.rmdir()
 
 
 def index_of(files: Sequence[FileFacts], about: dict[str, Any]) -> str:
@@ -195,13 +246,13 @@ def find_checkpoints(path: Path) -> list[Path]:
     Raises:
         StorageError: there is none.
     """
-    found = {each: int(name[1]) for each in path.glob("step-*") if (name := _NAME.fullmatch(each.name))}
+    found = _listing(path)
     if not found and path.is_dir() and ((path / _INDEX).exists() or _NAME.fullmatch(path.absolute().name)):
         return [path]
     if not found:
         what = "it has none" if path.is_dir() else "there is no such folder"
         raise StorageError(f"cannot find checkpoints in {path}: {what}; give what --checkpoint-dir was, or one in it")
-    return sorted(found, key=lambda each: (found[each], each.name), reverse=True)
+    return found
 
 
 def find_faults(path: Path, *, reads: bool) -> list[str]:
@@ -226,9 +277,56 @@ def find_faults(path: Path, *, reads: bool) -> list[str]:
     return found
 
 
+def _listing(folder: Path) -> list[Path]:
+    """Whole, partial and damaged checkpoints, newest first."""
+    named = (path for path in folder.glob("step-*") if _NAME.fullmatch(path.name))
+    return sorted(filter(_is_checkpoint, named), key=lambda path: (_number(path), path.name), reverse=True)
+
+
+def _is_checkpoint(path: Path) -> bool:
+    """By its index or, as that may be damaged, by the first server's file; a partial one may still be empty."""
+    try:
+        names = os.listdir(path)
+        if "server-0.h5" in names or (path.suffix == _PARTIAL and _is_own(path) and _INDEX not in names):
+            return True
+        return _INDEX in names and _has_own_index(path)
+    except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
+        return False
+    except OSError:
+        return _is_own(path)  # it may be one, and a job must not silently start over
+
+
+def _has_own_index(path: Path) -> bool:
+    with open(path / _INDEX, "rb") as file:
+        return _INDEX_HEAD.match(file.read(80)) is not None
+
+
+def _is_own(path: Path) -> bool:
+    """False for what a user placed here, even if a job can resume from it: a link, or a name of another width."""
+    return not path.is_symlink() and path.name.startswith(f"step-{_number(path):0{_DIGITS}d}")
+
+
+def _own_files(path: Path) -> list[Path]:
+    """What hpcps wrote into a checkpoint; the index is last, so that a half-removed one is still recognized."""
+    return sorted((file for file in path.iterdir() if _OWN_FILE.fullmatch(file.name)), reverse=True)
+
+
+def _remove(path: Path) -> None:
+    with contextlib.suppress(OSError):
+        for file in _own_files(path):
+            file.unlink()
+        path.rmdir()
+
+
+def _free_name(folder: Path, number: int, ending: str = "") -> Path:
+    marks = itertools.chain(("", ".hpcps"), (f".hpcps{count}" for count in itertools.count(2)))
+    paths = (folder / f"step-{number:0{_DIGITS}d}{mark}{ending}" for mark in marks)
+    return next(path for path in paths if not os.path.lexists(path))
+
+
 def _number(path: Path) -> int:
     """Global batches that were trained when it began."""
-    return int(path.name.split("-")[1])
+    return int(re.split(r"[-.]", path.name)[1])
 
 
 def _sum(text: str) -> int:

@@ -562,7 +562,7 @@ def test_the_end_that_could_not_be_saved_is_not_told_of_the_next(tmp_path: Path)
         job.checkpoint(str(folder), every="1h")
         for _ in job.epochs(1):
             steps(job, loader, optimizer, model)
-            folder.rmdir()
+            folder.rename(tmp_path / "moved")
             folder.touch()
         job.barrier()
         return job.course.client.mail._saved

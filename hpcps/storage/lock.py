@@ -1,0 +1,261 @@
+"""One live job per checkpoint folder, also where hosts share the folder but no file locks and no clock.
+
+The lock is a lease: a file that names its holder, who increments a counter in it every second.
+
+    the holder is                   its lease is taken over
+    on this host                    as soon as the kernel has dropped its ``flock`` on the folder
+    a dead rank of this MPI job     at once
+    on another host                 once the counter has stood still for ``EXPIRY_S``
+
+A holder that was only suspended may thus lose its lease, so it confirms the lease before it changes the folder.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import errno
+import fcntl
+import json
+import logging
+import os
+import socket
+import threading
+import time
+import uuid
+from dataclasses import dataclass
+from pathlib import Path
+
+from hpcps.errors import ConfigError
+
+__all__ = ["LOCK_NAME", "FolderLock"]
+
+logger = logging.getLogger(__name__)
+
+LOCK_NAME = ".hpcps-lock"
+RENEW_S = 1.0
+"""Time between two renewals of a lease."""
+EXPIRY_S = 15.0
+"""Time without a renewal after which a holder on another host counts as dead."""
+GRACE_S = 3.0
+"""Time that a live holder gets to exit: the ranks of a killed job outlive their launcher by a second or two."""
+_POLL_S = 0.05
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Lease:
+    """The content of the lock file.
+
+    Args:
+        token: unique to the holder.
+        host: the holder's host name.
+        pid: the holder's process.
+        flock_scope: the kernel and file system in which the holder has a ``flock`` on the folder; empty: it has none.
+        mpi_job: the launcher's name for the holder's job; empty: there is none.
+        num_renewals: only its change matters.
+    """
+
+    token: str = ""
+    host: str = ""
+    pid: int = 0
+    flock_scope: str = ""
+    mpi_job: str = ""
+    num_renewals: int = 0
+
+    @classmethod
+    def decode(cls, data: bytes) -> _Lease:
+        """A file that is being written, or whose writer was killed, is the lease of an unknown holder."""
+        try:
+            return cls(**json.loads(data))
+        except (ValueError, TypeError):
+            return cls()
+
+    def encode(self) -> bytes:
+        """Padded to one size, so that a renewal overwrites all of it and needs no new disk space."""
+        return json.dumps(dataclasses.asdict(self)).encode().ljust(1024)
+
+    @property
+    def holder(self) -> str:
+        return f"process {self.pid} on {self.host}" if self.token else "an unknown process"
+
+
+class FolderLock:
+    """The exclusive right to write checkpoints to a folder.
+
+    Args:
+        folder: an existing folder.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._path = folder / LOCK_NAME
+        self._lease = _Lease(
+            token=uuid.uuid4().hex,
+            host=socket.gethostname(),
+            pid=os.getpid(),
+            mpi_job=os.environ.get("PMIX_NAMESPACE", ""),
+        )
+        self._thread = threading.current_thread()
+        self._directory: int | None = None
+        """Descriptor of the folder that carries the ``flock``."""
+        self._mutex = threading.Lock()
+        self._released = threading.Event()
+        self._renewed_s = 0.0
+        self._lost_to = ""
+
+    def acquire(self) -> None:
+        """Take the lock. A full or read-only folder can still be resumed from; it is locked once it can be written.
+
+        Raises:
+            ConfigError: another live job holds it.
+        """
+        for other in list(_held):  # a job that was never closed, as when a notebook cell runs again
+            if other._thread is self._thread and other._folder.resolve() == self._folder.resolve():
+                other.release()
+        try:
+            with contextlib.suppress(OSError):
+                self._wait_for_lease()
+        except BaseException:
+            self._unlock_directory()
+            raise
+        self._renewed_s = time.monotonic()
+        _held.add(self)
+        threading.Thread(target=self._keep_renewing, name="hpcps-lock", daemon=True).start()
+
+    def confirm(self) -> None:
+        """Check that the folder is still this job's.
+
+        Raises:
+            OSError: it is not, or the lease cannot be written.
+        """
+        self._renew()
+        if self._lost_to:
+            raise OSError(errno.EBUSY, f"{self._lost_to} took the folder over")
+        if self._released.is_set():
+            raise OSError(errno.EBUSY, "this job has released the folder")
+
+    def release(self) -> None:
+        """Give the lock up; a second call does nothing."""
+        if self not in _held:
+            return
+        with self._mutex:
+            _held.discard(self)
+            self._released.set()
+            with contextlib.suppress(OSError):
+                if _Lease.decode(self._path.read_bytes()).token == self._lease.token:
+                    self._path.unlink()
+            self._unlock_directory()
+
+    def _wait_for_lease(self) -> None:
+        began_s = time.monotonic()
+        first: _Lease | None = None
+        is_announced = False
+        while not self._create():
+            waited_s = time.monotonic() - began_s
+            try:
+                lease = _Lease.decode(self._path.read_bytes())
+            except FileNotFoundError:  # just released, or a network file system does not show it yet
+                lease = _Lease()
+            except PermissionError:
+                raise self._in_use(_Lease()) from None
+            first = first or lease
+            if lease.flock_scope and lease.flock_scope == _flock_scope(self._folder):
+                is_alive = not self._lock_directory()
+                is_dead = not is_alive
+            else:
+                is_alive = lease != first
+                is_own = bool(lease.mpi_job) and lease.mpi_job == self._lease.mpi_job
+                is_dead = not is_alive and (waited_s >= EXPIRY_S or (is_own and lease.host != self._lease.host))
+            if is_dead:
+                self._path.unlink(missing_ok=True)
+                continue
+            if waited_s >= GRACE_S and is_alive:
+                raise self._in_use(lease)
+            if waited_s >= GRACE_S and not is_announced:
+                is_announced = True
+                logger.warning("waiting up to %.0f s for the lock of %s on %s", EXPIRY_S, lease.holder, self._folder)
+            time.sleep(_POLL_S)
+
+    def _in_use(self, lease: _Lease) -> ConfigError:
+        return ConfigError(
+            f"cannot write checkpoints to {self._folder}: the folder is in use by another job ({lease.holder}); give"
+            " each job its own --checkpoint-dir, or stop the other job first"
+        )
+
+    def _create(self) -> bool:
+        """Write the lock file; False if there is one."""
+        try:
+            file = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
+        except FileExistsError:
+            return False
+        try:
+            scope = _flock_scope(self._folder) if self._lock_directory() else ""
+            self._lease = dataclasses.replace(self._lease, flock_scope=scope)
+            os.write(file, self._lease.encode())
+        except OSError:
+            self._path.unlink()
+            raise
+        finally:
+            os.close(file)
+        return True
+
+    def _keep_renewing(self) -> None:
+        while not self._released.wait(RENEW_S) and not self._lost_to:
+            with contextlib.suppress(OSError):  # the next checkpoint reports it
+                self._renew()
+
+    def _renew(self) -> None:
+        """Opens the file each time: NFS shows changes to other hosts on close and open."""
+        with self._mutex:
+            if self._released.is_set() or self._lost_to:
+                return
+            before_s, self._renewed_s = self._renewed_s, time.monotonic()
+            try:
+                with open(self._path, "r+b", buffering=0) as file:
+                    found = _Lease.decode(file.read())
+                    if found.token == self._lease.token:
+                        self._lease = dataclasses.replace(self._lease, num_renewals=self._lease.num_renewals + 1)
+                        os.pwrite(file.fileno(), self._lease.encode(), 0)
+                    else:
+                        self._lost_to = f"another job ({found.holder})"
+            except FileNotFoundError:
+                # Either the user removed the file, or a job took the expired lease and has finished since.
+                self._unlock_directory()  # the folder may be a new one too
+                if self._renewed_s - before_s >= EXPIRY_S or not self._create():
+                    self._lost_to = "another job"
+            if self._lost_to:
+                self._unlock_directory()
+
+    def _lock_directory(self) -> bool:
+        """Try to ``flock`` the folder. Unlike a lock on a file, it leaves no state on an NFS server."""
+        if self._directory is not None:
+            return True
+        try:
+            self._directory = os.open(self._folder, os.O_RDONLY | os.O_DIRECTORY)
+            fcntl.flock(self._directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError:
+            self._unlock_directory()
+        return self._directory is not None
+
+    def _unlock_directory(self) -> None:
+        if self._directory is not None:
+            directory, self._directory = self._directory, None
+            os.close(directory)
+
+
+def _flock_scope(folder: Path) -> str:
+    """Equal for two processes only if each sees the other's ``flock`` on the folder; empty: not known."""
+    try:
+        return f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()}/{folder.stat().st_dev}"
+    except OSError:
+        return ""
+
+
+def _forget_in_child() -> None:
+    """A forked DataLoader worker may outlive a killed job, and must not keep its ``flock`` alive."""
+    while _held:
+        _held.pop()._unlock_directory()
+
+
+_held: set[FolderLock] = set()
+os.register_at_fork(after_in_child=_forget_in_child)
