@@ -1,0 +1,118 @@
+"""The public interface of the hpcps that is imported, as plain data. Run as a script, it prints that as JSON."""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import importlib
+import inspect
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import hpcps
+import hpcps.torch
+from hpcps import settings
+from hpcps.cli.main import COMMANDS
+from hpcps.cli.options import read_request
+from hpcps.config import RunConfig
+from hpcps.worker.job import Job
+
+EXAMPLES = (
+    "--server-num 2 --worker-num 3 --seed 7",
+    "--heterogeneous",
+    "--heterogeneous=on --no-heterogeneous",
+    "--sync-mode hybrid --sync-group-size 2",
+    "--sync_mode async",
+    "--overlap 1",
+    "--worker-endpoints a,b:2222 --server-endpoints c",
+    "--precision bf16,fp16,fp32",
+    "--emulate-speeds 3:2:1:1 --emulate-sample-s 0.001 --emulate-script 300:0=1",
+    "--emulate-server-bytes-per-s 1e8",
+    "--emulate-trace speeds.txt --comm-mode auto",
+    "--heterogeneous --capacity-prior 3:2:1:1",
+    "--compression a*=none,b*=fp32,c*=fp16,d*=bf16,e*=int8,f*=onebit,g*=topk:0.01,*=auto",
+    "--log-dir logs --trace-at 10,20 --tensorboard scalars --prometheus 9100",
+    "--checkpoint-dir saved --checkpoint-every 500 --replicas 1 --time-limit 2h --survive",
+    "--checkpoint-every 10min --set checkpoint.keep=5 --set tables.memory_bytes=1GiB",
+)
+"""Command lines that use every flag that stands for a setting."""
+
+
+def parameters_of(function: Any) -> list[str]:
+    """Such as ``["job", "*", "shuffle=True", "**options"]``."""
+    signature = inspect.signature(function)
+    bare = [each.replace(annotation=each.empty) for each in signature.parameters.values()]
+    found = [str(each) for each in bare]
+    keywords = [at for at, each in enumerate(bare) if each.kind is each.KEYWORD_ONLY]
+    if keywords and not any(each.kind is each.VAR_POSITIONAL for each in bare):
+        found.insert(keywords[0], "*")
+    return found
+
+
+def _members(name: str, kind: type) -> Iterator[tuple[str, list[str] | None]]:
+    own = {member for base in kind.__mro__ if base.__module__.startswith("hpcps") for member in vars(base)}
+    for member in sorted(own):
+        if not member.startswith("_") or member in ("__len__", "__iter__", "__getitem__", "__enter__", "__exit__"):
+            value = getattr(kind, member)
+            yield f"{name}.{member}", parameters_of(value) if inspect.isroutine(value) else None
+
+
+def public_names() -> dict[str, list[str] | None]:
+    """Parameters by name; None for what is not called."""
+    found = dict(_members("Job", Job))
+    for module in (hpcps, hpcps.torch):
+        for name in module.__all__:
+            value, whole = getattr(module, name), f"{module.__name__}.{name}"
+            found[whole] = parameters_of(value) if callable(value) else None
+            if isinstance(value, type):
+                found.update(_members(whole, value))
+    return found
+
+
+def parsers() -> Iterator[tuple[str, argparse.ArgumentParser]]:
+    for command in COMMANDS:
+        parser = importlib.import_module(f"hpcps.cli.{command}").make_parser()
+        yield command, parser
+        for action in parser._actions:
+            if isinstance(action, argparse._SubParsersAction):
+                yield from ((f"{command} {name}", each) for name, each in action.choices.items())
+
+
+def flags() -> dict[str, list[str]]:
+    """By command; a flag that takes a value ends in ``=``."""
+    return {
+        command: sorted(flag + "=" * (each.nargs != 0) for each in parser._actions for flag in each.option_strings)
+        for command, parser in parsers()
+    }
+
+
+def values_of(config: RunConfig) -> dict[str, Any]:
+    """By dotted name, as JSON has them."""
+    found = {}
+    for name, value in json.loads(json.dumps(dataclasses.asdict(config))).items():
+        found |= {f"{name}.{leaf}": each for leaf, each in value.items()} if isinstance(value, dict) else {name: value}
+    return found
+
+
+def effect_of(line: str) -> dict[str, Any]:
+    """The settings that a command line of ``hpcps run`` gives."""
+    resolved = read_request(dict(parsers())["run"], line.split(), {}).resolved
+    values = values_of(resolved.config)
+    return {name: values[name] for name, source in resolved.sources.items() if source == settings.COMMAND_LINE}
+
+
+if __name__ == "__main__":
+    sections = {
+        "names": public_names(),
+        "flags": flags(),
+        "settings": values_of(RunConfig()),
+        "command_lines": {line: effect_of(line) for line in EXAMPLES},
+    }
+    blocks = (
+        f' "{title}": {{\n'
+        + ",\n".join(f"  {json.dumps(key)}: {json.dumps(each)}" for key, each in rows.items())
+        + "\n }"
+        for title, rows in sections.items()
+    )
+    print("{\n" + ",\n".join(blocks) + "\n}")

@@ -1,0 +1,102 @@
+"""The jobs whose checkpoints are pinned, each with hpcps and in plain PyTorch. Changing them invalidates the pins.
+
+adam        shuffled batches, Adam with weight decay and a schedule; two workers, two servers
+residuals   one-bit gradients with error feedback; two workers. The loss is linear and the optimizer is SGD, so the
+            result differs from plain PyTorch by exactly the residuals that were never applied.
+table       an embedding table with Adagrad; some rows are never trained and come from the table's seed
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import hpcps.torch as ht
+
+NUM_SAMPLES, BATCH, NUM_EPOCHS = 60, 6, 2
+NUM_STEPS = NUM_EPOCHS * NUM_SAMPLES // BATCH
+NUM_ROWS, WIDTH = 50, 8
+LEARNING_RATE = 0.05
+
+
+def numbers(*shape: int, phase: int) -> torch.Tensor:
+    """Irregular values in [-1, 1] that depend on no random number generator."""
+    return torch.from_numpy(np.sin(phase + np.arange(np.prod(shape)) ** 2.0)).float().view(shape)
+
+
+INPUTS, TARGETS = numbers(NUM_SAMPLES, WIDTH, phase=1), numbers(NUM_SAMPLES, 4, phase=2)
+IDS = torch.arange(NUM_SAMPLES) * 7 % 40
+
+
+class Net(nn.Module):
+    def __init__(self, case: str, table: nn.Module | None) -> None:
+        super().__init__()
+        self.is_linear = case == "residuals"
+        hidden = [] if self.is_linear else [nn.Linear(WIDTH, 40), nn.Tanh()]
+        self.layers = nn.Sequential(*hidden, nn.Linear(40 if hidden else WIDTH, 4))
+        for phase, parameter in enumerate(self.parameters()):
+            parameter.data.copy_(0.5 * numbers(*parameter.shape, phase=phase))
+        self.table = table
+
+    def forward(self, samples: torch.Tensor) -> torch.Tensor:
+        """The loss."""
+        outputs = self.layers(INPUTS[samples] if self.table is None else self.table(IDS[samples]))
+        return (outputs * TARGETS[samples] if self.is_linear else (outputs - TARGETS[samples]).square()).mean()
+
+
+def make_optimizer(case: str, model: nn.Module) -> torch.optim.Optimizer:
+    kind = {"adam": torch.optim.Adam, "residuals": torch.optim.SGD, "table": torch.optim.Adagrad}[case]
+    return kind(model.parameters(), lr=LEARNING_RATE, weight_decay=0.01 if case == "adam" else 0.0)
+
+
+def make_schedule(case: str, optimizer: torch.optim.Optimizer) -> torch.optim.lr_scheduler.LRScheduler:
+    return torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9 if case == "adam" else 1.0)
+
+
+def step(model: Net, optimizer: Any, schedule: Any, samples: torch.Tensor) -> None:
+    optimizer.zero_grad()
+    model(samples).backward()
+    optimizer.step()
+    schedule.step()
+
+
+def train(job: Any, case: str, *, first_rows_to: str = "") -> tuple[dict[str, torch.Tensor], int]:
+    """Returns the final weights, and the number of steps made in this attempt."""
+    model = Net(case, ht.ServerEmbedding(NUM_ROWS, WIDTH, seed=5) if case == "table" else None)
+    optimizer = ht.DistributedOptimizer(make_optimizer(case, model), model, job)
+    schedule = make_schedule(case, optimizer)
+    loader = ht.DistributedLoader(TensorDataset(torch.arange(NUM_SAMPLES)), BATCH, job)
+    job.checkpoint(schedule=schedule)
+    if first_rows_to and model.table is not None and job.is_first:
+        np.save(first_rows_to, model.table.rows(torch.arange(NUM_ROWS)).numpy())
+    num_steps = 0
+    for _ in job.epochs(NUM_EPOCHS):
+        for (samples,) in loader:
+            step(model, optimizer, schedule, samples)
+            num_steps += 1
+    weights = {name: parameter.detach().clone() for name, parameter in model.named_parameters()}
+    if model.table is not None:
+        weights["table.weight"] = model.table.rows(torch.arange(NUM_ROWS))
+    return weights, num_steps
+
+
+def train_plain(case: str, first_rows: torch.Tensor, num_steps: int) -> tuple[Net, torch.optim.Optimizer]:
+    """The same steps without hpcps, in the release's order of samples for seed 0."""
+    table = nn.Embedding.from_pretrained(first_rows.clone(), freeze=False) if case == "table" else None
+    model = Net(case, table)
+    optimizer = make_optimizer(case, model)
+    schedule = make_schedule(case, optimizer)
+    orders = [np.random.default_rng((0, 0, epoch)).permutation(NUM_SAMPLES) for epoch in range(NUM_EPOCHS)]
+    for samples in torch.from_numpy(np.concatenate(orders)).split(BATCH)[:num_steps]:
+        step(model, optimizer, schedule, samples)
+    return model, optimizer
+
+
+if __name__ == "__main__":
+    with ht.init() as job:
+        train(job, sys.argv[1], first_rows_to="first_rows.npy")

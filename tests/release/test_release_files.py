@@ -1,0 +1,145 @@
+"""Files that releases wrote still open whole, and jobs still resume from their checkpoints."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import tarfile
+from functools import partial
+from pathlib import Path
+
+import h5py
+import numpy as np
+import pytest
+import torch
+from ranks import as_read, run_ranks
+from release_jobs import LEARNING_RATE, NUM_STEPS, train, train_plain
+
+from hpcps.cli.main import main
+from hpcps.config import CheckpointConfig, CompressionConfig, RunConfig
+from hpcps.errors import DataError
+from hpcps.report.events import read_run
+from hpcps.report.profile import read_profile
+from hpcps.report.summary import summarize
+
+HERE = Path(__file__).resolve().parent
+SAVED_STEPS = 7
+"""In the middle of the first epoch."""
+NAME = f"step-{SAVED_STEPS:08d}"
+
+
+def unpack(name: str, folder: Path) -> Path:
+    with tarfile.open(HERE / f"{name}.tar.xz") as archive:
+        for member in filter(tarfile.TarInfo.isfile, archive):
+            (folder / member.name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / member.name).write_bytes(archive.extractfile(member).read())
+    return folder
+
+
+@pytest.fixture(scope="module")
+def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return unpack("8d0fb8c", tmp_path_factory.mktemp("release"))
+
+
+def plain(release: Path, case: str, num_steps: int) -> tuple[torch.nn.Module, torch.optim.Optimizer]:
+    return train_plain(case, torch.from_numpy(np.load(release / "first_rows.npy")), num_steps)
+
+
+def resume(release: Path, case: str, folder: Path, *, num_workers: int, **settings: object) -> dict[str, torch.Tensor]:
+    config = RunConfig(checkpoint=CheckpointConfig(dir=str(shutil.copytree(release / case, folder / case))), **settings)
+    weights, num_steps = run_ranks(partial(train, case=case), num_workers=num_workers, config=config).results[0]
+    assert num_steps == NUM_STEPS - SAVED_STEPS
+    return weights
+
+
+def lines_of(folder: Path) -> list[dict]:
+    return [json.loads(line) for path in folder.glob("events-r*.jsonl") for line in path.read_text().splitlines()]
+
+
+def is_within(old: object, new: object) -> bool:
+    """True if all that a release wrote was read; later versions may add fields."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        return all(name in new and is_within(value, new[name]) for name, value in old.items())
+    if isinstance(old, list) and isinstance(new, list):
+        return len(old) == len(new) and all(map(is_within, old, new))
+    return old == new
+
+
+@pytest.mark.parametrize("case", ["adam", "residuals", "table"])
+def test_a_checkpoint_is_listed_and_verified(release: Path, case: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert json.loads((release / case / NAME / "index.json").read_text())["format"] == 4
+    assert main(["ckpt", "verify", str(release / case)]) == 0
+    assert main(["ckpt", "list", str(release / case)]) == 0
+    assert f"{SAVED_STEPS} global batches" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("case", ["adam", "table"])
+def test_a_checkpoint_exports_the_state_of_plain_pytorch(release: Path, case: str, tmp_path: Path) -> None:
+    assert main(["ckpt", "export", str(release / case), str(tmp_path / "both.pt")]) == 0
+    both = torch.load(tmp_path / "both.pt", weights_only=True)
+    model, optimizer = plain(release, case, SAVED_STEPS)
+    torch.testing.assert_close(both["model"], model.state_dict())
+    for index in range(len(list(model.layers.parameters()))):
+        torch.testing.assert_close(both["optimizer"]["state"][index], optimizer.state_dict()["state"][index])
+
+
+@pytest.mark.parametrize("num_workers", [1, 2])
+@pytest.mark.parametrize("case", ["adam", "table"])
+def test_a_job_resumes_to_the_result_of_plain_pytorch(
+    release: Path, case: str, num_workers: int, tmp_path: Path
+) -> None:
+    weights = resume(release, case, tmp_path, num_workers=num_workers)
+    torch.testing.assert_close(weights, plain(release, case, NUM_STEPS)[0].state_dict())
+
+
+@pytest.mark.parametrize("num_workers", [2, 3])
+def test_saved_residuals_reach_the_weights(release: Path, num_workers: int, tmp_path: Path) -> None:
+    """int8 leaves small residuals, so the result is right only if the large ones of the checkpoint are applied."""
+    tolerance = 2e-4
+    with h5py.File(release / "residuals" / NAME / "server-0.h5", locking=False) as file:
+        largest = max(np.abs(shard["owed"][()]).max() for shard in file["shards"].values())
+    assert LEARNING_RATE * largest > 10 * tolerance
+    compression = CompressionConfig(rules=("*=int8",))
+    weights = resume(release, "residuals", tmp_path, num_workers=num_workers, compression=compression)
+    torch.testing.assert_close(weights, plain(release, "residuals", NUM_STEPS)[0].state_dict(), rtol=0, atol=tolerance)
+
+
+def test_events_open_whole(release: Path) -> None:
+    run, lines = read_run(release / "events"), lines_of(release / "events")
+    assert {line["version"] for line in lines if line["event"] == "run"} == {4}
+    others = [line for line in lines if line["event"] != "step"]
+    read = {(event.rank, event.t_s, as_read(event)[0]): as_read(event)[1] for event in run.events}
+    assert len(read) == len(others)
+    for line in others:
+        key = line.pop("rank"), line.pop("t_s"), line.pop("event")
+        assert is_within(line, read[key]), key
+    assert len(lines) - len(others) == 2 * 1000, "the other steps are in HDF5 tables"
+    assert {rank: steps.step.tolist() for rank, steps in run.by_rank().items()} == {
+        rank: list(range(1, 1021)) for rank in (1, 2)
+    }
+    assert run.steps.num_samples.sum() == 1020 * 30
+    assert run.is_over and run.metric("score") == 0.75 and summarize(run).samples_per_s > 0
+
+
+def test_a_trace_is_made_of_the_events(release: Path, tmp_path: Path) -> None:
+    assert main(["trace", str(release / "events"), "--out", str(tmp_path / "trace.json")]) == 0
+    assert len({event["pid"] for event in json.loads((tmp_path / "trace.json").read_text())["traceEvents"]}) == 3
+
+
+@pytest.mark.xfail(raises=DataError, strict=True, reason="event format 2 has no reader yet")
+def test_events_of_format_2_open_whole(tmp_path: Path) -> None:
+    folder = unpack("eb7048c", tmp_path) / "events"
+    lines = lines_of(folder)
+    assert {line["v"] for line in lines} == {2}
+    run = read_run(folder)
+    assert len(run.steps) == sum(line["event"] == "step" for line in lines)
+    assert run.metric("score") == 0.75
+
+
+def test_a_profile_opens_whole_and_is_a_prior(release: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    path = release / "profile.json"
+    profile = read_profile(path)
+    assert is_within(json.loads(path.read_text()), json.loads(profile.as_json()))
+    assert main(["run", "--heterogeneous", "--capacity-prior", str(path), "--show-config"]) == 0
+    (line,) = (line for line in capsys.readouterr().out.splitlines() if line.startswith("capacity.prior"))
+    assert profile.prior.partition(":")[0] in line
