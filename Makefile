@@ -38,6 +38,7 @@ export PYTHON VENV MPI_DIR FUZZ_SECONDS
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help venv demo test test-pure test-scripts test-mpi test-launch test-net test-slurm chaos sanitize asan tsan fuzz bench bench-codecs bench-rows bench-chooser bench-quality bench-adaptive bench-large bench-net gpu-compile gpu-check bench-idle bench-checkpoint bench-embeddings bench-events bench-verdicts pictures lint format type build native examples clean .mpi/openmpi .mpi/mpich
+.PHONY: bench-race bench-converge
 
 help: ## list the verbs
 	@grep -hE '^[a-z-]+:.*## ' Makefile | sed -E 's/^([a-z-]+):.*## /\1|/' | column -t -s '|'
@@ -72,6 +73,12 @@ bench-adaptive: build ## speeds, data and servers that change: what adaptation m
 
 bench-net: build ## as root: a step over a network beside torch DDP on the same links, in network namespaces
 	$(PY) tests/bench/net.py
+
+bench-race: build ## as root: a step on uneven clusters beside plain and tuned DDP, about an hour (ARGS=--help)
+	$(PY) tests/bench/race.py $(ARGS)
+
+bench-converge: build ## as root: time to a validation loss on text and flights beside DDP and its hooks (ARGS=--help)
+	$(PY) tests/bench/converge.py $(ARGS)
 
 bench-large: build ## a model of 2.2 GB in one tensor: two workers and a server, 18 GB of memory
 	$(PY) -m hpcps launch -n 3 --server-num 1 tests/bench/large.py

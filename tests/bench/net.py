@@ -151,18 +151,25 @@ def open_lab() -> Iterator[None]:
             run_program([NETNS, "down"], name="the end of the lab", limit_s=60)
 
 
-def run_ranks(hosts: Iterable[tuple[str, int]], command: list[str], log: Path) -> str:
+def run_ranks(hosts: Iterable[tuple[str, int]], command: list[str], log: Path, *, limit_s: float = LIMIT_S) -> str:
     """Run a command on nodes of the lab, so many ranks on each; what it printed."""
     slots = dict(hosts)
     places = ",".join(f"{node}:{count}" for node, count in slots.items())
-    settings = [f"NET_HOSTS={places}", f"VENV={sys.prefix}", f"TIMEOUT_S={LIMIT_S:.0f}"]
+    settings = [f"NET_HOSTS={places}", f"VENV={sys.prefix}", f"TIMEOUT_S={limit_s:.0f}"]
     launch = [MPIRUN, "system", str(sum(slots.values())), "--net", "--", *command]
     words = ["env", *settings, NETNS, "exec", "hpcps-1", *launch]
-    return run_program(words, name=log.stem, limit_s=LIMIT_S + 15, log=log)
+    return run_program(words, name=log.stem, limit_s=limit_s + 15, log=log)
 
 
 def run_hpcps(
-    flags: list[str], arguments: list[str], log: Path, *, num_workers: int, per_node: int = 1, num_servers: int = 1
+    flags: list[str],
+    arguments: list[str],
+    log: Path,
+    *,
+    num_workers: int,
+    per_node: int = 1,
+    num_servers: int = 1,
+    limit_s: float = LIMIT_S,
 ) -> str:
     """Run a script with a server on each of the first nodes and the workers on the next ones; what it printed."""
     events = log.with_suffix("")
@@ -171,7 +178,7 @@ def run_hpcps(
     workers = [f"hpcps-{num_servers + node + 1}" for node in range(num_workers // per_node)]
     hosts = [*((node, 1) for node in servers), *((node, per_node) for node in workers)]
     server = ["--server-num", str(num_servers), "--server-endpoints", ",".join(servers), "--log-dir", str(events)]
-    return run_ranks(hosts, ["python", "-m", "hpcps", "run", *server, *flags, *arguments], log)
+    return run_ranks(hosts, ["python", "-m", "hpcps", "run", *server, *flags, *arguments], log, limit_s=limit_s)
 
 
 # --- steps -------------------------------------------------------------------------------------------

@@ -1,0 +1,113 @@
+"""What is learned over a network, and how soon: hpcps beside one process, torch DDP and its hooks. As root.
+
+The tasks of converge_tasks.py are trained by four workers of emulated speeds 3:2:1:1, each on a node of the lab of
+tests/net/netns.sh; hpcps has a server too. For a seed, all contestants have the same first weights and global batches.
+
+    figure                      what it is
+    converge_lossless_TASK_ppm  distance of the final weights from those of one process, over the distance that these
+                                moved in training; parts per million
+    converge_int8_TASK          final validation loss with int8 over that of one process; the worst of the seeds
+
+The table has the time until the validation loss is within 1 % of the final one of one process, for the first seed. It
+counts from the first step, so it includes the steps in which hpcps measures speeds. The text is not part of the project
+(HPCPS_DATA); without it that task is skipped.
+
+    python tests/bench/converge.py [--tasks flights] [--seeds N] [--steps N] [--tuned] [--out FOLDER]
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import shutil
+import signal
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import torch
+from converge_tasks import SPEEDS, TASKS, TEXT
+from net import HERE, open_lab, run_hpcps, run_ranks
+from race import HPCPS_FLAGS, LIMIT_S, shape_links, some_of
+from runs import ROOT, Figure, run_program
+
+DDP = ("ddp", "ddp-fp16", "ddp-powersgd")
+LOSS_BAR = 1.01
+ROUNDING_BAR_PPM = 1000.0
+
+
+def run_task(name: str, out: Path, args: argparse.Namespace) -> None:
+    """Train it by all contestants; they leave their results in a folder."""
+    shutil.rmtree(out, ignore_errors=True)
+    out.mkdir(parents=True)
+    task = TASKS[name]
+
+    def script(*contestants: str, seeds: int = 1) -> list[str]:
+        print(f"bench: {name}, {', '.join(contestants)}", file=sys.stderr, flush=True)
+        options = [f"--seeds={seeds}", f"--steps={args.steps or task.num_steps}", *["--tuned"] * args.tuned]
+        return [str(HERE / "converge_rank.py"), name, str(out), *contestants, *options]
+
+    alone = [sys.executable, *script("alone", seeds=args.seeds)]
+    run_program(alone, name="alone", limit_s=LIMIT_S, log=out / "alone.log")
+    with open_lab():
+        shape_links([task.link_mbit] * (1 + len(SPEEDS)))
+        for contestant, seeds in (("lossless", 1), ("int8", args.seeds)):
+            flags, log = HPCPS_FLAGS[contestant].split(), out / f"{contestant}.log"
+            run_hpcps(flags, script(contestant, seeds=seeds), log, num_workers=len(SPEEDS), limit_s=LIMIT_S)
+        hosts = [(f"hpcps-{node + 1}", 1) for node in range(len(SPEEDS))]
+        run_ranks(hosts, ["python", *script(*DDP)], out / "ddp.log", limit_s=LIMIT_S)
+
+
+def seconds_to(curve: Sequence[tuple[float, float]], target: float) -> float | None:
+    """When a curve of (seconds, loss) first falls to a loss, interpolated; None: never."""
+    for (before_s, before), (after_s, after) in itertools.pairwise(curve):
+        if before <= target:
+            return before_s
+        if after <= target:
+            return before_s + (after_s - before_s) * (before - target) / (before - after)
+    return None
+
+
+def judge(name: str, out: Path, num_seeds: int) -> tuple[list[str], list[Figure]]:
+    """The rows of the table, and the figures."""
+    runs = {path.stem: torch.load(path, weights_only=True) for path in out.glob("*.pt")}
+    losses = {run: each["curve"][-1][1] for run, each in runs.items()}
+    rows = [f"{name:<13}{'one process':<14}{losses['alone-0']:>11.5f}"]
+    for contestant in (*DDP, "lossless", "int8"):
+        curve = runs[f"{contestant}-0"]["curve"]
+        reached_s = seconds_to(curve, LOSS_BAR * losses["alone-0"])
+        reached = "never" if reached_s is None else f"{reached_s:.1f}"
+        rows.append(f"{name:<13}{contestant:<14}{curve[-1][1]:>11.5f}{reached:>15}{curve[-1][0]:>14.1f}")
+    alone = runs["alone-0"]
+    apart = float(torch.dist(runs["lossless-0"]["final"], alone["final"]) / torch.dist(alone["final"], alone["first"]))
+    worst = torch.tensor([losses[f"int8-{seed}"] / losses[f"alone-{seed}"] for seed in range(num_seeds)]).max()
+    return rows, [
+        Figure(name=f"converge_lossless_{name}_ppm", value=1e6 * apart, bar=ROUNDING_BAR_PPM, at_most=True),
+        Figure(name=f"converge_int8_{name}", value=float(worst), bar=LOSS_BAR, at_most=True),
+    ]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Train on real data over a network of namespaces, beside torch DDP.")
+    parser.add_argument("--tasks", type=some_of(TASKS), default="all", help=f"all, or of {','.join(TASKS)}")
+    parser.add_argument("--seeds", type=int, default=3, help="runs with int8, and of one process")
+    parser.add_argument("--steps", type=int, default=0, help="of a run; 0: the task's own")
+    parser.add_argument("--tuned", action="store_true", help="give DDP local batch sizes in proportion to the speeds")
+    parser.add_argument("--out", type=Path, default=ROOT / "out" / "bench-converge", help="folder of logs and results")
+    args = parser.parse_args()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # the lab is taken down then too
+    table = [f"{'task':<13}{'contestant':<14}{'final loss':>11}{'s to the loss':>15}{'s of the run':>14}"]
+    figures: list[Figure] = []
+    for name in args.tasks:
+        if name == "shakespeare" and not TEXT.exists():
+            print(f"bench: {name} is skipped: there is no {TEXT}; set HPCPS_DATA", file=sys.stderr)
+            continue
+        run_task(name, args.out.resolve() / name, args)
+        rows, found = judge(name, args.out.resolve() / name, args.seeds)
+        table += rows
+        figures += found
+    print("\n".join([*table, "", *(figure.line() for figure in figures)]))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,237 @@
+"""The time of a global batch on uneven clusters: hpcps beside torch DDP (gloo) on the same links. As root.
+
+The clusters are those of race_courses.py, in the lab of tests/net/netns.sh. Devices are emulated layer by layer in the
+model, and hpcps is told nothing of speeds or links. "Tuned" DDP has local batch sizes in proportion to the speeds.
+
+    figure                              what it is
+    race_lossless_COURSE                step of hpcps over that of tuned DDP
+    race_int8_COURSE                    throughput with int8 over that of plain DDP
+    race_auto_COURSE                    step with auto over the best of lossless, fp16 and int8
+    race_hybrid_COURSE, race_async_...  step over that of tuned DDP; the bar is what release 8d0fb8c reached
+    race_memory_large                   the largest peak resident memory of a worker over that of DDP's
+
+Contestants take turns, and each number is the median of the runs. By default a course runs those that its figures need.
+A figure that falls short is printed as SHORT and does not make this program fail; a run that fails does.
+
+    python tests/bench/race.py [--courses mixed,large] [--contestants ddp-tuned,lossless|all] [--runs N] [--out FOLDER]
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import shutil
+import signal
+import statistics
+import sys
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+from net import HERE, NETNS, open_lab, run_hpcps, run_ranks
+from race_courses import COURSES, TAIL_STEPS, Course
+from runs import ROOT, Figure, run_program
+
+LIMIT_S = 600.0
+HPCPS_FLAGS = {
+    "lossless": "--heterogeneous on",
+    "fp16": "--heterogeneous on --compression *=fp16",
+    "int8": "--heterogeneous on --compression *=int8",
+    "auto": "--heterogeneous on --compression *=auto",
+    "hybrid": "--sync-mode hybrid",
+    "async": "--sync-mode async",
+}
+CONTESTANTS = ("ddp", "ddp-tuned", *HPCPS_FLAGS)
+FIXED_CODECS = ("lossless", "fp16", "int8")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Result:
+    """Of a run, or the medians of several."""
+
+    step_s: float
+    peak_bytes: float
+    loss: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Comparison:
+    """A kind of figure.
+
+    Args:
+        contestants: those that it needs.
+        ratio: its value, given their results in that order.
+        bars: by course.
+        at_most: smaller is better.
+    """
+
+    contestants: tuple[str, ...]
+    ratio: Callable[..., float]
+    bars: Mapping[str, float]
+    at_most: bool = True
+
+
+def step_ratio(first: Result, *others: Result) -> float:
+    return first.step_s / min(other.step_s for other in others)
+
+
+COMPARISONS = {
+    "lossless": Comparison(
+        contestants=("lossless", "ddp-tuned"),
+        ratio=step_ratio,
+        bars={
+            **dict.fromkeys(("even", "mixed", "article"), 1.0),
+            "slow-link": 0.8,
+            **dict.fromkeys(("fast-net", "two-hosts", "large"), 1.05),
+        },
+    ),
+    "int8": Comparison(
+        contestants=("ddp", "int8"),
+        ratio=step_ratio,
+        bars={"mixed": 1.65, "article": 1.65, "slow-link": 2.2},
+        at_most=False,
+    ),
+    "auto": Comparison(
+        contestants=("auto", *FIXED_CODECS),
+        ratio=step_ratio,
+        bars=dict.fromkeys(("even", "mixed", "article", "slow-link", "fast-net"), 1.05),
+    ),
+    "hybrid": Comparison(
+        contestants=("hybrid", "ddp-tuned"), ratio=step_ratio, bars={"mixed": 1.33, "jitter": 0.9, "two-racks": 0.67}
+    ),
+    "async": Comparison(
+        contestants=("async", "ddp-tuned"), ratio=step_ratio, bars={"mixed": 1.41, "jitter": 0.68, "two-racks": 0.66}
+    ),
+    "memory": Comparison(
+        contestants=("lossless", "ddp-tuned"),
+        ratio=lambda ours, theirs: ours.peak_bytes / theirs.peak_bytes,
+        bars={"large": 1.15},
+    ),
+}
+
+
+def needed_on(course: str) -> list[str]:
+    needed = {name for each in COMPARISONS.values() if course in each.bars for name in each.contestants}
+    return [name for name in CONTESTANTS if name in needed]
+
+
+def figures_of(results: Mapping[tuple[str, str], Result]) -> Iterator[Figure]:
+    """Those whose contestants all ran; results are by course and contestant."""
+    for kind, each in COMPARISONS.items():
+        for course, bar in each.bars.items():
+            if all((course, name) in results for name in each.contestants):
+                value = each.ratio(*(results[course, name] for name in each.contestants))
+                yield Figure(name=f"race_{kind}_{course}", value=value, bar=bar, at_most=each.at_most)
+
+
+def batch_seconds(workers: Sequence[Sequence[tuple[float, int]]], *, batch: int, num_batches: int) -> float:
+    """The mean time in which all workers together trained on a global batch, which needs no lockstep.
+
+    Args:
+        workers: of each, the end and the local batch size of its steps; the samples of a step accrue evenly over it.
+        batch: samples of a global batch.
+        num_batches: global batches that count, the last ones before the first worker reaches its tail.
+    """
+    times_s = np.unique([end_s for steps in workers for end_s, _ in steps])
+    trained = np.zeros_like(times_s)
+    for steps in workers:
+        ends_s, sizes = np.transpose(steps)
+        trained += np.interp(times_s, ends_s, np.cumsum(sizes))
+    end_s = min(steps[-1 - TAIL_STEPS][0] for steps in workers)
+    began_s = np.interp(np.interp(end_s, times_s, trained) - num_batches * batch, trained, times_s)
+    return float(end_s - began_s) / num_batches
+
+
+def shape_links(rates_mbit: Sequence[int]) -> None:
+    """Of the first nodes of the lab."""
+    for node, rate in enumerate(rates_mbit, 1):
+        run_program([NETNS, "rate", f"hpcps-{node}", f"{rate}mbit"], name="rate", limit_s=60)
+
+
+def split_racks(far_nodes: Sequence[int], uplink_mbit: int) -> None:
+    """Move some nodes to a second bridge behind one shaped link."""
+    lines = ["ip link add far type bridge", "ip link set far up", "ip link add to-far type veth peer name to-near"]
+    for port, bridge in (("to-far", "br0"), ("to-near", "far")):
+        lines += [f"ip link set {port} master {bridge} up"]
+        lines += [f"tc qdisc add dev {port} root tbf rate {uplink_mbit}mbit burst 256kb latency 50ms"]
+    for line in (*lines, *(f"ip link set port{node} master far" for node in far_nodes)):
+        run_program(["ip", "netns", "exec", "hpcps-switch", *line.split()], name="the second rack", limit_s=60)
+
+
+def run_once(name: str, contestant: str, out: Path) -> Result:
+    """Run a contestant on a course, in a lab of its own."""
+    course: Course = COURSES[name]
+    shutil.rmtree(out, ignore_errors=True)
+    out.mkdir(parents=True)
+    is_ddp, num_workers = contestant not in HPCPS_FLAGS, len(course.speeds)
+    rates = course.worker_mbit if is_ddp else course.server_mbit + course.worker_mbit
+    per_node, log = num_workers // len(course.worker_mbit), out / "run.log"
+    script = [str(HERE / "race_rank.py"), contestant if is_ddp else "hpcps", name, str(out)]
+    with open_lab():
+        shape_links(rates)
+        if course.num_far_hosts:
+            split_racks(range(1, len(rates) + 1)[-course.num_far_hosts :], course.uplink_mbit)
+        if is_ddp:
+            hosts = [(f"hpcps-{node + 1}", per_node) for node in range(len(rates))]
+            run_ranks(hosts, ["python", *script], log, limit_s=LIMIT_S)
+        else:
+            layout = {"num_workers": num_workers, "per_node": per_node, "num_servers": len(course.server_mbit)}
+            run_hpcps(HPCPS_FLAGS[contestant].split(), script, log, limit_s=LIMIT_S, **layout)
+    workers = [json.loads((out / f"worker-{index}.json").read_text()) for index in range(num_workers)]
+    return Result(
+        step_s=batch_seconds(
+            [each["steps"] for each in workers], batch=course.batch, num_batches=course.measured_steps
+        ),
+        peak_bytes=max(each["peak_bytes"] for each in workers),
+        loss=workers[0]["loss"],
+    )
+
+
+def median_of(runs: Sequence[Result]) -> Result:
+    return Result(**{name: statistics.median(getattr(run, name) for run in runs) for name in Result.__slots__})
+
+
+def render(found: Mapping[tuple[str, str], Sequence[Result]]) -> str:
+    lines = [f"{'course':<11}{'contestant':<11}{'ms a batch':>11}{'peak MB':>9}{'loss':>10}  ms of each run"]
+    for (course, contestant), runs in found.items():
+        median, each = median_of(runs), " ".join(f"{run.step_s * 1e3:.0f}" for run in runs)
+        numbers = f"{median.step_s * 1e3:>11.0f}{median.peak_bytes / 1e6:>9.0f}{median.loss:>10.6f}"
+        lines.append(f"{course:<11}{contestant:<11}{numbers}  {each}")
+    return "\n".join(lines)
+
+
+def some_of(known: Collection[str]) -> Callable[[str], list[str]]:
+    """The type of an option that takes ``all``, or names with commas between them."""
+
+    def read(text: str) -> list[str]:
+        names = list(known) if text == "all" else text.split(",")
+        if not set(names) <= set(known):
+            raise argparse.ArgumentTypeError(f"got {text!r}, need all or some of {','.join(known)}")
+        return names
+
+    return read
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Race hpcps against torch DDP over a network of namespaces.")
+    parser.add_argument("--courses", type=some_of(COURSES), default="all", help=f"all, or of {','.join(COURSES)}")
+    parser.add_argument("--contestants", type=some_of(CONTESTANTS), help=f"all, or of {','.join(CONTESTANTS)}")
+    parser.add_argument("--runs", type=int, default=3, help="of each contestant on each course")
+    parser.add_argument("--out", type=Path, default=ROOT / "out" / "bench-race", help="folder of logs and events")
+    args = parser.parse_args()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # the lab is taken down then too
+    found: dict[tuple[str, str], list[Result]] = {}
+    for course in args.courses:
+        for index in range(args.runs):
+            for contestant in args.contestants or needed_on(course):
+                result = run_once(course, contestant, args.out.resolve() / f"{course}-{contestant}-{index}")
+                found.setdefault((course, contestant), []).append(result)
+                print(f"bench: {course}, {contestant}: {result.step_s * 1e3:.0f} ms", file=sys.stderr, flush=True)
+    print(render(found), end="\n\n")
+    for figure in figures_of({key: median_of(runs) for key, runs in found.items()}):
+        print(figure.line())
+
+
+if __name__ == "__main__":
+    main()

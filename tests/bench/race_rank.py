@@ -1,0 +1,132 @@
+"""One rank of race.py: a residual network with gradient clipping and SGD with momentum, on an emulated device.
+
+Each worker writes worker-N.json: when its steps ended, their local batch sizes, its peak memory and the final loss.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import random
+import re
+import time
+from collections.abc import Iterable
+from pathlib import Path
+
+import torch
+from contest import emulate_device, join_ddp, local_part
+from race_courses import COURSES, NUM_LAYERS, TAIL_STEPS, Course
+from torch import nn
+
+DDP_WARMUP_STEPS = 4
+BUCKET_MB = 0.5
+"""Of DDP: many buckets, as a real model has."""
+STALL_S = 1.0
+
+
+class Network(nn.Module):
+    def __init__(self, course: Course, worker: int) -> None:
+        super().__init__()
+        torch.manual_seed(0)
+        self.table = nn.Embedding(course.table_rows, course.width) if course.table_rows else None
+        self.layers = nn.ModuleList(nn.Linear(course.width, course.width) for _ in range(NUM_LAYERS))
+        emulate_device(self.layers, course.sample_s / course.speeds[worker])
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        """The loss."""
+        values = inputs if self.table is None else self.table(inputs)
+        for layer in self.layers:
+            values = values + 0.1 * torch.tanh(layer(values))
+        return values.square().mean()
+
+
+def make_samples(course: Course, num_steps: int) -> torch.Tensor:
+    count, generator = num_steps * course.batch, torch.Generator().manual_seed(1)
+    if course.table_rows:
+        return torch.randint(course.table_rows, (count,), generator=generator)
+    return torch.randn(count, course.width, generator=generator)
+
+
+def make_optimizer(model: nn.Module) -> torch.optim.Optimizer:
+    return torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.9)
+
+
+def draw_stalls(course: Course, worker: int, num_steps: int) -> list[bool]:
+    """By step. They are drawn from the last step backwards, so that all contestants meet the same while timed."""
+    draw = random.Random(worker)
+    return [draw.random() < course.stall_frac for _ in range(num_steps)][::-1]
+
+
+def train(
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    batches: Iterable[torch.Tensor],
+    *,
+    stalls: list[bool],
+    loss_scale: float = 1.0,
+) -> list[tuple[float, int]]:
+    """Returns the end and the local batch size of each step."""
+    steps = []
+    for step, inputs in enumerate(batches):
+        if step < len(stalls) and stalls[step]:
+            time.sleep(STALL_S)
+        optimizer.zero_grad()
+        (model(inputs) * loss_scale).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+        steps.append((time.monotonic(), len(inputs)))  # the nodes of the lab share this clock
+    return steps
+
+
+def write_worker(path: Path, course: Course, model: Network, steps: list[tuple[float, int]]) -> None:
+    peak_bytes = 1024 * int(re.search(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[1])
+    with torch.no_grad():
+        loss = model.eval()(make_samples(course, 1)).item()
+    path.write_text(json.dumps({"steps": steps, "peak_bytes": peak_bytes, "loss": loss}))
+
+
+def run_hpcps(course: Course, out: Path) -> None:
+    import hpcps.torch as ht  # not at the top: it would count as memory of DDP
+
+    num_steps = course.warmup_steps + course.measured_steps + TAIL_STEPS
+    with ht.init() as job:
+        model = Network(course, job.worker_index)
+        optimizer = ht.DistributedOptimizer(make_optimizer(model), model, job)
+        loader = ht.DistributedLoader(make_samples(course, num_steps), course.batch, job, shuffle=False)
+        for _ in job.epochs(1):
+            steps = train(model, optimizer, loader, stalls=draw_stalls(course, job.worker_index, num_steps))
+        write_worker(out / f"worker-{job.worker_index}.json", course, model, steps)
+
+
+def run_ddp(course: Course, out: Path, *, tuned: bool) -> None:
+    num_workers, num_steps = len(course.speeds), DDP_WARMUP_STEPS + course.measured_steps + TAIL_STEPS
+    rank = join_ddp(num_workers)
+    model = Network(course, rank)
+    part = local_part(course.batch, course.speeds if tuned else [1] * num_workers, rank)
+    steps = train(
+        nn.parallel.DistributedDataParallel(model, bucket_cap_mb=BUCKET_MB),
+        make_optimizer(model),
+        (batch[part] for batch in make_samples(course, num_steps).split(course.batch)),
+        stalls=draw_stalls(course, rank, num_steps),
+        loss_scale=(part.stop - part.start) * num_workers / course.batch,  # DDP averages over ranks, not samples
+    )
+    write_worker(out / f"worker-{rank}.json", course, model, steps)
+    torch.distributed.barrier()
+    torch.distributed.destroy_process_group()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="One rank of the race.")
+    parser.add_argument("side", choices=("hpcps", "ddp", "ddp-tuned"))
+    parser.add_argument("course", choices=COURSES)
+    parser.add_argument("out", type=Path, help="folder of the workers' files")
+    args = parser.parse_args()
+    torch.set_num_threads(1)
+    if args.side == "hpcps":
+        run_hpcps(COURSES[args.course], args.out)
+    else:
+        run_ddp(COURSES[args.course], args.out, tuned=args.side == "ddp-tuned")
+
+
+if __name__ == "__main__":
+    main()
