@@ -1,10 +1,11 @@
-"""The demo: train on the flights of 2013 with four uneven workers, four times, and show what balancing is worth.
+"""The demo: train on the flights of 2013 with four uneven workers, and show what balancing is worth.
 
 One machine with two cores plays a server and four workers whose device speeds are emulated as 3:2:1:1: a sample takes
 0.35 ms on a device of speed 1, far longer than its real computation, so that the emulated devices set the pace and not
 the two cores. An equal split then takes 512 x 0.35 = 179 ms a step, a balanced one 2048 x 0.35 / 7 = 102 ms.
-The first run, sync with equal shares, is the baseline of every speed-up. A figure that falls short is printed as SHORT
-and does not make this program fail; a run that fails does.
+The first run, sync with equal shares, is the baseline of every speed-up. The last row is torch DDP on the same
+emulated devices, with equal shares and no server. A figure that falls short is printed as SHORT and does not make this
+program fail; a run that fails does.
 
     python tests/bench/demo.py [--out FOLDER] [--epochs N] [--rows N]
 """
@@ -12,13 +13,14 @@ and does not make this program fail; a run that fails does.
 from __future__ import annotations
 
 import argparse
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 
 from rich.box import SIMPLE_HEAD
 from rich.console import Console
 from rich.table import Table
-from runs import ROOT, Figure, launch_words, run_program
+from runs import ROOT, Figure, launch_words, read_results, run_program
 
 from hpcps.cli.main import main as hpcps
 from hpcps.report.events import RunEvents, read_run
@@ -36,7 +38,7 @@ HEADS = ("mode", "heterogeneous", "samples/s", "speed-up", "S*", "efficiency", "
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Setup:
-    """One of the four runs."""
+    """One of the four runs of hpcps."""
 
     mode: str
     heterogeneous: bool
@@ -88,6 +90,16 @@ def run_one(setup: Setup, folder: Path, args: argparse.Namespace) -> RunEvents:
     return read_run(folder)
 
 
+def run_ddp(out: Path, args: argparse.Namespace) -> dict[str, float]:
+    """Samples a second and test AUC of torch DDP."""
+    words = [sys.executable, str(Path(__file__).with_name("demo_ddp.py")), "--batch", str(GLOBAL_BATCH)]
+    words += ["--epochs", str(args.epochs), "--rows", str(args.rows)]
+    words += ["--sample-s", *(f"{SAMPLE_S / speed:g}" for speed in SPEEDS)]
+    print(f"\n$ {' '.join(words)}", flush=True)
+    (result,) = read_results(run_program(words, name="ddp", limit_s=RUN_LIMIT_S, log=out / "ddp.log"))
+    return result
+
+
 def figure_lines(results: list[Result]) -> list[str]:
     """One line for each figure that has a bar."""
     figures = []
@@ -100,7 +112,7 @@ def figure_lines(results: list[Result]) -> list[str]:
     return [figure.line() for figure in figures]
 
 
-def table_of(results: list[Result]) -> Table:
+def table_of(results: list[Result], ddp: dict[str, float]) -> Table:
     """A run a row, the baseline first."""
     table = Table(title="Flights, 4 workers of speeds 3:2:1:1 and 1 server", title_justify="left", box=SIMPLE_HEAD)
     for index, head in enumerate(HEADS):
@@ -117,17 +129,21 @@ def table_of(results: list[Result]) -> Table:
             f"{result.test_auc:.3f}",
             f"{summary.staleness_mean:.2f} / {summary.staleness_max:.0f}",
         )
+    speedup = ddp["samples_per_s"] / results[0].summary.samples_per_s
+    cells = (f"{ddp['samples_per_s']:,.0f}", f"{speedup:.2f}", f"{S_STAR:.2f}", "-", f"{ddp['test_auc']:.3f}")
+    table.add_row("torch DDP", "-", *cells, "-")
     return table
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Train on flights with four uneven workers, four times.")
+    parser = argparse.ArgumentParser(description="Train on flights with four uneven workers, by hpcps and by DDP.")
     parser.add_argument("--out", type=Path, default=ROOT / "out" / "demo", help="folder of logs, events and the figure")
     parser.add_argument("--epochs", type=int, default=2, help="epochs of each run")
     parser.add_argument("--rows", type=int, default=0, help="use only so many flights; 0: all")
     args = parser.parse_args()
     out = args.out.resolve()
     runs = [run_one(setup, out / setup.name, args) for setup in SETUPS]
+    ddp = run_ddp(out, args)
     summaries = [summarize(run) for run in runs]
     results = [
         Result(
@@ -139,7 +155,7 @@ def main() -> None:
         for setup, run, summary in zip(SETUPS, runs, summaries, strict=True)
     ]
     print()
-    Console(width=110).print(table_of(results))
+    Console(width=120).print(table_of(results, ddp))
     print("\n".join(figure_lines(results)), "\n")
     hpcps(["report", str(out / "sync-on"), str(out / "sync-off"), "--out", str(out / "report.html")])
 
