@@ -33,7 +33,8 @@ from runs import ROOT, Figure, run_program
 
 DDP = ("ddp", "ddp-fp16", "ddp-powersgd")
 LOSS_BAR = 1.01
-ROUNDING_BAR_PPM = 1000.0
+ROUNDING_BAR_PPM = 100.0
+"""Measured: DDP and hpcps below 1, the fp16 hook on the flights 85,000."""
 
 
 def run_task(name: str, out: Path, args: argparse.Namespace) -> None:
