@@ -12,7 +12,7 @@ MPI_DIR ?= .mpi
 REPORTS ?= build/reports
 SIZES ?= 1 2 4
 FUZZ_SECONDS ?= 10
-# full: every test; quick: those that tests/tiers.py selects. For every verb that runs pytest on a folder of tests.
+# full: every test; quick: those that tests/tiers.py selects. For the verbs test-pure to test-slurm.
 TIER ?= full
 # no: `make test-full` leaves out `make chaos`
 CHAOS ?= yes
@@ -166,7 +166,7 @@ test-slurm: build ## as root: jobs on a Slurm of six nodes in network namespaces
 sanitize: asan tsan fuzz ## memory, undefined behaviour and races in the kernels: asan, tsan and fuzz
 
 asan: build ## the tests of the kernels with the address and undefined-behaviour sanitizers
-	tests/sanitize/asan.sh $(QUICK)
+	tests/sanitize/asan.sh
 ifeq ($(TIER),quick) # the full tier has it in test-pure
 	$(PY) -m pytest -q tests/gpu/test_shim_sanitized.py
 endif
