@@ -20,8 +20,14 @@ TICK_S = 1e-6
 """Added by each reading of a clock, because a batch that took no time counts as one without gradients."""
 MEASURING = ("hpcps.torch.", "hpcps.worker.")
 """Packages whose modules get the simulated clock in place of the module ``time``."""
-WAITING = ("hpcps.torch.near_sums", "hpcps.worker.client", "hpcps.worker.mail")
-"""Modules of those packages that keep the real clock, because they read it for deadlines."""
+WAITING = (
+    "hpcps.torch.near_sums",
+    "hpcps.worker.client",
+    "hpcps.worker.mail",
+    "hpcps.worker.exchange",
+    "hpcps.worker.exchange_control",
+)
+"""Modules of those packages that keep the real clock, for deadlines or to compare with the progress thread."""
 
 
 class Clock(Protocol):

@@ -28,6 +28,7 @@ from hpcps.plan import Roles
 from hpcps.runtime.metrics import EventLog
 from hpcps.server.loop import MakeRule, ServerLoop, ServerStats
 from hpcps.torch.server_optim import make_rule as make_torch_rule
+from hpcps.torch.worker_update import WorkerUpdate
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.course import Course
 from hpcps.worker.job import Job
@@ -81,6 +82,13 @@ class Outcome:
     jobs: list[Job]
     worker_events: list[list[tuple[str, dict[str, Any]]]]
     server_events: list[list[tuple[str, dict[str, Any]]]]
+    stepped_weight: float = 0.0
+    """Of the gradients that workers stepped with themselves, once for each shard, as servers count."""
+
+    @property
+    def applied_weight(self) -> float:
+        """Of all gradients that made a step, wherever the optimizer ran."""
+        return self.stepped_weight + sum(stats.applied_weight for stats in self.stats)
 
     def of_event(self, name: str) -> list[dict[str, Any]]:
         """Fields of all events of a name, servers' first."""
@@ -175,6 +183,15 @@ def run_ranks(
 
         return body
 
+    apply, stepped = WorkerUpdate.apply, []
+
+    def count(update: WorkerUpdate, gradients: Any, part: int, **options: Any) -> float:
+        if update._course.worker_index == 0:
+            num_shards = sum(shard.part == part for shard in update._client.route.shards)
+            stepped.append(num_shards * gradients.state.last.total_weight)
+        return apply(update, gradients, part, **options)
+
+    WorkerUpdate.apply = count
     # Torch holds the lock of its generator while it makes a tensor of the state. If Python collects garbage just then,
     # another thread may run, and wait for the lock with Python's own: both wait for ever.
     gc.disable()
@@ -188,6 +205,7 @@ def run_ranks(
         group.join(timeout_s)
     finally:
         hub.stop()
+        WorkerUpdate.apply = apply
         threading.excepthook = before
         gc.enable()
     if group.errors:
@@ -196,6 +214,7 @@ def run_ranks(
         results=results,
         stats=[loop.stats for loop in loops],
         jobs=jobs,
+        stepped_weight=sum(stepped),
         worker_events=[log.events for log in worker_logs],
         server_events=[log.events for log in server_logs],
     )

@@ -25,6 +25,7 @@ from hpcps.events import (
     CostsEvent,
     EndEvent,
     Event,
+    ExchangeEvent,
     GroupingEvent,
     GroupingFixedEvent,
     GuardEvent,
@@ -33,6 +34,7 @@ from hpcps.events import (
     MovedEvent,
     NetworkEvent,
     NotFiniteEvent,
+    OptimizerEvent,
     ProgressEvent,
     RouteEvent,
     RowsEvent,
@@ -73,6 +75,8 @@ class RunEvents:
     guards: tuple[GuardEvent, ...] = ()
     stale: tuple[StaleEvent, ...] = ()
     codecs: tuple[CodecEvent, ...] = ()
+    optimizers: tuple[OptimizerEvent, ...] = ()
+    exchanges: tuple[ExchangeEvent, ...] = ()
     not_finite: tuple[NotFiniteEvent, ...] = ()
     loads: tuple[LoadEvent, ...] = ()
     servers: tuple[ServerEvent, ...] = ()
@@ -108,7 +112,7 @@ class RunEvents:
         """What was found and decided, in order of time."""
         kinds = (
             self.shares, self.groupings, self.groupings_fixed, self.changes, self.costs, self.routes, self.row_moves,
-            self.guards, self.stale, self.codecs, self.not_finite,
+            self.guards, self.stale, self.codecs, self.optimizers, self.exchanges, self.not_finite,
         )  # fmt: skip
         return sorted((event for kind in kinds for event in kind), key=lambda event: event.t_s)
 

@@ -95,7 +95,7 @@ def judge(run: RunEvents) -> Verdict:
     Raises:
         DataError: no worker made a step.
     """
-    changes = (*run.changes, *run.groupings, *run.codecs, *run.moves)
+    changes = (*run.changes, *run.groupings, *run.codecs, *run.moves, *run.exchanges[1:])
     since_s, steps = max([_settled_s(run), *(change.t_s for change in changes)]), {}
     for rank, own in run.by_rank().items():
         late = _steady(own, since_s)

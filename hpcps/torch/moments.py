@@ -15,7 +15,7 @@ from hpcps.errors import ConfigError
 from hpcps.plan import Shard
 from hpcps.worker.client import Array
 
-__all__ = ["Memories", "join_memories", "split_memories"]
+__all__ = ["Memories", "check_shapes", "join_memories", "split_memories"]
 
 Memories: TypeAlias = Mapping[int, Mapping[str, Array]]
 """By key of a shard, and name."""
@@ -78,11 +78,27 @@ def split_memories(
                 elif tensor.dim() == 0 or piece.numel == param.numel():
                     arrays[f"{index}/{word}"] = np.array(tensor.numpy())
                 else:
-                    raise ConfigError(
-                        f"cannot load {word!r} of an optimizer: its shape is {tuple(tensor.shape)}, need that of the"
-                        f" parameter, {tuple(param.shape)}; make model and optimizer as when it was saved"
-                    )
+                    raise _misfit(word, tensor, param)
     return memories
+
+
+def check_shapes(state: Mapping[int, Mapping[str, Any]], params: Sequence[torch.Tensor]) -> None:
+    """Check the state of an elementwise optimizer, by number of the parameter; torch would fail in a later step.
+
+    Raises:
+        ConfigError: something does not fit its parameter.
+    """
+    for number, kept in state.items():
+        for word, value in kept.items():
+            if isinstance(value, torch.Tensor) and value.dim() and value.shape != params[number].shape:
+                raise _misfit(word, value, params[number])
+
+
+def _misfit(word: str, value: torch.Tensor, param: torch.Tensor) -> ConfigError:
+    return ConfigError(
+        f"cannot load {word!r} of an optimizer: its shape is {tuple(value.shape)}, need that of the parameter,"
+        f" {tuple(param.shape)}; make model and optimizer as when it was saved"
+    )
 
 
 _COUNTS = ("eta", "mu", "mu_product", "step")

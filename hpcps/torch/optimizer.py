@@ -15,6 +15,7 @@ import torch
 from hpcps.errors import ConfigError, DataError
 from hpcps.torch.autograd import uncompiled
 from hpcps.torch.flat import describe_parameters
+from hpcps.torch.moments import check_shapes
 from hpcps.torch.server_optim import describe_optimizer, needs_whole, num_moments
 from hpcps.torch.sharding import Sharding, choose_servers, spread
 from hpcps.torch.steps import Steps, TrainedModel
@@ -230,23 +231,26 @@ class DistributedOptimizer(torch.optim.Optimizer):
         fixed = {name for flags in self._model.rule.flags for name, _ in flags} - {"foreach", "fused"}
         for index, (group, new) in enumerate(zip(self.param_groups, groups, strict=True)):
             unlike = sorted(name for name in fixed & new.keys() if group[name] != new[name])
-            if unlike and self._steps.site.needs_servers:
+            if unlike:
                 raise ConfigError(
                     f"cannot load an optimizer's state: parameter group {index} has {unlike[0]}={new[unlike[0]]}, need"
                     f" {group[unlike[0]]}; make the optimizer with the settings that it was saved with"
                 )
-        if not self._steps.site.on_servers:
-            self._model.load(state_dict)
-            self._steps.load_state(self._model, {})
-            return
         places = {
             saved: here
             for group, new in zip(self._model.numbered_groups, groups, strict=True)
             for here, saved in zip(group["params"], new["params"], strict=True)
         }
         params = [param for group in self.param_groups for param in group["params"]]
-        refuse_memories(self._model.module, {params[places[saved]]: kept for saved, kept in state.items()})
-        self._steps.load_state(self._model, {places[saved]: kept for saved, kept in state.items()})
+        refuse_memories(
+            self._model.module, {params[places[saved]]: kept for saved, kept in state.items() if saved in places}
+        )
+        state = {places.get(saved, saved): kept for saved, kept in state.items()}
+        if not self._steps.site.on_servers:
+            if self._model.refusal is None and ":" not in self._model.rule.kind and not needs_whole(self._wrapped):
+                check_shapes(state, params)
+            self._model.load(state_dict)
+        self._steps.load_state(self._model, state)
         for group, new in zip(self.param_groups, groups, strict=True):
             group.update({name: value for name, value in new.items() if name != "params"})
 

@@ -125,7 +125,7 @@ class ServerUpdate:
         reducer.pushes = [each for each in reducer.pushes if not each.done] + edits + pushes
         self._push_rows(part, contribution.share_frac)
         self._take_answers(part)
-        if gradients.state.adds or reducer.is_leaving:
+        if reducer.is_leaving:
             self._leave_shown(gradients, part)
         return time.monotonic() - began_s + reducer.take_leaving_s()
 
@@ -242,9 +242,7 @@ class ServerUpdate:
         """A step is over: the script may still use the gradients of a model, which the push still reads."""
         first = self._first_tensor(self._models[part])
         for index, param in enumerate(self._models[part].params, first):
-            if gradients.state.adds:  # to a group's sum no member can add a gradient of its own
-                param.grad = None
-            elif param.grad is not None and self._flat.is_pushed(index, param.grad):
+            if param.grad is not None and self._flat.is_pushed(index, param.grad):
                 gradients.show(index, LeavingGradient(param.grad, self.reducer.wait_free))
 
     # --- values ----------------------------------------------------------------------------------------

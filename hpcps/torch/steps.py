@@ -409,6 +409,8 @@ class Steps:
         is_first = gradients.state.phase is Phase.REDUCED
         exchange_s = self._update.apply(gradients, part, num_steps=self._num_steps, run=run)
         gradients.state.apply(part)
+        for param in self.models[part].all_params if gradients.state.adds else ():
+            param.grad = None  # to a group's sum no member can add a gradient of its own
         self.site.after_step(gradients)
         rows = self._tables.take_use()
         if self._course.roles.embedded:  # nobody is waited for, and the diagnosis tells the optimizer's part

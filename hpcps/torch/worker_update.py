@@ -65,12 +65,12 @@ class WorkerUpdate:
 
     def apply(self, gradients: GroupGradients, part: int, *, num_steps: int, run: Callable[[], object] | None) -> float:
         summed, ledger = gradients.state.last, self._course.ledger
+        self._client.commit_step(gradients.state.num_summed)
         if self._is_alone:
             if summed.total_weight > 0 and run is not None:
                 run()
             return 0.0
         began_s, replicas = time.monotonic(), self._replicas
-        self._client.commit_step(gradients.state.num_summed)
         self.reducer.decisions.end(commits=True)
         if summed.total_weight <= 0:
             return time.monotonic() - began_s

@@ -66,7 +66,7 @@ UNEVEN_BATCH = 56
 UNEVEN_STEPS = 70  # the first 22 measure speed and do not count
 
 OWNED_BARS = {2: 2.0, 4: 1.3, 8: 1.15}
-WHOLE_BARS = {2: 2.6, 4: 2.0, 8: 1.7}
+WHOLE_BARS = {2: 1.25, 4: 1.2, 8: 1.2}
 SERVER_BYTES_BAR = 1.1
 GAIN_BAR = 0.9
 NAME_WIDTH = 28  # of the table

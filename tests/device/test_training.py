@@ -262,7 +262,9 @@ def counts() -> list[int]:
     return [getattr(torch.ops.standin, name)() for name in ("bytes_in", "bytes_out", "num_waits")]
 
 
-def crossed(config: RunConfig, *, width: int, num_workers: int = 1, num_layers: int = 6) -> tuple[int, list[int]]:
+def crossed(
+    config: RunConfig, *, width: int, num_workers: int = 1, num_layers: int = 6, num_steps: int = 4
+) -> tuple[int, list[int]]:
     """Elements of a small model, and what all workers move in a step: bytes to devices, bytes from them, and waits."""
     num_elems = 0
     together = threading.Barrier(num_workers)
@@ -275,7 +277,7 @@ def crossed(config: RunConfig, *, width: int, num_workers: int = 1, num_layers: 
         num_elems = sum(param.numel() for param in model.parameters())
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
         x = torch.randn(8, width, device=place)
-        for _ in range(4):
+        for _ in range(num_steps):
             loss = model(x).square().mean()
             together.wait()
             before = counts()

@@ -31,6 +31,8 @@ from hpcps.storage.checkpoints import Checkpoints
 from hpcps.storage.saved import Saved
 from hpcps.worker.job import Job
 
+pytestmark = pytest.mark.usefixtures("both_places")
+
 NUM_SAMPLES, BATCH = 130, 12
 
 

@@ -27,6 +27,8 @@ from hpcps.torch.stream import Stream
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.job import Job
 
+pytestmark = pytest.mark.usefixtures("both_places")
+
 BATCH, EPOCHS = 12, 2
 CONFIG = RunConfig(comm=CommConfig(shard_bytes=1024))
 Batches: TypeAlias = Iterable[list[torch.Tensor]]
@@ -254,6 +256,7 @@ class LateTicket:
 
 @pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize("num_workers", [1, 2, 3])
+@pytest.mark.usefixtures("on_servers")
 def test_gradients_may_be_used_after_the_step(monkeypatch: pytest.MonkeyPatch, num_workers: int, is_late: bool) -> None:
     """Also while a push still reads them."""
     push, seen = WorkerClient.push, set()

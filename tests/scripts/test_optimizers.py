@@ -18,6 +18,8 @@ from hpcps.config import CapacityConfig, CommConfig, CompressionConfig, EmulateC
 from hpcps.errors import ConfigError, DataError
 from hpcps.worker.job import Job
 
+pytestmark = pytest.mark.usefixtures("both_places")
+
 CONFIG = RunConfig(sync_mode="sync", heterogeneous=False)
 BATCH = 12
 

@@ -16,6 +16,8 @@ from hpcps.errors import ConfigError, DataError
 from hpcps.torch.precision import Precision, choose_precision
 from hpcps.worker.job import Job
 
+pytestmark = pytest.mark.usefixtures("both_places")
+
 CLASSES = ("bf16", "fp16", "fp32")
 NUM_SAMPLES, BATCH = 480, 24
 

@@ -18,6 +18,8 @@ from hpcps.config import CommConfig, RunConfig
 from hpcps.errors import ConfigError
 from hpcps.worker.job import Job
 
+pytestmark = pytest.mark.usefixtures("both_places")
+
 BATCH = 12
 CONFIG = RunConfig(comm=CommConfig(shard_bytes=1024))
 Make = Callable[[list[dict[str, Any]]], torch.optim.Optimizer]
@@ -162,6 +164,7 @@ def test_a_state_that_does_not_fit_is_refused_and_changes_nothing() -> None:
     run_ranks(worker, num_workers=2, config=CONFIG)
 
 
+@pytest.mark.usefixtures("on_servers")
 def test_it_is_told_that_the_job_is_over() -> None:
     with ht.init() as job:
         model, adam = made(OPTIMIZERS["adamw"])

@@ -19,6 +19,8 @@ from hpcps.errors import DataError, PlanError
 from hpcps.protocol.control import StepDropped
 from hpcps.worker.job import Job
 
+pytestmark = pytest.mark.usefixtures("both_places")
+
 NO_DECAY = StalenessConfig(decay="none")
 
 
@@ -391,7 +393,7 @@ def test_pushes_arrive_though_the_script_only_leaves(mode: str) -> None:
     for seed in range(4):
         config = RunConfig(sync_mode=mode, seed=seed)
         outcome = run_ranks(worker, num_workers=2, config=config)
-        assert sum(stats.applied_weight for stats in outcome.stats) == 40
+        assert outcome.applied_weight == 40
 
 
 def test_clearing_gradients_in_place_leaves_the_push_alone() -> None:
@@ -437,6 +439,7 @@ def test_weights_changed_where_servers_have_newer_ones_are_refused() -> None:
         run_ranks(worker, num_workers=2, config=RunConfig(sync_mode="async"))
 
 
+@pytest.mark.usefixtures("on_servers")
 def test_a_parameter_that_was_frozen_at_first_is_refused() -> None:
     def worker(job: Job) -> None:
         model = torch.nn.Linear(1, 1)

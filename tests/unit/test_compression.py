@@ -22,6 +22,8 @@ from hpcps.worker.client import WorkerClient
 from hpcps.worker.compression import Compression
 from hpcps.worker.job import Job
 
+pytestmark = pytest.mark.usefixtures("on_servers")
+
 NUM_FEATURES, WIDTH, BATCH, RATE = 6, 200, 8, 0.5
 CODECS = ("fp16", "bf16", "int8", "onebit", "topk:0.05")
 

@@ -29,6 +29,8 @@ from hpcps.config import (
 from hpcps.policy.rebalance import Rebalance
 from hpcps.worker.job import Job
 
+pytestmark = pytest.mark.usefixtures("both_places")
+
 NUM_JOBS = 200
 ONCE_HUNG = (1108,) * 10
 """Groups that waited for each other in windows of different shards; it hung once in about thirty runs."""
@@ -150,13 +152,13 @@ def check(job_draw: Draw, outcome: Outcome) -> None:
     total = float(job_draw.num_samples * job_draw.num_epochs * num_shards)
     capped = job_draw.config.staleness.cap and job_draw.config.staleness.over_cap == "drop"
     faulty = job_draw.faults is not None and job_draw.faults.repeat_frac > 0
-    applied = sum(stats.applied_weight for stats in outcome.stats)
+    applied = outcome.applied_weight
     for stats in outcome.stats:
         assert stats.pushed_weight == stats.applied_weight + stats.refused_weight
     assert sum(stats.num_windows for stats in outcome.stats) <= sum(stats.num_pushes for stats in outcome.stats)
     if capped:
         assert applied <= total
-        assert sum(stats.pushed_weight for stats in outcome.stats) >= total
+        assert sum(stats.pushed_weight for stats in outcome.stats) + outcome.stepped_weight >= total
     else:
         assert applied == total
         if not faulty:

@@ -23,6 +23,8 @@ from hpcps.config import CapacityConfig, CommConfig, DataConfig, RunConfig
 from hpcps.errors import ConfigError, DataError, PlanMismatchError
 from hpcps.worker.job import Job
 
+pytestmark = pytest.mark.usefixtures("both_places")
+
 NUM_SAMPLES, BATCH, EPOCHS = 391, 16, 2
 """24 full batches and a tail of 7, twice: 50 steps."""
 PRIORS = {1: (1.0,), 2: (3.0, 1.0), 4: (3.0, 2.0, 1.0, 1.0)}
@@ -200,7 +202,8 @@ def test_fifty_steps_equal_one_process(num_workers: int, num_servers: int, name:
     assert sum(first_sizes) == BATCH
     if num_workers > 1:
         assert max(first_sizes) >= 2 * min(first_sizes), "the shares must be uneven, or this test shows nothing"
-    assert all(stats.num_pushes >= 50 for stats in outcome.stats), "every server must hold a shard"
+    on_workers = outcome.of_event("optimizer")[0]["on"] == "workers"
+    assert all((stats.num_pushes >= 50) != on_workers for stats in outcome.stats), "every server must hold a shard"
     assert all(stats.staleness_max == 0 and stats.num_refused == 0 for stats in outcome.stats)
 
 
@@ -701,6 +704,7 @@ def test_two_backward_calls_add_up_without_no_sync(num_workers: int) -> None:
         (lambda m: torch.optim.Adam(m.parameters(), capturable=True), ConfigError, "group 0 has capturable=True"),
     ],
 )
+@pytest.mark.usefixtures("on_servers")
 def test_optimizers_that_servers_cannot_run_are_refused(make: Optimizers, error: type[Exception], match: str) -> None:
     def worker(job: Job) -> None:
         model = mlp()

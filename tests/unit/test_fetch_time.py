@@ -45,6 +45,7 @@ def test_an_order_that_is_withheld_makes_no_worker_slow(monkeypatch: pytest.Monk
     assert max(step["compute_s"] for step in steps[3:]) < WITHHELD_S / 2
 
 
+@pytest.mark.usefixtures("on_servers")
 def test_a_push_that_leaves_late_makes_no_worker_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     """With several groups a worker may begin the next batch before a busy server took its last push."""
     waited, clock = Mail.wait, simulate_time(monkeypatch)

@@ -99,7 +99,7 @@ def test_a_diverging_async_run_is_caught_and_goes_back_when_calm() -> None:
         assert after["step"] - before["step"] >= 20 or after["level"] == 3
     reasons = [event["reason"] for event in outcome.of_event("grouping")]
     assert reasons[1] == "guard: one group of all workers"
-    assert outcome.stats[0].applied_weight == 32 * len(POINTS)
+    assert outcome.applied_weight == 32 * len(POINTS)
 
 
 # --- any level at any moment ------------------------------------------------------------------------------
@@ -187,11 +187,11 @@ def check(outcome: Outcome, *, num_samples: int, config: RunConfig) -> None:
     first = outcome.results[0][1]
     assert bool(torch.isfinite(first).all())
     assert all(torch.equal(weight, first) for _, weight in outcome.results)
-    applied = sum(stats.applied_weight for stats in outcome.stats)
+    applied = outcome.applied_weight
     refused = sum(stats.refused_weight for stats in outcome.stats)
-    assert sum(stats.pushed_weight for stats in outcome.stats) == applied + refused
+    assert sum(stats.pushed_weight for stats in outcome.stats) + outcome.stepped_weight == applied + refused
     shards = sum(stats.num_windows > 0 for stats in outcome.stats)
-    assert shards == len(outcome.stats)
+    assert shards == len(outcome.stats) or outcome.stepped_weight == applied
     if not config.staleness.cap:
         assert applied == 4.0 * num_samples * 4, "four shards"
 

@@ -35,6 +35,8 @@ from hpcps.protocol.key_state import KeyState
 from hpcps.protocol.server import ServerProtocol
 from hpcps.worker.job import Job
 
+pytestmark = pytest.mark.usefixtures("on_servers")
+
 FAULTS = Faults(seed=3, delay_s=0.001, drop_frac=0.1, repeat_frac=0.2)
 CONFIG = RunConfig(
     comm=CommConfig(shard_bytes=1024, checksum=True),

@@ -86,7 +86,7 @@ def test_a_frame_keeps_its_head() -> None:
     assert unpack_head(pack_frame(b"head")) == (ParcelKind.FRAME, b"head")
 
 
-@pytest.mark.parametrize("head", [b"", b"\0", b"\x09{}"])
+@pytest.mark.parametrize("head", [b"", b"\0", b"\x7f{}"])
 def test_an_unknown_kind_is_refused(head: bytes) -> None:
     with pytest.raises(ProtocolError, match="cannot read a parcel"):
         unpack_head(head)

@@ -131,6 +131,7 @@ def test_the_sum_of_all_gradients_arrives_over_many_regroupings(
 
 @pytest.mark.parametrize("quorum", [0.5, 1.0])
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.usefixtures("both_places")
 def test_any_groups_lose_and_repeat_nothing(script: Script, seed: int, quorum: float) -> None:
     """Groups of one to four workers, windows that wait for all or for half, Adam, bounds on being ahead."""
     rng = random.Random(seed)
@@ -159,7 +160,7 @@ def test_any_groups_lose_and_repeat_nothing(script: Script, seed: int, quorum: f
     assert len(generations(outcome)) > 3
     check_samples(outcome, num_samples, 3)
     num_shards = len(outcome.jobs[0].course.client.route.shards)
-    assert sum(stats.applied_weight for stats in outcome.stats) == 3 * num_samples * num_shards
+    assert outcome.applied_weight == 3 * num_samples * num_shards
 
 
 @pytest.mark.parametrize("codec", ["int8", "onebit", "topk:0.05"])
@@ -329,6 +330,7 @@ def test_workers_may_leave_a_loop_early_together(script: Script, meet: bool, aft
     assert all(torch.equal(weight, outcome.results[0]) for weight in outcome.results)
 
 
+@pytest.mark.usefixtures("on_servers")
 def test_a_loop_whose_iterator_lives_on_ends_with_the_job(script: Script) -> None:
     script(cycle(PAIRS), every=3)
     x = inputs(6, 4000)
@@ -369,7 +371,7 @@ def test_one_group_whenever_the_guard_asks_for_it(script: Script, monkeypatch: p
     assert all(size == ([4] if index % 2 else [2, 2]) for index, size in enumerate(sizes))
     check_samples(outcome, len(x), 2)
     num_shards = len(outcome.jobs[0].course.client.route.shards)
-    assert sum(stats.applied_weight for stats in outcome.stats) == 2 * len(x) * num_shards
+    assert outcome.applied_weight == 2 * len(x) * num_shards
 
 
 def test_loading_processes_and_a_bound_on_being_ahead() -> None:

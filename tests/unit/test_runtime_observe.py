@@ -114,6 +114,7 @@ def test_the_memory_of_a_device(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [(device.type, device.index) for device in resets] == [("cuda", 1)]
 
 
+@pytest.mark.usefixtures("on_servers")
 def test_a_job_tells_what_it_sees_of_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     """Memory of a made-up device caps the first worker, whose emulated speed asks for more; links are told too."""
     simulate_time(monkeypatch)

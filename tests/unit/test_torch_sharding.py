@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 import torch
+from ranks import run_ranks
 
 import hpcps.torch as ht
 from hpcps.errors import ConfigError, PlanMismatchError
 from hpcps.plan import TensorSpec
 from hpcps.torch.sharding import Sharding, choose_servers
 from hpcps.worker.job import Job
-from tests.ranks import run_ranks
 
 SPECS = (
     TensorSpec(name="embedding.weight", numel=6000, dtype="float32", param_group=0),

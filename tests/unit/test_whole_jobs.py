@@ -12,6 +12,8 @@ from hpcps.config import RunConfig
 from hpcps.errors import DataError
 from hpcps.worker.job import Job
 
+pytestmark = pytest.mark.usefixtures("both_places")
+
 NUM_SAMPLES = 21
 DATA = torch.utils.data.TensorDataset(torch.arange(NUM_SAMPLES))
 MODES = ("sync", "async", "hybrid")
@@ -68,7 +70,7 @@ def test_a_loader_works_before_there_is_an_optimizer(mode: str, num_workers: int
     outcome = run_ranks(worker, num_workers=num_workers, config=RunConfig(sync_mode=mode))
     for part in (0, 1):
         assert sorted(number for seen in outcome.results for number in seen[part]) == list(range(NUM_SAMPLES))
-    assert outcome.stats[0].applied_weight == NUM_SAMPLES
+    assert outcome.applied_weight == NUM_SAMPLES
     assert outcome.stats[0].num_refused == 0
 
 
@@ -144,7 +146,8 @@ def test_a_step_in_which_nobody_has_weight_changes_nothing() -> None:
     outcome = run_ranks(worker, num_workers=2)
     for before, after in outcome.results:
         assert torch.equal(before, after)
-    assert outcome.stats[0].num_skipped == outcome.stats[0].num_windows == 6
+    on_servers = outcome.of_event("optimizer")[0]["on"] == "servers"
+    assert outcome.stats[0].num_skipped == outcome.stats[0].num_windows == 6 * on_servers
 
 
 @pytest.mark.parametrize(
