@@ -25,7 +25,7 @@ CHUNK_S = 0.002
 IN_FLIGHT_S = 0.016
 """Time of the writes that a rank keeps in flight. Measured by ``make bench-race``."""
 SMALLEST_BYTES, LARGEST_BYTES = 62 * KiB, 4 * MiB
-"""Open MPI sends up to 64 KiB over TCP without asking the receiver first; chunks above the second gain nothing."""
+"""The first and its doubles stay below the eager limits of MPI libraries; chunks above the second gain nothing."""
 _HALVINGS = 40
 
 

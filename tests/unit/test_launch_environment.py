@@ -199,7 +199,9 @@ PMI2 = {"PMI_FD": "11", "PMI_SIZE": "4", "PMI_RANK": "2"}  # of srun --mpi=pmi2,
 def test_mpi_defaults_leave_what_the_user_set(
     environ: dict[str, str], has_fabric: bool, exceed: bool, expected: dict[str, str]
 ) -> None:
-    assert mpi_defaults(environ, has_infiniband=has_fabric, ranks_exceed_cores=exceed) == expected
+    eager = {"OMPI_MCA_btl_tcp_eager_limit": "262144"}
+    assert mpi_defaults(environ, has_infiniband=has_fabric, ranks_exceed_cores=exceed) == expected | eager
+    assert mpi_defaults(environ | eager, has_infiniband=has_fabric, ranks_exceed_cores=exceed) == expected
 
 
 @pytest.mark.parametrize("present", [(), ("openmpi",), ("mpich",), ("mpi4py", "mpich")])
