@@ -14,7 +14,7 @@ from hpcps.policy.chunk_placement import HostRates, Volume, place_chunks
 
 __all__ = ["Candidate", "LinkCodecChoice", "LinkCodecs", "LinkFacts"]
 
-LEAST_STEP_FRAC = 0.02
+LEAST_STEP_FRAC = 0.03
 """A lossier codec must save at least this part of a step."""
 FREE_STEP_FRAC = 0.005
 """A less lossy push may cost this part of a step."""

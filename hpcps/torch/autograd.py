@@ -37,9 +37,10 @@ def _ended(then: Callable[[], None]) -> None:
     hook = node.register_hook(look_again)
 
 
-@torch.no_grad()
 def add_weighted_(total: torch.Tensor, gradient: torch.Tensor, scale: float, *, is_first: bool) -> None:
     """Add a gradient times a factor to a buffer, or put it there if it is the first; none of it for a factor of 0."""
+    if gradient.requires_grad:
+        gradient = gradient.detach()
     if gradient.is_sparse:
         gradient = gradient.to_dense()
     if scale == 0.0:

@@ -284,6 +284,7 @@ class ChunkReducer(Reducer):
     def _choose_nccl(self) -> None:
         config, mirrors = self._client.config, self._stage.mirrors if self._stage is not None else {}
         self.close()
-        if not (config.survive or config.comm.sums == "host" or self._exchange.is_separate):
+        are_apart = self._exchange.wants_links and len(self._exchange.nodes) == len(self._client.roles.workers)
+        if not (config.survive or config.comm.sums == "host" or are_apart):
             self._near = NearSums(self._client, [mirrors.get(number) for number in range(len(self._segments))])
             self._near.choose(self._exchange.nodes)

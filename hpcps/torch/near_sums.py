@@ -95,11 +95,9 @@ class NearSums:
         self.close()
         if self._places is None or len(group) == 1:
             return
-        teams = {team: self._obstacle(team) for team in (group, *nodes)}
-        if not teams[group] or not nodes:
-            teams = {group: teams[group]}
-        elif group not in nodes:
-            del teams[group]
+        whole = self._obstacle(group)
+        teams = {team: self._obstacle(team) if len(team) > 1 else whole for team in nodes} if whole else {}
+        teams = teams or {group: whole}
         self._members = next(team for team in teams if self._client.rank in team)
         why_not = self._problem or teams[self._members]
         if not all(teams.values()):
@@ -165,8 +163,7 @@ class NearSums:
 
     def _obstacle(self, team: Sequence[int]) -> str:
         assert self._places is not None  # `choose` saw to it
-        reason = _obstacle(self._places[[self._client.roles.workers.index(rank) for rank in team]])
-        return reason or ("it has one worker of the group" if len(team) == 1 else "")
+        return _obstacle(self._places[[self._client.roles.workers.index(rank) for rank in team]])
 
     def _join(self, obstacle: str) -> str:
         """Meet the other members in NCCL. Returns: why it does not work; empty: it does, on all of them.

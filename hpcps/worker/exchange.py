@@ -53,7 +53,8 @@ class GroupExchange:
         client: this worker's end.
 
     Attributes:
-        is_separate: ranks share a host, but send messages as if each had its own: a codec or an emulated link asks so.
+        wants_links: a codec or an emulated link is set, so ranks that all share a host act as if each had its own.
+        nodes: world ranks of the workers that sum in shared memory.
         plan: in force; None before the first gradient.
     """
 
@@ -64,9 +65,11 @@ class GroupExchange:
         self._member = client.channel.exchange.member
         config, workers = client.config, client.roles.workers
         codecs = {codec for _, codec in config.compression.parsed_rules()} - {AUTO}
-        wants_links = config.emulate.link_bytes_per_s > 0 or not all(CodecSpec.parse(each).lossless for each in codecs)
-        self.is_separate = wants_links and len(set(map(transport.memory_of, workers))) == 1
-        self._memory_of: Callable[[int], int] = (lambda rank: rank) if self.is_separate else transport.memory_of
+        self.wants_links = config.emulate.link_bytes_per_s > 0 or not all(
+            CodecSpec.parse(each).lossless for each in codecs
+        )
+        is_separate = self.wants_links and len(set(map(transport.memory_of, workers))) == 1
+        self._memory_of: Callable[[int], int] = (lambda rank: rank) if is_separate else transport.memory_of
         self.nodes = find_topology(workers, (), self._memory_of).nodes
         self._node = next(node for node in self.nodes if client.rank in node)
         self._control = ExchangeControl(client, self._memory_of) if client.rank == workers[0] else None

@@ -25,6 +25,8 @@ from hpcps.torch.arrays import DeviceArray
 from hpcps.torch.devices import accelerator
 from hpcps.torch.encoding import DeviceEncoder
 
+pytestmark = pytest.mark.usefixtures("on_servers")
+
 FP16 = CodecSpec.parse("fp16")
 made_up = pytest.mark.usefixtures("made_up")
 

@@ -18,12 +18,13 @@ from sweep import HABITS, check, covering, text
 from test_training import CHANGES, MODEL, POINTS, SMALL, both, crossed
 
 import hpcps.torch as ht
+from hpcps.comm.loopback import LoopbackChannel
 from hpcps.config import CommConfig, CompressionConfig, PartitionConfig, RunConfig, StalenessConfig, WindowConfig
 from hpcps.errors import DataError
 from hpcps.torch.near_sums import NearSums
 from hpcps.worker.job import Job
 
-pytestmark = pytest.mark.usefixtures("nccl")
+pytestmark = pytest.mark.usefixtures("nccl", "both_places")
 
 TOGETHER = {
     "mode": ("sync",),
@@ -35,6 +36,18 @@ TOGETHER = {
     "schedule": ("no",),
 }
 USED = "GPUs of this host sum gradients by NCCL"
+
+
+@pytest.fixture(autouse=True)
+def hosts_sum_in_rank_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As the mock NCCL does, so that bits can be compared: the ring begins with another member for each shard."""
+
+    def in_rank_order(self: LoopbackChannel, buffer: Any, root: int, *, everybody: bool, is_there: Any = None) -> Any:
+        while is_there is not None and not is_there():
+            os.sched_yield()
+        return self.allreduce(buffer)
+
+    monkeypatch.setattr(LoopbackChannel, "sum", in_rank_order)
 
 
 @pytest.mark.parametrize("name", CHANGES)
@@ -146,6 +159,7 @@ def test_groups_that_change(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogC
         torch.testing.assert_close(each, results[0])
 
 
+@pytest.mark.usefixtures("on_servers")
 def test_what_crosses_in_a_step() -> None:
     """To each member the values, from it the gradients that it pushes."""
     num_elems, (bytes_in, bytes_out, num_waits) = crossed(RunConfig(), width=100, num_workers=3)
@@ -157,6 +171,7 @@ def test_what_crosses_in_a_step() -> None:
 @pytest.mark.usefixtures("late")
 @pytest.mark.parametrize("waits", [True, False])
 @pytest.mark.parametrize("what", ["gradients", "sums"])
+@pytest.mark.usefixtures("on_servers")
 def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch, what: str, waits: bool) -> None:
     """The tests above can fail: here gradients are whole late, or sums take long."""
     begin = NearSums.begin
@@ -178,6 +193,7 @@ def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch, what: str
     assert all(map(torch.equal, got[0], expected[0])) == waits
 
 
+@pytest.mark.usefixtures("on_servers")
 def test_another_order_of_sums_shows(monkeypatch: pytest.MonkeyPatch) -> None:
     begin = NearSums.begin
 
@@ -191,7 +207,7 @@ def test_another_order_of_sums_shows(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("trouble", ["available", "NcclCommunicator", "NCCL_SUM"])
 def test_trouble_of_one_member_lets_all_use_their_hosts(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, trouble: str
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, trouble: str, both_places: str
 ) -> None:
     class Faulty:
         def __getattr__(self, name: str) -> Any:
@@ -206,7 +222,12 @@ def test_trouble_of_one_member_lets_all_use_their_hosts(
         expected, got = both(SMALL, CHANGES["nothing"])
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
     said = sorted(text for text in caplog.messages if text.startswith("the host sums gradients: "))
-    why = "a member has no NCCL" if trouble == "available" else "NCCL does not work on all members"
+    # workers that step themselves load NCCL in their first backward, which the fault misses
+    why = (
+        "a member has no NCCL"
+        if trouble == "available" and both_places == "servers"
+        else "NCCL does not work on all members"
+    )
     assert said == [f"the host sums gradients: {each}" for each in sorted((why, "out of order"))]
 
 

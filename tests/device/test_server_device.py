@@ -19,6 +19,8 @@ from hpcps.torch.server_device import DeviceRule, rules_on
 from hpcps.torch.server_optim import TorchRule, describe_optimizer
 from hpcps.worker.job import Job
 
+pytestmark = pytest.mark.usefixtures("on_servers")
+
 DEVICE = f"{KIND}:0" if KIND == "cuda" else f"{KIND}:1"
 TENSORS = (TensorSpec(name="w", numel=1000, dtype="float32", param_group=0),)
 SGD = describe_optimizer(torch.optim.SGD([torch.nn.Parameter(torch.zeros(1000))], lr=0.1))

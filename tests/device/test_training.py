@@ -106,6 +106,7 @@ SMALL = RunConfig(comm=CommConfig(shard_bytes=1024))
 
 @pytest.mark.parametrize("name", CHANGES)
 @pytest.mark.parametrize("num_workers", [1, 2])
+@pytest.mark.usefixtures("both_places")
 def test_whatever_a_script_does(name: str, num_workers: int) -> None:
     expected, got = both(SMALL, CHANGES[name], num_workers=num_workers)
     torch.testing.assert_close(got, expected, rtol=ROUNDING, atol=ROUNDING)
@@ -126,6 +127,7 @@ def test_whatever_a_script_does(name: str, num_workers: int) -> None:
     ids=["owned", "owned, clipped", "float64", "bfloat16", "overlap", "a loss scaled too much", "int8", "int8 there"],
 )
 @pytest.mark.parametrize("num_workers", [1, 2])
+@pytest.mark.usefixtures("both_places")
 def test_whatever_the_settings(config: RunConfig, options: dict[str, Any], num_workers: int) -> None:
     expected, got = both(config, CHANGES["nothing"], num_workers=num_workers, **options)
     torch.testing.assert_close(got, expected, rtol=ROUNDING, atol=ROUNDING)
@@ -136,6 +138,7 @@ def test_whatever_the_settings(config: RunConfig, options: dict[str, Any], num_w
     [{}, {"dtype": torch.bfloat16}, {"gradients": "owned"}, {"loss": "sum"}],
     ids=["plain", "bfloat16", "owned", "sum"],
 )
+@pytest.mark.usefixtures("both_places")
 def test_one_process_trains_on_the_device(options: dict[str, Any]) -> None:
     change = CHANGES["nothing" if "gradients" in options else "clamps weights"]
     with ht.init() as job:
@@ -147,7 +150,7 @@ def test_one_process_trains_on_the_device(options: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("num_workers", [0, 2])
-def test_the_script_has_a_default_device(num_workers: int) -> None:
+def test_the_script_has_a_default_device(num_workers: int, both_places: str) -> None:
     """It is the script's alone: what hpcps keeps on the host stays there, and a server in the same process too."""
 
     def worker(job: Job) -> list[Any]:
@@ -165,7 +168,7 @@ def test_the_script_has_a_default_device(num_workers: int) -> None:
         with ht.init() as job:
             return script(job)
 
-    rounding = ROUNDING if num_workers else 1e-5  # one process steps on the device, by another loop of torch's
+    rounding = ROUNDING if num_workers and both_places == "servers" else 1e-5  # torch has another loop for devices
     torch.testing.assert_close(run(worker), run(plain), rtol=rounding, atol=rounding)
 
 
@@ -204,6 +207,7 @@ def test_a_job_that_goes_on_draws_the_same_on_the_device(tmp_path: Path, num_wor
 
 @pytest.mark.usefixtures("late")
 @pytest.mark.parametrize("missing", ["for the gradient to be whole", "for the copy"])
+@pytest.mark.usefixtures("on_servers")
 def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch, missing: str) -> None:
     """The tests above can fail."""
 
@@ -225,6 +229,7 @@ def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch, missing: 
 @pytest.mark.usefixtures("simulated")
 @pytest.mark.parametrize(("mode", "sums"), [("sync", "made_up"), ("sync", "nccl"), ("async", "made_up")])
 @pytest.mark.parametrize("habit", ["", "reads the gradient", "accumulates"])
+@pytest.mark.usefixtures("both_places")
 def test_the_time_of_the_device_is_the_workers(
     mode: str, sums: str, habit: str, request: pytest.FixtureRequest
 ) -> None:
@@ -294,6 +299,7 @@ def crossed(
 
 @made_up
 @pytest.mark.parametrize(("num_workers", "num_layers", "overlap"), [(1, 6, 0), (1, 60, 1), (2, 6, 1), (2, 60, 0)])
+@pytest.mark.usefixtures("on_servers")
 def test_what_crosses_in_a_step(num_workers: int, num_layers: int, overlap: int) -> None:
     """Gradients out, a group's means and the values in, each once; two waits for any number of tensors and shards."""
     config = RunConfig(comm=CommConfig(shard_bytes=10_000), overlap=overlap)
@@ -320,6 +326,7 @@ def test_the_host_writes_over_what_has_left(monkeypatch: pytest.MonkeyPatch, wha
 
 @pytest.mark.parametrize("options", [{}, {"amsgrad": True}, {"foreach": False}], ids=str)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.usefixtures("both_places")
 def test_one_process_is_plain_pytorch(options: dict[str, Any], dtype: torch.dtype) -> None:
     """To the bit, and what it saves too."""
     points = POINTS[:12].to(KIND, dtype)

@@ -20,6 +20,8 @@ from hpcps.report.events import read_run
 from hpcps.transport.letters import Letters
 from hpcps.transport.tags import Tag
 
+pytestmark = pytest.mark.usefixtures("on_servers")
+
 MODES = pytest.mark.parametrize("mode", ["auto", "messages"])
 SAMPLES, FEATURES, WIDTH, BATCH, RATE = 96, 6, 200, 8, 0.5
 

@@ -21,6 +21,8 @@ from wander import WHERE, Wander
 import hpcps
 import hpcps.torch as ht
 
+pytestmark = pytest.mark.usefixtures("on_servers")
+
 MODES = pytest.mark.parametrize("mode", ["auto", "messages"])
 SAMPLES, FEATURES, BATCH, EPOCHS = 203, 6, 32, 6
 NUM_SERVERS = 3

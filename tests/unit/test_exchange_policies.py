@@ -111,13 +111,13 @@ def choose(*mbit: float, current: str = "none") -> LinkCodecs:
     return LinkCodecChoice(CompressionConfig()).decide(facts)[0]
 
 
-@pytest.mark.parametrize(("mbit", "codec"), [(2000, "none"), (200, "fp16"), (90, "int8"), (10, "topk:0.01")])
+@pytest.mark.parametrize(("mbit", "codec"), [(2000, "none"), (200, "fp16"), (110, "int8"), (10, "topk:0.01")])
 def test_auto_takes_the_least_lossy_codec_that_hides_behind_backward(mbit: float, codec: str) -> None:
     assert choose(*[mbit] * 5) == LinkCodecs(push=(codec,) * 4, reply=codec)
 
 
 def test_auto_compresses_only_the_push_of_the_slow_link() -> None:
-    assert choose(2000, 2000, 2000, 60, 2000) == LinkCodecs(push=("none", "none", "none", "int8"), reply="int8")
+    assert choose(2000, 2000, 2000, 80, 2000) == LinkCodecs(push=("none", "none", "none", "int8"), reply="int8")
 
 
 def asks(watch: WatchLinks, transfer_s: float, wait_s: float, *, now_s: float) -> bool:

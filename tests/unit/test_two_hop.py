@@ -251,6 +251,6 @@ def test_residuals_and_the_optimizer_follow_the_groups(monkeypatch: pytest.Monke
         partition=PartitionConfig(min_share=3, max_share=3),
         staleness=StalenessConfig(decay="none"),
     )
-    outcome = run_ranks(lambda job: linear(job, 6), num_workers=4, config=config)
+    outcome = run_ranks(lambda job: linear(job, 12), num_workers=4, config=config)
     assert [each["on"] for each in outcome.of_event("optimizer")][:4] == ["workers", "servers", "workers", "servers"]
-    check_conserved(outcome.results, 6)
+    check_conserved(outcome.results, 12)
