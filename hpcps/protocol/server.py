@@ -144,8 +144,8 @@ class ServerProtocol:
         return self.on_timer(now_s=now_s) if generation == self.generation else []
 
     def renew(self, key: int) -> int:
-        """A shard has other values now, while nobody pushes; returns their version."""
-        self._keys[key].version += 1
+        """A shard has other values now, while nobody pushes; returns their version, newer than first values."""
+        self._keys[key].version = max(self._keys[key].version, 0) + 1
         return self._keys[key].version
 
     def hand_over(self, key: int, *, now_s: float) -> tuple[KeyState, list[Token]]:

@@ -14,6 +14,7 @@ import numpy as np
 import torch
 
 from hpcps.errors import DataError
+from hpcps.policy.codec_limits import LARGE_GRADIENT
 from hpcps.torch.bridge import read_together
 from hpcps.torch.device_stage import DeviceStage
 from hpcps.torch.encoding import choose_encoder, is_encoded
@@ -108,7 +109,10 @@ class ChunkReducer(Reducer):
     def prepare(self, arrivals: Sequence[int]) -> None:
         self._arrivals = arrivals or self._arrivals
         if not self._is_planned:
-            self._check_shared(self._client.gather([self._growth()], "the other workers' first gradient")[:, 0])
+            rows = self._client.gather([self._growth(), self._is_large()], "the other workers' first gradient")
+            self._check_shared(rows[:, 0])
+            if rows[:, 1].any():
+                self.note_scaled()
             self._replan()
 
     def start(self, begin: int, stop: int) -> None:
@@ -156,6 +160,10 @@ class ChunkReducer(Reducer):
     def reset(self, *, discarded: bool) -> None:
         if discarded:  # what the codecs left out of that gradient must not come with the next one
             self.drop_residuals()
+            self._exchange.note_discard()
+
+    def note_scaled(self) -> None:
+        self._exchange.note_scaled()
 
     def close(self) -> None:
         if self._near is not None:
@@ -221,6 +229,12 @@ class ChunkReducer(Reducer):
         self._segments.append(_Segment(rule=rule, indices=indices, bounds=bounds, flat=flat))
         for index, begin, end in zip(indices, bounds, bounds[1:], strict=False):
             self._views[index] = shaped(flat, begin, end, self.params[index])
+
+    def _is_large(self) -> bool:
+        """True if a gradient that may travel as fp16 looks scaled; one that is not finite does."""
+        narrow = [segment.flat for segment in self._segments if segment.rule.codec == "fp16"]
+        largest = read_together([torch.linalg.vector_norm(flat, torch.inf) for flat in narrow])
+        return not all(each <= LARGE_GRADIENT for each in largest)
 
     def _growth(self) -> float:
         """A number for the parameters that the other members may not know of; 0: there are none."""

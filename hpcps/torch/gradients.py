@@ -87,6 +87,7 @@ class GroupGradients:
         """It ends with a sum."""
         self._shown = _Shown()
         self._hooks: list[Any] = []
+        self._watched: dict[int, Any] = {}
         self._hook_new()
         self.start_step()
 
@@ -106,10 +107,18 @@ class GroupGradients:
         self.reducer.add(params, codecs)
         self._hook_new()
 
+    def watch(self, frozen: Sequence[torch.nn.Parameter]) -> None:
+        """Notice a backward also if only parameters that are frozen now get gradients in it."""
+        for param in frozen:
+            if id(param) not in self._watched and (param.is_floating_point() or param.is_complex()):
+                param.requires_grad_(True)  # torch takes hooks only then, and keeps them
+                self._watched[id(param)] = param.register_post_accumulate_grad_hook(self._on_unfrozen)  # type: ignore[no-untyped-call]
+                param.requires_grad_(False)
+
     def detach(self) -> None:
         """Leave the parameters alone: another optimizer may train them."""
         self.reducer.close()
-        for hook in self._hooks:
+        for hook in (*self._hooks, *self._watched.values()):
             hook.remove()
         for param in self.reducer.params:
             if isinstance(param.grad, LeavingGradient):
@@ -328,6 +337,11 @@ class GroupGradients:
                 stop = self._readiness.note(index)
                 if not gradient.is_scaled and self.reducer.may_overlap:
                     self._start(stop)
+
+    @uncompiled
+    def _on_unfrozen(self, _: torch.Tensor) -> None:
+        with self._lock:
+            self._enter_backward()
 
     def _take(self, index: int, param: torch.nn.Parameter, scale: float) -> None:
         """Move what stands in ``p.grad`` into the reducer's buffer, weighted."""

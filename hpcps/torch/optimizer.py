@@ -137,6 +137,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 "cannot train embedding tables by a GradScaler, which sees no gradients of rows; use job.autocast() and"
                 " job.backward(loss)"
             )
+        self._steps.gradients.reducer.note_scaled()
         return False
 
     # --- what scripts call -----------------------------------------------------------------------------
@@ -166,6 +167,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if self._model.adds:
             raise DataError("cannot weigh a batch whose loss is a sum: it weighs itself; leave set_batch_weight out")
         self._steps.gradients.state.set_weight(float(weight))
+        self._steps.gradients.reducer.note_scaled()
 
     @uncompiled
     def zero_grad(self, set_to_none: bool = True) -> None:

@@ -96,6 +96,9 @@ class Reducer(abc.ABC):
     def note_present(self, present: Sequence[bool]) -> None:  # noqa: B027
         """By parameter, whether this worker has a gradient; told before ``finish``."""
 
+    def note_scaled(self) -> None:  # noqa: B027
+        """The script multiplies gradients by a loss scale, or by weights of its own."""
+
     def wait_idle(self) -> None:  # noqa: B027
         """Wait until no sum that was started uses the buffers any more."""
 

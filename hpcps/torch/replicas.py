@@ -3,7 +3,7 @@
 All apply the same gradient, so copies differ only where hardware rounds differently, or where the script treats workers
 differently. Checksums are compared at steps 1, 2, 4, 8 and every 16th, and whenever a script wrote into a parameter.
 A difference within rounding is repaired at most every 256 steps; any other at once, with a warning, and from then on
-every step is checked. To repair is to copy everything from one worker.
+every step is checked. To repair is to copy parameters and their optimizer state from one worker.
 """
 
 from __future__ import annotations
@@ -54,6 +54,8 @@ class Replicas:
         self._repaired = -REPAIR_STEPS
         self._versions = 0
         self._warned = False
+        self._checksums: list[int] = []
+        """Of each parameter, when they were last compared."""
         self.have_diverged = False
         """The script has made them differ before."""
 
@@ -92,11 +94,12 @@ class Replicas:
         """Whether any bit of the parameters differs between workers, as far as a checksum of each tells."""
         words = [_real(param.detach()) for param in self._trained()]
         sums = [each.view(kind := _AS_INTEGERS[each.itemsize]).sum(dtype=kind).long() for each in words]
-        checksum = hash(tuple(read_together(sums))) % (1 << 52)
+        self._checksums = read_together(sums)
+        checksum = hash(tuple(self._checksums)) % (1 << 52)
         return bool(np.ptp(self._client.gather([checksum], "the other workers to compare their parameters")))
 
     def repair(self, source: int) -> None:
-        """Copies differ: make them equal, unless it is by rounding and that was done lately."""
+        """`differ` has just found so: make the copies equal, unless it is by rounding and that was done lately."""
         if not self.have_diverged and not self._is_rounding():
             self.have_diverged = True
             self._warn(
@@ -106,20 +109,35 @@ class Replicas:
         if self.have_diverged or self._num_steps >= self._repaired + REPAIR_STEPS:
             logger.info("the workers' parameters differ at step %d, and are made equal", self._num_steps)
             self._repaired = self._num_steps
-            self.copy_from(source)
+            self.copy_from(source, only=self._differing(source) if self.have_diverged else None)
 
-    def copy_from(self, source: int = 0, *, params: bool = True) -> None:
-        """Give all workers the optimizer state of one, by its index, and its parameters."""
+    def copy_from(self, source: int = 0, *, params: bool = True, only: Sequence[torch.Tensor] | None = None) -> None:
+        """Give all workers the optimizer state of one, by its index, and its parameters: all, or only some."""
         if params:
-            broadcast_tensors(self._client, self._trained(), source=source)
+            broadcast_tensors(self._client, self._trained() if only is None else only, source=source)
         for model in self._models:
-            self._copy_state(model, source)
+            self._copy_state(model, source, None if only is None else set(map(id, only)))
+            if ":" in model.rule.kind:  # a class of another library may count in attributes
+                own = {name: each for name, each in vars(model.optimizer).items() if type(each) in (bool, int, float)}
+                vars(model.optimizer).update(unpack_tree(self._client.broadcast_bytes(pack_tree(own), source=source)))
         self.note_step()
 
-    def _copy_state(self, model: TrainedModel, source: int) -> None:
+    def _differing(self, source: int) -> list[torch.Tensor]:
+        theirs = np.array(self._checksums, np.int64)
+        self._client.broadcast(theirs, source=source)
+        differs = (theirs != np.array(self._checksums, np.int64)).astype(np.uint8)
+        self._client.mail.wait(
+            "the other workers to compare their parameters", tickets=(self._client.allreduce(differs),)
+        )
+        return [param for param, each in zip(self._trained(), differs, strict=True) if each]
+
+    def _copy_state(self, model: TrainedModel, source: int, only: set[int] | None) -> None:
         """In place where the states have the same form; else the optimizer loads it."""
         tensors: list[torch.Tensor] = []
         own = {name: value for name, value in model.optimizer.state_dict().items() if name != "param_groups"}
+        others = {number for number, param in enumerate(model.all_params) if only is not None and id(param) not in only}
+        kept = {number: each for number, each in own["state"].items() if number in others}
+        own["state"] = {number: each for number, each in own["state"].items() if number not in others}
         try:
             form = pack_tree(_map_tensors(own, lambda tensor: _note(tensor, tensors)))
         except ConfigError as error:
@@ -134,7 +152,7 @@ class Replicas:
         tensors.clear()
         made = _map_tensors(unpack_tree(theirs), lambda meta: _make(meta, tensors))
         broadcast_tensors(self._client, tensors, source=source)
-        model.load_state(made.pop("state"), made)
+        model.load_state(kept | made.pop("state"), made)
 
     def _is_rounding(self) -> bool:
         params = [_real(param.detach()).reshape(-1) for param in self._trained() if param.numel()]

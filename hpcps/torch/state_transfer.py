@@ -45,11 +45,15 @@ class StateTransfer:
         self._params = dict(enumerate(param for model in models for param in model.params))
         self._own = f"{RESIDUAL}{course.worker_index}"
 
-    def save(self) -> dict[str, Any]:
-        """Deposit this worker's shards and residuals; returns the rest. Not collective."""
+    def save(self, source: int | None) -> dict[str, Any]:
+        """Deposit this worker's shards and residuals; returns the rest. Not collective.
+
+        Args:
+            source: index of the one worker that deposits all shards; None: each does its own.
+        """
         residuals = self._reducer.residuals() if self._reducer is not None else Residuals({}, {})
         named = {self._own: residuals.push, _REPLY: residuals.reply}
-        rests = self._deposit(named)
+        rests = self._deposit(named, source)
         late = self._late()
         return {
             "optimizers": rests if self._course.worker_index == 0 else None,
@@ -84,7 +88,7 @@ class StateTransfer:
 
     def hand_over(self) -> None:
         """Deposit all for the servers' optimizer, and keep no state. Residuals are owed to the next pushes."""
-        self._deposit({})
+        self._deposit({}, None)
         for model in self._models:
             model.optimizer.state.clear()
         if self._reducer is None:
@@ -125,28 +129,33 @@ class StateTransfer:
         }
         return {index: names[id(params[index])] for index in range(len(self._params), len(params))}
 
-    def _deposit(self, residuals: Mapping[str, Mapping[int, Array]]) -> list[dict[str, Any]]:
+    def _deposit(self, residuals: Mapping[str, Mapping[int, Array]], source: int | None) -> list[dict[str, Any]]:
         """Returns each optimizer's ``state_dict`` without its groups and without what has gone to the shards."""
         by_tensor: dict[int, Mapping[str, Any]] = {}
         rests = []
         for model in self._models:
             saved = model.optimizer.state_dict()
             state = {number: dict(each) if isinstance(each, dict) else each for number, each in saved["state"].items()}
-            for number, param in zip(model.numbers, model.params, strict=True):
+            for number, param, spec in zip(model.numbers, model.params, model.specs, strict=True):
                 own = state.get(number, {})
-                # the servers' optimizer needs counts too; a stored one takes what it can cut
+                # the servers' optimizer needs counts too; all else stays with the rest
                 portable = (
-                    {} if model.refusal is not None else {name: each for name, each in own.items() if _is_number(each)}
+                    {}
+                    if model.refusal is not None
+                    else {name: each for name, each in own.items() if _is_count(each, whole=bool(spec.shape))}
                 )
                 by_tensor[len(by_tensor)] = portable | {
                     name: own.pop(name) for name in list(own) if _is_moment(name, own[name], param)
                 }
             rests.append({name: value for name, value in saved.items() if name != "param_groups"} | {"state": state})
-        deposit(self._client, self._states(by_tensor, residuals))
+        deposit(self._client, self._states(by_tensor, residuals, source))
         return rests
 
     def _states(
-        self, by_tensor: Mapping[int, Mapping[str, Any]], residuals: Mapping[str, Mapping[int, Array]]
+        self,
+        by_tensor: Mapping[int, Mapping[str, Any]],
+        residuals: Mapping[str, Mapping[int, Array]],
+        source: int | None,
     ) -> Iterator[tuple[Shard, dict[str, Array]]]:
         for shard in self._client.route.shards:
             arrays = {
@@ -154,7 +163,7 @@ class StateTransfer:
                 for name, parts in residuals.items()
                 if any(piece.tensor in parts for piece in shard.pieces)
             }
-            if self._client.owns(shard.key):
+            if self._client.owns(shard.key) if source is None else source == self._course.worker_index:
                 parts = [_flat(self._params[each.tensor])[each.start : each.stop].cpu() for each in shard.pieces]
                 values = parts[0] if len(parts) == 1 else torch.cat(parts)
                 arrays[VALUES] = values.to(wire_dtype(values.dtype)).numpy()
@@ -222,5 +231,8 @@ def _is_moment(name: object, value: object, param: torch.Tensor) -> bool:
     return is_like and is_named and param.dim() > 0 and param.numel() > 0 and not value.is_sparse  # type: ignore[attr-defined]
 
 
-def _is_number(value: object) -> bool:
-    return isinstance(value, int | float) or (isinstance(value, torch.Tensor) and not value.is_sparse)
+def _is_count(value: object, *, whole: bool) -> bool:
+    """True for other state that a shard can hold: one number, or any tensor of a parameter that is not cut."""
+    if isinstance(value, torch.Tensor):
+        return not value.is_sparse and (whole or value.dim() == 0)
+    return isinstance(value, int | float)

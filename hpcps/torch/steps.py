@@ -105,6 +105,7 @@ class Steps:
         rows = KeptRows(client, [table.spec for table in tables], frozen)
         self._tables = Tables(tables, rows, self.gradients, course=course)
         self._tables.load()
+        self.find_parameters()
 
     @property
     def _update(self) -> Update:
@@ -157,6 +158,11 @@ class Steps:
         if not gradients.give_up():
             gradients.take_given(model.all_params)
         gradients.finish_backward()
+        if gradients.state.last.is_partial:
+            raise DataError(
+                f"cannot make this step at rank {self._rank}: a batch has no gradient on some workers, which cannot"
+                " know how often the optimizer calls its closure; skip a batch on all workers, by job.any(flag)"
+            )
         if max_grad_norm is not None:
             self._clip(model, max_grad_norm)
         if loss is None or self._course.num_workers == 1:
@@ -206,6 +212,8 @@ class Steps:
         if new and not self.site.takes_more:
             return  # an error once a step would leave them out
         self._num_listed, self._untrained = num_listed, [param for param in others if not param.requires_grad]
+        if self.site.takes_more:
+            self.gradients.watch(self._untrained)
         if new:
             specs = tuple(describe_tensor(param, self.name_of(param)) for param in new)
             names = [name for model in self.models for name, _ in model.module.named_parameters()]
@@ -246,6 +254,8 @@ class Steps:
             self.site.refuse_more(
                 "resume a job that unfroze or added parameters", "resume it in the mode that saved it"
             )
+        if found.get("lacks_memory"):
+            self.site.resume_on_servers(self.gradients)
         self._script.restore_trained(found)
         self.find_parameters()
         self._tables.forget()
@@ -263,7 +273,7 @@ class Steps:
     def _pack(self, *, between_epochs: bool, on_workers: dict[str, Any]) -> bytes:
         with self._tables.left_out():
             said = self._script.describe(self._num_steps, between_epochs=between_epochs)
-        return pack_tree(said | {"on_workers": on_workers})
+        return pack_tree(said | {"on_workers": on_workers, "lacks_memory": self.site.lacks_memory})
 
     # --- what the job calls ----------------------------------------------------------------------------
 

@@ -87,3 +87,9 @@ class TrainedModel:
             self.optimizer.state.update({self.all_params[number]: dict(each) for number, each in state.items()})
         else:
             self.load({**self.optimizer.state_dict(), **(besides or {}), "state": state})
+            params = self.all_params
+            for number, given in state.items():  # torch has given all of it the dtype of its parameter
+                loaded = self.optimizer.state.get(params[number], {}) if isinstance(number, int) else {}
+                for name, value in loaded.items() if ":" in self.rule.kind else ():
+                    if torch.is_tensor(value) and torch.is_tensor(given.get(name)) and given[name].dtype != value.dtype:
+                        loaded[name] = given[name].to(value.device)

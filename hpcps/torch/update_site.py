@@ -80,6 +80,8 @@ class UpdateSite:
         self._num_unchecked = 0
         """Optimizer steps until the workers compare their memory."""
         self._fits = True
+        self.lacks_memory = False
+        """That is why the optimizer is on the servers."""
 
     @property
     def needs_servers(self) -> bool:
@@ -99,15 +101,24 @@ class UpdateSite:
     def begin(self) -> None:
         """Start from the first worker's parameters and optimizer state; the plan is registered."""
         if self._may_lack_memory() and not self._all(self._has_room(beside_batch=False)):
-            self._place = place_optimizer(self._course.config, dataclasses.replace(self._facts, lacks_memory=True))
+            self._note_lack()
         if self._place.on_servers:
             self.update = update = self._server_update()
             update.begin()
-            for model in self._models:
-                model.optimizer.state.clear()
+            self._clear_states()
         else:
             self._worker_update().begin()
         self._report(self._place.reason)
+
+    def resume_on_servers(self, gradients: GroupGradients) -> None:
+        """An earlier attempt found that the state does not fit beside a batch: do not load it here to find out."""
+        if self._may_lack_memory():
+            self._note_lack()
+            if not self.on_servers:
+                self.update = self._server_update()
+                gradients.use(self.update.reducer)
+                self._clear_states()
+                self._report(self._place.reason)
 
     def refuse_more(self, what: str, remedy: str) -> None:
         """Raise unless parameters may be added."""
@@ -135,7 +146,7 @@ class UpdateSite:
             return
         self._course.ledger.forget_memory()
         if self._may_lack_memory() and len(gradients.reducer.params) == len(self._specs) and not self._all(self._fits):
-            self._place = place_optimizer(self._course.config, dataclasses.replace(self._facts, lacks_memory=True))
+            self._note_lack()
             self._move_to_servers(gradients, self._place.reason)
             self._client.meet("the servers to take the optimizer state")
             self.refresh()
@@ -164,6 +175,14 @@ class UpdateSite:
     @property
     def _why(self) -> str:
         return self._place.reason if self._place.on_servers else "hybrid mode may form several groups"
+
+    def _note_lack(self) -> None:
+        self.lacks_memory = True
+        self._place = place_optimizer(self._course.config, dataclasses.replace(self._facts, lacks_memory=True))
+
+    def _clear_states(self) -> None:
+        for model in self._models:
+            model.optimizer.state.clear()
 
     def _server_update(self) -> ServerUpdate:
         if self._on_servers is None:

@@ -10,7 +10,7 @@ import contextlib
 import time
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, TypeGuard
 
 import numpy as np
 import torch
@@ -51,7 +51,8 @@ class WorkerUpdate:
         self._is_alone = exchange is None
         self._replicas = Replicas(client, models, lambda: self.reducer.params)
         self._transfer = StateTransfer(course, models, self.reducer)
-        self._was_partial = False
+        self._source: int | None = None
+        """Index of a worker whose script made the last step, if another one's did not."""
 
     def begin(self) -> None:
         """Give all workers the first worker's parameters and optimizer state. Collective over the workers."""
@@ -76,16 +77,21 @@ class WorkerUpdate:
             return time.monotonic() - began_s
         steps, digests, edits = summed.rows[:, :3].T
         source = list(summed.computed).index(True)
-        replicas.before_step(source=source, was_edited=bool(edits.any()), was_partial=self._was_partial)
+        replicas.before_step(source=source, was_edited=bool(edits.any()), was_partial=self._source is not None)
         with self._options_of(int(steps.argmax())) if np.ptp(digests) else contextlib.nullcontext():
-            waited_s = time.monotonic() - began_s
+            waited_s, before = time.monotonic() - began_s, self._options() if summed.is_partial else []
             if run is not None and gradients.state.gradient.computed:
                 ledger.resume()  # it is this worker's own work, and slower on a slower device
                 run()
+                self._own_gradients(self._models[part])
                 ledger.pause()
-        began_s, self._was_partial = time.monotonic(), summed.is_partial
-        if summed.is_partial or (replicas.have_diverged and replicas.differ()):
+            began_s, after = time.monotonic(), self._options() if summed.is_partial else []
+        self._source = source if summed.is_partial else None
+        if summed.is_partial:
+            self._copy_changed_options(before, after, source)
             replicas.copy_from(source)
+        elif replicas.have_diverged and replicas.differ():
+            replicas.repair(source)
         replicas.note_step()
         return waited_s + time.monotonic() - began_s
 
@@ -102,7 +108,7 @@ class WorkerUpdate:
         """Nothing is under way between two steps."""
 
     def save(self) -> dict[str, Any]:
-        return self._transfer.save()
+        return self._transfer.save(self._source)
 
     def resume(self, found: dict[str, Any]) -> None:
         self._transfer.resume(found)
@@ -110,11 +116,12 @@ class WorkerUpdate:
 
     def finish(self) -> None:
         if not self._is_alone and self._replicas.differ():
-            self._replicas.copy_from()
+            self._replicas.copy_from(self._source or 0)
 
     def hand_over(self) -> None:
         """The servers go on from here; residuals become those of pushes. Collective over the workers."""
-        self.begin()
+        if not self._is_alone:
+            self._replicas.copy_from(self._source or 0)
         self._transfer.hand_over()
         self.reducer.close()
 
@@ -122,6 +129,31 @@ class WorkerUpdate:
         """The reverse; all workers have the servers' newest values. Collective over the workers."""
         self._transfer.take_over()
         self._replicas.copy_from(params=False)
+
+    def _own_gradients(self, model: TrainedModel) -> None:
+        """An optimizer of another library may keep ``p.grad`` itself, whose memory the next backward writes."""
+        for param, state in model.optimizer.state.items() if ":" in model.rule.kind else ():
+            if isinstance(state, dict) and isinstance(param, torch.Tensor) and _is_dense(param.grad):
+                memory = param.grad.untyped_storage().data_ptr()
+                state.update(
+                    {
+                        name: each.clone()
+                        for name, each in state.items()
+                        if _is_dense(each) and each.untyped_storage().data_ptr() == memory
+                    }
+                )
+
+    def _copy_changed_options(self, before: list[dict[str, Any]], after: list[dict[str, Any]], source: int) -> None:
+        """Some optimizers count in their parameter groups: give all workers what one's step changed. Collective."""
+        changed = [
+            {name: value for name, value in new.items() if old.get(name) != value}
+            for old, new in zip(before, after, strict=True)
+        ]
+        groups = [group for model in self._models for group in model.param_groups]
+        for group, theirs in zip(
+            groups, unpack_tree(self._client.broadcast_bytes(pack_tree(changed), source=source)), strict=True
+        ):
+            group.update({name: _like(group.get(name), value) for name, value in theirs.items()})
 
     def _options(self) -> list[dict[str, Any]]:
         """The plain numbers of all parameter groups, which a schedule may change."""
@@ -154,6 +186,10 @@ class WorkerUpdate:
                 group.update(
                     {name: value for name, value in replaced.items() if group[name] == _like(value, other[name])}
                 )
+
+
+def _is_dense(value: object) -> TypeGuard[torch.Tensor]:
+    return isinstance(value, torch.Tensor) and not value.is_sparse
 
 
 def _is_option(value: object) -> bool:

@@ -143,6 +143,16 @@ class GroupExchange:
             self._control.note_round(times, ended.ready, now_s=time.monotonic())
         return bool(facts[0, 0])
 
+    def note_scaled(self) -> None:
+        """Gradients are multiplied by a loss scale or by weights of the script's own."""
+        if self._control is not None:
+            self._control.note_scaled()
+
+    def note_discard(self) -> None:
+        """The last sum made no step."""
+        if self._control is not None:
+            self._control.note_discard(self._num_rounds)
+
     # --- residuals -------------------------------------------------------------------------------------
 
     def residual(self, segment: int) -> Array | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -15,8 +16,9 @@ from hpcps.events import ExchangeEvent
 from hpcps.exchange.endpoint import GetResiduals, Install, Measure, Request, SetResiduals
 from hpcps.exchange.plan import ExchangePlan, Segment
 from hpcps.exchange.planner import Topology, find_topology, make_plan, payload_bytes, volume_of
-from hpcps.plan import WIRE_DTYPES
+from hpcps.plan import WIRE_DTYPES, CodecSpec
 from hpcps.policy.chunk_placement import CHUNK_S, HostRates, Volume, chunk_bytes
+from hpcps.policy.codec_limits import CodecLimits
 from hpcps.policy.codec_rules import AUTO, auto_candidates
 from hpcps.policy.link_codecs import Candidate, LinkCodecChoice, LinkCodecs, LinkFacts
 from hpcps.policy.link_watch import KEPT_ROUNDS, RoundTimes, WatchLinks
@@ -26,6 +28,8 @@ from hpcps.units import KiB
 from hpcps.worker.client import Array, Bytes, Ticket, WorkerClient
 
 __all__ = ["ExchangeControl", "SegmentRule"]
+
+logger = logging.getLogger(__name__)
 
 _PROBE_S = 0.08
 """For which each host is sent to: its rate is then known to about 3 %."""
@@ -60,6 +64,8 @@ class ExchangeControl:
         self._config = client.config
         self._memory_of = memory_of
         self._watch = WatchLinks()
+        self._limits = CodecLimits()
+        self._told: set[str] = set()
         self._topology = Topology(nodes=(), servers=())
         self._rates: list[HostRates] = []
         self._rules: Sequence[SegmentRule] = ()
@@ -85,6 +91,16 @@ class ExchangeControl:
             self.wants_plan, self._reason = True, "other servers are in use"
         elif self._num_rounds % KEPT_ROUNDS == 0 and (usual := self._watch.usual) is not None:
             self._choose_codecs(usual, ready)
+
+    def note_scaled(self) -> None:
+        """Gradients are multiplied by a large number."""
+        if self._limits.note_scaled():
+            self._follow_limits()
+
+    def note_discard(self, number: int) -> None:
+        """A summed gradient, by its number, made no step."""
+        if self._limits.note_discard(number):
+            self._follow_limits()
 
     def install(
         self, rules: Sequence[SegmentRule], ready_at: Callable[[int, int, int], int], *, as_one_node: bool
@@ -220,8 +236,26 @@ class ExchangeControl:
             codecs = (
                 auto if auto is not None and _is_chosen(rule) else LinkCodecs(push=(codec,) * num_nodes, reply=codec)
             )
-            segments.append(Segment(numel=rule.numel, dtype=rule.dtype, push=codecs.push, reply=codecs.reply))
+            segments.append(
+                Segment(
+                    numel=rule.numel,
+                    dtype=rule.dtype,
+                    push=tuple(map(self._usable, codecs.push)),
+                    reply=self._usable(codecs.reply),
+                )
+            )
         return segments
+
+    def _usable(self, codec: str) -> str:
+        usable, why = self._limits.decide(codec)
+        if why and why not in self._told:
+            self._told.add(why)
+            logger.warning("gradients travel as %s: %s; --optimizer-on servers would keep %s", usable, why, codec)
+        return usable
+
+    def _follow_limits(self) -> None:
+        if self._plan is not None and self._segments(self._auto) != list(self._plan.segments):
+            self.wants_plan, self._reason = True, "a codec does not suit the script"
 
     def _choose_codecs(self, usual: RoundTimes, ready: Sequence[tuple[float, int]]) -> None:
         plan, numel = self._plan, sum(rule.numel for rule in self._rules if _is_chosen(rule))
@@ -255,8 +289,8 @@ class ExchangeControl:
     def _candidates(self, numel: int) -> list[Candidate]:
         """The codecs that ``auto`` may take, with what they cost on this host."""
         config, found = self._config.compression, []
-        for spec in auto_candidates(config, "float32"):
-            name = str(spec)
+        for name in dict.fromkeys(self._limits.decide(str(each))[0] for each in auto_candidates(config, "float32")):
+            spec = CodecSpec.parse(name)
             if name not in self._trials:
                 trial = try_codec(spec, np.random.default_rng(0).standard_normal(_TRIAL_ELEMS, np.float32))
                 self._trials[name] = (trial.encode_s + trial.decode_s) / _TRIAL_ELEMS * (not spec.lossless), trial.error

@@ -84,7 +84,7 @@ RULES = {
             "plan",
             "config",
             "events",
-            "policy.optimizer_place",
+            "policy",
             "exchange",
         ),
         others=("torch", "numpy", "safetensors", "threadpoolctl"),

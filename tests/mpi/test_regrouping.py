@@ -30,11 +30,12 @@ def excepthook(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def groupings(num_workers: int) -> list[Groups]:
-    """Each pair of neighbours in a ring once, the others together: members come from different groups each time."""
+    """Each pair of neighbours in a ring once, the others together: members come from different groups. Then all."""
     if num_workers == 2:
         return [[[1, 2]], [[1], [2]]]
     pairs = [{first, first % num_workers + 1} for first in range(1, num_workers + 1)]
-    return [[sorted(pair), [n for n in range(1, num_workers + 1) if n not in pair]] for pair in pairs]
+    everyone = list(range(1, num_workers + 1))
+    return [*([sorted(pair), [n for n in everyone if n not in pair]] for pair in pairs), [everyone]]
 
 
 def train(num_workers: int, folder: Path, **settings: object) -> tuple[list[list[int]], np.ndarray, int] | None:
@@ -107,6 +108,7 @@ def test_groups_change_again_and_again(
     overlap: int,
     rules: tuple[str, ...],
     num_servers: int,
+    both_places: str,
 ) -> None:
     num_workers = ranks.size - num_servers
     follow(monkeypatch, cycle(groupings(num_workers)))
@@ -125,6 +127,7 @@ def test_groups_change_again_and_again(
     outcomes = [found for found in ranks.gather(outcome) if found is not None]
     changes = ranks.gather(events(tmp_path, "grouping"))[0]
     servers = [server for found in ranks.gather(events(tmp_path, "server")) for server in found]
+    places = [each["on"] for each in ranks.gather(events(tmp_path, "optimizer"))[0]]
 
     def check() -> None:
         assert len(outcomes) == num_workers
@@ -139,6 +142,9 @@ def test_groups_change_again_and_again(
         assert len(servers) == num_servers
         for server in servers:
             assert server["pushed_weight"] == server["applied_weight"] + server["refused_weight"]
+        if both_places == "auto" and not overlap:  # workers step by themselves whenever they are one group
+            assert places[:3] == ["workers", "servers", "workers"]
+            return
         num_shards = sum(server["applied_weight"] for server in servers) / (EPOCHS * SAMPLES)
         assert num_shards == int(num_shards) > 1, "a push was lost or counted twice"
 

@@ -361,3 +361,113 @@ def test_weights_that_only_the_first_worker_loads_count_at_once() -> None:
         return is_small
 
     assert run_ranks(worker, num_workers=2).results == [[False] * 5 + [True] * 10] * 2
+
+
+# --- habits that the exchange must not notice -------------------------------------------------------------
+
+
+class Optimistic(torch.optim.Optimizer):
+    """Keeps the last gradient itself and a wider copy of the weights, and counts in a group and in an attribute."""
+
+    def __init__(self, params: Any) -> None:
+        super().__init__(params, {"lr": 0.05, "k": 0})
+        self.num_steps = 0
+
+    @torch.no_grad()
+    def step(self, closure: Any = None) -> None:
+        self.num_steps += 1
+        for group in self.param_groups:
+            group["k"] += 1
+            for param in group["params"]:
+                state = self.state[param] or {"last": 0 * param.grad, "master": param.double(), "count": 0}
+                state["master"] -= (2 * param.grad - state["last"]) * group["lr"] * group["k"] / self.num_steps
+                self.state[param] = state | {"last": param.grad, "count": state["count"] + 1}
+                param.copy_(state["master"])
+
+
+@pytest.mark.parametrize("skipped", [0, 2, 4])
+def test_a_worker_that_skips_a_batch_takes_all_that_the_step_changed(skipped: int) -> None:
+    """In the last batch, also what the script does to the weights after the step."""
+
+    def script(job: Job | None) -> tuple[list[torch.Tensor], Any]:
+        model = make_model().float()
+        wrapped = Optimistic(model.parameters())
+        optimizer = ht.DistributedOptimizer(wrapped, model, job) if job else wrapped
+        for index, (x, y) in enumerate(
+            ht.DistributedLoader(DATA, 12, job, shuffle=False) if job else DataLoader(DATA, 12)
+        ):
+            if index == skipped and job and job.is_first:
+                continue
+            first = 6 if index == skipped and not job else 0
+            optimizer.zero_grad()
+            (model(x[first:]) - y[first:]).square().mean().backward()
+            optimizer.step()
+            model[3].weight.data.mul_(0.5 if index == 4 else 1)
+        if job:
+            job.finish()
+        counts = wrapped.num_steps, wrapped.param_groups[0]["k"], wrapped.state[model[3].bias]["master"].dtype
+        return [param.detach() for param in model.parameters()], counts
+
+    expected, counts = script(None)
+    for params, found in run_ranks(script, num_workers=2).results:
+        torch.testing.assert_close(params, expected)
+        assert found == counts
+
+
+def test_a_skipped_batch_is_refused_where_the_optimizer_calls_the_closure() -> None:
+    def worker(job: Job) -> None:
+        model = make_model()
+        optimizer = ht.DistributedOptimizer(torch.optim.LBFGS(model.parameters()), model, job)
+        for x, _ in ht.DistributedLoader(DATA, 12, job):
+            if job.is_first:
+                optimizer.step(lambda x=x: model(x).sum().backward())
+
+    with pytest.raises(DataError, match="how often the optimizer calls its closure; skip a batch on all workers"):
+        run_ranks(worker, num_workers=2, timeout_s=10)
+
+
+def test_a_backward_that_reaches_only_unfrozen_parameters_is_summed() -> None:
+    def script(job: Job | None) -> list[torch.Tensor]:
+        model = make_model()
+        model[:3].requires_grad_(False)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        optimizer = ht.DistributedOptimizer(optimizer, model, job) if job else optimizer
+        for index, (x, y) in enumerate(
+            ht.DistributedLoader(DATA, 12, job, shuffle=False) if job else DataLoader(DATA, 12)
+        ):
+            model[2].requires_grad_(index >= 2)
+            model[3].requires_grad_(index < 2)
+            (model(x) - y).square().mean().backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 0.01)
+            optimizer.step()
+            optimizer.zero_grad()
+        return [param.detach() for param in model.parameters()]
+
+    check(script)
+
+
+def test_state_of_another_shape_is_saved_beside_the_shards(tmp_path: Path) -> None:
+    def script(job: Job | None, epochs: int = 3) -> list[torch.Tensor]:
+        model = make_model()
+        return train(job, model, RowScaled(model.parameters(), lr=0.01), epochs=epochs)
+
+    saving = CheckpointConfig(dir=str(tmp_path))
+    run_ranks(lambda job: script(job, 2), num_workers=2, config=RunConfig(checkpoint=saving, comm=UNEVEN["comm"]))
+    check(script, checkpoint=saving)
+
+
+class RowScaled(torch.optim.SGD):
+    def step(self, closure: Any = None) -> Any:
+        for param in (each for each in self.param_groups[0]["params"] if each.ndim > 1):
+            rows = self.state[param].setdefault("rows", torch.ones_like(param[:, :1]))
+            param.grad /= rows.add_(param.grad.norm(dim=1, keepdim=True))
+        return super().step(closure)
+
+
+def test_a_job_that_lacked_memory_resumes_on_the_servers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    script, config = with_optimizer("fused"), RunConfig(checkpoint=CheckpointConfig(dir=str(tmp_path)))
+    monkeypatch.setattr(update_site, "spare_memory", lambda *_, at_peak: 100 if at_peak else None)
+    run_ranks(lambda job: script(job, 2), num_workers=2, config=config)
+    outcome = run_ranks(script, num_workers=2, config=config)
+    assert (outcome.stepped_weight, outcome.of_event("optimizer")[-1]["on"]) == (0, "servers")
+    torch.testing.assert_close(outcome.results, [script(None)] * 2, rtol=1e-7, atol=1e-9)

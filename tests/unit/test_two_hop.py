@@ -160,6 +160,32 @@ def test_an_infinite_gradient_is_seen_by_all_and_leaves_nothing_behind(codec: st
     assert [each["num_elems"] for each in outcome.of_event("not_finite")] == [1]
 
 
+def test_scaled_gradients_travel_as_bf16(caplog: pytest.LogCaptureFixture) -> None:
+    outcome = run_ranks(
+        lambda job: exchange(job, gradient=lambda *at: 2.0**18 * gradient_of(*at)),
+        num_workers=4,
+        config=config_of("fp16"),
+    )
+    torch.testing.assert_close(outcome.results[0][0].double() / 2**18, true_means(), rtol=0, atol=0.03)
+    assert "gradients travel as bf16: gradients are scaled" in caplog.text
+
+
+def test_a_script_that_discards_every_other_gradient_gets_a_dense_codec(caplog: pytest.LogCaptureFixture) -> None:
+    def worker(job: Job) -> torch.Tensor:
+        model = torch.nn.Linear(NUMEL, 1, bias=False)
+        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
+        for number in range(10):
+            optimizer.zero_grad()
+            model(gradient_of(0, 0)).backward()
+            if number % 2:
+                optimizer.step()
+        return model.weight.grad[0]
+
+    for seen in run_ranks(worker, num_workers=2, config=config_of("topk:0.1")).results:
+        torch.testing.assert_close(seen, gradient_of(0, 0), rtol=0, atol=0.1)
+    assert "gradients travel as int8: topk:0.1 needs its residuals" in caplog.text
+
+
 def test_a_damaged_payload_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     write = LoopbackTransport.write
 
