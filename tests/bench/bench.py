@@ -38,8 +38,8 @@ BALANCED_STEP_S = 0.1  # of the emulated devices, far above the real work of a s
 UNEVEN_STEPS = {"off": 70, "sync": 100, "hybrid": 100}  # the first 22 measure speed and do not count
 EFFICIENCY_BAR = 0.93
 
-ALONE_BAR = 1.05
-DDP_BAR = 0.95
+ALONE_BAR = 1.03
+DDP_BAR = 1.0
 BEST_PEER_MB_PER_S = {16: 1383.0, 64: 1246.0}  # ps-lite, two workers and a server on a machine like this
 TRANSFER_ROUNDS = {16: 20, 64: 10}
 IDLE = "idle.py"

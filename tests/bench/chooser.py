@@ -4,6 +4,7 @@ A server and two workers on this machine; each worker's pushes, and its pulls, t
 and what this machine takes to move them comes on top: the quickest rates are slower than stated. Gradients inside the
 group are summed over the real transport. auto may choose among none, fp16, int8 and top 1 %. The steps in which it
 tries them do not count. Bars: auto is at most 5 % slower than the best of them, and at most 2 % than none.
+The optimizer runs on the server; race.py measures auto with the optimizer on the workers.
 
     python tests/bench/chooser.py [--out FOLDER] [--models NAMES] [--turns N]
 """
@@ -32,7 +33,7 @@ LIMIT_S = 300.0
 def run_one(model: str, rate: float, turns: int, folder: Path) -> tuple[dict[str, float], str]:
     """Median step times and ratios by setting, and what auto had chosen in the end."""
     shutil.rmtree(folder, ignore_errors=True)
-    flags = ["--server-num", "1", "--compression", "*=auto", "--log-dir", str(folder)]
+    flags = ["--server-num", "1", "--optimizer-on", "servers", "--compression", "*=auto", "--log-dir", str(folder)]
     flags += ["--set", f"emulate.link_bytes_per_s={rate / 8}"]
     turns, steps = (SLOW_TURNS, SLOW_STEPS) if rate < SLOW_BIT_PER_S else (turns, STEPS)
     arguments = [model, "--turns", str(turns), "--steps", str(steps)]

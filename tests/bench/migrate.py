@@ -28,7 +28,16 @@ NEEDED_BYTES_PER_MIB = 13 * 2**20  # of memory in all: values, gradients, sums a
 
 def run_one(folder: Path, *, mib: int, mode: str) -> RunEvents:
     shutil.rmtree(folder, ignore_errors=True)
-    flags = ["--server-num", str(NUM_SERVERS), "--sync-mode", mode, "--log-dir", str(folder)]
+    flags = [
+        "--server-num",
+        str(NUM_SERVERS),
+        "--optimizer-on",
+        "servers",
+        "--sync-mode",
+        mode,
+        "--log-dir",
+        str(folder),
+    ]
     for setting in (
         "routing.servers=0:1",
         "routing.interval_steps=4",

@@ -9,7 +9,7 @@ N: 2, 4 and 8 workers.
     owned40, whole40  net_ddp_owned_40mb    the same with 40 MB and 4 workers
     free              net_ddp_owned_free    the same with 4 workers and links without a limit
     growth            net_growth            step with 8 workers over that with 2
-    all of these      net_server_bytes      bytes a step that the server sends or receives, whichever is more, over the
+    all owned ones    net_server_bytes      bytes a step that the server sends or receives, whichever is more, over the
                                             model's; the worst of the runs
     hosts             net_host_bytes        the same of a host with 4 workers over a host with 1; two such hosts
     gain              net_gain_3211_*       devices 3:2:1:1: samples/s of hpcps over DDP's, over what arithmetic allows
@@ -301,8 +301,12 @@ def slow() -> Part:
 
 
 def server_bytes(found: Medians) -> list[Figure]:
-    """The server's bytes over the model's, the worst of the runs in sync mode with equal workers."""
-    ratios = [each.server_bytes / (setup.megabytes * 1e6) for setup, each in found.items() if each.server_bytes]
+    """The server's bytes over the model's, the worst of the sync runs with equal workers in which it optimizes.
+
+    With the optimizer on the workers, a server is given as many bytes as its link can carry.
+    """
+    owned = {setup: each for setup, each in found.items() if setup.side == "owned" and each.server_bytes}
+    ratios = [each.server_bytes / (setup.megabytes * 1e6) for setup, each in owned.items()]
     return [Figure(name="net_server_bytes", value=max(ratios), bar=SERVER_BYTES_BAR, at_most=True)] if ratios else []
 
 

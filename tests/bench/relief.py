@@ -50,7 +50,8 @@ def launch(folder: Path, flags: Sequence[str], arguments: Sequence[str], *, num_
     """A run to its end."""
     shutil.rmtree(folder, ignore_errors=True)
     settings = (f"routing.interval_steps={INTERVAL_STEPS}", f"comm.shard_bytes={shard}", "comm.poll_max_s=0.002")
-    flags = ["--server-num", "2", *flags, *(word for setting in settings for word in ("--set", setting))]
+    flags = ["--server-num", "2", "--optimizer-on", "servers", *flags]
+    flags += [word for setting in settings for word in ("--set", setting)]
     script = ROOT / "tests" / "bench" / "limited.py"
     words = launch_words(2 + num_workers, [*flags, "--log-dir", str(folder)], script, arguments)
     run_program(words, name=f"relief-{folder.name}", limit_s=300.0, log=folder.with_suffix(".log"))

@@ -13,6 +13,7 @@ from hpcps.errors import ConfigError
 from hpcps.exchange.plan import ALIGN_ELEMS, Segment, cut_segment, deal
 from hpcps.exchange.planner import Topology, find_topology, make_plan
 from hpcps.policy.chunk_placement import HostRates, Volume, chunk_bytes, in_flight_bytes, place_chunks
+from hpcps.policy.codec_limits import CodecLimits
 from hpcps.policy.link_codecs import Candidate, LinkCodecChoice, LinkCodecs, LinkFacts
 from hpcps.policy.link_watch import KEPT_ROUNDS, RoundTimes, WatchLinks
 from hpcps.policy.optimizer_place import OptimizerFacts, place_optimizer
@@ -186,3 +187,23 @@ def test_where_the_optimizer_runs(settings: dict, facts: dict, on_servers: bool,
 def test_workers_are_refused_where_servers_are_needed(settings: dict, why: str) -> None:
     with pytest.raises(ConfigError, match=f"cannot accept optimizer_on=workers: .*{why}.*; leave it at auto"):
         place_optimizer(RunConfig(optimizer_on="workers", **settings), OptimizerFacts(num_workers=2))
+
+
+def test_scaled_gradients_travel_as_bf16_in_place_of_fp16():
+    limits = CodecLimits()
+    assert limits.decide("fp16") == ("fp16", "")
+    assert [limits.note_scaled(), limits.note_scaled()] == [True, False]
+    assert [limits.decide(codec)[0] for codec in ("fp16", "int8", "topk:0.01")] == ["bf16", "int8", "topk:0.01"]
+
+
+@pytest.mark.parametrize(
+    ("discarded", "changes_at"),
+    [([0, 2, 4, 6], [4]), ([0, 1, 2, 3, 4], []), ([0, 2000, 4000, 6000], [])],
+    ids=["every other step", "a loss scaler starts", "a loss scaler goes on"],
+)
+def test_sparse_codecs_give_way_only_to_regular_discards(discarded, changes_at):
+    limits = CodecLimits()
+    assert [number for number in discarded if limits.note_discard(number)] == changes_at
+    for codec in ("topk:0.01", "onebit"):
+        assert limits.decide(codec)[0] == ("int8" if changes_at else codec)
+    assert limits.decide("fp16")[0] == "fp16"
