@@ -283,10 +283,11 @@ class CodecEvent(Event, frozen=True, kw_only=True):
 
 
 class OptimizerEvent(Event, frozen=True, kw_only=True):
-    """Where the optimizer steps from now on, ``workers`` or ``servers``, and why."""
+    """Where the optimizer steps from now on, ``workers`` or ``servers``, and why; the size of its parameters."""
 
     on: str
     reason: str
+    model_bytes: int = 0
 
     def __str__(self) -> str:
         return f"the optimizer runs on the {self.on}: {self.reason}"

@@ -146,9 +146,13 @@ def make_profile(run: RunEvents) -> Profile:
             max_samples=found.caps[at],
         )
     hosts = {each.rank: each.host for each in run.runs}
+    if run.optimizers and run.optimizers[-1].on == "workers":
+        model_bytes = run.optimizers[-1].model_bytes
+    else:  # the members of a group push each shard once
+        model_bytes = int(sum(own.raw_bytes[-1] for own in steps.values()))
     return Profile(
         s_star=found.s_star,
-        model_bytes=int(sum(own.raw_bytes[-1] for own in steps.values())),
+        model_bytes=model_bytes,
         ranks=tuple(
             RankProfile(
                 rank=rank,

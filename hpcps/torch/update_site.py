@@ -227,4 +227,6 @@ class UpdateSite:
         return bool(self._client.gather([holds], "the other workers to look at their memory").all())
 
     def _report(self, reason: str) -> None:
-        self._client.report(OptimizerEvent(on="servers" if self.on_servers else "workers", reason=reason))
+        place = "servers" if self.on_servers else "workers"
+        model_bytes = sum(param.nbytes for model in self._models for param in model.params)
+        self._client.report(OptimizerEvent(on=place, reason=reason, model_bytes=model_bytes))

@@ -69,7 +69,7 @@ class WorkerUpdate:
         self._client.commit_step(gradients.state.num_summed)
         if self._is_alone:
             if summed.total_weight > 0 and run is not None:
-                run()
+                self._step(run)
             return 0.0
         began_s, replicas = time.monotonic(), self._replicas
         self.reducer.decisions.end(commits=True)
@@ -82,7 +82,7 @@ class WorkerUpdate:
             waited_s, before = time.monotonic() - began_s, self._options() if summed.is_partial else []
             if run is not None and gradients.state.gradient.computed:
                 ledger.resume()  # it is this worker's own work, and slower on a slower device
-                run()
+                self._step(run)
                 self._own_gradients(self._models[part])
                 ledger.pause()
             began_s, after = time.monotonic(), self._options() if summed.is_partial else []
@@ -129,6 +129,11 @@ class WorkerUpdate:
         """The reverse; all workers have the servers' newest values. Collective over the workers."""
         self._transfer.take_over()
         self._replicas.copy_from(params=False)
+
+    def _step(self, run: Callable[[], object]) -> None:
+        began_s = time.monotonic()
+        run()
+        self._client.channel.timeline.add("apply", began_s, what="the optimizer step")
 
     def _own_gradients(self, model: TrainedModel) -> None:
         """An optimizer of another library may keep ``p.grad`` itself, whose memory the next backward writes."""

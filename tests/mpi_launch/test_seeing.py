@@ -52,7 +52,14 @@ with hpcps.init(log={"progress_s": 0.2}) as job:
 """
 
 
-@pytest.mark.parametrize("start", [("launch", "-n3", "--emulate-speeds=12:3"), ("run", "--emulate-speeds=6")])
+@pytest.mark.parametrize(
+    "start",
+    [
+        ("launch", "-n3", "--emulate-speeds=12:3"),
+        ("run", "--emulate-speeds=6"),
+        ("launch", "-n3", "--emulate-speeds=12:3", "--optimizer-on=servers"),
+    ],
+)
 def test_a_job_in_a_terminal_is_watched_and_traced(
     start: tuple[str, ...], run_mpi: RunMpi, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -86,7 +93,7 @@ def test_a_job_in_a_terminal_is_watched_and_traced(
 
 
 def check_order(path: Path, *, error_us: float) -> None:
-    """In each step of each worker the server applies after the compute, and before the end."""
+    """In each step of each worker the optimizer steps after the compute, and before the end."""
     slices = [each for each in json.loads(path.read_text())["traceEvents"] if each["ph"] == "X"]
     steps, computes, applies = (
         [each for each in slices if each["cat"] == kind] for kind in ("step", "compute", "apply")
