@@ -63,7 +63,7 @@ $(INSTALLED): setup.py pyproject.toml constraints.txt tests/make_venv.sh
 demo: venv ## the main job on uneven workers, with and without hpcps' balancing, as one table
 	$(PY) tests/bench/demo.py
 
-bench: venv ## the figures of the README, as ratios measured in one run
+bench: venv ## one-host figures, as ratios measured in one run
 	$(PY) tests/bench/bench.py
 
 bench-codecs: build ## the codecs beside torch's way of doing the same, one thread

@@ -242,7 +242,7 @@ def render(rows: list[Row]) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Measure the figures of the README.")
+    parser = argparse.ArgumentParser(description="Measure the figures of one host.")
     parser.add_argument("--only", choices=sorted(PARTS), help="one part")
     parser.add_argument("--rounds", type=int, default=3, help="rounds of everything that takes turns")
     parser.add_argument("--out", type=Path, default=HERE.parents[1] / "out" / "bench", help="folder of logs and events")

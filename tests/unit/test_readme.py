@@ -16,7 +16,15 @@ from hpcps.cli.options import read_request
 from hpcps.settings import names
 
 ROOT = Path(__file__).resolve().parents[2]
-DOCUMENTS = ("README.md", "docs/architecture.md", "docs/mpi.md", "docs/guide.md", "jobs/README.md")
+DOCUMENTS = (
+    "README.md",
+    "docs/architecture.md",
+    "docs/benchmarks.md",
+    "docs/exchange.md",
+    "docs/mpi.md",
+    "docs/guide.md",
+    "jobs/README.md",
+)
 CHECK = """
 with torch.no_grad():
     right = (model(points).argmax(1) == dataset.tensors[1]).float().mean().item()
