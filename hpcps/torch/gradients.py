@@ -387,8 +387,9 @@ class GroupGradients:
         reducer.prepare(self._readiness.arrivals)
         if len(members) > 1 or not state.gradient.is_plain or self._owned:
             self._start(reducer.buckets.count)
-        row, num_shared = [*self._trainer.begin_sum(), self.sparse.has_any, *reducer.facts()], reducer.num_shared
-        sparse_column, place = len(row) - 1 - len(reducer.facts()), members.index(client.rank)
+        own = self._trainer.begin_sum()
+        row, num_shared = [*own, self.sparse.has_any, *reducer.facts()], reducer.num_shared
+        sparse_column, place = len(own), members.index(client.rank)
         summary = state.summary(row, place=ledger.place, member=place, num_members=len(members), num_shared=num_shared)
         has_left = reducer.wait([client.allreduce(summary), *self.rows.beside_sums()])
         own_s = ledger.catch_up() if has_left else 0.0

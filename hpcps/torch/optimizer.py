@@ -249,7 +249,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         )
         state = {places.get(saved, saved): kept for saved, kept in state.items()}
         if not self._steps.site.on_servers:
-            if self._model.refusal is None and ":" not in self._model.rule.kind and not needs_whole(self._wrapped):
+            if self._model.refusal is None and not self._model.has_custom_optimizer and not needs_whole(self._wrapped):
                 check_shapes(state, params)
             self._model.load(state_dict)
         self._steps.load_state(self._model, state)

@@ -117,7 +117,7 @@ class Replicas:
             broadcast_tensors(self._client, self._trained() if only is None else only, source=source)
         for model in self._models:
             self._copy_state(model, source, None if only is None else set(map(id, only)))
-            if ":" in model.rule.kind:  # a class of another library may count in attributes
+            if model.has_custom_optimizer:  # a class of another library may count in attributes
                 own = {name: each for name, each in vars(model.optimizer).items() if type(each) in (bool, int, float)}
                 vars(model.optimizer).update(unpack_tree(self._client.broadcast_bytes(pack_tree(own), source=source)))
         self.note_step()

@@ -22,7 +22,6 @@ from hpcps.torch.flat import FlatTensors
 from hpcps.torch.gradients import GroupGradients
 from hpcps.torch.leaving import LeavingGradient
 from hpcps.torch.moments import join_memories, split_memories
-from hpcps.torch.server_optim import option_row
 from hpcps.torch.shard_reducer import ShardReducer
 from hpcps.torch.trained import State, TrainedModel
 from hpcps.worker.client import Array
@@ -314,7 +313,4 @@ class ServerUpdate:
 
     def _options(self) -> list[tuple[float, ...]]:
         """The numbers of each optimizer."""
-        return [
-            tuple(number for group in model.param_groups for number in option_row(group, model.rule.option_names))
-            for model in self._models
-        ]
+        return [model.options for model in self._models]

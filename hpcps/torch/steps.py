@@ -23,7 +23,6 @@ from hpcps.torch.gradients import GroupGradients
 from hpcps.torch.precision import choose_precision
 from hpcps.torch.replicas import broadcast_tensors
 from hpcps.torch.script_state import ScriptState
-from hpcps.torch.server_optim import option_row
 from hpcps.torch.table_specs import find_tables
 from hpcps.torch.tables import Tables
 from hpcps.torch.trained import TrainedModel
@@ -452,12 +451,7 @@ class Steps:
 
     def _options(self) -> list[float]:
         """The numbers of all optimizers, as far as servers could follow them."""
-        return [
-            number
-            for model in self.models
-            for group in model.param_groups
-            for number in option_row(group, model.rule.option_names)
-        ]
+        return [number for model in self.models for number in model.options]
 
     def _indices_of(self, model: TrainedModel) -> list[int]:
         """Of a model's parameters among those of the job."""

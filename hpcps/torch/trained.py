@@ -11,6 +11,7 @@ import torch
 
 from hpcps.errors import ConfigError
 from hpcps.plan import TensorSpec
+from hpcps.torch.server_optim import option_row
 from hpcps.update.rule import RuleSpec
 
 __all__ = ["State", "TrainedModel"]
@@ -49,6 +50,16 @@ class TrainedModel:
     def param_groups(self) -> list[dict[str, Any]]:
         """The optimizer's own, whose numbers may change."""
         return self.optimizer.param_groups
+
+    @property
+    def has_custom_optimizer(self) -> bool:
+        """True if the optimizer's class is none of torch.optim's own, so its kind is ``module:name``."""
+        return ":" in self.rule.kind
+
+    @property
+    def options(self) -> tuple[float, ...]:
+        """The numbers of all groups, as far as servers could follow them."""
+        return tuple(number for group in self.param_groups for number in option_row(group, self.rule.option_names))
 
     @property
     def all_params(self) -> list[torch.nn.Parameter]:
@@ -90,6 +101,6 @@ class TrainedModel:
             params = self.all_params
             for number, given in state.items():  # torch has given all of it the dtype of its parameter
                 loaded = self.optimizer.state.get(params[number], {}) if isinstance(number, int) else {}
-                for name, value in loaded.items() if ":" in self.rule.kind else ():
+                for name, value in loaded.items() if self.has_custom_optimizer else ():
                     if torch.is_tensor(value) and torch.is_tensor(given.get(name)) and given[name].dtype != value.dtype:
                         loaded[name] = given[name].to(value.device)

@@ -137,7 +137,7 @@ class WorkerUpdate:
 
     def _own_gradients(self, model: TrainedModel) -> None:
         """An optimizer of another library may keep ``p.grad`` itself, whose memory the next backward writes."""
-        for param, state in model.optimizer.state.items() if ":" in model.rule.kind else ():
+        for param, state in model.optimizer.state.items() if model.has_custom_optimizer else ():
             if isinstance(state, dict) and isinstance(param, torch.Tensor) and _is_dense(param.grad):
                 memory = param.grad.untyped_storage().data_ptr()
                 state.update(
