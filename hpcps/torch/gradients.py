@@ -99,6 +99,7 @@ class GroupGradients:
     def use(self, reducer: Reducer) -> None:
         """Another reducer sums the same parameters from the next step on; this one's is over."""
         self.reducer.wait_free()
+        self.reducer.close()
         self.reducer = reducer
         self._readiness.reset(reducer.buckets)
 

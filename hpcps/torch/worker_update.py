@@ -123,7 +123,6 @@ class WorkerUpdate:
         if not self._is_alone:
             self._replicas.copy_from(self._source or 0)
         self._transfer.hand_over()
-        self.reducer.close()
 
     def take_over(self) -> None:
         """The reverse; all workers have the servers' newest values. Collective over the workers."""

@@ -22,6 +22,18 @@ _KINDS = {NCCL_FLOAT32: np.float32, NCCL_FLOAT64: np.float64}
 _changed = threading.Condition()
 _meetings: dict[tuple[bytes, int], dict[int, Any]] = {}
 """By name of the communicator and number of a call: what each member brings; -1 is the call that makes it."""
+_open: set[NcclCommunicator] = set()
+
+
+def end_processes() -> int:
+    """Abort all communicators, as the end of their processes would; returns how many were open.
+
+    A failed job leaves unmatched calls on its streams. Here ranks are threads, so those would block later tests.
+    """
+    left = list(_open)
+    for communicator in left:
+        communicator.abort()
+    return len(left)
 
 
 def get_unique_id() -> bytes:
@@ -36,8 +48,10 @@ class NcclCommunicator:
         self._device = torch.accelerator.current_device_index()
         self._numbers = itertools.count()
         self._ended = False
+        _open.add(self)
         devices = self._meet(-1, self._device)
         if len(set(devices)) < size:
+            self.abort()
             raise RuntimeError("NCCL_ERROR_INVALID_USAGE")
 
     def allReduce(self, source: int, target: int, count: int, kind: int, op: int, stream: int) -> None:
@@ -57,6 +71,7 @@ class NcclCommunicator:
     def abort(self) -> None:
         with _changed:
             self._ended = True
+            _open.discard(self)
             _changed.notify_all()
 
     def _meet(self, number: int, own: Any) -> list[Any]:

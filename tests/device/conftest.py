@@ -72,9 +72,18 @@ def simulated(made_up: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.fixture
-def nccl(made_up: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def nccl(made_up: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """For tests of members that sum on their devices."""
     monkeypatch.setitem(sys.modules, "cupy.cuda.nccl", collectives)
+    yield
+    assert not collectives.end_processes(), "a job left NCCL communicators open"
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """A wait for the device blocks in C++, where the default timeout, a signal, cannot interrupt it."""
+    for item in items:
+        if Path(__file__).parent in item.path.parents and item.get_closest_marker("timeout") is None:
+            item.add_marker(pytest.mark.timeout(method="thread"))
 
 
 def pytest_report_header() -> str:

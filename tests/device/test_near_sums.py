@@ -121,6 +121,7 @@ def test_a_sum_that_one_member_skips_is_an_error(skipped: int) -> None:
 
     with pytest.raises(DataError, match="rank 2 skipped the last batch of those|one of them skipped a batch after"):
         run_ranks(worker, num_workers=2, timeout_s=10)
+    collectives.end_processes()
 
 
 def test_groups_that_change(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
@@ -222,6 +223,7 @@ def test_trouble_of_one_member_lets_all_use_their_hosts(
     with caplog.at_level("INFO"):
         expected, got = both(SMALL, CHANGES["nothing"])
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
+    assert collectives.end_processes() <= 1  # one member may still wait for the other to make the communicator
     said = sorted(text for text in caplog.messages if text.startswith("the host sums gradients: "))
     # workers that step themselves load NCCL in their first backward, which the fault misses
     why = (

@@ -292,15 +292,24 @@ def test_the_state_follows_the_groups(monkeypatch: pytest.MonkeyPatch) -> None:
     """Adam counts each batch once, whoever makes the step."""
 
     def worker(job: Job) -> list[float]:
+        """Adam's step counts per batch; trains until the groups have split and merged, however long warm-up takes."""
         model = make_model()
-        train(job, model, torch.optim.Adam(model.parameters(), lr=0.01), epochs=8)
-        steps = job.course.stepper
-        return [float(each["step"]) for each in steps.state_dict(steps.models[0])["state"].values()]
+        optimizer = ht.DistributedOptimizer(torch.optim.Adam(model.parameters(), lr=0.01), model, job)
+        loader = ht.DistributedLoader(DATA, 12, job, shuffle=False)
+        for epoch in job.epochs(200):
+            for x, y in loader:
+                optimizer.zero_grad()
+                (model(x) - y).square().mean().backward()
+                optimizer.step()
+            if job.any(epoch >= 7 and job.course.client.grouping.generation >= 2):
+                break
+        job.finish()
+        return [float(each["step"]) / (5 * (epoch + 1)) for each in optimizer.state_dict()["state"].values()]
 
     follow(monkeypatch, cycle(([[1], [2]], [[1, 2]])))
     outcome = run_ranks(worker, num_workers=2, config=RunConfig(sync_mode="hybrid", heterogeneous=True))
     assert [each["on"] for each in outcome.of_event("optimizer")][:3] == ["workers", "servers", "workers"]
-    assert outcome.results[0] == outcome.results[1] == pytest.approx([40] * 5, rel=0.25)
+    assert outcome.results[0] == outcome.results[1] == pytest.approx([1] * 5, rel=0.25)
 
 
 # --- replicas ---------------------------------------------------------------------------------------------
