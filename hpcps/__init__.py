@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, TypeVar
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
 
+    from hpcps.exchange.devices import ReplyEncoder
     from hpcps.server.loop import MakeRule
     from hpcps.torch.hdf5 import HDF5Dataset
     from hpcps.worker.job import Job
@@ -99,6 +100,11 @@ def _start(settings: Mapping[str, object]) -> Job | None:
 
         return rules(device, where=resolved.config.compression.where)
 
+    def replies_on(device: str) -> ReplyEncoder | None:
+        from hpcps.torch.server_device import replies_on as replies
+
+        return replies(device, resolved.config)
+
     def device(local_rank: int) -> str:
         from hpcps.torch.devices import device_name
 
@@ -122,6 +128,7 @@ def _start(settings: Mapping[str, object]) -> Job | None:
     job = start(
         resolved.config,
         rules_on=rules_on,
+        replies_on=replies_on,
         device=device,
         gpus=gpus,
         use_threads=use_threads,

@@ -277,7 +277,7 @@ class CompressionConfig:
     where: str = _field(
         "auto",
         "gradients on a GPU are encoded there (device), by the host, or by who was quicker at the start (auto); so are"
-        " sums and steps of a server that has a GPU for itself",
+        " replies, and the sums and steps of a server that has a GPU for itself",
     )
     auto_codecs: tuple[str, ...] = _field(
         ("none", "fp16", "int8", "topk:0.01"), "codecs that auto chooses among, in order of preference; none is needed"

@@ -34,6 +34,7 @@ from hpcps.config import USUAL_DIR, RunConfig
 from hpcps.display.choice import open_displays
 from hpcps.errors import ConfigError, HpcpsError, LaunchError, RankLost
 from hpcps.events import NetworkEvent, RunEvent
+from hpcps.exchange.devices import ReplyEncoder
 from hpcps.launch.environment import (
     LauncherHint,
     check_world,
@@ -125,6 +126,7 @@ def start(
     use_threads: Callable[[int, Collection[int]], int],
     versions: str,
     given: Mapping[str, str],
+    replies_on: Callable[[str], ReplyEncoder | None] = lambda _: None,
 ) -> Job | None:
     """Begin this rank's part of the job.
 
@@ -137,6 +139,7 @@ def start(
             how many it uses.
         versions: of the software, which must be alike on all ranks.
         given: settings that are not the defaults, with their places; where each rank writes its log is its own affair.
+        replies_on: what sums and encodes a server's chunks of the gradient, given its torch device; None: the host.
 
     Returns: the job, on a worker; None on a server, once the job is over.
 
@@ -162,7 +165,9 @@ def start(
     number = _device_number(world, member.roles)
     if not member.roles.is_server(world.rank):
         return _work(member, config, device=device(number or 0))
-    _serve(member, config, make_rule=rules_on("cpu" if number is None else device(number)))
+    own_device = "cpu" if number is None else device(number)
+    member.channel.exchange.use_device(replies_on(own_device))
+    _serve(member, config, make_rule=rules_on(own_device))
     if config.capacity.probe:  # as the workers do
         raise SystemExit(0)
     return None

@@ -140,6 +140,7 @@ def run_ranks(
     timeout_s: float = 60.0,
     make_rule: MakeRule = make_torch_rule,
     hosts: Mapping[int, int] | None = None,
+    replies: Callable[[], Any] = lambda: None,
 ) -> Outcome:
     """Run a worker function on every worker; returns when all ranks have left, or raises the first error.
 
@@ -152,6 +153,7 @@ def run_ranks(
         timeout_s: longest time of the whole job; past it the stacks of all threads are printed.
         make_rule: makes the servers' optimizers.
         hosts: by world rank, a number that the ranks of one host have in common; others have a host each.
+        replies: makes what sums and encodes a server's chunks on a device.
     """
     config = dataclasses.replace(config or RunConfig(), server_num=num_servers)
     config = dataclasses.replace(config, log=dataclasses.replace(config.log, progress_s=_QUIET_S))
@@ -163,6 +165,7 @@ def run_ranks(
     loops: list[ServerLoop] = []
     for rank, events in zip(roles.servers, server_logs, strict=True):
         channel = LoopbackChannel(hub, rank, serves=True, deadline_s=_CHANNEL_DEADLINE_S)
+        channel.exchange.use_device(replies())
         loops.append(
             ServerLoop(
                 channel, config, roles=roles, make_rule=make_rule, events=events, measure=lambda rate: rate or _RATE

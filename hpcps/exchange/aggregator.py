@@ -11,14 +11,18 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 import numpy as np
 
 from hpcps import native
+from hpcps.codec.device import DEVICE_CODECS
+from hpcps.exchange.devices import PendingReply, ReplyEncoder, ReplyShape
 from hpcps.exchange.payload import Format, push_format, reply_format
 from hpcps.exchange.plan import Chunk, ExchangePlan
 from hpcps.exchange.traffic import Traffic
 from hpcps.transport.base import NO_BYTES, Array, Bytes, Transport
+from hpcps.transport.in_order import InOrder
 from hpcps.transport.tags import Stream
 from hpcps.transport.timeline import Timeline
 
@@ -44,7 +48,22 @@ class _Slot:
     """By node."""
     borrowed: list[Bytes]
     num_missing: int
-    residual: Array | None = None
+    residual: Any = None
+    """An array of the host, or of the device once that has encoded a reply; None: there is none."""
+    device: ReplyEncoder | None = None
+    """Sums and encodes it; None: the host does."""
+
+    @property
+    def shape(self) -> ReplyShape:
+        return ReplyShape(self.chunk.end - self.chunk.begin, self.codecs, self.reply.spec)
+
+    def host_residual(self) -> Array:
+        """Zeros where there is none."""
+        if self.residual is None:
+            return np.zeros(self.chunk.end - self.chunk.begin, self.dtype)
+        if self.device is None or isinstance(self.residual, np.ndarray):
+            return np.asarray(self.residual)
+        return self.device.fetch(self.residual)
 
 
 class Aggregator:
@@ -55,6 +74,9 @@ class Aggregator:
         traffic: counts its bytes.
         timeline: notes its work.
         on_reply: takes number and payload of a chunk's sum where this rank is a delegate itself.
+
+    Attributes:
+        device: may sum and encode the compressed chunks of the next plans.
     """
 
     def __init__(
@@ -64,6 +86,8 @@ class Aggregator:
         self._traffic = traffic
         self._timeline = timeline
         self._on_reply = on_reply
+        self._replies = InOrder(transport)
+        self.device: ReplyEncoder | None = None
         self._slots: dict[int, _Slot] = {}
         self._turns: Iterator[_Slot] = iter(())
         self._next: _Slot | None = None
@@ -82,6 +106,10 @@ class Aggregator:
         self._feedback, self._weights = plan.error_feedback, [1.0] * len(nodes)
         self._slots = {number: self._make_slot(plan, number) for number in plan.aggregated_by(rank)}
         slots = list(self._slots.values())
+        encoded = [slot for slot in slots if slot.reply.spec.codec in DEVICE_CODECS and slot.dtype == np.float32]
+        if encoded and self.device is not None and self.device.accepts([slot.shape for slot in encoded]):
+            for slot in encoded:
+                slot.device = self.device
         self._turns = itertools.cycle(slots)
         self._next = next(self._turns, None)
         self._buffer_bytes = max((each.num_bytes for slot in slots for each in (*slot.formats, slot.reply)), default=0)
@@ -105,8 +133,7 @@ class Aggregator:
         slots = self._of(segment)
         if all(slot.residual is None for slot in slots):
             return NO_BYTES
-        parts = [_zeros(slot) if slot.residual is None else slot.residual for slot in slots]
-        return np.concatenate(parts).view(np.uint8)
+        return np.concatenate([slot.host_residual() for slot in slots]).view(np.uint8)
 
     def set_residuals(self, segment: int, values: Bytes) -> None:
         """The reverse."""
@@ -158,11 +185,23 @@ class Aggregator:
 
     def _reply(self, slot: _Slot) -> None:
         began_s, buffer = time.monotonic(), self._borrow()
-        payload = self._sum(slot, buffer)
+        if slot.residual is None and slot.reply.is_lossy and self._feedback:
+            slot.residual = slot.host_residual()
+        pending = None if slot.device is None else _start_on(slot.device, slot)
+        payload = self._sum(slot, buffer) if pending is None else NO_BYTES
         self._free += slot.borrowed
         slot.borrowed, slot.num_missing = [], len(slot.parts)
         self._traffic.note_sum(len(slot.parts) * _raw_bytes(slot), time.monotonic() - began_s)
         self._timeline.add("apply", began_s, what="a sum of gradients")
+        if pending is None:
+            self._replies.call(partial(self._send, slot, payload, buffer))
+        else:
+            self._replies.call(
+                lambda: self._send(slot, slot.reply.seal(pending.payload(), buffer), buffer), when=pending.is_done
+            )
+
+    def _send(self, slot: _Slot, payload: Bytes, buffer: Bytes) -> None:
+        """Reply to all nodes; the buffer is free when they have the payload."""
         free, num_left = self._free, len(slot.targets)
 
         def taken() -> None:
@@ -184,8 +223,6 @@ class Aggregator:
         native.decode_accumulate(total.view(slot.dtype), slot.parts, slot.codecs, self._weights, assign=True)
         if in_place:
             return total
-        if slot.residual is None and slot.reply.is_lossy and self._feedback:
-            slot.residual = _zeros(slot)
         payload, _ = slot.reply.encode(total.view(slot.dtype), out, slot.residual)
         if not slot.reply.is_lossy:
             slot.residual = None
@@ -196,5 +233,7 @@ def _raw_bytes(slot: _Slot) -> int:
     return (slot.chunk.end - slot.chunk.begin) * slot.dtype.itemsize
 
 
-def _zeros(slot: _Slot) -> Array:
-    return np.zeros(slot.chunk.end - slot.chunk.begin, slot.dtype)
+def _start_on(device: ReplyEncoder, slot: _Slot) -> PendingReply:
+    if isinstance(slot.residual, np.ndarray):
+        slot.residual = device.put(slot.residual)
+    return device.start(slot.number, slot.shape, slot.parts, slot.residual)

@@ -15,6 +15,7 @@ import numpy as np
 
 from hpcps.errors import ProtocolError
 from hpcps.exchange.aggregator import Aggregator
+from hpcps.exchange.devices import ReplyEncoder
 from hpcps.exchange.member import Member
 from hpcps.exchange.plan import ExchangePlan
 from hpcps.exchange.probe import LinkProbe, flood, measure_summing
@@ -84,6 +85,10 @@ class Endpoint:
         self._summed = 0, 0.0
         """The counters of sums at the last measurement."""
         transport.handlers[Tag.REQUEST] = self._on_letter
+
+    def use_device(self, device: ReplyEncoder | None) -> None:
+        """Offer it the chunks that this rank sums, from the next plan on. Any thread."""
+        self._sums.device = device
 
     def ask(self, rank: int, request: Request, body: Bytes, respond: _Respond) -> None:
         """Send a request to any rank, this one too. Any thread; ``respond`` runs on the progress thread."""

@@ -2,7 +2,8 @@
 
     backward    chunks become ready in the plan's order; the other workers of the node are told how many
     delegate    adds the node's gradients in shared memory, in rank order; encodes; pushes to the aggregator
-    reply       the delegate decodes it and copies it into the gradient of every worker of the node
+    reply       the delegate decodes it and copies it into the gradient of every worker of the node, or hands it
+                to its device
 
 With one node the first step is all there is. Progress thread only.
 """
@@ -20,10 +21,12 @@ from typing import TypeAlias
 import numpy as np
 
 from hpcps import native
+from hpcps.exchange.devices import ReplyTarget
 from hpcps.exchange.payload import Format, push_format, reply_format
 from hpcps.exchange.plan import ExchangePlan
 from hpcps.exchange.traffic import Traffic
 from hpcps.transport.base import NO_BYTES, Array, Bytes, Letter, Transport
+from hpcps.transport.in_order import InOrder
 from hpcps.transport.tags import Stream, Tag
 
 __all__ = ["Batch", "Member", "NodeMemory", "Round"]
@@ -65,6 +68,7 @@ class Round:
     Args:
         finish: called when the sum stands in this worker's gradient.
         is_node_sum: the devices have added up the node's gradients, and each delegate holds its chunks of that.
+        target: takes this delegate's sums, which the devices of the node then share; None: the hosts get them.
         ready: when chunks were there, and up to which number.
         ended_s: when it ended.
         num_not_finite: by segment, elements that this delegate's codec found so.
@@ -72,6 +76,7 @@ class Round:
 
     finish: Callable[[], None]
     is_node_sum: bool = False
+    target: ReplyTarget | None = None
     ready: list[tuple[float, int]] = field(default_factory=list)
     ended_s: float = 0.0
     num_not_finite: dict[int, int] = field(default_factory=dict)
@@ -114,7 +119,7 @@ class Member:
         """By other worker of the node: what it last said of its progress."""
         self._num_ready = self._num_finished = self._num_rounds = self._num_open = 0
         self._round: Round | None = None
-        self._batches: deque[Batch] = deque()
+        self._batches = InOrder(transport)
         self._waiting: deque[_Task] = deque()
         self._payloads: dict[int, Callable[[], tuple[Bytes, int]]] = {}
         transport.handlers[Tag.PROGRESS] = self._on_progress
@@ -136,33 +141,33 @@ class Member:
 
     def submit(self, batch: Batch) -> None:
         """More of its chunks are ready, or on their way from a device."""
-        self._batches.append(batch)
-        if len(self._batches) == 1:
-            self._take_batches()
+        self._batches.call(partial(self._take_batch, batch), when=batch.is_there)
 
     def on_reply(self, number: int, payload: Bytes) -> None:
-        """Take a sum from this rank's own aggregator."""
-        task = self._tasks[number]
-        native.decode(task.reply.codec, task.reply.open(payload, task.aggregator), task.gradients[self._holder])
-        self._hand_out(task)
+        """Take the sum of a chunk, whose memory may be reused afterwards."""
+        task, target = self._tasks[number], self._target
+        payload = task.reply.open(payload, task.aggregator)
+        if target is not None and target.decode(number, payload):
+            self._close_task()
+        else:
+            native.decode(task.reply.codec, payload, task.gradients[self._holder])
+            self._hand_out(task)
+
+    @property
+    def _target(self) -> ReplyTarget | None:
+        return None if self._round is None else self._round.target
 
     @property
     def _holder(self) -> int:
         """Place in the node of the worker in whose gradient the node's sums stand."""
         return self._place if self._round is not None and self._round.is_node_sum else 0
 
-    def _take_batches(self) -> None:
+    def _take_batch(self, batch: Batch) -> None:
         assert self._round is not None  # `begin` came first
-        while self._batches:
-            batch = self._batches[0]
-            if batch.is_there is not None and not batch.is_there():
-                self._transport.call(self._take_batches, when=batch.is_there)
-                break
-            self._batches.popleft()
-            self._payloads.update(batch.payloads)
-            self._round.ready.append((time.monotonic(), batch.stop))
-            self._num_ready = self._num_rounds * self._num_chunks + batch.stop
-            self._tell_peers()
+        self._payloads.update(batch.payloads)
+        self._round.ready.append((time.monotonic(), batch.stop))
+        self._num_ready = self._num_rounds * self._num_chunks + batch.stop
+        self._tell_peers()
         self._advance()
 
     def _tell_peers(self) -> None:
@@ -225,11 +230,16 @@ class Member:
 
     def _hand_out(self, task: _Task) -> None:
         """The sum of a chunk is there: give it to all workers of the node."""
-        if self._peers:
+        if self._target is not None:
+            self._target.upload(task.number)
+        elif self._peers:
             total = task.raw[self._holder]
             for raw in task.raw:
                 if raw is not total:
                     np.copyto(raw, total)
+        self._close_task()
+
+    def _close_task(self) -> None:
         self._num_open -= 1
         if self._num_open == 0:
             self._end_if_complete()

@@ -18,6 +18,7 @@ import numpy as np
 
 from hpcps.exchange.ring import Ring
 from hpcps.transport.base import Array, Letter, Transport
+from hpcps.transport.in_order import InOrder
 from hpcps.transport.tags import Tag
 
 __all__ = ["Sums"]
@@ -56,8 +57,7 @@ class Sums:
         self._transport = transport
         self._rank = transport.rank
         transport.handlers |= {Tag.PART: self.on_part, Tag.TOTAL: self.on_total}
-        self._coming: deque[tuple[Callable[[], None], Callable[[], bool] | None]] = deque()
-        """Sums that have not begun, each with what tells whether its buffer is filled."""
+        self._coming = InOrder(transport)
         self._ring: Ring | None = None
         self.num_begun = 0
         self._sums: dict[int, _Sum] = {}
@@ -78,18 +78,7 @@ class Sums:
         finish: Callable[[], None],
     ) -> None:
         """`begin` a sum once ``is_there`` says that its buffer is filled, and all before it have begun."""
-        self._coming.append((partial(self.begin, buffer, root, everybody=everybody, finish=finish), is_there))
-        if len(self._coming) == 1:
-            self._begin_coming()
-
-    def _begin_coming(self) -> None:
-        while self._coming:
-            begin, is_there = self._coming[0]
-            if is_there is not None and not is_there():
-                self._transport.call(self._begin_coming, when=is_there)
-                return
-            begin()
-            self._coming.popleft()
+        self._coming.call(partial(self.begin, buffer, root, everybody=everybody, finish=finish), when=is_there)
 
     def begin(self, buffer: Array, root: int, *, everybody: bool, finish: Callable[[], None]) -> None:
         """Give this member's part; all members begin their sums in the same order.

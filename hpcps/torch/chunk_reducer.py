@@ -16,6 +16,7 @@ import torch
 from hpcps.errors import DataError
 from hpcps.policy.codec_limits import LARGE_GRADIENT
 from hpcps.torch.bridge import read_together
+from hpcps.torch.device_replies import choose_reply_encoder
 from hpcps.torch.device_stage import DeviceStage
 from hpcps.torch.encoding import choose_encoder, is_encoded
 from hpcps.torch.flat import describe_tensor, shaped
@@ -116,10 +117,11 @@ class ChunkReducer(Reducer):
             self._replan()
 
     def start(self, begin: int, stop: int) -> None:
-        near = self._near if self._uses_nccl else None
-        batch = Batch(stop=stop) if self._stage is None else self._stage.leave(begin, stop, near)
+        near, stage = self._nccl, self._stage
+        batch = Batch(stop=stop) if stage is None else stage.leave(begin, stop, near)
         if not self._stays_on_devices:
-            self._exchange.submit(batch, is_node_sum=near is not None)
+            target = stage if stage is not None and stage.has_node_sum else None
+            self._exchange.submit(batch, is_node_sum=near is not None, target=target)
 
     def clear(self, begin: int) -> None:
         plan = self._exchange.plan
@@ -149,7 +151,7 @@ class ChunkReducer(Reducer):
         growths = summed.rows[:, -NUM_FACTS - 1]
         self._check_shared(growths, is_summed=False)
         if self._stage is not None and not self._stays_on_devices:
-            self._stage.show(range(self._num_planned))
+            self._stage.show(range(self._num_planned), self._nccl)
         present = [*summed.present, *self._sum_new()] if growths[0] else summed.present
         self._divide(summed)
         if wants_plan or growths[0]:
@@ -210,8 +212,9 @@ class ChunkReducer(Reducer):
     # --- inside ----------------------------------------------------------------------------------------
 
     @property
-    def _uses_nccl(self) -> bool:
-        return self._near is not None and self._near.is_used
+    def _nccl(self) -> NearSums | None:
+        """What sums over this worker's node on the devices, if anything does."""
+        return self._near if self._near is not None and self._near.is_used else None
 
     @property
     def _stays_on_devices(self) -> bool:
@@ -226,6 +229,7 @@ class ChunkReducer(Reducer):
             if stage.encoder is None and is_encoded(rule.codec) and len(self._exchange.nodes) > 1:
                 where = self._client.config.compression.where
                 stage.encoder = choose_encoder(stage.device, where=where, numel=min(rule.numel, _TRIAL_ELEMS))
+                self._client.channel.exchange.use_device(choose_reply_encoder(stage.device, where=where))
         self._segments.append(_Segment(rule=rule, indices=indices, bounds=bounds, flat=flat))
         for index, begin, end in zip(indices, bounds, bounds[1:], strict=False):
             self._views[index] = shaped(flat, begin, end, self.params[index])
@@ -288,7 +292,7 @@ class ChunkReducer(Reducer):
         plan = exchange.replan(ready_at, as_one_node=self._stays_on_devices)
         starts: Sequence[int] = range(len(plan.chunks))
         if stage is not None:
-            starts = stage.adopt(plan, exchange.residual, is_node_sum=self._uses_nccl)
+            starts = stage.adopt(plan, exchange.residual, is_node_sum=self._nccl is not None)
         firsts = [len(plan.chunks)] * len(self.params)
         for start, chunk in zip(starts, plan.chunks, strict=True):
             for index in self._segments[chunk.segment].overlapping(chunk.begin, chunk.end):

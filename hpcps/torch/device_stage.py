@@ -1,10 +1,12 @@
-"""Gradients of the two-hop exchange that are computed on a device: what happens there before they cross to the host.
+"""Gradients of the two-hop exchange that are computed on a device: what happens there before and after the host's part.
 
     a span of chunks is complete ──▶ NCCL over the node ──▶ encode ──▶ pinned host memory      beside the backward
-    the group's sum              ◀── host                                                      after it
+    a chunk's sum                ◀── decode ◀── pinned host memory                             as replies arrive
+    the group's sum              ◀── NCCL over the node                                        after the last one
 
-Where the node's sum is on the device, because the worker is alone there or NCCL made it, only the chunks that this
-worker is the delegate of cross, and encoded ones as payloads. Their residuals stay on the device.
+That is where the node's sum is on the device, because the worker is alone there or NCCL made it: only the chunks that
+this worker is the delegate of cross, encoded ones as payloads, and their residuals stay on the device. Otherwise the
+whole gradient crosses to the host, and the whole sum comes back at the end.
 """
 
 from __future__ import annotations
@@ -16,13 +18,14 @@ from typing import Any
 import torch
 
 from hpcps.codec.device import DEVICE_CODECS, Task
-from hpcps.exchange.payload import push_format
+from hpcps.exchange.payload import push_format, reply_format
 from hpcps.torch.arrays import DeviceArray
-from hpcps.torch.devices import accelerator, pin
+from hpcps.torch.device_replies import DeviceDecoder
+from hpcps.torch.devices import accelerator, has_happened, pin
 from hpcps.torch.encoding import DeviceEncoder
 from hpcps.torch.near_sums import NearSums
 from hpcps.units import MiB
-from hpcps.worker.client import Array
+from hpcps.worker.client import Array, Bytes
 from hpcps.worker.exchange import Batch, ExchangePlan
 
 __all__ = ["DeviceStage"]
@@ -33,7 +36,7 @@ _LARGEST_SPAN_ELEMS = 8 * MiB
 
 
 class DeviceStage:
-    """One device of one worker.
+    """One device of one worker, and its `ReplyTarget`.
 
     Args:
         device: where the parameters are.
@@ -41,16 +44,20 @@ class DeviceStage:
 
     Attributes:
         mirrors: by segment, its gradient on the device.
-        encoder: encodes there; None: the host does.
+        encoder: encodes there; None: the host encodes and decodes.
+        has_node_sum: the node's sum is on the device, so replies go there.
     """
 
     def __init__(self, device: torch.device, rank: int) -> None:
         self.device = device
         self.mirrors: dict[int, torch.Tensor] = {}
         self.encoder: DeviceEncoder | None = None
+        self.has_node_sum = False
+        self._decoder: DeviceDecoder | None = None
         self._rank = rank
         self._module: Any = accelerator(device)
         self._stream = self._module.Stream(device=device)
+        self._reply_stream = self._module.Stream(device=device)
         self._hosts: dict[int, torch.Tensor] = {}
         self._plan: ExchangePlan | None = None
         self._spans: list[range] = []
@@ -58,6 +65,8 @@ class DeviceStage:
         """Chunks that cross as they are."""
         self._tasks: dict[int, Task] = {}
         """By chunk that is encoded here."""
+        self._decoded: dict[int, int] = {}
+        """By chunk whose reply is decoded here: its codec."""
 
     def add(self, segment: int, host: torch.Tensor) -> torch.Tensor:
         """A segment's gradient on the device, given that of the host."""
@@ -71,12 +80,17 @@ class DeviceStage:
 
         Returns: by chunk, the first chunk of its span.
         """
-        self._plan, self._tasks, self._copied = plan, {}, set()
+        self._plan, self._tasks, self._copied, self._decoded = plan, {}, set(), {}
         node = plan.node_of(self._rank)
-        has_sum = is_node_sum or len(plan.nodes[node]) == 1
+        self.has_node_sum = has_sum = is_node_sum or len(plan.nodes[node]) == 1
         for number, chunk in enumerate(plan.chunks):
             if chunk.segment not in self.mirrors or (has_sum and plan.delegate(node, number) != self._rank):
                 continue
+            reply = reply_format(plan, chunk)
+            is_narrow = self.mirrors[chunk.segment].dtype == torch.float32 and reply.spec.codec in DEVICE_CODECS
+            if has_sum and self.encoder is not None and is_narrow:
+                self._decoder = self._decoder or DeviceDecoder(self.device)
+                self._decoded[number] = reply.codec
             spec, residual = push_format(plan, chunk, node).spec, residual_of(chunk.segment)
             if not has_sum or self.encoder is None or spec.codec not in DEVICE_CODECS:
                 self._copied.add(number)
@@ -123,20 +137,48 @@ class DeviceStage:
         with self._module.stream(stream):
             for segment, part in _merged(plan, filter(self._copied.__contains__, range(begin, stop))):
                 self._hosts[segment][part].copy_(self.mirrors[segment][part], non_blocking=True)
+            for segment, part in _merged(plan, self._of_peers(plan, range(begin, stop))) if near is not None else ():
+                self.mirrors[segment][part].fill_(-0.0)  # adding it changes no bit, not even of a zero
             if self.encoder is not None:
                 payloads = self.encoder.start({at: self._tasks[at] for at in range(begin, stop) if at in self._tasks})
             event = self._module.Event()
             event.record(stream)
-        return Batch(stop=stop, is_there=partial(self._has_happened, event), payloads=payloads)
+        return Batch(stop=stop, is_there=partial(has_happened, event, self.device), payloads=payloads)
 
-    def show(self, segments: Iterable[int]) -> None:
-        """The host has the group's sums: let the script see them. Whatever leaves next waits for these copies."""
-        for segment in self.mirrors.keys() & segments:
-            self.mirrors[segment].copy_(self._hosts[segment], non_blocking=True)
+    def decode(self, number: int, payload: Bytes) -> bool:
+        if self._decoder is None or number not in self._decoded:
+            return False
+        segment, part = self._range_of(number)
+        with self._module.device(self.device), self._module.stream(self._reply_stream):
+            self._decoder.assign_sum(DeviceArray(self.mirrors[segment][part]), [payload], [self._decoded[number]])
+        return True
 
-    def _has_happened(self, event: Any) -> bool:
-        with self._module.device(self.device):  # whoever asks would start a device of its own
-            return bool(event.query())
+    def upload(self, number: int) -> None:
+        segment, part = self._range_of(number)
+        if segment in self.mirrors:
+            with self._module.device(self.device), self._module.stream(self._reply_stream):
+                self.mirrors[segment][part].copy_(self._hosts[segment][part], non_blocking=True)
+
+    def show(self, segments: Iterable[int], near: NearSums | None) -> None:
+        """All replies have arrived: let the script see the sums. Whatever leaves next waits for this work."""
+        self._module.current_stream(self.device).wait_stream(self._reply_stream)
+        for segment in sorted(self.mirrors.keys() & segments):
+            if near is not None:
+                near.sum_(self.mirrors[segment])
+            elif not self.has_node_sum:
+                self.mirrors[segment].copy_(self._hosts[segment], non_blocking=True)
+        if near is not None:
+            near.wait()
+
+    def _range_of(self, number: int) -> tuple[int, slice]:
+        assert self._plan is not None  # `adopt` came first
+        chunk = self._plan.chunks[number]
+        return chunk.segment, slice(chunk.begin, chunk.end)
+
+    def _of_peers(self, plan: ExchangePlan, numbers: Iterable[int]) -> list[int]:
+        """The chunks that another worker of the node is the delegate of."""
+        node = plan.node_of(self._rank)
+        return [number for number in numbers if plan.delegate(node, number) != self._rank]
 
 
 def _spans(sizes: Sequence[int]) -> list[range]:

@@ -14,6 +14,7 @@ from threadpoolctl import threadpool_limits  # type: ignore[import-untyped]
 from hpcps.worker.observe import released_memory
 
 __all__ = [
+    "has_happened",
     "DeviceClock",
     "accelerator",
     "device_name",
@@ -130,6 +131,12 @@ def memory_meter(name: str) -> Callable[[], tuple[int, int] | None]:
         return peak_bytes, total_bytes
 
     return measure
+
+
+def has_happened(event: Any, device: torch.device) -> bool:
+    """Whether a device has reached an event. Any thread."""
+    with accelerator(device).device(device):  # or the thread would start a context on another device
+        return bool(event.query())
 
 
 def spare_memory(device: torch.device, of_host: Callable[[], int], *, at_peak: bool) -> int | None:

@@ -16,19 +16,21 @@ from typing import Any, TypeAlias
 import numpy as np
 import torch
 
+from hpcps.config import RunConfig
 from hpcps.device import DeviceCodecs
 from hpcps.errors import ConfigError
 from hpcps.native import Bytes, RealArray
 from hpcps.plan import Shard, TensorSpec
 from hpcps.torch import server_optim
 from hpcps.torch.arrays import DeviceArray
+from hpcps.torch.device_replies import DeviceReplies, choose_reply_encoder
 from hpcps.torch.devices import accelerator
-from hpcps.torch.encoding import DeviceMemory, kernels_of
+from hpcps.torch.encoding import DeviceMemory, is_encoded, kernels_of
 from hpcps.torch.server_optim import TorchRule
 from hpcps.update.accumulator import Accumulator
 from hpcps.update.rule import Rule, RuleSpec
 
-__all__ = ["DeviceRule", "ServerDevice", "rules_on", "step_s"]
+__all__ = ["DeviceRule", "ServerDevice", "replies_on", "rules_on", "step_s"]
 
 logger = logging.getLogger(__name__)
 
@@ -142,6 +144,18 @@ def rules_on(device: str, *, where: str) -> MakeRule:
         return server_optim.make_rule(shard, spec, tensors)
 
     return make
+
+
+def replies_on(device: str, config: RunConfig) -> DeviceReplies | None:
+    """What sums and encodes a server's chunks of the two-hop exchange on its torch device; None: the host does.
+
+    Raises:
+        ConfigError: the device is asked for and cannot.
+    """
+    exchanges = config.sync_mode != "async" and config.optimizer_on != "servers"
+    if not (exchanges and any(is_encoded(codec) for _, codec in config.compression.parsed_rules())):
+        return None
+    return choose_reply_encoder(torch.device(device), where=config.compression.where)
 
 
 def _choose(

@@ -15,6 +15,7 @@ import msgspec
 import numpy as np
 
 from hpcps.events import NotFiniteEvent
+from hpcps.exchange.devices import ReplyTarget
 from hpcps.exchange.member import Batch, NodeMemory, Round
 from hpcps.exchange.plan import ExchangePlan
 from hpcps.exchange.planner import find_topology
@@ -112,12 +113,13 @@ class GroupExchange:
 
     # --- one gradient ----------------------------------------------------------------------------------
 
-    def submit(self, batch: Batch, *, is_node_sum: bool = False) -> None:
-        """More chunks are ready; the first ones of a gradient begin its round."""
+    def submit(self, batch: Batch, *, is_node_sum: bool = False, target: ReplyTarget | None = None) -> None:
+        """More chunks are ready; the first ones of a gradient begin its round, see `Round`."""
         if self._round is None:
             num_bytes = sum(each.gradient.nbytes for each in self._segments)
             self.ticket = Ticket(self._channel.timeline.begin("reduce", to=-1, num_bytes=num_bytes))
-            self._round = Round(finish=partial(self._channel.finish, self.ticket), is_node_sum=is_node_sum)
+            finish = partial(self._channel.finish, self.ticket)
+            self._round = Round(finish=finish, is_node_sum=is_node_sum, target=target)
             self._transport.call(partial(self._member.begin, self._round))
         self._transport.call(partial(self._member.submit, batch))
 

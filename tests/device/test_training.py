@@ -268,7 +268,7 @@ def counts() -> list[int]:
 
 
 def crossed(
-    config: RunConfig, *, width: int, num_workers: int = 1, num_layers: int = 6, num_steps: int = 4
+    config: RunConfig, *, width: int, num_workers: int = 1, num_layers: int = 6, num_steps: int = 4, **options: Any
 ) -> tuple[int, list[int]]:
     """Elements of a small model, and what all workers move in a step: bytes to devices, bytes from them, and waits."""
     num_elems = 0
@@ -293,7 +293,7 @@ def crossed(
             found.append([now - then for now, then in zip(counts(), before, strict=True)])
             optimizer.zero_grad()
 
-    run_ranks(worker, num_workers=num_workers, config=config)
+    run_ranks(worker, num_workers=num_workers, config=config, **options)
     return num_elems, found[-1]
 
 

@@ -2,21 +2,33 @@
 
 from __future__ import annotations
 
+import dataclasses
+import itertools
 import sys
+import threading
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
 from ranks import run_ranks
-from test_training import CHANGES, KIND, SMALL, crossed, train
+from test_training import CHANGES, KIND, SMALL, counts, crossed, train
 
+import hpcps.torch as ht
 from hpcps.config import CheckpointConfig, CompressionConfig, RunConfig
+from hpcps.errors import ConfigError, NotBuiltError
+from hpcps.exchange.devices import ReplyShape
+from hpcps.plan import Codec, CodecSpec
 from hpcps.policy.link_watch import WatchLinks
+from hpcps.torch import device_replies
+from hpcps.torch.device_replies import choose_reply_encoder
+from hpcps.torch.server_device import replies_on
 
 pytestmark = pytest.mark.usefixtures("made_up")
 
 TWO_NODES = {1: 1, 2: 1, 3: 3}
+SHAPE = ReplyShape(1000, [Codec.INT8] * 2, CodecSpec.parse("int8"))
 
 
 def config_of(codec: str, **settings: Any) -> RunConfig:
@@ -70,13 +82,98 @@ def test_residuals_on_devices_are_in_a_checkpoint(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("codec", "frac"), [("none", 1.0), ("int8", 0.252)])
-def test_only_payloads_leave_a_device_and_no_parameters_come(codec: str, frac: float) -> None:
+def test_only_payloads_cross_and_no_parameters(codec: str, frac: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("hpcps.torch.chunk_reducer.choose_reply_encoder", lambda *_, **__: None)
     num_elems, (bytes_in, bytes_out, num_waits) = crossed(
         config_of(codec, comm=RunConfig().comm), width=100, num_workers=2, num_steps=5
     )
-    assert bytes_in == pytest.approx(2 * 4 * num_elems, rel=0.01)
+    assert bytes_in == pytest.approx(2 * 4 * num_elems * frac, rel=0.01)
     assert bytes_out == pytest.approx(2 * 4 * num_elems * frac, rel=0.01)
     assert num_waits <= 2
+
+
+def test_workers_sum_and_encode_their_chunks_on_their_devices() -> None:
+    """The server is beside a worker and sums nothing: two more parts go in, and one reply comes out."""
+    num_elems, (bytes_in, bytes_out, num_waits) = crossed(
+        config_of("int8", comm=RunConfig().comm), width=100, num_workers=2, num_steps=5, hosts={0: 1, 1: 1, 2: 2}
+    )
+    assert bytes_in == pytest.approx((2 + 2) * 4 * num_elems * 0.252, rel=0.01)
+    assert bytes_out == pytest.approx((2 + 1) * 4 * num_elems * 0.252, rel=0.01)
+    assert num_waits <= 2
+
+
+@pytest.mark.usefixtures("nccl")
+def test_a_sum_crosses_once_for_a_node_and_keeps_every_bit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("hpcps.torch.near_sums.NearSums._describe", on_two_hosts)
+    factors = torch.tensor([-0.0, 0.0, 1e-42, -3.0]).repeat(1000)
+
+    def worker(job: Any, kind: str) -> torch.Tensor:
+        place = torch.device(kind, job.worker_index) if kind != "cpu" else torch.device(kind)
+        model = torch.nn.ParameterList([torch.zeros_like(factors)]).to(place)
+        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
+        own = factors.to(place)
+        for step in range(3):
+            together.wait()
+            before = counts()[0]
+            together.wait()
+            optimizer.zero_grad()
+            (model[0] * own).sum().backward()
+            optimizer.step()
+            together.wait()
+            bytes_in[kind, step] = counts()[0] - before
+        return model[0].grad.cpu().view(torch.int32)
+
+    together, bytes_in = threading.Barrier(3), {}
+    expected, got = (
+        run_ranks(lambda job, kind=kind: worker(job, kind), num_workers=3, config=SMALL, hosts=TWO_NODES).results
+        for kind in ("cpu", KIND)
+    )
+    assert all(map(torch.equal, got, expected))
+    assert bytes_in[KIND, 2] == pytest.approx(2 * factors.nbytes, rel=0.01)
+
+
+@pytest.mark.parametrize("codec", ["fp16", "int8", "onebit", "topk:0.1"])
+@pytest.mark.parametrize("checksum", [False, True])
+def test_a_server_replies_from_its_device(codec: str, checksum: bool) -> None:
+    config = config_of(codec, comm=dataclasses.replace(SMALL.comm, checksum=checksum))
+    before = counts()[1]
+    got = run("cpu", config, replies=lambda: replies_on(f"{KIND}:1", config))
+    assert counts()[1] > before
+    torch.testing.assert_close(got, run("cpu", config), rtol=0, atol=0)
+
+
+def test_a_server_needs_no_device_without_compressed_replies() -> None:
+    for config in (RunConfig(), config_of("int8", sync_mode="async"), config_of("int8", optimizer_on="servers")):
+        assert replies_on(f"{KIND}:1", config) is None
+
+
+@pytest.mark.parametrize(("host_s", "device_s"), [(1, 2), (2, 1)])
+def test_auto_takes_the_quicker_one(monkeypatch: pytest.MonkeyPatch, host_s: int, device_s: int) -> None:
+    clock = itertools.accumulate(itertools.cycle([0, host_s, device_s]))
+    monkeypatch.setattr(device_replies, "time", SimpleNamespace(perf_counter=clock.__next__))
+    replies = choose_reply_encoder(torch.device(KIND, 0), where="auto")
+    assert replies.accepts([SHAPE]) == (device_s < host_s)
+    assert not replies.accepts([SHAPE] * 200_000), "their residuals would take most of the device's memory"
+
+
+def test_auto_refuses_a_device_with_other_payloads(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    clock = itertools.accumulate(itertools.cycle([0, 2, 1]))
+    monkeypatch.setattr(device_replies, "time", SimpleNamespace(perf_counter=clock.__next__))
+    monkeypatch.setattr(device_replies.DeviceDecoder, "assign_sum", lambda _, total, *__: total.fill(0))
+    assert not choose_reply_encoder(torch.device(KIND, 0), where="auto").accepts([SHAPE])
+    assert "payloads of standin:0 differ" in caplog.text
+
+
+def test_a_device_without_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> None:
+        raise NotBuiltError("no kernels")
+
+    monkeypatch.setattr("hpcps.torch.encoding.find_module", refuse)
+    assert choose_reply_encoder(torch.device(KIND, 0), where="auto") is None
+    with pytest.raises(ConfigError, match="no kernels; or set compression.where auto"):
+        choose_reply_encoder(torch.device(KIND, 0), where="device")
 
 
 @pytest.mark.usefixtures("nccl")
@@ -87,5 +184,14 @@ def test_nothing_crosses_where_nccl_sums_over_all_workers() -> None:
 @pytest.mark.usefixtures("late")
 def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch) -> None:
     """The tests above can fail."""
-    monkeypatch.setattr("hpcps.torch.device_stage.DeviceStage._has_happened", lambda *_: True)
+    monkeypatch.setattr("hpcps.torch.device_stage.has_happened", lambda *_: True)
     assert not all(map(torch.equal, run(KIND, SMALL)[0], run("cpu", SMALL)[0]))
+
+
+@pytest.mark.usefixtures("late")
+@pytest.mark.parametrize("missing", ["", "device_replies.has_happened", "device_stage.DeviceStage.show"])
+def test_a_missing_wait_of_the_second_hop_shows(monkeypatch: pytest.MonkeyPatch, missing: str) -> None:
+    expected = run("cpu", config_of("int8"))
+    if missing:
+        monkeypatch.setattr(f"hpcps.torch.{missing}", lambda *_: True)
+    assert all(map(torch.equal, run(KIND, config_of("int8"))[0], expected[0])) == (not missing)
