@@ -253,6 +253,7 @@ class Member:
             self._tell_peers()
         if all(finished >= following for _, finished in self._peers.values()):
             self._round, self._num_rounds, round_.ended_s = None, following, time.monotonic()
+            round_.target = None  # who keeps the round for its times must not keep the device's buffers
             round_.finish()
 
 

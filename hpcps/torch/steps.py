@@ -99,7 +99,7 @@ class Steps:
             owned=models[0].owned,
             adds=models[0].adds,
         )
-        self.gradients.sparse.kept = {id(each) for model in models if model.refusal for each in model.all_params}
+        self._keep_sparse()
         frozen = [number for number, table in enumerate(tables) if not table.is_trained]
         rows = KeptRows(client, [table.spec for table in tables], frozen)
         self._tables = Tables(tables, rows, self.gradients, course=course)
@@ -182,6 +182,7 @@ class Steps:
         if not self._is_over or self.site.on_servers:
             self._refuse_over()
             self._update.load_state(model, state)
+            self.site.note_state()
 
     def add_group(self, model: TrainedModel, group: dict[str, Any]) -> None:
         """Train another parameter group, which begins as the first worker's. Collective over the workers."""
@@ -217,9 +218,11 @@ class Steps:
             specs = tuple(describe_tensor(param, self.name_of(param)) for param in new)
             names = [name for model in self.models for name, _ in model.module.named_parameters()]
             self.gradients.add_parameters(new, [spec.codec for spec in self._client.with_rules(specs, names)])
-            self.gradients.sparse.kept |= {
-                id(each) for model in self.models if model.refusal for each in model.all_params
-            }
+            self._keep_sparse()
+
+    def _keep_sparse(self) -> None:
+        """Optimizers that servers cannot run, such as SparseAdam, get sparse gradients as autograd made them."""
+        self.gradients.sparse.kept = {id(each) for model in self.models if model.refusal for each in model.all_params}
 
     def name_of(self, param: torch.Tensor) -> str:
         """A parameter's first name in a model."""
@@ -259,6 +262,7 @@ class Steps:
         self.find_parameters()
         self._tables.forget()
         self._update.resume(found)
+        self.site.note_state()
         with self._tables.left_out():
             self._num_steps = self._script.restore(found)
 
@@ -312,9 +316,8 @@ class Steps:
             self.drop_gradients()
         if self._finish_gradient():
             self._apply(0, None)
-        for (
-            param
-        ) in gradients.reducer.params:  # the script never saw this gradient, and may clear its own after each step
+        # the script never saw this gradient, and may clear its own after each step
+        for param in gradients.reducer.params:
             param.grad = None
         gradients.show_again(kept)
 
@@ -368,6 +371,7 @@ class Steps:
     def close(self) -> None:
         """The job is over: the model is the script's alone."""
         self._is_over = True
+        self.site.close()
         self.gradients.detach()
         self._tables.close()
 

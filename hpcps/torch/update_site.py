@@ -14,6 +14,7 @@ from hpcps.policy.optimizer_place import OptimizerFacts, place_optimizer
 from hpcps.torch.devices import spare_memory
 from hpcps.torch.embedding import ServerTable
 from hpcps.torch.gradients import GroupGradients
+from hpcps.torch.offloaded_state import OffloadedState
 from hpcps.torch.server_update import ServerUpdate
 from hpcps.torch.trained import TrainedModel
 from hpcps.torch.update import Update
@@ -80,6 +81,7 @@ class UpdateSite:
         self._num_unchecked = 0
         """Optimizer steps until the workers compare their memory."""
         self._fits = True
+        self._offloaded = OffloadedState(models)
         self.lacks_memory = False
         """That is why the optimizer is on the servers."""
 
@@ -108,7 +110,17 @@ class UpdateSite:
             self._clear_states()
         else:
             self._worker_update().begin()
+            self.note_state()
         self._report(self._place.reason)
+
+    def note_state(self) -> None:
+        """The optimizers may have got state: before the first step, keep it out of the first batch's way."""
+        if not self.on_servers and self._num_unchecked == len(self._models) and self._may_lack_memory():
+            self._offloaded.offload(self._client.free_memory())
+
+    def close(self) -> None:
+        """The job is over, perhaps without a step."""
+        self._offloaded.restore()
 
     def resume_on_servers(self, gradients: GroupGradients) -> None:
         """An earlier attempt found that the state does not fit beside a batch: do not load it here to find out."""
@@ -135,9 +147,10 @@ class UpdateSite:
         )
 
     def before_step(self) -> None:
-        """Before the first step on the workers it is known what a batch needs, and the state is not there yet."""
+        """Before the first step on the workers it is known what a batch needs, and the state is not there."""
         if self._num_unchecked == len(self._models) and self._may_lack_memory():
             self._fits = self._has_room(beside_batch=True)
+        self._offloaded.restore()
 
     def after_step(self, gradients: GroupGradients) -> None:
         """That step is made, for no batch was in memory beside it; move if the next batch would not fit."""
@@ -220,6 +233,7 @@ class UpdateSite:
                     0 if beside_batch else _FIRST_COPIES
                 )
                 needs[param.device] = needs.get(param.device, 0) + copies * param.nbytes
+        needs = {device: need + self._offloaded.bytes_for(device) for device, need in needs.items()}
         spares = {device: spare_memory(device, self._client.free_memory, at_peak=beside_batch) for device in needs}
         return all(spare is None or not needs[device] or spare >= needs[device] for device, spare in spares.items())
 

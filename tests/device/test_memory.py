@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import gc
+from functools import partial
+
 import pytest
 import torch
 from ranks import run_ranks
@@ -50,3 +53,41 @@ def test_a_batch_that_does_not_fit_is_void_there_and_the_next_are_smaller(mode: 
     assert len(fits) > NUM_BATCHES / 2
     assert others[-1] + fits[-1] == BATCH
     assert weight == same
+
+
+def adagrad_job(job: Job | None, *, device: str, beside_bytes: int, how: str) -> tuple[torch.Tensor, str]:
+    """Weights and the state's device, of 16 MiB each; a forward holds ``beside_bytes`` more."""
+    place = torch.device(device, job.worker_index) if job else torch.device("cpu")
+    model = torch.nn.ParameterList([torch.ones(4 * MiB)]).to(place)
+    wrapped = torch.optim.Adagrad(model.parameters(), lr=0.1)
+    optimizer = ht.DistributedOptimizer(wrapped, model, job) if job else wrapped
+    if how == "loaded":
+        state = {0: {"step": torch.tensor(1.0), "sum": torch.ones(4 * MiB)}}
+        optimizer.load_state_dict({"param_groups": optimizer.state_dict()["param_groups"], "state": state})
+    for _ in range(0 if how == "no step" else 3):
+        optimizer.zero_grad()
+        activations = torch.empty(beside_bytes, dtype=torch.uint8, device=place)
+        del activations
+        model[0].sum().backward()
+        optimizer.step()
+    if job:
+        job.close()
+    return model[0].detach().cpu(), "".join(each["sum"].device.type for each in wrapped.state.values())
+
+
+@pytest.mark.usefixtures("made_up")
+@pytest.mark.parametrize(
+    ("how", "fits"), [("no step", True), ("made", True), ("made", False), ("loaded", True), ("loaded", False)]
+)
+def test_state_from_before_the_first_batch_goes_to_the_servers_if_both_do_not_fit(how: str, fits: bool) -> None:
+    """The device has 1024 MiB; parameters and the gradient's buffer take 32 of them."""
+    gc.collect()
+    for index in range(2):
+        torch.accelerator.reset_peak_memory_stats(index)
+    worker = partial(adagrad_job, device="standin", beside_bytes=(500 if fits else 984) * MiB, how=how)
+    outcome = run_ranks(worker, num_workers=2)
+    expected, _ = adagrad_job(None, device="cpu", beside_bytes=0, how=how)
+    assert [each["on"] for each in outcome.of_event("optimizer")] == ["workers", "servers"][: 2 - fits]
+    for weights, place in outcome.results:
+        torch.testing.assert_close(weights, expected)
+        assert place == "standin" * fits
