@@ -100,9 +100,9 @@ class DeviceTopk:
         kernels.launch("topk_count", tiles, x, residual, numel, state, tile_counts)
         kernels.scan(tile_counts, state[_STATE_SCANNED : _STATE_SCANNED + 1])
         indices, halves = xp.empty(keep, np.uint32), xp.empty(keep, np.uint16)
+        tile_bytes = xp.empty(sent_tiles, np.uint64)  # all memory is there before the residual changes
         found = (tile_counts, np.int64(keep), indices, halves)
         kernels.launch("topk_compact", tiles, x, residual, numel, state, *found)
-        tile_bytes = xp.empty(sent_tiles, np.uint64)
         kernels.launch("topk_measure", sent_tiles, indices, state, tile_bytes)
         kernels.scan(tile_bytes, state[_STATE_GAP_BYTES : _STATE_GAP_BYTES + 1])
         kernels.launch("topk_write", sent_tiles, indices, halves, tile_bytes, state, out)

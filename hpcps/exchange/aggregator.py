@@ -233,7 +233,12 @@ def _raw_bytes(slot: _Slot) -> int:
     return (slot.chunk.end - slot.chunk.begin) * slot.dtype.itemsize
 
 
-def _start_on(device: ReplyEncoder, slot: _Slot) -> PendingReply:
-    if isinstance(slot.residual, np.ndarray):
-        slot.residual = device.put(slot.residual)
-    return device.start(slot.number, slot.shape, slot.parts, slot.residual)
+def _start_on(device: ReplyEncoder, slot: _Slot) -> PendingReply | None:
+    """None: the device is full. The host makes this reply, with the same bits, and the next one tries again."""
+    try:
+        if isinstance(slot.residual, np.ndarray):
+            slot.residual = device.put(slot.residual)
+        return device.start(slot.number, slot.shape, slot.parts, slot.residual)
+    except MemoryError:
+        slot.residual = None if slot.residual is None else slot.host_residual()
+        return None

@@ -27,7 +27,10 @@ class PendingReply(NamedTuple):
 
 
 class ReplyEncoder(Protocol):
-    """Sums and encodes an aggregator's chunks. Progress thread only."""
+    """Sums and encodes an aggregator's chunks. Progress thread only.
+
+    `put` and `start` raise MemoryError, with the residual unchanged, while a backward has filled the device.
+    """
 
     def accepts(self, shapes: Sequence[ReplyShape]) -> bool:
         """Whether it takes these chunks of a new plan: it has room for their residuals, and is quicker."""

@@ -29,7 +29,7 @@ from hpcps.transport.base import NO_BYTES, Array, Bytes, Letter, Transport
 from hpcps.transport.in_order import InOrder
 from hpcps.transport.tags import Stream, Tag
 
-__all__ = ["Batch", "Member", "NodeMemory", "Round"]
+__all__ = ["Batch", "Member", "NodeMemory", "Payloads", "Round"]
 
 Payloads: TypeAlias = Mapping[int, Callable[[], tuple[Bytes, int]]]
 """By number of a chunk that a device has encoded: gives its payload and how many elements were not finite."""

@@ -16,7 +16,7 @@ import torch
 from hpcps.errors import DataError
 from hpcps.policy.codec_limits import LARGE_GRADIENT
 from hpcps.torch.bridge import read_together
-from hpcps.torch.device_replies import choose_reply_encoder
+from hpcps.torch.device_replies import DeviceReplies, choose_reply_encoder
 from hpcps.torch.device_stage import DeviceStage
 from hpcps.torch.encoding import choose_encoder, is_encoded
 from hpcps.torch.flat import describe_tensor, shaped
@@ -78,6 +78,7 @@ class ChunkReducer(Reducer):
         device = params[0].device if params else torch.device("cpu")
         self._stage = DeviceStage(device, client.rank) if device.type != "cpu" else None
         self._near: NearSums | None = None
+        self._replies: DeviceReplies | None = None
         self._is_planned = False
         self._arrivals: Sequence[int] = ()
         self._present: Sequence[bool] = ()
@@ -141,6 +142,8 @@ class ChunkReducer(Reducer):
         super().wait([*tickets, own] if own is not None else tickets)
         if self._near is not None:
             self._near.wait()
+        if self._stage is not None and not self._stays_on_devices:
+            self._stage.show(range(self._num_planned), self._nccl)
         return True
 
     def note_present(self, present: Sequence[bool]) -> None:
@@ -150,8 +153,6 @@ class ChunkReducer(Reducer):
         wants_plan = self._exchange.end_round(summed.rows[:, -NUM_FACTS:])
         growths = summed.rows[:, -NUM_FACTS - 1]
         self._check_shared(growths, is_summed=False)
-        if self._stage is not None and not self._stays_on_devices:
-            self._stage.show(range(self._num_planned), self._nccl)
         present = [*summed.present, *self._sum_new()] if growths[0] else summed.present
         self._divide(summed)
         if wants_plan or growths[0]:
@@ -172,6 +173,11 @@ class ChunkReducer(Reducer):
             self._near.close()
 
     # --- residuals -------------------------------------------------------------------------------------
+
+    def residual_bytes(self, device: torch.device) -> int:
+        if self._stage is None or device != self._stage.device:
+            return 0
+        return self._stage.residual_bytes + (0 if self._replies is None else self._replies.residual_bytes)
 
     def residuals(self) -> Residuals:
         """Copies of this worker's; with those of all others they are all that the codecs have left out."""
@@ -229,7 +235,8 @@ class ChunkReducer(Reducer):
             if stage.encoder is None and is_encoded(rule.codec) and len(self._exchange.nodes) > 1:
                 where = self._client.config.compression.where
                 stage.encoder = choose_encoder(stage.device, where=where, numel=min(rule.numel, _TRIAL_ELEMS))
-                self._client.channel.exchange.use_device(choose_reply_encoder(stage.device, where=where))
+                self._replies = None if stage.encoder is None else choose_reply_encoder(stage.device, where=where)
+                self._client.channel.exchange.use_device(self._replies)
         self._segments.append(_Segment(rule=rule, indices=indices, bounds=bounds, flat=flat))
         for index, begin, end in zip(indices, bounds, bounds[1:], strict=False):
             self._views[index] = shaped(flat, begin, end, self.params[index])

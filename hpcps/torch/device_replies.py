@@ -23,6 +23,7 @@ from hpcps.device import DeviceCodecs
 from hpcps.errors import ConfigError
 from hpcps.exchange.devices import PendingReply, ReplyShape
 from hpcps.native import Bytes, RealArray
+from hpcps.plan import Codec, CodecSpec
 from hpcps.torch.arrays import AS_TORCH, DeviceArray
 from hpcps.torch.devices import accelerator, has_happened, spare_memory
 from hpcps.torch.encoding import DeviceEncoder, DeviceMemory, kernels_of
@@ -32,6 +33,7 @@ __all__ = ["DeviceDecoder", "DeviceReplies", "choose_reply_encoder"]
 logger = logging.getLogger(__name__)
 
 _TRIAL_ROUNDS = 3
+_FIRST_SHAPE = ReplyShape(256, [Codec.NONE], CodecSpec(codec=Codec.INT8))
 _MOST_SPARE_FRAC = 0.5
 """Of the memory that is free at the peak, what the residuals of replies may take."""
 
@@ -70,8 +72,11 @@ class DeviceReplies:
         device: which.
         is_forced: accept every plan, without a look at speed or memory.
 
+    Attributes:
+        residual_bytes: what the residuals of the plan that it last accepted take on the device.
+
     Raises:
-        NotBuiltError: there are no kernels.
+        NotBuiltError: there are no kernels. A driver or a compiler may raise anything.
     """
 
     def __init__(self, device: torch.device, *, is_forced: bool) -> None:
@@ -83,19 +88,15 @@ class DeviceReplies:
         self._encoder = DeviceEncoder(device, kernels_of(device))
         self._is_quicker: dict[tuple[int, int, str], bool] = {}
         """By size class, number of parts and codec."""
+        self.residual_bytes = 0
+        self.start(-1, _FIRST_SHAPE, [np.zeros(4 * _FIRST_SHAPE.numel, np.uint8)], None)  # CuPy compiles only now
+        self._stream.synchronize()
 
     def accepts(self, shapes: Sequence[ReplyShape]) -> bool:
-        if self._is_forced:
-            return True
-        with self._module.device(self._device):
-            spare_bytes = spare_memory(self._device, lambda: 0, at_peak=True)
-        if spare_bytes is not None and 4 * sum(shape.numel for shape in shapes) > _MOST_SPARE_FRAC * spare_bytes:
-            return False
-        largest = max(shapes, key=lambda shape: shape.numel)
-        kind = largest.numel.bit_length(), len(largest.codecs), str(largest.reply)
-        if kind not in self._is_quicker:
-            self._is_quicker[kind] = self._compare(largest)
-        return self._is_quicker[kind]
+        num_bytes = 4 * sum(shape.numel for shape in shapes)
+        accepts = self._is_forced or self._suits(shapes, num_bytes)
+        self.residual_bytes = num_bytes * accepts
+        return accepts
 
     def put(self, residual: RealArray) -> DeviceArray:
         with self._on_stream():
@@ -116,8 +117,25 @@ class DeviceReplies:
 
     @contextmanager
     def _on_stream(self) -> Iterator[None]:
-        with self._module.device(self._device), self._module.stream(self._stream):
-            yield
+        try:
+            with self._module.device(self._device), self._module.stream(self._stream):
+                yield
+        except torch.OutOfMemoryError as error:
+            raise MemoryError(str(error)) from error
+
+    def _suits(self, shapes: Sequence[ReplyShape], num_bytes: int) -> bool:
+        with self._module.device(self._device):
+            spare_bytes = spare_memory(self._device, lambda: 0, at_peak=True)
+        if spare_bytes is not None and num_bytes > _MOST_SPARE_FRAC * spare_bytes:
+            return False
+        largest = max(shapes, key=lambda shape: shape.numel)
+        kind = largest.numel.bit_length(), len(largest.codecs), str(largest.reply)
+        if kind not in self._is_quicker:
+            try:
+                self._is_quicker[kind] = self._compare(largest)
+            except Exception as error:  # whatever a driver or CuPy may raise
+                logger.info("the host encodes replies: %s", error)
+        return self._is_quicker.get(kind, False)
 
     def _compare(self, shape: ReplyShape) -> bool:
         """Whether the device makes the host's reply to such a chunk, and sooner."""

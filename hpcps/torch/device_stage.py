@@ -18,6 +18,7 @@ from typing import Any
 import torch
 
 from hpcps.codec.device import DEVICE_CODECS, Task
+from hpcps.exchange.member import Payloads
 from hpcps.exchange.payload import push_format, reply_format
 from hpcps.torch.arrays import DeviceArray
 from hpcps.torch.device_replies import DeviceDecoder
@@ -57,7 +58,7 @@ class DeviceStage:
         self._rank = rank
         self._module: Any = accelerator(device)
         self._stream = self._module.Stream(device=device)
-        self._reply_stream = self._module.Stream(device=device)
+        self._reply_stream = self._module.Stream(device=device, priority=-1)
         self._hosts: dict[int, torch.Tensor] = {}
         self._plan: ExchangePlan | None = None
         self._spans: list[range] = []
@@ -67,6 +68,11 @@ class DeviceStage:
         """By chunk that is encoded here."""
         self._decoded: dict[int, int] = {}
         """By chunk whose reply is decoded here: its codec."""
+
+    @property
+    def residual_bytes(self) -> int:
+        """Of the residuals of pushes on the device."""
+        return sum(task.residual.nbytes for task in self._tasks.values() if task.residual is not None)
 
     def add(self, segment: int, host: torch.Tensor) -> torch.Tensor:
         """A segment's gradient on the device, given that of the host."""
@@ -125,7 +131,7 @@ class DeviceStage:
 
     def leave(self, begin: int, stop: int, near: NearSums | None) -> Batch:
         """Some whole spans are complete: sum them over the node if NCCL does; let them cross unless that was all."""
-        plan, payloads = self._plan, {}
+        plan, payloads = self._plan, dict[int, Any]()
         assert plan is not None  # `adopt` came first
         stream = self._stream if near is None else near.stream
         for span in self._spans if near is not None else ():
@@ -139,8 +145,8 @@ class DeviceStage:
                 self._hosts[segment][part].copy_(self.mirrors[segment][part], non_blocking=True)
             for segment, part in _merged(plan, self._of_peers(plan, range(begin, stop))) if near is not None else ():
                 self.mirrors[segment][part].fill_(-0.0)  # adding it changes no bit, not even of a zero
-            if self.encoder is not None:
-                payloads = self.encoder.start({at: self._tasks[at] for at in range(begin, stop) if at in self._tasks})
+            for number in filter(self._tasks.__contains__, range(begin, stop)):
+                payloads |= self._encode(number)
             event = self._module.Event()
             event.record(stream)
         return Batch(stop=stop, is_there=partial(has_happened, event, self.device), payloads=payloads)
@@ -149,8 +155,11 @@ class DeviceStage:
         if self._decoder is None or number not in self._decoded:
             return False
         segment, part = self._range_of(number)
-        with self._module.device(self.device), self._module.stream(self._reply_stream):
-            self._decoder.assign_sum(DeviceArray(self.mirrors[segment][part]), [payload], [self._decoded[number]])
+        try:
+            with self._module.device(self.device), self._module.stream(self._reply_stream):
+                self._decoder.assign_sum(DeviceArray(self.mirrors[segment][part]), [payload], [self._decoded[number]])
+        except torch.OutOfMemoryError:  # a backward has filled the device; an upload needs no memory
+            return False
         return True
 
     def upload(self, number: int) -> None:
@@ -169,6 +178,16 @@ class DeviceStage:
                 self.mirrors[segment].copy_(self._hosts[segment], non_blocking=True)
         if near is not None:
             near.wait()
+
+    def _encode(self, number: int) -> Payloads:
+        """On a full device the chunk crosses as it is; what the host's codec leaves out waits for the next plan."""
+        assert self.encoder is not None  # there is a task
+        try:
+            return self.encoder.start({number: self._tasks[number]})
+        except torch.OutOfMemoryError:
+            segment, part = self._range_of(number)
+            self._hosts[segment][part].copy_(self.mirrors[segment][part], non_blocking=True)
+            return {}
 
     def _range_of(self, number: int) -> tuple[int, slice]:
         assert self._plan is not None  # `adopt` came first

@@ -5,24 +5,24 @@ Most optimizers make their state in the first step. It exists earlier with Adagr
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from typing import Any, TypeAlias
-from weakref import WeakValueDictionary
+import contextlib
+from collections.abc import Sequence
 
 import torch
 
+from hpcps.torch.devices import spare_memory
 from hpcps.torch.trained import TrainedModel
 
 __all__ = ["OffloadedState"]
 
-_Entry: TypeAlias = tuple[torch.Tensor, dict[str, Any], str]
-"""A parameter, its state, and the name of a tensor there."""
+_LEAST_DEVICE_FRAC = 0.05
+"""Of the device's free memory: smaller state hardly decides whether a batch fits, and is left alone."""
 _MOST_HOST_FRAC = 0.5
 """Of this worker's part of the host's free memory."""
 
 
 class OffloadedState:
-    """Of one worker's optimizers.
+    """Of one worker's optimizers. Their tensors stay the same objects.
 
     Args:
         models: all that it trains.
@@ -30,35 +30,45 @@ class OffloadedState:
 
     def __init__(self, models: Sequence[TrainedModel]) -> None:
         self._models = models
-        self._moved: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
-        """By id; a load or a move to the servers drops them."""
+        self._moved: dict[int, torch.Tensor] = {}
+        """By id. A load, or a move to the servers, may have taken them from the optimizer since."""
 
     def offload(self, free_bytes: int) -> None:
         """Move what has a parameter's shape to the host, if that has room; ``free_bytes`` 0: it is unknown."""
-        entries = [(state, name) for param, state, name in self._entries() if state[name].device == param.device]
-        if not free_bytes or sum(state[name].nbytes for state, name in entries) <= _MOST_HOST_FRAC * free_bytes:
-            for state, name in entries:
-                state[name] = moved = state[name].cpu()
-                self._moved[id(moved)] = moved
+        self._moved = {id(tensor): tensor for tensor, _ in self._away()}
+        there = [(tensor, home) for tensor, home in self._held() if tensor.device == home]
+        if free_bytes and sum(tensor.nbytes for tensor, _ in there) > _MOST_HOST_FRAC * free_bytes:
+            return
+        for device in {home for _, home in there}:
+            tensors = [tensor for tensor, home in there if home == device]
+            spare_bytes = spare_memory(device, lambda: 0, at_peak=False)
+            if spare_bytes is not None and sum(each.nbytes for each in tensors) >= _LEAST_DEVICE_FRAC * spare_bytes:
+                for tensor in tensors:
+                    with contextlib.suppress(RuntimeError):  # something else refers to it: it stays
+                        torch.utils.swap_tensors(tensor, tensor.cpu())  # type: ignore[no-untyped-call]
+                        self._moved[id(tensor)] = tensor
 
     def bytes_for(self, device: torch.device) -> int:
         """What `restore` will take of a device."""
-        return sum(state[name].nbytes for param, state, name in self._away() if param.device == device)
+        return sum(tensor.nbytes for tensor, home in self._away() if home == device)
 
     def restore(self) -> None:
         """Move it back."""
-        for param, state, name in self._away():
-            state[name] = state[name].to(param.device)
-        self._moved.clear()
+        for tensor, home in self._away():
+            if tensor.device != home:
+                torch.utils.swap_tensors(tensor, tensor.to(home))  # type: ignore[no-untyped-call]
+        self._moved = {}
 
-    def _entries(self) -> Iterator[_Entry]:
-        for model in self._models:
-            for param in model.params:
-                state = model.optimizer.state.get(param, {}) if param.device.type != "cpu" and param.dim() else {}
-                for name, each in state.items():
-                    if isinstance(each, torch.Tensor) and each.shape == param.shape:
-                        yield param, state, name
+    def _held(self) -> list[tuple[torch.Tensor, torch.device]]:
+        """State with the shape of a parameter that is on a device, and that device."""
+        return [
+            (each, param.device)
+            for model in self._models
+            for param in model.params
+            if param.device.type != "cpu" and param.dim()
+            for each in model.optimizer.state.get(param, {}).values()
+            if isinstance(each, torch.Tensor) and each.shape == param.shape
+        ]
 
-    def _away(self) -> list[_Entry]:
-        entries = self._entries() if self._moved else ()
-        return [(param, state, name) for param, state, name in entries if id(state[name]) in self._moved]
+    def _away(self) -> list[tuple[torch.Tensor, torch.device]]:
+        return [pair for pair in self._held() if id(pair[0]) in self._moved] if self._moved else []

@@ -114,9 +114,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
             for each in others.models if job.is_first and others.site.on_servers else ():
                 each.load_state(others.state_dict(each)["state"], exact=True)
             models = [*others.models, *models]
-        job.course.stepper = Steps(job.course, models)
+        job.course.stepper = steps = Steps(job.course, models)
         if others is not None:
             others.close()
+            steps.site.note_state()
 
     def __getattr__(self, name: str) -> Any:
         """All else is the wrapped optimizer's: its state, its groups, its hooks, and methods of its own."""

@@ -75,6 +75,10 @@ class Reducer(abc.ABC):
     def is_finite(self) -> bool:
         """Whether all of this worker's gradients are."""
 
+    def residual_bytes(self, device: torch.device) -> int:
+        """What residuals take of a device since the end of the first backward."""
+        return 0
+
     def facts(self) -> list[float]:
         """What the other members are to hear with the summary; they come back as the last columns of its rows."""
         return []

@@ -262,7 +262,7 @@ class Steps:
         self.find_parameters()
         self._tables.forget()
         self._update.resume(found)
-        self.site.note_state()
+        self.site.note_state(has_fitted=bool(found.get("on_workers")))
         with self._tables.left_out():
             self._num_steps = self._script.restore(found)
 

@@ -113,9 +113,11 @@ class UpdateSite:
             self.note_state()
         self._report(self._place.reason)
 
-    def note_state(self) -> None:
-        """The optimizers may have got state: before the first step, keep it out of the first batch's way."""
-        if not self.on_servers and self._num_unchecked == len(self._models) and self._may_lack_memory():
+    def note_state(self, *, has_fitted: bool = False) -> None:
+        """The optimizers may have got state: keep it out of the first batch's way, unless it has fitted beside one."""
+        if has_fitted:
+            self._offloaded.restore()
+        elif not self.on_servers and self._num_unchecked == len(self._models) and self._may_lack_memory():
             self._offloaded.offload(self._client.free_memory())
 
     def close(self) -> None:
@@ -233,7 +235,8 @@ class UpdateSite:
                     0 if beside_batch else _FIRST_COPIES
                 )
                 needs[param.device] = needs.get(param.device, 0) + copies * param.nbytes
-        needs = {device: need + self._offloaded.bytes_for(device) for device, need in needs.items()}
+        for device in needs if beside_batch else ():  # neither was there at the first batch's peak
+            needs[device] += self._offloaded.bytes_for(device) + self.update.reducer.residual_bytes(device)
         spares = {device: spare_memory(device, self._client.free_memory, at_peak=beside_batch) for device in needs}
         return all(spare is None or not needs[device] or spare >= needs[device] for device, spare in spares.items())
 

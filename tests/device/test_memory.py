@@ -11,7 +11,8 @@ from ranks import run_ranks
 from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
-from hpcps.config import EmulateConfig, RunConfig
+from hpcps.config import CompressionConfig, EmulateConfig, RunConfig
+from hpcps.torch import offloaded_state
 from hpcps.torch.devices import memory_failures, memory_meter
 from hpcps.units import MiB
 from hpcps.worker.job import Job
@@ -79,8 +80,11 @@ def adagrad_job(job: Job | None, *, device: str, beside_bytes: int, how: str) ->
 @pytest.mark.parametrize(
     ("how", "fits"), [("no step", True), ("made", True), ("made", False), ("loaded", True), ("loaded", False)]
 )
-def test_state_from_before_the_first_batch_goes_to_the_servers_if_both_do_not_fit(how: str, fits: bool) -> None:
+def test_state_from_before_the_first_batch_goes_to_the_servers_if_both_do_not_fit(
+    how: str, fits: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The device has 1024 MiB; parameters and the gradient's buffer take 32 of them."""
+    monkeypatch.setattr(offloaded_state, "_LEAST_DEVICE_FRAC", 0.01)
     gc.collect()
     for index in range(2):
         torch.accelerator.reset_peak_memory_stats(index)
@@ -91,3 +95,39 @@ def test_state_from_before_the_first_batch_goes_to_the_servers_if_both_do_not_fi
     for weights, place in outcome.results:
         torch.testing.assert_close(weights, expected)
         assert place == "standin" * fits
+
+
+@pytest.mark.usefixtures("made_up")
+@pytest.mark.parametrize(("least_frac", "before"), [(0.0, "cpu"), (0.05, "standin")])
+def test_state_tensors_stay_the_same_objects_and_small_ones_stay_in_place(
+    least_frac: float, before: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def worker(job: Job) -> None:
+        models = [torch.nn.ParameterList([torch.ones(9)]).to(f"standin:{job.worker_index}") for _ in range(2)]
+        wrapped = [torch.optim.Adagrad(model.parameters()) for model in models]
+        held = [each.state[model[0]]["sum"] for each, model in zip(wrapped, models, strict=True)]
+        optimizers = [ht.DistributedOptimizer(each, model, job) for each, model in zip(wrapped, models, strict=True)]
+        assert [each.device.type for each in held] == [before] * 2
+        (models[0][0].sum() + models[1][0].sum()).backward()
+        for optimizer in optimizers:
+            optimizer.step()
+        assert [(each.device.type, float(each.sum())) for each in held] == [("standin", 9.0)] * 2
+
+    monkeypatch.setattr(offloaded_state, "_LEAST_DEVICE_FRAC", least_frac)
+    run_ranks(worker, num_workers=2)
+
+
+@pytest.mark.usefixtures("made_up")
+@pytest.mark.parametrize(("codec", "place"), [("none", "workers"), ("int8", "servers")])
+def test_residuals_count_beside_the_state(codec: str, place: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """There is room for one and a half more copies of the model, and the momentum takes one."""
+
+    def worker(job: Job) -> None:
+        model = torch.nn.ParameterList([torch.ones(1024)]).to(f"standin:{job.worker_index}")
+        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9), model, job)
+        model[0].sum().backward()
+        optimizer.step()
+
+    monkeypatch.setattr("hpcps.torch.update_site.spare_memory", lambda *_, at_peak: 6 * 1024 if at_peak else None)
+    config = RunConfig(compression=CompressionConfig(rules=(f"*={codec}",), where="device"))
+    assert run_ranks(worker, num_workers=2, config=config).of_event("optimizer")[-1]["on"] == place

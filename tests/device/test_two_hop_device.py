@@ -6,6 +6,7 @@ import dataclasses
 import itertools
 import sys
 import threading
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -18,11 +19,14 @@ from test_training import CHANGES, KIND, SMALL, counts, crossed, train
 import hpcps.torch as ht
 from hpcps.config import CheckpointConfig, CompressionConfig, RunConfig
 from hpcps.errors import ConfigError, NotBuiltError
+from hpcps.exchange import aggregator
 from hpcps.exchange.devices import ReplyShape
 from hpcps.plan import Codec, CodecSpec
 from hpcps.policy.link_watch import WatchLinks
 from hpcps.torch import device_replies
 from hpcps.torch.device_replies import choose_reply_encoder
+from hpcps.torch.device_stage import DeviceStage
+from hpcps.torch.encoding import DeviceEncoder, DeviceMemory
 from hpcps.torch.server_device import replies_on
 
 pytestmark = pytest.mark.usefixtures("made_up")
@@ -166,11 +170,53 @@ def test_auto_refuses_a_device_with_other_payloads(
     assert "payloads of standin:0 differ" in caplog.text
 
 
-def test_a_device_without_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("codec", ["int8", "topk:0.1"])
+def test_the_host_takes_over_while_the_device_is_full(codec: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every seventh allocation for a reply fails, so each place is hit; no bit changes."""
+    numbers, empty, is_in_reply = itertools.count(1), DeviceMemory.empty, threading.local()
+
+    def sometimes(self: DeviceMemory, shape: int, dtype: Any) -> Any:
+        if getattr(is_in_reply, "now", False) and next(numbers) % 7 == 0:
+            raise torch.OutOfMemoryError("full")
+        return empty(self, shape, dtype)
+
+    def watched(method: Any, *arguments: Any) -> Any:
+        is_in_reply.now = True
+        try:
+            return method(*arguments)
+        finally:
+            is_in_reply.now = False
+
+    monkeypatch.setattr(DeviceMemory, "empty", sometimes)
+    monkeypatch.setattr(aggregator, "_start_on", partial(watched, aggregator._start_on))
+    decode = DeviceStage.decode
+    monkeypatch.setattr(DeviceStage, "decode", lambda *arguments: watched(decode, *arguments))
+    torch.testing.assert_close(run(KIND, config_of(codec)), run("cpu", config_of(codec)), rtol=0, atol=0)
+    assert next(numbers) > 70
+
+
+def test_a_push_that_the_full_device_cannot_encode_is_encoded_by_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    numbers, start = itertools.count(), DeviceEncoder.start
+
+    def sometimes(self: DeviceEncoder, tasks: Any) -> Any:
+        if min(tasks) >= 0 and next(numbers) % 3 == 0:
+            raise torch.OutOfMemoryError("full")
+        return start(self, tasks)
+
+    monkeypatch.setattr(DeviceEncoder, "start", sometimes)
+    compression = CompressionConfig(rules=("*=int8",), where="device", error_feedback=False)
+    config = config_of("int8", compression=compression)
+    torch.testing.assert_close(run(KIND, config), run("cpu", config), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    "place", ["hpcps.torch.encoding.find_module", "kernels.StandinModule.get_function"], ids=["load", "compile"]
+)
+def test_a_device_without_kernels(monkeypatch: pytest.MonkeyPatch, place: str) -> None:
     def refuse(*_: object) -> None:
         raise NotBuiltError("no kernels")
 
-    monkeypatch.setattr("hpcps.torch.encoding.find_module", refuse)
+    monkeypatch.setattr(place, refuse)
     assert choose_reply_encoder(torch.device(KIND, 0), where="auto") is None
     with pytest.raises(ConfigError, match="no kernels; or set compression.where auto"):
         choose_reply_encoder(torch.device(KIND, 0), where="device")
