@@ -335,7 +335,8 @@ class Evidence:
             brief, text = f"{brief} {cause.what}", f"{waits} {cause.what}{cause.evidence}"
             return Finding(kind=cause.kind, lost_frac=lost_frac, brief=brief, text=text, remedy=cause.remedy)
         took = f"a step computes {format_seconds(dearest.compute_s)} and exchanges {format_seconds(dearest.exchange_s)}"
-        kind, text, remedy = "exchange", f"{waits} the exchange", "raise the global batch, or try --overlap 1"
+        kind, text = "exchange", f"{waits} the exchange"
+        remedy = "raise the global batch" + ("" if self._config.overlap else ", or try --overlap 1")
         if dearest.exchange_s >= dearest.compute_s:
             if sum(len(group.workers) for group in groups) == 1:
                 kind, text, remedy = "model", "steps are too short", "use a larger global batch"

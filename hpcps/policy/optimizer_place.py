@@ -75,7 +75,7 @@ def place_optimizer(config: RunConfig, facts: OptimizerFacts) -> OptimizerPlace:
         return OptimizerPlace(on_servers=True, reason=reason)
     if may_split and config.sync_mode == "async":
         return OptimizerPlace(on_servers=True, reason="every worker is a group of its own", follows_groups=True)
-    reason = "they are one group" if facts.num_workers > 1 else "there is one"
+    reason = "they are one group" if facts.num_workers > 1 else "the job has only one"
     return OptimizerPlace(on_servers=False, reason=reason, follows_groups=may_split)
 
 

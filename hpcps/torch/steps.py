@@ -466,7 +466,10 @@ class Steps:
         """The script made no gradient of the batch at hand."""
         self._course.ledger.miss_batch()
         if not self._warned_unused:
-            logger.warning("the script made no gradient of a batch: this worker's part of that step has weight 0")
+            logger.warning(
+                "the script made no gradient of a batch: this worker's part of that step has weight 0. A script that"
+                " prefetches must fetch after optimizer.step(), or its gradients get the weight of the wrong batch"
+            )
             self._warned_unused = True
 
     def _refuse_lost(self) -> None:

@@ -71,8 +71,9 @@ class UpdateSite:
         for model in models:
             if model.refusal is not None and self._place.needs_servers:
                 why = self._place.reason if self._place.on_servers else "hybrid mode may form several groups"
+                remedy = "; try --sync-mode sync" if self._place.follows_groups else ""
                 raise ConfigError(
-                    f"{model.refusal}. Workers can run any optimizer, but this job needs the servers: {why}"
+                    f"{model.refusal}. Workers can run any optimizer, but this job needs the servers: {why}{remedy}"
                 )
         self._on_servers: ServerUpdate | None = None
         self._exchange: GroupExchange | None = None

@@ -161,7 +161,7 @@ INT8 = CompressionConfig(rules=("*=int8",))
         ({}, {}, False, "one group"),
         ({"sync_mode": "hybrid"}, {}, False, "one group"),
         ({"sync_mode": "async"}, {}, True, "a group of its own"),
-        ({"sync_mode": "async"}, {"num_workers": 1}, False, "there is one"),
+        ({"sync_mode": "async"}, {"num_workers": 1}, False, "the job has only one"),
         ({"optimizer_on": "servers"}, {}, True, "optimizer_on"),
         ({"overlap": 1}, {}, True, "overlap"),
         ({}, {"has_tables": True}, True, "tables"),
