@@ -394,7 +394,7 @@ class GroupGradients:
         summary = state.summary(row, place=ledger.place, member=place, num_members=len(members), num_shared=num_shared)
         has_left = reducer.wait([client.allreduce(summary), *self.rows.beside_sums()])
         own_s = ledger.catch_up() if has_left else 0.0
-        self.waited_s = time.monotonic() - began_s - own_s
+        self.waited_s = max(0.0, time.monotonic() - began_s - own_s)  # the device has a clock of its own
         summed = state.on_summary(summary, num_members=len(members), num_shared=num_shared)
         reducer.note_present(state.gradient.present)
         self.present = reducer.finish(summed, computed=state.gradient.computed)

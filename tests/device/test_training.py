@@ -23,6 +23,7 @@ from hpcps.config import CheckpointConfig, CommConfig, CompressionConfig, RunCon
 from hpcps.torch.bridge import Bridge
 from hpcps.torch.devices import accelerator
 from hpcps.worker.job import Job
+from hpcps.worker.ledger import Ledger
 
 KIND = "cuda" if torch.cuda.is_available() else "standin"
 ROUNDING = 1e-3 if KIND == "cuda" else 0.0
@@ -260,6 +261,14 @@ def test_the_time_of_the_device_is_the_workers(
         num_batches = 1 + (habit == "accumulates")
         assert seconds
         assert seconds == pytest.approx([rank * num_batches * BUSY_S] * len(seconds), rel=1e-3)
+
+
+@pytest.mark.usefixtures("both_places")
+def test_a_device_that_lags_more_than_the_host_waited_gives_no_negative_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    catch_up = Ledger.catch_up
+    monkeypatch.setattr(Ledger, "catch_up", lambda self: catch_up(self) + 1000.0)
+    outcome = run_ranks(lambda job: train(job, KIND, CHANGES["nothing"]), num_workers=2)
+    assert min(each["wait_s"] for each in outcome.of_event("step")) >= 0
 
 
 def counts() -> list[int]:
