@@ -29,7 +29,7 @@ from hpcps.transport.timeline import Timeline
 __all__ = ["Aggregator"]
 
 _READS_AHEAD = 10
-"""Reads that are posted for each sender: as many as it can have in flight."""
+"""Reads that are posted for each sender. It shares its bytes in flight among all aggregators, so more gain nothing."""
 
 
 @dataclass(slots=True, eq=False)

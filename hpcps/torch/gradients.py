@@ -332,12 +332,13 @@ class GroupGradients:
                     f"cannot sum gradients at rank {self._course.rank}: {self._trainer.name_of(param)} got one more"
                     " than in earlier steps; use torch.utils.checkpoint with use_reentrant=False"
                 )
-            gradient = self.state.gradient
+            gradient, given = self.state.gradient, param.grad
             self._take(index, param, gradient.scale)
             if self._syncs and not gradient.is_plain:
                 stop = self._readiness.note(index)
                 if not gradient.is_scaled and self.reducer.may_overlap:
                     self._start(stop)
+            del given  # only now: freeing a large tensor would delay its chunks
 
     @uncompiled
     def _on_unfrozen(self, _: torch.Tensor) -> None:
