@@ -52,7 +52,8 @@ def place_shards(
     return PlaceShards(
         len(roles.servers),
         shard_bytes=shard_bytes,
-        rates=[each.bytes_per_s for each in known],
+        # where links are the limit, a quicker processor is no reason to send more through one of them
+        rates=[min(each.bytes_per_s, link_bytes_per_s or each.bytes_per_s) for each in known],
         servers=() if roles.embedded else config.routing.servers,
         memory=[each.memory_bytes for each in known],
         # values and a gradient that comes; where a step waits for no answer, earlier values that are still read; where

@@ -119,3 +119,16 @@ def test_servers_that_hold_everything_already_are_fine_without_moves() -> None:
     check_servers([0, 1, 2], route=route, routing=routing)
     with pytest.raises(ConfigError, match="routing.move is off, so every shard stays where it is"):
         check_servers([0, 1], route=route, routing=routing)
+
+
+@pytest.mark.parametrize(("link_bytes_per_s", "is_even"), [(3e7, True), (1e10, False), (0.0, False)])
+def test_servers_that_are_quicker_than_the_links_get_equal_parts(link_bytes_per_s: float, is_even: bool) -> None:
+    def servers(*rates: float) -> list[int]:
+        config = RunConfig(comm=CommConfig(shard_bytes=1024))
+        known = {"facts": facts(*rates), "link_bytes_per_s": link_bytes_per_s}
+        return [
+            shard.server for shard in place_shards(TENSORS, config=config, roles=ROLES, num_moments=0, **known).shards
+        ]
+
+    others = [5e9] * (len(ROLES.servers) - 1)
+    assert (servers(2e8, *others) == servers(5e9, *others)) == is_even
