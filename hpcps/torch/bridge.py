@@ -11,11 +11,12 @@ script changed it: torch does not know of changes by way of ``.data``.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import torch
 
-from hpcps.torch.devices import accelerator, pin
+from hpcps.torch.devices import accelerator, has_happened, pin
 
 __all__ = ["Bridge", "read_together"]
 
@@ -59,12 +60,7 @@ class Bridge:
             event = self._module.Event()
             event.record(self._stream)
         self.is_told = True
-
-        def is_there() -> bool:
-            with self._module.device(self.device):  # whoever asks would start a device of its own
-                return bool(event.query())
-
-        return is_there
+        return partial(has_happened, event, self.device)
 
     def show(self) -> None:
         """The host's gradients are means now: let the script see them."""

@@ -131,7 +131,7 @@ class DeviceStage:
 
     def leave(self, begin: int, stop: int, near: NearSums | None) -> Batch:
         """Some whole spans are complete: sum them over the node if NCCL does; let them cross unless that was all."""
-        plan, payloads = self._plan, dict[int, Any]()
+        plan = self._plan
         assert plan is not None  # `adopt` came first
         stream = self._stream if near is None else near.stream
         for span in self._spans if near is not None else ():
@@ -145,6 +145,7 @@ class DeviceStage:
                 self._hosts[segment][part].copy_(self.mirrors[segment][part], non_blocking=True)
             for segment, part in _merged(plan, self._of_peers(plan, range(begin, stop))) if near is not None else ():
                 self.mirrors[segment][part].fill_(-0.0)  # adding it changes no bit, not even of a zero
+            payloads: dict[int, Any] = {}
             for number in filter(self._tasks.__contains__, range(begin, stop)):
                 payloads |= self._encode(number)
             event = self._module.Event()

@@ -14,11 +14,11 @@ from threadpoolctl import threadpool_limits  # type: ignore[import-untyped]
 from hpcps.worker.observe import released_memory
 
 __all__ = [
-    "has_happened",
     "DeviceClock",
     "accelerator",
     "device_name",
     "gpu_identities",
+    "has_happened",
     "memory_failures",
     "memory_meter",
     "on_host",

@@ -41,12 +41,10 @@ class Replicas:
     Args:
         client: this worker's end.
         models: all that is trained.
-        trained: gives the parameters that are.
+        trained: the parameters that are; the reducer's own list, which grows in place.
     """
 
-    def __init__(
-        self, client: WorkerClient, models: Sequence[TrainedModel], trained: Callable[[], Sequence[torch.Tensor]]
-    ) -> None:
+    def __init__(self, client: WorkerClient, models: Sequence[TrainedModel], trained: Sequence[torch.Tensor]) -> None:
         self._client = client
         self._models = models
         self._trained = trained
@@ -92,7 +90,7 @@ class Replicas:
 
     def differ(self) -> bool:
         """Whether any bit of the parameters differs between workers, as far as a checksum of each tells."""
-        words = [_real(param.detach()) for param in self._trained()]
+        words = [_real(param.detach()) for param in self._trained]
         sums = [each.view(kind := _AS_INTEGERS[each.itemsize]).sum(dtype=kind).long() for each in words]
         self._checksums = read_together(sums)
         checksum = hash(tuple(self._checksums)) % (1 << 52)
@@ -114,7 +112,7 @@ class Replicas:
     def copy_from(self, source: int = 0, *, params: bool = True, only: Sequence[torch.Tensor] | None = None) -> None:
         """Give all workers the optimizer state of one, by its index, and its parameters: all, or only some."""
         if params:
-            broadcast_tensors(self._client, self._trained() if only is None else only, source=source)
+            broadcast_tensors(self._client, self._trained if only is None else only, source=source)
         for model in self._models:
             self._copy_state(model, source, None if only is None else set(map(id, only)))
             if model.has_custom_optimizer:  # a class of another library may count in attributes
@@ -129,7 +127,7 @@ class Replicas:
         self._client.mail.wait(
             "the other workers to compare their parameters", tickets=(self._client.allreduce(differs),)
         )
-        return [param for param, each in zip(self._trained(), differs, strict=True) if each]
+        return [param for param, each in zip(self._trained, differs, strict=True) if each]
 
     def _copy_state(self, model: TrainedModel, source: int, only: set[int] | None) -> None:
         """In place where the states have the same form; else the optimizer loads it."""
@@ -155,7 +153,7 @@ class Replicas:
         model.load_state(kept | made.pop("state"), made)
 
     def _is_rounding(self) -> bool:
-        params = [_real(param.detach()).reshape(-1) for param in self._trained() if param.numel()]
+        params = [_real(param.detach()).reshape(-1) for param in self._trained if param.numel()]
         samples = [each[:: max(1, len(each) // _NUM_SAMPLED)].cpu().double() for each in params]
         own = torch.cat(samples).numpy()
         first = own.copy()
@@ -168,7 +166,7 @@ class Replicas:
         return not self._client.gather([bool(is_far)], "the other workers to compare their parameters").any()
 
     def _count_versions(self) -> int:
-        return sum(param._version for param in self._trained())
+        return sum(param._version for param in self._trained)
 
     def _warn(self, text: str) -> None:
         if not self._warned and self._client.rank == self._client.roles.workers[0]:

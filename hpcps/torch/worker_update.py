@@ -49,8 +49,7 @@ class WorkerUpdate:
             LocalReducer(params, client) if exchange is None else ChunkReducer(params, codecs, client, exchange)
         )
         self._is_alone = exchange is None
-        reducer = self.reducer  # no reference cycle: its buffers must be free as soon as the servers take over
-        self._replicas = Replicas(client, models, lambda: reducer.params)
+        self._replicas = Replicas(client, models, self.reducer.params)
         self._transfer = StateTransfer(course, models, self.reducer)
         self._source: int | None = None
         """Index of a worker whose script made the last step, if another one's did not."""
