@@ -203,6 +203,9 @@ class StalenessConfig:
     cap: int = _field(0, "largest staleness in versions that still counts; 0: no cap")
     over_cap: str = _field("drop", "drop: refuse a push over the cap; clamp: count it as the cap")
     patience: float = _field(0.5, "part of a step that a worker waits for the answer to it (async, hybrid), 0 or more")
+    patience_s: float = _field(
+        0.01, "that wait is also at most so many seconds or 5 % of a step, whichever is longer; 0: no such bound"
+    )
     bound: int = _field(2, "own steps that a worker may be ahead of the servers (async, hybrid), 0 or more")
     ssp: int = _field(0, "steps that a group may be ahead of the slowest one (async, hybrid); 0: no bound")
 
@@ -213,6 +216,7 @@ class StalenessConfig:
         _need(self.cap >= 0, "staleness.cap", self.cap, "0 or more", "raise it")
         _need(self.over_cap in ("drop", "clamp"), "staleness.over_cap", self.over_cap, "drop or clamp", "choose one")
         _need(self.patience >= 0, "staleness.patience", self.patience, "0 or more", "try 0.5")
+        _need(self.patience_s >= 0, "staleness.patience_s", self.patience_s, "0 or more", "try 0.01")
         _need(self.bound >= 0, "staleness.bound", self.bound, "0 or more", "raise it")
         _need(self.ssp >= 0, "staleness.ssp", self.ssp, "0 or more", "raise it")
 
@@ -221,7 +225,16 @@ class StalenessConfig:
 class CommConfig:
     """The data path."""
 
-    mode: str = _field("auto", "auto: ranks of one host read each other's memory, others get messages; messages: all")
+    mode: str = _field(
+        "auto",
+        "how pushes reach servers: rma: by MPI_Put into their windows; p2p: messages between hosts, shared memory"
+        " within one; messages: also within one; auto: rma between hosts unless p2p measures over 5 % faster",
+    )
+    reduce: str = _field(
+        "auto",
+        "how a group sums gradients: mpi: by MPI's collectives; servers: in two hops, or round a ring while servers"
+        " run the optimizer; auto: mpi between hosts unless the other measures over 5 % faster",
+    )
     sums: str = _field(
         "auto",
         "who sums the gradients of one host: its GPUs by NCCL where they can (auto), or always its CPUs (host)",
@@ -235,7 +248,8 @@ class CommConfig:
     gpu_aware: bool = _field(True, "an MPI that can sends payloads from a GPU's memory; off: by way of the host")
 
     def __post_init__(self) -> None:
-        _need(self.mode in ("auto", "messages"), "comm.mode", self.mode, "auto or messages", "choose one")
+        for name, known in (("mode", ("auto", "rma", "p2p", "messages")), ("reduce", ("auto", "mpi", "servers"))):
+            _need(getattr(self, name) in known, f"comm.{name}", getattr(self, name), " or ".join(known), "choose one")
         _need(self.sums in ("auto", "host"), "comm.sums", self.sums, "auto or host", "choose one")
         _need(self.pushes_at_once >= 2, "comm.pushes_at_once", self.pushes_at_once, "at least 2", "raise it")
         fits = self.shard_bytes == 0 or self.shard_bytes >= 1024
@@ -279,6 +293,11 @@ class CompressionConfig:
         "gradients on a GPU are encoded there (device), by the host, or by who was quicker at the start (auto); so are"
         " replies, and the sums and steps of a server that has a GPU for itself",
     )
+    replies: str = _field(
+        "auto",
+        "a server's optimizer replies to a compressed push with the compressed change of the parameters: on, off, or"
+        " auto: where the job has links between hosts",
+    )
     auto_codecs: tuple[str, ...] = _field(
         ("none", "fp16", "int8", "topk:0.01"), "codecs that auto chooses among, in order of preference; none is needed"
     )
@@ -295,6 +314,8 @@ class CompressionConfig:
         self.parsed_rules()
         places = ("auto", "device", "host")
         _need(self.where in places, "compression.where", self.where, " or ".join(places), "choose one")
+        ways = ("auto", "on", "off")
+        _need(self.replies in ways, "compression.replies", self.replies, " or ".join(ways), "choose one")
         setting = "compression.auto_codecs"
         codecs = [_codec_text(setting, text, auto=False) for text in self.auto_codecs]
         _need("none" in codecs, setting, self.auto_codecs, "none among them", "add none")
@@ -537,6 +558,9 @@ class RunConfig:
         _need(self.overlap in (0, 1), "overlap", self.overlap, "0 or 1", "choose one")
         places = ("auto", "workers", "servers")
         _need(self.optimizer_on in places, "optimizer_on", self.optimizer_on, " or ".join(places), "choose one")
+        remedy = "leave out --survive, or write --comm-mode auto"
+        need = "another one with --survive, as a flush towards a dead server never returns"
+        _need(not (self.survive and self.comm.mode == "rma"), "comm.mode", self.comm.mode, need, remedy)
         _need(self.seed >= 0, "seed", self.seed, "0 or more", "raise it")
         known = all(name in ("fp32", "bf16", "fp16") for name in self.precision)
         _need(

@@ -67,6 +67,7 @@ from hpcps.settings import COMMAND_LINE, SLURM
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.course import Course
 from hpcps.worker.job import Job
+from hpcps.worker.paths import choose_transport
 
 if TYPE_CHECKING:
     from hpcps.transport.world import RankFacts, World
@@ -288,6 +289,7 @@ def _work(member: _Member, config: RunConfig, *, device: str) -> Job:
     client = WorkerClient(channel, config, roles=member.roles, events=events, memory=member.memory)
     course = Course(client, config, roles=member.roles, events=events)
     _join_watch(member, config, waits_for=lambda: channel.waits_for, saves_to=lambda: course.checkpoints.dir)
+    choose_transport(client)
 
     def close() -> None:
         events.end()

@@ -32,6 +32,7 @@ __all__ = [
     "ExchangeEvent",
     "GroupingEvent",
     "GroupingFixedEvent",
+    "GroupingKeptEvent",
     "GuardEvent",
     "LinksEvent",
     "LoadEvent",
@@ -39,6 +40,7 @@ __all__ = [
     "NetworkEvent",
     "NotFiniteEvent",
     "OptimizerEvent",
+    "PathEvent",
     "ProgressEvent",
     "RouteEvent",
     "RowsEvent",
@@ -49,6 +51,7 @@ __all__ = [
     "StaleEvent",
     "StepEvent",
     "SummaryEvent",
+    "TopologyEvent",
     "TraceEvent",
 ]
 
@@ -293,8 +296,61 @@ class OptimizerEvent(Event, frozen=True, kw_only=True):
         return f"the optimizer runs on the {self.on}: {self.reason}"
 
 
+class PathEvent(Event, frozen=True, kw_only=True):
+    """The path that gradients take from now on.
+
+    Args:
+        what: ``transport`` of pushes, or ``reduction`` of a group.
+        chosen: a value of ``comm.mode`` or ``comm.reduce``, or ``shared memory``.
+        bytes_per_s: by such a value, as measured; empty: there was no trial.
+        reason: for the choice.
+        optimizer_on: where the optimizer runs while this reduction is used.
+    """
+
+    what: str
+    chosen: str
+    bytes_per_s: dict[str, float] = {}
+    reason: str
+    optimizer_on: str = ""
+
+    def __str__(self) -> str:
+        other = "a ring" if self.optimizer_on == "servers" else "two hops"
+        ways = {"rma": "one-sided pushes", "p2p": "messages between hosts", "mpi": "MPI collectives", "servers": other}
+        way = f" ({ways[self.chosen]})" if self.chosen in ways else ""
+        rates = ", ".join(f"{name} {format_bit_rate(rate)}" for name, rate in self.bytes_per_s.items())
+        return f"{self.what}: {self.chosen}{way}: {self.reason}{f'; measured {rates}' if rates else ''}"
+
+
+class TopologyEvent(Event, frozen=True, kw_only=True):
+    """The network as measured.
+
+    Args:
+        hosts: world ranks by host: first the nodes of workers, then the hosts of servers.
+        num_nodes: of workers.
+        link_bytes_per_s: by host.
+        racks: by host, a number from 0 that those behind one uplink have in common.
+        uplink_bytes_per_s: by that number; empty: no shared uplink was found.
+    """
+
+    hosts: tuple[tuple[int, ...], ...]
+    num_nodes: int
+    link_bytes_per_s: tuple[float, ...]
+    racks: tuple[int, ...]
+    uplink_bytes_per_s: tuple[float, ...]
+
+    def __str__(self) -> str:
+        if not self.uplink_bytes_per_s:
+            return f"no slow shared uplink was found among {len(self.hosts)} hosts"
+        parts = []
+        for number, rate in enumerate(self.uplink_bytes_per_s):
+            ranks = sorted(r for host, rack in zip(self.hosts, self.racks, strict=True) if rack == number for r in host)
+            named = f"ranks {', '.join(map(str, ranks))}" if len(ranks) <= _MOST_NAMED else f"{len(ranks)} ranks"
+            parts.append(f"{named} at {format_bit_rate(rate)}")
+        return f"hosts share uplinks: {'; '.join(parts)}"
+
+
 class ExchangeEvent(Event, frozen=True, kw_only=True):
-    """A plan of the two-hop gradient exchange.
+    """A plan of the gradient exchange of workers that run the optimizer.
 
     Args:
         hosts: world ranks that take part, by host: first the nodes of workers, then the hosts of servers.
@@ -307,6 +363,8 @@ class ExchangeEvent(Event, frozen=True, kw_only=True):
         reply_codec: likewise.
         predicted_s: for which the busiest link or processor is busy in a step.
         reason: for this plan.
+        is_collective: MPI sums the chunks, and no host is an aggregator.
+        num_racks: that each sum among themselves first; 0: none do.
     """
 
     hosts: tuple[tuple[int, ...], ...]
@@ -319,12 +377,19 @@ class ExchangeEvent(Event, frozen=True, kw_only=True):
     reply_codec: str
     predicted_s: float
     reason: str
+    is_collective: bool = False
+    num_racks: int = 0
 
     def __str__(self) -> str:
+        if self.is_collective:
+            return (
+                f"gradients are summed by MPI_Iallreduce: {self.num_chunks} buckets of {format_bytes(self.chunk_bytes)}"
+            )
         if self.num_nodes == 1:
             return "gradients are summed within one host, uncompressed"
         rates = [format_bit_rate(pick(self.link_bytes_per_s)) for pick in (min, max) if self.link_bytes_per_s]
         links = f"over links of {' to '.join(dict.fromkeys(rates))}" if rates else "as if each rank had a host"
+        links += f", within each of {self.num_racks} racks first" if self.num_racks else ""
         return (
             f"gradients are summed in two hops {links}, {sum(self.fractions[self.num_nodes :]):.0%} of"
             f" them on servers: {self.num_chunks} chunks of {format_bytes(self.chunk_bytes)}, codecs"
@@ -454,6 +519,16 @@ class GroupingFixedEvent(Event, frozen=True, kw_only=True):
 
     def __str__(self) -> str:
         return f"groups stay as they are: {self.reason}"
+
+
+class GroupingKeptEvent(Event, frozen=True, kw_only=True):
+    """Groups of like speed would be others than those in force, and are predicted not to pay."""
+
+    generation: int
+    reason: str
+
+    def __str__(self) -> str:
+        return f"groups stay as they are for now: {self.reason}"
 
 
 class RowsEvent(Event, frozen=True, kw_only=True):

@@ -12,7 +12,7 @@ import logging
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
@@ -108,10 +108,14 @@ class Channel(abc.ABC):
     Attributes:
         transport: moves this rank's bytes.
         exchange: this rank's part in the two-hop gradient exchange.
+        put_targets: servers (world ranks) to which this worker's pushes go one-sided.
+        why_no_windows: the reason why no push can; empty: the job has windows.
     """
 
     transport: Transport
     exchange: Endpoint
+    put_targets: frozenset[int] = frozenset()
+    why_no_windows = "all ranks are threads of one process"
 
     def __init__(self, rank: int, *, deadline_s: float) -> None:
         self.rank = rank
@@ -180,7 +184,15 @@ class Channel(abc.ABC):
         """Make the communicator of this worker's group. Collective over the workers. Blocks."""
 
     @abc.abstractmethod
-    def sum(self, buffer: Array, root: int, *, everybody: bool, is_there: Callable[[], bool] | None = None) -> Ticket:
+    def sum(
+        self,
+        buffer: Array,
+        root: int,
+        *,
+        everybody: bool,
+        is_there: Callable[[], bool] | None = None,
+        by_mpi: bool = False,
+    ) -> Ticket:
         """Sum a shard over the group, into the buffer of one member (a world rank) or of all.
 
         Where the sum does not go the buffer holds anything afterwards. Collective: the members start their sums in the
@@ -191,6 +203,7 @@ class Channel(abc.ABC):
             root: who gets the sum.
             everybody: so do all others.
             is_there: tells whether a device has filled the buffer, from any thread; None: it is filled.
+            by_mpi: by a collective on the group's sub-communicator, else round the ring.
         """
 
     @abc.abstractmethod
@@ -205,6 +218,19 @@ class Channel(abc.ABC):
         """Give all workers the buffer of one worker (a world rank). Collective over the workers."""
 
     # --- frames and answers -----------------------------------------------------------------------
+
+    def put_to(self, servers: Collection[int]) -> None:
+        """Push one-sided to these servers (world ranks) from now on; the job has windows."""
+        self.put_targets = frozenset(servers)
+
+    @property
+    def flush_s(self) -> float:
+        """Time for which ``MPI_Win_flush`` has blocked the progress thread so far."""
+        return 0.0
+
+    def reduces_on_device(self, enter: Callable[[Bytes], Any]) -> bool:
+        """True if the group's collectives take a device's memory; ``enter`` is that of `reach_from_device`."""
+        return False
 
     def reach_from_device(self, enter: Callable[[Bytes], Any]) -> frozenset[int]:
         """Servers (indices) to which payloads may go from a device's memory; it may take seconds to find out.

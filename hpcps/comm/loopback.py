@@ -55,7 +55,7 @@ class LoopbackChannel(Channel):
         self._lines: dict[int, _Line] = {}
         self._sequence: dict[object, itertools.count[int]] = {}
         self._generation = 0
-        self.transport = LoopbackTransport(hub.fabric, rank)
+        self.transport = LoopbackTransport(hub.fabric, rank, reduce=self._reduce)
         self.exchange = Endpoint(self.transport, timeline=self.timeline)
         self._sums = Sums(self.transport)
         self._ring_of: tuple[int, list[int]] = -1, []
@@ -100,7 +100,15 @@ class LoopbackChannel(Channel):
         self.wait(lambda: ticket.done, "the other workers to regroup")
         self._generation += 1
 
-    def sum(self, buffer: Array, root: int, *, everybody: bool, is_there: Callable[[], bool] | None = None) -> Ticket:
+    def sum(
+        self,
+        buffer: Array,
+        root: int,
+        *,
+        everybody: bool,
+        is_there: Callable[[], bool] | None = None,
+        by_mpi: bool = False,
+    ) -> Ticket:
         """Where the sum does not go, the buffer is spoilt: nobody may read it."""
         self.counters.reduced_bytes += buffer.nbytes
         ticket, members = Ticket(), self._group()
@@ -114,7 +122,7 @@ class LoopbackChannel(Channel):
             if self._ring_of != (self._generation, members):
                 self._ring_of = self._generation, members
                 self._sums.join(Ring(members, {rank: str(self._hub.fabric.hosts.get(rank)) for rank in members}))
-            self._sums.queue(buffer, root, everybody=everybody, is_there=is_there, finish=finish)
+            self._sums.queue(buffer, root, everybody=everybody, is_there=is_there, finish=finish, by_mpi=by_mpi)
 
         self.transport.call(begin)
         return ticket
@@ -208,6 +216,18 @@ class LoopbackChannel(Channel):
                 raise DeadlineError(f"cannot go on: waited for {what}; the only process has nothing to do", op=what)
 
     # --- inside ----------------------------------------------------------------------------------------
+
+    def _reduce(self, buffer: Array, root: int | None, done: Callable[[], None]) -> None:
+        members = self._group()
+        name = "buckets", *self._group_name(members)
+
+        def add(buffers: list[Array]) -> None:
+            total = _total([np.asarray(each) for each in buffers])
+            for member, each in zip(sorted(members), buffers, strict=True):
+                if root in (None, member):
+                    each[:] = total
+
+        self._hub.meet((*name, self._next(name)), members, rank=self.rank, share=Share(buffer, add, done))
 
     def _reach(self, rank: int, head: bytes, body: Bytes) -> None:
         end = self._hub.ends.get(("worker", rank))

@@ -7,7 +7,7 @@ import math
 import os
 import struct
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -30,6 +30,7 @@ from hpcps.transport.mpi import MpiTransport
 from hpcps.transport.pieces import pieces
 from hpcps.transport.shared_memory import SharedMemory
 from hpcps.transport.tags import Tag
+from hpcps.transport.windows import Slots
 from hpcps.transport.world import World
 
 __all__ = ["MpiChannel"]
@@ -66,7 +67,10 @@ class MpiChannel(Channel):
         link_bytes_per_s: rate of an emulated link between workers and servers, in each direction; 0: the real one.
         survives: the job goes on when a rank dies.
         memories: by rank, a number that those have in common which share memory; empty: none do.
+        slots: the windows for one-sided pushes; None: the job has none.
     """
+
+    transport: MpiTransport
 
     def __init__(
         self,
@@ -83,6 +87,7 @@ class MpiChannel(Channel):
         link_bytes_per_s: float = 0.0,
         survives: bool = False,
         memories: Sequence[int] = (),
+        slots: Slots | None = None,
     ) -> None:
         super().__init__(world.rank, deadline_s=deadline_s)
         self.world = world
@@ -94,6 +99,7 @@ class MpiChannel(Channel):
         self._workers = tuple(workers)
         self._servers = tuple(rank for rank in range(world.size) if rank not in self._workers)
         self._is_built_for_devices = is_built_for_devices()
+        self._is_device_read: bool | None = None
         self._is_closing = False
         self._survives = survives
         works = world.rank in self._workers
@@ -115,6 +121,8 @@ class MpiChannel(Channel):
             kinds={Tag.PUSH: Push, Tag.ANSWER: Answer, Tag.PARCEL: Parcel},
             link_bytes_per_s=link_bytes_per_s if works else 0.0,
             survives=survives,
+            slots=slots,
+            is_awaited=lambda: bool(self.waits_for),
             on_error=self._fail,
         )
         self._actor, self._requests = transport.actor, transport.requests
@@ -149,6 +157,7 @@ class MpiChannel(Channel):
             )
         self._bell.close()
         self._neighbours.close()
+        self.transport.collectives.leave()
         for comm in (self._group_comm, self._worker_comm, self.world.control, self.world.data):
             if comm != MPI.COMM_NULL:
                 comm.Free()
@@ -194,14 +203,23 @@ class MpiChannel(Channel):
 
         self._run(operation, "the other workers to regroup")
 
-    def sum(self, buffer: Array, root: int, *, everybody: bool, is_there: Callable[[], bool] | None = None) -> Ticket:
+    def sum(
+        self,
+        buffer: Array,
+        root: int,
+        *,
+        everybody: bool,
+        is_there: Callable[[], bool] | None = None,
+        by_mpi: bool = False,
+    ) -> Ticket:
         ticket = Ticket(self.timeline.begin("reduce", to=root, num_bytes=buffer.nbytes))
         self.counters.reduced_bytes += buffer.nbytes
         if buffer.size == 0 or (self._group_size == 1 and is_there is None):
             ticket.done = True
             return ticket
         finish = partial(self.finish, ticket)
-        self._actor.call(partial(self._sums.queue, buffer, root, everybody=everybody, is_there=is_there, finish=finish))
+        queue = partial(self._sums.queue, buffer, root, everybody=everybody, is_there=is_there, finish=finish)
+        self._actor.call(partial(queue, by_mpi=by_mpi and self._group_size > 1))
         return ticket
 
     def allreduce(self, buffer: Array, *, everyone: bool = False) -> Ticket:
@@ -224,28 +242,44 @@ class MpiChannel(Channel):
 
     # --- frames and answers ----------------------------------------------------------------------------
 
+    def put_to(self, servers: Collection[int]) -> None:
+        self.put_targets = self._letters.put_targets = frozenset(servers)
+
+    @property
+    def flush_s(self) -> float:
+        return 0.0 if self.transport.windows is None else self.transport.windows.flush_s
+
+    def reduces_on_device(self, enter: Callable[[Bytes], Any]) -> bool:
+        # Open MPI takes device memory in blocking reductions only
+        return not self.world.library.startswith("Open MPI") and self._reads_device(enter)
+
     def reach_from_device(self, enter: Callable[[Bytes], Any]) -> frozenset[int]:
         far = frozenset(index for index, rank in enumerate(self._servers) if rank not in self._near)
+        return far if far and self._reads_device(enter) else frozenset()
+
+    def _reads_device(self, enter: Callable[[Bytes], Any]) -> bool:
         # where the kernel carries messages, MPI would copy them to the host itself
         past_kernel = any(link.bytes_per_s and not link.interface for link in self.links)
-        if not (far and past_kernel and self._is_built_for_devices and reads_devices(enter)):
-            return frozenset()
-        self._actor.call(lambda: enter(np.zeros(1, np.uint8)))  # MPI needs the device on the thread that calls it
-        return far
+        if self._is_device_read is None:
+            self._is_device_read = past_kernel and self._is_built_for_devices and reads_devices(enter)
+        if self._is_device_read:
+            self._actor.call(lambda: enter(np.zeros(1, np.uint8)))  # MPI needs the device on the thread that calls it
+        return self._is_device_read
 
     def push(self, server: int, head: bytes, payload: Bytes) -> Ticket:
         meter, rank, num_bytes = self._pushes[server], self._servers[server], len(head) + payload.size
         ticket = Ticket(self.timeline.begin("push", to=rank, num_bytes=num_bytes))
+        is_lent = rank in self._near and rank not in self.put_targets
 
         def go(since_s: float) -> None:
             self.counters.pushes += 1
             self.counters.pushed_bytes += num_bytes
-            if rank in self._near:  # where nothing is sent, only an emulated link takes time
+            if is_lent:  # where nothing is sent, only an emulated link takes time
                 meter.add(num_bytes, began_s=since_s, now_s=time.monotonic())
             self._letters.send(rank, Tag.PUSH, head, payload, left)
 
         def left(began_s: float) -> None:
-            if rank not in self._near:
+            if not is_lent:
                 meter.add(num_bytes, began_s=began_s, now_s=time.monotonic())
             self.finish(ticket)
 
@@ -341,6 +375,7 @@ class MpiChannel(Channel):
         self._ring = Ring(sorted(group), hosts)
         self._group_size = len(group)
         self._sums.join(self._ring)
+        self.transport.collectives.join(self._group_comm, sorted(group))
 
     def _over(self, link: Throttle, num_bytes: int, go: Callable[[float], None]) -> None:
         """Go on when an emulated link has carried so many bytes; told since when."""
@@ -386,11 +421,18 @@ class MpiChannel(Channel):
         for event in self.take():
             if isinstance(event, Letter):
                 event.release()
-        while not self._letters.at_rest or self._streams.moving:
+        windows = self.transport.windows
+        if windows is not None:
+            windows.drain()
+        while not self._letters.at_rest or self._streams.moving or (windows is not None and windows.moving):
             yield False
+        if windows is not None:
+            windows.unlock()
         yield from _tested(self.world.control.Ibarrier())
         yield from self._drain(self._letters.sent, self._letters.received)
         self._requests.cancel()
+        if windows is not None:
+            windows.free()
         self.finish(ticket)
 
     def _drain(self, sent: Counts, received: Counts) -> Operation:

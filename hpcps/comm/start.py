@@ -1,4 +1,4 @@
-"""Open the MPI channel: find out which ranks of this host can read each other's memory."""
+"""Open the MPI channel: find out which ranks of this host can read each other's memory, and create the windows."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from hpcps.errors import ChannelError
 from hpcps.transport.bell import Bell, Neighbours
 from hpcps.transport.network import SURE_PIECES, measure_links
 from hpcps.transport.shared_memory import Place, SharedMemory
+from hpcps.transport.windows import open_windows
 from hpcps.transport.world import World
 
 __all__ = ["CommSettings", "find_near", "open_channel"]
@@ -25,7 +26,7 @@ class CommSettings(Protocol):
 
     @property
     def mode(self) -> str:
-        """Messages or auto."""
+        """auto, rma, p2p or messages."""
 
     @property
     def deadline_s(self) -> float:
@@ -58,14 +59,21 @@ def open_channel(
         link_bytes_per_s: rate of an emulated link; 0: the real one.
         survives: the job goes on when a rank dies.
         is_probe: links are measured for as long as it takes to know how well.
+
+    Raises:
+        ChannelError: one-sided pushes are asked for, and there can be no windows.
     """
     memory, bell = SharedMemory(), Bell()
-    near = find_near(world, memory, bell.rope) if settings.mode == "auto" else {}
+    near = find_near(world, memory, bell.rope) if settings.mode != "messages" else {}
     server = next(rank for rank in range(world.size) if rank not in workers)
     links = measure_links(world, server, shares_memory=bool(near), least_pieces=SURE_PIECES if is_probe else 1)
     is_rung = _all_ring(world, near, links)
     if is_rung:
         bell.add(world.event_loops)
+    memories = _memories(world, near)
+    slots = _why_no_windows(settings.mode, memories, survives=survives) or open_windows(world, workers)
+    if isinstance(slots, str) and settings.mode == "rma":
+        raise ChannelError(f"cannot accept comm.mode=rma: {slots}; write --comm-mode auto", rank=world.rank)
     channel = MpiChannel(
         world,
         workers,
@@ -78,10 +86,21 @@ def open_channel(
         pushes_at_once=settings.pushes_at_once,
         link_bytes_per_s=link_bytes_per_s,
         survives=survives,
-        memories=_memories(world, near),
+        memories=memories,
+        slots=None if isinstance(slots, str) else slots,
     )
-    channel.links = links
+    channel.links, channel.why_no_windows = links, slots if isinstance(slots, str) else ""
+    if settings.mode == "rma":
+        channel.put_to(channel.servers)
     return channel
+
+
+def _why_no_windows(mode: str, memories: Sequence[int], *, survives: bool) -> str:
+    if mode in ("p2p", "messages"):
+        return f"comm.mode={mode}"
+    if survives:
+        return "--survive rules out windows, as a flush towards a dead server never returns"
+    return "all ranks share one host" if mode == "auto" and len(set(memories)) == 1 else ""
 
 
 def _memories(world: World, near: Mapping[int, tuple[int, int]]) -> list[int]:

@@ -19,9 +19,10 @@ from hpcps.exchange.devices import ReplyEncoder
 from hpcps.exchange.member import Member
 from hpcps.exchange.plan import ExchangePlan
 from hpcps.exchange.probe import LinkProbe, flood, measure_summing
+from hpcps.exchange.relay import Relay
 from hpcps.exchange.traffic import Traffic
 from hpcps.transport.base import NO_BYTES, Bytes, Letter, Transport
-from hpcps.transport.tags import Tag
+from hpcps.transport.tags import Stream, Tag
 from hpcps.transport.timeline import Timeline
 
 __all__ = ["Endpoint", "GetResiduals", "Install", "Measure", "Request", "SetResiduals"]
@@ -39,23 +40,27 @@ class Measure(msgspec.Struct, frozen=True, tag=True):
     senders: tuple[int, ...]
     piece_bytes: int
     seconds: float
+    one_sided: bool = False
 
 
 class GetResiduals(msgspec.Struct, frozen=True, tag=True):
-    """Respond with the residuals of your replies for a segment."""
+    """Respond with the residuals of your replies for a segment, or of your rack's sums."""
 
     segment: int
+    of_relay: bool = False
 
 
 class SetResiduals(msgspec.Struct, frozen=True, tag=True):
     """The body holds them from now on; empty: there are none."""
 
     segment: int
+    of_relay: bool = False
 
 
 class _Flood(msgspec.Struct, frozen=True, tag=True):
     piece_bytes: int
     seconds: float
+    stream: Stream
 
 
 class _Response(msgspec.Struct, frozen=True, tag=True):
@@ -78,8 +83,11 @@ class Endpoint:
     def __init__(self, transport: Transport, *, timeline: Timeline) -> None:
         self._transport = transport
         self.traffic = Traffic()
-        self.member: Member = Member(transport, traffic=self.traffic, add_own=lambda *part: self._sums.add_own(*part))
-        self._sums = Aggregator(transport, traffic=self.traffic, timeline=timeline, on_reply=self.member.on_reply)
+        self.member: Member = Member(transport, traffic=self.traffic, add_own=self._add_own)
+        self._sums = Aggregator(transport, traffic=self.traffic, timeline=timeline, on_reply=self._on_reply)
+        self._relay = Relay(transport, traffic=self.traffic, timeline=timeline, on_reply=self.member.on_reply)
+        self._relay.add_above = self._sums.add_own
+        self._has_racks = False
         self._numbers = itertools.count()
         self._waiting: dict[int, _Respond] = {}
         self._summed = 0, 0.0
@@ -99,6 +107,12 @@ class Endpoint:
         self._waiting[number] = respond
         self._transport.call(partial(self._send, rank, number, request, body))
 
+    def _add_own(self, number: int, payload: Bytes) -> None:
+        (self._relay if self._has_racks else self._sums).add_own(number, payload)
+
+    def _on_reply(self, number: int, payload: Bytes) -> None:
+        (self._relay if self._has_racks else self.member).on_reply(number, payload)
+
     def _send(self, rank: int, number: int, message: Request | _Flood | _Response, body: Bytes = NO_BYTES) -> None:
         self._transport.send(rank, Tag.REQUEST, msgspec.msgpack.encode((number, message)), body)
 
@@ -116,21 +130,25 @@ class Endpoint:
         if isinstance(message, _Response):
             self._waiting.pop(number)(body)
         elif isinstance(message, _Flood):
-            flood(self._transport, letter.source, piece_bytes=message.piece_bytes, seconds=message.seconds)
+            flood(
+                self._transport, letter.source, message.stream, piece_bytes=message.piece_bytes, seconds=message.seconds
+            )
         else:
             self._serve(message, body, partial(self._send, letter.source, number, _Response()))
 
     def _serve(self, request: Request, body: Bytes, respond: _Respond) -> None:
         match request:
             case Install(plan):
+                self._has_racks = bool(plan.racks)
                 self._sums.configure(plan)
+                self._relay.configure(plan)
                 if self._transport.rank in plan.in_flight_bytes:
                     self._transport.limit_writes(plan.in_flight_bytes[self._transport.rank])
                 respond(NO_BYTES)
-            case GetResiduals(segment):
-                respond(self._sums.residuals(segment))
-            case SetResiduals(segment):
-                self._sums.set_residuals(segment, body)
+            case GetResiduals(segment, of_relay):
+                respond((self._relay if of_relay else self._sums).residuals(segment))
+            case SetResiduals(segment, of_relay):
+                (self._relay if of_relay else self._sums).set_residuals(segment, body)
                 respond(NO_BYTES)
             case Measure():
                 self._measure(request, respond)
@@ -139,12 +157,13 @@ class Endpoint:
         def done(link_bytes_per_s: float) -> None:
             respond(np.array([link_bytes_per_s, self._summing_rate()], np.float64).view(np.uint8))
 
-        if stated := self._transport.stated_bytes_per_s:
+        if stated := self._transport.stated_bytes_per_s(request.senders):
             respond(np.array([stated, np.inf], np.float64).view(np.uint8))
             return
-        LinkProbe(self._transport, request.senders, piece_bytes=request.piece_bytes, seconds=request.seconds, done=done)
+        stream, size = Stream.PROBE_PUT if request.one_sided else Stream.PROBE, request.piece_bytes
+        LinkProbe(self._transport, request.senders, stream, piece_bytes=size, seconds=request.seconds, done=done)
         for sender in request.senders:
-            self._send(sender, 0, _Flood(request.piece_bytes, request.seconds))
+            self._send(sender, 0, _Flood(size, request.seconds, stream))
 
     def _summing_rate(self) -> float:
         """By the real sums since the last call, which show what else this processor has to do; else by a trial."""

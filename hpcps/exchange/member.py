@@ -5,7 +5,8 @@
     reply       the delegate decodes it and copies it into the gradient of every worker of the node, or hands it
                 to its device
 
-With one node the first step is all there is. Progress thread only.
+With one node the first step is all there is; in a collective plan MPI sums each chunk in place.
+Progress thread only.
 """
 
 from __future__ import annotations
@@ -54,11 +55,13 @@ class Batch:
         stop: all chunks below this number are ready.
         is_there: tells whether a device has copied them to the host; None: they are there.
         payloads: of those that a device has encoded.
+        on_device: by number, those of a collective plan that MPI sums in a device's memory.
     """
 
     stop: int
     is_there: Callable[[], bool] | None = None
     payloads: Payloads = field(default_factory=dict)
+    on_device: Mapping[int, Array] = field(default_factory=dict)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -89,6 +92,9 @@ class _Task:
     number: int
     segment: int
     aggregator: int
+    """Or the relay of this worker's rack."""
+    push_stream: Stream
+    reply_stream: Stream
     gradients: list[Array]
     raw: list[Bytes]
     """The same memory as bytes."""
@@ -115,6 +121,9 @@ class Member:
         self._tasks: dict[int, _Task] = {}
         self._num_chunks = self._place = 0
         self._is_only_node = True
+        self._collective_size = 0
+        """Workers of a collective plan; 0: it is none."""
+        self._on_device: dict[int, Array] = {}
         self._peers: dict[int, tuple[int, int]] = {}
         """By other worker of the node: what it last said of its progress."""
         self._num_ready = self._num_finished = self._num_rounds = self._num_open = 0
@@ -129,7 +138,7 @@ class Member:
         rank = self._transport.rank
         node = plan.node_of(rank)
         self._place, self._is_only_node = plan.nodes[node].index(rank), len(plan.nodes) == 1
-        self._num_chunks = len(plan.chunks)
+        self._num_chunks, self._collective_size = len(plan.chunks), len(plan.nodes) * plan.is_collective
         self._peers = {peer: (0, 0) for peer in plan.nodes[node] if peer != rank}
         self._num_ready = self._num_finished = self._num_rounds = 0
         numbers = [number for number in range(self._num_chunks) if plan.delegate(node, number) == rank]
@@ -165,6 +174,7 @@ class Member:
     def _take_batch(self, batch: Batch) -> None:
         assert self._round is not None  # `begin` came first
         self._payloads.update(batch.payloads)
+        self._on_device.update(batch.on_device)
         self._round.ready.append((time.monotonic(), batch.stop))
         self._num_ready = self._num_rounds * self._num_chunks + batch.stop
         self._tell_peers()
@@ -191,6 +201,9 @@ class Member:
         self._end_if_complete()
 
     def _push(self, task: _Task, round_: Round) -> None:
+        if self._collective_size:
+            self._give_to_mpi(task)
+            return
         if self._peers and not round_.is_node_sum:
             others = task.raw[1:]
             native.decode_accumulate(task.gradients[0], others, [0] * len(others), [1.0] * len(others))
@@ -203,9 +216,19 @@ class Member:
             return
         # the reply cannot come before the aggregator has the whole push, so both may use the gradient's memory
         into = raw if task.reply.is_plain else task.incoming
-        self._transport.read(task.aggregator, Stream.REPLY, into, partial(self._came, task))
-        self._transport.write(task.aggregator, Stream.PUSH, payload)
+        self._transport.read(task.aggregator, task.reply_stream, into, partial(self._came, task))
+        self._transport.write(task.aggregator, task.push_stream, payload)
         self._traffic.note_sent(payload.size, raw_bytes=raw.size)
+
+    def _give_to_mpi(self, task: _Task) -> None:
+        there = self._on_device.pop(task.number, None)
+        if there is None:
+            self._transport.reduce(task.gradients[0], partial(self._hand_out, task))
+        else:
+            self._transport.reduce(there, self._close_task)
+        moved = 2 * task.raw[0].size * (self._collective_size - 1) // self._collective_size  # the least that MPI can
+        self._traffic.note_sent(moved, raw_bytes=moved)
+        self._traffic.received_bytes += moved
 
     def _encode(self, task: _Task, round_: Round) -> Bytes:
         if task.push.is_plain and task.residual is None:
@@ -264,10 +287,14 @@ def _make_task(plan: ExchangePlan, number: int, node: int, memory: Sequence[Node
     residual = None if shared.residual is None else shared.residual[chunk.begin : chunk.end]
     if residual is not None and not (push.is_lossy or residual.any()):
         residual = None
+    target = plan.first_hop(node, number)
+    streams = (Stream.RACK_PUSH, Stream.RACK_PUT) if plan.racks else (Stream.PUSH, Stream.PUT)
     return _Task(
         number=number,
         segment=chunk.segment,
-        aggregator=chunk.aggregator,
+        aggregator=target,
+        push_stream=streams[plan.is_put(plan.delegate(node, number), target)],
+        reply_stream=Stream.RACK_REPLY if plan.racks else Stream.REPLY,
         gradients=gradients,
         raw=[gradient.view(np.uint8) for gradient in gradients],
         residual=residual,

@@ -3,6 +3,9 @@
 A *node* is a set of workers that share memory. They add up their gradients first, and one of them, the chunk's
 *delegate*, speaks for the node. The chunk's *aggregator*, a server or a delegate, adds the nodes' parts in node order
 and replies with the sum. So the sum depends neither on where a chunk is placed nor on when its parts arrive.
+
+Where nodes share an uplink, a *relay* of each rack adds the rack's parts first, and the aggregator those of the relays.
+In a *collective* plan every worker is a node, and MPI sums each chunk.
 """
 
 from __future__ import annotations
@@ -34,12 +37,13 @@ class Segment(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True):
-    """Elements ``begin:end`` of a segment, and the world rank that sums them."""
+    """Elements ``begin:end`` of a segment, the world rank that sums them (-1: MPI), and the relay of each rack."""
 
     segment: int
     begin: int
     end: int
     aggregator: int
+    relays: tuple[int, ...] = ()
 
 
 class ExchangePlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,6 +56,9 @@ class ExchangePlan(msgspec.Struct, frozen=True, kw_only=True):
         in_flight_bytes: by world rank, how much of its writes may be in flight.
         error_feedback: each sender adds to a chunk what its codec left out of the last one.
         checksum: payloads carry a checksum.
+        racks: the nodes of each; empty: there are no relays.
+        one_sided: what workers push to servers goes through windows.
+        is_collective: MPI sums all chunks.
     """
 
     nodes: tuple[tuple[int, ...], ...]
@@ -60,6 +67,22 @@ class ExchangePlan(msgspec.Struct, frozen=True, kw_only=True):
     in_flight_bytes: dict[int, int]
     error_feedback: bool = True
     checksum: bool = False
+    racks: tuple[tuple[int, ...], ...] = ()
+    one_sided: bool = False
+    is_collective: bool = False
+
+    def is_put(self, source: int, target: int) -> bool:
+        """Whether a push from one rank to another is one-sided."""
+        return self.one_sided and self._works(source) and not self._works(target)
+
+    def _works(self, rank: int) -> bool:
+        return any(rank in node for node in self.nodes)
+
+    def first_hop(self, node: int, chunk: int) -> int:
+        """World rank that a node pushes a chunk to."""
+        if not self.racks:
+            return self.chunks[chunk].aggregator
+        return next(relay for relay, rack in zip(self.chunks[chunk].relays, self.racks, strict=True) if node in rack)
 
     def delegate(self, node: int, chunk: int) -> int:
         """World rank that speaks for a node about a chunk."""

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
+import msgspec
+import numpy as np
+
 from hpcps.exchange.plan import Chunk, ExchangePlan, Segment, cut_segment, deal
 from hpcps.plan import WIRE_DTYPES, CodecSpec
-from hpcps.policy.chunk_placement import HostRates, Placement, Volume, chunk_bytes, in_flight_bytes, place_chunks
+from hpcps.policy.chunk_placement import HostRates, Placement, Volume, chunk_bytes, in_flight_bytes
+from hpcps.policy.racks import RackPlacement, place_in_racks
 from hpcps.units import KiB, MiB
 
-__all__ = ["Topology", "find_topology", "make_plan", "payload_bytes", "volume_of"]
+__all__ = ["Topology", "find_topology", "make_collective_plan", "make_plan", "payload_bytes", "volume_of"]
 
 _LOCAL_BYTES = MiB
 """Of a chunk within one node: its parts stay in the cache between the sum and the copies."""
@@ -19,6 +24,8 @@ _CHUNKS_A_HOST = 6
 """A small gradient is cut finer than the link asks, down to the size above, so that every host gets its fraction."""
 _MOST_STRETCH = 4
 """A compressed chunk has at most so many times the elements of a plain one, or it would wait for too many layers."""
+_NUM_BUCKETS, _LEAST_BUCKET_BYTES, _MOST_BUCKET_BYTES = 16, 256 * KiB, 25 * MiB
+"""Of a collective plan. They depend on the model alone, as MPI's rounding depends on where a bucket begins."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,6 +80,7 @@ def make_plan(
     most_bytes: int = 0,
     error_feedback: bool = True,
     checksum: bool = False,
+    one_sided: bool = False,
 ) -> tuple[ExchangePlan, Placement]:
     """Cut the segments into chunks, order them, and give each an aggregator.
 
@@ -84,30 +92,32 @@ def make_plan(
         most_bytes: uncompressed size that no chunk exceeds; 0: no such bound.
         error_feedback: as in the plan.
         checksum: likewise.
+        one_sided: likewise.
     """
     hosts, volume = topology.hosts, volume_of(segments, len(topology.nodes))
     is_local = len(topology.nodes) == 1
     if is_local or not segments:
         placement, wire_bytes = Placement(fractions=(1.0, *[0.0] * (len(hosts) - 1)), seconds=0.0), _LOCAL_BYTES
     else:
-        placement = place_chunks(rates, volume)
-        wire_bytes = chunk_bytes(min(each.link_bytes_per_s for each in rates[: len(topology.nodes)]))
+        placement = place_in_racks(rates, volume)
+        wire_bytes = chunk_bytes(min(_pace(rates, host, placement) for host in range(len(topology.nodes))))
     spread = len(hosts[0]) if is_local else _CHUNKS_A_HOST * len(hosts)
     bound_bytes = min(most_bytes or volume.raw_bytes, max(_LEAST_RAW_BYTES, -(-volume.raw_bytes // spread)))
-    ranges = [
-        (number, begin, end)
-        for number, segment in enumerate(segments)
-        for begin, end in cut_segment(segment.numel, _chunk_elems(segment, wire_bytes, bound_bytes))
-    ]
-    ranges.sort(key=lambda each: (ready_at(*each), -each[0], -each[1]))
-    dealt = deal([end - begin for _, begin, end in ranges], placement.fractions)
-    chunks = [
-        Chunk(*each, hosts[host][number % len(hosts[host])])
-        for number, (each, host) in enumerate(zip(ranges, dealt, strict=True))
-    ]
+    ranges = _cut(segments, wire_bytes, bound_bytes, ready_at)
+    sizes = [end - begin for _, begin, end in ranges]
+    racks: tuple[tuple[int, ...], ...] = ()
+    if isinstance(placement, RackPlacement):
+        racks, weights = placement.racks, np.array(placement.fractions) * len(placement.racks)
+        by_rack = [_deal_ranks(sizes, [hosts[host] for host in rack], weights[list(rack)].tolist()) for rack in racks]
+        dealt = zip(ranges, zip(*by_rack, strict=True), deal(sizes, placement.rack_fractions), strict=True)
+        chunks = [Chunk(*each, relays[rack], relays) for each, relays, rack in dealt]
+    else:
+        takers = _deal_ranks(sizes, hosts, placement.fractions)
+        chunks = [Chunk(*each, rank) for each, rank in zip(ranges, takers, strict=True)]
+    sharing = {host: len(rack) for rack in racks for host in rack}
     limits = {
-        rank: in_flight_bytes(rate.link_bytes_per_s / len(ranks), wire_bytes)
-        for ranks, rate in (() if is_local else zip(hosts, rates, strict=True))
+        rank: in_flight_bytes(_pace(rates, host, placement) / len(ranks) / sharing.get(host, 1), wire_bytes)
+        for host, ranks in enumerate(() if is_local else hosts)
         for rank in ranks
     }
     plan = ExchangePlan(
@@ -117,8 +127,52 @@ def make_plan(
         in_flight_bytes=limits,
         error_feedback=error_feedback,
         checksum=checksum,
+        racks=tuple(tuple(host for host in rack if host < len(topology.nodes)) for rack in racks),
+        one_sided=one_sided,
     )
     return plan, placement
+
+
+def make_collective_plan(
+    workers: Sequence[int],
+    segments: Sequence[Segment],
+    *,
+    ready_at: Callable[[int, int, int], int],
+    most_bytes: int = 0,
+) -> ExchangePlan:
+    """Cut uncompressed segments into buckets for MPI, and order them; the arguments are those of `make_plan`."""
+    wanted = max(_LEAST_BUCKET_BYTES, -(-int(volume_of(segments, 0).raw_bytes) // _NUM_BUCKETS))
+    size = min(wanted, most_bytes or _MOST_BUCKET_BYTES)
+    return ExchangePlan(
+        nodes=tuple((rank,) for rank in workers),
+        segments=tuple(msgspec.structs.replace(each, push=("none",) * len(workers)) for each in segments),
+        chunks=tuple(Chunk(*each, -1) for each in _cut(segments, size, size, ready_at)),
+        in_flight_bytes={},
+        is_collective=True,
+    )
+
+
+def _cut(
+    segments: Sequence[Segment], wire_bytes: int, bound_bytes: float, ready_at: Callable[[int, int, int], int]
+) -> list[tuple[int, int, int]]:
+    """Segment, begin and end of each chunk, in the order in which they leave."""
+    ranges = [
+        (number, begin, end)
+        for number, segment in enumerate(segments)
+        for begin, end in cut_segment(segment.numel, _chunk_elems(segment, wire_bytes, bound_bytes))
+    ]
+    return sorted(ranges, key=lambda each: (ready_at(*each), -each[0], -each[1]))
+
+
+def _deal_ranks(sizes: Sequence[int], hosts: Sequence[tuple[int, ...]], fractions: Sequence[float]) -> list[int]:
+    """A rank for each chunk; on a node of workers it is the chunk's delegate."""
+    return [hosts[host][number % len(hosts[host])] for number, host in enumerate(deal(sizes, fractions))]
+
+
+def _pace(rates: Sequence[HostRates], host: int, placement: Placement) -> float:
+    """Bytes a second of the slowest link that a host's pushes cross."""
+    own = rates[host]
+    return min(own.link_bytes_per_s, own.uplink_bytes_per_s if isinstance(placement, RackPlacement) else math.inf)
 
 
 def _chunk_elems(segment: Segment, wire_bytes: int, bound_bytes: float) -> int:

@@ -25,21 +25,21 @@ _BURST_FRAC = 0.25
 """First part of the time, in which connections open and switches let a burst through."""
 
 
-def flood(transport: Transport, target: int, *, piece_bytes: int, seconds: float) -> None:
+def flood(transport: Transport, target: int, stream: Stream, *, piece_bytes: int, seconds: float) -> None:
     """Send pieces to a rank for some time, then an empty one."""
     piece, end_s, num_flying = np.zeros(piece_bytes, np.uint8), time.monotonic() + seconds, _IN_FLIGHT
 
     def taken() -> None:
         nonlocal num_flying
         if time.monotonic() < end_s:
-            transport.write(target, Stream.PROBE, piece, taken)
+            transport.write(target, stream, piece, taken)
             return
         num_flying -= 1
         if num_flying == 0:
-            transport.write(target, Stream.PROBE, NO_BYTES)
+            transport.write(target, stream, NO_BYTES)
 
     for _ in range(_IN_FLIGHT):
-        transport.write(target, Stream.PROBE, piece, taken)
+        transport.write(target, stream, piece, taken)
 
 
 class LinkProbe:
@@ -48,6 +48,7 @@ class LinkProbe:
     Args:
         transport: this rank's end.
         senders: ranks that are told to flood this one.
+        stream: on which they do.
         piece_bytes: of their pieces.
         seconds: for how long they do.
         done: told the bytes a second once all have ended.
@@ -57,12 +58,14 @@ class LinkProbe:
         self,
         transport: Transport,
         senders: Sequence[int],
+        stream: Stream,
         *,
         piece_bytes: int,
         seconds: float,
         done: Callable[[float], None],
     ) -> None:
         self._transport = transport
+        self._stream = stream
         self._piece_bytes = piece_bytes
         self._seconds = seconds
         self._done = done
@@ -74,7 +77,7 @@ class LinkProbe:
                 self._expect(sender, np.empty(piece_bytes, np.uint8))
 
     def _expect(self, sender: int, piece: Bytes) -> None:
-        self._transport.read(sender, Stream.PROBE, piece, partial(self._came, sender, piece))
+        self._transport.read(sender, self._stream, piece, partial(self._came, sender, piece))
 
     def _came(self, sender: int, piece: Bytes, size: int) -> None:
         if size:
@@ -84,7 +87,7 @@ class LinkProbe:
             return
         self._num_sending -= 1
         if self._num_sending == 0:
-            self._transport.cancel_reads(Stream.PROBE)
+            self._transport.cancel_reads(self._stream)
             self._done(self._rate())
 
     def _rate(self) -> float:

@@ -231,6 +231,7 @@ def mpi_defaults(environ: Mapping[str, str], *, has_infiniband: bool, ranks_exce
     if not has_infiniband:
         wanted["OMPI_MCA_pml"] = "ob1"
         wanted["OMPI_MCA_btl"] = "^ofi,uct,openib"
+        wanted["OMPI_MCA_osc"] = "^ucx"  # over TCP its windows hang at their end, and it prints errors when unused
     if ranks_exceed_cores:
         wanted["OMPI_MCA_mpi_yield_when_idle"] = "1"
     hint = launcher_hint(environ)

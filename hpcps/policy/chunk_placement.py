@@ -31,10 +31,15 @@ _HALVINGS = 40
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostRates:
-    """Bytes a second that a host's link carries each way, and bytes of uncompressed parts that it adds up."""
+    """Bytes a second that a host's link carries each way, and bytes of uncompressed parts that it adds up.
+
+    All hosts of a ``rack`` together reach the others at ``uplink_bytes_per_s``; `place_chunks` looks at neither.
+    """
 
     link_bytes_per_s: float
     sum_bytes_per_s: float = math.inf
+    rack: int = 0
+    uplink_bytes_per_s: float = math.inf
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

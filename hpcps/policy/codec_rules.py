@@ -10,7 +10,7 @@ from hpcps.config import CompressionConfig
 from hpcps.errors import ConfigError
 from hpcps.plan import Codec, CodecSpec, TensorSpec
 
-__all__ = ["AUTO", "CodecRules", "auto_candidates", "codec_of_rows"]
+__all__ = ["AUTO", "CodecRules", "auto_candidates", "codec_of_replies", "codec_of_rows"]
 
 AUTO = "auto"
 """The rule of a parameter whose codec is chosen while the job runs."""
@@ -80,6 +80,16 @@ def auto_candidates(config: CompressionConfig, dtype: str) -> tuple[CodecSpec, .
     if dtype == "float64":
         return tuple(spec for spec in specs if spec.codec in _FLOAT64_CODECS)
     return tuple(spec for spec in specs if spec.codec is not Codec.FP32)  # for float32 that is none once more
+
+
+def codec_of_replies(push: Codec) -> Codec:
+    """How a server's optimizer sends the change of a shard to a group that pushes with a codec.
+
+    Changes lie below the range of fp16. With top-k or one bit most parameters would lag many steps behind.
+    """
+    if push in (Codec.NONE, Codec.FP32):
+        return Codec.NONE
+    return Codec.BF16 if push in (Codec.FP16, Codec.BF16) else Codec.INT8
 
 
 def codec_of_rows(rule: str, config: CompressionConfig, *, link_bytes_per_s: float) -> Codec:

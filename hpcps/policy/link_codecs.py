@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from hpcps.config import CompressionConfig
-from hpcps.policy.chunk_placement import HostRates, Volume, place_chunks
+from hpcps.policy.chunk_placement import HostRates, Volume
+from hpcps.policy.racks import place_in_racks
 
 __all__ = ["Candidate", "LinkCodecChoice", "LinkCodecs", "LinkFacts"]
 
@@ -102,5 +103,5 @@ def _seconds(facts: LinkFacts, push: Sequence[Candidate], reply: Candidate) -> t
         push_bytes=tuple(fixed + each.num_bytes for fixed, each in zip(facts.others.push_bytes, push, strict=True)),
         reply_bytes=facts.others.reply_bytes + reply.num_bytes,
     )
-    transfer_s = place_chunks(facts.hosts, volume).seconds + max(each.seconds for each in (*push, reply))
+    transfer_s = place_in_racks(facts.hosts, volume).seconds + max(each.seconds for each in (*push, reply))
     return transfer_s, max(transfer_s * fraction - left_s for left_s, fraction in facts.backlog)

@@ -10,11 +10,18 @@ from __future__ import annotations
 import statistics
 from collections import deque
 
-__all__ = ["Patience"]
+__all__ = ["Patience", "wait_limit_s"]
 
 _STEPS = 9
 """Steps whose median says what one takes."""
 _MOST_SKIPPED = 64
+_CHEAP_FRAC = 0.05
+"""Of a step: a wait that is no longer costs little throughput."""
+
+
+def wait_limit_s(part: float, most_s: float, step_s: float) -> float:
+    """The longest wait after a step of some seconds; the other arguments are those of `Patience`."""
+    return min(part * step_s, max(most_s, _CHEAP_FRAC * step_s)) if most_s else part * step_s
 
 
 class Patience:
@@ -22,10 +29,11 @@ class Patience:
 
     Args:
         part: of a step, 0 or more.
+        most_s: bounds that wait too, unless it is cheap; 0: it does not.
     """
 
-    def __init__(self, part: float) -> None:
-        self._part = part
+    def __init__(self, part: float, most_s: float = 0.0) -> None:
+        self._part, self._most_s = part, most_s
         self._steps_s: deque[float] = deque(maxlen=_STEPS)
         self._before_s: float | None = None
         self._skip = self._left = 0
@@ -38,7 +46,7 @@ class Patience:
         if self._left:
             self._left -= 1
             return 0.0
-        return self._part * statistics.median(self._steps_s) if self._steps_s else 0.0
+        return wait_limit_s(self._part, self._most_s, statistics.median(self._steps_s)) if self._steps_s else 0.0
 
     def note(self, came: bool) -> None:
         """The answer came in that time, or did not."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from hpcps.config import RunConfig
 from hpcps.policy.capacity import FitCapacity
 from hpcps.policy.change_point import DetectChange
+from hpcps.policy.group_count import ChooseGroups
 from hpcps.policy.grouping import GroupWorkers
 from hpcps.policy.guard import GuardRail
 from hpcps.policy.learn_cost import LearnCost
@@ -30,6 +31,7 @@ class Policies:
         partition: each worker's samples.
         group: the first groups.
         regroup: later ones.
+        group_count: whether other groups than those of like speed pay.
         guard: how much asynchrony training bears.
         window: when a server updates.
         staleness: what a late push counts.
@@ -42,6 +44,7 @@ class Policies:
     partition: Partition
     group: GroupWorkers
     regroup: Regroup
+    group_count: ChooseGroups
     guard: GuardRail
     window: WindowPolicy
     staleness: StalenessPolicy
@@ -57,6 +60,7 @@ class Policies:
             partition=Partition(config.partition),
             group=GroupWorkers(config.sync_mode, config.sync_group_size),
             regroup=Regroup(config.grouping, config.sync_group_size),
+            group_count=ChooseGroups(config.staleness, config.sync_group_size),
             guard=GuardRail(config.guard),
             window=WindowPolicy(config.window),
             staleness=StalenessPolicy(config.staleness),

@@ -6,7 +6,7 @@ import dataclasses
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from hpcps.events import ExchangeEvent, OptimizerEvent
+from hpcps.events import ExchangeEvent, OptimizerEvent, PathEvent, TopologyEvent
 from hpcps.plan import TableSpec
 
 __all__ = [
@@ -433,7 +433,7 @@ class Decided:
     """First worker to coordinator: a decision for the log and the diagnosis."""
 
     rank: int
-    event: OptimizerEvent | ExchangeEvent
+    event: OptimizerEvent | ExchangeEvent | PathEvent | TopologyEvent
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -16,6 +16,7 @@ from typing import Any, TypeAlias
 from hpcps.config import RunConfig
 from hpcps.errors import DataError, ProtocolError
 from hpcps.plan import Grouping
+from hpcps.policy.cost_model import ClusterFacts
 from hpcps.policy.partition import least_cap
 from hpcps.policy.policies import Policies
 from hpcps.policy.speed_classes import WorkerFacts
@@ -68,7 +69,9 @@ class Coordinator:
         capacity = config.capacity if config.heterogeneous else dataclasses.replace(config.capacity, prior=())
         self._speeds = Speeds(capacity, workers, fit=policies.fit, detect=policies.detect, report=report)
         self._links = Links(report=report)
-        self._regrouping = Regrouping(config, workers, group=policies.group, regroup=policies.regroup, report=report)
+        self._regrouping = Regrouping(
+            config, workers, group=policies.group, regroup=policies.regroup, count=policies.group_count, report=report
+        )
         self._everyone = self._regrouping.grouping
         self._leads = Leads(workers)
         self._loaders: dict[int, Loader] = {}
@@ -112,6 +115,10 @@ class Coordinator:
     def grouping(self) -> Grouping:
         """The newest grouping; some workers may still have to finish batches of the one before."""
         return self._regrouping.grouping
+
+    def know(self, change: Callable[[ClusterFacts], ClusterFacts]) -> None:
+        """More is known of links, servers or the model, by which groups are chosen."""
+        self._regrouping.cluster = change(self._regrouping.cluster)
 
     def trains(self, loader: int) -> bool:
         """True for a loader whose batches are trained on."""
@@ -454,6 +461,8 @@ class Coordinator:
         progress.staleness = max(progress.staleness, request.staleness)
         self._links.take(request.rank, request.links)
         steps, renewed = self._costs.take(request)
+        if self._config.sync_mode == "hybrid":
+            self._regrouping.stalls.take(request.rank, (step.seconds for step in steps))
         if self._config.heterogeneous:
             moved = self._speeds.take(request.rank, steps, link_s=request.link_s, max_samples=request.max_samples)
             if renewed:

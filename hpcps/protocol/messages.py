@@ -7,7 +7,7 @@ A push is one frame:
 The payload is the group's mean gradient of one shard (or its first values), encoded as ``codec`` says;
 ``weight`` says how many samples it stands for. Every frame gets one answer:
 
-    | answer's head, 32 B | the shard's values |
+    | answer's head, 40 B | the shard's values, or their encoded difference from an earlier answer |
 
 Words are little-endian. Nothing is unpickled or evaluated.
 """
@@ -24,6 +24,7 @@ from hpcps.plan import Codec
 
 __all__ = [
     "AnswerHeader",
+    "FULL",
     "FrameShape",
     "HEADER_BYTES",
     "Kind",
@@ -37,6 +38,8 @@ MAGIC = 0x48505331
 """Reads "1SPH" in memory: first field of every frame."""
 PROTOCOL_VERSION = 3
 HEADER_BYTES = 128
+FULL = -1
+"""The ``base_version`` of an answer with full values."""
 
 _LAYOUT = struct.Struct("<IHBB iiiii i qqq ddd qqqq")
 
@@ -191,16 +194,22 @@ class AnswerHeader:
         key: the shard whose values follow; the answer to first values has none.
         clock: of the frame.
         version: of the values.
+        codec: of a difference. With full values, any but none says that differences from them may follow.
+        base_version: of the answer that the difference is to be added to; ``FULL``: it is none.
     """
 
     kind: Kind
     key: int
     clock: int
     version: int
+    codec: Codec = Codec.NONE
+    base_version: int = FULL
 
     def pack(self) -> bytes:
         """The head as bytes."""
-        return _ANSWER.pack(MAGIC, PROTOCOL_VERSION, self.kind, self.key, self.clock, self.version)
+        return _ANSWER.pack(
+            MAGIC, PROTOCOL_VERSION, self.kind, self.codec, self.key, self.clock, self.version, self.base_version
+        )
 
     @staticmethod
     def unpack(data: bytes) -> AnswerHeader:
@@ -210,9 +219,12 @@ class AnswerHeader:
             ProtocolError: of another length, magic or version, or a field out of its range.
         """
         try:
-            magic, protocol_version, kind, key, clock, version = _ANSWER.unpack(data)
-            if (magic, protocol_version) == (MAGIC, PROTOCOL_VERSION) and min(key, clock, version) >= 0:
-                return AnswerHeader(kind=Kind(kind), key=key, clock=clock, version=version)
+            magic, protocol_version, kind, codec, key, clock, version, base = _ANSWER.unpack(data)
+            fits = min(key, clock, version) >= 0 and (base == FULL or (0 <= base < version and codec != Codec.NONE))
+            if (magic, protocol_version) == (MAGIC, PROTOCOL_VERSION) and fits:
+                return AnswerHeader(
+                    kind=Kind(kind), key=key, clock=clock, version=version, codec=Codec(codec), base_version=base
+                )
         except (struct.error, ValueError):
             pass
         raise ProtocolError(
@@ -220,7 +232,7 @@ class AnswerHeader:
         )
 
 
-_ANSWER = struct.Struct("<IHH q qq")
+_ANSWER = struct.Struct("<IHBB q qqq")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -4,7 +4,7 @@ A new grouping begins with a batch that nobody has yet, for all workers together
 it, then waits for the others. All come to that batch, because all have a part in each. Only a script that leaves a pass
 early, or reads two loaders in turns, could pass it by: then the groups stay as they are.
 
-Keeps the decisions and their memory; how groups are chosen is ``policy.regroup``'s.
+Keeps the decisions and their memory; how groups are chosen is up to ``policy.regroup`` and ``policy.group_count``.
 """
 
 from __future__ import annotations
@@ -14,12 +14,15 @@ from collections.abc import Callable, Mapping, Sequence
 
 from hpcps.config import RunConfig
 from hpcps.errors import DataError
-from hpcps.events import GroupingEvent, GroupingFixedEvent, RowsEvent
+from hpcps.events import GroupingEvent, GroupingFixedEvent, GroupingKeptEvent, RowsEvent
 from hpcps.plan import Grouping
+from hpcps.policy.cost_model import ClusterFacts
+from hpcps.policy.group_count import ChooseGroups
 from hpcps.policy.grouping import GroupingDecision, GroupWorkers
-from hpcps.policy.regroup import Regroup, RegroupFacts
+from hpcps.policy.regroup import STAND_STEPS, Regroup, RegroupFacts
 from hpcps.policy.speed_classes import WorkerFacts
 from hpcps.protocol.speeds import Report
+from hpcps.protocol.stalls import Stalls
 
 __all__ = ["Regrouping"]
 
@@ -35,13 +38,33 @@ class Regrouping:
         workers: world ranks of the workers, ascending.
         group: chooses the first groups.
         regroup: chooses later ones.
+        count: decides whether other groups than those of like speed pay; None: they never do.
         report: told of every new grouping (``grouping``), when the same groups begin anew for rows of embedding tables
             (``rows``), and when there will be no other (``grouping_fixed``).
+
+    Attributes:
+        cluster: what is known of links, servers and the model.
+        stalls: of the workers.
     """
 
     def __init__(
-        self, config: RunConfig, workers: Sequence[int], *, group: GroupWorkers, regroup: Regroup, report: Report
+        self,
+        config: RunConfig,
+        workers: Sequence[int],
+        *,
+        group: GroupWorkers,
+        regroup: Regroup,
+        report: Report,
+        count: ChooseGroups | None = None,
     ) -> None:
+        self.cluster = ClusterFacts(is_on_workers=False)
+        self.stalls = Stalls(workers)
+        self._count = count
+        self._by_speed: GroupingDecision | None = None
+        """The groups of like speed, while others are in force."""
+        self._has_told = False
+        self._next_look = 0
+        """Steps of this grouping at which the cost model is asked again."""
         self._config = config
         self._report = report
         self._groups = group
@@ -158,7 +181,8 @@ class Regrouping:
         if self._fixed or num_steps == 0 or index % self._batches_per_step:
             return False
         if self._due(num_steps, measured):
-            self._take(self._decide(facts(), num_steps))
+            self._next_look = num_steps + STAND_STEPS
+            self._take(self._decide(facts(), num_steps, measured=measured))
         if self._why_anew and self.grouping is before:
             self._begin_anew()
         self._why_anew = ""
@@ -171,17 +195,34 @@ class Regrouping:
             return False
         ask_step = self._decision.ask_step
         again = self._speeds_changed or (ask_step is not None and num_steps >= ask_step)
+        if not again and num_steps >= self._next_look:
+            self._next_look = num_steps + STAND_STEPS
+            again = bool(self._by_speed or self.cluster.hosts or self.stalls.recent())
         return not self._found or (self._config.grouping.regroup and again)
 
-    def _decide(self, facts: Facts, num_steps: int) -> GroupingDecision:
+    def _decide(self, facts: Facts, num_steps: int, *, measured: bool) -> GroupingDecision:
         if self._want_together and not self._are_together:
+            self._by_speed = None
             speeds = {rank: worker.speed for rank, worker in facts.items()}
             decision = self._together.decide(speeds, generation=self.grouping.generation + 1, workers=facts)
             rate = self._decision.samples_per_s
             return dataclasses.replace(decision, reason="guard: one group of all workers", before_samples_per_s=rate)
-        if self._are_together or not self._found:
-            return self._first(facts)
-        return self._policy.decide(RegroupFacts(present=self._decision, workers=facts, num_steps=num_steps))
+        is_first = self._are_together or not self._found
+        if is_first:
+            by_speed = self._first(facts)
+        else:
+            present = self._by_speed or self._decision
+            by_speed = self._policy.decide(RegroupFacts(present=present, workers=facts, num_steps=num_steps))
+        if self._count is None or not measured or self._config.sync_mode != "hybrid":
+            return by_speed
+        if not is_first and self.grouping.generation and num_steps < self._config.grouping.hold_steps:
+            return self._decision if self._by_speed else by_speed
+        chosen = tuple(group.workers for group in self.grouping.groups) if self._by_speed else None
+        cluster = dataclasses.replace(self.cluster, stalls_s=self.stalls.recent())
+        decision = self._count.decide(by_speed, facts, cluster, present=chosen, is_first=is_first)
+        self._by_speed = None if decision is by_speed else by_speed
+        grouping = dataclasses.replace(decision.grouping, generation=self.grouping.generation + 1)
+        return dataclasses.replace(decision, grouping=grouping)
 
     def _first(self, facts: Facts) -> GroupingDecision:
         """Groups as if there had been none."""
@@ -200,9 +241,13 @@ class Regrouping:
         self._are_together = self._want_together
         self._speeds_changed = False
         if {group.workers for group in decision.grouping.groups} == {group.workers for group in self.grouping.groups}:
+            if self._by_speed is not None and not self._has_told:
+                self._report(GroupingKeptEvent(generation=self.grouping.generation, reason=decision.reason))
+            self._has_told = self._by_speed is not None
             self._decision = dataclasses.replace(decision, grouping=self.grouping)
             return
-        self._decision = decision
+        self._has_told = self._by_speed is not None
+        self._decision, self._next_look = decision, 0
         self._given = dict.fromkeys(self._given, 0)
         self._report(
             GroupingEvent(

@@ -28,6 +28,7 @@ from hpcps.events import (
     ExchangeEvent,
     GroupingEvent,
     GroupingFixedEvent,
+    GroupingKeptEvent,
     GuardEvent,
     LinksEvent,
     LoadEvent,
@@ -35,6 +36,7 @@ from hpcps.events import (
     NetworkEvent,
     NotFiniteEvent,
     OptimizerEvent,
+    PathEvent,
     ProgressEvent,
     RouteEvent,
     RowsEvent,
@@ -44,6 +46,7 @@ from hpcps.events import (
     StaleEvent,
     StepEvent,
     SummaryEvent,
+    TopologyEvent,
     TraceEvent,
 )
 from hpcps.storage.steps import Steps, as_steps, join_steps, read_steps
@@ -65,6 +68,7 @@ class RunEvents:
     shares: tuple[SharesEvent, ...] = ()
     groupings: tuple[GroupingEvent, ...] = ()
     groupings_fixed: tuple[GroupingFixedEvent, ...] = ()
+    groupings_kept: tuple[GroupingKeptEvent, ...] = ()
     capacities: tuple[CapacityEvent, ...] = ()
     links: tuple[LinksEvent, ...] = ()
     changes: tuple[ChangeEvent, ...] = ()
@@ -77,6 +81,8 @@ class RunEvents:
     codecs: tuple[CodecEvent, ...] = ()
     optimizers: tuple[OptimizerEvent, ...] = ()
     exchanges: tuple[ExchangeEvent, ...] = ()
+    paths: tuple[PathEvent, ...] = ()
+    topologies: tuple[TopologyEvent, ...] = ()
     not_finite: tuple[NotFiniteEvent, ...] = ()
     loads: tuple[LoadEvent, ...] = ()
     servers: tuple[ServerEvent, ...] = ()
@@ -112,7 +118,8 @@ class RunEvents:
         """What was found and decided, in order of time."""
         kinds = (
             self.shares, self.groupings, self.groupings_fixed, self.changes, self.costs, self.routes, self.row_moves,
-            self.guards, self.stale, self.codecs, self.optimizers, self.exchanges, self.not_finite,
+            self.guards, self.stale, self.codecs, self.optimizers, self.exchanges, self.not_finite, self.paths,
+            self.groupings_kept, [each for each in self.topologies if each.uplink_bytes_per_s],
         )  # fmt: skip
         return sorted((event for kind in kinds for event in kind), key=lambda event: event.t_s)
 

@@ -11,9 +11,10 @@ from collections.abc import Sequence
 from hpcps.comm.channel import Channel
 from hpcps.config import RunConfig
 from hpcps.errors import ProtocolError
-from hpcps.events import CapacityEvent, ChangeEvent, Event, LinksEvent, MovedEvent, SharesEvent
+from hpcps.events import CapacityEvent, ChangeEvent, Event, LinksEvent, MovedEvent, SharesEvent, TopologyEvent
 from hpcps.plan import Roles, Route, TableSpec, TensorSpec
 from hpcps.policy.policies import Policies
+from hpcps.protocol.cluster_facts import with_event, with_route
 from hpcps.protocol.control import (
     AskEnd,
     AskMove,
@@ -148,6 +149,10 @@ class Coordination:
         """The plan is known, and what the model needs of a batch: watch over the route from now on."""
         self._coordinator.need(min_share)
         self._route = route
+        rates = [self._facts[server].bytes_per_s for server in sorted(self._facts)]
+        self._coordinator.know(
+            lambda facts: with_route(facts, route, self._config, servers=self._roles.servers, rates=rates)
+        )
         sizes: list[list[str | int]] = [[table.name, table.num_rows, table.dim] for table in tables]
         self.checkpoints.open(tensors, rules, sizes)
         self.recovery.open(tensors, rules, sizes)
@@ -186,6 +191,7 @@ class Coordination:
             self._held_up.append(message)
         elif isinstance(message, Decided):
             self._report(message.event)
+            self._coordinator.know(lambda facts: with_event(facts, message.event))
         elif isinstance(message, Written):
             self.checkpoints.on_written(message)
         elif isinstance(message, AskEnd):
@@ -377,4 +383,5 @@ class Coordination:
         again = isinstance(event, SharesEvent) and self._told_shares
         self._told_shares |= isinstance(event, SharesEvent)
         quiet = again or isinstance(event, CapacityEvent | ChangeEvent | LinksEvent | MovedEvent)
+        quiet |= isinstance(event, TopologyEvent) and not event.uplink_bytes_per_s
         logger.log(logging.DEBUG if quiet else logging.INFO, "%s", event)

@@ -61,6 +61,7 @@ from hpcps.server.migration import Migration
 from hpcps.server.parcels import unpack_head
 from hpcps.server.progress import ProgressMeter
 from hpcps.server.recall import Recall
+from hpcps.server.replies import ReplyStreams
 from hpcps.server.rows import Rows
 from hpcps.server.saving import Saving
 from hpcps.server.shard_store import ShardStore
@@ -420,12 +421,15 @@ class ServerLoop:
             make = partial(self._make_rule, shard, specs[shard.part], tensors)
             return stored_unless(make, shard, specs[shard.part]) if on_workers else make()
 
+        has_links = self._channel.slowest_link_bytes_per_s > 0 or self._config.emulate.link_bytes_per_s > 0
+        compresses = {"auto": has_links, "on": True, "off": False}[self._config.compression.replies]
         store = ShardStore(
             self._channel,
             num_options=[len(spec.option_names) for spec in specs],
             stats=self.stats,
             meter=self._meter,
             device=server_device(self._config.emulate, self._index),
+            replies=ReplyStreams(self._memory) if compresses else None,
         )
         own = route.of_server(self._index)
         for shard in own:

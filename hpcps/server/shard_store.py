@@ -24,6 +24,7 @@ from hpcps.protocol.messages import HEADER_BYTES, AnswerHeader, FrameShape, Kind
 from hpcps.runtime.emulation import EmulatedDevice, Pace
 from hpcps.server.agreement import AgreementMeter
 from hpcps.server.load import LoadMeter
+from hpcps.server.replies import Body, ReplyStreams
 from hpcps.server.stats import ServerStats
 from hpcps.update.accumulator import Accumulator
 from hpcps.update.rule import Rule
@@ -115,6 +116,7 @@ class ShardStore:
         stats: where counts go.
         meter: told what came and what was let in.
         device: the emulated device, None: the real one.
+        replies: compresses them; None: all have full values.
     """
 
     def __init__(
@@ -125,7 +127,9 @@ class ShardStore:
         stats: ServerStats,
         meter: LoadMeter,
         device: EmulatedDevice | None = None,
+        replies: ReplyStreams | None = None,
     ) -> None:
+        self._replies = replies
         self._channel = channel
         self._num_options = num_options
         self._stats = stats
@@ -173,6 +177,8 @@ class ShardStore:
             ProtocolError: its sizes do not fit the shard, or its checksum does not fit its payload.
         """
         payload = letter.body
+        if self._replies is not None:
+            self._replies.note_push(header)
         if header.kind is Kind.ASK:
             letter.release()
             return Frame(header=header, head=head, options=(), presence=b"", letter=letter)
@@ -275,8 +281,20 @@ class ShardStore:
         values = state.rule.values[:0] if action.kind is Kind.INIT else state.rule.values
         state.readers = [ticket for ticket in state.readers if not ticket.done]
         for rank, clock in action.to:
-            header = AnswerHeader(kind=action.kind, key=action.key, clock=clock, version=action.version)
-            state.readers.append(self._channel.answer(rank, header.pack(), values))
+            body = Body(values)
+            if self._replies is not None and action.kind is Kind.GRADIENT:
+                body = self._replies.encode(action.key, rank, values, version=action.version)
+            header = AnswerHeader(
+                kind=action.kind,
+                key=action.key,
+                clock=clock,
+                version=action.version,
+                codec=body.codec,
+                base_version=body.base_version,
+            )
+            ticket = self._channel.answer(rank, header.pack(), body.data)
+            if body.data is values:
+                state.readers.append(ticket)
 
     def refuse(self, action: Refuse) -> None:
         """Free a frame without use."""
@@ -344,6 +362,7 @@ class ShardStore:
         self._leave_to_readers(state)
         state.rule.load(values)
         state.rule.restore(memory)
+        self._reset_replies(key)
         self._owed[key] = {name: residual for name, residual in owed.items() if residual.any()}
         self._note(state, version)
 
@@ -365,6 +384,7 @@ class ShardStore:
     def take_out(self, key: int) -> ShardArrays:
         """Give up a shard, and all frames of it; its arrays stay as they are until the store is used again."""
         state = self._states.pop(key)
+        self._reset_replies(key)
         self._left.append((state.memory, state.readers))
         self._newest = max((each.version for each in self._states.values()), default=-1)
         self._watch()
@@ -422,6 +442,10 @@ class ShardStore:
         self._note(state, version)
 
     # --- inside ------------------------------------------------------------------------------------
+
+    def _reset_replies(self, key: int) -> None:
+        if self._replies is not None:
+            self._replies.reset(key)
 
     def _watch(self) -> None:
         self._agreement.watch(state.shard for state in self._states.values())

@@ -1,4 +1,4 @@
-"""Sums for an optimizer on the workers, by the two-hop exchange: buckets are its chunks, and all members get the sum.
+"""Sums for an optimizer on the workers, in two hops or by MPI: buckets are the plan's chunks, and all get the sum.
 
 Gradients lie end to end in *segments*, one for each dtype and compression rule. Parameters that the script begins to
 train later get segments of their own, so nothing ever moves. The parameters themselves are not touched.
@@ -16,6 +16,7 @@ import torch
 from hpcps.errors import DataError
 from hpcps.policy.codec_limits import LARGE_GRADIENT
 from hpcps.torch.bridge import read_together
+from hpcps.torch.device_collectives import mpi_sums_on
 from hpcps.torch.device_replies import DeviceReplies, choose_reply_encoder
 from hpcps.torch.device_stage import DeviceStage
 from hpcps.torch.encoding import choose_encoder, is_encoded
@@ -97,6 +98,7 @@ class ChunkReducer(Reducer):
 
     def add(self, params: Sequence[torch.nn.Parameter], codecs: Sequence[str]) -> None:
         first, specs = len(self.params), [describe_tensor(param, "") for param in params]
+        codecs = ["none"] * len(codecs) if self._exchange.is_collective else codecs
         self.params += params
         self._views += [shaped(None, 0, 0, param) if not param.numel() else param for param in params]
         for dtype, codec in sorted({(spec.dtype, codec) for spec, codec in zip(specs, codecs, strict=True)}):
@@ -299,6 +301,7 @@ class ChunkReducer(Reducer):
         plan = exchange.replan(ready_at, as_one_node=self._stays_on_devices)
         starts: Sequence[int] = range(len(plan.chunks))
         if stage is not None:
+            stage.is_read_by_mpi = plan.is_collective and mpi_sums_on(self._client, stage.device)
             starts = stage.adopt(plan, exchange.residual, is_node_sum=self._nccl is not None)
         firsts = [len(plan.chunks)] * len(self.params)
         for start, chunk in zip(starts, plan.chunks, strict=True):
@@ -310,6 +313,6 @@ class ChunkReducer(Reducer):
         config, mirrors = self._client.config, self._stage.mirrors if self._stage is not None else {}
         self.close()
         are_apart = self._exchange.wants_links and len(self._exchange.nodes) == len(self._client.roles.workers)
-        if not (config.survive or config.comm.sums == "host" or are_apart):
+        if not (config.survive or config.comm.sums == "host" or are_apart or self._exchange.is_collective):
             self._near = NearSums(self._client, [mirrors.get(number) for number in range(len(self._segments))])
             self._near.choose(self._exchange.nodes)

@@ -20,7 +20,7 @@ import torch
 from hpcps.codec.device import DEVICE_CODECS, Task
 from hpcps.exchange.member import Payloads
 from hpcps.exchange.payload import push_format, reply_format
-from hpcps.torch.arrays import DeviceArray
+from hpcps.torch.arrays import DeviceArray, as_array
 from hpcps.torch.device_replies import DeviceDecoder
 from hpcps.torch.devices import accelerator, has_happened, pin
 from hpcps.torch.encoding import DeviceEncoder
@@ -47,13 +47,14 @@ class DeviceStage:
         mirrors: by segment, its gradient on the device.
         encoder: encodes there; None: the host encodes and decodes.
         has_node_sum: the node's sum is on the device, so replies go there.
+        is_read_by_mpi: MPI sums the chunks of the next plans in the device's memory, and none crosses.
     """
 
     def __init__(self, device: torch.device, rank: int) -> None:
         self.device = device
         self.mirrors: dict[int, torch.Tensor] = {}
         self.encoder: DeviceEncoder | None = None
-        self.has_node_sum = False
+        self.has_node_sum = self.is_read_by_mpi = False
         self._decoder: DeviceDecoder | None = None
         self._rank = rank
         self._module: Any = accelerator(device)
@@ -91,6 +92,8 @@ class DeviceStage:
         self.has_node_sum = has_sum = is_node_sum or len(plan.nodes[node]) == 1
         for number, chunk in enumerate(plan.chunks):
             if chunk.segment not in self.mirrors or (has_sum and plan.delegate(node, number) != self._rank):
+                continue
+            if self.is_read_by_mpi:
                 continue
             reply = reply_format(plan, chunk)
             is_narrow = self.mirrors[chunk.segment].dtype == torch.float32 and reply.spec.codec in DEVICE_CODECS
@@ -150,7 +153,11 @@ class DeviceStage:
                 payloads |= self._encode(number)
             event = self._module.Event()
             event.record(stream)
-        return Batch(stop=stop, is_there=partial(has_happened, event, self.device), payloads=payloads)
+        ranges = {number: self._range_of(number) for number in range(begin, stop) if self.is_read_by_mpi}
+        there = {
+            n: as_array(self.mirrors[segment][part]) for n, (segment, part) in ranges.items() if segment in self.mirrors
+        }
+        return Batch(stop=stop, is_there=partial(has_happened, event, self.device), payloads=payloads, on_device=there)
 
     def decode(self, number: int, payload: Bytes) -> bool:
         if self._decoder is None or number not in self._decoded:

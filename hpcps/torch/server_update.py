@@ -109,6 +109,7 @@ class ServerUpdate:
         edits = self._client.overwrite(changed, self._values, self._options())
         computed = gradients.state.gradient.computed
         present = self._gather(summed.present, computed=computed)
+        self._client.mail.wait("the last payloads to leave", tickets=self._client.encoded_pushes)
         encoded = self._encode(part)
         contribution = Contribution(
             weight=summed.total_weight,
@@ -121,7 +122,8 @@ class ServerUpdate:
         self._lend(computed=computed)
         number, wait = gradients.state.num_summed, reducer.decisions.wait
         pushes = self._client.push(reducer.shards, contribution, part=part, number=number, encoded=encoded, wait=wait)
-        reducer.pushes = [each for each in reducer.pushes if not each.done] + edits + pushes
+        plain = [each for each in pushes if each not in self._client.encoded_pushes]
+        reducer.pushes = [each for each in reducer.pushes if not each.done] + edits + plain
         self._push_rows(part, contribution.share_frac)
         self._take_answers(part)
         if reducer.is_leaving:

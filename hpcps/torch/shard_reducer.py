@@ -1,4 +1,4 @@
-"""Sums for an optimizer on the servers: each shard goes round the group to the member that will push it.
+"""Sums for an optimizer on the servers: MPI or a ring sums each shard over the group, for one member to push.
 
 Buckets are the shards from the last to the first. All members get the sums, or with owned gradients only the owners.
 """
@@ -11,7 +11,9 @@ from typing import Any
 
 import torch
 
+from hpcps.torch.arrays import as_array
 from hpcps.torch.decisions import OwnedDecisions
+from hpcps.torch.device_collectives import mpi_sums_on, when_computed
 from hpcps.torch.flat import FlatTensors
 from hpcps.torch.near_sums import NearSums
 from hpcps.torch.reducer import Reducer
@@ -46,12 +48,15 @@ class ShardReducer(Reducer):
         self._ledger = course.ledger
         self._owned = owned
         self._leaving_s = 0.0
+        self._is_read_by_mpi = False
+        """MPI sums in the device's memory."""
         self._last = len(self.shards) - 1
         self.buckets = Buckets(len(self.shards), [self._last - max(keys, default=-1) for keys in flat.keys_of])
         self.decisions: OwnedDecisions = OwnedDecisions(course.client, flat, self.shards)
         config, keys = course.config, range(len(self.shards))
         on_hosts = owned or config.survive or config.comm.sums == "host" or course.num_workers == 1
-        self._near = NearSums(course.client, [] if on_hosts else [flat.near_gradient(key) for key in keys])
+        self._on_device = [] if on_hosts else [flat.near_gradient(key) for key in keys]
+        self._near = NearSums(course.client, [] if config.comm.reduce == "mpi" else self._on_device)
 
     @property
     def may_overlap(self) -> bool:
@@ -70,12 +75,22 @@ class ShardReducer(Reducer):
         return self.view(index).to(param.device, param.dtype)
 
     def prepare(self, arrivals: Sequence[int]) -> None:
-        self._near.choose()
+        if not self._near.has_chosen:
+            self._near.choose()
+            devices, client = {each if each is None else each.device for each in self._on_device}, self._client
+            device = devices.pop() if len(devices) == 1 and len(client.group.workers) > 1 else None
+            by_mpi = not self._near.is_used and client.sums_by_mpi("servers")
+            self._is_read_by_mpi = by_mpi and device is not None and mpi_sums_on(client, device)
 
     def start(self, begin: int, stop: int) -> None:
         for key in range(self._last - begin, self._last - stop, -1):
             if self._near.is_used:
                 self.sums[key] = self._near.begin(key)
+            elif self._is_read_by_mpi:
+                gradient = self._flat.near_gradient(key)
+                assert gradient is not None  # `prepare` saw to it
+                is_done = when_computed(gradient.device)
+                self.sums[key] = self._client.sum(key, as_array(gradient), everybody=True, is_there=is_done)
             else:
                 is_there = self._flat.leave(key)
                 self.sums[key] = self._client.sum(key, self.shards[key], everybody=not self._owned, is_there=is_there)
@@ -98,7 +113,7 @@ class ShardReducer(Reducer):
         if self._owned:
             self.decisions.expect(self.sums, divisors)
             return summed.present
-        gradients: Sequence[Any] = self._near.gradients if self._near.is_used else self.shards
+        gradients: Sequence[Any] = self._on_device if self._near.is_used or self._is_read_by_mpi else self.shards
         for gradient, divisor in zip(gradients, divisors, strict=True):
             if divisor != 1.0:
                 gradient /= divisor

@@ -31,6 +31,7 @@ from hpcps.torch.update import Update
 from hpcps.torch.update_site import UpdateSite
 from hpcps.worker.course import Course
 from hpcps.worker.hot_rows import KeptRows
+from hpcps.worker.paths import keep_reductions
 from hpcps.worker.step_state import Phase
 
 __all__ = ["Steps", "TrainedModel"]
@@ -256,6 +257,8 @@ class Steps:
             self.site.refuse_more(
                 "resume a job that unfroze or added parameters", "resume it in the mode that saved it"
             )
+        if found.get("num_workers") == self._course.num_workers:
+            keep_reductions(self._client, found.get("reductions", {}))
         if found.get("lacks_memory"):
             self.site.resume_on_servers(self.gradients)
         self._script.restore_trained(found)
@@ -276,6 +279,7 @@ class Steps:
     def _pack(self, *, between_epochs: bool, on_workers: dict[str, Any]) -> bytes:
         with self._tables.left_out():
             said = self._script.describe(self._num_steps, between_epochs=between_epochs)
+        said |= {"reductions": self._client.reductions, "num_workers": self._course.num_workers}
         return pack_tree(said | {"on_workers": on_workers, "lacks_memory": self.site.lacks_memory})
 
     # --- what the job calls ----------------------------------------------------------------------------

@@ -21,6 +21,7 @@ from hpcps.torch.update import Update
 from hpcps.torch.worker_update import WorkerUpdate
 from hpcps.worker.course import Course
 from hpcps.worker.exchange import GroupExchange
+from hpcps.worker.paths import choose_reduction, survey_links
 
 __all__ = ["UpdateSite"]
 
@@ -103,6 +104,8 @@ class UpdateSite:
 
     def begin(self) -> None:
         """Start from the first worker's parameters and optimizer state; the plan is registered."""
+        if self._course.config.sync_mode == "hybrid":
+            survey_links(self._client)
         if self._may_lack_memory() and not self._all(self._has_room(beside_batch=False)):
             self._note_lack()
         if self._place.on_servers:
@@ -200,13 +203,24 @@ class UpdateSite:
         for model in self._models:
             model.optimizer.state.clear()
 
+    def _choose_reduction(self, place: str) -> None:
+        if self._course.num_workers > 1 and place not in self._client.reductions:
+            choose_reduction(self._client, place, self._model_bytes, everybody=not self._facts.is_owned)
+
+    @property
+    def _model_bytes(self) -> int:
+        return sum(param.nbytes for model in self._models for param in model.params)
+
     def _server_update(self) -> ServerUpdate:
         if self._on_servers is None:
+            if self._course.config.sync_mode != "async":
+                self._choose_reduction("servers")
             self._on_servers = ServerUpdate(self._course, self._models, self._specs, self._push_rows)
         return self._on_servers
 
     def _worker_update(self) -> WorkerUpdate:
         if self._exchange is None and self._course.num_workers > 1:
+            self._choose_reduction("workers")
             self._exchange = GroupExchange(self._client)
         self.update = update = WorkerUpdate(
             self._course, self._models, [each.codec for each in self._specs], self._exchange
@@ -246,5 +260,4 @@ class UpdateSite:
 
     def _report(self, reason: str) -> None:
         place = "servers" if self.on_servers else "workers"
-        model_bytes = sum(param.nbytes for model in self._models for param in model.params)
-        self._client.report(OptimizerEvent(on=place, reason=reason, model_bytes=model_bytes))
+        self._client.report(OptimizerEvent(on=place, reason=reason, model_bytes=self._model_bytes))

@@ -7,6 +7,7 @@ longer while nothing happens.
 
 from __future__ import annotations
 
+import os
 import queue
 import threading
 from collections import deque
@@ -30,6 +31,7 @@ class Actor:
         look: called every round: take in news, return True if there was any.
         is_moving: tells whether something is under way that only looks move on.
         is_polled: tells whether something is under way for which no bell will ring.
+        is_urgent: tells whether the thread is only to yield the CPU between two looks.
         bell: wakes the thread.
         backoff: how long it sleeps.
         on_error: called once with what an operation or a look raised; the thread then ends.
@@ -42,6 +44,7 @@ class Actor:
         *,
         is_moving: Callable[[], bool],
         is_polled: Callable[[], bool] = lambda: False,
+        is_urgent: Callable[[], bool] = lambda: False,
         bell: Bell,
         backoff: Backoff,
         on_error: Callable[[BaseException], None],
@@ -49,6 +52,7 @@ class Actor:
         self._look = look
         self._is_moving = is_moving
         self._is_polled = is_polled
+        self._is_urgent = is_urgent
         self._on_error = on_error
         self._bell = bell
         self._backoff = backoff
@@ -97,6 +101,9 @@ class Actor:
                     progressed |= _go_on(active)
                 if self._look() or progressed:
                     self._backoff.reset()
+                    continue
+                if self._is_urgent():
+                    os.sched_yield()
                     continue
                 sleep_s = self._backoff.next_s(under_way=bool(active) or self._is_polled(), moving=self._is_moving())
                 if sleep_s > 0 and self._bell.listen(sleep_s, unless=self._has_new):

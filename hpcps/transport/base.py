@@ -1,4 +1,4 @@
-"""What an exchange needs of a transport: messages, streams and shared memory.
+"""What an exchange needs of a transport: messages, streams, collectives and shared memory.
 
 A *letter* describes itself and may come at any time. A *stream* carries bare buffers in order between two ranks that
 both know what comes next, so each buffer costs one message and arrives where it is needed.
@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import abc
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
@@ -92,9 +92,8 @@ class Transport(abc.ABC):
     def memory_of(self, rank: int) -> int:
         """A number that is the same for ranks that can map each other's memory, and for no others. Any thread."""
 
-    @property
-    def stated_bytes_per_s(self) -> float:
-        """Rate of this rank's link where nothing real could be measured; else 0."""
+    def stated_bytes_per_s(self, senders: Sequence[int] = ()) -> float:
+        """Rate at which this rank would receive from some others, where nothing real can be measured; else 0."""
         return 0.0
 
     @abc.abstractmethod
@@ -131,6 +130,13 @@ class Transport(abc.ABC):
     @abc.abstractmethod
     def limit_writes(self, num_bytes: int) -> None:
         """Keep about so many bytes of writes in flight; the others wait at this rank."""
+
+    @abc.abstractmethod
+    def reduce(self, buffer: Array, done: Callable[[], None], *, root: int | None = None) -> None:
+        """Sum floats in place over this worker's group, for all members or for one (a world rank).
+
+        Collective: the members begin their sums in the same order.
+        """
 
     @abc.abstractmethod
     def share(self, num_bytes: int) -> tuple[Bytes, Place]:

@@ -2,6 +2,7 @@
 
     small          the body stands in the envelope
     on one host    the envelope says where the body lies; the receiver reads it there, and says when it is done with it
+    one-sided      the body of a push follows through the server's window (`windows`)
     else           the body follows as a message, into memory that the receiver has ready; it may lie on a device
 
 Letters of one pair and tag are handed on in the order in which they were sent. Large bodies leave a rank in one order,
@@ -27,7 +28,8 @@ from hpcps.transport.bell import Neighbours
 from hpcps.transport.pieces import body_pieces
 from hpcps.transport.requests import Requests
 from hpcps.transport.shared_memory import Buffers, Place, SharedMemory
-from hpcps.transport.tags import NUM_BODIES, Tag
+from hpcps.transport.tags import NUM_BODIES, Stream, Tag
+from hpcps.transport.windows import Windows
 from hpcps.units import GiB
 
 __all__ = ["Done", "Letters"]
@@ -35,8 +37,8 @@ __all__ = ["Done", "Letters"]
 ENVELOPE_BYTES = 4000
 """Below the size from which on any MPI asks the receiver first."""
 _LAYOUT = struct.Struct("<qqqqqq")
-"""Number, bytes of head and body, and the place of the body: its process, or one of the two below."""
-_INSIDE, _FOLLOWS = -1, -2
+"""Number, bytes of head and body, and the place of the body: its process, or one of the three below."""
+_INSIDE, _FOLLOWS, _PUT = -1, -2, -3
 _ROOM_BYTES = ENVELOPE_BYTES - _LAYOUT.size
 _MOST_NUMBERS = _ROOM_BYTES // 8
 _ALIGN_BYTES = 64
@@ -59,12 +61,14 @@ class _Outgoing:
     body: Bytes
     done: Done | None
     turn: int
+    is_put: bool
     began_s: float = 0.0
 
     @property
     def fits_envelope(self) -> bool:
         """True if the body is small, and in the host's memory."""
-        return len(self.head) + self.body.size <= _ROOM_BYTES and isinstance(self.body, np.ndarray)
+        is_small = len(self.head) + self.body.size <= _ROOM_BYTES
+        return is_small and not self.is_put and isinstance(self.body, np.ndarray)
 
 
 @dataclass(slots=True, eq=False)
@@ -88,6 +92,10 @@ class Letters:
         kinds: by tag, the class of its letters where it is not `Letter`.
         deliver: takes each letter.
         call: lets the communication thread carry something out soon (any thread).
+        windows: of the job; None: it has none.
+
+    Attributes:
+        put_targets: servers to which the bodies of this worker's pushes go one-sided.
     """
 
     def __init__(
@@ -102,7 +110,10 @@ class Letters:
         kinds: Mapping[Tag, type[Letter]],
         deliver: Callable[[Tag, Letter], None],
         call: Callable[[Callable[[], None]], None],
+        windows: Windows | None = None,
     ) -> None:
+        self.put_targets: frozenset[int] = frozenset()
+        self._windows = windows
         self._envelopes = envelopes
         self._bodies = bodies
         self._requests = requests
@@ -163,9 +174,10 @@ class Letters:
         """
         if len(head) > _ROOM_BYTES:
             body = np.concatenate([np.frombuffer(head, np.uint8), np.zeros(-len(head) % _ALIGN_BYTES, np.uint8), body])
-        letter = _Outgoing(rank, tag, head, body, done, turn)
+        is_put = tag is Tag.PUSH and rank in self.put_targets and body.size > 0 and isinstance(body, np.ndarray)
+        letter = _Outgoing(rank, tag, head, body, done, turn, is_put)
         line = rank, tag
-        if line in self._waiting or not (rank in self._near or letter.fits_envelope):
+        if is_put or line in self._waiting or not (rank in self._near or letter.fits_envelope):
             self._waiting.setdefault(line, deque()).append(letter)
             self._stuck_until_s = 0.0
             self.send_waiting()
@@ -201,16 +213,18 @@ class Letters:
         if letter.fits_envelope:
             self._send_envelope(letter, _INSIDE)
             self._finish_soon(letter)
-        elif letter.rank in self._near:
+        elif letter.rank in self._near and not letter.is_put:
             self._lend(letter)
         else:
-            self._send_envelope(letter, _FOLLOWS)
+            self._send_envelope(letter, _PUT if letter.is_put else _FOLLOWS)
             self._leaving.append(letter)
             if letter.tag in self._at_once:
                 self._held[self._number] = letter.rank, letter.tag
                 self._num_held[letter.rank, letter.tag] += 1
-            tag = self._number % NUM_BODIES
-            self._send_pieces(letter, tag)
+            if letter.is_put and self._windows is not None:
+                self._windows.write(letter.rank, Stream.BODY_PUT, letter.body, partial(self._left, letter))
+            else:
+                self._send_pieces(letter, self._number % NUM_BODIES)
 
     def is_near(self, rank: int) -> bool:
         """True for a rank of this host, which reads bodies where they lie."""
@@ -309,7 +323,8 @@ class Letters:
                 self._take_back(done_with)
             self.send_waiting()
             return
-        if where[0] == _FOLLOWS:
+        follows = where[0] in (_FOLLOWS, _PUT)
+        if follows:
             body = NO_BYTES
         elif where[0] == _INSIDE:
             body = np.frombuffer(rest, np.uint8)[head_bytes:].copy()
@@ -318,12 +333,12 @@ class Letters:
         letter = self._kinds.get(tag, Letter)(source, rest[:head_bytes], body)
         if where[0] >= 0:
             letter.on_release = lambda: self._call(lambda: self._give_back(source, number))
-        missing_bytes = body_bytes if where[0] == _FOLLOWS else 0
+        missing_bytes = body_bytes if follows else 0
         letter.began_s = time.monotonic() if missing_bytes else 0.0
         incoming = _Incoming(letter, head_bytes, missing_bytes)
         self._incoming.setdefault((source, tag), deque()).append(incoming)
         if missing_bytes:
-            self._receive(incoming, number, (source, tag))
+            self._receive(incoming, number, (source, tag), is_put=where[0] == _PUT)
         else:
             self._hand_on((source, tag))
 
@@ -338,7 +353,7 @@ class Letters:
                 letter.body = letter.body[incoming.head_bytes + -incoming.head_bytes % _ALIGN_BYTES :]
             self._deliver(name[1], letter)
 
-    def _receive(self, incoming: _Incoming, number: int, name: tuple[int, Tag]) -> None:
+    def _receive(self, incoming: _Incoming, number: int, name: tuple[int, Tag], *, is_put: bool) -> None:
         source, tag = name
         whole = self.buffers.take(incoming.missing_bytes)
         body = incoming.letter.body = whole[: incoming.missing_bytes]
@@ -355,6 +370,9 @@ class Letters:
                 self._give_back(source, number)
 
         incoming.letter.on_release = lambda: self._call(done_with)
+        if is_put and self._windows is not None:
+            self._windows.read(source, Stream.BODY_PUT, body, lambda _: here())
+            return
         place = number % NUM_BODIES
         parts = body_pieces(body, tag)
         receives = [partial(self._bodies.Irecv, [piece, MPI.BYTE], source=source, tag=place) for piece in parts]

@@ -7,13 +7,13 @@ from __future__ import annotations
 import threading
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
 
 import numpy as np
 
-from hpcps.transport.base import NO_BYTES, Bytes, Done, Letter, Place, Transport
+from hpcps.transport.base import NO_BYTES, Array, Bytes, Done, Letter, Place, Transport
 from hpcps.transport.tags import Stream, Tag
 
 __all__ = ["Fabric", "LoopbackTransport"]
@@ -36,6 +36,8 @@ class Fabric:
         self.hosts = hosts
         self.rates: dict[int, float] = {}
         """By rank: bytes a second that its link is said to carry; nothing is slowed by it."""
+        self.uplinks: dict[frozenset[int], float] = {}
+        """By the ranks of a rack: likewise of their shared way to all others."""
         self.ends: dict[int, LoopbackTransport] = {}
         self.shared: dict[int, Bytes] = {}
         self._carry = carry
@@ -69,10 +71,14 @@ class LoopbackTransport(Transport):
     Args:
         fabric: joins the ends.
         rank: world rank.
+        reduce: sums a buffer over this rank's group, for all or for a root, and then calls a function.
     """
 
-    def __init__(self, fabric: Fabric, rank: int) -> None:
+    def __init__(
+        self, fabric: Fabric, rank: int, *, reduce: Callable[[Array, int | None, Callable[[], None]], None]
+    ) -> None:
         super().__init__(rank)
+        self._reduce = reduce
         self._fabric = fabric
         self._reads: dict[tuple[int, Stream], deque[tuple[Bytes, Callable[[int], None]]]] = defaultdict(deque)
         self._writes: dict[tuple[int, Stream], deque[tuple[Bytes, Callable[[], None] | None]]] = defaultdict(deque)
@@ -81,9 +87,13 @@ class LoopbackTransport(Transport):
     def memory_of(self, rank: int) -> int:
         return self._fabric.hosts.get(rank, -1 - rank)
 
-    @property
-    def stated_bytes_per_s(self) -> float:
-        return self._fabric.rates.get(self.rank, _USUAL_BYTES_PER_S)
+    def stated_bytes_per_s(self, senders: Sequence[int] = ()) -> float:
+        shared = (
+            rate
+            for rack, rate in self._fabric.uplinks.items()
+            if senders and all((sender in rack) != (self.rank in rack) for sender in senders)
+        )
+        return min([self._fabric.rates.get(self.rank, _USUAL_BYTES_PER_S), *shared])
 
     def call(self, function: Callable[[], None], *, when: Callable[[], bool] | None = None) -> None:
         if when is None or when():
@@ -125,6 +135,9 @@ class LoopbackTransport(Transport):
 
     def limit_writes(self, num_bytes: int) -> None:
         """A write stays in its sender's memory until it is read, so there is nothing to bound."""
+
+    def reduce(self, buffer: Array, done: Callable[[], None], *, root: int | None = None) -> None:
+        self._reduce(buffer, root, partial(self._fabric.call, done))
 
     def share(self, num_bytes: int) -> tuple[Bytes, Place]:
         shared = np.zeros(num_bytes, np.uint8)

@@ -1,4 +1,4 @@
-"""The transport of an MPI job: one progress thread, which alone calls MPI, moves letters and streams."""
+"""The transport of an MPI job: one progress thread, which alone calls MPI, moves letters, streams and collectives."""
 
 from __future__ import annotations
 
@@ -8,14 +8,16 @@ from functools import partial
 
 from hpcps.transport.actor import Actor, Operation
 from hpcps.transport.backoff import Backoff
-from hpcps.transport.base import NO_BYTES, Bytes, Done, Letter, Place, Transport
+from hpcps.transport.base import NO_BYTES, Array, Bytes, Done, Letter, Place, Transport
 from hpcps.transport.bell import Bell, Neighbours
+from hpcps.transport.collectives import Collectives
 from hpcps.transport.letters import Letters
 from hpcps.transport.link import Throttle
 from hpcps.transport.requests import Requests
 from hpcps.transport.shared_memory import SharedMemory
 from hpcps.transport.streams import Streams
 from hpcps.transport.tags import Stream, Tag
+from hpcps.transport.windows import Slots, Windows
 from hpcps.transport.world import World
 
 __all__ = ["MpiTransport"]
@@ -35,6 +37,8 @@ class MpiTransport(Transport):
         kinds: by tag, the class of its letters where it is not `Letter`.
         link_bytes_per_s: rate of this rank's emulated link for streams, in each direction; 0: the real one.
         survives: the job goes on when a rank dies.
+        slots: the windows of the job; None: it has none.
+        is_awaited: tells whether the script's thread is waiting.
         on_error: called once with what ended the progress thread.
     """
 
@@ -51,6 +55,8 @@ class MpiTransport(Transport):
         kinds: Mapping[Tag, type[Letter]],
         link_bytes_per_s: float,
         survives: bool,
+        slots: Slots | None,
+        is_awaited: Callable[[], bool],
         on_error: Callable[[BaseException], None],
     ) -> None:
         super().__init__(world.rank)
@@ -59,16 +65,24 @@ class MpiTransport(Transport):
         self._up, self._down = Throttle(link_bytes_per_s), Throttle(link_bytes_per_s)
         self._is_real = self._up.is_real
         self.requests = Requests(survives=survives)
-        self.streams = Streams(world.data, requests=self.requests, neighbours=neighbours)
+        self.collectives = Collectives(self.requests)
+        self._has_neighbours = bool(neighbours.ranks)
         self.actor = Actor(
             f"hpcps-comm-{world.rank}",
             lambda: self.requests.look() | self.letters.send_waiting(),
-            is_moving=lambda: self.letters.moving or self.streams.moving,
-            is_polled=lambda: self.streams.num_local > 0,
+            is_moving=lambda: self.letters.moving or self.moving,
+            is_polled=self._is_polled,
+            # within a host MPI moves a collective by small fragments, a few for each look
+            is_urgent=lambda: self._has_neighbours and self.collectives.moving and is_awaited(),
             bell=bell,
             backoff=backoff,
             on_error=on_error,
         )
+        windows = None
+        if slots is not None:
+            windows = Windows(slots, world.data, requests=self.requests, neighbours=neighbours, call=self.actor.call)
+        self.windows: Windows | None = windows
+        self.streams: Streams = Streams(world.data, requests=self.requests, neighbours=neighbours, windows=windows)
         self.letters: Letters = Letters(
             world.control,
             world.data,
@@ -79,7 +93,13 @@ class MpiTransport(Transport):
             kinds=kinds,
             deliver=lambda tag, letter: self.handlers[tag](letter),
             call=self.actor.call,
+            windows=windows,
         )
+
+    @property
+    def moving(self) -> bool:
+        """True while a write, a put or a collective is in flight."""
+        return self.streams.moving or self.collectives.moving or (self.windows is not None and self.windows.moving)
 
     def memory_of(self, rank: int) -> int:
         return self._memories[rank]
@@ -111,6 +131,9 @@ class MpiTransport(Transport):
     def limit_writes(self, num_bytes: int) -> None:
         self.streams.limit_bytes = num_bytes
 
+    def reduce(self, buffer: Array, done: Callable[[], None], *, root: int | None = None) -> None:
+        self.collectives.reduce(buffer, done, root=root)
+
     def share(self, num_bytes: int) -> tuple[Bytes, Place]:
         shared = self._memory.allocate(max(1, num_bytes))
         place = self._memory.place_of(shared)
@@ -119,6 +142,11 @@ class MpiTransport(Transport):
 
     def attach(self, place: Place, num_bytes: int) -> Bytes:
         return self._memory.read(place, num_bytes)
+
+    def _is_polled(self) -> bool:
+        """What MPI does within a host rings no bell."""
+        is_putting = self.windows is not None and self.windows.is_polled
+        return self.streams.num_local > 0 or is_putting or (self._has_neighbours and self.collectives.moving)
 
     def _delay(self, link: Throttle, then: Callable[[], None], num_bytes: int) -> None:
         """Go on when an emulated link has carried so many bytes, and all before them."""

@@ -1,4 +1,4 @@
-"""Streams over MPI: one synchronous send a buffer, and a bounded number of bytes in flight.
+"""Streams over MPI: one synchronous send or put a buffer, and a bounded number of bytes in flight.
 
 A send is done when its receiver has matched it, so the bound is what lies in socket buffers and switch queues. With
 less the link idles between acknowledgements; with much more, urgent bytes wait behind others. Progress thread only.
@@ -15,7 +15,8 @@ from mpi4py import MPI
 from hpcps.transport.base import Bytes
 from hpcps.transport.bell import Neighbours
 from hpcps.transport.requests import Requests
-from hpcps.transport.tags import Stream
+from hpcps.transport.tags import ONE_SIDED, Stream
+from hpcps.transport.windows import Windows
 from hpcps.units import MiB
 
 __all__ = ["Streams"]
@@ -30,9 +31,13 @@ class Streams:
         comm: their communicator.
         requests: of this rank.
         neighbours: ranks of this host, which no network wakes.
+        windows: carry the one-sided streams; None: the job has none.
     """
 
-    def __init__(self, comm: MPI.Intracomm, *, requests: Requests, neighbours: Neighbours) -> None:
+    def __init__(
+        self, comm: MPI.Intracomm, *, requests: Requests, neighbours: Neighbours, windows: Windows | None = None
+    ) -> None:
+        self._windows = windows
         self.limit_bytes = _FIRST_LIMIT_BYTES
         self.num_local = 0
         """Writes in flight to ranks of this host."""
@@ -62,10 +67,15 @@ class Streams:
 
     def read(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[int], None]) -> None:
         """See `Transport.read`."""
-        self._requests.add(self._comm.Irecv(buffer, rank, stream), partial(_count, done, stream))
+        if self._windows is not None and stream in ONE_SIDED:
+            self._windows.read(rank, stream, buffer, done)
+        else:
+            self._requests.add(self._comm.Irecv(buffer, rank, stream), partial(_count, done, stream))
 
     def cancel_reads(self, stream: Stream) -> None:
         """See `Transport.cancel_reads`."""
+        if self._windows is not None:
+            self._windows.cancel_reads(stream)
         self._requests.cancel(lambda then: isinstance(then, partial) and then.func is _count and then.args[1] is stream)
 
     def close(self) -> None:
@@ -77,12 +87,16 @@ class Streams:
     def _start(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[], None] | None) -> None:
         self._flying_bytes += buffer.size
         self._num_flying += 1
-        self._requests.add_send(self._comm.Issend(buffer, rank, stream), partial(self._taken, rank, buffer, done))
+        taken = partial(self._taken, rank, buffer, done)
+        if self._windows is not None and stream in ONE_SIDED:
+            self._windows.write(rank, stream, buffer, taken)
+        else:
+            self._requests.add_send(self._comm.Issend(buffer, rank, stream), taken)
         if rank in self._near:
             self.num_local += 1
             self._neighbours.ring(rank)
 
-    def _taken(self, rank: int, buffer: Bytes, done: Callable[[], None] | None, _: MPI.Status) -> None:
+    def _taken(self, rank: int, buffer: Bytes, done: Callable[[], None] | None, _: MPI.Status | None = None) -> None:
         self._flying_bytes -= buffer.size
         self._num_flying -= 1
         self.num_local -= rank in self._near

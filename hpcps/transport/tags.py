@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 
-__all__ = ["NUM_BODIES", "Stream", "Tag"]
+__all__ = ["NOTICE_TAG", "NUM_BODIES", "ONE_SIDED", "Stream", "Tag"]
 
 
 class Tag(enum.IntEnum):
@@ -32,9 +32,24 @@ NUM_BODIES = 32_000
 """Bodies of one sender that may be under way at once, each with a tag of its own."""
 
 
-class Stream(enum.IntEnum):
-    """Streams, the most urgent first; they share the bodies' communicator."""
+NOTICE_TAG = NUM_BODIES
+"""Of the message that announces a piece in a server's window."""
 
-    REPLY = NUM_BODIES
-    PUSH = NUM_BODIES + 1
-    PROBE = NUM_BODIES + 2
+
+class Stream(enum.IntEnum):
+    """Streams, the most urgent first; they share the bodies' communicator. ``RACK`` is the hop within a rack."""
+
+    RACK_REPLY = NUM_BODIES + 1
+    REPLY = enum.auto()
+    RACK_PUSH = enum.auto()
+    RACK_PUT = enum.auto()
+    PUSH = enum.auto()
+    PUT = enum.auto()
+    PROBE = enum.auto()
+    PROBE_PUT = enum.auto()
+    BODY_PUT = enum.auto()
+    """Bodies of letters."""
+
+
+ONE_SIDED = frozenset({Stream.RACK_PUT, Stream.PUT, Stream.PROBE_PUT, Stream.BODY_PUT})
+"""Streams from a worker into a server's window."""

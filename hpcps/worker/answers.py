@@ -1,12 +1,19 @@
-"""Answers that came to a worker, until its model takes their values."""
+"""Answers that came to a worker, until its model takes their values.
+
+A compressed answer is the difference from an earlier one (``server/replies.py``). Differences are added in the order of
+their versions to a copy that only they change; one that overtook its base waits for it. Full values replace all that
+is older, so a stream that a migration or a regrouping cut off needs no end.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
+from hpcps import native
 from hpcps.comm.channel import Answer, Array
 from hpcps.device.arrays import address_of
-from hpcps.protocol.messages import AnswerHeader, Kind
+from hpcps.plan import Codec
+from hpcps.protocol.messages import FULL, AnswerHeader, Kind
 from hpcps.protocol.worker import WorkerProtocol
 
 __all__ = ["Answers"]
@@ -23,6 +30,10 @@ class Answers:
     def __init__(self, protocol: WorkerProtocol, *, num_keys: int) -> None:
         self._protocol = protocol
         self._came: list[list[tuple[AnswerHeader, Answer]]] = [[] for _ in range(num_keys)]
+        self._held: dict[int, tuple[int, Array]] = {}
+        """By shard with compressed answers: the version that their sum has reached, and that sum."""
+        self._rounded: set[int] = set()
+        """Shards whose values in the model are such a sum."""
 
     def add(self, answer: Answer) -> None:
         """An answer came; that to first values has none, and only tells that they arrived."""
@@ -44,15 +55,14 @@ class Answers:
         if clock >= self._protocol.since_clock:
             if not any(header.clock == clock for header, _ in self._came[key]):
                 return False
-            self._take_newest(key, out, lambda header: header.clock <= clock)
+            return not self._take_newest(key, out, lambda header: header.clock <= clock)
         return True
 
     def take_newest(self, key: int, out: Array, *, kind: Kind, clock: int) -> bool:
         """Take the newest of a shard's answers; False if a frame of a kind, or a later one, is not answered yet."""
         if self._protocol.answered(key, kind) < clock:
             return False
-        self._take_newest(key, out, lambda _: True)
-        return True
+        return all(header.clock > clock for header in self._take_newest(key, out, lambda _: True))
 
     def clear(self) -> None:
         """Nobody takes what is left."""
@@ -60,15 +70,38 @@ class Answers:
             while came:
                 came.pop()[1].release()
 
-    def _take_newest(self, key: int, out: Array, among: Callable[[AnswerHeader], bool]) -> None:
-        """An answer may overtake another one where its shard moved meanwhile: the version tells which is newer."""
+    def _take_newest(self, key: int, out: Array, among: Callable[[AnswerHeader], bool]) -> list[AnswerHeader]:
+        """An answer may overtake another one where its shard moved meanwhile: the version tells which is newer.
+
+        Returns: the differences that still wait for their base.
+        """
         came = [pair for pair in self._came[key] if among(pair[0])]
+        came.sort(key=lambda pair: (pair[0].version, pair[0].base_version == FULL))
         self._came[key] = [pair for pair in self._came[key] if not among(pair[0])]
-        version = max((header.version for header, _ in came), default=-1)
+        version, values, waiting = self._protocol.used(key), None, []
         for header, answer in came:
-            if header.version == version > self._protocol.used(key):
-                values = answer.body.view(out.dtype)
-                if address_of(values) != address_of(out):
-                    out[:] = values
-                self._protocol.on_taken(key, version=version)
-            answer.release()
+            if header.base_version == FULL and header.version >= version:
+                full = answer.body.view(out.dtype)
+                if header.version > version or key in self._rounded or values is not None:
+                    version, values = header.version, full
+                self._rounded.discard(key)
+                if header.codec is not Codec.NONE:
+                    self._held[key] = header.version, full.copy()
+            elif header.base_version != FULL and key in self._held and header.base_version == self._held[key][0]:
+                if header.version > version:
+                    version, values = header.version, self._held[key][1]
+                    native.decode_accumulate(values, [answer.body], [header.codec], [1.0])
+                    self._held[key] = version, values
+                    self._rounded.add(key)
+            elif header.base_version != FULL:
+                waiting.append((header, answer))
+        if values is not None:
+            if address_of(values) != address_of(out):
+                out[:] = values
+            self._protocol.on_taken(key, version=version)
+        waiting = [pair for pair in waiting if pair[0].version > version]
+        self._came[key] += waiting
+        for pair in came:
+            if pair not in waiting:
+                pair[1].release()
+        return [header for header, _ in waiting]

@@ -20,7 +20,7 @@ from hpcps.codec.encoder import Encoded, plain
 from hpcps.comm.channel import Answer, Array, Bytes, Channel, Ticket
 from hpcps.config import RunConfig
 from hpcps.errors import DataError, PlanMismatchError, ProtocolError
-from hpcps.events import ExchangeEvent, OptimizerEvent
+from hpcps.events import ExchangeEvent, OptimizerEvent, PathEvent, TopologyEvent
 from hpcps.native import checksum
 from hpcps.plan import Codec, Group, Grouping, Roles, Route, Shard, TableSpec, TensorSpec, digest
 from hpcps.policy.codec_rules import codec_of_rows
@@ -45,6 +45,7 @@ from hpcps.runtime.wire import frame_shape, to_json
 from hpcps.update.rule import RuleSpec
 from hpcps.worker.answers import Answers
 from hpcps.worker.compression import Compression
+from hpcps.worker.link_survey import LinkSurvey
 from hpcps.worker.mail import Mail
 from hpcps.worker.passes import Contribution
 from hpcps.worker.placing import check_memory, check_servers, place_shards, rerouted, with_rules
@@ -91,9 +92,15 @@ class WorkerClient:
         self._answers = Answers(self._protocol, num_keys=0)
         self.traces = WorkerTraces(channel, events, at_steps=config.log.trace_at)
         self.mail = Mail(channel, roles=roles, on_answer=self._on_answer, on_news=self._on_news, traces=self.traces)
+        emulated = config.emulate.link_bytes_per_s
+        self.links = LinkSurvey(channel, self.mail, emulated_bytes_per_s=emulated, report=self.report)
+        self.reductions: dict[str, str] = {}
+        """By where the optimizer runs: the value of ``comm.reduce`` that was chosen (``paths.py``)."""
         self.min_share = config.partition.min_share
         """Samples that no worker gets fewer of, but none at all."""
-        self._patience = Patience(config.staleness.patience)
+        self._patience = Patience(config.staleness.patience, config.staleness.patience_s)
+        self.encoded_pushes: list[Ticket] = []
+        """Those of the last pushes that read an encoder's memory, not the gradient's."""
         self._num_barriers = 0
         self._pushed: deque[tuple[int, int]] = deque(maxlen=_TOLD_LATE)
         """Generation, and number of the last gradients of the group that were pushed."""
@@ -313,7 +320,7 @@ class WorkerClient:
         self.commit_step(number)
         self._protocol.advance(part)
         self.compression.share_frac = contribution.share_frac
-        tickets = []
+        tickets, self.encoded_pushes = [], [each for each in self.encoded_pushes if not each.done]
         for shard in reversed(self.route.shards):
             if shard.part == part and self.owns(shard.key):
                 wait(shard.key)
@@ -332,6 +339,8 @@ class WorkerClient:
                         sample_cost=contribution.sample_cost,
                     )
                 )
+                if payload.codec is not Codec.NONE:
+                    self.encoded_pushes.append(tickets[-1])
         return tickets
 
     def take(self, out: Sequence[Array], *, slack: int, part: int = 0) -> None:
@@ -401,7 +410,15 @@ class WorkerClient:
 
     def sum(self, key: int, gradient: Array, *, everybody: bool, is_there: Callable[[], bool] | None = None) -> Ticket:
         """Sum a shard's gradients over the group: for all members, or for the one that pushes it."""
-        return self.channel.sum(gradient, self.owner(key), everybody=everybody, is_there=is_there)
+        by_mpi = self.sums_by_mpi("servers")
+        return self.channel.sum(gradient, self.owner(key), everybody=everybody, is_there=is_there, by_mpi=by_mpi)
+
+    def sums_by_mpi(self, optimizer_on: str) -> bool:
+        """Whether this group sums by MPI's collectives. One of several that lies within a host does only if forced."""
+        forced = self.config.comm.reduce
+        if forced != "auto" or self.reductions.get(optimizer_on) != "mpi":
+            return forced == "mpi"
+        return len(self.grouping.groups) == 1 or len(set(map(self.channel.transport.memory_of, self.group.workers))) > 1
 
     def allreduce(self, buffer: Array, *, everyone: bool = False) -> Ticket:
         """Sum a few numbers over the group, or any over all workers, in place."""
@@ -421,7 +438,7 @@ class WorkerClient:
         self.broadcast(buffer, source=source)
         return buffer.tobytes()
 
-    def report(self, event: OptimizerEvent | ExchangeEvent) -> None:
+    def report(self, event: OptimizerEvent | ExchangeEvent | PathEvent | TopologyEvent) -> None:
         """Let the coordinator record a decision that all workers share; only the first one's call counts."""
         if self.rank == self.roles.workers[0]:
             self.mail.tell_coordinator(Decided(rank=self.rank, event=event))

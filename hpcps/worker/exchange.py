@@ -52,28 +52,29 @@ class GroupExchange:
 
     Args:
         client: this worker's end.
+        is_trial: it only times a reduction.
 
     Attributes:
-        wants_links: a codec or an emulated link is set, so ranks that all share a host act as if each had its own.
-        nodes: world ranks of the workers that sum in shared memory.
+        wants_links: a codec, an emulated link or one-sided pushes are set, so ranks that all share a host act as if
+            each had its own.
         plan: in force; None before the first gradient.
     """
 
-    def __init__(self, client: WorkerClient) -> None:
+    def __init__(self, client: WorkerClient, *, is_trial: bool = False) -> None:
         self._client = client
         self._channel = client.channel
         self._transport = transport = client.channel.transport
         self._member = client.channel.exchange.member
         config, workers = client.config, client.roles.workers
         codecs = {codec for _, codec in config.compression.parsed_rules()} - {AUTO}
-        self.wants_links = config.emulate.link_bytes_per_s > 0 or not all(
-            CodecSpec.parse(each).lossless for each in codecs
-        )
+        is_lossy = not all(CodecSpec.parse(each).lossless for each in codecs)
+        self.wants_links = config.emulate.link_bytes_per_s > 0 or is_lossy or config.comm.mode == "rma"
         is_separate = self.wants_links and len(set(map(transport.memory_of, workers))) == 1
         self._memory_of: Callable[[int], int] = (lambda rank: rank) if is_separate else transport.memory_of
-        self.nodes = find_topology(workers, (), self._memory_of).nodes
-        self._node = next(node for node in self.nodes if client.rank in node)
-        self._control = ExchangeControl(client, self._memory_of) if client.rank == workers[0] else None
+        self._nodes = find_topology(workers, (), self._memory_of).nodes
+        self._node = next(node for node in self._nodes if client.rank in node)
+        is_first = client.rank == workers[0]
+        self._control = ExchangeControl(client, self._memory_of, is_trial=is_trial) if is_first else None
         self._segments: list[_Segment] = []
         self.plan: ExchangePlan | None = None
         self._round: Round | None = None
@@ -83,10 +84,20 @@ class GroupExchange:
         self._num_rounds = 0
         self._told_not_finite = False
 
+    @property
+    def is_collective(self) -> bool:
+        """True if MPI sums, uncompressed. A resumed run may change that before its first gradient."""
+        return self._client.sums_by_mpi("workers")
+
+    @property
+    def nodes(self) -> tuple[tuple[int, ...], ...]:
+        """World ranks of the workers that sum in shared memory."""
+        return tuple((rank,) for rank in self._client.roles.workers) if self.is_collective else self._nodes
+
     def segment(self, number: int, rule: SegmentRule) -> Array:
         """The host memory of a segment's gradient; the next number makes another one, which the next plan covers."""
         if number == len(self._segments):
-            keeps = rule.codec != "none" and self._client.config.compression.error_feedback and len(self.nodes) > 1
+            keeps = rule.codec != "none" and self._client.config.compression.error_feedback and len(self._nodes) > 1
             gradient, place = self._allocate(rule)
             is_first = self._client.rank == self._node[0]
             residual, other = self._allocate(rule) if keeps and is_first else (None, _NOWHERE)
@@ -139,7 +150,7 @@ class GroupExchange:
         if ended is None:
             return False
         self._note_not_finite(ended)
-        if self._control is not None and before is not None and len(self.nodes) > 1:
+        if self._control is not None and before is not None and len(self._nodes) > 1:
             transfer_s, wait_s = facts[:, 1:].min(axis=0).tolist()
             times = RoundTimes(transfer_s=transfer_s, wait_s=wait_s, step_s=ended.ended_s - before.ended_s)
             self._control.note_round(times, ended.ready, now_s=time.monotonic())
@@ -173,7 +184,7 @@ class GroupExchange:
     def add_residuals(self, own: dict[int, Array], reply: dict[int, Array]) -> None:
         """By segment: add to the node's residuals, and set those of replies before the next plan. Collective."""
         self._attach()
-        for turn in range(max(map(len, self.nodes))):
+        for turn in range(max(map(len, self._nodes))):
             for segment, values in own.items() if self._node.index(self._client.rank) == turn else ():
                 if (residual := self.residual(segment)) is not None:
                     residual += values
@@ -224,6 +235,8 @@ class GroupExchange:
 
     def _configure(self, plan: ExchangePlan) -> None:
         memory: Sequence[NodeMemory] = [each.memory for each in self._segments if each.memory is not None]
+        if plan.is_collective:
+            memory = [NodeMemory(gradients=[each.gradient], residual=None) for each in self._segments]
         ticket = Ticket()
 
         def configure() -> None:

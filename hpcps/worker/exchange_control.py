@@ -1,4 +1,4 @@
-"""The first worker's part in the two-hop exchange: measure the hosts, let the policies decide, install the plan."""
+"""The first worker's part in the exchange: have the hosts measured, let the policies decide, install the plan."""
 
 from __future__ import annotations
 
@@ -7,35 +7,29 @@ import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 
 import numpy as np
 
 from hpcps.codec.costs import try_codec
 from hpcps.events import ExchangeEvent
-from hpcps.exchange.endpoint import GetResiduals, Install, Measure, Request, SetResiduals
+from hpcps.exchange.endpoint import GetResiduals, Install, SetResiduals
 from hpcps.exchange.plan import ExchangePlan, Segment
-from hpcps.exchange.planner import Topology, find_topology, make_plan, payload_bytes, volume_of
+from hpcps.exchange.planner import Topology, find_topology, make_collective_plan, make_plan, payload_bytes, volume_of
 from hpcps.plan import WIRE_DTYPES, CodecSpec
-from hpcps.policy.chunk_placement import CHUNK_S, HostRates, Volume, chunk_bytes
+from hpcps.policy.chunk_placement import HostRates, Placement, Volume
 from hpcps.policy.codec_limits import CodecLimits
 from hpcps.policy.codec_rules import AUTO, auto_candidates
+from hpcps.policy.cost_model import ring_seconds
 from hpcps.policy.link_codecs import Candidate, LinkCodecChoice, LinkCodecs, LinkFacts
 from hpcps.policy.link_watch import KEPT_ROUNDS, RoundTimes, WatchLinks
-from hpcps.policy.routing import LIKE_FACTOR, even_rates
+from hpcps.policy.routing import LIKE_FACTOR
 from hpcps.transport.base import NO_BYTES
-from hpcps.units import KiB
-from hpcps.worker.client import Array, Bytes, Ticket, WorkerClient
+from hpcps.worker.client import Array, WorkerClient
 
 __all__ = ["ExchangeControl", "SegmentRule"]
 
 logger = logging.getLogger(__name__)
 
-_PROBE_S = 0.08
-"""For which each host is sent to: its rate is then known to about 3 %."""
-_PROBE_SENDERS = 4
-_LEAST_PIECE_BYTES = 8 * KiB
-_UNKNOWN_BYTES_PER_S = 1e9
 _TRIAL_ELEMS = 1 << 16
 
 
@@ -54,13 +48,16 @@ class ExchangeControl:
     Args:
         client: this worker's end.
         memory_of: by rank, a number that the ranks of a node have in common.
+        is_trial: its plans are not reported.
 
     Attributes:
         wants_plan: a new plan is to follow the next gradient.
     """
 
-    def __init__(self, client: WorkerClient, memory_of: Callable[[int], int]) -> None:
+    def __init__(self, client: WorkerClient, memory_of: Callable[[int], int], *, is_trial: bool = False) -> None:
         self._client = client
+        self._ask = client.links.ask
+        self._is_trial = is_trial
         self._config = client.config
         self._memory_of = memory_of
         self._watch = WatchLinks()
@@ -115,22 +112,34 @@ class ExchangeControl:
         )
         if len(self._topology.nodes) > 1 and (self._wants_rates or self._topology != before):
             self._measure(is_new=self._topology != before)
-        self._plan, placement = make_plan(
-            self._topology,
-            self._rates,
-            self._segments(self._auto),
-            ready_at=ready_at,
-            most_bytes=self._config.comm.shard_bytes,
-            error_feedback=self._config.compression.error_feedback,
-            checksum=self._config.comm.checksum,
-        )
+        self._plan, placement = self._make_plan(ready_at)
         ranks = sorted({rank for host in (*before.hosts, *self._topology.hosts) for rank in host})
         self._ask([(rank, Install(self._plan), NO_BYTES) for rank in ranks])
         self._give_reply_residuals(self._plan)
         self._watch.note_plan()
         self._wants_rates = self.wants_plan = False
-        self._report(self._plan, placement.fractions, placement.seconds)
+        if not self._is_trial:
+            self._report(self._plan, placement.fractions, placement.seconds)
         return self._plan
+
+    def _make_plan(self, ready_at: Callable[[int, int, int], int]) -> tuple[ExchangePlan, Placement]:
+        segments, comm, num_nodes = self._segments(self._auto), self._config.comm, len(self._topology.nodes)
+        if self._client.sums_by_mpi("workers"):
+            plan = make_collective_plan(
+                self._client.roles.workers, segments, ready_at=ready_at, most_bytes=comm.shard_bytes
+            )
+            ring_s = ring_seconds(self._rates[:num_nodes], volume_of(segments, 0).raw_bytes)
+            return plan, Placement(fractions=(0.0,) * len(self._topology.hosts), seconds=ring_s)
+        return make_plan(
+            self._topology,
+            self._rates,
+            segments,
+            ready_at=ready_at,
+            most_bytes=comm.shard_bytes,
+            error_feedback=self._config.compression.error_feedback,
+            checksum=comm.checksum,
+            one_sided=bool(self._client.channel.put_targets),
+        )
 
     # --- residuals of replies --------------------------------------------------------------------------
 
@@ -139,14 +148,16 @@ class ExchangeControl:
         plan = self._plan
         if segment in self._kept or plan is None or segment not in self._with_residuals():
             return self._kept.get(segment)
-        ranges = _ranges_by_rank(plan, segment)
-        found = self._ask([(rank, GetResiduals(segment), NO_BYTES) for rank in ranges])
         whole = np.zeros(plan.segments[segment].numel, plan.segments[segment].dtype)
+        ranges = _ranges_by_holder(plan, segment)
+        found = self._ask([(rank, GetResiduals(segment, of_relay), NO_BYTES) for rank, of_relay in ranges])
         for own, body in zip(ranges.values(), found, strict=True):
             values, at = body.view(whole.dtype), 0
             for part in own if body.size else ():
-                whole[part] = values[at : at + part.stop - part.start]
+                whole[part] += values[at : at + part.stop - part.start]
                 at += part.stop - part.start
+        if plan.racks:  # a resumed run has those of relays at the aggregators, so this one does too
+            self._set_reply_residual(plan, segment, whole)
         return whole if whole.any() else None
 
     def keep_reply_residuals(self, residuals: Mapping[int, Array]) -> None:
@@ -157,8 +168,8 @@ class ExchangeControl:
         """There are none any more."""
         plan, self._kept = self._plan, {}
         if plan is not None:
-            wanted = [(rank, segment) for segment in self._with_residuals() for rank in _ranges_by_rank(plan, segment)]
-            self._ask([(rank, SetResiduals(segment), NO_BYTES) for rank, segment in wanted])
+            for segment in self._with_residuals():
+                self._set_reply_residual(plan, segment, None)
 
     def _with_residuals(self) -> list[int]:
         if not self._config.compression.error_feedback or len(self._topology.nodes) < 2:
@@ -168,64 +179,32 @@ class ExchangeControl:
     def _give_reply_residuals(self, plan: ExchangePlan) -> None:
         kept, self._kept = self._kept, {}
         for segment, whole in kept.items():
-            ranges = _ranges_by_rank(plan, segment)
-            bodies = {rank: np.concatenate([whole[part] for part in own]) for rank, own in ranges.items()}
-            self._ask([(rank, SetResiduals(segment), body.view(np.uint8)) for rank, body in bodies.items()])
+            self._set_reply_residual(plan, segment, whole)
+
+    def _set_reply_residual(self, plan: ExchangePlan, segment: int, whole: Array | None) -> None:
+        """The aggregators get it, and the relays have none."""
+        requests = []
+        for (rank, of_relay), own in _ranges_by_holder(plan, segment).items():
+            body = NO_BYTES if whole is None or of_relay else np.concatenate([whole[part] for part in own])
+            requests.append((rank, SetResiduals(segment, of_relay), body.view(np.uint8)))
+        self._ask(requests)
 
     # --- facts -----------------------------------------------------------------------------------------
 
     def _find_topology(self) -> Topology:
         """Servers sum as long as they hold shards, so that ``job.use_servers`` frees the others."""
-        roles = self._client.roles
-        servers = {roles.servers[shard.server] for shard in self._client.route.shards}
+        roles, servers = self._client.roles, set(self._client.roles.servers)
+        if self._client.registered:
+            servers = {roles.servers[shard.server] for shard in self._client.route.shards}
         return find_topology(roles.workers, servers, self._memory_of)
 
     def _measure(self, *, is_new: bool) -> None:
-        began_s, transport = time.monotonic(), self._client.channel.transport
-        hosts = [host[0] for host in self._topology.hosts]
-        emulated = self._config.emulate.link_bytes_per_s
-        self._has_links = len(set(map(transport.memory_of, hosts))) > 1 or bool(
-            emulated or transport.stated_bytes_per_s
-        )
-        if not self._has_links:
-            self._rates = [HostRates(link_bytes_per_s=_UNKNOWN_BYTES_PER_S)] * len(hosts)
-            return
-        known = [] if is_new else [each.link_bytes_per_s for each in self._rates]
-        slowest = min(known, default=emulated or self._client.channel.slowest_link_bytes_per_s or _UNKNOWN_BYTES_PER_S)
-        found = self._probe(hosts, slowest)
-        if found[:, 0].min() < slowest / 3 and not transport.stated_bytes_per_s:  # too few pieces for a good fit
-            found = self._probe(hosts, found[:, 0].min())
-        links, sums = (even_rates(column) for column in found.T.tolist())
-        self._rates = [HostRates(link_bytes_per_s=a, sum_bytes_per_s=b) for a, b in zip(links, sums, strict=True)]
-        changed = is_new or any(max(a / b, b / a) > LIKE_FACTOR for a, b in zip(known, links, strict=True))
-        self._watch.note_measured(now_s=time.monotonic(), cost_s=time.monotonic() - began_s, changed=changed)
-
-    def _probe(self, hosts: Sequence[int], slowest: float) -> Array:
-        """Rates of link and sums, a row a host. Hosts take turns within blocks of five to nine, all blocks at once."""
-        piece_bytes = int(min(chunk_bytes(slowest), max(_LEAST_PIECE_BYTES, slowest * CHUNK_S)))
-        blocks = [each.tolist() for each in np.array_split(hosts, max(1, len(hosts) // (_PROBE_SENDERS + 1)))]
-        rates: dict[int, Array] = {}
-        for turn in range(len(blocks[0])):
-            orders = [block[turn:] + block[:turn] for block in blocks if turn < len(block)]
-            asked = [
-                (rank, Measure(tuple(rest[:_PROBE_SENDERS]), piece_bytes, _PROBE_S), NO_BYTES) for rank, *rest in orders
-            ]
-            rates |= {order[0]: body.view(np.float64) for order, body in zip(orders, self._ask(asked), strict=True)}
-        return np.array([rates[host] for host in hosts])
-
-    def _ask(self, requests: Sequence[tuple[int, Request, Bytes]]) -> list[Bytes]:
-        """Send all requests, and return the bodies of their responses."""
-        channel, tickets = self._client.channel, [Ticket() for _ in requests]
-        bodies = [NO_BYTES] * len(requests)
-
-        def respond(number: int, body: Bytes) -> None:
-            bodies[number] = body
-            channel.finish(tickets[number])
-
-        for number, (rank, request, body) in enumerate(requests):
-            channel.exchange.ask(rank, request, body, partial(respond, number))
-        self._client.mail.wait("the hosts of the gradient exchange to respond", tickets=tickets)
-        return bodies
+        links, known = self._client.links, [] if is_new else [each.link_bytes_per_s for each in self._rates]
+        self._has_links, self._rates = links.has_links(self._topology), links.rates(self._topology, again=not is_new)
+        if self._has_links:
+            pairs = zip(known, (each.link_bytes_per_s for each in self._rates), strict=False)
+            changed = is_new or any(max(a / b, b / a) > LIKE_FACTOR for a, b in pairs)
+            self._watch.note_measured(now_s=time.monotonic(), cost_s=links.cost_s, changed=changed)
 
     # --- codecs ----------------------------------------------------------------------------------------
 
@@ -303,22 +282,25 @@ class ExchangeControl:
 
     def _report(self, plan: ExchangePlan, fractions: Sequence[float], seconds: float) -> None:
         sizes = [(chunk.end - chunk.begin) * WIRE_DTYPES[plan.segments[chunk.segment].dtype] for chunk in plan.chunks]
+        num_nodes = len(self._topology.nodes)
         self._client.report(
             ExchangeEvent(
                 hosts=self._topology.hosts,
-                num_nodes=len(plan.nodes),
+                num_nodes=num_nodes,
                 link_bytes_per_s=tuple(
-                    each.link_bytes_per_s for each in self._rates if self._has_links and len(plan.nodes) > 1
+                    each.link_bytes_per_s for each in self._rates if self._has_links and num_nodes > 1
                 ),
                 fractions=tuple(fractions),
                 num_chunks=len(sizes),
                 chunk_bytes=max(sizes, default=0),
                 push_codecs=tuple(
-                    "+".join(sorted({each.push[node] for each in plan.segments})) for node in range(len(plan.nodes))
+                    "+".join(sorted({each.push[node] for each in plan.segments})) for node in range(num_nodes)
                 ),
                 reply_codec="+".join(sorted({each.reply for each in plan.segments})),
                 predicted_s=seconds,
                 reason=self._reason,
+                is_collective=plan.is_collective,
+                num_racks=len(plan.racks),
             )
         )
         self._reason = "other parameters are trained"
@@ -329,10 +311,11 @@ def _is_chosen(rule: SegmentRule) -> bool:
     return rule.codec == AUTO and rule.dtype == "float32"
 
 
-def _ranges_by_rank(plan: ExchangePlan, segment: int) -> dict[int, list[slice]]:
-    """The ranges of a segment that each rank sums, in the plan's order."""
-    ranges: dict[int, list[slice]] = {}
+def _ranges_by_holder(plan: ExchangePlan, segment: int) -> dict[tuple[int, bool], list[slice]]:
+    """By world rank, and whether it does so as a relay: the ranges of a segment that it sums, in the plan's order."""
+    ranges: dict[tuple[int, bool], list[slice]] = {}
     for chunk in plan.chunks if len(plan.nodes) > 1 else ():
         if chunk.segment == segment:
-            ranges.setdefault(chunk.aggregator, []).append(slice(chunk.begin, chunk.end))
+            for holder in ((chunk.aggregator, False), *((relay, True) for relay in chunk.relays)):
+                ranges.setdefault(holder, []).append(slice(chunk.begin, chunk.end))
     return ranges

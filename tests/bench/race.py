@@ -41,6 +41,13 @@ HPCPS_FLAGS = {
     "auto": "--heterogeneous on --compression *=auto",
     "hybrid": "--sync-mode hybrid",
     "async": "--sync-mode async",
+    "hybrid-int8": "--sync-mode hybrid --compression *=int8",
+    "async-int8": "--sync-mode async --compression *=int8",
+    "rma": "--heterogeneous on --comm-mode rma --set comm.reduce=servers",
+    "p2p": "--heterogeneous on --comm-mode p2p --set comm.reduce=servers",
+    "mpi": "--heterogeneous on --set comm.reduce=mpi",
+    "async-rma": "--sync-mode async --comm-mode rma",
+    "async-p2p": "--sync-mode async --comm-mode p2p",
 }
 CONTESTANTS = ("ddp", "ddp-tuned", *HPCPS_FLAGS)
 FIXED_CODECS = ("lossless", "fp16", "int8")
@@ -193,11 +200,11 @@ def median_of(runs: Sequence[Result]) -> Result:
 
 
 def render(found: Mapping[tuple[str, str], Sequence[Result]]) -> str:
-    lines = [f"{'course':<11}{'contestant':<11}{'ms a batch':>11}{'peak MB':>9}{'loss':>10}  ms of each run"]
+    lines = [f"{'course':<11}{'contestant':<12}{'ms a batch':>11}{'peak MB':>9}{'loss':>10}  ms of each run"]
     for (course, contestant), runs in found.items():
         median, each = median_of(runs), " ".join(f"{run.step_s * 1e3:.0f}" for run in runs)
         numbers = f"{median.step_s * 1e3:>11.0f}{median.peak_bytes / 1e6:>9.0f}{median.loss:>10.6f}"
-        lines.append(f"{course:<11}{contestant:<11}{numbers}  {each}")
+        lines.append(f"{course:<11}{contestant:<12}{numbers}  {each}")
     return "\n".join(lines)
 
 

@@ -1,0 +1,142 @@
+"""The first worker measures the network for all: each host's link, and which hosts share an uplink."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import numpy as np
+
+from hpcps.comm.channel import Array, Bytes, Channel, Ticket
+from hpcps.events import TopologyEvent
+from hpcps.exchange.endpoint import Measure, Request
+from hpcps.exchange.planner import Topology
+from hpcps.policy.chunk_placement import CHUNK_S, HostRates, chunk_bytes
+from hpcps.policy.racks import APART, Rack, find_racks
+from hpcps.policy.routing import even_rates
+from hpcps.transport.base import NO_BYTES
+from hpcps.units import KiB
+from hpcps.worker.mail import Mail
+
+__all__ = ["PROBE_SENDERS", "LinkSurvey"]
+
+_PROBE_S = 0.08
+"""For which each host is sent to: its rate is then known to about 3 %."""
+PROBE_SENDERS = 4
+_LEAST_PIECE_BYTES = 8 * KiB
+_UNKNOWN_BYTES_PER_S = 1e9
+
+
+class LinkSurvey:
+    """Used by the first worker alone; the progress threads of all other ranks respond.
+
+    Args:
+        channel: this rank's.
+        mail: is taken in while it waits.
+        emulated_bytes_per_s: rate of an emulated link; 0: the real one.
+        report: told of every measurement.
+
+    Attributes:
+        cost_s: what the last measurement took.
+    """
+
+    def __init__(
+        self, channel: Channel, mail: Mail, *, emulated_bytes_per_s: float, report: Callable[[TopologyEvent], None]
+    ) -> None:
+        self.cost_s = 0.0
+        self._channel = channel
+        self._mail = mail
+        self._emulated = emulated_bytes_per_s
+        self._report = report
+        self._known: dict[Topology, list[HostRates]] = {}
+
+    def has_links(self, topology: Topology) -> bool:
+        """False where its hosts are in truth one, and nothing is emulated."""
+        transport = self._channel.transport
+        memories = {transport.memory_of(host[0]) for host in topology.hosts}
+        return len(memories) > 1 or bool(self._emulated or transport.stated_bytes_per_s())
+
+    def rates(self, topology: Topology, *, again: bool = False) -> list[HostRates]:
+        """Of the hosts of a topology, two or more; they are measured at the first call, or again."""
+        if not self.has_links(topology):
+            return [HostRates(link_bytes_per_s=_UNKNOWN_BYTES_PER_S)] * len(topology.hosts)
+        if again or topology not in self._known:
+            began_s = time.monotonic()
+            rates = self._known[topology] = self._measure(topology)
+            self.cost_s = time.monotonic() - began_s
+            uplinks = {each.rack: each.uplink_bytes_per_s for each in rates if math.isfinite(each.uplink_bytes_per_s)}
+            self._report(
+                TopologyEvent(
+                    hosts=topology.hosts,
+                    num_nodes=len(topology.nodes),
+                    link_bytes_per_s=tuple(each.link_bytes_per_s for each in rates),
+                    racks=tuple(each.rack for each in rates),
+                    uplink_bytes_per_s=tuple(uplinks.values()),
+                )
+            )
+        return self._known[topology]
+
+    def receive_rate(self, rank: int, senders: Sequence[int], piece_bytes: int, *, one_sided: bool = False) -> float:
+        """Bytes a second that a rank receives from some others together."""
+        (body,) = self.ask([(rank, Measure(tuple(senders), piece_bytes, _PROBE_S, one_sided), NO_BYTES)])
+        return float(body.view(np.float64)[0])
+
+    def ask(self, requests: Sequence[tuple[int, Request, Bytes]]) -> list[Bytes]:
+        """Send requests to the exchange of some ranks, and return the bodies of their responses."""
+        tickets, bodies = [Ticket() for _ in requests], [NO_BYTES] * len(requests)
+
+        def respond(number: int, body: Bytes) -> None:
+            bodies[number] = body
+            self._channel.finish(tickets[number])
+
+        for number, (rank, request, body) in enumerate(requests):
+            self._channel.exchange.ask(rank, request, body, partial(respond, number))
+        self._mail.wait("the hosts of the gradient exchange to respond", tickets=tickets)
+        return bodies
+
+    def _measure(self, topology: Topology) -> list[HostRates]:
+        hosts, is_stated = [host[0] for host in topology.hosts], bool(self._channel.transport.stated_bytes_per_s())
+        known = [min(each.link_bytes_per_s, each.uplink_bytes_per_s) for each in self._known.get(topology, ())]
+        slowest = min(known, default=self._emulated or self._channel.slowest_link_bytes_per_s or _UNKNOWN_BYTES_PER_S)
+        found = self._probe(hosts, slowest)
+        if found[:, 0].min() < slowest / 3 and not is_stated:  # too few pieces for a good fit
+            slowest = found[:, 0].min()
+            found = self._probe(hosts, slowest)
+        racks: list[Rack] = []
+        may_share = 0 < APART * self._channel.slowest_link_bytes_per_s <= found[:, 0].max() and not self._emulated
+        if len(hosts) > 2 and (may_share or is_stated):
+            racks = find_racks(
+                found[:, 0].tolist(),
+                lambda host, senders: self.receive_rate(
+                    hosts[host], [hosts[each] for each in senders], _piece(slowest)
+                ),
+            )
+        for rack in racks:  # senders of another rack showed the uplink
+            if len(members := list(rack.hosts)) > 1:
+                found[members] = self._probe([hosts[each] for each in members], found[members, 0].max())
+        links, sums = (even_rates(column) for column in found.T.tolist())
+        rates = [HostRates(link_bytes_per_s=a, sum_bytes_per_s=b) for a, b in zip(links, sums, strict=True)]
+        for number, rack in enumerate(racks):
+            for host in rack.hosts:
+                rates[host] = dataclasses.replace(rates[host], rack=number, uplink_bytes_per_s=rack.uplink_bytes_per_s)
+        return rates
+
+    def _probe(self, hosts: Sequence[int], slowest: float) -> Array:
+        """Rates of link and sums, a row a host. Hosts take turns within blocks of five to nine, all blocks at once."""
+        blocks = [each.tolist() for each in np.array_split(hosts, max(1, len(hosts) // (PROBE_SENDERS + 1)))]
+        rates: dict[int, Array] = {}
+        for turn in range(len(blocks[0])):
+            orders = [block[turn:] + block[:turn] for block in blocks if turn < len(block)]
+            asked = [
+                (rank, Measure(tuple(rest[:PROBE_SENDERS]), _piece(slowest), _PROBE_S), NO_BYTES)
+                for rank, *rest in orders
+            ]
+            rates |= {order[0]: body.view(np.float64) for order, body in zip(orders, self.ask(asked), strict=True)}
+        return np.array([rates[host] for host in hosts])
+
+
+def _piece(link_bytes_per_s: float) -> int:
+    return int(min(chunk_bytes(link_bytes_per_s), max(_LEAST_PIECE_BYTES, link_bytes_per_s * CHUNK_S)))
