@@ -49,7 +49,7 @@ export PYTHON VENV MPI_DIR FUZZ_SECONDS TIER
 # many containers set it: then each of the hundreds of ranks that the checks start compiles the package anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv demo test test-full test-pure test-device test-scripts test-mpi test-launch test-net test-slurm chaos sanitize asan tsan fuzz bench bench-codecs bench-rows bench-chooser bench-quality bench-adaptive bench-large bench-net bench-race bench-converge gpu-compile gpu-check bench-idle bench-checkpoint bench-embeddings bench-events bench-verdicts pictures lint format type build native examples clean .mpi/openmpi .mpi/mpich
+.PHONY: help venv demo test test-full test-pure test-device test-scripts test-mpi test-launch test-net test-slurm chaos sanitize asan tsan fuzz bench bench-codecs bench-rows bench-chooser bench-quality bench-adaptive bench-large bench-net bench-race bench-converge bench-stale gpu-compile gpu-check bench-idle bench-checkpoint bench-embeddings bench-events bench-verdicts pictures lint format type build native examples clean .mpi/openmpi .mpi/mpich
 
 help: ## list the verbs
 	@grep -hE '^[a-z-]+:.*## ' Makefile | sed -E 's/^([a-z-]+):.*## /\1|/' | column -t -s '|'
@@ -78,6 +78,7 @@ bench-chooser: build ## auto beside each codec, three models over links of 50 Mb
 bench-quality: build ## what codecs, and workers of unlike precision, do to what is learned
 	$(PY) tests/bench/quality.py
 	$(PY) tests/bench/precision.py
+	$(PY) tests/bench/safeguards.py
 
 bench-adaptive: build ## speeds, data and servers that change: what adaptation makes of it, about 20 minutes (HPCPS_DATA)
 	$(PY) tests/bench/adaptive.py
@@ -85,12 +86,14 @@ bench-adaptive: build ## speeds, data and servers that change: what adaptation m
 bench-net: build ## as root: a step over a network beside torch DDP on the same links, in network namespaces
 	$(PY) tests/bench/net.py
 
-bench-race: build ## as root: a step on uneven clusters beside plain and tuned DDP, about an hour (ARGS=--help)
+bench-race: build ## as root: a step on uneven clusters beside plain and tuned DDP, about two hours (ARGS=--help)
 	$(PY) tests/bench/race.py $(ARGS)
 
 bench-converge: build ## as root: time to a validation loss on text and flights beside DDP and its hooks (ARGS=--help)
 	$(PY) tests/bench/converge.py $(ARGS)
 
+bench-stale: build ## as root: time to sync mode's validation loss in hybrid and async mode, beside DDP (ARGS=--help)
+	$(PY) tests/bench/stale.py $(ARGS)
 bench-large: build ## a model of 2.2 GB in one tensor: two workers and a server, 18 GB of memory
 	$(PY) -m hpcps launch -n 3 --server-num 1 tests/bench/large.py
 

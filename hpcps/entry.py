@@ -53,7 +53,7 @@ from hpcps.launch.slurm import check_step, component_of, components, is_requeued
 from hpcps.launch.sockets import told_of_silence
 from hpcps.launch.threads import share_of_cores, why_few_cores
 from hpcps.plan import Roles
-from hpcps.policy.placement import PlaceRoles, spread_devices
+from hpcps.policy.placement import PlaceRoles, RolesDecision, spread_devices
 from hpcps.runtime.emulation import check_emulation
 from hpcps.runtime.logs import open_logs, run_dir, set_aside
 from hpcps.runtime.memory import free_memory
@@ -67,12 +67,11 @@ from hpcps.settings import COMMAND_LINE, SLURM
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.course import Course
 from hpcps.worker.job import Job
-from hpcps.worker.paths import choose_transport
 
 if TYPE_CHECKING:
     from hpcps.transport.world import RankFacts, World
 
-__all__ = ["begin_anew", "guard", "leave", "start"]
+__all__ = ["begin_anew", "guard", "leave", "place_roles", "start"]
 
 logger = logging.getLogger(__name__)
 
@@ -199,8 +198,7 @@ def _join_job(world: World, config: RunConfig) -> _Member:
     from hpcps.transport.world import gather_texts
 
     global _channel, _has_begun
-    endpoints = {"server_endpoints": config.server_endpoints, "worker_endpoints": config.worker_endpoints}
-    decision = PlaceRoles(config.server_num, config.worker_num, **endpoints).decide(_cluster(world.ranks))
+    decision = place_roles(world, config)
     roles, rank, hosts = decision.roles, world.rank, tuple(each.host for each in world.ranks)
     check_emulation(config.emulate, roles)
     role = "server" if roles.is_server(rank) else "worker"
@@ -289,7 +287,6 @@ def _work(member: _Member, config: RunConfig, *, device: str) -> Job:
     client = WorkerClient(channel, config, roles=member.roles, events=events, memory=member.memory)
     course = Course(client, config, roles=member.roles, events=events)
     _join_watch(member, config, waits_for=lambda: channel.waits_for, saves_to=lambda: course.checkpoints.dir)
-    choose_transport(client)
 
     def close() -> None:
         events.end()
@@ -651,6 +648,12 @@ def _leave(channel: Channel) -> None:
         _set_lifeline(channel.rank, _end_before_joining)
     else:
         _clear_lifeline()
+
+
+def place_roles(world: World, config: RunConfig) -> RolesDecision:
+    """Which ranks serve; the same on all of them."""
+    endpoints = {"server_endpoints": config.server_endpoints, "worker_endpoints": config.worker_endpoints}
+    return PlaceRoles(config.server_num, config.worker_num, **endpoints).decide(_cluster(world.ranks))
 
 
 def _cluster(ranks: tuple[RankFacts, ...]) -> Cluster:

@@ -21,6 +21,8 @@ from hpcps.units import format_bit_rate, format_bytes, format_seconds
 
 __all__ = [
     "EVENT_VERSION",
+    "ONE_HOST",
+    "SHARED_MEMORY",
     "SPAN_KINDS",
     "TRACE_REQUEST",
     "CapacityEvent",
@@ -61,6 +63,8 @@ TRACE_REQUEST = "trace-wanted"
 """A file of this name in its folder asks a running job for a trace."""
 SPAN_KINDS = ("step", "compute", "reduce", "push", "apply", "answer", "share", "wait")
 """In the order of a step."""
+SHARED_MEMORY, ONE_HOST = "shared memory", "the members of a group share one host"
+"""In a `PathEvent`: the transport, and the reason for the reduction, where there is no network."""
 _MOST_NAMED = 16
 """Ranks that a sentence lists."""
 
@@ -304,7 +308,7 @@ class PathEvent(Event, frozen=True, kw_only=True):
         chosen: a value of ``comm.mode`` or ``comm.reduce``, or ``shared memory``.
         bytes_per_s: by such a value, as measured; empty: there was no trial.
         reason: for the choice.
-        optimizer_on: where the optimizer runs while this reduction is used.
+        optimizer_on: where the optimizer runs while this path is used.
     """
 
     what: str
@@ -314,7 +318,9 @@ class PathEvent(Event, frozen=True, kw_only=True):
     optimizer_on: str = ""
 
     def __str__(self) -> str:
-        other = "a ring" if self.optimizer_on == "servers" else "two hops"
+        other = (
+            "within a host" if self.reason == ONE_HOST else "a ring" if self.optimizer_on == "servers" else "two hops"
+        )
         ways = {"rma": "one-sided pushes", "p2p": "messages between hosts", "mpi": "MPI collectives", "servers": other}
         way = f" ({ways[self.chosen]})" if self.chosen in ways else ""
         rates = ", ".join(f"{name} {format_bit_rate(rate)}" for name, rate in self.bytes_per_s.items())

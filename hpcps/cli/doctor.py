@@ -19,10 +19,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hpcps.cli.options import add_flags, read_request
-from hpcps.errors import HpcpsError
+from hpcps.errors import ChannelError, ConfigError, HpcpsError, LaunchError
 
 if TYPE_CHECKING:
     from hpcps.config import RunConfig
+    from hpcps.events import PathEvent
     from hpcps.launch.environment import LauncherHint
     from hpcps.launch.health import RankHealth
     from hpcps.transport.world import World
@@ -33,6 +34,7 @@ _PATIENCE_S = 120.0
 """For all ranks to start and to measure, which takes seconds."""
 _LATER_S = 5.0
 """The others give up, so that the first one is heard."""
+_PATH_FIELDS = ("what", "optimizer_on", "chosen", "bytes_per_s", "reason")
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -44,7 +46,7 @@ def make_parser() -> argparse.ArgumentParser:
         epilog="It takes the flags of hpcps run, and looks at the folders that they name. Exit code 0: all is well.",
         allow_abbrev=False,
     )
-    parser.add_argument("--json", action="store_true", help="print one JSON object: is_well, findings, ranks")
+    parser.add_argument("--json", action="store_true", help="print one JSON object: is_well, findings, ranks, paths")
     parser.add_argument("-n", "--num-ranks", metavar="N", help="start so many ranks, as hpcps launch does")
     add_flags(parser)
     return parser
@@ -77,7 +79,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
         return 2
     config = request.resolved.config
     try:
-        ranks = _look(hint, config, environ)
+        ranks, paths = _look(hint, config, environ)
     except ImportError as error:  # of numpy, without which there is nothing to look with
         print(f"hpcps doctor: cannot look at this host: {error}; pip install {error.name}", file=sys.stderr)
         return 1
@@ -86,15 +88,20 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     findings = find_faults(ranks, num_servers=config.server_num)
     if "--json" in request.flags:
         found = {"is_well": not findings, "findings": findings, "ranks": ranks}
+        found["paths"] = [{name: getattr(each, name) for name in _PATH_FIELDS} for each in paths]
         print(json.dumps(found, default=dataclasses.asdict, indent=1))
     else:
         print(report(ranks, findings))
+        for place in dict.fromkeys(each.optimizer_on for each in paths):
+            print(f"\nwith the optimizer on the {place}")
+            print("\n".join(f"  {each}" for each in paths if each.optimizer_on == place))
     return 1 if findings else 0
 
 
-def _look(hint: LauncherHint | None, config: RunConfig, environ: Mapping[str, str]) -> list[RankHealth]:
-    """What all ranks found out; where this one is alone, what it did."""
-    from hpcps.errors import LaunchError
+def _look(
+    hint: LauncherHint | None, config: RunConfig, environ: Mapping[str, str]
+) -> tuple[list[RankHealth], list[PathEvent]]:
+    """What all ranks found out, and the paths that a job would choose; where this one is alone, what it did."""
     from hpcps.launch.environment import check_world, installed_wheels_conflict, is_installed
     from hpcps.launch.mpirun import find_launcher
     from hpcps.launch.probes import try_folders
@@ -110,7 +117,8 @@ def _look(hint: LauncherHint | None, config: RunConfig, environ: Mapping[str, st
                 world = _join()
                 library = world.library
                 check_world(hint, mpi_size=world.size, library=library)
-                return _look_together(world, own, errors, _folders(config, is_alone=False))
+                ranks = _look_together(world, own, errors, _folders(config, is_alone=False))
+                return _try_paths(world, config, ranks)
         if is_installed("mpi4py"):
             library = load_library(begins=False)
             if not errors:
@@ -122,7 +130,7 @@ def _look(hint: LauncherHint | None, config: RunConfig, environ: Mapping[str, st
             raise SystemExit(1) from error
     folders = try_folders(_folders(config, is_alone=True), {})
     versions = {**own.versions, "MPI": library}
-    return [dataclasses.replace(own, versions=versions, errors=[*own.errors, *errors], folders=folders)]
+    return [dataclasses.replace(own, versions=versions, errors=[*own.errors, *errors], folders=folders)], []
 
 
 def _examine(environ: Mapping[str, str], *, launcher: str) -> RankHealth:
@@ -225,6 +233,18 @@ def _look_together(
         texts = gather_texts(world.control, json.dumps(dataclasses.asdict(found)))
     ranks = map(json.loads, texts)
     return [RankHealth(**{**rank, "folders": [Folder(**each) for each in rank["folders"]]}) for rank in ranks]
+
+
+def _try_paths(world: World, config: RunConfig, ranks: list[RankHealth]) -> tuple[list[RankHealth], list[PathEvent]]:
+    """Make a job's start-up trials where every rank's software works; a refusal is a finding. Collective: all ranks."""
+    if any(rank.errors or rank.versions != ranks[0].versions for rank in ranks):
+        return ranks, []
+    from hpcps.cli.path_trials import try_paths
+
+    try:
+        return ranks, try_paths(world, config)
+    except (ChannelError, ConfigError, LaunchError) as error:
+        return [dataclasses.replace(ranks[0], errors=[("MPI", str(error))]), *ranks[1:]], []
 
 
 @contextlib.contextmanager

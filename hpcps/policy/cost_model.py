@@ -15,7 +15,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
-import numpy.typing as npt
 
 from hpcps.config import StalenessConfig
 from hpcps.policy.chunk_placement import HostRates, Volume
@@ -59,7 +58,7 @@ class ClusterFacts:
     push_bytes: float = 0.0
     reply_bytes: float = 0.0
     is_on_workers: bool = True
-    stalls_s: Mapping[int, npt.NDArray[np.float64]] = field(default_factory=dict)
+    stalls_s: Mapping[int, Sequence[float]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

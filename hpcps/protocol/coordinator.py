@@ -462,7 +462,7 @@ class Coordinator:
         self._links.take(request.rank, request.links)
         steps, renewed = self._costs.take(request)
         if self._config.sync_mode == "hybrid":
-            self._regrouping.stalls.take(request.rank, (step.seconds for step in steps))
+            self._regrouping.stalls.take(request.rank, steps)
         if self._config.heterogeneous:
             moved = self._speeds.take(request.rank, steps, link_s=request.link_s, max_samples=request.max_samples)
             if renewed:

@@ -7,7 +7,7 @@ A push is one frame:
 The payload is the group's mean gradient of one shard (or its first values), encoded as ``codec`` says;
 ``weight`` says how many samples it stands for. Every frame gets one answer:
 
-    | answer's head, 40 B | the shard's values, or their encoded difference from an earlier answer |
+    | answer's head, 32 B | the shard's values, or their encoded difference from an earlier answer |
 
 Words are little-endian. Nothing is unpickled or evaluated.
 """
@@ -207,9 +207,8 @@ class AnswerHeader:
 
     def pack(self) -> bytes:
         """The head as bytes."""
-        return _ANSWER.pack(
-            MAGIC, PROTOCOL_VERSION, self.kind, self.codec, self.key, self.clock, self.version, self.base_version
-        )
+        age = 0 if self.base_version == FULL else self.version - self.base_version
+        return _ANSWER.pack(MAGIC, PROTOCOL_VERSION, self.kind, self.codec, self.key, age, self.clock, self.version)
 
     @staticmethod
     def unpack(data: bytes) -> AnswerHeader:
@@ -219,9 +218,10 @@ class AnswerHeader:
             ProtocolError: of another length, magic or version, or a field out of its range.
         """
         try:
-            magic, protocol_version, kind, codec, key, clock, version, base = _ANSWER.unpack(data)
-            fits = min(key, clock, version) >= 0 and (base == FULL or (0 <= base < version and codec != Codec.NONE))
+            magic, protocol_version, kind, codec, key, age, clock, version = _ANSWER.unpack(data)
+            fits = min(key, clock, version - age) >= 0 and (not age or codec != Codec.NONE)
             if (magic, protocol_version) == (MAGIC, PROTOCOL_VERSION) and fits:
+                base = version - age if age else FULL
                 return AnswerHeader(
                     kind=Kind(kind), key=key, clock=clock, version=version, codec=Codec(codec), base_version=base
                 )
@@ -232,7 +232,7 @@ class AnswerHeader:
         )
 
 
-_ANSWER = struct.Struct("<IHBB q qqq")
+_ANSWER = struct.Struct("<IHBB iI qq")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

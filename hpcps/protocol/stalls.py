@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Sequence
 
-import numpy as np
-import numpy.typing as npt
+from hpcps.policy.capacity import TimedStep
 
 __all__ = ["Stalls"]
 
@@ -25,28 +24,30 @@ class Stalls:
     """
 
     def __init__(self, workers: Sequence[int]) -> None:
-        self._last_s = {rank: deque[float](maxlen=3) for rank in workers}
+        self._last = {rank: deque[TimedStep](maxlen=3) for rank in workers}
         self._num_steps = dict.fromkeys(workers, 0)
         self._found: deque[tuple[int, int, float]] = deque(maxlen=KEPT_STEPS * len(workers) // 2)
         """Rank, step and added seconds."""
 
-    def take(self, rank: int, seconds: Iterable[float]) -> None:
-        """Take in the times of a worker's next steps."""
-        last_s = self._last_s[rank]
-        for each in seconds:
-            last_s.append(each)
+    def take(self, rank: int, steps: Iterable[TimedStep]) -> None:
+        """Take in a worker's next steps; a larger batch may take longer in proportion."""
+        last = self._last[rank]
+        for step in steps:
+            last.append(step)
             self._num_steps[rank] += 1
-            if len(last_s) == 3 and last_s[1] - (usual_s := max(last_s[0], each)) > max(LEAST_S, LEAST_FRAC * usual_s):
-                self._found.append((rank, self._num_steps[rank] - 2, last_s[1] - usual_s))
+            if len(last) == 3:
+                usual_s = max(each.seconds * max(1.0, last[1].work / each.work) for each in (last[0], step))
+                if last[1].seconds - usual_s > max(LEAST_S, LEAST_FRAC * usual_s):
+                    self._found.append((rank, self._num_steps[rank] - 2, last[1].seconds - usual_s))
 
-    def recent(self) -> dict[int, npt.NDArray[np.float64]]:
+    def recent(self) -> dict[int, list[float]]:
         """By world rank, the added seconds of the last steps that all have made; empty: there are too few stalls."""
         if len(self._found) < LEAST_STALLS:
             return {}
         end = min(self._num_steps.values())
         begin = max(0, end - KEPT_STEPS)
         found = [each for each in self._found if begin <= each[1] < end]
-        added = {rank: np.zeros(end - begin) for rank in self._num_steps}
+        added = {rank: [0.0] * (end - begin) for rank in self._num_steps}
         for rank, step, seconds in found:
             added[rank][step - begin] = seconds
         return added if len(found) >= LEAST_STALLS else {}

@@ -75,8 +75,12 @@ class ReplyStreams:
         for rank in list(self._streams.get(key, ())):
             self._close(key, rank)
 
-    def encode(self, key: int, rank: int, values: Array, *, version: int) -> Body:
-        """The reply to a gradient. Full values are the array itself."""
+    def encode(self, key: int, rank: int, values: Array, *, version: int, is_new: bool) -> Body:
+        """The reply to a gradient; full values are the array itself.
+
+        Only a version that no reply has had yet (``is_new``) opens a stream. So a base version names one set of values,
+        also where a shard has moved.
+        """
         codec, stream = self._codecs.get(key, {}).get(rank, Codec.NONE), self._streams.get(key, {}).get(rank)
         spec = CodecSpec(codec=codec)
         if codec is Codec.NONE or not fits(spec, numel=values.size, dtype=values.dtype.name):
@@ -91,7 +95,7 @@ class ReplyStreams:
                 base, stream.version = stream.version, version
                 return Body(payload[:num_bytes], codec, base)
         self._close(key, rank)
-        return Body(values, codec) if self._open(key, rank, values, version) else Body(values)
+        return Body(values, codec) if is_new and self._open(key, rank, values, version) else Body(values)
 
     def _open(self, key: int, rank: int, values: Array, version: int) -> bool:
         if self._spare_bytes is None:

@@ -105,6 +105,8 @@ class _Held:
     options: tuple[float, ...] = ()
     options_clock: int = -1
     window_bytes: int = 0
+    is_new: bool = False
+    """A window has closed, and its replies have not left yet."""
 
 
 class ShardStore:
@@ -270,7 +272,7 @@ class ShardStore:
         if self._device is not None:
             self._pace.fill(began_s, self._device.seconds(action.version, state.window_bytes))
         self._free_pending(state)
-        state.window_bytes = 0
+        state.window_bytes, state.is_new = 0, True
         state.presence = bytearray(len(state.shard.pieces))
         self._note(state, action.version)
         self._channel.timeline.add("apply", began_s, what=f"shard {action.key}")
@@ -283,7 +285,7 @@ class ShardStore:
         for rank, clock in action.to:
             body = Body(values)
             if self._replies is not None and action.kind is Kind.GRADIENT:
-                body = self._replies.encode(action.key, rank, values, version=action.version)
+                body = self._replies.encode(action.key, rank, values, version=action.version, is_new=state.is_new)
             header = AnswerHeader(
                 kind=action.kind,
                 key=action.key,
@@ -295,6 +297,7 @@ class ShardStore:
             ticket = self._channel.answer(rank, header.pack(), body.data)
             if body.data is values:
                 state.readers.append(ticket)
+        state.is_new = False
 
     def refuse(self, action: Refuse) -> None:
         """Free a frame without use."""

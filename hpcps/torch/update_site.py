@@ -21,7 +21,7 @@ from hpcps.torch.update import Update
 from hpcps.torch.worker_update import WorkerUpdate
 from hpcps.worker.course import Course
 from hpcps.worker.exchange import GroupExchange
-from hpcps.worker.paths import choose_reduction, survey_links
+from hpcps.worker.paths import choose_exchange, choose_push_transport, choose_shard_sums, survey_links
 
 __all__ = ["UpdateSite"]
 
@@ -116,6 +116,8 @@ class UpdateSite:
             self._worker_update().begin()
             self.note_state()
         self._report(self._place.reason)
+        if self._course.config.sync_mode != "async":
+            self._choose_shard_sums()
 
     def note_state(self, *, has_fitted: bool = False) -> None:
         """The optimizers may have got state: keep it out of the first batch's way, unless it has fitted beside one."""
@@ -137,6 +139,7 @@ class UpdateSite:
                 gradients.use(self.update.reducer)
                 self._clear_states()
                 self._report(self._place.reason)
+                self._choose_shard_sums()
 
     def refuse_more(self, what: str, remedy: str) -> None:
         """Raise unless parameters may be added."""
@@ -169,6 +172,7 @@ class UpdateSite:
             self._move_to_servers(gradients, self._place.reason)
             self._client.meet("the servers to take the optimizer state")
             self.refresh()
+            self._choose_shard_sums()
 
     def leave_group(self, num_groups: int, gradients: GroupGradients, *, stays: bool) -> None:
         """So many groups are about to begin."""
@@ -188,6 +192,7 @@ class UpdateSite:
             gradients.use(self.update.reducer)
             self._report("they are one group again")
         self._returns = False
+        self._choose_shard_sums()
 
     # --- inside ----------------------------------------------------------------------------------------
 
@@ -203,9 +208,12 @@ class UpdateSite:
         for model in self._models:
             model.optimizer.state.clear()
 
-    def _choose_reduction(self, place: str) -> None:
-        if self._course.num_workers > 1 and place not in self._client.reductions:
-            choose_reduction(self._client, place, self._model_bytes, everybody=not self._facts.is_owned)
+    def _choose_shard_sums(self) -> None:
+        """The trial is made once, by the first groups that need it."""
+        client = self._client
+        sums = self.on_servers and len(client.grouping.groups) < self._course.num_workers
+        if sums and "servers" not in client.reductions:
+            choose_shard_sums(client, self._model_bytes, everybody=not self._facts.is_owned)
 
     @property
     def _model_bytes(self) -> int:
@@ -213,14 +221,15 @@ class UpdateSite:
 
     def _server_update(self) -> ServerUpdate:
         if self._on_servers is None:
-            if self._course.config.sync_mode != "async":
-                self._choose_reduction("servers")
+            if not self._facts.is_embedded:
+                choose_push_transport(self._client)
             self._on_servers = ServerUpdate(self._course, self._models, self._specs, self._push_rows)
         return self._on_servers
 
     def _worker_update(self) -> WorkerUpdate:
         if self._exchange is None and self._course.num_workers > 1:
-            self._choose_reduction("workers")
+            if "workers" not in self._client.reductions:
+                choose_exchange(self._client, self._model_bytes)
             self._exchange = GroupExchange(self._client)
         self.update = update = WorkerUpdate(
             self._course, self._models, [each.codec for each in self._specs], self._exchange

@@ -45,7 +45,7 @@ class Streams:
         self._requests = requests
         self._neighbours = neighbours
         self._near = neighbours.ranks
-        self._queues: dict[Stream, deque[tuple[int, Bytes, Callable[[], None] | None]]] = {
+        self._queues: dict[Stream, deque[tuple[int, Stream, Bytes, Callable[[], None] | None]]] = {
             stream: deque() for stream in sorted(Stream)
         }
         self._flying_bytes = self._num_flying = 0
@@ -63,7 +63,7 @@ class Streams:
         if self._flying_bytes < self.limit_bytes:  # so nothing is queued
             self._start(rank, stream, buffer, done)
         else:
-            self._queues[stream].append((rank, buffer, done))
+            self._queues[ONE_SIDED.get(stream, stream)].append((rank, stream, buffer, done))
 
     def read(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[int], None]) -> None:
         """See `Transport.read`."""
@@ -100,10 +100,9 @@ class Streams:
         self._flying_bytes -= buffer.size
         self._num_flying -= 1
         self.num_local -= rank in self._near
-        for stream, queue in self._queues.items():
+        for queue in self._queues.values():
             while queue and self._flying_bytes < self.limit_bytes:
-                target, waiting, then = queue.popleft()
-                self._start(target, stream, waiting, then)
+                self._start(*queue.popleft())
         if done is not None:
             done()
 

@@ -51,5 +51,10 @@ class Stream(enum.IntEnum):
     """Bodies of letters."""
 
 
-ONE_SIDED = frozenset({Stream.RACK_PUT, Stream.PUT, Stream.PROBE_PUT, Stream.BODY_PUT})
-"""Streams from a worker into a server's window."""
+ONE_SIDED = {
+    Stream.RACK_PUT: Stream.RACK_PUSH,
+    Stream.PUT: Stream.PUSH,
+    Stream.PROBE_PUT: Stream.PROBE,
+    Stream.BODY_PUT: Stream.BODY_PUT,
+}
+"""Streams from a worker into a server's window, each with the stream in whose queue its writes wait."""

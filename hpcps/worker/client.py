@@ -96,6 +96,8 @@ class WorkerClient:
         self.links = LinkSurvey(channel, self.mail, emulated_bytes_per_s=emulated, report=self.report)
         self.reductions: dict[str, str] = {}
         """By where the optimizer runs: the value of ``comm.reduce`` that was chosen (``paths.py``)."""
+        self.is_exchange_one_sided = bool(channel.put_targets)
+        """The two-hop exchange pushes to servers through their windows."""
         self.min_share = config.partition.min_share
         """Samples that no worker gets fewer of, but none at all."""
         self._patience = Patience(config.staleness.patience, config.staleness.patience_s)

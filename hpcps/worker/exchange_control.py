@@ -138,7 +138,7 @@ class ExchangeControl:
             most_bytes=comm.shard_bytes,
             error_feedback=self._config.compression.error_feedback,
             checksum=comm.checksum,
-            one_sided=bool(self._client.channel.put_targets),
+            one_sided=self._client.is_exchange_one_sided,
         )
 
     # --- residuals of replies --------------------------------------------------------------------------

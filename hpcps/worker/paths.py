@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
+import msgspec
 import numpy as np
 
-from hpcps.events import PathEvent
+from hpcps.events import ONE_HOST, SHARED_MEMORY, PathEvent
 from hpcps.exchange.planner import find_topology
 from hpcps.plan import CodecSpec
 from hpcps.policy.chunk_placement import chunk_bytes
@@ -25,7 +26,7 @@ from hpcps.worker.exchange import NUM_FACTS, Batch, GroupExchange
 from hpcps.worker.exchange_control import SegmentRule
 from hpcps.worker.link_survey import PROBE_SENDERS
 
-__all__ = ["choose_reduction", "choose_transport", "keep_reductions", "survey_links"]
+__all__ = ["choose_exchange", "choose_push_transport", "choose_shard_sums", "keep_reductions", "survey_links"]
 
 logger = logging.getLogger(__name__)
 
@@ -36,57 +37,60 @@ _LEAST_TRIAL_BYTES, _MOST_TRIAL_BYTES = MiB, 32 * MiB
 """A reduction is tried on the model's size, up to what the slowest link carries in that time within these bounds."""
 
 
-def choose_transport(client: WorkerClient) -> PathEvent:
-    """Let pushes go one-sided or as messages."""
-    channel, mode, workers = client.channel, client.config.comm.mode, client.roles.workers
-    memory_of, rates = channel.transport.memory_of, dict[str, float]()
-    far = {server: [each for each in workers if memory_of(each) != memory_of(server)] for server in channel.servers}
-    if mode != "auto":
-        chosen, reason = mode, f"comm.mode={mode}"
-    elif not any(far.values()):
-        chosen, reason = "shared memory", "all ranks share one host"
-    elif channel.why_no_windows:
-        chosen, reason = "p2p", channel.why_no_windows
-    else:
+def choose_exchange(client: WorkerClient, model_bytes: int) -> list[PathEvent]:
+    """For an optimizer on the workers: MPI's collectives or two hops, and how the first hop reaches servers."""
+    roles, memory_of = client.roles, client.channel.transport.memory_of
+    transport, why_transport = _given_transport(client)
+    if not transport and not find_topology(roles.workers, roles.servers, memory_of).servers:
+        transport, why_transport = "p2p", "no server has a host of its own, so none sums gradients"
+    reduction, why_reduction = _given_reduction(client, "workers")
+    ways = [] if reduction == "mpi" else [transport] if transport else ["rma", "p2p"]
+    ways += [] if reduction == "servers" else ["mpi"]
+    rates, blocked_frac = _time_exchanges(client, _trial_bytes(client, model_bytes), ways) if ways[1:] else ({}, 0.0)
+    events = []
+    if reduction != "mpi":
+        compared = {} if transport else {name: rates[name] for name in ("rma", "p2p")}
+        if compared:
+            transport, why_transport = choose_path(compared, blocked_frac=blocked_frac)
+        events.append(PathEvent(what="transport", chosen=transport, bytes_per_s=compared, reason=why_transport))
+    compared = {} if reduction else {"mpi": rates["mpi"], "servers": rates[transport]}
+    if compared:
+        reduction, why_reduction = choose_path(compared)
+    events.append(PathEvent(what="reduction", chosen=reduction, bytes_per_s=compared, reason=why_reduction))
+    if reduction == "mpi" and _is_compressed(client) and client.rank == roles.workers[0]:
+        logger.warning("gradients travel uncompressed, as MPI sums no payloads; comm.reduce=auto would compress them")
+    client.reductions["workers"], client.is_exchange_one_sided = reduction, transport == "rma"
+    return [_report(client, event, "workers") for event in events]
+
+
+def choose_push_transport(client: WorkerClient) -> PathEvent:
+    """For an optimizer on the servers: let pushes go one-sided or as messages."""
+    (chosen, reason), rates = _given_transport(client), dict[str, float]()
+    if not chosen:
+        memory_of, workers = client.channel.transport.memory_of, client.roles.workers
+        far = {rank: [each for each in workers if memory_of(each) != memory_of(rank)] for rank in client.roles.servers}
         server = max(far, key=lambda each: len(far[each]))
         rates, blocked_frac = _time_pushes(client, server, far[server][:PROBE_SENDERS])
         chosen, reason = choose_path(rates, blocked_frac=blocked_frac)
         if chosen == "rma":
-            channel.put_to([server for server, senders in far.items() if client.rank in senders])
-    return _report(client, PathEvent(what="transport", chosen=chosen, bytes_per_s=rates, reason=reason))
+            client.channel.put_to([server for server, senders in far.items() if client.rank in senders])
+    return _report(client, PathEvent(what="transport", chosen=chosen, bytes_per_s=rates, reason=reason), "servers")
 
 
-def choose_reduction(client: WorkerClient, place: str, model_bytes: int, *, everybody: bool = True) -> PathEvent:
-    """Let groups sum by MPI's collectives or by the alternative.
+def choose_shard_sums(client: WorkerClient, model_bytes: int, *, everybody: bool) -> PathEvent:
+    """For an optimizer on the servers: let groups sum by MPI's collectives or round a ring.
 
     Args:
-        client: this worker's end; its ``reductions`` get the choice.
-        place: where the optimizer runs, ``workers`` or ``servers``; the alternatives are two hops, and the ring.
+        client: this worker's end.
         model_bytes: of the gradient.
         everybody: all members want the sums, not only who pushes them.
     """
-    forced, rates = client.config.comm.reduce, dict[str, float]()
-    link = client.channel.slowest_link_bytes_per_s
-    num_bytes = int(min(max(4, model_bytes), max(_LEAST_TRIAL_BYTES, min(_MOST_TRIAL_BYTES, link * _TRIAL_S))))
-    if forced != "auto":
-        chosen, reason = forced, f"comm.reduce={forced}"
-    elif obstacle := _why_not_mpi(client, place):
-        chosen, reason = "servers", obstacle
-    elif not link or len(set(map(client.channel.transport.memory_of, client.roles.workers))) == 1:
-        chosen, reason = "servers", "all workers share one host"
-    elif len(client.grouping.groups) > 1:
-        chosen, reason = "servers", "the groups were formed before there could be a trial"
-    else:
-        if place == "workers":
-            rates = _time_exchanges(client, num_bytes // 4)
-        else:
-            rates = _time_shard_sums(client, num_bytes, everybody=everybody)
+    (chosen, reason), rates = _given_reduction(client, "servers"), dict[str, float]()
+    if not chosen:
+        rates = _time_shard_sums(client, _trial_bytes(client, model_bytes), everybody=everybody)
         chosen, reason = choose_path(rates)
-    if chosen == "mpi" and place == "workers" and _is_compressed(client) and client.rank == client.roles.workers[0]:
-        logger.warning("gradients travel uncompressed, as MPI sums no payloads; comm.reduce=auto would compress them")
-    client.reductions[place] = chosen
-    event = PathEvent(what="reduction", chosen=chosen, bytes_per_s=rates, reason=reason, optimizer_on=place)
-    return _report(client, event)
+    client.reductions["servers"] = chosen
+    return _report(client, PathEvent(what="reduction", chosen=chosen, bytes_per_s=rates, reason=reason), "servers")
 
 
 def keep_reductions(client: WorkerClient, saved: Mapping[str, str]) -> None:
@@ -95,7 +99,7 @@ def keep_reductions(client: WorkerClient, saved: Mapping[str, str]) -> None:
         if chosen != client.reductions.get(place) and not (chosen == "mpi" and _why_not_mpi(client, place)):
             client.reductions[place] = chosen
             reason = "as before the checkpoint, which keeps the rounding"
-            _report(client, PathEvent(what="reduction", chosen=chosen, reason=reason, optimizer_on=place))
+            _report(client, PathEvent(what="reduction", chosen=chosen, reason=reason), place)
 
 
 def survey_links(client: WorkerClient) -> None:
@@ -107,9 +111,36 @@ def survey_links(client: WorkerClient) -> None:
         client.meet("the first worker to measure the links")
 
 
-def _report(client: WorkerClient, event: PathEvent) -> PathEvent:
+def _report(client: WorkerClient, event: PathEvent, place: str) -> PathEvent:
+    event = msgspec.structs.replace(event, optimizer_on=place)
     client.report(event)
     return event
+
+
+def _given_transport(client: WorkerClient) -> tuple[str, str]:
+    """The transport and its reason where no trial decides; else empty."""
+    channel, mode = client.channel, client.config.comm.mode
+    if mode != "auto":
+        return mode, f"comm.mode={mode}"
+    if len(set(map(channel.transport.memory_of, (*client.roles.workers, *client.roles.servers)))) == 1:
+        return SHARED_MEMORY, "all ranks share one host"
+    return ("p2p", channel.why_no_windows) if channel.why_no_windows else ("", "")
+
+
+def _given_reduction(client: WorkerClient, place: str) -> tuple[str, str]:
+    """Likewise the reduction, given where the optimizer runs."""
+    forced, memory_of = client.config.comm.reduce, client.channel.transport.memory_of
+    if forced != "auto":
+        return forced, f"comm.reduce={forced}"
+    if obstacle := _why_not_mpi(client, place):
+        return "servers", obstacle
+    is_local = all(len(set(map(memory_of, group.workers))) == 1 for group in client.grouping.groups)
+    return ("servers", ONE_HOST) if is_local or not client.channel.slowest_link_bytes_per_s else ("", "")
+
+
+def _trial_bytes(client: WorkerClient, model_bytes: int) -> int:
+    most = max(_LEAST_TRIAL_BYTES, min(_MOST_TRIAL_BYTES, client.channel.slowest_link_bytes_per_s * _TRIAL_S))
+    return int(min(max(4, model_bytes), most)) // 4 * 4
 
 
 def _is_compressed(client: WorkerClient) -> bool:
@@ -141,29 +172,31 @@ def _time_pushes(client: WorkerClient, server: int, senders: list[int]) -> tuple
     return {"rma": one_sided, "p2p": two_sided}, flush_s / put_s
 
 
-def _time_exchanges(client: WorkerClient, numel: int) -> dict[str, float]:
-    """Gradient bytes a second of both reductions for an optimizer on the workers."""
-    exchange, rates = GroupExchange(client, is_trial=True), {}
-    gradient = exchange.segment(0, SegmentRule(numel=numel, dtype="float32", codec="none"))
+def _time_exchanges(client: WorkerClient, num_bytes: int, ways: Sequence[str]) -> tuple[dict[str, float], float]:
+    """Gradient bytes a second by ``mpi``, or in two hops by a transport; and as above for Flush."""
+    exchange, rates, blocked_frac = GroupExchange(client, is_trial=True), {}, 0.0
+    exchange.segment(0, SegmentRule(numel=num_bytes // 4, dtype="float32", codec="none"))
 
     def run(num_chunks: int) -> None:
         exchange.submit(Batch(stop=num_chunks))
         client.mail.wait("the trial of a reduction", tickets=[each for each in (exchange.ticket,) if each])
         exchange.end_round(np.zeros((1, NUM_FACTS)))
 
-    for name in ("mpi", "servers"):
-        client.reductions["workers"] = name
+    for way in ways:
+        client.reductions["workers"], client.is_exchange_one_sided = "mpi" if way == "mpi" else "servers", way == "rma"
         plan = exchange.replan(lambda _, begin, __: begin)
-        rates[name] = gradient.nbytes / _best_s(client, partial(run, len(plan.chunks)))
+        began_s, before_s = time.monotonic(), client.channel.flush_s
+        rates[way] = num_bytes / _best_s(client, partial(run, len(plan.chunks)))
+        blocked_frac = max(blocked_frac, (client.channel.flush_s - before_s) / (time.monotonic() - began_s))
     client.compression.volume()  # the trial is no part of the first step
-    return rates
+    return rates, float(client.gather([blocked_frac], "the trial of a reduction").max())
 
 
 def _time_shard_sums(client: WorkerClient, num_bytes: int, *, everybody: bool) -> dict[str, float]:
-    """Likewise for an optimizer on the servers, in buckets of the size of its shards."""
-    workers, whole = client.roles.workers, client.allocate(num_bytes // 4 * 4).view(np.float32)
-    shard_bytes = max((shard.num_bytes for shard in client.route.shards), default=num_bytes)
-    buckets = np.array_split(whole, min(whole.size, max(len(workers), num_bytes // shard_bytes)))
+    """Likewise for an optimizer on the servers, by all groups at once, in buckets of the size of its shards."""
+    workers, whole = client.group.workers, client.allocate(num_bytes).view(np.float32)
+    shard_bytes = max((shard.num_bytes for shard in client.route.shards), default=0) if client.registered else 0
+    buckets = np.array_split(whole, min(whole.size, max(len(workers), num_bytes // (shard_bytes or num_bytes))))
 
     def run(by_mpi: bool) -> None:
         tickets = [

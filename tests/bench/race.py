@@ -8,6 +8,11 @@ model, and hpcps is told nothing of speeds or links. "Tuned" DDP has local batch
     race_int8_COURSE                    throughput with int8 over that of plain DDP
     race_auto_COURSE                    step with auto over the best of lossless, fp16 and int8
     race_hybrid_COURSE, race_async_...  step over that of tuned DDP; the bar is what release 8d0fb8c reached
+    race_gain_CONTESTANT_COURSE         throughput over that of tuned DDP
+    race_hybrid_to_sync_COURSE          step of hybrid mode over that of sync mode
+    race_async_to_sync_COURSE           the same of async mode, both with int8
+    race_rma_COURSE, race_rma_async_... step with one-sided pushes over that with messages; sync and async mode
+    race_path_COURSE, race_path_async_. step on the paths that hpcps chose over that on the best forced ones
     race_memory_large                   the largest peak resident memory of a worker over that of DDP's
 
 Contestants take turns, and each number is the median of the runs. By default a course runs those that its figures need.
@@ -50,6 +55,7 @@ HPCPS_FLAGS = {
     "async-p2p": "--sync-mode async --comm-mode p2p",
 }
 CONTESTANTS = ("ddp", "ddp-tuned", *HPCPS_FLAGS)
+FIVE, PATH_COURSES = ("even", "mixed", "article", "slow-link", "fast-net"), ("mixed", "fast-net")
 FIXED_CODECS = ("lossless", "fp16", "int8")
 
 
@@ -102,13 +108,34 @@ COMPARISONS = {
     "auto": Comparison(
         contestants=("auto", *FIXED_CODECS),
         ratio=step_ratio,
-        bars=dict.fromkeys(("even", "mixed", "article", "slow-link", "fast-net"), 1.05),
+        bars=dict.fromkeys(FIVE, 1.05),
     ),
     "hybrid": Comparison(
         contestants=("hybrid", "ddp-tuned"), ratio=step_ratio, bars={"mixed": 1.33, "jitter": 0.9, "two-racks": 0.67}
     ),
     "async": Comparison(
         contestants=("async", "ddp-tuned"), ratio=step_ratio, bars={"mixed": 1.41, "jitter": 0.68, "two-racks": 0.66}
+    ),
+    **{
+        f"gain_{name}": Comparison(contestants=("ddp-tuned", name), ratio=step_ratio, bars=bars, at_most=False)
+        for name, bars in {
+            "lossless": {"two-racks": 1.0},
+            "hybrid": {"jitter": 1.3, "two-racks": 1.5},
+            "hybrid-int8": {"two-racks": 2.4},
+            "async": {"jitter": 1.7},
+        }.items()
+    },
+    "hybrid_to_sync": Comparison(
+        contestants=("hybrid", "lossless"), ratio=step_ratio, bars=dict.fromkeys(COURSES, 1.05)
+    ),
+    "async_to_sync": Comparison(contestants=("async-int8", "int8"), ratio=step_ratio, bars=dict.fromkeys(FIVE, 1.1)),
+    "rma": Comparison(contestants=("rma", "p2p"), ratio=step_ratio, bars=dict.fromkeys(PATH_COURSES, 1.25)),
+    "rma_async": Comparison(contestants=("async-rma", "async-p2p"), ratio=step_ratio, bars={"fast-net": 1.25}),
+    "path": Comparison(
+        contestants=("lossless", "rma", "p2p", "mpi"), ratio=step_ratio, bars=dict.fromkeys(PATH_COURSES, 1.05)
+    ),
+    "path_async": Comparison(
+        contestants=("async", "async-rma", "async-p2p"), ratio=step_ratio, bars={"fast-net": 1.05}
     ),
     "memory": Comparison(
         contestants=("lossless", "ddp-tuned"),

@@ -30,7 +30,7 @@ from hpcps.transport.shared_memory import SharedMemory
 from hpcps.transport.world import open_world
 from hpcps.units import MiB
 
-MODES = pytest.mark.parametrize("mode", ["auto", "messages"])
+MODES = pytest.mark.parametrize("mode", ["auto", "messages", "rma"])
 HOSTS = pytest.mark.parametrize("hosts", [0, 2], ids=["", "two-hosts"])
 NUM_PUSHES = 300
 IN_FLIGHT = 6
@@ -531,7 +531,7 @@ def test_what_a_parcel_was_made_of_may_change_at_once(ranks: Ranks, mode: str) -
 
 
 @pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("mode", ["auto", "messages"])
+@pytest.mark.parametrize("mode", ["auto", "messages", "rma"])
 def test_what_follows_a_long_head_can_be_read_as_numbers(ranks: Ranks, mode: str) -> None:
     """A head that fits no envelope stands before the body."""
 

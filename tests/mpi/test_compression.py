@@ -22,7 +22,7 @@ from hpcps.transport.tags import Tag
 
 pytestmark = pytest.mark.usefixtures("on_servers")
 
-MODES = pytest.mark.parametrize("mode", ["auto", "messages"])
+MODES = pytest.mark.parametrize("mode", ["auto", "messages", "rma"])
 SAMPLES, FEATURES, WIDTH, BATCH, RATE = 96, 6, 200, 8, 0.5
 
 

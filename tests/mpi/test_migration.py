@@ -23,7 +23,7 @@ import hpcps.torch as ht
 
 pytestmark = pytest.mark.usefixtures("on_servers")
 
-MODES = pytest.mark.parametrize("mode", ["auto", "messages"])
+MODES = pytest.mark.parametrize("mode", ["auto", "messages", "rma"])
 SAMPLES, FEATURES, BATCH, EPOCHS = 203, 6, 32, 6
 NUM_SERVERS = 3
 

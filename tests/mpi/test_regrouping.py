@@ -97,8 +97,14 @@ def hand_on_late(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize(
     ("mode", "overlap", "rules", "num_servers"),
-    [("auto", 0, (), 1), ("slow", 0, (), 1), ("messages", 1, ("*=int8",), 1), ("auto", 1, ("*=topk:0.1",), 2)],
-    ids=["auto", "slow-messages", "messages-overlap-int8", "auto-overlap-topk-2"],
+    [
+        ("auto", 0, (), 1),
+        ("slow", 0, (), 1),
+        ("messages", 1, ("*=int8",), 1),
+        ("auto", 1, ("*=topk:0.1",), 2),
+        ("rma", 0, ("*=int8",), 1),
+    ],
+    ids=["auto", "slow-messages", "messages-overlap-int8", "auto-overlap-topk-2", "rma-mpi-int8"],
 )
 def test_groups_change_again_and_again(
     ranks: Ranks,
@@ -120,9 +126,15 @@ def test_groups_change_again_and_again(
         tmp_path,
         server_num=num_servers,
         overlap=overlap,
-        compression={"rules": rules},
+        compression={"rules": rules, "replies": "on" if mode == "rma" else "auto"},
         staleness={"ssp": 8},
-        comm={"mode": mode, "shard_bytes": 1024, "deadline_s": 40.0, "checksum": True},
+        comm={
+            "mode": mode,
+            "reduce": "mpi" if mode == "rma" else "auto",
+            "shard_bytes": 1024,
+            "deadline_s": 40.0,
+            "checksum": True,
+        },
     )
     outcomes = [found for found in ranks.gather(outcome) if found is not None]
     changes = ranks.gather(events(tmp_path, "grouping"))[0]

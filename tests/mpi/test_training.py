@@ -20,7 +20,9 @@ import hpcps
 import hpcps.torch as ht
 from hpcps.errors import ConfigError
 
-MODES = pytest.mark.parametrize("mode", ["auto", "messages"])
+MODES = pytest.mark.parametrize(
+    ("mode", "reduce"), [("auto", "auto"), ("messages", "servers"), ("p2p", "mpi"), ("rma", "servers"), ("rma", "mpi")]
+)
 SAMPLES, FEATURES, BATCH, EPOCHS = 203, 6, 32, 3
 OPTIMIZERS: dict[str, Callable[[list[torch.nn.Parameter]], torch.optim.Optimizer]] = {
     "sgd": lambda params: torch.optim.SGD(params, lr=0.05, momentum=0.9, weight_decay=1e-3),
@@ -106,10 +108,10 @@ def on_one_process(outcomes: list[Outcome], optimizer: str) -> np.ndarray:
 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("num_servers", [1, 2])
-@pytest.mark.parametrize("optimizer", ["sgd", "adam"])
+@pytest.mark.parametrize(("optimizer", "place"), [("sgd", "auto"), ("adam", "auto"), ("adam", "servers")])
 @MODES
 def test_sync_with_uneven_shares_equals_one_process(
-    ranks: Ranks, tmp_path: Path, mode: str, optimizer: str, num_servers: int
+    ranks: Ranks, tmp_path: Path, mode: str, reduce: str, place: str, optimizer: str, num_servers: int
 ) -> None:
     if num_servers >= ranks.size:
         pytest.skip(f"{num_servers} servers and a worker need {num_servers + 1} ranks, there are {ranks.size}")
@@ -119,9 +121,10 @@ def test_sync_with_uneven_shares_equals_one_process(
         optimizer,
         tmp_path,
         server_num=num_servers,
+        optimizer_on=place,
         heterogeneous=True,
         capacity={"prior": tuple(float(v) for v in range(num_workers, 0, -1))},
-        comm={"mode": mode, "shard_bytes": 1024, "deadline_s": 40.0, "checksum": True},
+        comm={"mode": mode, "reduce": reduce, "shard_bytes": 1024, "deadline_s": 40.0, "checksum": True},
     )
     outcomes = [found for found in ranks.gather(outcome) if found is not None]
 
@@ -142,7 +145,7 @@ def test_sync_with_uneven_shares_equals_one_process(
 @pytest.mark.parametrize("sync_mode", ["sync", "async", "hybrid"])
 @MODES
 def test_all_modes_end_and_agree_and_use_every_sample_once(
-    ranks: Ranks, tmp_path: Path, mode: str, sync_mode: str, overlap: int
+    ranks: Ranks, tmp_path: Path, mode: str, reduce: str, sync_mode: str, overlap: int
 ) -> None:
     num_servers = 2 if ranks.size > 4 else 1
     num_workers = ranks.size - num_servers
@@ -155,7 +158,7 @@ def test_all_modes_end_and_agree_and_use_every_sample_once(
         overlap=overlap,
         heterogeneous=True,
         capacity={"prior": (2.0,) * (num_workers - 1) + (1.0,)},
-        comm={"mode": mode, "shard_bytes": 1024, "deadline_s": 40.0, "checksum": True},
+        comm={"mode": mode, "reduce": reduce, "shard_bytes": 1024, "deadline_s": 40.0, "checksum": True},
     )
     outcomes = [found for found in ranks.gather(outcome) if found is not None]
 

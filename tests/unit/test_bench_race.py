@@ -32,7 +32,7 @@ def test_figures_compare_the_contestants_that_ran() -> None:
         "figure race_int8_mixed 1.6000 1.65 SHORT",
         "figure race_auto_mixed 1.0400 1.05 ok",
     ]
-    assert needed_on("large") == ["ddp-tuned", "lossless"]
+    assert needed_on("large") == ["ddp-tuned", "lossless", "hybrid"]
 
 
 @pytest.mark.parametrize(("target", "seconds"), [(5.0, 0.0), (3.0, 1.0), (1.5, 4.0), (0.5, None)])

@@ -86,7 +86,7 @@ def draw(seed: int) -> Draw:
             over_cap=rng.choice(["drop", "clamp"]),
             bound=rng.choice([0, 1, 2, 4]),
         ),
-        comm=CommConfig(shard_bytes=1024, checksum=rng.random() < 0.3),
+        comm=CommConfig(shard_bytes=1024, checksum=rng.random() < 0.3, reduce=("auto", "auto", "mpi")[seed % 3]),
         data=DataConfig(prefetch_steps=rng.choice([1, 2, 4])),
     )
     wanders = random.Random(f"moves of {seed}").random() < 0.4

@@ -174,7 +174,7 @@ def test_a_step_is_what_srun_started(step_id: str, expected: bool) -> None:
     assert in_slurm_step({"SLURM_STEP_ID": step_id}) is expected
 
 
-OB1 = {"OMPI_MCA_pml": "ob1", "OMPI_MCA_btl": "^ofi,uct,openib"}
+OB1 = {"OMPI_MCA_pml": "ob1", "OMPI_MCA_btl": "^ofi,uct,openib", "OMPI_MCA_osc": "^ucx"}
 IDLE = {"OMPI_MCA_mpi_yield_when_idle": "1"}
 PMI2 = {"PMI_FD": "11", "PMI_SIZE": "4", "PMI_RANK": "2"}  # of srun --mpi=pmi2, and of MPICH's mpirun
 
@@ -186,7 +186,7 @@ PMI2 = {"PMI_FD": "11", "PMI_SIZE": "4", "PMI_RANK": "2"}  # of srun --mpi=pmi2,
         ({}, False, True, {**OB1, **IDLE}),
         ({}, True, False, {}),
         ({}, True, True, IDLE),
-        ({"OMPI_MCA_btl": "self,tcp"}, False, False, {"OMPI_MCA_pml": "ob1"}),
+        ({"OMPI_MCA_btl": "self,tcp"}, False, False, {"OMPI_MCA_pml": "ob1", "OMPI_MCA_osc": "^ucx"}),
         ({"OMPI_MCA_mpi_yield_when_idle": "0"}, False, True, OB1),
         ({"MPIR_CVAR_NOLOCAL": "1", "UCX_TLS": "tcp"}, True, False, {}),
         ({**STEP, **PMI2}, True, False, {"MPIR_CVAR_CH4_NETMOD": "ofi"}),

@@ -85,7 +85,7 @@ def balanced_run(folder: Path) -> None:
 def test_what_is_written_is_read(tmp_path: Path) -> None:
     """Whatever the writer writes, the reader has: an event of each kind, as one that is written says it."""
     samples = {
-        int: EVENT_VERSION, float: 0.5, float | None: None, str: "why", tuple[int, ...]: (1, 2),
+        int: EVENT_VERSION, float: 0.5, float | None: None, str: "why", bool: True, tuple[int, ...]: (1, 2),
         tuple[float, ...]: (0.5, 2.0), tuple[Span, ...]: (Span("push", 1.0, 2.0, "", 8),), dict[int, float]: {1: 0.5},
         tuple[tuple[int, ...], ...]: ((1, 2), (3,)), tuple[tuple[int, int], ...]: ((0, 1),),
         Mapping[str, float | None]: {"auc": 0.5, "loss": None}, dict[str, float]: {"fp16": 0.5},

@@ -83,6 +83,17 @@ def test_all_members_get_the_mean(hosts: str) -> None:
     assert sum(stats.num_pushes for stats in outcome.stats) == 0
 
 
+@pytest.mark.parametrize("hosts", HOSTS)
+@pytest.mark.parametrize("codec", ["none", "int8"])
+def test_a_collective_gives_the_mean_uncompressed(hosts: str, codec: str, caplog: pytest.LogCaptureFixture) -> None:
+    config = config_of(codec, comm=dataclasses.replace(SMALL, reduce="mpi"))
+    outcome = run_ranks(exchange, num_workers=4, config=config, hosts=HOSTS[hosts])
+    for seen, _ in outcome.results:
+        torch.testing.assert_close(seen.double(), true_means(), rtol=0, atol=1e-6)
+    assert [plan["is_collective"] for plan in outcome.of_event("exchange")] == [True]
+    assert caplog.text.count("gradients travel uncompressed") == (codec != "none")
+
+
 @pytest.mark.parametrize("hosts", ["apart", "two nodes"])
 @pytest.mark.parametrize("codec", ["none", "int8", "fp16"])
 def test_no_bit_depends_on_placement_chunk_size_or_arrival(

@@ -1,0 +1,46 @@
+"""MPI's collectives on gradients of a device: by way of the host, or in its memory where MPI reads that."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+import pytest
+import torch
+from kernels import on_host
+from test_training import CHANGES, SMALL, both, crossed
+
+from hpcps.comm.loopback import LoopbackChannel
+from hpcps.config import CommConfig, RunConfig
+from hpcps.torch.arrays import DeviceArray
+
+pytestmark = pytest.mark.usefixtures("made_up")
+
+
+@pytest.fixture
+def gpu_aware(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The collective reads and writes the device's memory at once and knows of no streams, as MPI does."""
+    reduce = LoopbackChannel._reduce
+
+    def on_device(self: LoopbackChannel, buffer: Any, *rest: Any) -> None:
+        reduce(self, on_host(buffer) if isinstance(buffer, DeviceArray) else buffer, *rest)
+
+    monkeypatch.setattr(LoopbackChannel, "_reduce", on_device)
+    monkeypatch.setattr(LoopbackChannel, "reduces_on_device", lambda self, enter: True)
+
+
+@pytest.mark.usefixtures("gpu_aware")
+@pytest.mark.parametrize("place", ["workers", "servers"])
+@pytest.mark.parametrize("is_aware", [False, True])
+def test_the_result_is_that_of_the_host(place: str, is_aware: bool) -> None:
+    config = RunConfig(comm=dataclasses.replace(SMALL.comm, reduce="mpi", gpu_aware=is_aware), optimizer_on=place)
+    expected, got = both(config, CHANGES["clips"], num_workers=3)
+    torch.testing.assert_close(got, expected, rtol=0, atol=0)
+
+
+@pytest.mark.usefixtures("gpu_aware")
+@pytest.mark.parametrize(("is_aware", "copies"), [(False, 2), (True, 0)])
+def test_no_gradient_crosses_where_mpi_reads_the_device(is_aware: bool, copies: int) -> None:
+    config = RunConfig(comm=CommConfig(reduce="mpi", gpu_aware=is_aware))
+    num_elems, (bytes_in, bytes_out, _) = crossed(config, width=100, num_workers=2, num_steps=5)
+    assert [bytes_in / (4 * num_elems), bytes_out / (4 * num_elems)] == pytest.approx([copies] * 2, abs=0.02)
