@@ -268,7 +268,8 @@ class Windows:
         """Copy the announced piece out if its read is posted; until then the worker's later pieces wait."""
         line = self._in[worker]
         stream, size, is_last = line.notice.tolist()
-        if not line.has_notice or not (line.reads[stream] or self._is_closing):
+        is_unwanted = self._is_closing and stream != Stream.BODY_PUT  # a body's envelope may still be on its way
+        if not line.has_notice or not (line.reads[stream] or is_unwanted):
             return
         reads, slot = line.reads[stream], line.num_taken % NUM_SLOTS
         filled = line.filled_bytes + size

@@ -124,6 +124,8 @@ def _given_transport(client: WorkerClient) -> tuple[str, str]:
         return mode, f"comm.mode={mode}"
     if len(set(map(channel.transport.memory_of, (*client.roles.workers, *client.roles.servers)))) == 1:
         return SHARED_MEMORY, "all ranks share one host"
+    if client.config.emulate.link_bytes_per_s:
+        return "p2p", "the links are emulated, so a trial would show nothing"
     return ("p2p", channel.why_no_windows) if channel.why_no_windows else ("", "")
 
 

@@ -22,7 +22,8 @@ import torch
 from runs import Figure
 from sklearn.metrics import roc_auc_score
 
-sys.path[:0] = [str(Path(__file__).resolve().parents[1] / each) for each in ("", "unit")]
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "unit"))
 
 import test_real_clicks as clicks
 from ranks import run_ranks
