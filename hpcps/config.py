@@ -169,6 +169,7 @@ class GuardConfig:
 
 
 _QUORUM_FRAC = 0.5
+_PATIENCE, _PATIENCE_S = 0.5, 0.01
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -202,9 +203,13 @@ class StalenessConfig:
     rate: float = _field(0.2, "rate of the exponential decay, above 0")
     cap: int = _field(0, "largest staleness in versions that still counts; 0: no cap")
     over_cap: str = _field("drop", "drop: refuse a push over the cap; clamp: count it as the cap")
-    patience: float = _field(0.5, "part of a step that a worker waits for the answer to it (async, hybrid), 0 or more")
+    patience: float = _field(
+        _PATIENCE, "part of a step that a worker waits for the answer to it (async, hybrid), 0 or more"
+    )
     patience_s: float = _field(
-        0.01, "that wait is also at most so many seconds or 5 % of a step, whichever is longer; 0: no such bound"
+        _PATIENCE_S,
+        "that wait is also at most so many seconds or 5 % of a step, whichever is longer; 0: no such bound, as when"
+        " only patience is set",
     )
     bound: int = _field(2, "own steps that a worker may be ahead of the servers (async, hybrid), 0 or more")
     ssp: int = _field(0, "steps that a group may be ahead of the slowest one (async, hybrid); 0: no bound")
@@ -219,6 +224,11 @@ class StalenessConfig:
         _need(self.patience_s >= 0, "staleness.patience_s", self.patience_s, "0 or more", "try 0.01")
         _need(self.bound >= 0, "staleness.bound", self.bound, "0 or more", "raise it")
         _need(self.ssp >= 0, "staleness.ssp", self.ssp, "0 or more", "raise it")
+
+    @property
+    def wait_bound_s(self) -> float:
+        """``patience_s`` as it counts: a ``patience`` of the user's own is not cut short by a default."""
+        return 0.0 if self.patience != _PATIENCE and self.patience_s == _PATIENCE_S else self.patience_s
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -561,6 +571,10 @@ class RunConfig:
         remedy = "leave out --survive, or write --comm-mode auto"
         need = "another one with --survive, as a flush towards a dead server never returns"
         _need(not (self.survive and self.comm.mode == "rma"), "comm.mode", self.comm.mode, need, remedy)
+        need = "another one with --survive, as a large collective cannot be left when a rank dies"
+        _need(
+            not (self.survive and self.comm.reduce == "mpi"), "comm.reduce", self.comm.reduce, need, "leave it at auto"
+        )
         _need(self.seed >= 0, "seed", self.seed, "0 or more", "raise it")
         known = all(name in ("fp32", "bf16", "fp16") for name in self.precision)
         _need(

@@ -141,6 +141,11 @@ class Channel(abc.ABC):
         return 0.0
 
     @property
+    def host_names(self) -> Sequence[str]:
+        """In the order of their first ranks; empty in one process."""
+        return ()
+
+    @property
     @abc.abstractmethod
     def servers(self) -> Sequence[int]:
         """World ranks of the servers."""

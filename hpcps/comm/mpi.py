@@ -139,6 +139,10 @@ class MpiChannel(Channel):
         return min((link.bytes_per_s for link in self.links if link.bytes_per_s > 0), default=0.0)
 
     @property
+    def host_names(self) -> Sequence[str]:
+        return [link.host for link in self.links]
+
+    @property
     def servers(self) -> Sequence[int]:
         return self._servers
 

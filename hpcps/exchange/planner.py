@@ -41,13 +41,18 @@ class Topology:
         return (*self.nodes, *self.servers)
 
 
-def find_topology(workers: Sequence[int], servers: Collection[int], memory_of: Callable[[int], int]) -> Topology:
-    """Group ranks by shared memory. A server beside workers has no link of its own to add, so it sums nothing."""
+def find_topology(
+    workers: Sequence[int], servers: Collection[int], memory_of: Callable[[int], int], *, is_for_sums: bool = True
+) -> Topology:
+    """Group ranks by shared memory. A server beside workers has no link of its own to add, so it is left out.
+
+    So are all servers where the workers share one host, if the topology ``is_for_sums``.
+    """
     hosts: dict[int, list[int]] = {}
     for rank in workers:
         hosts.setdefault(memory_of(rank), []).append(rank)
     apart: dict[int, list[int]] = {}
-    for rank in sorted(servers) if len(hosts) > 1 else ():
+    for rank in sorted(servers) if len(hosts) > 1 or not is_for_sums else ():
         if memory_of(rank) not in hosts:
             apart.setdefault(memory_of(rank), []).append(rank)
     return Topology(nodes=tuple(map(tuple, hosts.values())), servers=tuple(map(tuple, apart.values())))

@@ -37,7 +37,7 @@ class ClusterFacts:
     """What is known beside the workers' speeds.
 
     Args:
-        hosts: world ranks by host, the nodes of workers first; empty: there are no links between workers.
+        hosts: world ranks by host, the nodes of workers first; empty: all ranks share one.
         num_nodes: of workers.
         rates: of those hosts.
         servers: world ranks of the servers that hold shards.
@@ -141,6 +141,8 @@ class CostModel:
         if not hosts:
             return 0.0, 0.0, False
         if is_alone and cluster.is_on_workers:
+            if cluster.num_nodes == 1:
+                return 0.0, 0.0, False
             pushes = (cluster.push_bytes,) * cluster.num_nodes
             volume = Volume(raw_bytes=cluster.raw_bytes, push_bytes=pushes, reply_bytes=cluster.push_bytes)
             sum_s = place_in_racks(cluster.rates, volume).seconds
@@ -151,7 +153,7 @@ class CostModel:
         push_s, reply_s = cluster.push_bytes / min(path, len(hosts) * link), cluster.reply_bytes / min(path, link)
         trip_s = max(push_s, reply_s, cluster.raw_bytes / cluster.server_bytes_per_s)
         is_hidden = not is_alone and trip_s > wait_limit_s(
-            self._staleness.patience, self._staleness.patience_s, compute_s
+            self._staleness.patience, self._staleness.wait_bound_s, compute_s
         )
         if is_hidden:  # a plain push reads the gradient's memory, which the next backward needs
             is_plain = cluster.push_bytes >= cluster.raw_bytes

@@ -56,7 +56,7 @@ class ChooseGroups:
             [rank for rank in order if model.rack_of(rank) == rack] for rack in sorted(set(map(model.rack_of, order)))
         ]
         if self._group_size:
-            runs = _cut(racks, self._group_size, workers)
+            runs = present or _cut(racks, self._group_size, workers)
             return by_speed if len(racks) == 1 else _instead(by_speed, runs, f"runs of {self._group_size} in each rack")
         others = [(tuple(sorted(workers)),), *_candidates(racks, workers, halves=bool(cluster.stalls_s))]
         found = {groups: model.predict(groups) for groups in (*others, alike, *filter(None, [present]))}

@@ -259,6 +259,7 @@ class Steps:
             )
         if found.get("num_workers") == self._course.num_workers:
             keep_reductions(self._client, found.get("reductions", {}))
+            self._client.links.keep(found.get("racks", {}))
         if found.get("lacks_memory"):
             self.site.resume_on_servers(self.gradients)
         self._script.restore_trained(found)
@@ -280,6 +281,7 @@ class Steps:
         with self._tables.left_out():
             said = self._script.describe(self._num_steps, between_epochs=between_epochs)
         said |= {"reductions": self._client.reductions, "num_workers": self._course.num_workers}
+        said["racks"] = self._client.links.describe()
         return pack_tree(said | {"on_workers": on_workers, "lacks_memory": self.site.lacks_memory})
 
     # --- what the job calls ----------------------------------------------------------------------------

@@ -21,7 +21,7 @@ from hpcps.torch.update import Update
 from hpcps.torch.worker_update import WorkerUpdate
 from hpcps.worker.course import Course
 from hpcps.worker.exchange import GroupExchange
-from hpcps.worker.paths import choose_exchange, choose_push_transport, choose_shard_sums, survey_links
+from hpcps.worker.paths import choose_exchange, choose_push_transport, choose_shard_sums, spans_hosts, survey_links
 
 __all__ = ["UpdateSite"]
 
@@ -83,6 +83,7 @@ class UpdateSite:
         self._num_unchecked = 0
         """Optimizer steps until the workers compare their memory."""
         self._fits = True
+        self._has_chosen_sums = False
         self._offloaded = OffloadedState(models)
         self.lacks_memory = False
         """That is why the optimizer is on the servers."""
@@ -212,7 +213,8 @@ class UpdateSite:
         """The trial is made once, by the first groups that need it."""
         client = self._client
         sums = self.on_servers and len(client.grouping.groups) < self._course.num_workers
-        if sums and "servers" not in client.reductions:
+        if sums and "servers" not in client.reductions and (spans_hosts(client) or not self._has_chosen_sums):
+            self._has_chosen_sums = True
             choose_shard_sums(client, self._model_bytes, everybody=not self._facts.is_owned)
 
     @property
@@ -228,8 +230,8 @@ class UpdateSite:
 
     def _worker_update(self) -> WorkerUpdate:
         if self._exchange is None and self._course.num_workers > 1:
-            if "workers" not in self._client.reductions:
-                choose_exchange(self._client, self._model_bytes)
+            on_gpu = any(param.device.type != "cpu" for model in self._models for param in model.params)
+            choose_exchange(self._client, self._model_bytes, on_gpu=on_gpu)
             self._exchange = GroupExchange(self._client)
         self.update = update = WorkerUpdate(
             self._course, self._models, [each.codec for each in self._specs], self._exchange

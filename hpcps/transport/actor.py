@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import queue
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Generator
 from typing import TypeAlias
@@ -21,6 +22,8 @@ __all__ = ["Actor", "Operation"]
 
 Operation: TypeAlias = Generator[bool, None, None]
 """Yields True after progress, False while it waits."""
+_URGENT_S = 0.05
+"""After so long without progress the thread sleeps all the same: it waits for a straggler, which may need the core."""
 
 
 class Actor:
@@ -94,6 +97,7 @@ class Actor:
 
     def _run(self) -> None:
         active: list[Operation] = []
+        progressed_s = 0.0
         try:
             while not self._abandoned and (not self._stopping or active or self._has_new()):
                 progressed = self._take_new(active)
@@ -101,8 +105,9 @@ class Actor:
                     progressed |= _go_on(active)
                 if self._look() or progressed:
                     self._backoff.reset()
+                    progressed_s = time.monotonic()
                     continue
-                if self._is_urgent():
+                if self._is_urgent() and time.monotonic() < progressed_s + _URGENT_S:
                     os.sched_yield()
                     continue
                 sleep_s = self._backoff.next_s(under_way=bool(active) or self._is_polled(), moving=self._is_moving())

@@ -96,11 +96,13 @@ class WorkerClient:
         self.links = LinkSurvey(channel, self.mail, emulated_bytes_per_s=emulated, report=self.report)
         self.reductions: dict[str, str] = {}
         """By where the optimizer runs: the value of ``comm.reduce`` that was chosen (``paths.py``)."""
+        self.kept_reductions: set[str] = set()
+        """Those of them that a checkpoint decided."""
         self.is_exchange_one_sided = bool(channel.put_targets)
         """The two-hop exchange pushes to servers through their windows."""
         self.min_share = config.partition.min_share
         """Samples that no worker gets fewer of, but none at all."""
-        self._patience = Patience(config.staleness.patience, config.staleness.patience_s)
+        self._patience = Patience(config.staleness.patience, config.staleness.wait_bound_s)
         self.encoded_pushes: list[Ticket] = []
         """Those of the last pushes that read an encoder's memory, not the gradient's."""
         self._num_barriers = 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 import numpy as np
@@ -52,6 +52,24 @@ class LinkSurvey:
         self._emulated = emulated_bytes_per_s
         self._report = report
         self._known: dict[Topology, list[HostRates]] = {}
+        self._racks: dict[str, list[list[int]]] = {}
+        """By `_name` of a topology, the hosts of each rack. They decide the order of a sum, so they are found once."""
+
+    def describe(self) -> dict[str, list[list[int]]]:
+        """The racks, for a checkpoint."""
+        return self._racks
+
+    def keep(self, saved: Mapping[str, list[list[int]]]) -> None:
+        """Where the ranks are on the same hosts as before a checkpoint, use the racks that were found then."""
+        self._known = {
+            topology: rates
+            for topology, rates in self._known.items()
+            if saved.get(name := self._name(topology), self._racks[name]) == self._racks[name]
+        }
+        self._racks |= saved
+
+    def _name(self, topology: Topology) -> str:
+        return repr((self._channel.host_names, topology.hosts))
 
     def has_links(self, topology: Topology) -> bool:
         """False where its hosts are in truth one, and nothing is emulated."""
@@ -105,15 +123,7 @@ class LinkSurvey:
         if found[:, 0].min() < slowest / 3 and not is_stated:  # too few pieces for a good fit
             slowest = found[:, 0].min()
             found = self._probe(hosts, slowest)
-        racks: list[Rack] = []
-        may_share = 0 < APART * self._channel.slowest_link_bytes_per_s <= found[:, 0].max() and not self._emulated
-        if len(hosts) > 2 and (may_share or is_stated):
-            racks = find_racks(
-                found[:, 0].tolist(),
-                lambda host, senders: self.receive_rate(
-                    hosts[host], [hosts[each] for each in senders], _piece(slowest)
-                ),
-            )
+        racks = self._find_racks(topology, found[:, 0].tolist(), _piece(slowest))
         for rack in racks:  # senders of another rack showed the uplink
             if len(members := list(rack.hosts)) > 1:
                 found[members] = self._probe([hosts[each] for each in members], found[members, 0].max())
@@ -123,6 +133,25 @@ class LinkSurvey:
             for host in rack.hosts:
                 rates[host] = dataclasses.replace(rates[host], rack=number, uplink_bytes_per_s=rack.uplink_bytes_per_s)
         return rates
+
+    def _find_racks(self, topology: Topology, links: Sequence[float], piece_bytes: int) -> list[Rack]:
+        hosts, name = [host[0] for host in topology.hosts], self._name(topology)
+
+        def measure(host: int, senders: Sequence[int]) -> float:
+            return self.receive_rate(hosts[host], [hosts[each] for each in senders][:PROBE_SENDERS], piece_bytes)
+
+        if name in self._racks:  # only the rates of the uplinks may be others
+            known = self._racks[name]
+            outside = [known[number - 1][0] for number in range(len(known))]
+            return [
+                Rack(hosts=tuple(rack), uplink_bytes_per_s=measure(to, rack))
+                for rack, to in zip(known, outside, strict=True)
+            ]
+        may_share = 0 < APART * self._channel.slowest_link_bytes_per_s <= max(links) and not self._emulated
+        is_stated = self._channel.transport.stated_bytes_per_s() > 0
+        racks = find_racks(links, measure) if len(hosts) > 2 and (may_share or is_stated) else []
+        self._racks[name] = [list(rack.hosts) for rack in racks]
+        return racks
 
     def _probe(self, hosts: Sequence[int], slowest: float) -> Array:
         """Rates of link and sums, a row a host. Hosts take turns within blocks of five to nine, all blocks at once."""

@@ -26,10 +26,18 @@ from hpcps.worker.exchange import NUM_FACTS, Batch, GroupExchange
 from hpcps.worker.exchange_control import SegmentRule
 from hpcps.worker.link_survey import PROBE_SENDERS
 
-__all__ = ["choose_exchange", "choose_push_transport", "choose_shard_sums", "keep_reductions", "survey_links"]
+__all__ = [
+    "choose_exchange",
+    "choose_push_transport",
+    "choose_shard_sums",
+    "keep_reductions",
+    "spans_hosts",
+    "survey_links",
+]
 
 logger = logging.getLogger(__name__)
 
+_KEPT = "as before the checkpoint, which keeps the rounding"
 _NUM_TRIALS = 2
 """Timed runs of each path, of which the best counts."""
 _TRIAL_S = 0.1
@@ -37,13 +45,17 @@ _LEAST_TRIAL_BYTES, _MOST_TRIAL_BYTES = MiB, 32 * MiB
 """A reduction is tried on the model's size, up to what the slowest link carries in that time within these bounds."""
 
 
-def choose_exchange(client: WorkerClient, model_bytes: int) -> list[PathEvent]:
+def choose_exchange(client: WorkerClient, model_bytes: int, *, on_gpu: bool = False) -> list[PathEvent]:
     """For an optimizer on the workers: MPI's collectives or two hops, and how the first hop reaches servers."""
     roles, memory_of = client.roles, client.channel.transport.memory_of
     transport, why_transport = _given_transport(client)
-    if not transport and not find_topology(roles.workers, roles.servers, memory_of).servers:
-        transport, why_transport = "p2p", "no server has a host of its own, so none sums gradients"
+    topology = find_topology(roles.workers, roles.servers, memory_of)
+    if not topology.servers and (not transport or (transport == "rma" and len(topology.nodes) > 1)):
+        transport, why_transport = "p2p", "no server sums gradients, so nothing is pushed into a window"
     reduction, why_reduction = _given_reduction(client, "workers")
+    may_use_nccl = len(topology.nodes) < len(roles.workers) and client.config.comm.sums == "auto"
+    if not reduction and may_use_nccl and client.gather([on_gpu], "the other workers to say where they train").any():
+        reduction, why_reduction = "servers", "the GPUs of a host may sum by NCCL first, which no trial would show"
     ways = [] if reduction == "mpi" else [transport] if transport else ["rma", "p2p"]
     ways += [] if reduction == "servers" else ["mpi"]
     rates, blocked_frac = _time_exchanges(client, _trial_bytes(client, model_bytes), ways) if ways[1:] else ({}, 0.0)
@@ -89,23 +101,35 @@ def choose_shard_sums(client: WorkerClient, model_bytes: int, *, everybody: bool
     if not chosen:
         rates = _time_shard_sums(client, _trial_bytes(client, model_bytes), everybody=everybody)
         chosen, reason = choose_path(rates)
-    client.reductions["servers"] = chosen
+    if reason != ONE_HOST:  # later groups may span hosts
+        client.reductions["servers"] = chosen
     return _report(client, PathEvent(what="reduction", chosen=chosen, bytes_per_s=rates, reason=reason), "servers")
 
 
 def keep_reductions(client: WorkerClient, saved: Mapping[str, str]) -> None:
     """Sum as the resumed run did, as the order of a sum decides its rounding; before the first gradient."""
     for place, chosen in saved.items() if client.config.comm.reduce == "auto" else ():
-        if chosen != client.reductions.get(place) and not (chosen == "mpi" and _why_not_mpi(client, place)):
-            client.reductions[place] = chosen
-            reason = "as before the checkpoint, which keeps the rounding"
-            _report(client, PathEvent(what="reduction", chosen=chosen, reason=reason), place)
+        if chosen == "mpi" and _why_not_mpi(client, place):
+            continue
+        client.kept_reductions.add(place)
+        before, client.reductions[place] = client.reductions.get(place), chosen
+        if chosen != before:
+            _report(client, PathEvent(what="reduction", chosen=chosen, reason=_KEPT), place)
+
+
+def spans_hosts(client: WorkerClient) -> bool:
+    """True if some group sums over a network; asks nobody."""
+    channel, groups = client.channel, client.grouping.groups
+    return channel.slowest_link_bytes_per_s > 0 and any(
+        len(set(map(channel.transport.memory_of, each.workers))) > 1 for each in groups
+    )
 
 
 def survey_links(client: WorkerClient) -> None:
     """Let the coordinator know the network, by which it forms groups."""
-    topology = find_topology(client.roles.workers, client.roles.servers, client.channel.transport.memory_of)
-    if len(topology.nodes) > 1:
+    roles, memory_of = client.roles, client.channel.transport.memory_of
+    topology = find_topology(roles.workers, roles.servers, memory_of, is_for_sums=False)
+    if len(topology.hosts) > 1 and len(roles.workers) > 1:
         if client.rank == client.roles.workers[0]:
             client.links.rates(topology)
         client.meet("the first worker to measure the links")
@@ -131,13 +155,14 @@ def _given_transport(client: WorkerClient) -> tuple[str, str]:
 
 def _given_reduction(client: WorkerClient, place: str) -> tuple[str, str]:
     """Likewise the reduction, given where the optimizer runs."""
-    forced, memory_of = client.config.comm.reduce, client.channel.transport.memory_of
+    forced = client.config.comm.reduce
     if forced != "auto":
         return forced, f"comm.reduce={forced}"
     if obstacle := _why_not_mpi(client, place):
         return "servers", obstacle
-    is_local = all(len(set(map(memory_of, group.workers))) == 1 for group in client.grouping.groups)
-    return ("servers", ONE_HOST) if is_local or not client.channel.slowest_link_bytes_per_s else ("", "")
+    if place in client.kept_reductions:
+        return client.reductions[place], _KEPT
+    return ("", "") if spans_hosts(client) else ("servers", ONE_HOST)
 
 
 def _trial_bytes(client: WorkerClient, model_bytes: int) -> int:

@@ -10,7 +10,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from hpcps.config import CompressionConfig, RunConfig, StalenessConfig
+from hpcps.config import CommConfig, CompressionConfig, RunConfig, StalenessConfig
+from hpcps.errors import ConfigError
 from hpcps.events import Event, GroupingEvent, GroupingKeptEvent, OptimizerEvent, TopologyEvent
 from hpcps.plan import Piece, Route, Shard
 from hpcps.policy.capacity import TimedStep
@@ -98,6 +99,14 @@ def test_the_groups_that_pay(speeds: Sequence[int], cluster: ClusterFacts, group
 def test_groups_of_a_given_size_stay_within_racks() -> None:
     assert chosen(SIX, cluster_of(1000, far=(2, 4, 6)), size=3) == ((1, 3, 5), (2, 4, 6))
     assert chosen(SIX, cluster_of(1000), size=3) == HALVES
+    others = ((1, 5), (2, 6), (3,), (4,))
+    assert chosen(SIX, cluster_of(1000, far=(2, 4, 6)), size=2, present=others) == others
+
+
+def test_workers_of_one_host_do_not_split_to_push_over_a_slow_link() -> None:
+    slow = cluster_of(100)
+    one_host = dataclasses.replace(slow, hosts=(*ALL, (0,)), num_nodes=1, rates=slow.rates[:2])
+    assert chosen(SIX, stalling(one_host)) == ALL
 
 
 def test_groups_in_force_stay_unless_others_gain() -> None:
@@ -174,3 +183,14 @@ def test_the_first_path_is_preferred_within_five_percent(own: float, blocked_fra
 )
 def test_a_reply_is_waited_for_only_while_that_is_cheap(most_s: float, step_s: float, limit_s: float) -> None:
     assert math.isclose(wait_limit_s(0.5, most_s, step_s), limit_s)
+
+
+def test_a_patience_of_the_users_own_is_bounded_only_if_the_user_says_so() -> None:
+    settings = [{}, {"patience": 5.0}, {"patience": 5.0, "patience_s": 0.2}]
+    assert [StalenessConfig(**each).wait_bound_s for each in settings] == [0.01, 0.0, 0.2]
+
+
+@pytest.mark.parametrize(("comm", "name"), [({"mode": "rma"}, "comm.mode"), ({"reduce": "mpi"}, "comm.reduce")])
+def test_a_path_that_cannot_survive_a_death_is_refused(comm: dict[str, str], name: str) -> None:
+    with pytest.raises(ConfigError, match=f"{name}: .*--survive.*auto"):
+        RunConfig(survive=True, comm=CommConfig(**comm))

@@ -128,7 +128,8 @@ def test_the_residuals_of_relays_are_not_lost(
     torch.testing.assert_close(applied + left_out(results), true_means(5).sum(0), rtol=0, atol=1e-5)
 
 
-def test_a_resumed_run_has_the_bits_of_the_run_that_saved_it(tmp_path: Path) -> None:
+def test_a_resumed_run_has_the_bits_of_the_run_that_saved_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also where a new measurement would find no racks."""
     data = torch.randn(100, 600, generator=torch.Generator().manual_seed(0))
 
     def worker(job: Job) -> torch.Tensor:
@@ -148,4 +149,5 @@ def test_a_resumed_run_has_the_bits_of_the_run_that_saved_it(tmp_path: Path) -> 
     assert int(first.name.partition("-")[2]) < 10
     for path in later:
         path.rename(path.with_name(f"later-{path.name}"))
+    monkeypatch.setattr("hpcps.worker.link_survey.find_racks", lambda *_: [])
     torch.testing.assert_close(in_racks(worker, "a host each", config).results, whole, rtol=0, atol=0)
