@@ -211,6 +211,9 @@ class StalenessConfig:
         "that wait is also at most so many seconds or 5 % of a step, whichever is longer; 0: no such bound, as when"
         " only patience is set",
     )
+    lookahead: bool = _field(
+        True, "with several groups and momentum, replies are extrapolated by the usual staleness of a gradient"
+    )
     bound: int = _field(2, "own steps that a worker may be ahead of the servers (async, hybrid), 0 or more")
     ssp: int = _field(0, "steps that a group may be ahead of the slowest one (async, hybrid); 0: no bound")
 

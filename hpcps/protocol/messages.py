@@ -196,6 +196,7 @@ class AnswerHeader:
         version: of the values.
         codec: of a difference. With full values, any but none says that differences from them may follow.
         base_version: of the answer that the difference is to be added to; ``FULL``: it is none.
+        is_predicted: the values are ahead of the master weights of this version (``server/lookahead.py``).
     """
 
     kind: Kind
@@ -204,11 +205,13 @@ class AnswerHeader:
     version: int
     codec: Codec = Codec.NONE
     base_version: int = FULL
+    is_predicted: bool = False
 
     def pack(self) -> bytes:
         """The head as bytes."""
         age = 0 if self.base_version == FULL else self.version - self.base_version
-        return _ANSWER.pack(MAGIC, PROTOCOL_VERSION, self.kind, self.codec, self.key, age, self.clock, self.version)
+        kind = self.kind | _PREDICTED * self.is_predicted
+        return _ANSWER.pack(MAGIC, PROTOCOL_VERSION, kind, self.codec, self.key, age, self.clock, self.version)
 
     @staticmethod
     def unpack(data: bytes) -> AnswerHeader:
@@ -223,7 +226,13 @@ class AnswerHeader:
             if (magic, protocol_version) == (MAGIC, PROTOCOL_VERSION) and fits:
                 base = version - age if age else FULL
                 return AnswerHeader(
-                    kind=Kind(kind), key=key, clock=clock, version=version, codec=Codec(codec), base_version=base
+                    kind=Kind(kind & ~_PREDICTED),
+                    is_predicted=kind >= _PREDICTED,
+                    key=key,
+                    clock=clock,
+                    version=version,
+                    codec=Codec(codec),
+                    base_version=base,
                 )
         except (struct.error, ValueError):
             pass
@@ -232,6 +241,7 @@ class AnswerHeader:
         )
 
 
+_PREDICTED = 0x80
 _ANSWER = struct.Struct("<IHBB iI qq")
 
 

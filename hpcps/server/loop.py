@@ -430,6 +430,7 @@ class ServerLoop:
             meter=self._meter,
             device=server_device(self._config.emulate, self._index),
             replies=ReplyStreams(self._memory) if compresses else None,
+            option_names=[spec.option_names for spec in specs] if self._config.staleness.lookahead else (),
         )
         own = route.of_server(self._index)
         for shard in own:

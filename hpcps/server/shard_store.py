@@ -24,6 +24,7 @@ from hpcps.protocol.messages import HEADER_BYTES, AnswerHeader, FrameShape, Kind
 from hpcps.runtime.emulation import EmulatedDevice, Pace
 from hpcps.server.agreement import AgreementMeter
 from hpcps.server.load import LoadMeter
+from hpcps.server.lookahead import Lookahead, has_momentum
 from hpcps.server.replies import Body, ReplyStreams
 from hpcps.server.stats import ServerStats
 from hpcps.update.accumulator import Accumulator
@@ -107,6 +108,9 @@ class _Held:
     window_bytes: int = 0
     is_new: bool = False
     """A window has closed, and its replies have not left yet."""
+    lookahead: Lookahead = field(default_factory=Lookahead)
+    predicted: Array | None = None
+    """What those replies carry in place of the values."""
 
 
 class ShardStore:
@@ -119,6 +123,7 @@ class ShardStore:
         meter: told what came and what was let in.
         device: the emulated device, None: the real one.
         replies: compresses them; None: all have full values.
+        option_names: of each optimizer, to compensate staleness where it has momentum; empty: it is not.
     """
 
     def __init__(
@@ -130,8 +135,10 @@ class ShardStore:
         meter: LoadMeter,
         device: EmulatedDevice | None = None,
         replies: ReplyStreams | None = None,
+        option_names: Sequence[Sequence[str]] = (),
     ) -> None:
         self._replies = replies
+        self._option_names = option_names
         self._channel = channel
         self._num_options = num_options
         self._stats = stats
@@ -236,6 +243,7 @@ class ShardStore:
         header = frame.header
         self._stats.count_applied(header, staleness=action.staleness, weight=action.weight)
         self._meter.admitted(staleness=action.staleness, offset_s=action.offset_s, late=action.late)
+        state.lookahead.note_push(action.staleness, num_groups=header.num_groups)
         if header.clock > state.options_clock:
             state.options, state.options_clock = frame.options, header.clock
         if action.weight == 0:
@@ -266,7 +274,11 @@ class ShardStore:
             width = self._num_options[state.shard.part]
             rows = [state.options[at : at + width] for at in range(0, len(state.options), width)]
             present = [bool(byte) for byte in state.presence]
+            ahead = state.lookahead.updates_ahead(action.step_frac) if self._option_names else 0.0
+            predicts = ahead > 0 and has_momentum(self._option_names[state.shard.part], rows)
+            before = state.rule.values.copy() if predicts else None
             state.rule.step(gradient, present=present, hyper=rows, step_frac=action.step_frac)
+            state.predicted = None if before is None else Lookahead.predict(before, state.rule.values, ahead)
         else:
             self._stats.num_skipped += 1
         if self._device is not None:
@@ -281,6 +293,8 @@ class ShardStore:
         """Send the values to those who wait for them."""
         state = self._states[action.key]
         values = state.rule.values[:0] if action.kind is Kind.INIT else state.rule.values
+        predicted, state.predicted = state.predicted, None
+        values = values if predicted is None else predicted
         state.readers = [ticket for ticket in state.readers if not ticket.done]
         for rank, clock in action.to:
             body = Body(values)
@@ -293,9 +307,10 @@ class ShardStore:
                 version=action.version,
                 codec=body.codec,
                 base_version=body.base_version,
+                is_predicted=predicted is not None,
             )
             ticket = self._channel.answer(rank, header.pack(), body.data)
-            if body.data is values:
+            if body.data is values and predicted is None:
                 state.readers.append(ticket)
         state.is_new = False
 

@@ -32,8 +32,8 @@ class Answers:
         self._came: list[list[tuple[AnswerHeader, Answer]]] = [[] for _ in range(num_keys)]
         self._held: dict[int, tuple[int, Array]] = {}
         """By shard with compressed answers: the version that their sum has reached, and that sum."""
-        self._rounded: set[int] = set()
-        """Shards whose values in the model are such a sum."""
+        self._inexact: set[int] = set()
+        """Shards whose values in the model are such a sum, or a prediction."""
 
     def add(self, answer: Answer) -> None:
         """An answer came; that to first values has none, and only tells that they arrived."""
@@ -76,15 +76,15 @@ class Answers:
         Returns: the differences that still wait for their base.
         """
         came = [pair for pair in self._came[key] if among(pair[0])]
-        came.sort(key=lambda pair: (pair[0].version, pair[0].base_version == FULL))
+        came.sort(key=lambda pair: (pair[0].version, pair[0].base_version == FULL, not pair[0].is_predicted))
         self._came[key] = [pair for pair in self._came[key] if not among(pair[0])]
         version, values, waiting = self._protocol.used(key), None, []
         for header, answer in came:
             if header.base_version == FULL and header.version >= version:
                 full = answer.body.view(out.dtype)
-                if header.version > version or key in self._rounded or values is not None:
+                if header.version > version or key in self._inexact or values is not None:
                     version, values = header.version, full
-                self._rounded.discard(key)
+                (self._inexact.add if header.is_predicted else self._inexact.discard)(key)
                 if header.codec is not Codec.NONE:
                     self._held[key] = header.version, full.copy()
             elif header.base_version != FULL and key in self._held and header.base_version == self._held[key][0]:
@@ -92,7 +92,7 @@ class Answers:
                     version, values = header.version, self._held[key][1]
                     native.decode_accumulate(values, [answer.body], [header.codec], [1.0])
                     self._held[key] = version, values
-                    self._rounded.add(key)
+                    self._inexact.add(key)
             elif header.base_version != FULL:
                 waiting.append((header, answer))
         if values is not None:

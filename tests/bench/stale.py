@@ -15,7 +15,6 @@ step, and the times of hpcps include its warm-up.
 from __future__ import annotations
 
 import argparse
-import shutil
 import signal
 import statistics
 import sys
@@ -36,11 +35,10 @@ ROUNDING = 1.001
 """DDP and sync mode make the same steps but for rounding."""
 
 
-def run_course(name: str, out: Path, num_seeds: int) -> None:
-    shutil.rmtree(out, ignore_errors=True)
-    out.mkdir(parents=True)
+def run_course(name: str, out: Path, num_seeds: int, contestants: list[str]) -> None:
+    out.mkdir(parents=True, exist_ok=True)
     course = COURSES[name]
-    for contestant in ("ddp", *MODES):
+    for contestant in contestants:
         print(f"bench: {name}, {contestant}", file=sys.stderr, flush=True)
         script, log = (
             [str(HERE / "stale_rank.py"), name, str(out), contestant, str(num_seeds)],
@@ -77,6 +75,9 @@ def main() -> None:
         description="Time to sync mode's validation loss with stale gradients, beside DDP."
     )
     parser.add_argument("--courses", type=some_of(("jitter", "two-racks")), default="all")
+    parser.add_argument(
+        "--again", type=some_of(("ddp", *MODES)), default="all", help="the others keep their last results"
+    )
     parser.add_argument("--seeds", type=int, default=3, help="runs of each contestant")
     parser.add_argument("--out", type=Path, default=ROOT / "out" / "bench-stale", help="folder of logs and results")
     args = parser.parse_args()
@@ -85,7 +86,7 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # the lab is taken down then too
     table, figures = [f"{'course':<11}{'contestant':<11}{'s to the loss':>14}  s of each seed"], []
     for name in args.courses:
-        run_course(name, args.out.resolve() / name, args.seeds)
+        run_course(name, args.out.resolve() / name, args.seeds, args.again)
         rows, found = judge(name, args.out.resolve() / name, args.seeds)
         table += rows
         figures += found

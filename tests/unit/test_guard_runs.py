@@ -45,7 +45,7 @@ BEST = float(0.5 * ((POINTS.tensors[0].mean(0) - POINTS.tensors[0]) ** 2).sum(1)
 # --- a run that diverges with the learning rate of sync ---------------------------------------------------
 
 
-def descend(mode: str, *, guard: bool, num_epochs: int = 12) -> tuple[float, Outcome]:
+def descend(mode: str, *, guard: bool, num_epochs: int = 12, lookahead: bool = False) -> tuple[float, Outcome]:
     """Find the mean of the points by gradient descent, with a rate that only sync bears in its first 200 steps.
 
     With momentum 0.9, curvature 1 and a rate of 0.3 one step of delay is enough to make it unstable; sync is stable up
@@ -72,7 +72,7 @@ def descend(mode: str, *, guard: bool, num_epochs: int = 12) -> tuple[float, Out
     config = RunConfig(
         sync_mode=mode,
         guard=GuardConfig(enabled=guard, hold_steps=20),
-        staleness=StalenessConfig(decay="none", bound=8),
+        staleness=StalenessConfig(decay="none", bound=8, lookahead=lookahead),
         routing=RoutingConfig(interval_steps=10),
     )
     outcome = run_ranks(worker, num_workers=4, config=config, faults=Faults(seed=1, delay_s=0.002), timeout_s=120.0)
