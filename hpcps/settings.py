@@ -272,7 +272,8 @@ def _build(
     try:
         return kind(**{_SETTINGS[n].leaf: v for n, v in given.items()}, **parts)
     except ConfigError as error:
-        origin = ", ".join(f"{n} is set by the {sources[n]}" for n in given)
+        named = (n for n in values if n in given or n in str(error))
+        origin = ", ".join(f"{n} is set by the {sources[n]}" for n in named if sources[n] != DEFAULT_SOURCE)
         raise ConfigError(f"{error} ({origin})") from None
 
 

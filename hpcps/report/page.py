@@ -83,7 +83,8 @@ def make_text(runs: Sequence[Judged]) -> str:
         lines = [f"{judged.name}: " + "\nalso: ".join(map(str, judged.verdict.findings))]
         lines.append(", ".join(f"{name} {value}" for name, value in _numbers(judged).items()))
         paths = {(each.what, each.optimizer_on): each for each in judged.run.paths}
-        lines += map(str, (*judged.run.optimizers[-1:], *paths.values()))
+        lines += map(str, judged.run.optimizers[-1:])
+        lines += (f"with it on the {each.optimizer_on}, {each}" for each in paths.values())
         lines.append(f"{'rank':>6} {'samples':>8} {'computes':>10} {'waits':>10} {'step':>10}")
         longest = sorted(workers, key=lambda worker: -worker.compute_s)[:MOST_ROWS]
         for worker in workers if len(workers) <= MOST_ROWS else longest:

@@ -65,12 +65,17 @@ def choose_exchange(client: WorkerClient, model_bytes: int, *, on_gpu: bool = Fa
         if compared:
             transport, why_transport = choose_path(compared, blocked_frac=blocked_frac)
         events.append(PathEvent(what="transport", chosen=transport, bytes_per_s=compared, reason=why_transport))
+    elif client.config.comm.mode != "auto":
+        events.append(PathEvent(what="transport", chosen="none", reason="with comm.reduce=mpi nothing is pushed"))
     compared = {} if reduction else {"mpi": rates["mpi"], "servers": rates[transport]}
     if compared:
         reduction, why_reduction = choose_path(compared)
     events.append(PathEvent(what="reduction", chosen=reduction, bytes_per_s=compared, reason=why_reduction))
     if reduction == "mpi" and _is_compressed(client) and client.rank == roles.workers[0]:
-        logger.warning("gradients travel uncompressed, as MPI sums no payloads; comm.reduce=auto would compress them")
+        logger.warning(
+            "gradients travel uncompressed while the workers run the optimizer, as MPI sums no payloads;"
+            " comm.reduce=auto would compress them"
+        )
     client.reductions["workers"], client.is_exchange_one_sided = reduction, transport == "rma"
     return [_report(client, event, "workers") for event in events]
 
