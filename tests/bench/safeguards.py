@@ -72,7 +72,7 @@ def row_figures() -> list[Figure]:
 
 
 def main() -> None:
-    guarded, free = (descend("async", guard=guard, num_epochs=32, lookahead=True)[0] / BEST for guard in (True, False))
+    guarded, free = (descend("async", guard=guard, lookahead=True)[0] / BEST for guard in (True, False))
     figures = [
         Figure(name="guard_loss", value=guarded, bar=1.1, at_most=True),
         Figure(name="guard_off_loss", value=free if free < 1e9 else 1e9, bar=1.1),
