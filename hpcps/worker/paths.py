@@ -123,11 +123,10 @@ def keep_reductions(client: WorkerClient, saved: Mapping[str, str]) -> None:
 
 
 def spans_hosts(client: WorkerClient) -> bool:
-    """True if some group sums over a network; asks nobody."""
+    """True if some group sums over a real network; asks nobody."""
     channel, groups = client.channel, client.grouping.groups
-    return channel.slowest_link_bytes_per_s > 0 and any(
-        len(set(map(channel.transport.memory_of, each.workers))) > 1 for each in groups
-    )
+    is_real = channel.slowest_link_bytes_per_s > 0 and not channel.transport.stated_bytes_per_s()
+    return is_real and any(len(set(map(channel.transport.memory_of, each.workers))) > 1 for each in groups)
 
 
 def survey_links(client: WorkerClient) -> None:

@@ -43,7 +43,9 @@ USED = "GPUs of this host sum gradients by NCCL"
 def hosts_sum_in_rank_order(monkeypatch: pytest.MonkeyPatch) -> None:
     """As the mock NCCL does, so that bits can be compared: the ring begins with another member for each shard."""
 
-    def in_rank_order(self: LoopbackChannel, buffer: Any, root: int, *, everybody: bool, is_there: Any = None) -> Any:
+    def in_rank_order(
+        self: LoopbackChannel, buffer: Any, root: int, *, everybody: bool, is_there: Any = None, by_mpi: bool = False
+    ) -> Any:
         while is_there is not None and not is_there():
             os.sched_yield()
         return self.allreduce(buffer)
