@@ -430,8 +430,6 @@ class MpiChannel(Channel):
             windows.drain()
         while not self._letters.at_rest or self._streams.moving or (windows is not None and windows.moving):
             yield False
-        if windows is not None:
-            windows.unlock()
         yield from _tested(self.world.control.Ibarrier())
         yield from self._drain(self._letters.sent, self._letters.received)
         self._requests.cancel()

@@ -210,16 +210,12 @@ class Windows:
         for worker in self._in:
             self._take(worker)
 
-    def unlock(self) -> None:
-        """Nothing is `moving` any more."""
+    def free(self) -> None:
+        """Collective, once nothing is `moving` on any rank: a server needs its lock for as long as pieces come."""
+        self._in.clear()
         for window in self._slots.windows:
             for server in _locked_by(self._comm.rank, self._slots.servers):
                 window.Unlock(server)
-
-    def free(self) -> None:
-        """Collective, after all ranks have unlocked."""
-        self._in.clear()
-        for window in self._slots.windows:
             window.Free()
 
     # --- worker ----------------------------------------------------------------------------------------
@@ -266,7 +262,9 @@ class Windows:
 
     def _take(self, worker: int) -> None:
         """Copy the announced piece out if its read is posted; until then the worker's later pieces wait."""
-        line = self._in[worker]
+        line = self._in.get(worker)
+        if line is None:  # the windows were freed meanwhile
+            return
         stream, size, is_last = line.notice.tolist()
         is_unwanted = self._is_closing and stream != Stream.BODY_PUT  # a body's envelope may still be on its way
         if not line.has_notice or not (line.reads[stream] or is_unwanted):

@@ -20,7 +20,7 @@ from hpcps.plan import CodecSpec
 from hpcps.policy.chunk_placement import chunk_bytes
 from hpcps.policy.codec_rules import AUTO
 from hpcps.policy.paths import choose_path
-from hpcps.units import MiB
+from hpcps.units import KiB, MiB
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.exchange import NUM_FACTS, Batch, GroupExchange
 from hpcps.worker.exchange_control import SegmentRule
@@ -41,7 +41,7 @@ _KEPT = "as before the checkpoint, which keeps the rounding"
 _NUM_TRIALS = 2
 """Timed runs of each path, of which the best counts."""
 _TRIAL_S = 0.1
-_LEAST_TRIAL_BYTES, _MOST_TRIAL_BYTES = MiB, 32 * MiB
+_LEAST_TRIAL_BYTES, _MOST_TRIAL_BYTES = 256 * KiB, 32 * MiB
 """A reduction is tried on the model's size, up to what the slowest link carries in that time within these bounds."""
 
 

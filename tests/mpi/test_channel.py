@@ -597,7 +597,7 @@ def test_closed_channels_leave_no_communicator_also_where_nobody_took_what_came(
 
     def highest_handle() -> int:
         """Of more communicators than a channel has: a library gives freed numbers out again."""
-        comms = [ranks.comm.Dup() for _ in range(12)]
+        comms = [ranks.comm.Dup() for _ in range(48)]  # each window has one too
         handle = max(comm.py2f() for comm in comms)
         for comm in comms:
             comm.Free()
