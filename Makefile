@@ -32,7 +32,7 @@ SIDE_BY_SIDE := -n 2 --dist worksteal
 # tests that mostly wait for a late device
 WAITING := -n 4 --dist worksteal
 # the rooms that decide and compute without MPI, torch or a network
-PURE := hpcps/errors.py,hpcps/units.py,hpcps/config.py,hpcps/cluster.py,hpcps/plan.py,hpcps/policy/*,hpcps/protocol/*
+PURE := hpcps/errors.py,hpcps/core/units.py,hpcps/core/config.py,hpcps/core/cluster.py,hpcps/core/plan.py,hpcps/policy/*,hpcps/protocol/*
 COVERAGE_MIN := 99
 # tests that run whole jobs in one process: tracing would make them, and tests/prop, twice as slow; the others cover the
 # pure rooms
@@ -199,7 +199,7 @@ type: venv ## mypy, strict
 
 build: venv # the kernels again where their sources are newer
 	@mkdir -p build
-	@newer=$$(find setup.py ext hpcps/cuda_src/*h -newer hpcps/_native.*.so 2>/dev/null) && [ -z "$$newer" ] || \
+	@newer=$$(find setup.py ext hpcps/kernels/cuda_src/*h -newer hpcps/_native.*.so 2>/dev/null) && [ -z "$$newer" ] || \
 	    $(PY) setup.py -q build_ext --inplace >build/build.log 2>&1 || { cat build/build.log; exit 1; }
 
 native: venv ## build the kernels, an error when they cannot be built, and test them

@@ -56,7 +56,7 @@ DEPENDS = [
     "ext/rows.h",
     "ext/rows_module.h",
     "ext/topk.h",
-    "hpcps/cuda_src/elements.h",
+    "hpcps/kernels/cuda_src/elements.h",
 ]
 COMPILE_ARGS = [
     "-std=c++17",
@@ -73,10 +73,10 @@ CUDA_SOURCE = "ext/cuda_launch.cu"
 CUDA_DEPENDS = [
     CUDA_SOURCE,
     "ext/cuda_launch.h",
-    *(f"hpcps/cuda_src/{name}" for name in ("elements.h", "kernels.cuh", "topk.cuh")),
+    *(f"hpcps/kernels/cuda_src/{name}" for name in ("elements.h", "kernels.cuh", "topk.cuh")),
 ]
 CUDA_ARCHS = ("80", "90", "100")  # one for each generation of large devices; their code runs on its smaller ones too
-NVCC_ARGS = ["-std=c++17", "-O3", "--fmad=false", "-Xcompiler", "-fPIC,-fvisibility=hidden", "-Ihpcps/cuda_src"]
+NVCC_ARGS = ["-std=c++17", "-O3", "--fmad=false", "-Xcompiler", "-fPIC,-fvisibility=hidden", "-Ihpcps/kernels/cuda_src"]
 
 
 def read_mode(name: str) -> str:

@@ -5,7 +5,7 @@
 #include <cfloat>
 #include <cstring>
 
-#include "../hpcps/cuda_src/elements.h"
+#include "../hpcps/kernels/cuda_src/elements.h"
 #include "codec_kernels.h"
 #include "pool.h"
 #include "topk.h"

@@ -1,7 +1,7 @@
 // One table of the codecs' inner loops an instruction set, all in this translation unit.
 #include "codec_kernels.h"
 
-#include "../hpcps/cuda_src/elements.h"
+#include "../hpcps/kernels/cuda_src/elements.h"
 #include "isa.h"
 
 #if HPCPS_HAS_AVX2_TABLE

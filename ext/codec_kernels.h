@@ -2,7 +2,7 @@
 #pragma once
 #include <cstdint>
 
-#include "../hpcps/cuda_src/elements.h"
+#include "../hpcps/kernels/cuda_src/elements.h"
 
 namespace hpcps {
 

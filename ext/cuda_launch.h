@@ -1,4 +1,4 @@
-// The CUDA kernels of hpcps/cuda_src as plain C entry points: launch by name, and what a program without CuPy or torch
+// The CUDA kernels of hpcps/kernels/cuda_src as plain C entry points: launch by name, and what a program without CuPy or torch
 // needs to hand them memory. Built by nvcc with a static CUDA run-time, so it loads where there is no driver.
 // A function that returns int returns 0, or a CUDA error that hpcps_cuda_error describes.
 #pragma once

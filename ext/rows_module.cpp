@@ -228,13 +228,13 @@ void add_row_table(nb::module_& module) {
             PyErr_SetString(PyExc_OSError, error.what());
         }
     });
-    nb::class_<RowMemory>(module, "RowMemory", "See hpcps.native.reference.rows")
+    nb::class_<RowMemory>(module, "RowMemory", "See hpcps.kernels.reference.rows")
         .def("__init__", &make_memory, "folder"_a, "num_bytes"_a);
     module.def("unique_ids", &find_unique, "ids"_a.noconvert(), "unique"_a.noconvert(), "places"_a.noconvert());
     module.def("find_ids", &find_places, "known"_a.noconvert(), "ids"_a.noconvert(), "places"_a.noconvert());
     module.def("sum_rows", &sum_gradients, "places"_a.noconvert(), "gradients"_a.noconvert(), "out"_a.noconvert(),
                "dim"_a);
-    nb::class_<RowTable>(module, "RowTable", "See hpcps.native.reference.rows")
+    nb::class_<RowTable>(module, "RowTable", "See hpcps.kernels.reference.rows")
         .def("__init__", &make_table, "num_rows"_a, "dim"_a, nb::kw_only(), "seed"_a, "scale"_a, "rule"_a,
              "memory"_a.none() = nb::none())
         .def("look_up", &look_up, "ids"_a.noconvert(), "out"_a.noconvert())

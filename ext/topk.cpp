@@ -26,7 +26,7 @@
 #include <memory>
 #include <vector>
 
-#include "../hpcps/cuda_src/elements.h"
+#include "../hpcps/kernels/cuda_src/elements.h"
 #include "codec_kernels.h"
 #include "pool.h"
 

@@ -31,7 +31,7 @@ def init(**settings: object) -> Job:
     with exit code 0.
 
     Args:
-        settings: defaults of this script, by the names of ``hpcps.config.RunConfig``; sections as mappings.
+        settings: defaults of this script, by the names of ``hpcps.core.config.RunConfig``; sections as mappings.
             The settings file and the command line override them.
 
     Returns: the job, on a worker.
@@ -45,7 +45,7 @@ def init(**settings: object) -> Job:
     job = _start(settings)
     if job is None:
         raise SystemExit(0)
-    _servers_left = not job.course.roles.embedded
+    _servers_left = not job.loop.roles.embedded
     return job
 
 
@@ -91,9 +91,9 @@ def _start(settings: Mapping[str, object]) -> Job | None:
     import os
     import platform
 
-    from hpcps.entry import start
+    from hpcps.core.settings import SLURM, given, nested_layer, pending, resolve
     from hpcps.launch.slurm import settings_of
-    from hpcps.settings import SLURM, given, nested_layer, pending, resolve
+    from hpcps.runtime.bootstrap import start
 
     def rules_on(device: str) -> MakeRule:
         from hpcps.torch.server_device import rules_on as rules
@@ -138,5 +138,5 @@ def _start(settings: Mapping[str, object]) -> Job | None:
     from hpcps.torch.devices import memory_failures, memory_meter
 
     if job is not None:
-        job.course.ledger.watch_memory(memory_meter(job.device), memory_failures(job.device))
+        job.loop.metrics.watch_memory(memory_meter(job.device), memory_failures(job.device))
     return job

@@ -12,18 +12,26 @@ from typing import Protocol
 
 import pytest
 
-from hpcps.runtime.emulation import Pace
+import hpcps.torch
+from hpcps.core.emulation import Pace
 
 __all__ = ["Clock", "ThreadClock", "simulate_time"]
 
 TICK_S = 1e-6
 """Added by each reading of a clock, because a batch that took no time counts as one without gradients."""
-MEASURING = ("hpcps.torch.", "hpcps.worker.")
-"""Packages whose modules get the simulated clock in place of the module ``time``."""
+MEASURING = (
+    "hpcps.torch.",
+    "hpcps.worker.",
+    "hpcps.compression.device_",
+    "hpcps.compression.worker_encoders",
+    "hpcps.embedding.load_monitor",
+    "hpcps.embedding.tables",
+)
+"""Prefixes of the worker-side modules that get the simulated clock in place of the module ``time``."""
 WAITING = (
-    "hpcps.torch.near_sums",
+    "hpcps.torch.intra_node_allreduce",
     "hpcps.worker.client",
-    "hpcps.worker.mail",
+    "hpcps.worker.control_client",
     "hpcps.worker.exchange",
     "hpcps.worker.exchange_control",
 )
@@ -56,6 +64,8 @@ class ThreadClock(threading.local):
 def simulate_time(monkeypatch: pytest.MonkeyPatch, clock: Clock | None = None) -> Clock:
     """Let workers time their steps, and emulated workers take their time, by a clock (default: a ``ThreadClock``)."""
     clock = clock or ThreadClock()
+    for name in hpcps.torch.__all__:  # they load on first use, and only loaded modules can be patched
+        getattr(hpcps.torch, name)
     for name, module in list(sys.modules.items()):
         if name.startswith(MEASURING) and name not in WAITING:
             if "time" in vars(module):

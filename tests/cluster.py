@@ -10,8 +10,8 @@ import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from hpcps.protocol.control import BarrierEnter, BarrierLeave, Order, OrderRequest
-from hpcps.protocol.coordinator import Coordinator, Reply
+from hpcps.coordinator.state_machine import Coordinator, Reply
+from hpcps.protocol.control import AssignmentRequest, BarrierEnter, BarrierLeave, BatchAssignment
 
 __all__ = ["Cluster", "Worker"]
 
@@ -32,15 +32,15 @@ class Worker:
     num_steps: int = 0
     generation: int = 0
     groups: list[list[int]] = field(default_factory=list)
-    orders: dict[tuple[int, int], Order] = field(default_factory=dict)
+    orders: dict[tuple[int, int], BatchAssignment] = field(default_factory=dict)
     timed: list[float] = field(default_factory=list)
-    news: list[Order] = field(default_factory=list)
+    news: list[BatchAssignment] = field(default_factory=list)
     """Orders that told of groups which the worker has not joined yet."""
     seen: list[int] = field(default_factory=list)
     barriers: int = 0
 
     @property
-    def order(self) -> Order | None:
+    def order(self) -> BatchAssignment | None:
         return self.orders.get((self.epoch, self.index))
 
     @property
@@ -176,7 +176,7 @@ class Cluster:
 
     def ask(self, worker: Worker, *, leaves: bool = False) -> None:
         done = self.leave_at[worker.epoch] if leaves else worker.index
-        request = OrderRequest(
+        request = AssignmentRequest(
             rank=worker.rank,
             loader=0,
             epoch=worker.epoch,

@@ -13,9 +13,9 @@ from types import ModuleType
 import numpy as np
 import pytest
 
-from hpcps import native
-from hpcps.native import reference
-from hpcps.plan import CodecSpec
+from hpcps import kernels as native
+from hpcps.compression.spec import CodecSpec
+from hpcps.kernels import reference
 
 SIZES = (0, 1, 255, 256, 257, 10_007, 300_000)
 LOSSY = ("fp16", "bf16", "int8", "onebit", "topk:0.01", "topk:0.2", "topk:1")

@@ -10,8 +10,8 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
-from hpcps.config import RunConfig
-from hpcps.events import (
+from hpcps.core.config import RunConfig
+from hpcps.core.events import (
     ChangeEvent,
     GroupingEvent,
     LinksEvent,
@@ -21,9 +21,9 @@ from hpcps.events import (
     SharesEvent,
     StepEvent,
 )
-from hpcps.report.events import RunEvents
-from hpcps.runtime.metrics import LINE_STEPS
-from hpcps.storage.steps import StepTables, as_steps
+from hpcps.telemetry.event_log import LINE_STEPS
+from hpcps.telemetry.reader import RunEvents
+from hpcps.telemetry.step_tables import StepTables, as_steps
 
 __all__ = ["made_run", "recorded", "save"]
 

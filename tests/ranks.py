@@ -22,16 +22,16 @@ import msgspec
 import torch
 
 from hpcps.comm.loopback import Faults, Hub, LoopbackChannel
-from hpcps.config import RunConfig
-from hpcps.events import Event
-from hpcps.plan import Roles
-from hpcps.runtime.metrics import EventLog
+from hpcps.core.config import RunConfig
+from hpcps.core.events import Event
+from hpcps.core.plan import Roles
 from hpcps.server.loop import MakeRule, ServerLoop, ServerStats
+from hpcps.telemetry.event_log import EventLog
 from hpcps.torch.server_optim import make_rule as make_torch_rule
 from hpcps.torch.worker_update import WorkerUpdate
 from hpcps.worker.client import WorkerClient
-from hpcps.worker.course import Course
 from hpcps.worker.job import Job
+from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["EventList", "Outcome", "run_ranks", "seeded", "as_read"]
 
@@ -189,7 +189,7 @@ def run_ranks(
     apply, stepped = WorkerUpdate.apply, []
 
     def count(update: WorkerUpdate, gradients: Any, part: int, **options: Any) -> float:
-        if update._course.worker_index == 0:
+        if update._loop.worker_index == 0:
             num_shards = sum(shard.part == part for shard in update._client.route.shards)
             stepped.append(num_shards * gradients.state.last.total_weight)
         return apply(update, gradients, part, **options)
@@ -227,7 +227,7 @@ def _make_job(hub: Hub, rank: int, config: RunConfig, roles: Roles, events: Even
     channel = LoopbackChannel(hub, rank, serves=False, deadline_s=_CHANNEL_DEADLINE_S)
     client = WorkerClient(channel, config, roles=roles, events=events)
     return Job(
-        Course(client, config, roles=roles, events=events),
+        TrainingLoop(client, config, roles=roles, events=events),
         events=events,
         device="cpu",
         close=channel.close,

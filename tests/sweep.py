@@ -18,8 +18,9 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
-from hpcps.config import CommConfig, RunConfig, StalenessConfig
+from hpcps.core.config import CommConfig, RunConfig
 from hpcps.errors import HpcpsError
+from hpcps.policy.config import StalenessConfig
 from hpcps.worker.job import Job
 
 __all__ = ["HABITS", "check", "covering", "text"]

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from hpcps.core.units import format_bytes
 from hpcps.errors import HpcpsError, StorageError
-from hpcps.units import format_bytes
 
 __all__ = ["main", "make_parser"]
 
@@ -59,7 +59,7 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _list(options: argparse.Namespace) -> int:
-    from hpcps.storage.checkpoints import find_checkpoints, find_faults, read_checkpoint
+    from hpcps.checkpoint.directory import find_checkpoints, find_faults, read_checkpoint
 
     for path in find_checkpoints(options.path):
         try:
@@ -79,7 +79,7 @@ def _list(options: argparse.Namespace) -> int:
 
 
 def _verify(options: argparse.Namespace) -> int:
-    from hpcps.storage.checkpoints import find_checkpoints, find_faults
+    from hpcps.checkpoint.directory import find_checkpoints, find_faults
 
     all_faults = []
     for path in find_checkpoints(options.path):
@@ -101,11 +101,11 @@ def _export(options: argparse.Namespace) -> int:
         raise StorageError(f"cannot export to {out}: it is there already; give another name, or --force")
     if not out.parent.is_dir():
         raise StorageError(f"cannot export to {out}: there is no folder {out.parent}; make it")
-    from hpcps.runtime.memory import free_memory
-    from hpcps.server.recovery import open_saved
-    from hpcps.storage.checkpoints import find_checkpoints
-    from hpcps.torch.embedding import ANY_ID
-    from hpcps.torch.export import join_states, put_tables, write_states
+    from hpcps.checkpoint.directory import find_checkpoints
+    from hpcps.checkpoint.export import join_states, put_tables, write_states
+    from hpcps.checkpoint.restore import open_saved
+    from hpcps.core.host_memory import free_memory
+    from hpcps.embedding.modules import ANY_ID
 
     found = find_checkpoints(options.path)
     path = next((each for each in found if each.suffix not in (".partial", ".damaged")), found[0])

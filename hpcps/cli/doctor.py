@@ -22,8 +22,8 @@ from hpcps.cli.options import add_flags, read_request
 from hpcps.errors import ChannelError, ConfigError, HpcpsError, LaunchError
 
 if TYPE_CHECKING:
-    from hpcps.config import RunConfig
-    from hpcps.events import PathEvent
+    from hpcps.core.config import RunConfig
+    from hpcps.core.events import PathEvent
     from hpcps.launch.environment import LauncherHint
     from hpcps.launch.health import RankHealth
     from hpcps.transport.world import World
@@ -136,10 +136,10 @@ def _look(
 def _examine(environ: Mapping[str, str], *, launcher: str) -> RankHealth:
     """What a rank sees without the others."""
     import hpcps
-    from hpcps import native
+    from hpcps import kernels as native
+    from hpcps.core.host_memory import free_memory
     from hpcps.launch import probes
     from hpcps.launch.health import RankHealth
-    from hpcps.runtime.memory import free_memory
 
     errors: list[tuple[str, str]] = []
 
@@ -155,14 +155,14 @@ def _examine(environ: Mapping[str, str], *, launcher: str) -> RankHealth:
     cpus, cores, num_cores = probes.processors(environ)
     speeds, ports = probes.interfaces()
     disk = os.statvfs("/dev/shm") if os.path.isdir("/dev/shm") else None
-    torch = ask("software", "torch", "torch.about", "torch_versions", {})
-    gpus, gpu_kinds = ask("GPUs", "torch", "torch.about", "gpus", ((), ())) if torch else ((), ())
+    torch = ask("software", "torch", "torch.device_info", "torch_versions", {})
+    gpus, gpu_kinds = ask("GPUs", "torch", "torch.device_info", "gpus", ((), ())) if torch else ((), ())
     versions = {
         "Python": ".".join(map(str, sys.version_info[:2])),
         "hpcps": hpcps.__version__,
         **torch,
         "numpy": importlib.metadata.version("numpy"),
-        "HDF5": ask("software", "h5py", "storage.files", "hdf5_version", ""),
+        "HDF5": ask("software", "h5py", "checkpoint.hdf5_file", "hdf5_version", ""),
         "driver": probes.driver_version(),
     }
     if native.why_not():

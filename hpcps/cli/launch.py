@@ -19,11 +19,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from types import FrameType
 
+from hpcps.checkpoint.config import REQUEUE
 from hpcps.cli.options import Request, add_flags, read_request
 from hpcps.cli.run import check_program, print_settings
-from hpcps.config import REQUEUE, RunConfig
+from hpcps.core.config import RunConfig
+from hpcps.core.settings import DEFAULT_SOURCE
 from hpcps.errors import ConfigError, HpcpsError, LaunchError
-from hpcps.settings import DEFAULT_SOURCE
 
 __all__ = ["main", "make_parser", "start_ranks"]
 
@@ -137,7 +138,7 @@ def _usual(request: Request, environ: Mapping[str, str]) -> list[str]:
 
 def _newest(request: Request) -> list[Path]:
     """The newest checkpoint, if there is one."""
-    from hpcps.storage.checkpoints import Checkpoints  # a job that ends well needs no numpy here
+    from hpcps.checkpoint.directory import Checkpoints  # a job that ends well needs no numpy here
 
     folder = request.resolved.config.checkpoint.dir
     return Checkpoints(Path(folder)).newest_first()[:1] if folder else []
@@ -307,7 +308,7 @@ def _start(words: Sequence[str], environ: Mapping[str, str], *, saves: bool = Fa
         saves: the job saves itself and ends at USR1, which every launcher hands to its ranks; so the first signal that
             would end the launcher becomes that.
     """
-    from hpcps.display.console import is_terminal, relay
+    from hpcps.telemetry.console import is_terminal, relay
 
     print(f"hpcps launch: {shlex.join(words)}", file=sys.stderr, flush=True)
     # A signal that comes before the child waits for it. What is ignored (nohup) stays so.

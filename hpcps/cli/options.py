@@ -13,8 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
 
-from hpcps.errors import ConfigError
-from hpcps.settings import (
+from hpcps.core.settings import (
     COMMAND_LINE,
     SLURM,
     Layer,
@@ -25,6 +24,7 @@ from hpcps.settings import (
     parse_assignment,
     resolve,
 )
+from hpcps.errors import ConfigError
 
 __all__ = ["Request", "add_flags", "read_request", "split_arguments"]
 
@@ -222,7 +222,7 @@ def _with_profile(flag: str) -> str:
     name, _, value = flag.partition("=")
     if name != "--capacity-prior" or not value.endswith(".json"):
         return flag
-    from hpcps.report.profile import read_profile
+    from hpcps.telemetry.profile import read_profile
 
     return f"{name}={read_profile(Path(value)).prior}"
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from hpcps.config import RunConfig
-from hpcps.units import GiB
+from hpcps.core.config import RunConfig
+from hpcps.core.units import GiB
 
 if TYPE_CHECKING:
-    from hpcps.events import PathEvent
+    from hpcps.core.events import PathEvent
     from hpcps.transport.world import World
 
 __all__ = ["try_paths"]
@@ -22,13 +22,13 @@ def try_paths(world: World, config: RunConfig) -> list[PathEvent]:
     """
     from hpcps.comm.channel import Control
     from hpcps.comm.start import open_channel
-    from hpcps.entry import place_roles
-    from hpcps.events import PathEvent
+    from hpcps.core.events import PathEvent
     from hpcps.protocol.control import Decided, Done
     from hpcps.protocol.control_wire import decode_control
-    from hpcps.runtime.metrics import EventLog
+    from hpcps.runtime.bootstrap import place_roles
+    from hpcps.telemetry.event_log import EventLog
     from hpcps.worker.client import WorkerClient
-    from hpcps.worker.paths import choose_exchange, choose_push_transport, choose_shard_sums
+    from hpcps.worker.path_trials import choose_exchange, choose_push_transport, choose_shard_sums
 
     roles, events = place_roles(world, config).roles, []
     channel = open_channel(world, roles.workers, config.comm, survives=config.survive)

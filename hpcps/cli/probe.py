@@ -87,8 +87,8 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
 
 
 def _tell(folder: Path, *, began_s: float) -> None:
-    from hpcps.report.events import read_run
-    from hpcps.report.profile import make_profile
+    from hpcps.telemetry.profile import make_profile
+    from hpcps.telemetry.reader import read_run
 
     events = read_run(folder) if any(folder.glob("events-r*.jsonl")) else None
     if events is None or events.runs[0].began_s < began_s:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hpcps.cli.output import write_private
-from hpcps.config import USUAL_DIR
+from hpcps.telemetry.config import USUAL_DIR
 
 __all__ = ["main", "make_parser"]
 
@@ -43,8 +43,8 @@ def main(arguments: Sequence[str]) -> int:
     options = parser.parse_args(arguments)
     if len(options.runs) > 2:
         parser.error(f"cannot compare {len(options.runs)} runs: need one or two; leave some out")
-    from hpcps.report.events import read_run
-    from hpcps.report.summary import judge
+    from hpcps.telemetry.reader import read_run
+    from hpcps.telemetry.summary import judge
 
     runs = [read_run(folder, most_steps=MOST_STEPS) for folder in options.runs]
     verdicts = [judge(run) for run in runs]
@@ -52,8 +52,8 @@ def main(arguments: Sequence[str]) -> int:
         found = [{"run": str(run.folder), **verdict.described()} for run, verdict in zip(runs, verdicts, strict=True)]
         print(json.dumps(found, indent=2))
         return 0
-    from hpcps.report.figures import Judged
-    from hpcps.report.page import make_page, make_text
+    from hpcps.telemetry.figures import Judged
+    from hpcps.telemetry.report import make_page, make_text
 
     names = [folder.resolve().name for folder in options.runs]
     if len(set(names)) < len(names):

@@ -15,8 +15,8 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 
 from hpcps.cli.options import Request, add_flags, read_request
+from hpcps.core.settings import set_pending, show
 from hpcps.errors import ConfigError, HpcpsError, RankLost
-from hpcps.settings import set_pending, show
 
 __all__ = ["check_program", "main", "make_parser", "print_settings", "told_once"]
 
@@ -63,7 +63,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
         return 0
     set_pending(request.layers)
     if request.resolved.config.checkpoint.dir:
-        from hpcps.runtime.interrupts import interrupts
+        from hpcps.checkpoint.signals import interrupts
 
         interrupts.watch()
     _execute(request.program)
@@ -78,7 +78,7 @@ def told_once(*, is_rank: bool) -> Iterator[None]:
     except HpcpsError:
         if not is_rank:
             raise
-        from hpcps.entry import guard
+        from hpcps.runtime.bootstrap import guard
 
         with guard():
             raise
@@ -110,7 +110,7 @@ def check_program(program: Sequence[str], command: str) -> None:
 
 def _execute(program: Sequence[str]) -> None:
     """Run the script or module, again each time that a rank was lost and the others go on."""
-    from hpcps.entry import begin_anew, leave
+    from hpcps.runtime.bootstrap import begin_anew, leave
 
     folder = os.getcwd()
     begin_anew()
@@ -134,7 +134,7 @@ def _run_once(program: Sequence[str]) -> bool:
     Returns: False if a rank was lost.
     """
     import hpcps
-    from hpcps.entry import guard
+    from hpcps.runtime.bootstrap import guard
 
     hpcps._servers_left = False
     is_module = program[0] == "-m"

@@ -7,8 +7,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from hpcps.config import USUAL_DIR
 from hpcps.errors import NotBuiltError
+from hpcps.telemetry.config import USUAL_DIR
 
 __all__ = ["main", "make_parser"]
 
@@ -35,10 +35,10 @@ def main(arguments: Sequence[str]) -> int:
         HpcpsError: the run cannot be read, or textual is not installed.
     """
     options = make_parser().parse_args(arguments)
-    from hpcps.report.events import RunReader
+    from hpcps.telemetry.reader import RunReader
 
     try:
-        from hpcps.report.top import Top, View, as_text, look
+        from hpcps.telemetry.top import Top, View, as_text, look
     except ImportError as error:
         raise NotBuiltError(f"cannot show a run: {error}, need textual; run pip install textual") from error
     reader = RunReader(options.run)

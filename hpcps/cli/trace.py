@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hpcps.cli.output import write_private
-from hpcps.config import USUAL_DIR
+from hpcps.core.units import format_seconds
 from hpcps.errors import DataError
-from hpcps.units import format_seconds
+from hpcps.telemetry.config import USUAL_DIR
 
 if TYPE_CHECKING:
-    from hpcps.report.events import RunEvents, RunReader
+    from hpcps.telemetry.reader import RunEvents, RunReader
 
 __all__ = ["main", "make_parser"]
 
@@ -47,8 +47,8 @@ def main(arguments: Sequence[str]) -> int:
         HpcpsError: there is no such trace, or it cannot be written.
     """
     options = make_parser().parse_args(arguments)
-    from hpcps.report.events import RunReader
-    from hpcps.report.trace import make_trace
+    from hpcps.telemetry.reader import RunReader
+    from hpcps.telemetry.trace import make_trace
 
     reader = RunReader(options.run)
     run = reader.read(most_steps=1)
@@ -79,8 +79,8 @@ def main(arguments: Sequence[str]) -> int:
 
 def _ask(reader: RunReader, run: RunEvents) -> RunEvents:
     """The run once all its ranks have written a new trace, or the others will not."""
-    from hpcps.events import TRACE_REQUEST
-    from hpcps.report.events import SILENT_S
+    from hpcps.core.events import TRACE_REQUEST
+    from hpcps.telemetry.reader import SILENT_S
 
     request, began_s, before = run.folder / TRACE_REQUEST, run.runs[0].began_s, {part.trace for part in run.traces}
     try:

@@ -20,7 +20,7 @@ import numpy as np
 
 from hpcps.errors import ChannelError, DeadlineError, RankLost
 from hpcps.exchange.endpoint import Endpoint
-from hpcps.transport.base import Array, Bytes, Letter, Transport
+from hpcps.transport.base import Array, Bytes, Message, Transport
 from hpcps.transport.link import LinkUse
 from hpcps.transport.timeline import Timeline, nothing
 
@@ -30,21 +30,21 @@ _WARN_S = 60.0
 """A wait as long as this is worth a line in the log."""
 
 __all__ = [
-    "Answer",
+    "PullResponse",
     "Array",
     "Bytes",
     "Channel",
     "Control",
     "Counters",
     "Event",
-    "Letter",
-    "Parcel",
+    "Message",
+    "BulkMessage",
     "Push",
-    "Ticket",
+    "RequestHandle",
 ]
 
 
-class Ticket:
+class RequestHandle:
     """An operation under way, and what ends its span of a timeline."""
 
     __slots__ = ("done", "end_span")
@@ -63,25 +63,25 @@ class Control:
     came_s: float = field(default_factory=time.monotonic, compare=False)
 
 
-class Push(Letter):
+class Push(Message):
     """A worker's frame has come to its server."""
 
     __slots__ = ()
 
 
-class Answer(Letter):
+class PullResponse(Message):
     """A server's answer to a frame of this worker's group has come."""
 
     __slots__ = ()
 
 
-class Parcel(Letter):
+class BulkMessage(Message):
     """Something else from another rank has come."""
 
     __slots__ = ()
 
 
-Event: TypeAlias = Control | Push | Answer | Parcel
+Event: TypeAlias = Control | Push | PullResponse | BulkMessage
 
 
 @dataclass(slots=True)
@@ -90,12 +90,12 @@ class Counters:
 
     pushes: int = 0
     pushed_bytes: int = 0
-    answers: int = 0
-    answered_bytes: int = 0
+    responses: int = 0
+    response_bytes: int = 0
     reduced_bytes: int = 0
     control_messages: int = 0
-    parcels: int = 0
-    parcel_bytes: int = 0
+    bulk_messages: int = 0
+    bulk_bytes: int = 0
 
 
 class Channel(abc.ABC):
@@ -197,7 +197,7 @@ class Channel(abc.ABC):
         everybody: bool,
         is_there: Callable[[], bool] | None = None,
         by_mpi: bool = False,
-    ) -> Ticket:
+    ) -> RequestHandle:
         """Sum a shard over the group, into the buffer of one member (a world rank) or of all.
 
         Where the sum does not go the buffer holds anything afterwards. Collective: the members start their sums in the
@@ -212,14 +212,14 @@ class Channel(abc.ABC):
         """
 
     @abc.abstractmethod
-    def allreduce(self, buffer: Array, *, everyone: bool = False) -> Ticket:
+    def allreduce(self, buffer: Array, *, everyone: bool = False) -> RequestHandle:
         """Sum a small float buffer in place over the group, or one of any size over all workers.
 
         Of bytes the bits are joined instead. Collective: the members start their reductions in the same order.
         """
 
     @abc.abstractmethod
-    def broadcast(self, buffer: Array, root: int) -> Ticket:
+    def broadcast(self, buffer: Array, root: int) -> RequestHandle:
         """Give all workers the buffer of one worker (a world rank). Collective over the workers."""
 
     # --- frames and answers -----------------------------------------------------------------------
@@ -246,18 +246,18 @@ class Channel(abc.ABC):
         return frozenset()
 
     @abc.abstractmethod
-    def push(self, server: int, head: bytes, payload: Bytes) -> Ticket:
+    def push(self, server: int, head: bytes, payload: Bytes) -> RequestHandle:
         """Send a frame to a server (an index); the payload may be changed once the ticket is done."""
 
     @abc.abstractmethod
-    def answer(self, worker: int, head: bytes, values: Array) -> Ticket:
+    def answer(self, worker: int, head: bytes, values: Array) -> RequestHandle:
         """Send an answer to a worker (a world rank), which hands it on to its group.
 
         The values may be changed once the ticket is done.
         """
 
     @abc.abstractmethod
-    def parcel(self, rank: int, head: bytes, body: Array, *, then: Callable[[], None] | None = None) -> None:
+    def bulk(self, rank: int, head: bytes, body: Array, *, then: Callable[[], None] | None = None) -> None:
         """Send bytes of any number: servers to all ranks, workers to servers.
 
         Parcels of one pair of ranks arrive in order. The body belongs to the channel until it calls ``then``.
@@ -267,20 +267,20 @@ class Channel(abc.ABC):
         """Memory for the body of one parcel to a rank, and the ``then`` that gives it back; anything stands in it."""
         return np.empty(num_bytes, np.uint8), lambda: None
 
-    def parcel_parts(self, rank: int, head: bytes, parts: Sequence[Array]) -> None:
+    def bulk_parts(self, rank: int, head: bytes, parts: Sequence[Array]) -> None:
         """Send a parcel whose body is these arrays, one after the other; they may be changed at once."""
         flat = [part.reshape(-1).view(np.uint8) for part in parts]
         body, then = self.borrow(rank, sum(part.size for part in flat))
         if flat:
             np.concatenate(flat, out=body)
-        self.parcel(rank, head, body, then=then)
+        self.bulk(rank, head, body, then=then)
 
     @abc.abstractmethod
     def link_use(self, server: int) -> LinkUse:
         """What this worker pushed to a server (an index) so far, and in what time."""
 
     @abc.abstractmethod
-    def answer_use(self, server: int) -> LinkUse:
+    def response_use(self, server: int) -> LinkUse:
         """What a server (an index) answered to this worker so far, and in what time it came."""
 
     # --- waiting -----------------------------------------------------------------------------------
@@ -353,11 +353,11 @@ class Channel(abc.ABC):
             self._inbox.extend(events)
             self._wake()
 
-    def finish(self, ticket: Ticket) -> None:
+    def finish(self, handle: RequestHandle) -> None:
         """An operation is over: wake whoever waits for it. Any thread."""
-        ticket.end_span()
+        handle.end_span()
         with self._changed:
-            ticket.done = True
+            handle.done = True
             self._wake()
 
     def _wake(self) -> None:

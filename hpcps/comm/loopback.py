@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from hpcps.comm.channel import Answer, Array, Bytes, Channel, Control, Parcel, Push, Ticket
+from hpcps.comm.channel import Array, BulkMessage, Bytes, Channel, Control, PullResponse, Push, RequestHandle
 from hpcps.comm.hub import Faults, Hub, Share
 from hpcps.errors import ChannelError, DeadlineError
 from hpcps.exchange.endpoint import Endpoint
@@ -90,14 +90,14 @@ class LoopbackChannel(Channel):
             end._deliver(Control(self.rank, data))
 
     def regroup(self, groups: Sequence[Sequence[int]]) -> None:
-        ticket = Ticket()
+        handle = RequestHandle()
 
         def adopt(_: list[Array]) -> None:
             self._hub.groups = [list(group) for group in groups]
 
-        share = Share(np.empty(0), adopt, lambda: self.finish(ticket))
+        share = Share(np.empty(0), adopt, lambda: self.finish(handle))
         self._hub.meet(("regroup", self._next("regroup")), self._hub.workers, rank=self.rank, share=share)
-        self.wait(lambda: ticket.done, "the other workers to regroup")
+        self.wait(lambda: handle.done, "the other workers to regroup")
         self._generation += 1
 
     def sum(
@@ -108,15 +108,15 @@ class LoopbackChannel(Channel):
         everybody: bool,
         is_there: Callable[[], bool] | None = None,
         by_mpi: bool = False,
-    ) -> Ticket:
+    ) -> RequestHandle:
         """Where the sum does not go, the buffer is spoilt: nobody may read it."""
         self.counters.reduced_bytes += buffer.nbytes
-        ticket, members = Ticket(), self._group()
+        handle, members = RequestHandle(), self._group()
 
         def finish() -> None:
             if not everybody and root != self.rank:
                 buffer[...] = np.nan
-            self.finish(ticket)
+            self.finish(handle)
 
         def begin() -> None:
             if self._ring_of != (self._generation, members):
@@ -125,9 +125,9 @@ class LoopbackChannel(Channel):
             self._sums.queue(buffer, root, everybody=everybody, is_there=is_there, finish=finish, by_mpi=by_mpi)
 
         self.transport.call(begin)
-        return ticket
+        return handle
 
-    def allreduce(self, buffer: Array, *, everyone: bool = False) -> Ticket:
+    def allreduce(self, buffer: Array, *, everyone: bool = False) -> RequestHandle:
         self.counters.reduced_bytes += buffer.nbytes
         members = self._hub.workers if everyone else self._group()
 
@@ -138,7 +138,7 @@ class LoopbackChannel(Channel):
 
         return self._collective(("everyone",) if everyone else self._group_name(members), members, buffer, add)
 
-    def broadcast(self, buffer: Array, root: int) -> Ticket:
+    def broadcast(self, buffer: Array, root: int) -> RequestHandle:
         members = self._hub.workers
         place = members.index(root)
 
@@ -151,8 +151,8 @@ class LoopbackChannel(Channel):
 
     # --- frames and answers ----------------------------------------------------------------------------
 
-    def push(self, server: int, head: bytes, payload: Bytes) -> Ticket:
-        ticket = Ticket()
+    def push(self, server: int, head: bytes, payload: Bytes) -> RequestHandle:
+        handle = RequestHandle()
         began_s = time.monotonic()
         shared = self._hub.shared_memory
         body = _bytes(payload if shared else payload.copy())
@@ -163,7 +163,7 @@ class LoopbackChannel(Channel):
         def go() -> None:
             end = self._hub.ends.get(("server", rank))
             if end is not None:  # a late ack: the server has left, so nothing waits any more
-                push = Push(self.rank, head, body, lambda: self._hub.deliver(lambda: self._took(line, ticket)))
+                push = Push(self.rank, head, body, lambda: self._hub.deliver(lambda: self._took(line, handle)))
                 self._hub.deliver(lambda: end._deliver(push), repeatable=True)
 
         with self._hub.lock:
@@ -172,28 +172,28 @@ class LoopbackChannel(Channel):
             line.waiting.append(go)
         self.counters.pushes += 1
         self.counters.pushed_bytes += num_bytes
-        ticket.done = not shared
+        handle.done = not shared
         self._go_on(line)
-        return ticket
+        return handle
 
-    def answer(self, worker: int, head: bytes, values: Array) -> Ticket:
-        ticket = Ticket()
-        ticket.done = True
+    def answer(self, worker: int, head: bytes, values: Array) -> RequestHandle:
+        handle = RequestHandle()
+        handle.done = True
         group = next(group for group in self._hub.groups if worker in group)
         for rank in group:
             body = _bytes(values if self._hub.shared_memory else values.copy())
             self._hub.deliver(lambda rank=rank, body=body: self._reach(rank, head, body))  # type: ignore[misc]
-        return ticket
+        return handle
 
-    def parcel(self, rank: int, head: bytes, body: Array, *, then: Callable[[], None] | None = None) -> None:
-        self.counters.parcels += 1
-        self.counters.parcel_bytes += len(head) + body.nbytes
+    def bulk(self, rank: int, head: bytes, body: Array, *, then: Callable[[], None] | None = None) -> None:
+        self.counters.bulk_messages += 1
+        self.counters.bulk_bytes += len(head) + body.nbytes
         name = "worker" if self._serves and rank in self._hub.workers else "server", rank
 
         def arrive() -> None:
             end = self._hub.ends.get(name)
             if end is not None:
-                end._deliver(Parcel(self.rank, head, _bytes(body).copy()))
+                end._deliver(BulkMessage(self.rank, head, _bytes(body).copy()))
             if then is not None:
                 then()
 
@@ -202,7 +202,7 @@ class LoopbackChannel(Channel):
     def link_use(self, server: int) -> LinkUse:
         return self._lines[server].use if server in self._lines else NO_USE
 
-    def answer_use(self, server: int) -> LinkUse:
+    def response_use(self, server: int) -> LinkUse:
         return NO_USE
 
     def wait(self, until: Callable[[], bool], what: str, *, deadline_s: float | None = None) -> None:
@@ -232,7 +232,7 @@ class LoopbackChannel(Channel):
     def _reach(self, rank: int, head: bytes, body: Bytes) -> None:
         end = self._hub.ends.get(("worker", rank))
         if end is not None:
-            end._deliver(Answer(self.rank, head, body))
+            end._deliver(PullResponse(self.rank, head, body))
 
     def _go_on(self, line: _Line) -> None:
         """Let frames leave while the server takes some."""
@@ -244,23 +244,23 @@ class LoopbackChannel(Channel):
                 line.num_there += 1
             go()
 
-    def _took(self, line: _Line, ticket: Ticket) -> None:
+    def _took(self, line: _Line, handle: RequestHandle) -> None:
         """The server is done with a frame."""
         with self._hub.lock:
             line.num_there -= 1
-        self.finish(ticket)
+        self.finish(handle)
         self._go_on(line)
 
     def _collective(
         self, name: tuple[object, ...], members: Sequence[int], buffer: Array, combine: Callable[[list[Array]], None]
-    ) -> Ticket:
-        ticket = Ticket()
+    ) -> RequestHandle:
+        handle = RequestHandle()
         if len(members) == 1:
-            ticket.done = True
-            return ticket
-        share = Share(buffer, combine, lambda: self.finish(ticket))
+            handle.done = True
+            return handle
+        share = Share(buffer, combine, lambda: self.finish(handle))
         self._hub.meet((*name, self._next(name)), members, rank=self.rank, share=share)
-        return ticket
+        return handle
 
     def _next(self, name: object) -> int:
         return next(self._sequence.setdefault(name, itertools.count()))

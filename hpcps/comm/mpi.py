@@ -15,21 +15,32 @@ import numpy as np
 import numpy.typing as npt
 from mpi4py import MPI
 
-from hpcps.cluster import HostLink
-from hpcps.comm.channel import Answer, Array, Bytes, Channel, Control, Event, Letter, Parcel, Push, Ticket
+from hpcps.comm.channel import (
+    Array,
+    BulkMessage,
+    Bytes,
+    Channel,
+    Control,
+    Event,
+    Message,
+    PullResponse,
+    Push,
+    RequestHandle,
+)
+from hpcps.core.cluster import HostLink
 from hpcps.errors import ChannelError, RankLost
 from hpcps.exchange.endpoint import Endpoint
 from hpcps.exchange.ring import Ring
 from hpcps.exchange.sums import Sums
-from hpcps.transport.actor import Operation
 from hpcps.transport.backoff import Backoff
-from hpcps.transport.bell import Bell, Neighbours
+from hpcps.transport.chunking import pieces
 from hpcps.transport.device_memory import is_built_for_devices, reads_devices
 from hpcps.transport.link import LinkMeter, LinkUse, Throttle
 from hpcps.transport.mpi import MpiTransport
-from hpcps.transport.pieces import pieces
+from hpcps.transport.progress_thread import Operation
 from hpcps.transport.shared_memory import SharedMemory
 from hpcps.transport.tags import Tag
+from hpcps.transport.wakeup import PeerWakeups, WakeupPipe
 from hpcps.transport.windows import Slots
 from hpcps.transport.world import World
 
@@ -61,7 +72,7 @@ class MpiChannel(Channel):
         neighbours: the ranks of this host that can read it.
         deadline_s: longest wait.
         longest_sleep_s: of the communication thread.
-        bell: wakes the communication thread.
+        wakeup: wakes the communication thread.
         is_rung: it does so for whatever comes to this rank.
         pushes_at_once: bodies of frames that a server takes in of one worker before it is done with them.
         link_bytes_per_s: rate of an emulated link between workers and servers, in each direction; 0: the real one.
@@ -78,10 +89,10 @@ class MpiChannel(Channel):
         workers: Sequence[int],
         *,
         memory: SharedMemory,
-        neighbours: Neighbours,
+        neighbours: PeerWakeups,
         deadline_s: float,
         longest_sleep_s: float,
-        bell: Bell,
+        wakeup: WakeupPipe,
         is_rung: bool,
         pushes_at_once: int,
         link_bytes_per_s: float = 0.0,
@@ -108,17 +119,17 @@ class MpiChannel(Channel):
         self._group_size = len(self._workers)
         self._up, self._down = Throttle(link_bytes_per_s), Throttle(link_bytes_per_s)
         self._pushes = [LinkMeter() for _ in self._servers]
-        self._answers = [LinkMeter() for _ in self._servers]
-        self._bell = bell
+        self._responses = [LinkMeter() for _ in self._servers]
+        self._wakeup = wakeup
         self.transport = transport = MpiTransport(
             world,
             memory=memory,
             memories=memories or range(world.size),
             neighbours=neighbours,
-            bell=bell,
+            wakeup=wakeup,
             backoff=Backoff(longest_sleep_s, is_rung=is_rung),
             at_once={Tag.PUSH: pushes_at_once, Tag.PART: _PARTS_AT_ONCE},
-            kinds={Tag.PUSH: Push, Tag.ANSWER: Answer, Tag.PARCEL: Parcel},
+            kinds={Tag.PUSH: Push, Tag.RESPONSE: PullResponse, Tag.BULK: BulkMessage},
             link_bytes_per_s=link_bytes_per_s if works else 0.0,
             survives=survives,
             slots=slots,
@@ -126,8 +137,8 @@ class MpiChannel(Channel):
             on_error=self._fail,
         )
         self._actor, self._requests = transport.actor, transport.requests
-        self._letters, self._streams = transport.letters, transport.streams
-        transport.handlers |= dict.fromkeys((Tag.CONTROL, Tag.PUSH, Tag.ANSWER, Tag.PARCEL), self._take_in)
+        self._messenger, self._streams = transport.letters, transport.streams
+        transport.handlers |= dict.fromkeys((Tag.CONTROL, Tag.PUSH, Tag.RESPONSE, Tag.BULK), self._take_in)
         self._sums = Sums(transport)
         self.exchange = Endpoint(transport, timeline=self.timeline)
         if works:
@@ -159,7 +170,7 @@ class MpiChannel(Channel):
             raise ChannelError(
                 f"cannot end rank {self.rank}: the communication thread hangs; see its stack", rank=self.rank
             )
-        self._bell.close()
+        self._wakeup.close()
         self._neighbours.close()
         self.transport.collectives.leave()
         for comm in (self._group_comm, self._worker_comm, self.world.control, self.world.data):
@@ -173,7 +184,7 @@ class MpiChannel(Channel):
                 rank=self.rank,
             )
         _abandoned.extend(self._requests.under_way)
-        self._bell.close()
+        self._wakeup.close()
         self._neighbours.close()
 
     def abort(self, code: int) -> None:
@@ -192,17 +203,17 @@ class MpiChannel(Channel):
                 rank=self.rank,
             )
         self.counters.control_messages += 1
-        self._actor.call(lambda: self._letters.send(rank, Tag.CONTROL, data))
+        self._actor.call(lambda: self._messenger.send(rank, Tag.CONTROL, data))
 
     def regroup(self, groups: Sequence[Sequence[int]]) -> None:
         color = next(index for index, group in enumerate(groups) if self.rank in group)
 
-        def operation(ticket: Ticket) -> Operation:
+        def operation(handle: RequestHandle) -> Operation:
             old = self._group_comm
             self._group_comm = self._worker_comm.Split(color, self.rank)
             self._join(groups[color])
             old.Free()
-            self.finish(ticket)
+            self.finish(handle)
             yield True
 
         self._run(operation, "the other workers to regroup")
@@ -215,18 +226,18 @@ class MpiChannel(Channel):
         everybody: bool,
         is_there: Callable[[], bool] | None = None,
         by_mpi: bool = False,
-    ) -> Ticket:
-        ticket = Ticket(self.timeline.begin("reduce", to=root, num_bytes=buffer.nbytes))
+    ) -> RequestHandle:
+        handle = RequestHandle(self.timeline.begin("reduce", to=root, num_bytes=buffer.nbytes))
         self.counters.reduced_bytes += buffer.nbytes
         if buffer.size == 0 or (self._group_size == 1 and is_there is None):
-            ticket.done = True
-            return ticket
-        finish = partial(self.finish, ticket)
+            handle.done = True
+            return handle
+        finish = partial(self.finish, handle)
         queue = partial(self._sums.queue, buffer, root, everybody=everybody, is_there=is_there, finish=finish)
         self._actor.call(partial(queue, by_mpi=by_mpi and self._group_size > 1))
-        return ticket
+        return handle
 
-    def allreduce(self, buffer: Array, *, everyone: bool = False) -> Ticket:
+    def allreduce(self, buffer: Array, *, everyone: bool = False) -> RequestHandle:
         self.counters.reduced_bytes += buffer.nbytes
         datatype, op = {1: (MPI.BYTE, MPI.BOR), 4: (MPI.FLOAT, MPI.SUM), 8: (MPI.DOUBLE, MPI.SUM)}[buffer.itemsize]
 
@@ -236,7 +247,7 @@ class MpiChannel(Channel):
 
         return self._in_pieces(buffer, start, size=len(self._workers) if everyone else self._group_size)
 
-    def broadcast(self, buffer: Array, root: int) -> Ticket:
+    def broadcast(self, buffer: Array, root: int) -> RequestHandle:
         place = self._workers.index(root)
 
         def start(piece: Array) -> MPI.Request:
@@ -247,7 +258,7 @@ class MpiChannel(Channel):
     # --- frames and answers ----------------------------------------------------------------------------
 
     def put_to(self, servers: Collection[int]) -> None:
-        self.put_targets = self._letters.put_targets = frozenset(servers)
+        self.put_targets = self._messenger.put_targets = frozenset(servers)
 
     @property
     def flush_s(self) -> float:
@@ -270,9 +281,9 @@ class MpiChannel(Channel):
             self._actor.call(lambda: enter(np.zeros(1, np.uint8)))  # MPI needs the device on the thread that calls it
         return self._is_device_read
 
-    def push(self, server: int, head: bytes, payload: Bytes) -> Ticket:
+    def push(self, server: int, head: bytes, payload: Bytes) -> RequestHandle:
         meter, rank, num_bytes = self._pushes[server], self._servers[server], len(head) + payload.size
-        ticket = Ticket(self.timeline.begin("push", to=rank, num_bytes=num_bytes))
+        handle = RequestHandle(self.timeline.begin("push", to=rank, num_bytes=num_bytes))
         is_lent = rank in self._near and rank not in self.put_targets
 
         def go(since_s: float) -> None:
@@ -280,23 +291,23 @@ class MpiChannel(Channel):
             self.counters.pushed_bytes += num_bytes
             if is_lent:  # where nothing is sent, only an emulated link takes time
                 meter.add(num_bytes, began_s=since_s, now_s=time.monotonic())
-            self._letters.send(rank, Tag.PUSH, head, payload, left)
+            self._messenger.send(rank, Tag.PUSH, head, payload, left)
 
         def left(began_s: float) -> None:
             if not is_lent:
                 meter.add(num_bytes, began_s=began_s, now_s=time.monotonic())
-            self.finish(ticket)
+            self.finish(handle)
 
         self._over(self._up, num_bytes, go)
-        return ticket
+        return handle
 
-    def answer(self, worker: int, head: bytes, values: Array) -> Ticket:
-        ticket = Ticket(self.timeline.begin("answer", to=worker, num_bytes=values.nbytes))
+    def answer(self, worker: int, head: bytes, values: Array) -> RequestHandle:
+        handle = RequestHandle(self.timeline.begin("answer", to=worker, num_bytes=values.nbytes))
         text, body = _ROOT.pack(-1) + head, values.view(np.uint8)
-        self._actor.call(lambda: self._letters.send(worker, Tag.ANSWER, text, body, lambda _: self.finish(ticket)))
-        return ticket
+        self._actor.call(lambda: self._messenger.send(worker, Tag.RESPONSE, text, body, lambda _: self.finish(handle)))
+        return handle
 
-    def parcel(self, rank: int, head: bytes, body: Array, *, then: Callable[[], None] | None = None) -> None:
+    def bulk(self, rank: int, head: bytes, body: Array, *, then: Callable[[], None] | None = None) -> None:
         if rank == self.rank or (rank in self._workers and self.rank in self._workers):
             raise ChannelError(
                 f"cannot send a parcel from rank {self.rank} to rank {rank}: both work, or it is this rank; go by way"
@@ -304,23 +315,23 @@ class MpiChannel(Channel):
                 rank=self.rank,
                 op="parcel",
             )
-        self.counters.parcels += 1
-        self.counters.parcel_bytes += len(head) + body.nbytes
+        self.counters.bulk_messages += 1
+        self.counters.bulk_bytes += len(head) + body.nbytes
         flat = body.reshape(-1).view(np.uint8)
         done = None if then is None else lambda _: then()
-        self._actor.call(lambda: self._letters.send(rank, Tag.PARCEL, head, flat, done))
+        self._actor.call(lambda: self._messenger.send(rank, Tag.BULK, head, flat, done))
 
     def borrow(self, rank: int, num_bytes: int) -> tuple[Bytes, Callable[[], None]]:
-        if not self._letters.is_near(rank):  # it is read once, and large ones are rare
+        if not self._messenger.is_near(rank):  # it is read once, and large ones are rare
             return super().borrow(rank, num_bytes)
-        whole = self._letters.buffers.take(num_bytes)
-        return whole[:num_bytes], partial(self._letters.buffers.give, whole)
+        whole = self._messenger.buffers.take(num_bytes)
+        return whole[:num_bytes], partial(self._messenger.buffers.give, whole)
 
     def link_use(self, server: int) -> LinkUse:
         return self._pushes[server].use
 
-    def answer_use(self, server: int) -> LinkUse:
-        return self._answers[server].use
+    def response_use(self, server: int) -> LinkUse:
+        return self._responses[server].use
 
     # --- communication thread --------------------------------------------------------------------------
 
@@ -330,16 +341,16 @@ class MpiChannel(Channel):
             error = RankLost()
         super()._fail(error)
 
-    def _take_in(self, letter: Letter) -> None:
-        if isinstance(letter, Answer):
-            self._hand_on(letter)
-        elif isinstance(letter, Push | Parcel):
-            self._put_into_inbox(letter)
+    def _take_in(self, message: Message) -> None:
+        if isinstance(message, PullResponse):
+            self._hand_on(message)
+        elif isinstance(message, Push | BulkMessage):
+            self._put_into_inbox(message)
         else:
-            self._put_into_inbox(Control(letter.source, letter.head + letter.body.tobytes()))
-            letter.release()
+            self._put_into_inbox(Control(message.source, message.head + message.body.tobytes()))
+            message.release()
 
-    def _hand_on(self, answer: Answer) -> None:
+    def _hand_on(self, answer: PullResponse) -> None:
         """Give an answer to the other members of the group, each host once, and to this one."""
         (root,) = _ROOT.unpack_from(answer.head)
         answer.head = answer.head[_ROOT.size :]
@@ -355,11 +366,11 @@ class MpiChannel(Channel):
 
         for member in following:
             end_span = self.timeline.begin("share", to=member, num_bytes=answer.body.size)
-            self._letters.send(member, Tag.ANSWER, text, answer.body, partial(left, end_span), turn=turn)
+            self._messenger.send(member, Tag.RESPONSE, text, answer.body, partial(left, end_span), turn=turn)
         if not first:
             self._put_into_inbox(answer)
             return
-        meter, num_bytes = self._answers[self._servers.index(answer.source)], answer.body.size
+        meter, num_bytes = self._responses[self._servers.index(answer.source)], answer.body.size
 
         def arrive(since_s: float) -> None:
             meter.add(num_bytes, began_s=min(since_s, answer.began_s or since_s), now_s=time.monotonic())
@@ -369,7 +380,7 @@ class MpiChannel(Channel):
 
     def _put_into_inbox(self, event: Event) -> None:
         if self._is_closing:
-            if isinstance(event, Letter):
+            if isinstance(event, Message):
                 event.release()
         else:
             self._deliver(event)
@@ -396,46 +407,48 @@ class MpiChannel(Channel):
         else:
             self._actor.submit(operation())
 
-    def _in_pieces(self, buffer: Array, start: Callable[[Array], MPI.Request], *, size: int) -> Ticket:
+    def _in_pieces(self, buffer: Array, start: Callable[[Array], MPI.Request], *, size: int) -> RequestHandle:
         """Carry out a collective in pieces; all begin at once, for other ranks may begin the next collective sooner."""
-        ticket = Ticket()
+        handle = RequestHandle()
 
         def operation() -> Operation:
             starts = [partial(start, piece) for piece in pieces(buffer)]
-            self._requests.add_in_turn(starts, lambda: self.finish(ticket), at_once=len(starts))
-            while self._near and not ticket.done:  # what MPI does within a host rings no bell
+            self._requests.add_in_turn(starts, lambda: self.finish(handle), at_once=len(starts))
+            while self._near and not handle.done:  # what MPI does within a host rings no bell
                 yield False
 
         if size == 1 or buffer.size == 0:
-            ticket.done = True
+            handle.done = True
         else:
             self._actor.submit(operation())
-        return ticket
+        return handle
 
-    def _run(self, operation: Callable[[Ticket], Operation], what: str, *, deadline_s: float | None = None) -> None:
-        ticket = Ticket()
-        self._actor.submit(operation(ticket))
-        self.wait(lambda: ticket.done, what, deadline_s=deadline_s)
+    def _run(
+        self, operation: Callable[[RequestHandle], Operation], what: str, *, deadline_s: float | None = None
+    ) -> None:
+        handle = RequestHandle()
+        self._actor.submit(operation(handle))
+        self.wait(lambda: handle.done, what, deadline_s=deadline_s)
 
-    def _shut(self, ticket: Ticket) -> Operation:
+    def _shut(self, handle: RequestHandle) -> Operation:
         """End together: nobody leaves before everything has come that was sent to it, or is back that it lent."""
         yield from _tested(self.world.control.Ibarrier())
         self._is_closing = True
         self._streams.close()
         for event in self.take():
-            if isinstance(event, Letter):
+            if isinstance(event, Message):
                 event.release()
         windows = self.transport.windows
         if windows is not None:
             windows.drain()
-        while not self._letters.at_rest or self._streams.moving or (windows is not None and windows.moving):
+        while not self._messenger.at_rest or self._streams.moving or (windows is not None and windows.moving):
             yield False
         yield from _tested(self.world.control.Ibarrier())
-        yield from self._drain(self._letters.sent, self._letters.received)
+        yield from self._drain(self._messenger.sent, self._messenger.received)
         self._requests.cancel()
         if windows is not None:
             windows.free()
-        self.finish(ticket)
+        self.finish(handle)
 
     def _drain(self, sent: Counts, received: Counts) -> Operation:
         """Wait until everything has come that other ranks sent to this one. Collective: all ranks.

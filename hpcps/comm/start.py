@@ -9,16 +9,16 @@ from typing import Protocol
 import numpy as np
 from mpi4py import MPI
 
-from hpcps.cluster import HostLink
 from hpcps.comm.mpi import MpiChannel
+from hpcps.core.cluster import HostLink
 from hpcps.errors import ChannelError
-from hpcps.transport.bell import Bell, Neighbours
 from hpcps.transport.network import SURE_PIECES, measure_links
 from hpcps.transport.shared_memory import Place, SharedMemory
+from hpcps.transport.wakeup import PeerWakeups, WakeupPipe
 from hpcps.transport.windows import open_windows
 from hpcps.transport.world import World
 
-__all__ = ["CommSettings", "find_near", "open_channel"]
+__all__ = ["CommSettings", "find_intra_node", "open_channel"]
 
 
 class CommSettings(Protocol):
@@ -63,13 +63,13 @@ def open_channel(
     Raises:
         ChannelError: one-sided pushes are asked for, and there can be no windows.
     """
-    memory, bell = SharedMemory(), Bell()
-    near = find_near(world, memory, bell.rope) if settings.mode != "messages" else {}
+    memory, wakeup = SharedMemory(), WakeupPipe()
+    near = find_intra_node(world, memory, wakeup.rope) if settings.mode != "messages" else {}
     server = next(rank for rank in range(world.size) if rank not in workers)
     links = measure_links(world, server, shares_memory=bool(near), least_pieces=SURE_PIECES if is_probe else 1)
     is_rung = _all_ring(world, near, links)
     if is_rung:
-        bell.add(world.event_loops)
+        wakeup.add(world.event_loops)
     memories = _memories(world, near)
     slots = _why_no_windows(settings.mode, memories, survives=survives) or open_windows(world, workers)
     if isinstance(slots, str) and settings.mode == "rma":
@@ -78,10 +78,10 @@ def open_channel(
         world,
         workers,
         memory=memory,
-        neighbours=Neighbours(near),
+        neighbours=PeerWakeups(near),
         deadline_s=settings.deadline_s,
         longest_sleep_s=settings.poll_max_s,
-        bell=bell,
+        wakeup=wakeup,
         is_rung=is_rung,
         pushes_at_once=settings.pushes_at_once,
         link_bytes_per_s=link_bytes_per_s,
@@ -122,7 +122,7 @@ def _all_ring(world: World, near: Mapping[int, tuple[int, int]], links: Sequence
     return len(near) == num_here - 1 and (by_kernel or not elsewhere)
 
 
-def find_near(world: World, memory: SharedMemory, rope: int) -> dict[int, tuple[int, int]]:
+def find_intra_node(world: World, memory: SharedMemory, rope: int) -> dict[int, tuple[int, int]]:
     """The other ranks of this host, if all of them can read each other's memory; else none.
 
     A host name may be that of several containers, and a process number that of another process there: so each rank

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcps import native
-from hpcps.codec.device import DEVICE_CODECS
+from hpcps import kernels
+from hpcps.compression.device import DEVICE_CODECS
 from hpcps.exchange.devices import PendingReply, ReplyEncoder, ReplyShape
 from hpcps.exchange.payload import Format, push_format, reply_format
 from hpcps.exchange.plan import Chunk, ExchangePlan
@@ -254,7 +254,7 @@ class Aggregator:
         """The payload of the reply."""
         in_place = slot.reply.is_plain and slot.residual is None
         total = (out if in_place else self._total)[: slot.raw_bytes]
-        native.decode_accumulate(total.view(slot.dtype), slot.parts, slot.codecs, [1.0] * len(slot.parts), assign=True)
+        kernels.decode_accumulate(total.view(slot.dtype), slot.parts, slot.codecs, [1.0] * len(slot.parts), assign=True)
         if in_place:
             return total
         payload, _ = slot.reply.encode(total.view(slot.dtype), out, slot.residual)

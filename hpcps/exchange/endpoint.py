@@ -21,7 +21,7 @@ from hpcps.exchange.plan import ExchangePlan
 from hpcps.exchange.probe import LinkProbe, flood, measure_summing
 from hpcps.exchange.relay import Relay
 from hpcps.exchange.traffic import Traffic
-from hpcps.transport.base import NO_BYTES, Bytes, Letter, Transport
+from hpcps.transport.base import NO_BYTES, Bytes, Message, Transport
 from hpcps.transport.tags import Stream, Tag
 from hpcps.transport.timeline import Timeline
 
@@ -92,7 +92,7 @@ class Endpoint:
         self._waiting: dict[int, _Respond] = {}
         self._summed = 0, 0.0
         """The counters of sums at the last measurement."""
-        transport.handlers[Tag.REQUEST] = self._on_letter
+        transport.handlers[Tag.REQUEST] = self._on_incoming
 
     def use_device(self, device: ReplyEncoder | None) -> None:
         """Offer it the chunks that this rank sums, from the next plan on. Any thread."""
@@ -116,25 +116,29 @@ class Endpoint:
     def _send(self, rank: int, number: int, message: Request | _Flood | _Response, body: Bytes = NO_BYTES) -> None:
         self._transport.send(rank, Tag.REQUEST, msgspec.msgpack.encode((number, message)), body)
 
-    def _on_letter(self, letter: Letter) -> None:
+    def _on_incoming(self, incoming: Message) -> None:
         try:
-            number, message = _DECODER.decode(letter.head)
+            number, message = _DECODER.decode(incoming.head)
         except msgspec.DecodeError as error:
             raise ProtocolError(
-                f"cannot read a request of rank {letter.source}: {error}; run the same hpcps on every rank",
+                f"cannot read a request of rank {incoming.source}: {error}; run the same hpcps on every rank",
                 rank=self._transport.rank,
                 op="exchange",
             ) from error
-        body = letter.body.copy()
-        letter.release()
+        body = incoming.body.copy()
+        incoming.release()
         if isinstance(message, _Response):
             self._waiting.pop(number)(body)
         elif isinstance(message, _Flood):
             flood(
-                self._transport, letter.source, message.stream, piece_bytes=message.piece_bytes, seconds=message.seconds
+                self._transport,
+                incoming.source,
+                message.stream,
+                piece_bytes=message.piece_bytes,
+                seconds=message.seconds,
             )
         else:
-            self._serve(message, body, partial(self._send, letter.source, number, _Response()))
+            self._serve(message, body, partial(self._send, incoming.source, number, _Response()))
 
     def _serve(self, request: Request, body: Bytes, respond: _Respond) -> None:
         match request:

@@ -21,12 +21,12 @@ from typing import TypeAlias
 
 import numpy as np
 
-from hpcps import native
+from hpcps import kernels
 from hpcps.exchange.devices import ReplyTarget
 from hpcps.exchange.payload import Format, push_format, reply_format
 from hpcps.exchange.plan import ExchangePlan
 from hpcps.exchange.traffic import Traffic
-from hpcps.transport.base import NO_BYTES, Array, Bytes, Letter, Transport
+from hpcps.transport.base import NO_BYTES, Array, Bytes, Message, Transport
 from hpcps.transport.in_order import InOrder
 from hpcps.transport.tags import Stream, Tag
 
@@ -159,7 +159,7 @@ class Member:
         if target is not None and target.decode(number, payload):
             self._close_task()
         else:
-            native.decode(task.reply.codec, payload, task.gradients[self._holder])
+            kernels.decode(task.reply.codec, payload, task.gradients[self._holder])
             self._hand_out(task)
 
     @property
@@ -184,9 +184,9 @@ class Member:
         for peer in self._peers:
             self._transport.send(peer, Tag.PROGRESS, _PROGRESS.pack(self._num_ready, self._num_finished))
 
-    def _on_progress(self, letter: Letter) -> None:
-        self._peers[letter.source] = _PROGRESS.unpack(letter.head)
-        letter.release()
+    def _on_progress(self, message: Message) -> None:
+        self._peers[message.source] = _PROGRESS.unpack(message.head)
+        message.release()
         self._advance()
 
     def _advance(self) -> None:
@@ -206,7 +206,7 @@ class Member:
             return
         if self._peers and not round_.is_node_sum:
             others = task.raw[1:]
-            native.decode_accumulate(task.gradients[0], others, [0] * len(others), [1.0] * len(others))
+            kernels.decode_accumulate(task.gradients[0], others, [0] * len(others), [1.0] * len(others))
         if self._is_only_node:
             self._hand_out(task)
             return

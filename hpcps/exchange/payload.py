@@ -6,11 +6,12 @@ import functools
 
 import numpy as np
 
-from hpcps import native
-from hpcps.codec.encoder import fits
+from hpcps import kernels
+from hpcps.compression.encoder import fits
+from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.core.plan import WIRE_DTYPES
 from hpcps.errors import ProtocolError
 from hpcps.exchange.plan import Chunk, ExchangePlan
-from hpcps.plan import WIRE_DTYPES, Codec, CodecSpec
 from hpcps.transport.base import Array, Bytes
 
 __all__ = ["Format", "push_format", "reply_format"]
@@ -46,7 +47,7 @@ class Format:
 
     def encode(self, values: Array, out: Bytes, residual: Array | None) -> tuple[Bytes, int]:
         """The payload, which lies in ``out``, and how many elements were not finite; those never enter the residual."""
-        num_bytes, num_not_finite = native.encode(self.codec, values, out, residual=residual, keep=self._keep)
+        num_bytes, num_not_finite = kernels.encode(self.codec, values, out, residual=residual, keep=self._keep)
         return self.seal(out[:num_bytes], out), num_not_finite
 
     def seal(self, payload: Bytes, out: Bytes) -> Bytes:
@@ -54,7 +55,7 @@ class Format:
         if not self._checksum:
             return payload
         out[: payload.size] = payload
-        out[payload.size :][:_CHECKSUM_BYTES] = np.array([native.checksum(payload)], "<i8").view(np.uint8)
+        out[payload.size :][:_CHECKSUM_BYTES] = np.array([kernels.checksum(payload)], "<i8").view(np.uint8)
         return out[: payload.size + _CHECKSUM_BYTES]
 
     def open(self, came: Bytes, source: int) -> Bytes:
@@ -66,7 +67,7 @@ class Format:
         if not self._checksum:
             return came
         payload = came[:-_CHECKSUM_BYTES]
-        if native.checksum(payload) != int.from_bytes(came[-_CHECKSUM_BYTES:].tobytes(), "little"):
+        if kernels.checksum(payload) != int.from_bytes(came[-_CHECKSUM_BYTES:].tobytes(), "little"):
             raise ProtocolError(
                 f"cannot accept a gradient chunk from rank {source}: its checksum does not fit its payload; look for"
                 " faulty memory or network hardware",

@@ -9,11 +9,12 @@ from dataclasses import dataclass
 import msgspec
 import numpy as np
 
+from hpcps.compression.spec import CodecSpec
+from hpcps.core.plan import WIRE_DTYPES
+from hpcps.core.units import KiB, MiB
 from hpcps.exchange.plan import Chunk, ExchangePlan, Segment, cut_segment, deal
-from hpcps.plan import WIRE_DTYPES, CodecSpec
 from hpcps.policy.chunk_placement import HostRates, Placement, Volume, chunk_bytes, in_flight_bytes
 from hpcps.policy.racks import RackPlacement, place_in_racks
-from hpcps.units import KiB, MiB
 
 __all__ = ["Topology", "find_topology", "make_collective_plan", "make_plan", "payload_bytes", "volume_of"]
 

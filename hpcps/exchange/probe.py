@@ -12,10 +12,10 @@ from functools import partial
 
 import numpy as np
 
-from hpcps import native
+from hpcps import kernels
+from hpcps.core.units import MiB
 from hpcps.transport.base import NO_BYTES, Bytes, Transport
 from hpcps.transport.tags import Stream
-from hpcps.units import MiB
 
 __all__ = ["LinkProbe", "flood", "measure_summing"]
 
@@ -106,6 +106,6 @@ def measure_summing() -> float:
     total, best_s = np.empty(MiB // 4, np.float32), np.inf
     for _ in range(3):
         began_s = time.perf_counter()
-        native.decode_accumulate(total, parts, [0, 0], [1.0, 1.0], assign=True)
+        kernels.decode_accumulate(total, parts, [0, 0], [1.0, 1.0], assign=True)
         best_s = min(best_s, time.perf_counter() - began_s)
     return 2 * MiB / max(best_s, 1e-9)

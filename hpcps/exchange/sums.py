@@ -18,7 +18,7 @@ from functools import partial
 import numpy as np
 
 from hpcps.exchange.ring import Ring
-from hpcps.transport.base import Array, Letter, Transport
+from hpcps.transport.base import Array, Message, Transport
 from hpcps.transport.in_order import InOrder
 from hpcps.transport.tags import Tag
 
@@ -37,8 +37,8 @@ class _Sum:
     finish: Callable[[], None]
     missing: deque[int]
     """Members whose parts are not added yet, in the order in which they will be."""
-    parts: dict[int, Letter] = field(default_factory=dict)
-    total: Letter | None = None
+    parts: dict[int, Message] = field(default_factory=dict)
+    total: Message | None = None
     num_leaving: int = 0
     """Letters that still read the buffer."""
     is_up: bool = False
@@ -62,7 +62,7 @@ class Sums:
         self._ring: Ring | None = None
         self.num_begun = 0
         self._sums: dict[int, _Sum] = {}
-        self._early: dict[int, dict[int, Letter]] = {}
+        self._early: dict[int, dict[int, Message]] = {}
         """By sum and member: parts that came before this member began."""
 
     def join(self, ring: Ring) -> None:
@@ -102,20 +102,20 @@ class Sums:
         self._sums[number] = sum_
         self._go_on(number, sum_)
 
-    def on_part(self, letter: Letter) -> None:
+    def on_part(self, message: Message) -> None:
         """A part came."""
-        (number,) = _NUMBER.unpack(letter.head)
+        (number,) = _NUMBER.unpack(message.head)
         sum_ = self._sums.get(number)
         if sum_ is None:
-            self._early.setdefault(number, {})[letter.source] = letter
+            self._early.setdefault(number, {})[message.source] = message
             return
-        sum_.parts[letter.source] = letter
+        sum_.parts[message.source] = message
         self._go_on(number, sum_)
 
-    def on_total(self, letter: Letter) -> None:
+    def on_total(self, message: Message) -> None:
         """The sum came round."""
-        (number,) = _NUMBER.unpack(letter.head)
-        self._sums[number].total = letter
+        (number,) = _NUMBER.unpack(message.head)
+        self._sums[number].total = message
         self._go_on(number, self._sums[number])
 
     def _go_on(self, number: int, sum_: _Sum) -> None:
@@ -136,9 +136,9 @@ class Sums:
             elif sum_.everybody:
                 self._send(number, sum_, Tag.TOTAL, ring.following(self._rank, sum_.root))
         if sum_.total is not None and sum_.num_leaving == 0:
-            letter, sum_.total, sum_.is_whole = sum_.total, None, True
-            np.copyto(sum_.buffer, letter.body.view(sum_.buffer.dtype))
-            letter.release()
+            message, sum_.total, sum_.is_whole = sum_.total, None, True
+            np.copyto(sum_.buffer, message.body.view(sum_.buffer.dtype))
+            message.release()
             self._send(number, sum_, Tag.TOTAL, ring.following(self._rank, sum_.root))
         is_over = sum_.num_leaving == 0 and (sum_.is_whole or not sum_.everybody)
         if is_over and self._sums.pop(number, None) is not None:

@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from hpcps.core.units import KiB
 from hpcps.errors import LaunchError
-from hpcps.units import KiB
 
 __all__ = [
     "LauncherHint",
@@ -34,7 +34,7 @@ __all__ = [
     "mpi_family",
     "output_of",
     "survives_deaths",
-    "tell_launcher",
+    "notify_launcher",
     "usable_cores",
 ]
 
@@ -245,7 +245,7 @@ def survives_deaths(environ: Mapping[str, str]) -> bool:
     return environ.get("OMPI_MCA_mpi_ft_enable") == "1"
 
 
-def tell_launcher(environ: Mapping[str, str], code: int) -> None:
+def notify_launcher(environ: Mapping[str, str], code: int) -> None:
     """Ask the launcher to end the job from a rank that has not joined MPI.
 
     MPICH's launcher takes no notice of a rank that ends before it joined; it listens on a socket whose number is in

@@ -8,8 +8,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from hpcps.core.units import GiB, MiB, format_bytes
 from hpcps.launch.threads import share_of_cores
-from hpcps.units import GiB, MiB, format_bytes
 
 __all__ = ["Finding", "Folder", "RankHealth", "by_host", "find_faults", "format_rate", "num_threads"]
 

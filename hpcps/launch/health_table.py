@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
+from hpcps.core.units import format_bytes, format_seconds
 from hpcps.launch.health import Finding, RankHealth, by_host, format_rate, num_threads
-from hpcps.units import format_bytes, format_seconds
 
 __all__ = ["fold_names", "report"]
 

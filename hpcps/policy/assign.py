@@ -14,9 +14,9 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from hpcps.config import PartitionConfig
+from hpcps.core.units import format_seconds
 from hpcps.errors import PlanError
-from hpcps.units import format_seconds
+from hpcps.policy.config import PartitionConfig
 
 __all__ = ["AssignSamples", "Assignment"]
 

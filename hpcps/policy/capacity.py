@@ -14,8 +14,8 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from hpcps.config import CapacityConfig
 from hpcps.errors import DataError, PlanError
+from hpcps.policy.config import CapacityConfig
 
 __all__ = ["RESHAPE_GAP_FRAC", "CapacityFit", "FitCapacity", "TimedStep"]
 

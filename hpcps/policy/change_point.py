@@ -14,7 +14,7 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from hpcps.config import CapacityConfig
+from hpcps.policy.config import CapacityConfig
 
 __all__ = ["ChangeDecision", "DetectChange", "LevelMemory"]
 

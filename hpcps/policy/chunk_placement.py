@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from hpcps.units import KiB, MiB
+from hpcps.core.units import KiB, MiB
 
 __all__ = ["HostRates", "Placement", "Volume", "chunk_bytes", "in_flight_bytes", "place_chunks"]
 

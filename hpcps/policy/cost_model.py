@@ -16,9 +16,9 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from hpcps.config import StalenessConfig
 from hpcps.policy.chunk_placement import HostRates, Volume
-from hpcps.policy.patience import wait_limit_s
+from hpcps.policy.config import StalenessConfig
+from hpcps.policy.pull_wait import wait_limit_s
 from hpcps.policy.racks import place_in_racks
 from hpcps.policy.speed_classes import Ranks, WorkerFacts
 

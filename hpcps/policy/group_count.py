@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator, Mapping
 
-from hpcps.config import StalenessConfig
-from hpcps.plan import Group, Grouping
+from hpcps.core.plan import Group, Grouping
+from hpcps.policy.config import StalenessConfig
 from hpcps.policy.cost_model import ClusterFacts, CostModel
 from hpcps.policy.grouping import GroupingDecision
 from hpcps.policy.speed_classes import Ranks, WorkerFacts

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from hpcps.core.plan import Grouping
 from hpcps.errors import ConfigError
-from hpcps.plan import Grouping
 from hpcps.policy.speed_classes import (
     Members,
     Ranks,

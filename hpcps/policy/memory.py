@@ -10,7 +10,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from hpcps.units import format_bytes
+from hpcps.core.units import format_bytes
 
 __all__ = ["FitMemory", "MemoryCap"]
 

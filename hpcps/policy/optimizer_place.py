@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from hpcps.config import RunConfig
+from hpcps.compression.spec import CodecSpec
+from hpcps.core.config import RunConfig
 from hpcps.errors import ConfigError
-from hpcps.plan import CodecSpec
 
 __all__ = ["OptimizerFacts", "OptimizerPlace", "place_optimizer"]
 

@@ -14,10 +14,10 @@ from functools import partial
 import numpy as np
 import numpy.typing as npt
 
-from hpcps.config import PartitionConfig
+from hpcps.core.units import format_seconds
 from hpcps.errors import PlanError
 from hpcps.policy.capacity import CapacityFit
-from hpcps.units import format_seconds
+from hpcps.policy.config import PartitionConfig
 
 __all__ = ["Partition", "Shares", "equal_shares", "least_cap", "upper_bounds", "warmup_shares"]
 

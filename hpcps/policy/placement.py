@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from hpcps.cluster import Cluster, Host, RankPlace
+from hpcps.core.cluster import Cluster, Host, RankPlace
+from hpcps.core.plan import Roles
 from hpcps.errors import ConfigError, LaunchError
-from hpcps.plan import Roles
 
 __all__ = ["PlaceRoles", "RolesDecision", "spread_devices"]
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from hpcps.config import RunConfig
+from hpcps.core.config import RunConfig
 from hpcps.policy.capacity import FitCapacity
 from hpcps.policy.change_point import DetectChange
+from hpcps.policy.divergence import DivergencePolicy
 from hpcps.policy.group_count import ChooseGroups
 from hpcps.policy.grouping import GroupWorkers
-from hpcps.policy.guard import GuardRail
 from hpcps.policy.learn_cost import LearnCost
 from hpcps.policy.partition import Partition
 from hpcps.policy.rebalance import Rebalance
@@ -45,7 +45,7 @@ class Policies:
     group: GroupWorkers
     regroup: Regroup
     group_count: ChooseGroups
-    guard: GuardRail
+    guard: DivergencePolicy
     window: WindowPolicy
     staleness: StalenessPolicy
     rebalance: Rebalance
@@ -61,7 +61,7 @@ class Policies:
             group=GroupWorkers(config.sync_mode, config.sync_group_size),
             regroup=Regroup(config.grouping, config.sync_group_size),
             group_count=ChooseGroups(config.staleness, config.sync_group_size),
-            guard=GuardRail(config.guard),
+            guard=DivergencePolicy(config.guard),
             window=WindowPolicy(config.window),
             staleness=StalenessPolicy(config.staleness),
             rebalance=Rebalance(config.routing),

@@ -1,7 +1,7 @@
 """When a shard goes to another server: off servers that shall be empty, and off one that holds the others up.
 
 Decides which shards move where, as many as pay. That they go two at a time, so that no step waits for all of them, is
-the router's part (`hpcps.protocol.router`).
+the router's part (`hpcps.coordinator.router`).
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from hpcps.config import RoutingConfig
+from hpcps.core.units import format_bytes, format_seconds
+from hpcps.policy.config import RoutingConfig
 from hpcps.policy.routing import HELD_COPIES
-from hpcps.units import format_bytes, format_seconds
 
 __all__ = ["Rebalance", "RebalanceDecision", "RoutingFacts", "ServerSpeed", "ShardMove", "ShardLoad"]
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+from hpcps.core.plan import WIRE_DTYPES, Piece, Route, Shard, Space, TensorSpec
+from hpcps.core.units import KiB, MiB, format_bytes
 from hpcps.errors import ConfigError, DataError, PlanError
-from hpcps.plan import WIRE_DTYPES, Piece, Route, Shard, Space, TensorSpec
-from hpcps.units import KiB, MiB, format_bytes
 
 __all__ = ["HELD_COPIES", "PlaceShards", "even_rates", "shard_size"]
 

@@ -12,7 +12,7 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-__all__ = ["EstimateRate", "Look", "NUM_LOOKS", "RateEstimate", "RateWithMore"]
+__all__ = ["EstimateRate", "LoadSample", "NUM_LOOKS", "RateEstimate", "RateWithMore"]
 
 NUM_LOOKS = 64
 """Looks that are worth keeping: they tell the noise to a tenth."""
@@ -45,7 +45,7 @@ _BELIEVED_LOOKS = 16
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Look:
+class LoadSample:
     """One look at a server.
 
     Args:
@@ -123,7 +123,7 @@ class RateWithMore:
     each time that it came back, for what slowed the server may end while it holds little.
     """
 
-    def decide(self, looks: Sequence[Look]) -> float:
+    def decide(self, looks: Sequence[LoadSample]) -> float:
         """Seconds, 0 where nothing is known of more.
 
         Args:

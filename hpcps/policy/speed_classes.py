@@ -11,8 +11,8 @@ import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+from hpcps.core.plan import Group, Grouping
 from hpcps.errors import PlanError
-from hpcps.plan import Group, Grouping
 from hpcps.policy.capacity import CapacityFit
 
 __all__ = [

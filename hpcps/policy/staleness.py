@@ -12,8 +12,8 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from hpcps.config import StalenessConfig
 from hpcps.errors import ProtocolError
+from hpcps.policy.config import StalenessConfig
 
 __all__ = ["StalenessDecision", "StalenessPolicy"]
 

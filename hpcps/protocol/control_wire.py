@@ -9,31 +9,22 @@ from typing import Any, get_args
 
 import msgspec
 
+from hpcps.checkpoint.messages import Gather, Held, Paused, Place, Recovered, Restore, Restored, Saved, Whole, Written
 from hpcps.errors import ProtocolError
 from hpcps.protocol.control import (
-    AskMemory,
     AskTrace,
     BarrierLeave,
+    BatchAssignment,
     ControlMessage,
     DecodeCosts,
-    Gather,
-    GuardLevel,
-    Held,
     Memory,
     Move,
     Moved,
-    Order,
-    Paused,
-    Place,
-    Recovered,
-    Restore,
-    Restored,
+    OptimizerStateRequest,
     RouteChange,
-    Saved,
     ServerFacts,
     ServerLoad,
-    Whole,
-    Written,
+    SyncLevel,
 )
 
 __all__ = ["check_sender", "decode_control", "encode_control"]
@@ -55,7 +46,8 @@ _TOGETHER = (("logged", "sums", "weights"), ("keys", "pushes"), ("keys", "server
 _SAME_LENGTH = {cls: [names for names in _TOGETHER if fields.keys() >= set(names)] for cls, fields in _FIELDS.items()}
 """Lists of one message that belong together."""
 _OF_COORDINATOR = (
-    Order, BarrierLeave, RouteChange, GuardLevel, Move, AskTrace, Recovered, Restore, Gather, Whole, Place, Saved,
+    BatchAssignment, BarrierLeave, RouteChange, SyncLevel, Move, AskTrace, Recovered, Restore, Gather, Whole, Place,
+    Saved,
 )  # fmt: skip
 """What the coordinator alone says."""
 _LARGEST = 1 << 62
@@ -115,7 +107,7 @@ def check_sender(message: ControlMessage, source: int, *, servers: Sequence[int]
         named: object = servers[0]
     elif isinstance(message, ServerFacts | ServerLoad | Moved | DecodeCosts | Held | Written | Restored):
         named = servers[message.server] if message.server < len(servers) else None
-    elif isinstance(message, AskMemory | Memory | Paused) and source in servers:
+    elif isinstance(message, OptimizerStateRequest | Memory | Paused) and source in servers:
         named = source  # for a worker, or on its behalf
     else:
         named = getattr(message, "rank", source)

@@ -19,18 +19,18 @@ import enum
 import struct
 from dataclasses import dataclass
 
+from hpcps.compression.spec import Codec
 from hpcps.errors import ProtocolError
-from hpcps.plan import Codec
 
 __all__ = [
-    "AnswerHeader",
+    "ResponseHeader",
     "FULL",
     "FrameShape",
     "HEADER_BYTES",
     "Kind",
     "MAGIC",
     "PROTOCOL_VERSION",
-    "ParcelKind",
+    "BulkKind",
     "PushHeader",
 ]
 
@@ -53,7 +53,7 @@ class Kind(enum.IntEnum):
     """Nothing but the wish for an answer."""
 
 
-class ParcelKind(enum.IntEnum):
+class BulkKind(enum.IntEnum):
     """What a parcel holds: the first byte of its head."""
 
     SHARD = 1
@@ -186,7 +186,7 @@ assert {field.name for field in dataclasses.fields(PushHeader)} == set(_NAMES)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AnswerHeader:
+class ResponseHeader:
     """The head of the answer to a frame.
 
     Args:
@@ -214,7 +214,7 @@ class AnswerHeader:
         return _ANSWER.pack(MAGIC, PROTOCOL_VERSION, kind, self.codec, self.key, age, self.clock, self.version)
 
     @staticmethod
-    def unpack(data: bytes) -> AnswerHeader:
+    def unpack(data: bytes) -> ResponseHeader:
         """Read and check a head.
 
         Raises:
@@ -225,7 +225,7 @@ class AnswerHeader:
             fits = min(key, clock, version - age) >= 0 and (not age or codec != Codec.NONE)
             if (magic, protocol_version) == (MAGIC, PROTOCOL_VERSION) and fits:
                 base = version - age if age else FULL
-                return AnswerHeader(
+                return ResponseHeader(
                     kind=Kind(kind & ~_PREDICTED),
                     is_predicted=kind >= _PREDICTED,
                     key=key,

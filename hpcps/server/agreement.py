@@ -16,9 +16,10 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from hpcps import native
-from hpcps.native import Bytes, RealArray
-from hpcps.plan import Codec, Shard
+from hpcps import kernels
+from hpcps.compression.spec import Codec
+from hpcps.core.plan import Shard
+from hpcps.kernels import Bytes, RealArray
 from hpcps.protocol.messages import PushHeader
 
 __all__ = ["AgreementMeter"]
@@ -97,7 +98,7 @@ class AgreementMeter:
         if self._decoded is None:
             self._decoded = np.empty(shard.numel, dtype)
         try:
-            native.decode(codec, payload, self._decoded)
+            kernels.decode(codec, payload, self._decoded)
         except ValueError:
             return None
         return self._decoded

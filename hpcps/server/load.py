@@ -1,7 +1,7 @@
 """What a server can do, and what it did: one measurement at the start, counters while it serves.
 
 The hot path only adds to counters; `LoadMeter.report` makes a message of them once an interval. It judges nothing:
-that is the coordinator's part (`hpcps.protocol.router`, `hpcps.policy.rebalance`).
+that is the coordinator's part (`hpcps.coordinator.router`, `hpcps.policy.rebalance`).
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterable
 
 import numpy as np
 
-from hpcps import native
-from hpcps.plan import Codec
+from hpcps import kernels
+from hpcps.compression.spec import Codec
+from hpcps.core.host_memory import free_memory
+from hpcps.core.units import MiB
 from hpcps.protocol.control import ServerLoad
-from hpcps.runtime.memory import free_memory
-from hpcps.units import MiB
 
 __all__ = ["LoadMeter", "measure_rate"]
 
@@ -48,8 +48,8 @@ def measure_rate(emulated_bytes_per_s: float = 0.0) -> float:
     end_s = time.perf_counter() + _TRIAL_S
     while len(passes) < 2 or (len(passes) < _MOST_PASSES and time.perf_counter() < end_s):
         began_s = time.perf_counter()
-        native.decode_accumulate(total, [payload], [int(Codec.NONE)], [0.5], assign=True)
-        native.decode_accumulate(values, [total.view(np.uint8)], [int(Codec.NONE)], [-1e-3])
+        kernels.decode_accumulate(total, [payload], [int(Codec.NONE)], [0.5], assign=True)
+        kernels.decode_accumulate(values, [total.view(np.uint8)], [int(Codec.NONE)], [-1e-3])
         passes.append(time.perf_counter() - began_s)
     return gradient.nbytes / min(passes[1:])
 

@@ -14,60 +14,55 @@ from functools import partial
 from pathlib import Path
 from typing import TypeAlias
 
-from hpcps import native
-from hpcps.comm.channel import Channel, Control, Letter, Parcel, Push
-from hpcps.config import RunConfig
+from hpcps import kernels
+from hpcps.checkpoint.messages import AskEnd, Gather, Paused, Restore, Restored, Whole, Written
+from hpcps.checkpoint.replicas import ReplicaStore, find_holders
+from hpcps.checkpoint.signals import interrupts
+from hpcps.checkpoint.writer import CheckpointWriter
+from hpcps.comm.channel import BulkMessage, Channel, Control, Message, Push
+from hpcps.compression.decode_report import DecodeReport
+from hpcps.compression.replies import ReplyStreams
+from hpcps.compression.rules import AUTO
+from hpcps.coordinator.service import CoordinatorService
+from hpcps.core.config import RunConfig
+from hpcps.core.emulation import server_device
+from hpcps.core.events import LoadEvent
+from hpcps.core.host_memory import free_memory
+from hpcps.core.plan import Roles, Route, Shard, TensorSpec
+from hpcps.core.update_rule import Rule, RuleSpec
+from hpcps.embedding.protocol import is_about_rows
+from hpcps.embedding.server import Rows
+from hpcps.embedding.table_spec import TableSpec
 from hpcps.errors import ProtocolError, RankLost
-from hpcps.events import LoadEvent
-from hpcps.plan import Roles, Route, Shard, TableSpec, TensorSpec
-from hpcps.policy.codec_rules import AUTO
 from hpcps.policy.policies import Policies
-from hpcps.protocol.actions import Accumulate, Action, Close, Load, Reply
 from hpcps.protocol.control import (
-    AskEnd,
-    AskMemory,
     ControlMessage,
     Done,
     EndOfData,
-    Gather,
-    GuardLevel,
     Memory,
     Move,
-    Paused,
+    OptimizerStateRequest,
     Register,
     RegisterReply,
-    Restore,
-    Restored,
     ServerFacts,
+    SyncLevel,
     Tick,
-    Whole,
-    Written,
 )
 from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
-from hpcps.protocol.messages import HEADER_BYTES, FrameShape, ParcelKind, PushHeader
-from hpcps.protocol.rows import is_about_rows
-from hpcps.protocol.server import ServerProtocol
-from hpcps.runtime.emulation import server_device
-from hpcps.runtime.interrupts import interrupts
-from hpcps.runtime.memory import free_memory
-from hpcps.runtime.metrics import EventLog
-from hpcps.runtime.tracing import ServerTraces
-from hpcps.runtime.wire import frame_shape, route_from_json, tensors_from_json
-from hpcps.server.coordination import Coordination
-from hpcps.server.copies import Copies, find_holders
-from hpcps.server.decoding import DecodeReport
+from hpcps.protocol.messages import HEADER_BYTES, BulkKind, FrameShape, PushHeader
+from hpcps.protocol.plan_wire import frame_shape, route_from_json, tensors_from_json
+from hpcps.server.actions import Accumulate, Action, Close, Load, Reply
+from hpcps.server.bulk_messages import unpack_head
 from hpcps.server.load import LoadMeter, measure_rate
 from hpcps.server.migration import Migration
-from hpcps.server.parcels import unpack_head
-from hpcps.server.progress import ProgressMeter
-from hpcps.server.recall import Recall
-from hpcps.server.replies import ReplyStreams
-from hpcps.server.rows import Rows
-from hpcps.server.saving import Saving
+from hpcps.server.optimizer_state import OptimizerStateService
 from hpcps.server.shard_store import ShardStore
+from hpcps.server.state_machine import ServerProtocol
 from hpcps.server.stats import ServerStats
-from hpcps.update.rule import Rule, RuleSpec
-from hpcps.update.stored import stored_unless
+from hpcps.server.stored_rule import stored_unless
+from hpcps.telemetry.event_log import EventLog
+from hpcps.telemetry.progress import ProgressMeter
+from hpcps.telemetry.tracing import ServerTraces
 
 __all__ = ["MakeRule", "ServerLoop", "ServerStats"]
 
@@ -87,8 +82,8 @@ class _Parts:
     protocol: ServerProtocol
     store: ShardStore
     migration: Migration
-    recall: Recall
-    saving: Saving
+    recall: OptimizerStateService
+    saving: CheckpointWriter
     shapes: tuple[FrameShape, ...]
     rows: Rows
 
@@ -135,9 +130,9 @@ class ServerLoop:
         self._policies = Policies.of(config)
         names = hosts or [str(server) for server in roles.servers]
         holders = [find_holders(server, names, config.checkpoint.replicas) for server in range(len(names))]
-        self._copies = Copies(channel, server=self._index, holders=holders[self._index])
+        self._copies = ReplicaStore(channel, server=self._index, holders=holders[self._index])
         self._coordination = (
-            Coordination(
+            CoordinatorService(
                 channel,
                 config,
                 self._policies,
@@ -175,7 +170,7 @@ class ServerLoop:
             self.turn()
             if interrupts.name:
                 rank, interrupts.name = self._channel.rank, ""
-                self._tell_coordinator(AskEnd(rank=rank, why=f"a signal at rank {rank}"))
+                self._send_to_coordinator(AskEnd(rank=rank, why=f"a signal at rank {rank}"))
             deadline_s = self._parts.protocol.next_deadline_s if self._parts else None
             wait_s = _IDLE_S if deadline_s is None else min(_IDLE_S, max(0.0, deadline_s - self._clock()))
             if self._coordination is not None:
@@ -230,17 +225,17 @@ class ServerLoop:
         """Take in everything that has come; True if there was anything to do."""
         self._meter.turn_began()
         events = self._channel.take()
-        queue = sum(isinstance(event, (Push, Parcel)) for event in events)
+        queue = sum(isinstance(event, (Push, BulkMessage)) for event in events)
         self.stats.queue_max = max(self.stats.queue_max, queue)
         self._meter.queued(queue)
         for event in events:
-            queue -= isinstance(event, (Push, Parcel))
+            queue -= isinstance(event, (Push, BulkMessage))
             if self._parts is not None:
                 self._parts.protocol.num_queued = queue
             if isinstance(event, Push):
                 self._on_frame(event.head, event)
-            elif isinstance(event, Parcel):
-                self._on_parcel(event)
+            elif isinstance(event, BulkMessage):
+                self._on_bulk(event)
             elif isinstance(event, Control):
                 self._on_control(event)
         parts, due = self._parts, False
@@ -261,7 +256,7 @@ class ServerLoop:
         if self._coordination is not None:
             level = self._coordination.take_own_level()
             if level is not None:
-                self._set_guard(level)
+                self._set_sync_level(level)
             self._coordination.idle()
             while own := self._coordination.take_own():
                 for message in own:
@@ -291,11 +286,11 @@ class ServerLoop:
                         message.group, message.clock, generation=message.generation, now_s=now_s, part=message.part
                     )
                 )
-        elif isinstance(message, GuardLevel):
-            self._set_guard(message.level)
+        elif isinstance(message, SyncLevel):
+            self._set_sync_level(message.level)
         elif isinstance(message, Move):
             self._moves.append((message, self._clock()))
-        elif isinstance(message, AskMemory | Memory) and parts is not None:
+        elif isinstance(message, OptimizerStateRequest | Memory) and parts is not None:
             parts.recall.take(message)
         elif isinstance(message, Paused) and parts is not None:
             self._tell_written(parts.saving.on_paused(message))
@@ -305,9 +300,9 @@ class ServerLoop:
             if message.path:
                 own = self._coordination.recovery.saved if self._coordination is not None else None
                 damage = parts.saving.take() if message.goes else parts.saving.read(Path(message.path), own)
-                self._tell_coordinator(Restored(server=self._index, damage=damage))
+                self._send_to_coordinator(Restored(server=self._index, damage=damage))
         elif isinstance(message, Gather):
-            self._tell_coordinator(Restored(server=self._index, damage=self._copies.gather(message)))
+            self._send_to_coordinator(Restored(server=self._index, damage=self._copies.gather(message)))
         elif isinstance(message, Whole):
             self._copies.keep(message)
         elif isinstance(message, Done):
@@ -338,9 +333,9 @@ class ServerLoop:
         )
         for rank in self._roles.workers:
             self._channel.send(rank, encode_control(facts))
-        self._tell_coordinator(facts)
+        self._send_to_coordinator(facts)
 
-    def _tell_coordinator(self, message: ControlMessage) -> None:
+    def _send_to_coordinator(self, message: ControlMessage) -> None:
         if self._coordination is not None:
             self._coordination.on_message(message)
         else:
@@ -348,7 +343,7 @@ class ServerLoop:
 
     def _tell_written(self, message: Written | None) -> None:
         if message is not None:
-            self._tell_coordinator(message)
+            self._send_to_coordinator(message)
 
     def _tell_load(self, parts: _Parts) -> None:
         if self._roles.embedded:
@@ -370,13 +365,13 @@ class ServerLoop:
                 staleness=load.staleness,
             )
         )
-        self._tell_coordinator(load)
+        self._send_to_coordinator(load)
 
-    def _set_guard(self, level: int) -> None:
+    def _set_sync_level(self, level: int) -> None:
         if self._parts is not None:
-            self._carry_out(self._parts.protocol.set_guard(level, now_s=self._clock()))
+            self._carry_out(self._parts.protocol.set_sync_level(level, now_s=self._clock()))
 
-    def _tell_end(self, coordination: Coordination) -> None:
+    def _tell_end(self, coordination: CoordinatorService) -> None:
         """Once all workers are done and all moves over: let the other servers go, and this one."""
         own = self._roles.servers[0]
         if own not in self._done and self._done.issuperset(self._roles.workers) and coordination.at_rest:
@@ -453,14 +448,14 @@ class ServerLoop:
             stats=self.stats,
             clock=self._clock,
         )
-        recall = Recall(
+        recall = OptimizerStateService(
             self._channel, store, servers=self._roles.servers, target=migration.target, renew=protocol.renew
         )
         device, bound = server_device(self._config.emulate, self._index), self._config.tables
         folder = (bound.dir or tempfile.gettempdir()) if tables and bound.memory_bytes else ""
-        memory = native.RowMemory(folder, bound.memory_bytes) if folder else None
+        memory = kernels.RowMemory(folder, bound.memory_bytes) if folder else None
         rows = Rows(self._channel, self._index, tables, memory=memory, folder=folder, device=device)
-        saving = Saving(
+        saving = CheckpointWriter(
             self._channel,
             server=self._index,
             workers=self._roles.workers,
@@ -483,14 +478,14 @@ class ServerLoop:
 
     # --- pushes and parcels ------------------------------------------------------------------------
 
-    def _on_frame(self, head: bytes, letter: Letter) -> None:
+    def _on_frame(self, head: bytes, message: Message) -> None:
         header = PushHeader.unpack(head[:HEADER_BYTES])
         parts, key = self._parts, header.key
         if parts is not None and parts.protocol.holds(key):
-            frame = parts.store.frame(header, head, letter, shape=parts.shapes[key])
+            frame = parts.store.frame(header, head, message, shape=parts.shapes[key])
             self._carry_out(parts.protocol.on_push(header, frame, now_s=self._clock()))
         elif parts is not None and parts.migration.target(key) is not None:
-            parts.migration.send_on(key, head, letter)
+            parts.migration.send_on(key, head, message)
         else:
             raise ProtocolError(
                 f"cannot accept a push of shard {key} from rank {header.sender}: rank {self._channel.rank} holds"
@@ -500,34 +495,34 @@ class ServerLoop:
                 op="push",
             )
 
-    def _on_parcel(self, parcel: Parcel) -> None:
+    def _on_bulk(self, bulk: BulkMessage) -> None:
         began_s = self._clock()
-        kind, head = unpack_head(parcel.head)
-        if kind is ParcelKind.FRAME:
-            self._on_frame(head, parcel)
+        kind, head = unpack_head(bulk.head)
+        if kind is BulkKind.FRAME:
+            self._on_frame(head, bulk)
             return
         parts = self._parts
-        if kind is ParcelKind.FILE:
-            self._copies.take(head, parcel)
+        if kind is BulkKind.FILE:
+            self._copies.take(head, bulk)
             return
         if parts is None:
             raise ProtocolError(
-                f"cannot take a parcel from rank {parcel.source}: rank {self._channel.rank} has no plan yet;"
+                f"cannot take a parcel from rank {bulk.source}: rank {self._channel.rank} has no plan yet;"
                 " run the same hpcps on every rank",
                 rank=self._channel.rank,
                 op="move",
             )
-        if kind is ParcelKind.STATE:
-            parts.recall.take(parcel)
+        if kind is BulkKind.STATE:
+            parts.recall.take(bulk)
             return
         if is_about_rows(kind):
-            parts.rows.take(parcel)
+            parts.rows.take(bulk)
             self._channel.timeline.add("apply", began_s, what="rows of tables")
             return
-        moved, actions = parts.migration.take(head, parcel.body, began_s=began_s)
-        parcel.release()
+        moved, actions = parts.migration.take(head, bulk.body, began_s=began_s)
+        bulk.release()
         self._carry_out(actions)
-        self._tell_coordinator(moved)
+        self._send_to_coordinator(moved)
         self._meter.leave_out(self._clock() - began_s)
 
     def _give(self, parts: _Parts) -> None:

@@ -13,16 +13,16 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable
 
-from hpcps.comm.channel import Bytes, Channel, Letter
+from hpcps.comm.channel import Bytes, Channel, Message
+from hpcps.core.plan import Route, Shard
+from hpcps.core.update_rule import Rule
 from hpcps.errors import ProtocolError
-from hpcps.plan import Route, Shard
-from hpcps.protocol.actions import Action
 from hpcps.protocol.control import Move, Moved
-from hpcps.protocol.server import ServerProtocol
-from hpcps.server.parcels import ShardParcel, pack_frame, pack_shard, unpack_shard
+from hpcps.server.actions import Action
+from hpcps.server.bulk_messages import ShardTransfer, pack_frame, pack_shard, unpack_shard
 from hpcps.server.shard_store import Frame, ShardStore
+from hpcps.server.state_machine import ServerProtocol
 from hpcps.server.stats import ServerStats
-from hpcps.update.rule import Rule
 
 __all__ = ["Migration"]
 
@@ -90,21 +90,21 @@ class Migration:
         given = self._store.take_out(key)
         state, waiting = self._protocol.hand_over(key, now_s=self._clock())
         spent_s = self._clock() - began_s
-        head, body = pack_shard(ShardParcel(key=key, epoch=move.epoch, began_s=spent_s, state=state, given=given))
+        head, body = pack_shard(ShardTransfer(key=key, epoch=move.epoch, began_s=spent_s, state=state, given=given))
         self._targets[key] = target
-        self._channel.parcel(self._channel.servers[target], head, body)
+        self._channel.bulk(self._channel.servers[target], head, body)
         self._stats.num_moves += 1
         self._stats.moved_bytes += body.nbytes
         frames: list[Frame] = waiting
         for frame in frames:
             self._store.hand_on(frame, self._shards[key])
-            self.send_on(key, frame.head, frame.letter)
+            self.send_on(key, frame.head, frame.message)
 
-    def send_on(self, key: int, head: bytes, letter: Letter) -> None:
+    def send_on(self, key: int, head: bytes, message: Message) -> None:
         """Send a frame of a shard that was given away to where it went."""
         self._stats.num_relayed += 1
         target = self._channel.servers[self._targets[key]]
-        self._channel.parcel(target, pack_frame(head), letter.body, then=letter.release)
+        self._channel.bulk(target, pack_frame(head), message.body, then=message.release)
 
     def take(self, head: bytes, body: Bytes, *, began_s: float) -> tuple[Moved, list[Action]]:
         """Hold a shard that came in a parcel.
@@ -120,25 +120,25 @@ class Migration:
         Raises:
             ProtocolError: the parcel does not fit the plan.
         """
-        parcel = unpack_shard(head, body)
-        before = self._shards.get(parcel.key)
-        if before is None or self._protocol.holds(parcel.key):
+        bulk = unpack_shard(head, body)
+        before = self._shards.get(bulk.key)
+        if before is None or self._protocol.holds(bulk.key):
             raise ProtocolError(
-                f"cannot take over shard {parcel.key}: the route has {len(self._shards)} shards, and"
+                f"cannot take over shard {bulk.key}: the route has {len(self._shards)} shards, and"
                 f" {sorted(self._store.keys)} are here; run the same plan on every rank",
                 rank=self._channel.rank,
-                key=parcel.key,
+                key=bulk.key,
                 op="move",
             )
-        shard = dataclasses.replace(before, server=self._server, epoch=parcel.epoch)
-        self._store.put_in(shard, self._make_rule(shard), parcel.given, version=parcel.state.version)
-        actions = self._protocol.take_over(shard, parcel.state, now_s=self._clock())
-        self._targets.pop(parcel.key, None)
+        shard = dataclasses.replace(before, server=self._server, epoch=bulk.epoch)
+        self._store.put_in(shard, self._make_rule(shard), bulk.given, version=bulk.state.version)
+        actions = self._protocol.take_over(shard, bulk.state, now_s=self._clock())
+        self._targets.pop(bulk.key, None)
         moved = Moved(
-            key=parcel.key,
-            epoch=parcel.epoch,
+            key=bulk.key,
+            epoch=bulk.epoch,
             server=self._server,
             num_bytes=body.nbytes,
-            seconds=parcel.began_s + self._clock() - began_s,
+            seconds=bulk.began_s + self._clock() - began_s,
         )
         return moved, actions

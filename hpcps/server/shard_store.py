@@ -15,20 +15,21 @@ from types import MappingProxyType
 
 import numpy as np
 
-from hpcps.comm.channel import Array, Bytes, Channel, Letter, Ticket
+from hpcps.comm.channel import Array, Bytes, Channel, Message, RequestHandle
+from hpcps.compression.replies import Body, ReplyStreams
+from hpcps.compression.spec import Codec
+from hpcps.core.emulation import EmulatedDevice, Pace
+from hpcps.core.plan import Shard
+from hpcps.core.update_rule import Rule
 from hpcps.errors import ProtocolError
-from hpcps.native import checksum
-from hpcps.plan import Codec, Shard
-from hpcps.protocol.actions import Accumulate, Close, Load, Refuse, Reply
-from hpcps.protocol.messages import HEADER_BYTES, AnswerHeader, FrameShape, Kind, PushHeader
-from hpcps.runtime.emulation import EmulatedDevice, Pace
+from hpcps.kernels import checksum
+from hpcps.protocol.messages import HEADER_BYTES, FrameShape, Kind, PushHeader, ResponseHeader
+from hpcps.server.accumulator import Accumulator
+from hpcps.server.actions import Accumulate, Close, Load, Refuse, Reply
 from hpcps.server.agreement import AgreementMeter
 from hpcps.server.load import LoadMeter
 from hpcps.server.lookahead import Lookahead, has_momentum
-from hpcps.server.replies import Body, ReplyStreams
 from hpcps.server.stats import ServerStats
-from hpcps.update.accumulator import Accumulator
-from hpcps.update.rule import Rule
 
 __all__ = ["Frame", "ShardArrays", "ShardStore"]
 
@@ -54,19 +55,19 @@ class Frame:
         head: the header and the options as they came.
         options: numbers of the optimizer.
         presence: a byte a piece.
-        letter: that it came in, whose body is the payload.
+        message: that it came in, whose body is the payload.
     """
 
     header: PushHeader
     head: bytes
     options: tuple[float, ...]
     presence: bytes
-    letter: Letter
+    message: Message
 
     @property
     def payload(self) -> Bytes:
         """The gradient, as its codec wrote it."""
-        return self.letter.body
+        return self.message.body
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,7 +97,7 @@ class _Held:
     rule: Rule
     total: Accumulator
     version: int = -1
-    readers: list[Ticket] = field(default_factory=list)
+    readers: list[RequestHandle] = field(default_factory=list)
     """Answers that still read the values."""
     memory: Bytes = field(default_factory=lambda: np.empty(0, np.uint8))
     """Where the values lie."""
@@ -149,7 +150,7 @@ class ShardStore:
         self._owed: dict[int, dict[str, Array]] = {}
         self._deposited: dict[int, dict[str, Array]] = {}
         self._newest = -1
-        self._left: list[tuple[Bytes, list[Ticket]]] = []
+        self._left: list[tuple[Bytes, list[RequestHandle]]] = []
         """Memory that shards left, and the answers that read it, or did."""
         self._agreement = AgreementMeter()
         self.before_change: Callable[[int], None] = lambda key: None
@@ -179,18 +180,18 @@ class ShardStore:
 
     # --- frames ------------------------------------------------------------------------------------
 
-    def frame(self, header: PushHeader, head: bytes, letter: Letter, *, shape: FrameShape) -> Frame:
+    def frame(self, header: PushHeader, head: bytes, message: Message, *, shape: FrameShape) -> Frame:
         """Check a frame of a shard that is here, and cut it up.
 
         Raises:
             ProtocolError: its sizes do not fit the shard, or its checksum does not fit its payload.
         """
-        payload = letter.body
+        payload = message.body
         if self._replies is not None:
             self._replies.note_push(header)
         if header.kind is Kind.ASK:
-            letter.release()
-            return Frame(header=header, head=head, options=(), presence=b"", letter=letter)
+            message.release()
+            return Frame(header=header, head=head, options=(), presence=b"", message=message)
         whole = self._states[header.key].shard.num_bytes
         encoded = header.codec is not Codec.NONE and header.kind is Kind.GRADIENT
         fits = header.payload_bytes <= whole if encoded else header.payload_bytes == whole
@@ -209,7 +210,7 @@ class ShardStore:
         if header.kind is Kind.GRADIENT:
             self._stats.count_push(header, raw_bytes=whole)
             self._meter.arrived(header.key, whole)
-        return Frame(header=header, head=head, options=options, presence=presence, letter=letter)
+        return Frame(header=header, head=head, options=options, presence=presence, message=message)
 
     def hand_on(self, frame: Frame, shard: Shard) -> None:
         """A frame that was counted here goes to another server with its shard, and counts there."""
@@ -234,7 +235,7 @@ class ShardStore:
         else:
             self._leave_to_readers(state)
             state.rule.load(values)
-        frame.letter.release()
+        frame.message.release()
         self._note(state, action.version)
 
     def accumulate(self, action: Accumulate) -> None:
@@ -247,7 +248,7 @@ class ShardStore:
         if header.clock > state.options_clock:
             state.options, state.options_clock = frame.options, header.clock
         if action.weight == 0:
-            frame.letter.release()
+            frame.message.release()
             return
         state.window_bytes += state.shard.num_bytes
         for index, present in enumerate(frame.presence):
@@ -295,12 +296,12 @@ class ShardStore:
         values = state.rule.values[:0] if action.kind is Kind.INIT else state.rule.values
         predicted, state.predicted = state.predicted, None
         values = values if predicted is None else predicted
-        state.readers = [ticket for ticket in state.readers if not ticket.done]
+        state.readers = [handle for handle in state.readers if not handle.done]
         for rank, clock in action.to:
             body = Body(values)
             if self._replies is not None and action.kind is Kind.GRADIENT:
                 body = self._replies.encode(action.key, rank, values, version=action.version, is_new=state.is_new)
-            header = AnswerHeader(
+            header = ResponseHeader(
                 kind=action.kind,
                 key=action.key,
                 clock=clock,
@@ -309,9 +310,9 @@ class ShardStore:
                 base_version=body.base_version,
                 is_predicted=predicted is not None,
             )
-            ticket = self._channel.answer(rank, header.pack(), body.data)
+            handle = self._channel.answer(rank, header.pack(), body.data)
             if body.data is values and predicted is None:
-                state.readers.append(ticket)
+                state.readers.append(handle)
         state.is_new = False
 
     def refuse(self, action: Refuse) -> None:
@@ -331,7 +332,7 @@ class ShardStore:
                 action.dropped_in_a_row,
                 action.reason,
             )
-        action.token.letter.release()
+        action.token.message.release()
 
     def settle(self) -> None:
         """Decode what this turn brought and no window has closed on, so that its memory is free for the next."""
@@ -365,7 +366,7 @@ class ShardStore:
         self.before_change(key)
         self._states[key].rule.restore(arrays)
 
-    def go_on(
+    def resume_from(
         self,
         key: int,
         values: Array,
@@ -473,7 +474,7 @@ class ShardStore:
         num_bytes = state.shard.num_bytes
         size = -(-num_bytes // _PAGE_BYTES) * _PAGE_BYTES
         for at, (memory, readers) in enumerate(self._left):
-            if memory.size == size and all(ticket.done for ticket in readers):
+            if memory.size == size and all(handle.done for handle in readers):
                 state.memory = self._left.pop(at)[0]
                 break
         else:
@@ -486,7 +487,7 @@ class ShardStore:
 
     def _leave_to_readers(self, state: _Held) -> None:
         """Before an update: whoever still reads the values keeps them as they are, and the shard goes on in a copy."""
-        readers = [ticket for ticket in state.readers if not ticket.done]
+        readers = [handle for handle in state.readers if not handle.done]
         state.readers = []
         if readers:
             self._left.append((state.memory, readers))
@@ -494,5 +495,5 @@ class ShardStore:
 
     def _free_pending(self, state: _Held) -> None:
         for frame in state.pending:
-            frame.letter.release()
+            frame.message.release()
         state.pending.clear()

@@ -6,11 +6,11 @@ import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from hpcps.events import ServerEvent
-from hpcps.protocol.arrivals import GroupCounts
+from hpcps.core.events import ServerEvent
+from hpcps.core.units import format_bytes
 from hpcps.protocol.messages import PushHeader
-from hpcps.runtime.metrics import EventLog
-from hpcps.units import format_bytes
+from hpcps.server.arrivals import GroupCounts
+from hpcps.telemetry.event_log import EventLog
 
 __all__ = ["ServerStats"]
 

@@ -1,13 +1,21 @@
-"""The torch room: what a training script imports as ``hpcps.torch``."""
+"""The PyTorch API that a training script imports as ``hpcps.torch``.
+
+Its classes load on first use, so that feature packages can import single modules of this package without a cycle.
+"""
 
 from __future__ import annotations
 
+import importlib
+from typing import TYPE_CHECKING
+
 from hpcps import init, run
-from hpcps.torch.costs import LearnedCost
-from hpcps.torch.embedding import ServerEmbedding, ServerEmbeddingBag
-from hpcps.torch.hdf5 import HDF5Dataset
-from hpcps.torch.loader import DistributedLoader
-from hpcps.torch.optimizer import DistributedOptimizer
+
+if TYPE_CHECKING:
+    from hpcps.embedding.modules import ServerEmbedding, ServerEmbeddingBag
+    from hpcps.torch.costs import LearnedCost
+    from hpcps.torch.hdf5 import HDF5Dataset
+    from hpcps.torch.loader import DistributedLoader
+    from hpcps.torch.optimizer import DistributedOptimizer
 
 __all__ = [
     "DistributedLoader",
@@ -19,3 +27,23 @@ __all__ = [
     "init",
     "run",
 ]
+
+_MODULES = {
+    "DistributedLoader": "hpcps.torch.loader",
+    "DistributedOptimizer": "hpcps.torch.optimizer",
+    "HDF5Dataset": "hpcps.torch.hdf5",
+    "LearnedCost": "hpcps.torch.costs",
+    "ServerEmbedding": "hpcps.embedding.modules",
+    "ServerEmbeddingBag": "hpcps.embedding.modules",
+}
+
+if not TYPE_CHECKING:  # a type checker would accept any name
+
+    def __getattr__(name: str) -> object:
+        if name not in _MODULES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        globals()[name] = value = getattr(importlib.import_module(_MODULES[name]), name)
+        return value
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})

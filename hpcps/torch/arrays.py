@@ -8,7 +8,7 @@ from typing import Any, cast
 import numpy as np
 import torch
 
-from hpcps.native import RealArray as Array
+from hpcps.kernels import RealArray as Array
 
 __all__ = ["AS_TORCH", "DeviceArray", "as_array", "as_tensor"]
 

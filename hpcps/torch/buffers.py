@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import numpy as np
 import torch
 
-from hpcps.worker.course import Course
+from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["BufferKeeper"]
 
@@ -23,12 +23,12 @@ class BufferKeeper:
     Args:
         model: the model.
         trained: parameters that the servers train.
-        course: of this worker.
+        loop: of this worker.
     """
 
-    def __init__(self, model: torch.nn.Module, trained: Sequence[torch.nn.Parameter], course: Course) -> None:
+    def __init__(self, model: torch.nn.Module, trained: Sequence[torch.nn.Parameter], loop: TrainingLoop) -> None:
         skip = {id(param) for param in trained}
-        self._course = course
+        self._loop = loop
         self._model = model
         self._frozen = [param for param in model.parameters() if id(param) not in skip]
 
@@ -45,8 +45,8 @@ class BufferKeeper:
     @torch.no_grad()
     def finish(self) -> None:
         """Apply the policy. Collective over the workers."""
-        policy = self._course.config.data.buffers
-        if policy == "none" or self._course.num_workers == 1:
+        policy = self._loop.config.data.buffers
+        if policy == "none" or self._loop.num_workers == 1:
             return
         for buffer in self._model.buffers():
             if policy == "mean" and buffer.is_floating_point():
@@ -59,12 +59,12 @@ class BufferKeeper:
     def _broadcast_one(self, tensor: torch.Tensor) -> None:
         if tensor.numel():
             host = tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().copy()
-            self._course.client.broadcast(host)
+            self._loop.client.broadcast(host)
             tensor.copy_(torch.from_numpy(host).view(tensor.dtype).view(tensor.shape))
 
     def _mean(self, buffer: torch.Tensor) -> None:
         """Weighted by samples, summed in double."""
-        weight = float(self._course.ledger.num_samples)
+        weight = float(self._loop.metrics.num_samples)
         total = np.append(buffer.detach().double().cpu().reshape(-1).numpy() * weight, weight)
         self._sum(total)
         if total[-1] > 0:
@@ -72,11 +72,11 @@ class BufferKeeper:
 
     def _largest(self, buffer: torch.Tensor) -> None:
         """Every worker shows its numbers in a row of its own; exact up to 2**53."""
-        rows = np.zeros((self._course.num_workers, buffer.numel()))
-        rows[self._course.worker_index] = buffer.detach().cpu().reshape(-1).numpy()
+        rows = np.zeros((self._loop.num_workers, buffer.numel()))
+        rows[self._loop.worker_index] = buffer.detach().cpu().reshape(-1).numpy()
         self._sum(rows.reshape(-1))
         buffer.copy_(torch.from_numpy(rows.max(axis=0)).view(buffer.shape))
 
     def _sum(self, values: np.ndarray[tuple[int], np.dtype[np.float64]]) -> None:
-        ticket = self._course.client.allreduce(values, everyone=True)
-        self._course.client.mail.wait("the buffers of the other workers", tickets=(ticket,))
+        handle = self._loop.client.allreduce(values, everyone=True)
+        self._loop.client.control.wait("the buffers of the other workers", handles=(handle,))

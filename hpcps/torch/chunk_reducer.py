@@ -13,20 +13,20 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 
+from hpcps.compression.device_encoder import choose_encoder, is_encoded
+from hpcps.compression.device_replies import DeviceReplies, choose_reply_encoder
+from hpcps.compression.limits import LARGE_GRADIENT
 from hpcps.errors import DataError
-from hpcps.policy.codec_limits import LARGE_GRADIENT
-from hpcps.torch.bridge import read_together
 from hpcps.torch.device_collectives import mpi_sums_on
-from hpcps.torch.device_replies import DeviceReplies, choose_reply_encoder
 from hpcps.torch.device_stage import DeviceStage
-from hpcps.torch.encoding import choose_encoder, is_encoded
 from hpcps.torch.flat import describe_tensor, shaped
-from hpcps.torch.near_sums import NearSums
+from hpcps.torch.host_bridge import read_together
+from hpcps.torch.intra_node_allreduce import IntraNodeAllReduce
 from hpcps.torch.reducer import Reducer
-from hpcps.worker.client import Array, Ticket, WorkerClient
+from hpcps.worker.buckets import Buckets
+from hpcps.worker.client import Array, RequestHandle, WorkerClient
 from hpcps.worker.exchange import NUM_FACTS, Batch, GroupExchange
 from hpcps.worker.exchange_control import SegmentRule
-from hpcps.worker.readiness import Buckets
 from hpcps.worker.step_state import GroupSum
 
 __all__ = ["ChunkReducer", "Residuals"]
@@ -78,7 +78,7 @@ class ChunkReducer(Reducer):
         self._views: list[torch.Tensor] = []
         device = params[0].device if params else torch.device("cpu")
         self._stage = DeviceStage(device, client.rank) if device.type != "cpu" else None
-        self._near: NearSums | None = None
+        self._near: IntraNodeAllReduce | None = None
         self._replies: DeviceReplies | None = None
         self._is_planned = False
         self._arrivals: Sequence[int] = ()
@@ -139,9 +139,9 @@ class ChunkReducer(Reducer):
     def facts(self) -> list[float]:
         return [self._growth(), *self._exchange.facts()]
 
-    def wait(self, tickets: Sequence[Ticket] = ()) -> bool:
-        own = self._exchange.ticket
-        super().wait([*tickets, own] if own is not None else tickets)
+    def wait(self, handles: Sequence[RequestHandle] = ()) -> bool:
+        own = self._exchange.handle
+        super().wait([*handles, own] if own is not None else handles)
         if self._near is not None:
             self._near.wait()
         if self._stage is not None and not self._stays_on_devices:
@@ -220,7 +220,7 @@ class ChunkReducer(Reducer):
     # --- inside ----------------------------------------------------------------------------------------
 
     @property
-    def _nccl(self) -> NearSums | None:
+    def _nccl(self) -> IntraNodeAllReduce | None:
         """What sums over this worker's node on the devices, if anything does."""
         return self._near if self._near is not None and self._near.is_used else None
 
@@ -314,5 +314,7 @@ class ChunkReducer(Reducer):
         self.close()
         are_apart = self._exchange.wants_links and len(self._exchange.nodes) == len(self._client.roles.workers)
         if not (config.survive or config.comm.sums == "host" or are_apart or self._exchange.is_collective):
-            self._near = NearSums(self._client, [mirrors.get(number) for number in range(len(self._segments))])
+            self._near = IntraNodeAllReduce(
+                self._client, [mirrors.get(number) for number in range(len(self._segments))]
+            )
             self._near.choose(self._exchange.nodes)

@@ -8,8 +8,8 @@ from typing import Any
 
 import torch
 
+from hpcps.compression.device_encoder import enter
 from hpcps.torch.devices import accelerator, has_happened
-from hpcps.torch.encoding import enter
 from hpcps.worker.client import WorkerClient
 
 __all__ = ["mpi_sums_on", "when_computed"]

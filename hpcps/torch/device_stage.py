@@ -17,15 +17,15 @@ from typing import Any
 
 import torch
 
-from hpcps.codec.device import DEVICE_CODECS, Task
+from hpcps.compression.device import DEVICE_CODECS, Task
+from hpcps.compression.device_encoder import DeviceEncoder
+from hpcps.compression.device_replies import DeviceDecoder
+from hpcps.core.units import MiB
 from hpcps.exchange.member import Payloads
 from hpcps.exchange.payload import push_format, reply_format
 from hpcps.torch.arrays import DeviceArray, as_array
-from hpcps.torch.device_replies import DeviceDecoder
 from hpcps.torch.devices import accelerator, has_happened, pin
-from hpcps.torch.encoding import DeviceEncoder
-from hpcps.torch.near_sums import NearSums
-from hpcps.units import MiB
+from hpcps.torch.intra_node_allreduce import IntraNodeAllReduce
 from hpcps.worker.client import Array, Bytes
 from hpcps.worker.exchange import Batch, ExchangePlan
 
@@ -132,7 +132,7 @@ class DeviceStage:
             if task.residual is not None:
                 task.residual.fill(0)
 
-    def leave(self, begin: int, stop: int, near: NearSums | None) -> Batch:
+    def leave(self, begin: int, stop: int, near: IntraNodeAllReduce | None) -> Batch:
         """Some whole spans are complete: sum them over the node if NCCL does; let them cross unless that was all."""
         plan = self._plan
         assert plan is not None  # `adopt` came first
@@ -176,7 +176,7 @@ class DeviceStage:
             with self._module.device(self.device), self._module.stream(self._reply_stream):
                 self.mirrors[segment][part].copy_(self._hosts[segment][part], non_blocking=True)
 
-    def show(self, segments: Iterable[int], near: NearSums | None) -> None:
+    def show(self, segments: Iterable[int], near: IntraNodeAllReduce | None) -> None:
         """All replies have arrived: let the script see the sums. Whatever leaves next waits for this work."""
         self._module.current_stream(self.device).wait_stream(self._reply_stream)
         for segment in sorted(self.mirrors.keys() & segments):

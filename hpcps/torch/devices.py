@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from threadpoolctl import threadpool_limits  # type: ignore[import-untyped]
 
-from hpcps.worker.observe import released_memory
+from hpcps.worker.observer import released_memory
 
 __all__ = [
     "DeviceClock",

@@ -14,10 +14,10 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 import torch
 from torch.utils import dlpack
 
+from hpcps.core.plan import Route, Space, TensorSpec
 from hpcps.errors import DataError
-from hpcps.plan import Route, Space, TensorSpec
 from hpcps.torch.arrays import as_array
-from hpcps.torch.bridge import Bridge, read_together
+from hpcps.torch.host_bridge import Bridge, read_together
 from hpcps.worker.client import Array, Bytes
 
 __all__ = ["FlatTensors", "describe_parameters", "describe_tensor", "shaped", "wire_dtype"]

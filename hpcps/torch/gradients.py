@@ -18,20 +18,20 @@ from typing import Any, Protocol
 
 import torch
 
+from hpcps.embedding.client import Ids
+from hpcps.embedding.gradients import RowGradients
+from hpcps.embedding.staging import RowGradient
 from hpcps.errors import DataError
 from hpcps.torch.autograd import add_weighted_, at_end_of_backward, uncompiled
-from hpcps.torch.ferry import RowGradient
-from hpcps.torch.leaving import LeavingGradient
-from hpcps.torch.owned import OwnedGradient
+from hpcps.torch.inflight_gradient import InflightGradient
 from hpcps.torch.precision import Precision
 from hpcps.torch.reducer import Reducer
-from hpcps.torch.row_gradients import RowGradients
+from hpcps.torch.sharded_gradient import ShardedGradient
 from hpcps.torch.sparse_gradients import SparseGradients
+from hpcps.worker.buckets import Readiness
 from hpcps.worker.client import Array
-from hpcps.worker.course import Course
-from hpcps.worker.readiness import Readiness
-from hpcps.worker.rows import Ids
 from hpcps.worker.step_state import BatchShare, Phase, StepState
+from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["GroupGradients", "Trainer"]
 
@@ -54,7 +54,7 @@ class GroupGradients:
 
     Args:
         reducer: sums them.
-        course: of this worker.
+        loop: of this worker.
         trainer: steps with them.
         precision: that the script computes in, and what it scales its loss by.
         owned: each member keeps only the part that it pushes.
@@ -67,15 +67,15 @@ class GroupGradients:
     """
 
     def __init__(
-        self, reducer: Reducer, course: Course, *, trainer: Trainer, precision: Precision, owned: bool, adds: bool
+        self, reducer: Reducer, loop: TrainingLoop, *, trainer: Trainer, precision: Precision, owned: bool, adds: bool
     ) -> None:
         self.reducer = reducer
-        self.state = StepState(course.rank, adds=adds)
+        self.state = StepState(loop.rank, adds=adds)
         self.rows = RowGradients()
-        self.sparse = SparseGradients(course.client)
+        self.sparse = SparseGradients(loop.client)
         self.present: Sequence[bool] = ()
         self.waited_s = 0.0
-        self._course = course
+        self._loop = loop
         self._trainer = trainer
         self._precision = precision
         self._owned = owned
@@ -122,7 +122,7 @@ class GroupGradients:
         for hook in (*self._hooks, *self._watched.values()):
             hook.remove()
         for param in self.reducer.params:
-            if isinstance(param.grad, LeavingGradient):
+            if isinstance(param.grad, InflightGradient):
                 param.grad = param.grad.held
 
     # --- between backwards -----------------------------------------------------------------------------
@@ -131,7 +131,7 @@ class GroupGradients:
         """Nothing is accumulated; a gradient that no step took is discarded, unless the script keeps it to add to."""
         is_dropped = self.state.phase is Phase.REDUCED
         if is_dropped:
-            self._course.client.drop_step(self.state.num_summed, adds=kept)
+            self._loop.client.drop_step(self.state.num_summed, adds=kept)
         self.reducer.decisions.end(commits=False)
         self.reducer.wait_idle()
         self.reducer.reset(discarded=is_dropped and not kept)
@@ -164,7 +164,7 @@ class GroupGradients:
         made_none = state.phase is Phase.APPLIED or not (state.gradient.computed or state.is_lost)
         if made_none and not self._owned and any(param.grad is not None for param in params):
             self._begin()
-            self._course.ledger.end_compute()
+            self._loop.metrics.end_compute()
 
     def forget(self, params: Collection[int], tables: Collection[int] = ()) -> None:
         """The script cleared the gradients of some parameters and tables; those of the others stay."""
@@ -253,23 +253,23 @@ class GroupGradients:
             self._hooks.append(param.register_post_accumulate_grad_hook(hook))  # type: ignore[no-untyped-call]
 
     def _batch(self) -> BatchShare:
-        ledger, num_members = self._course.ledger, len(self._course.client.group.workers)
-        if ledger.order is None:
+        metrics, num_members = self._loop.metrics, len(self._loop.client.group.workers)
+        if metrics.order is None:
             return BatchShare(samples=1.0, group_samples=float(num_members), num_members=num_members)
         return BatchShare(
-            samples=float(ledger.order.count),
-            group_samples=float(ledger.order.group_count),
-            share_frac=ledger.order.share_frac,
-            place=ledger.place,
+            samples=float(metrics.order.count),
+            group_samples=float(metrics.order.group_count),
+            share_frac=metrics.order.share_frac,
+            place=metrics.place,
             num_members=num_members,
         )
 
     def _begin(self) -> None:
         """First gradient of a batch: buffers must be free, and its weight is known."""
-        self._course.begin_gradient()
+        self._loop.begin_gradient()
         if self.give_up():
             raise DataError(
-                f"cannot compute a batch again at rank {self._course.rank}: an earlier backward failed when parts of"
+                f"cannot compute a batch again at rank {self._loop.rank}: an earlier backward failed when parts of"
                 " its gradient had been summed; go on with the next batch"
             )
         self._trainer.find_parameters()
@@ -294,7 +294,7 @@ class GroupGradients:
         """A gradient begins after one that made no step."""
         if is_kept and not all(self.state.last.computed):
             raise DataError(
-                f"cannot add to the gradient at rank {self._course.rank}: another worker skipped a batch of it; put all"
+                f"cannot add to the gradient at rank {self._loop.rank}: another worker skipped a batch of it; put all"
                 " backward calls of a step but the last into optimizer.no_sync(), or skip a batch on all workers,"
                 " by job.any(flag)"
             )
@@ -309,7 +309,7 @@ class GroupGradients:
             return
         if self._precision.is_used and not self._by_job:
             raise DataError(
-                f"cannot take a gradient at rank {self._course.rank}: the script computes in job.autocast(), and some"
+                f"cannot take a gradient at rank {self._loop.rank}: the script computes in job.autocast(), and some"
                 " devices need a scaled loss then; write job.backward(loss) for loss.backward()"
             )
         self._begin()
@@ -324,12 +324,12 @@ class GroupGradients:
                 return
             if index in self._shown.closed:
                 raise DataError(
-                    f"cannot add to a gradient at rank {self._course.rank} that is the sum or the weighted mean of its"
+                    f"cannot add to a gradient at rank {self._loop.rank} that is the sum or the weighted mean of its"
                     " group's; put all backward calls of a step but the last into optimizer.no_sync()"
                 )
             if self._readiness.is_late(index):
                 raise DataError(
-                    f"cannot sum gradients at rank {self._course.rank}: {self._trainer.name_of(param)} got one more"
+                    f"cannot sum gradients at rank {self._loop.rank}: {self._trainer.name_of(param)} got one more"
                     " than in earlier steps; use torch.utils.checkpoint with use_reentrant=False"
                 )
             gradient, given = self.state.gradient, param.grad
@@ -372,29 +372,29 @@ class GroupGradients:
     def _end_backward(self) -> None:
         """Wait for the group and show its mean gradient, unless the script only accumulates."""
         self.state.leave_backward(syncs=self._syncs)
-        self._course.ledger.end_compute()
+        self._loop.metrics.end_compute()
         if self._syncs:
             self._reduce()
-        self._course.ledger.resume()
+        self._loop.metrics.resume()
 
     # --- group -----------------------------------------------------------------------------------------
 
     def _reduce(self) -> None:
         """Sum the group's gradients, and who has any."""
-        began_s, ledger, client, reducer = time.monotonic(), self._course.ledger, self._course.client, self.reducer
+        began_s, metrics, client, reducer = time.monotonic(), self._loop.metrics, self._loop.client, self.reducer
         members, state = client.group.workers, self.state
         self._complete()
         self._readiness.end_backward()
-        client.sum_after(ledger.place)
+        client.sum_after(metrics.place)
         reducer.prepare(self._readiness.arrivals)
         if len(members) > 1 or not state.gradient.is_plain or self._owned:
             self._start(reducer.buckets.count)
         own = self._trainer.begin_sum()
         row, num_shared = [*own, self.sparse.has_any, *reducer.facts()], reducer.num_shared
         sparse_column, place = len(own), members.index(client.rank)
-        summary = state.summary(row, place=ledger.place, member=place, num_members=len(members), num_shared=num_shared)
+        summary = state.summary(row, place=metrics.place, member=place, num_members=len(members), num_shared=num_shared)
         has_left = reducer.wait([client.allreduce(summary), *self.rows.beside_sums()])
-        own_s = ledger.catch_up() if has_left else 0.0
+        own_s = metrics.catch_up() if has_left else 0.0
         self.waited_s = max(0.0, time.monotonic() - began_s - own_s)  # the device has a clock of its own
         summed = state.on_summary(summary, num_members=len(members), num_shared=num_shared)
         reducer.note_present(state.gradient.present)
@@ -415,7 +415,7 @@ class GroupGradients:
                 continue
             if gradient.computed and not self._owned and param.grad is not None:  # left from an earlier backward
                 is_sum = self.state.adds and index in self._shown.kept
-                self._take(index, param, 1 / len(self._course.client.group.workers) if is_sum else gradient.scale)
+                self._take(index, param, 1 / len(self._loop.client.group.workers) if is_sum else gradient.scale)
             elif not (reducer.leaves_plain or self._readiness.is_late(index)):
                 reducer.view(index).zero_()
         overflowed = gradient.is_scaled and self._precision.learn(
@@ -433,7 +433,7 @@ class GroupGradients:
                 if not present:
                     param.grad = None
                 elif self._owned:
-                    self.show(index, OwnedGradient(param, index, self.reducer.decisions.unscale))
+                    self.show(index, ShardedGradient(param, index, self.reducer.decisions.unscale))
                 else:
                     self.show(index, self.reducer.shown(index))
 

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch.utils.data import Dataset
 
-from hpcps.storage.samples import SampleFile
+from hpcps.torch.hdf5_samples import SampleFile
 
 __all__ = ["HDF5Dataset"]
 

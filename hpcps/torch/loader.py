@@ -22,17 +22,17 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
 
+from hpcps.embedding.modules import ServerTable
 from hpcps.errors import DataError
 from hpcps.torch.costs import Cost, Numbers, read_costs
 from hpcps.torch.devices import on_host
-from hpcps.torch.embedding import ServerTable
-from hpcps.torch.noise import Noise
+from hpcps.torch.rng import WorkerRng
 from hpcps.torch.samples import digest_samples, reads_like, without_bypass
 from hpcps.torch.steps import Steps
 from hpcps.torch.stream import Stream
+from hpcps.worker.batch_work import BatchWork, TakePart
+from hpcps.worker.interfaces import STREAM_SAMPLES, BatchAssignment, Epoch
 from hpcps.worker.job import Job
-from hpcps.worker.passes import STREAM_SAMPLES, Epoch, Order
-from hpcps.worker.work import BatchWork, TakePart
 
 __all__ = ["DistributedLoader"]
 
@@ -116,21 +116,21 @@ class DistributedLoader:
         self.worker_init_fn = worker_init_fn
         self._rows = rows
         self._options = {name: options[name] for name in _PASSED if name in options}
-        self._course = job.course
+        self._loop = job.loop
         self._shuffle = shuffle
         self._train = train
         self._num_samples = STREAM_SAMPLES if self._is_stream else len(dataset)  # type: ignore[arg-type]
         if self._num_samples == 0:
             raise DataError("cannot share out an empty dataset; need at least one sample")
         self._costs = read_costs(dataset, cost, self._num_samples) if cost is not None else None
-        self._take_part = TakePart(job.course.config.partition)
+        self._take_part = TakePart(job.loop.config.partition)
         self._num_used = self._num_samples - (self._num_samples % global_batch if drop_last else 0)
         if self._num_used == 0:
             raise DataError(
                 f"cannot share out {self._num_samples} samples in global batches of {global_batch} with drop_last: none"
                 " is left; use a smaller batch"
             )
-        self._loader = job.course.open_loader(
+        self._loader = job.loop.open_loader(
             self._num_used,
             global_batch,
             trains=train,
@@ -148,16 +148,16 @@ class DistributedLoader:
         whole, tail = divmod(self._num_used, self.batch_size)
         joins = (
             self._train
-            and self._course.client.min_share > 1
-            and tail < self._course.client.min_share * self._course.num_workers
+            and self._loop.client.min_share > 1
+            and tail < self._loop.client.min_share * self._loop.num_workers
         )
         return max(1, whole + (tail > 0 and not joins))
 
     def __iter__(self) -> Iterator[Any]:
-        if self._course.skips(self._loader):
+        if self._loop.skips(self._loader):
             return
         held = (self._options.get("prefetch_factor") or _LOADED_AHEAD) * self.num_workers + (self._rows is not None)
-        epoch = self._epoch = self._course.begin_epoch(self._loader, self._epoch, trains=self._train, held=held)
+        epoch = self._epoch = self._loop.begin_epoch(self._loader, self._epoch, trains=self._train, held=held)
         if self._is_stream:
             batches = self._read(epoch, self._stream(epoch))
         else:
@@ -167,9 +167,9 @@ class DistributedLoader:
         try:
             yield from self._train_on(epoch, batches) if self._train else self._look_at(epoch, batches)
         except GeneratorExit:
-            self._course.leave_loop(epoch)
+            self._loop.leave_loop(epoch)
             raise
-        self._course.end_epoch(epoch)
+        self._loop.end_epoch(epoch)
 
     def _with_rows(
         self, batches: Iterator[_Batch], rows: Callable[[Any], Mapping[ServerTable, torch.Tensor]]
@@ -178,7 +178,7 @@ class DistributedLoader:
         following = next(batches, None)
         while following is not None:
             batch, following = following, next(batches, None)
-            steps = self._course.stepper
+            steps = self._loop.stepper
             is_empty = following is None or (isinstance(following[0], tuple) and not following[0])
             if following is not None and not is_empty and isinstance(steps, Steps):
                 steps.expect_rows(rows(following[0]))
@@ -186,24 +186,24 @@ class DistributedLoader:
 
     def _train_on(self, epoch: _Epoch, batches: Iterator[_Batch]) -> Iterator[Any]:
         """The batches of the script, each with a step at its end."""
-        noise = Noise(self._course.worker_index) if self._course.num_workers > 1 else None
-        steps = self._course.stepper
+        noise = WorkerRng(self._loop.worker_index) if self._loop.num_workers > 1 else None
+        steps = self._loop.stepper
         if isinstance(steps, Steps):
-            steps.bookmark.begin(noise)
+            steps.rng_state.begin(noise)
         try:
             yield from self._steps(epoch, batches)
         finally:
-            looks = self._course.only_looks(epoch)
+            looks = self._loop.only_looks(epoch)
             if isinstance(steps, Steps) and looks:
-                steps.bookmark.forget()
+                steps.rng_state.forget()
             if noise is not None:
                 noise.forget() if looks else noise.join()
 
     def _steps(self, epoch: _Epoch, batches: Iterator[_Batch]) -> Iterator[Any]:
         while True:
-            stepper = self._course.stepper
-            if isinstance(stepper, Steps) and self._course.checkpoints.dir:
-                stepper.bookmark.note()
+            stepper = self._loop.stepper
+            if isinstance(stepper, Steps) and self._loop.checkpoints.dir:
+                stepper.rng_state.note()
             began_s, waited_s = time.monotonic(), epoch.waited_s
             batch = next(batches, None)
             if batch is None:
@@ -213,66 +213,66 @@ class DistributedLoader:
                 continue
             fetch_s = batch[1] or time.monotonic() - began_s - (epoch.waited_s - waited_s)
             order, work = epoch.give()
-            self._course.begin_batch(epoch, order, fetch_s=fetch_s if order.count else 0.0, work=work)
+            self._loop.begin_batch(epoch, order, fetch_s=fetch_s if order.count else 0.0, work=work)
             epoch.uses = stepper.num_uses if stepper is not None else 0
             yield batch[0]
             if epoch.looked:  # another loop came between, which had the first batch again: so does this one
                 yield from self
                 return
-            self._course.ledger.pause()
-            if self._course.stepper is not None:
-                self._course.stepper.end_batch(epoch.uses)
+            self._loop.metrics.pause()
+            if self._loop.stepper is not None:
+                self._loop.stepper.end_batch(epoch.uses)
             epoch.done += 1
 
     def _look_at(self, epoch: _Epoch, batches: Iterator[_Batch]) -> Iterator[Any]:
         """This worker's parts of the batches that have any; no step is owed."""
-        ledger = self._course.ledger
-        weight = ledger.batch_weight
+        metrics = self._loop.metrics
+        weight = metrics.batch_weight
         try:
             for batch in batches:
                 order, _ = epoch.give()
                 if order.count:
-                    ledger.batch_weight = float(order.count)
-                    self._course.place = f" in batch {epoch.given} of an evaluation"
+                    metrics.batch_weight = float(order.count)
+                    self._loop.place = f" in batch {epoch.given} of an evaluation"
                     yield batch[0]
-                    self._course.place = ""
+                    self._loop.place = ""
                 epoch.done += 1
         finally:
-            ledger.batch_weight, self._course.place = weight, ""
+            metrics.batch_weight, self._loop.place = weight, ""
 
     def _samples(self, epoch: _Epoch) -> Iterator[Numbers]:
         """Sample numbers of each batch of the epoch, asked for ahead of use."""
-        ahead = self._course.config.data.prefetch_steps
+        ahead = self._loop.config.data.prefetch_steps
         permutation = self._permutation(epoch.number if self._train else 0)
         for _ in range(ahead):
-            self._course.request_order(epoch)
-        while not (order := self._course.take_order(epoch)).end:
+            self._loop.request_assignment(epoch)
+        while not (order := self._loop.take_assignment(epoch)).end:
             yield self._part(epoch, order, permutation)
-            self._course.request_order(epoch)
+            self._loop.request_assignment(epoch)
 
     def _stream(self, epoch: _Epoch) -> Stream:
-        seed = int(self._seeds(epoch.number).generate_state(1)[0]) if self._course.num_workers > 1 else None
+        seed = int(self._seeds(epoch.number).generate_state(1)[0]) if self._loop.num_workers > 1 else None
         return Stream(cast(Iterable[Any], self.dataset), spare=_WEIGHTLESS, seed=seed)
 
     def _read(self, epoch: _Epoch, stream: Stream) -> Iterator[_Batch]:
         """The batches of an epoch whose end is where the stream ends."""
-        for _ in range(self._course.config.data.prefetch_steps):
-            self._course.request_order(epoch)
+        for _ in range(self._loop.config.data.prefetch_steps):
+            self._loop.request_assignment(epoch)
         while True:
-            whole = self._course.take_order(epoch)
+            whole = self._loop.take_assignment(epoch)
             began_s = time.monotonic()
             least = whole.batch_start + (self.batch_size if self.drop_last else 1)
             order, samples = stream.take(whole, through=least)
             if stream.ends_before(least - 1):
-                self._course.request_order(epoch, leaves_after=epoch.given + 1)
+                self._loop.request_assignment(epoch, leaves_after=epoch.given + 1)
                 return
             epoch.add(order, None)
             if self._train and not samples:
                 samples = stream.spare
             yield _SkipEmpty(self.collate_fn)(samples), time.monotonic() - began_s
-            self._course.request_order(epoch)
+            self._loop.request_assignment(epoch)
 
-    def _part(self, epoch: _Epoch, order: Order, permutation: Numbers) -> Numbers:
+    def _part(self, epoch: _Epoch, order: BatchAssignment, permutation: Numbers) -> Numbers:
         """The numbers of this worker's samples of a batch."""
         work, own = None, permutation[order.start : order.start + order.count]
         if self._costs is not None and order.fixed_s:
@@ -296,14 +296,14 @@ class DistributedLoader:
                 yield batch, time.monotonic() - began_s
             return
         # with a generator of its own it draws nothing of the script's: an epoch that goes on draws the same
-        seed = int(self._seeds(epoch).generate_state(1 + self._course.worker_index)[-1])
+        seed = int(self._seeds(epoch).generate_state(1 + self._loop.worker_index)[-1])
         loader = DataLoader(
             dataset,
             batch_sampler=_Sampler(samples),
             num_workers=self.num_workers,
             collate_fn=_SkipEmpty(self.collate_fn),
             pin_memory=self.pin_memory,
-            worker_init_fn=_Begin(self.worker_init_fn) if self._course.checkpoints.dir else self.worker_init_fn,
+            worker_init_fn=_Begin(self.worker_init_fn) if self._loop.checkpoints.dir else self.worker_init_fn,
             generator=torch.Generator().manual_seed(seed),
             **self._options,
         )
@@ -327,7 +327,7 @@ class DistributedLoader:
         return np.random.Generator(np.random.PCG64(self._seeds(epoch))).permutation(self._num_samples)
 
     def _seeds(self, epoch: int) -> np.random.SeedSequence:
-        return np.random.SeedSequence((self._course.config.seed, self._loader, epoch))
+        return np.random.SeedSequence((self._loop.config.seed, self._loader, epoch))
 
 
 _PASSED = ("multiprocessing_context", "prefetch_factor", "timeout")

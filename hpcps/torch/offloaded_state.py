@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import torch
 
 from hpcps.torch.devices import spare_memory
-from hpcps.torch.trained import TrainedModel
+from hpcps.torch.trained_model import TrainedModel
 
 __all__ = ["OffloadedState"]
 

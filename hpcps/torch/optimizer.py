@@ -12,15 +12,15 @@ from typing import Any, Literal, cast
 
 import torch
 
+from hpcps.embedding.specs import refuse_optimizer_state, take_weights
 from hpcps.errors import ConfigError, DataError
+from hpcps.server.stored_rule import stored_spec
 from hpcps.torch.autograd import uncompiled
 from hpcps.torch.flat import describe_parameters
-from hpcps.torch.moments import check_shapes
+from hpcps.torch.optimizer_state import check_shapes
 from hpcps.torch.server_optim import describe_optimizer, needs_whole, num_moments
 from hpcps.torch.sharding import Sharding, choose_servers, spread
 from hpcps.torch.steps import Steps, TrainedModel
-from hpcps.torch.table_specs import refuse_memories, take_weights
-from hpcps.update.stored import stored_spec
 from hpcps.worker.job import Job
 
 __all__ = ["DistributedOptimizer"]
@@ -67,7 +67,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         loss: Literal["mean", "sum"] = "mean",
         sharding: Sharding | None = None,
     ) -> None:
-        others = job.course.stepper
+        others = job.loop.stepper
         if others is not None and others.num_uses:
             raise ConfigError(
                 "cannot make another DistributedOptimizer: the job trains already; make all of them before the first"
@@ -81,7 +81,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             raise ConfigError(f"cannot take a loss that is a {loss!r}; need 'mean' or 'sum'")
         take_weights(model, optimizer)
         self._wrapped = optimizer
-        self._course = job.course
+        self._loop = job.loop
         self._max_grad_norm = max_grad_norm
         names = {id(param): name for name, param in reversed(list(model.named_parameters(remove_duplicate=False)))}
         refusal = None
@@ -91,13 +91,13 @@ class DistributedOptimizer(torch.optim.Optimizer):
             kind = f"{type(optimizer).__module__}:{type(optimizer).__qualname__}"
             rule, refusal = stored_spec(kind, len(self.param_groups)), error
         trained = [name for name, _ in model.named_parameters()]
-        whole, roles = needs_whole(optimizer), job.course.roles
+        whole, roles = needs_whole(optimizer), job.loop.roles
         params, specs = describe_parameters(self.param_groups, names, whole=whole)
-        specs = job.course.client.with_rules(specs, trained)
+        specs = job.loop.client.with_rules(specs, trained)
         if not roles.embedded:
             specs = choose_servers(specs, sharding, num_servers=len(roles.servers))
             if whole:
-                specs = spread(specs, servers=job.course.config.routing.servers or range(len(roles.servers)))
+                specs = spread(specs, servers=job.loop.config.routing.servers or range(len(roles.servers)))
         self._model = TrainedModel(
             module=model,
             optimizer=optimizer,
@@ -114,7 +114,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             for each in others.models if job.is_first and others.site.on_servers else ():
                 each.load_state(others.state_dict(each)["state"], exact=True)
             models = [*others.models, *models]
-        job.course.stepper = steps = Steps(job.course, models)
+        job.loop.stepper = steps = Steps(job.loop, models)
         if others is not None:
             others.close()
             steps.site.note_state()
@@ -128,7 +128,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     @property
     def _steps(self) -> Steps:
         """Those of the job."""
-        return cast(Steps, self._course.stepper)
+        return cast(Steps, self._loop.stepper)
 
     @property
     def _step_supports_amp_scaling(self) -> bool:
@@ -245,7 +245,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             for here, saved in zip(group["params"], new["params"], strict=True)
         }
         params = [param for group in self.param_groups for param in group["params"]]
-        refuse_memories(
+        refuse_optimizer_state(
             self._model.module, {params[places[saved]]: kept for saved, kept in state.items() if saved in places}
         )
         state = {places.get(saved, saved): kept for saved, kept in state.items()}

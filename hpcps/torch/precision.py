@@ -60,7 +60,7 @@ class Precision:
         """What a later life of the job goes on with, where this worker scales its loss."""
         return [self.scale, self._num_good] if self.scales else []
 
-    def go_on(self, saved: Sequence[float]) -> None:
+    def resume_from(self, saved: Sequence[float]) -> None:
         """The reverse."""
         if saved and self.scales:
             self.scale, self._num_good = saved[0], int(saved[1])

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 
 import torch
 
-from hpcps.torch.bridge import read_together
-from hpcps.torch.decisions import Decisions
 from hpcps.torch.flat import wire_dtype
-from hpcps.worker.client import Ticket, WorkerClient
-from hpcps.worker.readiness import Buckets
+from hpcps.torch.group_decisions import Decisions
+from hpcps.torch.host_bridge import read_together
+from hpcps.worker.buckets import Buckets
+from hpcps.worker.client import RequestHandle, WorkerClient
 from hpcps.worker.step_state import GroupSum
 
 __all__ = ["LocalReducer", "Reducer"]
@@ -83,9 +83,9 @@ class Reducer(abc.ABC):
         """What the other members are to hear with the summary; they come back as the last columns of its rows."""
         return []
 
-    def wait(self, tickets: Sequence[Ticket] = ()) -> bool:
+    def wait(self, handles: Sequence[RequestHandle] = ()) -> bool:
         """Wait until the script may have the sums that were started, and for some more; True if a device was too."""
-        self._client.mail.wait("the gradients of the group", tickets=tickets)
+        self._client.control.wait("the gradients of the group", handles=handles)
         return False
 
     @abc.abstractmethod

@@ -15,11 +15,11 @@ from typing import Any
 import numpy as np
 import torch
 
+from hpcps.checkpoint.serialization import pack_tree, unpack_tree
+from hpcps.core.units import MiB
 from hpcps.errors import ConfigError, DataError
-from hpcps.torch.bridge import read_together
-from hpcps.torch.trained import TrainedModel
-from hpcps.torch.trees import pack_tree, unpack_tree
-from hpcps.units import MiB
+from hpcps.torch.host_bridge import read_together
+from hpcps.torch.trained_model import TrainedModel
 from hpcps.worker.client import WorkerClient
 
 __all__ = ["Replicas", "broadcast_tensors"]
@@ -124,8 +124,8 @@ class Replicas:
         theirs = np.array(self._checksums, np.int64)
         self._client.broadcast(theirs, source=source)
         differs = (theirs != np.array(self._checksums, np.int64)).astype(np.uint8)
-        self._client.mail.wait(
-            "the other workers to compare their parameters", tickets=(self._client.allreduce(differs),)
+        self._client.control.wait(
+            "the other workers to compare their parameters", handles=(self._client.allreduce(differs),)
         )
         return [param for param, each in zip(self._trained, differs, strict=True) if each]
 

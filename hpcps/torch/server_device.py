@@ -16,19 +16,19 @@ from typing import Any, TypeAlias
 import numpy as np
 import torch
 
-from hpcps.config import RunConfig
-from hpcps.device import DeviceCodecs
+from hpcps.compression.device_encoder import DeviceMemory, is_encoded, kernels_of
+from hpcps.compression.device_replies import DeviceReplies, choose_reply_encoder
+from hpcps.core.config import RunConfig
+from hpcps.core.plan import Shard, TensorSpec
+from hpcps.core.update_rule import Rule, RuleSpec
 from hpcps.errors import ConfigError
-from hpcps.native import Bytes, RealArray
-from hpcps.plan import Shard, TensorSpec
+from hpcps.kernels import Bytes, RealArray
+from hpcps.kernels.gpu import DeviceCodecs
+from hpcps.server.accumulator import Accumulator
 from hpcps.torch import server_optim
 from hpcps.torch.arrays import DeviceArray
-from hpcps.torch.device_replies import DeviceReplies, choose_reply_encoder
 from hpcps.torch.devices import accelerator
-from hpcps.torch.encoding import DeviceMemory, is_encoded, kernels_of
 from hpcps.torch.server_optim import TorchRule
-from hpcps.update.accumulator import Accumulator
-from hpcps.update.rule import Rule, RuleSpec
 
 __all__ = ["DeviceRule", "ServerDevice", "replies_on", "rules_on", "step_s"]
 
@@ -75,7 +75,7 @@ class ServerDevice:
     def decode_accumulate(
         self, acc: Any, payloads: Sequence[Bytes], codecs: Sequence[int], weights: Sequence[float], *, assign: bool
     ) -> None:
-        """As `hpcps.native`'s, of payloads that the host may write over after."""
+        """As `hpcps.kernels`'s, of payloads that the host may write over after."""
         with self._module.device(self.device):
             near = [self.memory.asarray(payload) for payload in payloads]
             self._codecs.decode_accumulate(acc, near, codecs, weights, assign=assign)

@@ -17,11 +17,11 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from hpcps.core.plan import Shard, TensorSpec
+from hpcps.core.update_rule import Flag, Rule, RuleSpec, RuleState, read_state
 from hpcps.errors import ConfigError, ProtocolError
-from hpcps.plan import Shard, TensorSpec
 from hpcps.torch.arrays import as_tensor
 from hpcps.torch.devices import on_host
-from hpcps.update.rule import Flag, Rule, RuleSpec, RuleState, read_state
 
 __all__ = [
     "ELEMENTWISE",

@@ -13,23 +13,23 @@ from typing import Any
 import numpy as np
 import torch
 
-from hpcps.codec.encoder import Encoded
+from hpcps.checkpoint.client import load, recall, request_optimizer_state, send_optimizer_state
+from hpcps.compression.device_encoder import choose_encoder, is_encoded
+from hpcps.compression.encoder import Encoded
+from hpcps.core.plan import TensorSpec
 from hpcps.errors import DataError
-from hpcps.plan import TensorSpec
 from hpcps.torch.arrays import DeviceArray
-from hpcps.torch.encoding import choose_encoder, is_encoded
 from hpcps.torch.flat import FlatTensors
 from hpcps.torch.gradients import GroupGradients
-from hpcps.torch.leaving import LeavingGradient
-from hpcps.torch.moments import join_memories, split_memories
+from hpcps.torch.inflight_gradient import InflightGradient
+from hpcps.torch.optimizer_state import join_optimizer_state, split_optimizer_state
 from hpcps.torch.shard_reducer import ShardReducer
-from hpcps.torch.trained import State, TrainedModel
+from hpcps.torch.trained_model import State, TrainedModel
 from hpcps.worker.client import Array
-from hpcps.worker.course import Course
-from hpcps.worker.edits import Edits
-from hpcps.worker.keeping import ask_memories, give_memories, load, recall
-from hpcps.worker.passes import Contribution
+from hpcps.worker.interfaces import Contribution
 from hpcps.worker.step_state import GroupSum
+from hpcps.worker.training_loop import TrainingLoop
+from hpcps.worker.weight_edits import WeightEdits
 
 __all__ = ["ServerUpdate"]
 
@@ -38,7 +38,7 @@ class ServerUpdate:
     """See `Update`. Collective over the workers when made; the plan is registered.
 
     Args:
-        course: of this worker.
+        loop: of this worker.
         models: all that it trains.
         specs: their parameters.
         push_rows: sends the rows of a model's embedding tables, given its index and the group's part of a batch.
@@ -46,38 +46,38 @@ class ServerUpdate:
 
     def __init__(
         self,
-        course: Course,
+        loop: TrainingLoop,
         models: Sequence[TrainedModel],
         specs: Sequence[TensorSpec],
         push_rows: Callable[[int, float], None],
     ) -> None:
-        self._course = course
-        self._client = client = course.client
+        self._loop = loop
+        self._client = client = loop.client
         self._models = models
         self._push_rows = push_rows
         self._owned = models[0].owned
-        self._overlap = 0 if course.roles.embedded else course.config.overlap
+        self._overlap = 0 if loop.roles.embedded else loop.config.overlap
         self._params = [param for model in models for param in model.params]
-        stays = course.roles.embedded and not self._owned
+        stays = loop.roles.embedded and not self._owned
         self._flat = FlatTensors(self._params, specs, route=client.route, allocate=None if stays else client.allocate)
         for module in (each for model in models for each in model.module.modules()):
             if isinstance(module, torch.nn.RNNBase):  # cuDNN wants its weights in one piece of memory
                 module.flatten_parameters()
         self._values = self._flat.shard_values()
         encoded = [shard.numel for shard in client.route.shards if is_encoded(shard.codec)]
-        devices, where = self._flat.devices, course.config.compression.where
+        devices, where = self._flat.devices, loop.config.compression.where
         is_encodable = encoded and len(devices) == 1
         client.compression.use_device(
             choose_encoder(devices.pop(), where=where, numel=max(encoded)) if is_encodable else None
         )
-        self.reducer = ShardReducer(self._flat, course, owned=self._owned)
-        self._edits = Edits(client.route.shards, self._values)
+        self.reducer = ShardReducer(self._flat, loop, owned=self._owned)
+        self._edits = WeightEdits(client.route.shards, self._values)
         self._last = GroupSum()
 
     def begin(self) -> None:
         """Give all workers and the servers the first worker's values, and the servers its optimizer state."""
-        course = self._course
-        for flat in self._flat.values.values() if not course.roles.embedded else ():
+        loop = self._loop
+        for flat in self._flat.values.values() if not loop.roles.embedded else ():
             self._client.broadcast(flat.numpy())
         self._flat.install()
         memories: dict[int, dict[str, Array]] = {}
@@ -85,7 +85,7 @@ class ServerUpdate:
             state = model.optimizer.state_dict()["state"]
             memories |= self._split(model, state) if state else {}
         first = self._values
-        if course.worker_index == 0 and not course.roles.embedded:
+        if loop.worker_index == 0 and not loop.roles.embedded:
             first = self._flat.shard_grads()  # servers read these where they lie
             for shard, values in zip(first, self._values, strict=True):
                 shard[:] = values
@@ -96,12 +96,12 @@ class ServerUpdate:
         return [*itertools.chain(*self._options())]
 
     def apply(self, gradients: GroupGradients, part: int, *, num_steps: int, run: Callable[[], object] | None) -> float:
-        began_s, reducer, ledger = time.monotonic(), self.reducer, self._course.ledger
+        began_s, reducer, metrics = time.monotonic(), self.reducer, self._loop.metrics
         summed = self._last = gradients.state.last
         changed = self._find_edits()
         if not all(self._client.owns(key) for key in changed):
             raise DataError(
-                f"cannot train on at rank {self._course.rank}: the script changed weights by itself after a batch that"
+                f"cannot train on at rank {self._loop.rank}: the script changed weights by itself after a batch that"
                 " had no samples for another worker, which missed it; use drop_last=True or a global batch that divides"
                 " the data"
             )
@@ -109,14 +109,14 @@ class ServerUpdate:
         edits = self._client.overwrite(changed, self._values, self._options())
         computed = gradients.state.gradient.computed
         present = self._gather(summed.present, computed=computed)
-        self._client.mail.wait("the last payloads to leave", tickets=self._client.encoded_pushes)
+        self._client.control.wait("the last payloads to leave", handles=self._client.encoded_pushes)
         encoded = self._encode(part)
         contribution = Contribution(
             weight=summed.total_weight,
-            share_frac=ledger.order.share_frac if ledger.order is not None else 1.0,
+            share_frac=metrics.order.share_frac if metrics.order is not None else 1.0,
             options=self._group_options(part, num_steps),
             present=present,
-            sample_cost=ledger.sample_cost,
+            sample_cost=metrics.sample_cost,
         )
         reducer.decisions.end(commits=True)
         self._lend(computed=computed)
@@ -125,15 +125,15 @@ class ServerUpdate:
         plain = [each for each in pushes if each not in self._client.encoded_pushes]
         reducer.pushes = [each for each in reducer.pushes if not each.done] + edits + plain
         self._push_rows(part, contribution.share_frac)
-        self._take_answers(part)
+        self._take_responses(part)
         if reducer.is_leaving:
             self._leave_shown(gradients, part)
         return time.monotonic() - began_s + reducer.take_leaving_s()
 
     def state_dict(self, model: TrainedModel) -> dict[str, Any]:
         first, numbers = self._first_tensor(model), model.numbers
-        found = join_memories(
-            ask_memories(self._client, self._models.index(model)),
+        found = join_optimizer_state(
+            request_optimizer_state(self._client, self._models.index(model)),
             self._client.route.shards,
             {first + index: param for index, param in enumerate(model.params)},
         )
@@ -142,12 +142,12 @@ class ServerUpdate:
 
     def load_state(self, model: TrainedModel, state: State) -> None:
         memories = self._split(model, state)
-        self._course.meet("loads the state of an optimizer")
+        self._loop.meet("loads the state of an optimizer")
         self._client.end_of_data()
-        self._client.wait_answered()
+        self._client.wait_responses()
         self._client.meet("the other workers to load the state of an optimizer")
-        if self._course.worker_index == 0:
-            give_memories(self._client, memories)
+        if self._loop.worker_index == 0:
+            send_optimizer_state(self._client, memories)
         self._client.meet("the servers to take the state of an optimizer")
 
     def settle(self) -> None:
@@ -228,10 +228,10 @@ class ServerUpdate:
                 part = self.reducer.shards[shard.key]
                 if not computed:
                     part[:] = 0
-                elif self._course.rank != first:
+                elif self._loop.rank != first:
                     part = np.zeros_like(part)
                 sums.append(self._client.sum(shard.key, part, everybody=False))
-        self._client.mail.wait("the gradients of the group", tickets=sums)
+        self._client.control.wait("the gradients of the group", handles=sums)
 
     def _idle(self) -> tuple[list[int], int]:
         """Members without samples, and the first one that had some, which stands in for them."""
@@ -244,17 +244,17 @@ class ServerUpdate:
         first = self._first_tensor(self._models[part])
         for index, param in enumerate(self._models[part].params, first):
             if param.grad is not None and self._flat.is_pushed(index, param.grad):
-                gradients.show(index, LeavingGradient(param.grad, self.reducer.wait_free))
+                gradients.show(index, InflightGradient(param.grad, self.reducer.wait_free))
 
     # --- values ----------------------------------------------------------------------------------------
 
-    def _take_answers(self, part: int) -> None:
+    def _take_responses(self, part: int) -> None:
         """Take the parameters that the mode wants; with ``overlap`` the answers to this step come during the next."""
         slack = self._overlap
         if len(self._client.grouping.groups) > 1:
             # windows of different shards may hold different groups, each waiting for another's next step, so that step
             # has to be pushed before the last one is answered
-            slack = max(1 + self._overlap, self._course.config.staleness.bound)
+            slack = max(1 + self._overlap, self._loop.config.staleness.bound)
             if not self._overlap:
                 self._client.linger(part)
         self._client.take(self._values, slack=slack, part=part)
@@ -270,8 +270,8 @@ class ServerUpdate:
 
         Who has no samples runs no script, so another member looks after its shards.
         """
-        rank, computed = self._course.rank, self._last.computed
-        members = {rank} if not self._course.roles.embedded else set()
+        rank, computed = self._loop.rank, self._last.computed
+        members = {rank} if not self._loop.roles.embedded else set()
         if members and len(computed) == len(self._client.group.workers) and any(computed):
             idle, first = self._idle()
             members = set() if rank in idle else {rank, *(idle if first == rank else ())}
@@ -283,7 +283,7 @@ class ServerUpdate:
         changed = sorted({*self._edits.find(), *known.intersection(self._watched())})
         if changed and (self._overlap > 0 or len(self._client.grouping.groups) > 1):
             raise DataError(
-                f"cannot train on at rank {self._course.rank}: the script changed weights by itself, and the servers"
+                f"cannot train on at rank {self._loop.rank}: the script changed weights by itself, and the servers"
                 " have newer ones than it saw; train in sync mode without overlap, or change them before the optimizer"
                 " is made or after job.epochs"
             )
@@ -299,7 +299,7 @@ class ServerUpdate:
         first = self._first_tensor(model)
         by_tensor = {first + index: state.get(number, {}) for index, number in enumerate(model.numbers)}
         params = {first + index: param for index, param in enumerate(model.params)}
-        return split_memories(by_tensor, self._client.route.shards, params)
+        return split_optimizer_state(by_tensor, self._client.route.shards, params)
 
     def _group_options(self, part: int, num_steps: int) -> tuple[float, ...]:
         """The options of the member with the most steps, if those are more than this worker's.

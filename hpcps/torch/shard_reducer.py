@@ -12,15 +12,15 @@ from typing import Any
 import torch
 
 from hpcps.torch.arrays import as_array
-from hpcps.torch.decisions import OwnedDecisions
 from hpcps.torch.device_collectives import mpi_sums_on, when_computed
 from hpcps.torch.flat import FlatTensors
-from hpcps.torch.near_sums import NearSums
+from hpcps.torch.group_decisions import ShardedDecisions
+from hpcps.torch.intra_node_allreduce import IntraNodeAllReduce
 from hpcps.torch.reducer import Reducer
-from hpcps.worker.client import Ticket
-from hpcps.worker.course import Course
-from hpcps.worker.readiness import Buckets
+from hpcps.worker.buckets import Buckets
+from hpcps.worker.client import RequestHandle
 from hpcps.worker.step_state import GroupSum
+from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["ShardReducer"]
 
@@ -30,7 +30,7 @@ class ShardReducer(Reducer):
 
     Args:
         flat: the model's flat space.
-        course: of this worker.
+        loop: of this worker.
         owned: leave each shard's gradient with the member that pushes it.
 
     Attributes:
@@ -39,24 +39,24 @@ class ShardReducer(Reducer):
         pushes: that may still read the flat gradients.
     """
 
-    def __init__(self, flat: FlatTensors, course: Course, *, owned: bool) -> None:
-        super().__init__(flat.params, course.client)
+    def __init__(self, flat: FlatTensors, loop: TrainingLoop, *, owned: bool) -> None:
+        super().__init__(flat.params, loop.client)
         self.shards = flat.shard_grads()
-        self.sums: dict[int, Ticket] = {}
-        self.pushes: list[Ticket] = []
+        self.sums: dict[int, RequestHandle] = {}
+        self.pushes: list[RequestHandle] = []
         self._flat = flat
-        self._ledger = course.ledger
+        self._metrics = loop.metrics
         self._owned = owned
         self._leaving_s = 0.0
         self._is_read_by_mpi = False
         """MPI sums in the device's memory."""
         self._last = len(self.shards) - 1
         self.buckets = Buckets(len(self.shards), [self._last - max(keys, default=-1) for keys in flat.keys_of])
-        self.decisions: OwnedDecisions = OwnedDecisions(course.client, flat, self.shards)
-        config, keys = course.config, range(len(self.shards))
-        on_hosts = owned or config.survive or config.comm.sums == "host" or course.num_workers == 1
+        self.decisions: ShardedDecisions = ShardedDecisions(loop.client, flat, self.shards)
+        config, keys = loop.config, range(len(self.shards))
+        on_hosts = owned or config.survive or config.comm.sums == "host" or loop.num_workers == 1
         self._on_device = [] if on_hosts else [flat.near_gradient(key) for key in keys]
-        self._near = NearSums(course.client, [] if config.comm.reduce == "mpi" else self._on_device)
+        self._near = IntraNodeAllReduce(loop.client, [] if config.comm.reduce == "mpi" else self._on_device)
 
     @property
     def may_overlap(self) -> bool:
@@ -65,7 +65,7 @@ class ShardReducer(Reducer):
     @property
     def is_leaving(self) -> bool:
         """True while a push may still read the gradients."""
-        return not all(ticket.done for ticket in self.pushes)
+        return not all(handle.done for handle in self.pushes)
 
     def view(self, index: int) -> torch.Tensor:
         return self._flat.grad_views[index]
@@ -102,9 +102,9 @@ class ShardReducer(Reducer):
     def is_finite(self) -> bool:
         return self._flat.has_finite_gradients()
 
-    def wait(self, tickets: Sequence[Ticket] = ()) -> bool:
+    def wait(self, handles: Sequence[RequestHandle] = ()) -> bool:
         sums = () if self._owned else self.sums.values()
-        super().wait([*sums, *tickets])
+        super().wait([*sums, *handles])
         self._near.wait()
         return bool(sums)
 
@@ -127,8 +127,8 @@ class ShardReducer(Reducer):
 
     def wait_free(self) -> None:
         began_s = time.monotonic()
-        with self._ledger.waiting():
-            self._client.mail.wait("the last push to leave its buffers", tickets=self.pushes)
+        with self._metrics.waiting():
+            self._client.control.wait("the last push to leave its buffers", handles=self.pushes)
         self._leaving_s += time.monotonic() - began_s
 
     def take_leaving_s(self) -> float:

@@ -6,8 +6,8 @@ import dataclasses
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
+from hpcps.core.plan import TensorSpec
 from hpcps.errors import ConfigError
-from hpcps.plan import TensorSpec
 
 __all__ = ["Sharding", "choose_servers", "spread"]
 

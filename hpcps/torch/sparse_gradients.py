@@ -61,4 +61,4 @@ class SparseGradients:
         return indices
 
     def _join(self, marks: np.ndarray[tuple[int], np.dtype[np.uint8]]) -> None:
-        self._client.mail.wait("the rows of sparse gradients", tickets=(self._client.allreduce(marks),))
+        self._client.control.wait("the rows of sparse gradients", handles=(self._client.allreduce(marks),))

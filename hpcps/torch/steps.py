@@ -15,24 +15,24 @@ from typing import Any
 
 import torch
 
+from hpcps.checkpoint.script_state import ScriptState
+from hpcps.checkpoint.serialization import pack_tree, unpack_tree
+from hpcps.embedding.cache import CachedRows
+from hpcps.embedding.modules import ServerTable
+from hpcps.embedding.specs import find_tables
+from hpcps.embedding.tables import Tables
 from hpcps.errors import ConfigError, DataError
 from hpcps.torch.devices import DeviceClock
-from hpcps.torch.embedding import ServerTable
 from hpcps.torch.flat import describe_tensor
 from hpcps.torch.gradients import GroupGradients
 from hpcps.torch.precision import choose_precision
 from hpcps.torch.replicas import broadcast_tensors
-from hpcps.torch.script_state import ScriptState
-from hpcps.torch.table_specs import find_tables
-from hpcps.torch.tables import Tables
-from hpcps.torch.trained import TrainedModel
-from hpcps.torch.trees import pack_tree, unpack_tree
+from hpcps.torch.trained_model import TrainedModel
 from hpcps.torch.update import Update
 from hpcps.torch.update_site import UpdateSite
-from hpcps.worker.course import Course
-from hpcps.worker.hot_rows import KeptRows
-from hpcps.worker.paths import keep_reductions
+from hpcps.worker.path_trials import keep_reductions
 from hpcps.worker.step_state import Phase
+from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["Steps", "TrainedModel"]
 
@@ -43,7 +43,7 @@ class Steps:
     """The steps of a job on one worker.
 
     Args:
-        course: of this worker.
+        loop: of this worker.
         models: all that it trains. Collective over all ranks: the same on every worker. The first worker's parameters
             and optimizer state count.
 
@@ -53,19 +53,19 @@ class Steps:
         PlanMismatchError: another worker built another model or optimizer.
     """
 
-    def __init__(self, course: Course, models: Sequence[TrainedModel]) -> None:
+    def __init__(self, loop: TrainingLoop, models: Sequence[TrainedModel]) -> None:
         self.models = tuple(models)
-        self._course = course
-        self._rank = course.rank
-        self._client = client = course.client
+        self._loop = loop
+        self._rank = loop.rank
+        self._client = client = loop.client
         _check_together(models)
         params = [param for model in models for param in model.params]
         device = params[0].device if params else torch.device("cpu")
         self._precision = choose_precision(
-            course.config.precision, device, worker=course.worker_index, num_workers=course.num_workers
+            loop.config.precision, device, worker=loop.worker_index, num_workers=loop.num_workers
         )
         specs = tuple(dataclasses.replace(spec, part=part) for part, model in enumerate(models) for spec in model.specs)
-        self.site = UpdateSite(course, self.models, specs, push_rows=self._push_rows)
+        self.site = UpdateSite(loop, self.models, specs, push_rows=self._push_rows)
         route = client.place(specs, num_moments=max(model.num_moments for model in models))
         tables = find_tables(
             [model.module for model in models],
@@ -82,11 +82,11 @@ class Steps:
             on_workers=not self.site.needs_servers,
         )
         self.site.begin()
-        self._script = ScriptState(course, self.models, self._precision)
+        self._script = ScriptState(loop, self.models, self._precision)
         self._script.buffers.broadcast()
-        self.bookmark = self._script.bookmark
-        if not course.roles.embedded and device.type != "cpu":
-            course.ledger.watch_device(DeviceClock(device))  # where the backward ends
+        self.rng_state = self._script.rng_state
+        if not loop.roles.embedded and device.type != "cpu":
+            loop.metrics.watch_device(DeviceClock(device))  # where the backward ends
         self._warned_unused = self._is_over = False
         self._num_steps = 0
         self._untrained: list[torch.nn.Parameter] = []
@@ -94,7 +94,7 @@ class Steps:
         """Parameters of the optimizers that had no gradients when there were so many in all."""
         self.gradients = GroupGradients(
             self._update.reducer,
-            course,
+            loop,
             trainer=self,
             precision=self._precision,
             owned=models[0].owned,
@@ -102,8 +102,8 @@ class Steps:
         )
         self._keep_sparse()
         frozen = [number for number, table in enumerate(tables) if not table.is_trained]
-        rows = KeptRows(client, [table.spec for table in tables], frozen)
-        self._tables = Tables(tables, rows, self.gradients, course=course)
+        rows = CachedRows(client, [table.spec for table in tables], frozen)
+        self._tables = Tables(tables, rows, self.gradients, loop=loop)
         self._tables.load()
         self.find_parameters()
 
@@ -142,7 +142,7 @@ class Steps:
         is_there = gradients.state.can_apply(part)
         if not is_there and not gradients.give_up():
             gradients.take_given(model.all_params)
-        self._course.ledger.pause()
+        self._loop.metrics.pause()
         if is_there or self._finish_gradient():
             if max_grad_norm is not None and gradients.state.gradient.computed:
                 self._clip(model, max_grad_norm)
@@ -150,7 +150,7 @@ class Steps:
         if not gradients.state.gradient.computed:
             self._miss_batch()
         self._num_steps += 1
-        self._course.ledger.resume()
+        self._loop.metrics.resume()
 
     def evaluate(self, model: TrainedModel, closure: Callable[[], Any], *, max_grad_norm: float | None) -> Any:
         """Call the closure of an optimizer that does so itself, such as LBFGS: loss and gradient are the group's."""
@@ -165,7 +165,7 @@ class Steps:
             )
         if max_grad_norm is not None:
             self._clip(model, max_grad_norm)
-        if loss is None or self._course.num_workers == 1:
+        if loss is None or self._loop.num_workers == 1:
             return loss
         weight, number = gradients.state.gradient.weight, float(loss.detach() if torch.is_tensor(loss) else loss)
         share = 1.0 if model.adds else weight / (gradients.state.last.total_weight or 1.0)
@@ -175,7 +175,7 @@ class Steps:
     def state_dict(self, model: TrainedModel) -> dict[str, Any]:
         """Of a model's optimizer, as torch's."""
         self._refuse_over()
-        self._tables.warn_of_memories(self.models.index(model))
+        self._tables.warn_of_optimizer_state(self.models.index(model))
         return self._update.state_dict(model)
 
     def load_state(self, model: TrainedModel, state: Mapping[int, Mapping[str, Any]]) -> None:
@@ -196,7 +196,7 @@ class Steps:
             return
         model.optimizer.add_param_group(group)
         if not self._is_over:
-            self._course.meet("adds a parameter group")
+            self._loop.meet("adds a parameter group")
             broadcast_tensors(self._client, model.param_groups[-1]["params"])
             self.find_parameters()
 
@@ -232,7 +232,7 @@ class Steps:
 
     def begin_sum(self) -> list[float]:
         """This member's steps and what its update wants to tell, for the group."""
-        self._course.begin_step(self._num_steps, self._options)
+        self._loop.begin_step(self._num_steps, self._options)
         return [float(self._num_steps), *self._update.facts()]
 
     # --- checkpoints -----------------------------------------------------------------------------------
@@ -245,7 +245,7 @@ class Steps:
         self._tables.settle()
         return self._pack(between_epochs=between_epochs, on_workers=said)
 
-    def go_on(self, state: bytes) -> None:
+    def resume_from(self, state: bytes) -> None:
         """Be as an earlier attempt of the script said, with the parameters that the servers have. Collective.
 
         Raises:
@@ -257,7 +257,7 @@ class Steps:
             self.site.refuse_more(
                 "resume a job that unfroze or added parameters", "resume it in the mode that saved it"
             )
-        if found.get("num_workers") == self._course.num_workers:
+        if found.get("num_workers") == self._loop.num_workers:
             keep_reductions(self._client, found.get("reductions", {}))
             self._client.links.keep(found.get("racks", {}))
         if found.get("lacks_memory"):
@@ -280,7 +280,7 @@ class Steps:
     def _pack(self, *, between_epochs: bool, on_workers: dict[str, Any]) -> bytes:
         with self._tables.left_out():
             said = self._script.describe(self._num_steps, between_epochs=between_epochs)
-        said |= {"reductions": self._client.reductions, "num_workers": self._course.num_workers}
+        said |= {"reductions": self._client.reductions, "num_workers": self._loop.num_workers}
         said["racks"] = self._client.links.describe()
         return pack_tree(said | {"on_workers": on_workers, "lacks_memory": self.site.lacks_memory})
 
@@ -316,7 +316,7 @@ class Steps:
         gradients, kept = self.gradients, {}
         if not gradients.give_up():
             if not gradients.state.awaits_sum:
-                self._client.skip_batch(gradients.state.num_summed, self._course.ledger.place)
+                self._client.skip_batch(gradients.state.num_summed, self._loop.metrics.place)
                 return
             kept = gradients.copy_shown()
             self.drop_gradients()
@@ -366,7 +366,7 @@ class Steps:
     def finish(self) -> None:
         """Flush all pushes and take the final parameters. Collective over the workers."""
         self.drop_gradients()
-        self._client.wait_answered()
+        self._client.wait_responses()
         self._update.settle()
         self._tables.settle()
         self._tables.forget()
@@ -432,9 +432,9 @@ class Steps:
             param.grad = None  # to a group's sum no member can add a gradient of its own
         self.site.after_step(gradients)
         rows = self._tables.take_use()
-        if self._course.roles.embedded:  # nobody is waited for, and the diagnosis tells the optimizer's part
+        if self._loop.roles.embedded:  # nobody is waited for, and the diagnosis tells the optimizer's part
             exchange_s = time.monotonic() - began_s
-        self._course.ledger.end_step(
+        self._loop.metrics.end_step(
             part,
             num_parts=len(self.models),
             waited_s=is_first * gradients.waited_s + rows.waited_s + exchange_s,  # once for all that one gradient moves
@@ -470,7 +470,7 @@ class Steps:
 
     def _miss_batch(self) -> None:
         """The script made no gradient of the batch at hand."""
-        self._course.ledger.miss_batch()
+        self._loop.metrics.miss_batch()
         if not self._warned_unused:
             logger.warning(
                 "the script made no gradient of a batch: this worker's part of that step has weight 0. A script that"

@@ -10,8 +10,8 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any
 
-from hpcps.torch.noise import SharedNoise
-from hpcps.worker.passes import Order
+from hpcps.torch.rng import SharedRng
+from hpcps.worker.interfaces import BatchAssignment
 
 __all__ = ["Stream"]
 
@@ -26,14 +26,14 @@ class Stream:
     """
 
     def __init__(self, samples: Iterable[Any], *, spare: int, seed: int | None = None) -> None:
-        self._noise = SharedNoise(seed)
+        self._noise = SharedRng(seed)
         with self._noise:
             self._samples = iter(samples)
         self._spare: deque[Any] = deque(maxlen=spare)
         self._position = 0
         self._ended = False
 
-    def take(self, order: Order, *, through: int = 0) -> tuple[Order, list[Any]]:
+    def take(self, order: BatchAssignment, *, through: int = 0) -> tuple[BatchAssignment, list[Any]]:
         """This worker's samples of a batch, and the order as far as there are samples for it.
 
         Args:

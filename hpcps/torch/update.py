@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 from hpcps.torch.gradients import GroupGradients
 from hpcps.torch.reducer import Reducer
-from hpcps.torch.trained import State, TrainedModel
+from hpcps.torch.trained_model import State, TrainedModel
 
 __all__ = ["Update"]
 

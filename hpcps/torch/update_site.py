@@ -7,21 +7,27 @@ from collections.abc import Callable, Sequence
 
 import torch
 
+from hpcps.core.events import OptimizerEvent
+from hpcps.core.plan import TensorSpec
+from hpcps.embedding.modules import ServerTable
 from hpcps.errors import ConfigError, DataError
-from hpcps.events import OptimizerEvent
-from hpcps.plan import TensorSpec
 from hpcps.policy.optimizer_place import OptimizerFacts, place_optimizer
 from hpcps.torch.devices import spare_memory
-from hpcps.torch.embedding import ServerTable
 from hpcps.torch.gradients import GroupGradients
 from hpcps.torch.offloaded_state import OffloadedState
 from hpcps.torch.server_update import ServerUpdate
-from hpcps.torch.trained import TrainedModel
+from hpcps.torch.trained_model import TrainedModel
 from hpcps.torch.update import Update
 from hpcps.torch.worker_update import WorkerUpdate
-from hpcps.worker.course import Course
 from hpcps.worker.exchange import GroupExchange
-from hpcps.worker.paths import choose_exchange, choose_push_transport, choose_shard_sums, spans_hosts, survey_links
+from hpcps.worker.path_trials import (
+    choose_exchange,
+    choose_push_transport,
+    choose_shard_sums,
+    spans_hosts,
+    survey_links,
+)
+from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["UpdateSite"]
 
@@ -34,7 +40,7 @@ class UpdateSite:
     """Of one worker. Every method that moves the update is collective over the workers.
 
     Args:
-        course: of this worker.
+        loop: of this worker.
         models: all that it trains.
         specs: their parameters.
         push_rows: see `ServerUpdate`.
@@ -47,28 +53,28 @@ class UpdateSite:
 
     def __init__(
         self,
-        course: Course,
+        loop: TrainingLoop,
         models: Sequence[TrainedModel],
         specs: Sequence[TensorSpec],
         *,
         push_rows: Callable[[int, float], None],
     ) -> None:
-        self._course = course
-        self._client = course.client
+        self._loop = loop
+        self._client = loop.client
         self._models = models
         self._specs = specs
         self._push_rows = push_rows
         params = [param for model in models for param in model.params]
         self._facts = OptimizerFacts(
-            num_workers=course.num_workers,
+            num_workers=loop.num_workers,
             num_optimizers=len(models),
-            is_embedded=course.roles.embedded,
+            is_embedded=loop.roles.embedded,
             has_tables=any(isinstance(each, ServerTable) for model in models for each in model.module.modules()),
             is_owned=models[0].owned,
             is_portable=all(model.refusal is None for model in models),
             has_narrow_params=any(param.itemsize == 2 for param in params),
         )
-        self._place = place_optimizer(course.config, self._facts)
+        self._place = place_optimizer(loop.config, self._facts)
         for model in models:
             if model.refusal is not None and self._place.needs_servers:
                 why = self._place.reason if self._place.on_servers else "hybrid mode may form several groups"
@@ -105,7 +111,7 @@ class UpdateSite:
 
     def begin(self) -> None:
         """Start from the first worker's parameters and optimizer state; the plan is registered."""
-        if self._course.config.sync_mode == "hybrid":
+        if self._loop.config.sync_mode == "hybrid":
             survey_links(self._client)
         if self._may_lack_memory() and not self._all(self._has_room(beside_batch=False)):
             self._note_lack()
@@ -117,7 +123,7 @@ class UpdateSite:
             self._worker_update().begin()
             self.note_state()
         self._report(self._place.reason)
-        if self._course.config.sync_mode != "async":
+        if self._loop.config.sync_mode != "async":
             self._choose_shard_sums()
 
     def note_state(self, *, has_fitted: bool = False) -> None:
@@ -152,7 +158,7 @@ class UpdateSite:
     def refuse_unfrozen(self) -> None:
         """Raise for a parameter that the servers do not hold."""
         raise DataError(
-            f"cannot train on at rank {self._course.rank}: a parameter was frozen when DistributedOptimizer was made,"
+            f"cannot train on at rank {self._loop.rank}: a parameter was frozen when DistributedOptimizer was made,"
             f" and is not now, but the servers do not hold it ({self._why}); freeze after making the optimizer"
         )
 
@@ -167,7 +173,7 @@ class UpdateSite:
         self._num_unchecked -= 1
         if self._num_unchecked or self.on_servers:
             return
-        self._course.ledger.forget_memory()
+        self._loop.metrics.forget_memory()
         if self._may_lack_memory() and len(gradients.reducer.params) == len(self._specs) and not self._all(self._fits):
             self._note_lack()
             self._move_to_servers(gradients, self._place.reason)
@@ -203,7 +209,7 @@ class UpdateSite:
 
     def _note_lack(self) -> None:
         self.lacks_memory = True
-        self._place = place_optimizer(self._course.config, dataclasses.replace(self._facts, lacks_memory=True))
+        self._place = place_optimizer(self._loop.config, dataclasses.replace(self._facts, lacks_memory=True))
 
     def _clear_states(self) -> None:
         for model in self._models:
@@ -212,7 +218,7 @@ class UpdateSite:
     def _choose_shard_sums(self) -> None:
         """The trial is made once, by the first groups that need it."""
         client = self._client
-        sums = self.on_servers and len(client.grouping.groups) < self._course.num_workers
+        sums = self.on_servers and len(client.grouping.groups) < self._loop.num_workers
         if sums and "servers" not in client.reductions and (spans_hosts(client) or not self._has_chosen_sums):
             self._has_chosen_sums = True
             choose_shard_sums(client, self._model_bytes, everybody=not self._facts.is_owned)
@@ -225,16 +231,16 @@ class UpdateSite:
         if self._on_servers is None:
             if not self._facts.is_embedded:
                 choose_push_transport(self._client)
-            self._on_servers = ServerUpdate(self._course, self._models, self._specs, self._push_rows)
+            self._on_servers = ServerUpdate(self._loop, self._models, self._specs, self._push_rows)
         return self._on_servers
 
     def _worker_update(self) -> WorkerUpdate:
-        if self._exchange is None and self._course.num_workers > 1:
+        if self._exchange is None and self._loop.num_workers > 1:
             on_gpu = any(param.device.type != "cpu" for model in self._models for param in model.params)
             choose_exchange(self._client, self._model_bytes, on_gpu=on_gpu)
             self._exchange = GroupExchange(self._client)
         self.update = update = WorkerUpdate(
-            self._course, self._models, [each.codec for each in self._specs], self._exchange
+            self._loop, self._models, [each.codec for each in self._specs], self._exchange
         )
         self._num_unchecked = len(self._models)
         return update
@@ -248,7 +254,7 @@ class UpdateSite:
 
     def _may_lack_memory(self) -> bool:
         """True if too little memory on a worker would send the optimizer to the servers."""
-        is_free = self._course.config.optimizer_on == "auto" and self._facts.is_portable and not self._facts.is_embedded
+        is_free = self._loop.config.optimizer_on == "auto" and self._facts.is_portable and not self._facts.is_embedded
         may_work = not self._place.on_servers or self._place.follows_groups
         return is_free and may_work and any(model.num_moments for model in self._models)
 

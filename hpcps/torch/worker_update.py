@@ -15,15 +15,15 @@ from typing import Any, TypeGuard
 import numpy as np
 import torch
 
+from hpcps.checkpoint.serialization import pack_tree, unpack_tree
+from hpcps.checkpoint.state_transfer import StateTransfer
 from hpcps.torch.chunk_reducer import ChunkReducer
 from hpcps.torch.gradients import GroupGradients
 from hpcps.torch.reducer import LocalReducer, Reducer
 from hpcps.torch.replicas import Replicas
-from hpcps.torch.state_transfer import StateTransfer
-from hpcps.torch.trained import State, TrainedModel
-from hpcps.torch.trees import pack_tree, unpack_tree
-from hpcps.worker.course import Course
+from hpcps.torch.trained_model import State, TrainedModel
 from hpcps.worker.exchange import GroupExchange
+from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["WorkerUpdate"]
 
@@ -32,17 +32,17 @@ class WorkerUpdate:
     """See `Update`.
 
     Args:
-        course: of this worker.
+        loop: of this worker.
         models: all that it trains.
         codecs: the compression rule of each of their parameters.
         exchange: of the group; None: there is one worker.
     """
 
     def __init__(
-        self, course: Course, models: Sequence[TrainedModel], codecs: Sequence[str], exchange: GroupExchange | None
+        self, loop: TrainingLoop, models: Sequence[TrainedModel], codecs: Sequence[str], exchange: GroupExchange | None
     ) -> None:
-        self._course = course
-        self._client = client = course.client
+        self._loop = loop
+        self._client = client = loop.client
         self._models = models
         params = [param for model in models for param in model.params]
         self.reducer: Reducer = (
@@ -50,7 +50,7 @@ class WorkerUpdate:
         )
         self._is_alone = exchange is None
         self._replicas = Replicas(client, models, self.reducer.params)
-        self._transfer = StateTransfer(course, models, self.reducer)
+        self._transfer = StateTransfer(loop, models, self.reducer)
         self._source: int | None = None
         """Index of a worker whose script made the last step, if another one's did not."""
 
@@ -65,7 +65,7 @@ class WorkerUpdate:
         return [zlib.crc32(repr(self._options()).encode()), self._replicas.was_edited()]
 
     def apply(self, gradients: GroupGradients, part: int, *, num_steps: int, run: Callable[[], object] | None) -> float:
-        summed, ledger = gradients.state.last, self._course.ledger
+        summed, metrics = gradients.state.last, self._loop.metrics
         self._client.commit_step(gradients.state.num_summed)
         if self._is_alone:
             if summed.total_weight > 0 and run is not None:
@@ -81,10 +81,10 @@ class WorkerUpdate:
         with self._options_of(int(steps.argmax())) if np.ptp(digests) else contextlib.nullcontext():
             waited_s, before = time.monotonic() - began_s, self._options() if summed.is_partial else []
             if run is not None and gradients.state.gradient.computed:
-                ledger.resume()  # it is this worker's own work, and slower on a slower device
+                metrics.resume()  # it is this worker's own work, and slower on a slower device
                 self._step(run)
                 self._own_gradients(self._models[part])
-                ledger.pause()
+                metrics.pause()
             began_s, after = time.monotonic(), self._options() if summed.is_partial else []
         self._source = source if summed.is_partial else None
         if summed.is_partial:
@@ -101,7 +101,7 @@ class WorkerUpdate:
     def load_state(self, model: TrainedModel, state: State) -> None:
         """The script's optimizer has loaded it; only the first worker's counts."""
         if not self._is_alone:
-            self._course.meet("loads the state of an optimizer")
+            self._loop.meet("loads the state of an optimizer")
             self._replicas.copy_from(params=False)
 
     def settle(self) -> None:

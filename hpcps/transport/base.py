@@ -18,7 +18,7 @@ import numpy.typing as npt
 
 from hpcps.transport.tags import Stream, Tag
 
-__all__ = ["NO_BYTES", "Array", "Bytes", "Done", "Letter", "Place", "Transport"]
+__all__ = ["NO_BYTES", "Array", "Bytes", "Done", "Message", "Place", "Transport"]
 
 Array: TypeAlias = npt.NDArray[Any]
 Bytes: TypeAlias = npt.NDArray[np.uint8]
@@ -36,7 +36,7 @@ class Place(NamedTuple):
     offset: int
 
 
-class Letter:
+class Message:
     """What came from another rank: a head, and a body that stays as it is until ``release``.
 
     Args:
@@ -85,7 +85,7 @@ class Transport(abc.ABC):
 
     def __init__(self, rank: int) -> None:
         self.rank = rank
-        self.handlers: dict[Tag, Callable[[Letter], None]] = {}
+        self.handlers: dict[Tag, Callable[[Message], None]] = {}
         """Who takes the letters of each tag; set before the first one can come."""
 
     @abc.abstractmethod

@@ -9,10 +9,10 @@ from functools import partial
 import numpy as np
 from mpi4py import MPI
 
+from hpcps.core.units import MiB
 from hpcps.transport.base import Array, Bytes
-from hpcps.transport.pieces import pieces
+from hpcps.transport.chunking import pieces
 from hpcps.transport.requests import Requests
-from hpcps.units import MiB
 
 __all__ = ["Collectives"]
 

@@ -18,8 +18,8 @@ from typing import Any
 import numpy as np
 from mpi4py import MPI
 
+from hpcps.core.units import MiB
 from hpcps.transport.base import Bytes
-from hpcps.units import MiB
 
 __all__ = ["is_built_for_devices", "reads_devices", "send_to_self"]
 

@@ -13,7 +13,7 @@ from types import MappingProxyType
 
 import numpy as np
 
-from hpcps.transport.base import NO_BYTES, Array, Bytes, Done, Letter, Place, Transport
+from hpcps.transport.base import NO_BYTES, Array, Bytes, Done, Message, Place, Transport
 from hpcps.transport.tags import Stream, Tag
 
 __all__ = ["Fabric", "LoopbackTransport"]
@@ -110,8 +110,8 @@ class LoopbackTransport(Transport):
     def send(
         self, rank: int, tag: Tag, head: bytes, body: Bytes = NO_BYTES, done: Done | None = None, *, turn: int = 0
     ) -> None:
-        letter = Letter(self.rank, head, body.copy())
-        self._fabric.carry(self.rank, rank, lambda: self._fabric.ends[rank].handlers[tag](letter))
+        message = Message(self.rank, head, body.copy())
+        self._fabric.carry(self.rank, rank, lambda: self._fabric.ends[rank].handlers[tag](message))
         if done is not None:
             self._fabric.call(partial(done, time.monotonic()))
 

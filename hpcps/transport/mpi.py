@@ -6,17 +6,17 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
-from hpcps.transport.actor import Actor, Operation
 from hpcps.transport.backoff import Backoff
-from hpcps.transport.base import NO_BYTES, Array, Bytes, Done, Letter, Place, Transport
-from hpcps.transport.bell import Bell, Neighbours
+from hpcps.transport.base import NO_BYTES, Array, Bytes, Done, Message, Place, Transport
 from hpcps.transport.collectives import Collectives
-from hpcps.transport.letters import Letters
 from hpcps.transport.link import Throttle
+from hpcps.transport.messages import Messenger
+from hpcps.transport.progress_thread import Operation, ProgressThread
 from hpcps.transport.requests import Requests
 from hpcps.transport.shared_memory import SharedMemory
 from hpcps.transport.streams import Streams
 from hpcps.transport.tags import Stream, Tag
+from hpcps.transport.wakeup import PeerWakeups, WakeupPipe
 from hpcps.transport.windows import Slots, Windows
 from hpcps.transport.world import World
 
@@ -31,10 +31,10 @@ class MpiTransport(Transport):
         memory: this rank's shared memory.
         memories: by rank, what `Transport.memory_of` says.
         neighbours: the ranks of this host that can read it.
-        bell: wakes the progress thread.
+        wakeup: wakes the progress thread.
         backoff: how long that sleeps.
         at_once: by tag, bodies that a receiver may hold of one sender at a time.
-        kinds: by tag, the class of its letters where it is not `Letter`.
+        kinds: by tag, the class of its letters where it is not `Message`.
         link_bytes_per_s: rate of this rank's emulated link for streams, in each direction; 0: the real one.
         survives: the job goes on when a rank dies.
         slots: the windows of the job; None: it has none.
@@ -48,11 +48,11 @@ class MpiTransport(Transport):
         *,
         memory: SharedMemory,
         memories: Sequence[int],
-        neighbours: Neighbours,
-        bell: Bell,
+        neighbours: PeerWakeups,
+        wakeup: WakeupPipe,
         backoff: Backoff,
         at_once: Mapping[Tag, int],
-        kinds: Mapping[Tag, type[Letter]],
+        kinds: Mapping[Tag, type[Message]],
         link_bytes_per_s: float,
         survives: bool,
         slots: Slots | None,
@@ -67,14 +67,14 @@ class MpiTransport(Transport):
         self.requests = Requests(survives=survives)
         self.collectives = Collectives(self.requests)
         self._has_neighbours = bool(neighbours.ranks)
-        self.actor = Actor(
+        self.actor = ProgressThread(
             f"hpcps-comm-{world.rank}",
             lambda: self.requests.look() | self.letters.send_waiting(),
             is_moving=lambda: self.letters.moving or self.moving,
             is_polled=self._is_polled,
             # within a host MPI moves a collective by small fragments, a few for each look
             is_urgent=lambda: self._has_neighbours and self.collectives.moving and is_awaited(),
-            bell=bell,
+            wakeup=wakeup,
             backoff=backoff,
             on_error=on_error,
         )
@@ -83,7 +83,7 @@ class MpiTransport(Transport):
             windows = Windows(slots, world.data, requests=self.requests, neighbours=neighbours, call=self.actor.call)
         self.windows: Windows | None = windows
         self.streams: Streams = Streams(world.data, requests=self.requests, neighbours=neighbours, windows=windows)
-        self.letters: Letters = Letters(
+        self.letters: Messenger = Messenger(
             world.control,
             world.data,
             requests=self.requests,
@@ -91,7 +91,7 @@ class MpiTransport(Transport):
             neighbours=neighbours,
             at_once=at_once,
             kinds=kinds,
-            deliver=lambda tag, letter: self.handlers[tag](letter),
+            deliver=lambda tag, message: self.handlers[tag](message),
             call=self.actor.call,
             windows=windows,
         )

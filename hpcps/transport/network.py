@@ -15,10 +15,10 @@ from pathlib import Path
 import numpy as np
 from mpi4py import MPI
 
-from hpcps.cluster import HostLink
+from hpcps.core.cluster import HostLink
+from hpcps.core.units import MiB
 from hpcps.transport.tags import Tag
 from hpcps.transport.world import World, gather_texts
-from hpcps.units import MiB
 
 __all__ = ["PROBE_BYTES", "SURE_PIECES", "measure_links", "receive_probe", "send_probe"]
 

@@ -14,9 +14,9 @@ from bisect import bisect_right
 
 import numpy as np
 
+from hpcps.core.units import MiB
 from hpcps.errors import ChannelError
 from hpcps.transport.base import Array, Bytes, Place
-from hpcps.units import MiB
 
 __all__ = ["Buffers", "Place", "SharedMemory"]
 

@@ -12,12 +12,12 @@ from functools import partial
 
 from mpi4py import MPI
 
+from hpcps.core.units import MiB
 from hpcps.transport.base import Bytes
-from hpcps.transport.bell import Neighbours
 from hpcps.transport.requests import Requests
 from hpcps.transport.tags import ONE_SIDED, Stream
+from hpcps.transport.wakeup import PeerWakeups
 from hpcps.transport.windows import Windows
-from hpcps.units import MiB
 
 __all__ = ["Streams"]
 
@@ -35,7 +35,7 @@ class Streams:
     """
 
     def __init__(
-        self, comm: MPI.Intracomm, *, requests: Requests, neighbours: Neighbours, windows: Windows | None = None
+        self, comm: MPI.Intracomm, *, requests: Requests, neighbours: PeerWakeups, windows: Windows | None = None
     ) -> None:
         self._windows = windows
         self.limit_bytes = _FIRST_LIMIT_BYTES

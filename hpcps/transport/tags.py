@@ -12,8 +12,8 @@ class Tag(enum.IntEnum):
 
     CONTROL = 10
     PUSH = 11
-    ANSWER = 12
-    PARCEL = 13
+    RESPONSE = 12
+    BULK = 13
     PART = 14
     """A member's part of a sum."""
     TOTAL = 15

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from hpcps.events import Span
+from hpcps.core.events import Span
 
 __all__ = ["Timeline", "nothing"]
 

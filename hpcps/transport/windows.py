@@ -20,13 +20,13 @@ from functools import partial
 import numpy as np
 from mpi4py import MPI
 
+from hpcps.core.units import KiB, MiB, format_bytes
 from hpcps.transport.base import Bytes
-from hpcps.transport.bell import Neighbours
-from hpcps.transport.pieces import pieces
+from hpcps.transport.chunking import pieces
 from hpcps.transport.requests import Requests
 from hpcps.transport.tags import NOTICE_TAG, Stream
+from hpcps.transport.wakeup import PeerWakeups
 from hpcps.transport.world import World, gather_texts
-from hpcps.units import KiB, MiB, format_bytes
 
 __all__ = ["NUM_SLOTS", "Slots", "Windows", "open_windows"]
 
@@ -149,7 +149,7 @@ class Windows:
         comm: MPI.Intracomm,
         *,
         requests: Requests,
-        neighbours: Neighbours,
+        neighbours: PeerWakeups,
         call: Callable[[Callable[[], None]], None],
     ) -> None:
         self._call = call

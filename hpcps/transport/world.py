@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 
 from hpcps.errors import LaunchError
-from hpcps.transport.bell import find_event_loops
+from hpcps.transport.wakeup import find_event_loops
 
 if TYPE_CHECKING:
     from mpi4py import MPI

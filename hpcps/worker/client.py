@@ -16,41 +16,43 @@ from typing import Any
 
 import numpy as np
 
-from hpcps.codec.encoder import Encoded, plain
-from hpcps.comm.channel import Answer, Array, Bytes, Channel, Ticket
-from hpcps.config import RunConfig
+from hpcps.comm.channel import Array, Bytes, Channel, PullResponse, RequestHandle
+from hpcps.compression.encoder import Encoded, plain
+from hpcps.compression.rules import codec_of_rows
+from hpcps.compression.spec import Codec
+from hpcps.compression.worker_encoders import Compression
+from hpcps.core.config import RunConfig
+from hpcps.core.events import ExchangeEvent, OptimizerEvent, PathEvent, TopologyEvent
+from hpcps.core.plan import Group, Grouping, Roles, Route, Shard, TensorSpec, digest
+from hpcps.core.update_rule import RuleSpec
+from hpcps.embedding.table_spec import TableSpec
 from hpcps.errors import DataError, PlanMismatchError, ProtocolError
-from hpcps.events import ExchangeEvent, OptimizerEvent, PathEvent, TopologyEvent
-from hpcps.native import checksum
-from hpcps.plan import Codec, Group, Grouping, Roles, Route, Shard, TableSpec, TensorSpec, digest
-from hpcps.policy.codec_rules import codec_of_rows
-from hpcps.policy.patience import Patience
+from hpcps.kernels import checksum
+from hpcps.policy.pull_wait import PullWait
 from hpcps.protocol.control import (
     BarrierEnter,
+    BatchAssignment,
     Decided,
     DecodeCosts,
     Done,
     DrainTo,
     EndOfData,
-    Order,
     Register,
     RouteChange,
     StepDropped,
 )
 from hpcps.protocol.messages import Kind
-from hpcps.protocol.worker import WorkerProtocol, owner_of
-from hpcps.runtime.metrics import EventLog
-from hpcps.runtime.tracing import WorkerTraces
-from hpcps.runtime.wire import frame_shape, to_json
-from hpcps.update.rule import RuleSpec
-from hpcps.worker.answers import Answers
-from hpcps.worker.compression import Compression
+from hpcps.protocol.plan_wire import frame_shape, to_json
+from hpcps.telemetry.event_log import EventLog
+from hpcps.telemetry.tracing import WorkerTraces
+from hpcps.worker.control_client import ControlClient
+from hpcps.worker.interfaces import Contribution
 from hpcps.worker.link_survey import LinkSurvey
-from hpcps.worker.mail import Mail
-from hpcps.worker.passes import Contribution
-from hpcps.worker.placing import check_memory, check_servers, place_shards, rerouted, with_rules
+from hpcps.worker.placement import check_memory, check_servers, place_shards, rerouted, with_rules
+from hpcps.worker.pull_responses import PullResponses
+from hpcps.worker.state_machine import WorkerProtocol, owner_of
 
-__all__ = ["Array", "Bytes", "Ticket", "WorkerClient"]
+__all__ = ["Array", "Bytes", "RequestHandle", "WorkerClient"]
 
 POOLED_AT_ONCE = 8
 """Shards whose residuals are summed over the workers together: few hold little memory, one waits for each."""
@@ -89,11 +91,13 @@ class WorkerClient:
         self._group = self.grouping.groups[0]
         self._route: Route | None = None
         self._protocol = WorkerProtocol(self.rank, num_keys=0)
-        self._answers = Answers(self._protocol, num_keys=0)
+        self._responses = PullResponses(self._protocol, num_keys=0)
         self.traces = WorkerTraces(channel, events, at_steps=config.log.trace_at)
-        self.mail = Mail(channel, roles=roles, on_answer=self._on_answer, on_news=self._on_news, traces=self.traces)
+        self.control = ControlClient(
+            channel, roles=roles, on_response=self._on_response, on_news=self._on_news, traces=self.traces
+        )
         emulated = config.emulate.link_bytes_per_s
-        self.links = LinkSurvey(channel, self.mail, emulated_bytes_per_s=emulated, report=self.report)
+        self.links = LinkSurvey(channel, self.control, emulated_bytes_per_s=emulated, report=self.report)
         self.reductions: dict[str, str] = {}
         """By where the optimizer runs: the value of ``comm.reduce`` that was chosen (``paths.py``)."""
         self.kept_reductions: set[str] = set()
@@ -102,8 +106,8 @@ class WorkerClient:
         """The two-hop exchange pushes to servers through their windows."""
         self.min_share = config.partition.min_share
         """Samples that no worker gets fewer of, but none at all."""
-        self._patience = Patience(config.staleness.patience, config.staleness.wait_bound_s)
-        self.encoded_pushes: list[Ticket] = []
+        self._patience = PullWait(config.staleness.patience, config.staleness.wait_bound_s)
+        self.encoded_pushes: list[RequestHandle] = []
         """Those of the last pushes that read an encoder's memory, not the gradient's."""
         self._num_barriers = 0
         self._pushed: deque[tuple[int, int]] = deque(maxlen=_TOLD_LATE)
@@ -127,7 +131,7 @@ class WorkerClient:
             PlanError: a server or this worker has too little memory.
         """
         check_memory(tensors, rank=self.rank, free_bytes=self.free_memory())
-        facts = {} if self.roles.embedded else self.mail.wait_facts()
+        facts = {} if self.roles.embedded else self.control.wait_facts()
         return place_shards(
             tensors,
             config=self.config,
@@ -179,9 +183,9 @@ class WorkerClient:
         # another worker may hear from all servers first, and hand on their answers before this one does
         parts = [shard.part for shard in route.shards]
         self._protocol = WorkerProtocol(self.rank, num_keys=len(parts), parts=parts, num_parts=len(rules))
-        self._answers = Answers(self._protocol, num_keys=len(parts))
-        self.mail.tell_servers(message)
-        for refusal in self.mail.wait_replies():
+        self._responses = PullResponses(self._protocol, num_keys=len(parts))
+        self.control.send_to_servers(message)
+        for refusal in self.control.wait_replies():
             if refusal:
                 raise PlanMismatchError(refusal, rank=self.rank)
         self._route, self._told_end = route, {}
@@ -191,7 +195,7 @@ class WorkerClient:
 
     def overwrite(
         self, keys: Iterable[int], values: Sequence[Array], options: Sequence[tuple[float, ...]]
-    ) -> list[Ticket]:
+    ) -> list[RequestHandle]:
         """Give the servers values of some shards, ahead of what is pushed after; all that was pushed is answered.
 
         Args:
@@ -199,20 +203,20 @@ class WorkerClient:
             values: of all shards, by key.
             options: numbers of each optimizer.
         """
-        tickets = []
+        handles = []
         for key in keys:
             shard = self.route.shards[key]
             meta = self._shapes[key].pack_meta(options[shard.part], bytes(len(shard.pieces)))
-            tickets.append(self._send(shard, Kind.INIT, encoded=plain(values[key]), meta=meta))
-        return tickets
+            handles.append(self._send(shard, Kind.INIT, encoded=plain(values[key]), meta=meta))
+        return handles
 
     def settle(self, keys: Collection[int], values: Sequence[Array], options: Sequence[tuple[float, ...]]) -> None:
         """As ``overwrite``, and wait until the servers have them."""
-        tickets = self.overwrite(keys, values, options)
-        self.mail.wait(
+        handles = self.overwrite(keys, values, options)
+        self.control.wait(
             "the servers to take this worker's values",
-            until=lambda: self._protocol.has_answers(keys, Kind.INIT),
-            tickets=tickets,
+            until=lambda: self._protocol.has_responses(keys, Kind.INIT),
+            handles=handles,
         )
 
     @property
@@ -250,7 +254,9 @@ class WorkerClient:
         """
         if len(self.group.workers) > 1:
             generation = self.grouping.generation
-            self.mail.tell_coordinator(StepDropped(member=self.rank, generation=generation, number=number, adds=adds))
+            self.control.send_to_coordinator(
+                StepDropped(member=self.rank, generation=generation, number=number, adds=adds)
+            )
 
     def skip_batch(self, number: int, place: float) -> None:
         """Tell the others of the group that this member has no part in a sum after a batch: it accumulates.
@@ -261,7 +267,9 @@ class WorkerClient:
         """
         if len(self.group.workers) > 1:
             generation = self.grouping.generation
-            self.mail.tell_coordinator(StepDropped(member=self.rank, generation=generation, number=number, place=place))
+            self.control.send_to_coordinator(
+                StepDropped(member=self.rank, generation=generation, number=number, place=place)
+            )
 
     def sum_after(self, place: float) -> None:
         """This member is about to wait for the sum after a batch.
@@ -310,7 +318,7 @@ class WorkerClient:
         number: int = 0,
         encoded: Mapping[int, Encoded] = MappingProxyType({}),
         wait: Callable[[int], None] = lambda key: None,
-    ) -> list[Ticket]:
+    ) -> list[RequestHandle]:
         """Begin the next step: send the shards that this member owns. A buffer is free when its ticket is done.
 
         Args:
@@ -324,7 +332,7 @@ class WorkerClient:
         self.commit_step(number)
         self._protocol.advance(part)
         self.compression.share_frac = contribution.share_frac
-        tickets, self.encoded_pushes = [], [each for each in self.encoded_pushes if not each.done]
+        handles, self.encoded_pushes = [], [each for each in self.encoded_pushes if not each.done]
         for shard in reversed(self.route.shards):
             if shard.part == part and self.owns(shard.key):
                 wait(shard.key)
@@ -332,7 +340,7 @@ class WorkerClient:
                     shard, gradients[shard.key], counts=contribution.weight > 0
                 )
                 presence = bytes(bool(contribution.present[piece.tensor]) for piece in shard.pieces)
-                tickets.append(
+                handles.append(
                     self._send(
                         shard,
                         Kind.GRADIENT,
@@ -344,8 +352,8 @@ class WorkerClient:
                     )
                 )
                 if payload.codec is not Codec.NONE:
-                    self.encoded_pushes.append(tickets[-1])
-        return tickets
+                    self.encoded_pushes.append(handles[-1])
+        return handles
 
     def take(self, out: Sequence[Array], *, slack: int, part: int = 0) -> None:
         """Put the answers to the group's pushes into the model, as they come.
@@ -359,9 +367,9 @@ class WorkerClient:
         """
         clock = self._protocol.clocks[part] - slack
         if len(self.grouping.groups) == 1:
-            take = partial(self._answers.take, clock=clock)
+            take = partial(self._responses.take, clock=clock)
         else:
-            take = partial(self._answers.take_newest, kind=Kind.GRADIENT, clock=clock)
+            take = partial(self._responses.take_newest, kind=Kind.GRADIENT, clock=clock)
         keys = [shard.key for shard in self.route.shards if shard.part == part]
         self._take(keys, out, f"the answers to step {clock}", take)
 
@@ -370,12 +378,12 @@ class WorkerClient:
         limit_s = self._patience.limit_s(time.monotonic())
         if limit_s:
             keys = [shard.key for shard in self.route.shards if shard.part == part]
-            self._patience.note(self.mail.wait_a_little(limit_s, lambda: self._protocol.has_answers(keys)))
+            self._patience.note(self.control.wait_a_little(limit_s, lambda: self._protocol.has_responses(keys)))
 
-    def wait_answered(self) -> None:
+    def wait_responses(self) -> None:
         """Wait until all steps of the group are applied or refused."""
         keys = range(len(self.route.shards))
-        self.mail.wait("the answers to all steps", until=lambda: self._protocol.has_answers(keys))
+        self.control.wait("the answers to all steps", until=lambda: self._protocol.has_responses(keys))
 
     def refresh(self, out: Sequence[Array]) -> None:
         """Take the newest values; all pushes are answered. Collective over the workers."""
@@ -383,7 +391,7 @@ class WorkerClient:
         for shard in self.route.shards:
             if self.owns(shard.key):
                 self._send(shard, Kind.ASK, encoded=plain(out[shard.key][:0]), meta=b"")
-        take = partial(self._answers.take_newest, kind=Kind.ASK, clock=self._protocol.num_questions)
+        take = partial(self._responses.take_newest, kind=Kind.ASK, clock=self._protocol.num_questions)
         self._take(range(len(out)), out, "the newest values", take)
 
     def take_staleness(self) -> int:
@@ -412,7 +420,9 @@ class WorkerClient:
         """Zeros for what will be sent."""
         return self.channel.allocate(num_bytes)
 
-    def sum(self, key: int, gradient: Array, *, everybody: bool, is_there: Callable[[], bool] | None = None) -> Ticket:
+    def sum(
+        self, key: int, gradient: Array, *, everybody: bool, is_there: Callable[[], bool] | None = None
+    ) -> RequestHandle:
         """Sum a shard's gradients over the group: for all members, or for the one that pushes it."""
         by_mpi = self.sums_by_mpi("servers")
         return self.channel.sum(gradient, self.owner(key), everybody=everybody, is_there=is_there, by_mpi=by_mpi)
@@ -424,14 +434,14 @@ class WorkerClient:
             return forced == "mpi"
         return len(self.grouping.groups) == 1 or len(set(map(self.channel.transport.memory_of, self.group.workers))) > 1
 
-    def allreduce(self, buffer: Array, *, everyone: bool = False) -> Ticket:
+    def allreduce(self, buffer: Array, *, everyone: bool = False) -> RequestHandle:
         """Sum a few numbers over the group, or any over all workers, in place."""
         return self.channel.allreduce(buffer, everyone=everyone)
 
     def broadcast(self, buffer: Array, *, source: int = 0) -> None:
         """Give all workers the buffer of one, by its index."""
-        ticket = self.channel.broadcast(buffer, self.roles.workers[source])
-        self.mail.wait("the first worker's values", tickets=(ticket,))
+        handle = self.channel.broadcast(buffer, self.roles.workers[source])
+        self.control.wait("the first worker's values", handles=(handle,))
 
     def broadcast_bytes(self, data: bytes, *, source: int = 0) -> bytes:
         """The bytes of one worker, by its index; what the others give does not matter."""
@@ -445,11 +455,11 @@ class WorkerClient:
     def report(self, event: OptimizerEvent | ExchangeEvent | PathEvent | TopologyEvent) -> None:
         """Let the coordinator record a decision that all workers share; only the first one's call counts."""
         if self.rank == self.roles.workers[0]:
-            self.mail.tell_coordinator(Decided(rank=self.rank, event=event))
+            self.control.send_to_coordinator(Decided(rank=self.rank, event=event))
 
     # --- groups and servers ---------------------------------------------------------------------------
 
-    def adopt(self, order: Order, *, refresh: Callable[[], None] | None = None) -> bool:
+    def adopt(self, order: BatchAssignment, *, refresh: Callable[[], None] | None = None) -> bool:
         """Regroup if the order belongs to a new grouping; True if it did. Collective over the workers.
 
         The group pauses, so that no window waits for it, and waits for its own pushes. Once all workers have come so
@@ -470,7 +480,7 @@ class WorkerClient:
             )
         if self.registered:
             self.end_of_data()
-            self.wait_answered()
+            self.wait_responses()
             clocks = self.gather([self._protocol.clock], "the other workers to regroup")
             self._protocol.on_regroup(int(clocks.max()))
             if refresh is not None:
@@ -482,7 +492,7 @@ class WorkerClient:
         )
         self._group = self.grouping.group_of(self.rank)
         if self.registered:
-            self._pool_owed()
+            self._pool_residuals()
             self.channel.regroup(order.groups)
         return True
 
@@ -495,10 +505,10 @@ class WorkerClient:
         ranks = self.roles.workers if everyone else self.group.workers
         rows = np.zeros((len(ranks), len(row)))
         rows[ranks.index(self.rank)] = row
-        self.mail.wait(what, tickets=(self.allreduce(rows.reshape(-1), everyone=everyone),))
+        self.control.wait(what, handles=(self.allreduce(rows.reshape(-1), everyone=everyone),))
         return rows
 
-    def _pool_owed(self) -> None:
+    def _pool_residuals(self) -> None:
         """Give every worker the sum of what the old groups' codecs left out, each by its part of a batch.
 
         Every new group owes all of it: its own part of the batch is what the servers make of it.
@@ -506,9 +516,9 @@ class WorkerClient:
         shards = [shard for shard in self.route.shards if self.compression.may_owe(shard)]
         for first in range(0, len(shards), POOLED_AT_ONCE):
             some = shards[first : first + POOLED_AT_ONCE]
-            totals = [self.compression.take_owed(shard) for shard in some]
-            self.mail.wait(
-                "what the other groups owe", tickets=[self.allreduce(each, everyone=True) for each in totals]
+            totals = [self.compression.take_residual(shard) for shard in some]
+            self.control.wait(
+                "what the other groups owe", handles=[self.allreduce(each, everyone=True) for each in totals]
             )
             for shard, total in zip(some, totals, strict=True):
                 if self.owns(shard.key):
@@ -522,15 +532,15 @@ class WorkerClient:
         for part, clock in enumerate(self._protocol.clocks):
             if self._told_end.get(part) != (generation, clock):
                 self._told_end[part] = generation, clock
-                self.mail.tell_servers(EndOfData(generation=generation, group=group, clock=clock, part=part))
+                self.control.send_to_servers(EndOfData(generation=generation, group=group, clock=clock, part=part))
 
     def barrier(self) -> None:
         """Wait for all workers; until the next step no window waits for this one's group."""
         self.end_of_data()
         self._num_barriers += 1
         index = self._num_barriers
-        self.mail.tell_coordinator(BarrierEnter(rank=self.rank, index=index))
-        self.mail.wait_barrier(index)
+        self.control.send_to_coordinator(BarrierEnter(rank=self.rank, index=index))
+        self.control.wait_barrier(index)
 
     def use_servers(self, servers: Sequence[int]) -> None:
         """Ask for a move of all shards to these servers (indices), beside those that the user gave to others.
@@ -541,30 +551,30 @@ class WorkerClient:
         route = self.route
         check_servers(servers, route=route, routing=self.config.routing)
         if route.num_servers > 1:
-            self.mail.tell_coordinator(DrainTo(rank=self.rank, servers=sorted(servers)))
+            self.control.send_to_coordinator(DrainTo(rank=self.rank, servers=sorted(servers)))
 
     def leave(self, **last: Any) -> None:
         """Say that nothing more will come, with the other fields of `Done`."""
-        self._answers.clear()
+        self._responses.clear()
         self.traces.close()
-        self.mail.tell_servers(Done(rank=self.rank, **last))
+        self.control.send_to_servers(Done(rank=self.rank, **last))
 
     # --- inside ----------------------------------------------------------------------------------------
 
-    def _on_answer(self, answer: Answer) -> None:
-        self.channel.counters.answers += 1
-        self.channel.counters.answered_bytes += answer.body.size
-        self._answers.add(answer)
+    def _on_response(self, answer: PullResponse) -> None:
+        self.channel.counters.responses += 1
+        self.channel.counters.response_bytes += answer.body.size
+        self._responses.add(answer)
 
     def _take(self, keys: Iterable[int], out: Sequence[Array], what: str, take: Callable[[int, Array], bool]) -> None:
         """Take some shards, each as soon as it can be."""
         left = list(keys)
 
-        def go_on() -> bool:
+        def resume_from() -> bool:
             left[:] = [key for key in left if not take(key, out[key])]
             return not left
 
-        self.mail.wait(what, until=go_on, num_missing=lambda: len(left))
+        self.control.wait(what, until=resume_from, num_missing=lambda: len(left))
 
     def _on_news(self, message: RouteChange | DecodeCosts | StepDropped) -> None:
         """Shards are elsewhere: push them there from now on. Or a server told what decoding takes, or one of the group
@@ -595,7 +605,7 @@ class WorkerClient:
         weight: float = 0.0,
         share_frac: float = 0.0,
         sample_cost: float = 1.0,
-    ) -> Ticket:
+    ) -> RequestHandle:
         header = self._protocol.header(
             shard,
             kind,

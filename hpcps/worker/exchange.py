@@ -14,16 +14,16 @@ from functools import partial
 import msgspec
 import numpy as np
 
-from hpcps.events import NotFiniteEvent
+from hpcps.compression.rules import AUTO
+from hpcps.compression.spec import CodecSpec
+from hpcps.core.events import NotFiniteEvent
 from hpcps.exchange.devices import ReplyTarget
 from hpcps.exchange.member import Batch, NodeMemory, Round
 from hpcps.exchange.plan import ExchangePlan
 from hpcps.exchange.planner import find_topology
-from hpcps.plan import CodecSpec
-from hpcps.policy.codec_rules import AUTO
-from hpcps.policy.link_watch import RoundTimes
+from hpcps.policy.link_monitor import RoundTimes
 from hpcps.transport.base import Place
-from hpcps.worker.client import Array, Ticket, WorkerClient
+from hpcps.worker.client import Array, RequestHandle, WorkerClient
 from hpcps.worker.exchange_control import ExchangeControl, SegmentRule
 
 __all__ = ["NUM_FACTS", "Batch", "ExchangePlan", "GroupExchange"]
@@ -79,7 +79,7 @@ class GroupExchange:
         self.plan: ExchangePlan | None = None
         self._round: Round | None = None
         self._last: Round | None = None
-        self.ticket: Ticket | None = None
+        self.handle: RequestHandle | None = None
         """Of the round that has begun."""
         self._num_rounds = 0
         self._told_not_finite = False
@@ -128,8 +128,8 @@ class GroupExchange:
         """More chunks are ready; the first ones of a gradient begin its round, see `Round`."""
         if self._round is None:
             num_bytes = sum(each.gradient.nbytes for each in self._segments)
-            self.ticket = Ticket(self._channel.timeline.begin("reduce", to=-1, num_bytes=num_bytes))
-            finish = partial(self._channel.finish, self.ticket)
+            self.handle = RequestHandle(self._channel.timeline.begin("reduce", to=-1, num_bytes=num_bytes))
+            finish = partial(self._channel.finish, self.handle)
             self._round = Round(finish=finish, is_node_sum=is_node_sum, target=target)
             self._transport.call(partial(self._member.begin, self._round))
         self._transport.call(partial(self._member.submit, batch))
@@ -145,7 +145,7 @@ class GroupExchange:
     def end_round(self, facts: Array) -> bool:
         """The sum is there, and the members' `facts`. Returns whether all are to call `replan` now."""
         before, ended = self._last, self._round
-        self._last, self._round, self.ticket = ended, None, None
+        self._last, self._round, self.handle = ended, None, None
         self._num_rounds += 1
         if ended is None:
             return False
@@ -237,14 +237,14 @@ class GroupExchange:
         memory: Sequence[NodeMemory] = [each.memory for each in self._segments if each.memory is not None]
         if plan.is_collective:
             memory = [NodeMemory(gradients=[each.gradient], residual=None) for each in self._segments]
-        ticket = Ticket()
+        handle = RequestHandle()
 
         def configure() -> None:
             self._member.configure(plan, memory)
-            self._channel.finish(ticket)
+            self._channel.finish(handle)
 
         self._transport.call(configure)
-        self._client.mail.wait("the progress thread to take the plan", tickets=(ticket,))
+        self._client.control.wait("the progress thread to take the plan", handles=(handle,))
         self._client.meet("the other workers to take the plan")
 
     def _note_not_finite(self, ended: Round) -> None:

@@ -10,18 +10,19 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from hpcps.codec.costs import try_codec
-from hpcps.events import ExchangeEvent
+from hpcps.compression.costs import try_codec
+from hpcps.compression.limits import CodecLimits
+from hpcps.compression.link_codecs import Candidate, LinkCodecChoice, LinkCodecs, LinkFacts
+from hpcps.compression.rules import AUTO, auto_candidates
+from hpcps.compression.spec import CodecSpec
+from hpcps.core.events import ExchangeEvent
+from hpcps.core.plan import WIRE_DTYPES
 from hpcps.exchange.endpoint import GetResiduals, Install, SetResiduals
 from hpcps.exchange.plan import ExchangePlan, Segment
 from hpcps.exchange.planner import Topology, find_topology, make_collective_plan, make_plan, payload_bytes, volume_of
-from hpcps.plan import WIRE_DTYPES, CodecSpec
 from hpcps.policy.chunk_placement import HostRates, Placement, Volume
-from hpcps.policy.codec_limits import CodecLimits
-from hpcps.policy.codec_rules import AUTO, auto_candidates
 from hpcps.policy.cost_model import ring_seconds
-from hpcps.policy.link_codecs import Candidate, LinkCodecChoice, LinkCodecs, LinkFacts
-from hpcps.policy.link_watch import KEPT_ROUNDS, RoundTimes, WatchLinks
+from hpcps.policy.link_monitor import KEPT_ROUNDS, RemeasureLinks, RoundTimes
 from hpcps.policy.routing import LIKE_FACTOR
 from hpcps.transport.base import NO_BYTES
 from hpcps.worker.client import Array, WorkerClient
@@ -60,7 +61,7 @@ class ExchangeControl:
         self._is_trial = is_trial
         self._config = client.config
         self._memory_of = memory_of
-        self._watch = WatchLinks()
+        self._watch = RemeasureLinks()
         self._limits = CodecLimits()
         self._told: set[str] = set()
         self._topology = Topology(nodes=(), servers=())

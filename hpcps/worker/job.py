@@ -10,12 +10,12 @@ from contextlib import AbstractContextManager
 from types import TracebackType
 from typing import Any
 
-from hpcps.config import CheckpointConfig
+from hpcps.checkpoint.config import CheckpointConfig
+from hpcps.core.events import SummaryEvent
 from hpcps.errors import ConfigError, DataError
-from hpcps.events import SummaryEvent
-from hpcps.runtime.metrics import EventLog
-from hpcps.worker.course import Course
-from hpcps.worker.passes import Stepper
+from hpcps.telemetry.event_log import EventLog
+from hpcps.worker.interfaces import Stepper
+from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["Job"]
 
@@ -26,7 +26,7 @@ class Job:
     """A worker's view of the job. Made by ``hpcps.init()``.
 
     Args:
-        course: what loaders and optimizers need of it.
+        loop: what loaders and optimizers need of it.
         events: where events go.
         device: name of the torch device for the model.
         close: frees channel and logs, collective over all ranks.
@@ -35,37 +35,37 @@ class Job:
 
     def __init__(
         self,
-        course: Course,
+        loop: TrainingLoop,
         *,
         events: EventLog,
         device: str,
         close: Callable[[], None],
         abort: Callable[[BaseException], None],
     ) -> None:
-        self.course = course
+        self.loop = loop
         self.device = device
         self._events = events
         self._close = close
         self._abort = abort
         self._closed = False
-        course.close_job = self.close
+        loop.close_job = self.close
 
     # --- who and where ---------------------------------------------------------------------------------
 
     @property
     def rank(self) -> int:
         """World rank of this worker."""
-        return self.course.rank
+        return self.loop.rank
 
     @property
     def num_workers(self) -> int:
         """Workers of the job."""
-        return self.course.num_workers
+        return self.loop.num_workers
 
     @property
     def worker_index(self) -> int:
         """This worker's number among the workers, from 0."""
-        return self.course.worker_index
+        return self.loop.worker_index
 
     @property
     def is_first(self) -> bool:
@@ -75,7 +75,7 @@ class Job:
     @property
     def num_steps(self) -> int:
         """Steps that this worker made; what several optimizers make of one batch is one."""
-        return self.course.ledger.num_steps
+        return self.loop.metrics.num_steps
 
     # --- training --------------------------------------------------------------------------------------
 
@@ -87,19 +87,19 @@ class Job:
         """
         if count < 0:
             raise DataError(f"cannot run {count} epochs; need 0 or more; change the argument of job.epochs")
-        ledger = self.course.ledger
-        self.course.recover()
-        first, self.course.num_epochs = self.course.num_epochs, self.course.num_epochs + count
-        if ledger.num_steps and ledger.epoch >= self.course.num_epochs and first == 0 and count and self.is_first:
+        metrics = self.loop.metrics
+        self.loop.recover()
+        first, self.loop.num_epochs = self.loop.num_epochs, self.loop.num_epochs + count
+        if metrics.num_steps and metrics.epoch >= self.loop.num_epochs and first == 0 and count and self.is_first:
             text = f"all {count} epochs were trained before; more of them, or another folder of checkpoints, train on"
             sys.stderr.write(f"hpcps: {text}\n")
         try:
-            for number in range(max(first, ledger.epoch), self.course.num_epochs):
-                self.course.open_epoch(number)
+            for number in range(max(first, metrics.epoch), self.loop.num_epochs):
+                self.loop.open_epoch(number)
                 yield number
-                ledger.epoch = number + 1
+                metrics.epoch = number + 1
         except GeneratorExit:  # the script left the loop
-            self.course.num_epochs = ledger.epoch
+            self.loop.num_epochs = metrics.epoch
             raise
         self.finish()
 
@@ -121,21 +121,21 @@ class Job:
         Raises:
             ConfigError: the newest checkpoint is of another model, there is no optimizer yet, or no way to the folder.
         """
-        if self.course.stepper is None:
+        if self.loop.stepper is None:
             raise ConfigError(
                 "cannot save the job: there is no DistributedOptimizer yet; write job.checkpoint(...) after it is made"
             )
-        given, usual = self.course.checkpoints, CheckpointConfig()
+        given, usual = self.loop.checkpoints, CheckpointConfig()
         config = dataclasses.replace(
             given,
-            dir="" if self.course.config.capacity.probe else given.dir or folder,
+            dir="" if self.loop.config.capacity.probe else given.dir or folder,
             every=given.every if given.every != usual.every else str(every) or usual.every,
             keep=given.keep if given.keep != usual.keep else keep or usual.keep,
         )
         if not config.dir:
             logger.info("nothing is saved: neither job.checkpoint nor --checkpoint-dir names a folder")
-        self.course.checkpoints, self.course.kept = config, kept
-        return self.course.recover()
+        self.loop.checkpoints, self.loop.kept = config, kept
+        return self.loop.recover()
 
     def autocast(self) -> AbstractContextManager[object]:
         """Compute what is inside in the numbers that this worker's device is quickest with, by ``torch.autocast``.
@@ -152,11 +152,11 @@ class Job:
         self._stepper("backward").backward(loss, **options)
 
     def _stepper(self, name: str) -> Stepper:
-        if self.course.stepper is None:
+        if self.loop.stepper is None:
             raise ConfigError(
                 f"cannot use job.{name}: there is no DistributedOptimizer yet; make it before the training loop"
             )
-        return self.course.stepper
+        return self.loop.stepper
 
     def log(self, **values: object) -> None:
         """Note values of this step (numbers or one-element tensors); means are weighted by samples.
@@ -164,7 +164,7 @@ class Job:
         Args:
             values: name and value, for example ``loss=loss``.
         """
-        self.course.ledger.log({name: _number(value) for name, value in values.items()})
+        self.loop.metrics.log({name: _number(value) for name, value in values.items()})
 
     def summary(self, **values: float) -> None:
         """Write final results as an event, and one line on the console of the worker that calls it."""
@@ -178,13 +178,13 @@ class Job:
 
         Collective over the workers: all call it at the same place of the script.
         """
-        total = float(self.course.gather([_number(value)]).sum())
+        total = float(self.loop.gather([_number(value)]).sum())
         item = getattr(value, "item", None)
         return int(total) if isinstance(item() if item is not None else value, int) else total
 
     def mean(self, value: object, weight: float = 1.0) -> float:
         """The mean of a number of each worker, by weight; collective like ``sum``. Without any weight it is nan."""
-        total = self.course.gather([_number(value) * weight if weight else 0.0, weight])
+        total = self.loop.gather([_number(value) * weight if weight else 0.0, weight])
         return float(total[:, 0].sum() / total[:, 1].sum()) if total[:, 1].any() else float("nan")
 
     def any(self, flag: object) -> bool:
@@ -193,8 +193,8 @@ class Job:
 
     def barrier(self) -> None:
         """Wait for all workers."""
-        self.course.meet("waits at a barrier")
-        self.course.client.barrier()
+        self.loop.meet("waits at a barrier")
+        self.loop.client.barrier()
 
     def use_servers(self, servers: Sequence[int]) -> None:
         """Let only these servers hold the model from now on; shards move there while training goes on.
@@ -207,19 +207,19 @@ class Job:
         Raises:
             ConfigError: there is no such server, they have no room for all shards, or shards may not move.
         """
-        self.course.client.use_servers(servers)
+        self.loop.client.use_servers(servers)
 
     # --- its end ---------------------------------------------------------------------------------------
 
     def finish(self) -> None:
         """Flush, wait for all workers, and take the final parameters. Collective over the workers."""
-        self.course.finish()
+        self.loop.finish()
 
     def close(self) -> None:
         """Leave the job. Collective over all ranks; a second call does nothing."""
         if not self._closed:
             self._closed = True
-            self.course.close()
+            self.loop.close()
             self._close()
 
     def __enter__(self) -> Job:

@@ -10,16 +10,16 @@ from functools import partial
 
 import numpy as np
 
-from hpcps.comm.channel import Array, Bytes, Channel, Ticket
-from hpcps.events import TopologyEvent
+from hpcps.comm.channel import Array, Bytes, Channel, RequestHandle
+from hpcps.core.events import TopologyEvent
+from hpcps.core.units import KiB
 from hpcps.exchange.endpoint import Measure, Request
 from hpcps.exchange.planner import Topology
 from hpcps.policy.chunk_placement import CHUNK_S, HostRates, chunk_bytes
 from hpcps.policy.racks import APART, Rack, find_racks
 from hpcps.policy.routing import even_rates
 from hpcps.transport.base import NO_BYTES
-from hpcps.units import KiB
-from hpcps.worker.mail import Mail
+from hpcps.worker.control_client import ControlClient
 
 __all__ = ["PROBE_SENDERS", "LinkSurvey"]
 
@@ -35,7 +35,7 @@ class LinkSurvey:
 
     Args:
         channel: this rank's.
-        mail: is taken in while it waits.
+        control: is taken in while it waits.
         emulated_bytes_per_s: rate of an emulated link; 0: the real one.
         report: told of every measurement.
 
@@ -44,11 +44,16 @@ class LinkSurvey:
     """
 
     def __init__(
-        self, channel: Channel, mail: Mail, *, emulated_bytes_per_s: float, report: Callable[[TopologyEvent], None]
+        self,
+        channel: Channel,
+        control: ControlClient,
+        *,
+        emulated_bytes_per_s: float,
+        report: Callable[[TopologyEvent], None],
     ) -> None:
         self.cost_s = 0.0
         self._channel = channel
-        self._mail = mail
+        self._control = control
         self._emulated = emulated_bytes_per_s
         self._report = report
         self._known: dict[Topology, list[HostRates]] = {}
@@ -104,15 +109,15 @@ class LinkSurvey:
 
     def ask(self, requests: Sequence[tuple[int, Request, Bytes]]) -> list[Bytes]:
         """Send requests to the exchange of some ranks, and return the bodies of their responses."""
-        tickets, bodies = [Ticket() for _ in requests], [NO_BYTES] * len(requests)
+        handles, bodies = [RequestHandle() for _ in requests], [NO_BYTES] * len(requests)
 
         def respond(number: int, body: Bytes) -> None:
             bodies[number] = body
-            self._channel.finish(tickets[number])
+            self._channel.finish(handles[number])
 
         for number, (rank, request, body) in enumerate(requests):
             self._channel.exchange.ask(rank, request, body, partial(respond, number))
-        self._mail.wait("the hosts of the gradient exchange to respond", tickets=tickets)
+        self._control.wait("the hosts of the gradient exchange to respond", handles=handles)
         return bodies
 
     def _measure(self, topology: Topology) -> list[HostRates]:

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from hpcps.config import SpeedChange
+from hpcps.core.config import SpeedChange
 from hpcps.errors import ConfigError, DataError
-from hpcps.report.events import RunEvents
+from hpcps.telemetry.reader import RunEvents
 
 __all__ = ["Phase", "moving_s_star", "phases_of", "run_seconds", "steps_until_balanced"]
 

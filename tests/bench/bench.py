@@ -26,8 +26,8 @@ from pathlib import Path
 
 from runs import Figure, launch_words, read_results, run_program
 
-from hpcps.report.events import read_run
-from hpcps.report.summary import efficiency, s_star_of_speeds, summarize
+from hpcps.telemetry.reader import read_run
+from hpcps.telemetry.summary import efficiency, s_star_of_speeds, summarize
 
 HERE = Path(__file__).resolve().parent
 LIMIT_S = 150.0

@@ -22,7 +22,7 @@ def memory_bytes(name: str) -> list[int]:
 
 def main() -> None:
     with hpcps.init() as job:
-        num_rows = 4 * job.course.config.tables.memory_bytes // (2 * 4 * WIDTH)  # values, and Adagrad's sums
+        num_rows = 4 * job.loop.config.tables.memory_bytes // (2 * 4 * WIDTH)  # values, and Adagrad's sums
         table = ht.ServerEmbedding(num_rows, WIDTH)
         optimizer = ht.DistributedOptimizer(torch.optim.Adagrad(table.parameters(), lr=0.1), table, job)
         loader = ht.DistributedLoader(torch.utils.data.TensorDataset(torch.arange(num_rows)), BATCH, job)

@@ -19,7 +19,7 @@ from rich.console import Console
 from rich.table import Table
 from runs import ROOT, Figure, launch_words, read_results, run_program
 
-from hpcps.report.events import read_run
+from hpcps.telemetry.reader import read_run
 
 HERE = Path(__file__).resolve().parent
 RATES = {"50 Mb/s": 50e6, "200 Mb/s": 200e6, "1 Gb/s": 1e9, "5 Gb/s": 5e9, "10 Gb/s": 10e9, "40 Gb/s": 40e9}

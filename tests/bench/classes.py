@@ -18,7 +18,7 @@ from pathlib import Path
 
 from runs import ROOT, Figure, run_paced
 
-from hpcps.report.events import RunEvents
+from hpcps.telemetry.reader import RunEvents
 
 SPEEDS = (8.0, 8.0, 4.0, 4.0, 2.0, 2.0, 1.0, 1.0)
 PRIOR = (4.0, 4.0, 4.0, 4.0, 1.0, 1.0, 1.0, 1.0)

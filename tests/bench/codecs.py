@@ -19,8 +19,8 @@ from rich.console import Console
 from rich.table import Table
 from runs import Figure
 
-from hpcps import native
-from hpcps.plan import Codec, CodecSpec
+from hpcps import kernels
+from hpcps.compression.spec import Codec, CodecSpec
 
 BLOCK = 256
 WEIGHT = 0.25
@@ -74,11 +74,11 @@ class Arrays:
     def encode(self, codec: Codec, *, feedback: bool = False) -> tuple[int, int]:
         keep = self.keep if codec is Codec.TOPK else 0
         residual = self.owed if feedback else None
-        return native.encode(codec, self.gradient, self.out, residual=residual, keep=keep)
+        return kernels.encode(codec, self.gradient, self.out, residual=residual, keep=keep)
 
     def decode(self, codec: Codec, payloads: list[np.ndarray]) -> None:
         count = len(payloads)
-        native.decode_accumulate(self.acc, payloads, [codec] * count, [WEIGHT] * count)
+        kernels.decode_accumulate(self.acc, payloads, [codec] * count, [WEIGHT] * count)
 
     def restore(self) -> None:
         self.owed[:] = self.residual
@@ -206,11 +206,13 @@ def main() -> None:
     parser.add_argument("--threads", type=int, default=1, help="threads of our pool and of torch; above 1: wall time")
     arguments = parser.parse_args()
     torch.set_num_threads(arguments.threads)
-    native.set_num_threads(arguments.threads)
+    kernels.set_num_threads(arguments.threads)
     found = entries(Arrays(arguments.elems))
     single = arguments.threads == 1
     measure(found, arguments.rounds, time.thread_time if single else time.perf_counter)
-    where = f"kernels {native.isa()}, torch {torch.__version__}, {arguments.elems} float32, {arguments.threads} threads"
+    where = (
+        f"kernels {kernels.isa()}, torch {torch.__version__}, {arguments.elems} float32, {arguments.threads} threads"
+    )
     show(found, f"{where}, {'CPU' if single else 'wall'} time, best of {arguments.rounds}")
     if single:
         best = {(entry.what, entry.who): entry.best_s for entry in found}

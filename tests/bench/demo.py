@@ -23,8 +23,8 @@ from rich.table import Table
 from runs import ROOT, Figure, launch_words, read_results, run_program
 
 from hpcps.cli.main import main as hpcps
-from hpcps.report.events import RunEvents, read_run
-from hpcps.report.summary import RunSummary, efficiency, s_star_of_speeds, summarize
+from hpcps.telemetry.reader import RunEvents, read_run
+from hpcps.telemetry.summary import RunSummary, efficiency, s_star_of_speeds, summarize
 
 SPEEDS = (3.0, 2.0, 1.0, 1.0)
 S_STAR = s_star_of_speeds(SPEEDS)

@@ -13,8 +13,8 @@ from converge_tasks import flights_example, read_flights
 from runs import write_result
 from torch import nn
 
-from hpcps.runtime.emulation import Pace
-from hpcps.verdict import SETTLE_STEPS
+from hpcps.core.emulation import Pace
+from hpcps.telemetry.diagnosis import SETTLE_STEPS
 
 
 def work(rank: int, args: argparse.Namespace, store: str) -> None:

@@ -25,9 +25,9 @@ import numpy as np
 from net import NETNS, open_lab, run_hpcps
 from runs import ROOT, Figure, launch_words, read_results, run_program
 
-from hpcps.report.events import read_run
-from hpcps.units import MiB
-from hpcps.worker.hot_rows import HotRows
+from hpcps.core.units import MiB
+from hpcps.embedding.cache import HotRows
+from hpcps.telemetry.reader import read_run
 
 OUT = ROOT / "out" / "embeddings"
 HERE = Path(__file__).resolve().parent

@@ -16,7 +16,7 @@ from pathlib import Path
 import numpy as np
 from runs import ROOT, Figure, launch_words, read_results, run_program, write_result
 
-from hpcps.runtime.metrics import LINE_STEPS, EventLog
+from hpcps.telemetry.event_log import LINE_STEPS, EventLog
 
 OUT = ROOT / "out" / "events"
 BLOCK_STEPS = 10
@@ -35,10 +35,10 @@ def train() -> None:
     with hpcps.init() as job:
         model = make_model(WIDTHS)
         optimizer = ht.DistributedOptimizer(make_optimizer("momentum", model), model, job)
-        ledger = job.course.ledger
-        logs, ends_s = (ledger._events, EventLog(None, rank=job.rank)), [time.perf_counter()]
+        metrics = job.loop.metrics
+        logs, ends_s = (metrics._events, EventLog(None, rank=job.rank)), [time.perf_counter()]
         for step, batch in enumerate(ht.DistributedLoader(TensorDataset(*make_data(8 * NUM_STEPS, WIDTHS)), 8, job)):
-            ledger._events = logs[step // BLOCK_STEPS % 2]
+            metrics._events = logs[step // BLOCK_STEPS % 2]
             time.sleep(SLEEP_S)
             train_step(model, optimizer, *batch)
             ends_s.append(time.perf_counter())

@@ -27,7 +27,7 @@ from torch.utils.data import Dataset
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.runtime.emulation import Pace
+from hpcps.core.emulation import Pace
 
 LONGEST = 1024
 CONTEXT = 8

@@ -22,7 +22,7 @@ from torch import nn
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.plan import CodecSpec
+from hpcps.compression.spec import CodecSpec
 
 SETTINGS = ("none", "fp16", "int8", "topk:0.01", "auto")
 BATCHES = {"digits": 32, "text": 16, "rows": 64}
@@ -117,7 +117,7 @@ def main() -> None:
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
         dataset = torch.utils.data.TensorDataset(inputs, labels)
         stream = batches(ht.DistributedLoader(dataset, global_batch=BATCHES[args.model], job=job))
-        compression = job.course.client.compression
+        compression = job.loop.client.compression
 
         def step() -> float:
             began_s = time.perf_counter()

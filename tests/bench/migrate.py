@@ -16,8 +16,8 @@ from pathlib import Path
 
 from runs import ROOT, Figure, launch_words, run_program
 
-from hpcps.report.events import RunEvents, read_run
-from hpcps.units import format_bytes
+from hpcps.core.units import format_bytes
+from hpcps.telemetry.reader import RunEvents, read_run
 
 NUM_SERVERS, NUM_WORKERS = 3, 2
 NUM_STEPS = 32

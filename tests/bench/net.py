@@ -51,8 +51,8 @@ from pathlib import Path
 
 from runs import ROOT, Figure, read_results, run_program
 
-from hpcps.report.events import read_run
-from hpcps.report.summary import summarize
+from hpcps.telemetry.reader import read_run
+from hpcps.telemetry.summary import summarize
 
 HERE = Path(__file__).resolve().parent
 NETNS = str(ROOT / "tests" / "net" / "netns.sh")

@@ -34,7 +34,7 @@ from torch import nn
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.runtime.emulation import Pace
+from hpcps.core.emulation import Pace
 
 NUM_LAYERS = 4
 NUM_WARMUP = 5
@@ -123,7 +123,7 @@ def run_hpcps(work: Work, *, owned: bool) -> None:
         loader = ht.DistributedLoader(dataset, global_batch=global_batch, job=job)
         steps = train(model, optimizer, (inputs for (inputs,) in loader), work.seconds(job.worker_index))
         if job.is_first and not work.sample_s:
-            nodes = [f"hpcps-{job.course.roles.servers[0] + 1}", socket.gethostname()]
+            nodes = [f"hpcps-{job.loop.roles.servers[0] + 1}", socket.gethostname()]
             step_s, (server_bytes, host_bytes) = measure(steps, work.num_steps, nodes)
             write_result(step_s=step_s, server_bytes=server_bytes, host_bytes=host_bytes)
         for _ in steps:

@@ -19,9 +19,9 @@ from pathlib import Path
 import torch
 from runs import ROOT, Figure, launch_words, read_results, run_program
 
-from hpcps.plan import Piece, Shard, TensorSpec
-from hpcps.report.events import read_run
-from hpcps.report.summary import summarize
+from hpcps.core.plan import Piece, Shard, TensorSpec
+from hpcps.telemetry.reader import read_run
+from hpcps.telemetry.summary import summarize
 from hpcps.torch.devices import device_name
 from hpcps.torch.server_device import rules_on, step_s
 from hpcps.torch.server_optim import describe_optimizer

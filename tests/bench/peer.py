@@ -24,11 +24,12 @@ from torch import nn
 from torch.distributed import rpc
 
 import hpcps
-from hpcps.plan import TableSpec, TensorSpec
-from hpcps.update.rule import RuleSpec
+from hpcps.checkpoint.client import load
+from hpcps.core.plan import TensorSpec
+from hpcps.core.update_rule import RuleSpec
+from hpcps.embedding.client import Rows
+from hpcps.embedding.table_spec import TableSpec
 from hpcps.worker.job import Job
-from hpcps.worker.keeping import load
-from hpcps.worker.rows import Rows
 
 LR = 0.01
 NUM_WARMUP, NUM_ROUNDS = 5, 30
@@ -73,7 +74,7 @@ def join(name: str, rank: int, port: int) -> None:
 
 def ours(job: Job, width: int, *, stored: bool) -> Round:
     """A round of hpcps, on a job that has this table and next to nothing else."""
-    client = job.course.client
+    client = job.loop.client
     tensors = (TensorSpec(name="tensor", numel=1, dtype="float32", param_group=0),)
     table = TableSpec(name="table", num_rows=NUM_ROWS, dim=width, seed=0, scale=1.0, rule="adagrad", first_state=0.0)
     route = client.place(tensors, num_moments=0)

@@ -21,7 +21,7 @@ from rich.console import Console
 from rich.table import Table
 from runs import ROOT, Figure, launch_words, run_program
 
-from hpcps.report.events import read_run
+from hpcps.telemetry.reader import read_run
 
 LIMIT_S = 300.0
 

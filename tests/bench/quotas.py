@@ -17,7 +17,7 @@ from pathlib import Path
 
 from runs import ROOT, Figure, launch_words, run_program
 
-from hpcps.report.events import RunEvents, read_run
+from hpcps.telemetry.reader import RunEvents, read_run
 
 sys.path.append(str(ROOT / "tests" / "lab"))
 

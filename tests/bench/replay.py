@@ -23,11 +23,11 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from hpcps.config import RunConfig
-from hpcps.events import Event
+from hpcps.coordinator.state_machine import Coordinator
+from hpcps.core.config import RunConfig
+from hpcps.core.events import Event
 from hpcps.policy.policies import Policies
-from hpcps.protocol.control import LoaderOpen, Order, OrderRequest
-from hpcps.protocol.coordinator import Coordinator
+from hpcps.protocol.control import AssignmentRequest, BatchAssignment, LoaderOpen
 
 Times: TypeAlias = npt.NDArray[np.float64]
 """Time of a mini-batch by moment and worker."""
@@ -131,11 +131,11 @@ def replay(
             )
         )
     ahead = config.data.prefetch_steps
-    orders: dict[int, deque[Order]] = {rank: deque() for rank in ranks}
+    orders: dict[int, deque[BatchAssignment]] = {rank: deque() for rank in ranks}
 
     def ask(rank: int, index: int, timed: list[float]) -> None:
         for _, reply in coordinator.on_request(_request(rank, index, timed)):
-            assert isinstance(reply, Order)
+            assert isinstance(reply, BatchAssignment)
             orders[rank].append(reply)
 
     for rank in ranks:
@@ -152,8 +152,8 @@ def replay(
     return Replayed(step_s=step_s, counts=counts, events=tuple(events))
 
 
-def _request(rank: int, index: int, timed: list[float]) -> OrderRequest:
-    return OrderRequest(
+def _request(rank: int, index: int, timed: list[float]) -> AssignmentRequest:
+    return AssignmentRequest(
         rank=rank,
         loader=0,
         epoch=0,

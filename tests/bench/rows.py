@@ -18,7 +18,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from hpcps import native
+from hpcps import kernels
 
 BATCH, EXPONENT, CHUNK = 4096 * 26, 1.05, 1 << 20
 ADAGRAD = {"lr": 0.01, "lr_decay": 0.0, "eps": 1e-10, "initial_accumulator_value": 0.0}
@@ -59,7 +59,7 @@ def time_torch(num_rows: int, dim: int, given: list[np.ndarray]) -> list[float]:
 
 
 def time_ours(num_rows: int, dim: int, given: list[np.ndarray]) -> list[float]:
-    table = native.RowTable(num_rows, dim, seed=0, scale=0.01, rule="adagrad")
+    table = kernels.RowTable(num_rows, dim, seed=0, scale=0.01, rule="adagrad")
     out, grads = np.empty(BATCH * dim, np.float32), np.ones(BATCH * dim, np.float32)
     first = time_ms(lambda ids: table.look_up(ids, out), given)
     rows, fills_s = np.full(CHUNK * dim, 0.01, np.float32), []
@@ -85,8 +85,8 @@ def time_bounded(num_rows: int, dim: int, given: list[np.ndarray]) -> None:
     out, rows = np.empty(BATCH * dim, np.float32), np.full(CHUNK * dim, 0.01, np.float32)
     before = resident_bytes()
     with tempfile.TemporaryDirectory() as folder:
-        memory = native.RowMemory(folder, num_bytes)
-        table = native.RowTable(num_rows, dim, seed=0, scale=0.01, rule="adagrad", memory=memory)
+        memory = kernels.RowMemory(folder, num_bytes)
+        table = kernels.RowTable(num_rows, dim, seed=0, scale=0.01, rule="adagrad", memory=memory)
         for ids in np.split(order, range(CHUNK, num_rows, CHUNK)):
             table.restore(ids, rows[: ids.size * dim], rows[: ids.size * dim])
         look_up = time_ms(lambda ids: table.look_up(ids, out), given)
@@ -110,7 +110,7 @@ def main() -> None:
     parser.add_argument("--threads", type=int, default=1)
     args = parser.parse_args()
     torch.set_num_threads(args.threads)
-    native.set_num_threads(args.threads)
+    kernels.set_num_threads(args.threads)
     for num_rows in args.rows:
         given = batches(num_rows, args.rounds)
         print(

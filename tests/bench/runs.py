@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 
-from hpcps.report.events import RunEvents, read_run
+from hpcps.telemetry.reader import RunEvents, read_run
 
 ROOT = Path(__file__).resolve().parents[2]
 DATA = Path(os.environ.get("HPCPS_DATA", ROOT.parent / "shared" / "data"))

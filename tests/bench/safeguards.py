@@ -1,6 +1,6 @@
 """Two safeguards: what the divergence guard gains, and whether embedding rows would need error feedback.
 
-Whole jobs in one process, those of tests/unit/test_guard_runs.py and test_real_clicks.py.
+Whole jobs in one process, those of tests/unit/coordinator/test_divergence_runs.py and test_real_clicks.py.
 
     figure              what it is
     guard_loss          a quadratic, four async workers, a learning rate that only sync mode bears: final loss over the
@@ -30,7 +30,8 @@ from ranks import run_ranks
 from test_guard_runs import BEST, descend
 
 import hpcps.torch as ht
-from hpcps.config import CompressionConfig, RunConfig
+from hpcps.compression.config import CompressionConfig
+from hpcps.core.config import RunConfig
 from hpcps.worker.job import Job
 
 NUM_SEEDS, NUM_EPOCHS = 3, 2

@@ -29,7 +29,7 @@ from runs import ROOT, Figure
 from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
-from hpcps.config import EmulateConfig, RunConfig
+from hpcps.core.config import EmulateConfig, RunConfig
 from hpcps.worker.job import Job
 
 sys.path.append(str(ROOT / "tests"))

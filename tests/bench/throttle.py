@@ -16,8 +16,8 @@ from pathlib import Path
 from adaptation import moving_s_star, phases_of, run_seconds, steps_until_balanced
 from runs import ROOT, Figure, run_paced
 
-from hpcps.report.events import RunEvents
-from hpcps.report.summary import efficiency
+from hpcps.telemetry.reader import RunEvents
+from hpcps.telemetry.summary import efficiency
 
 SPEEDS = (3.0, 2.0, 1.0, 1.0)
 GLOBAL_BATCH = 1024

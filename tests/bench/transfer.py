@@ -15,12 +15,12 @@ import numpy as np
 from runs import write_result
 
 import hpcps
-from hpcps.plan import TensorSpec
-from hpcps.protocol.control import Order
-from hpcps.update.rule import RuleSpec
+from hpcps.checkpoint.client import load
+from hpcps.core.plan import TensorSpec
+from hpcps.core.update_rule import RuleSpec
+from hpcps.protocol.control import BatchAssignment
+from hpcps.worker.interfaces import Contribution
 from hpcps.worker.job import Job
-from hpcps.worker.keeping import load
-from hpcps.worker.passes import Contribution
 
 LR = 2.0**-10  # a power of two, so that the check is exact
 RULE = RuleSpec(
@@ -36,7 +36,7 @@ class Exchange:
     """One worker's end of the rounds."""
 
     def __init__(self, job: Job, numel: int, grouping: str) -> None:
-        self.client = job.course.client
+        self.client = job.loop.client
         self.num_workers = job.num_workers
         tensors = (TensorSpec(name="tensor", numel=numel, dtype="float32", param_group=0),)
         route = self.client.place(tensors, num_moments=0)
@@ -50,7 +50,7 @@ class Exchange:
         load(self.client, self.value_shards, [RULE.options[0]], {})
         self.alone = grouping == "each"
         if self.alone:
-            self.client.adopt(_order([[rank] for rank in job.course.roles.workers]))
+            self.client.adopt(_order([[rank] for rank in job.loop.roles.workers]))
         self.gradient_shards = [self.pushed[begin:end] for begin, end in cuts]
 
     def round(self) -> tuple[float, float]:
@@ -59,25 +59,25 @@ class Exchange:
         np.multiply(self.gradient, 1.0 if self.alone else 1.0 / self.num_workers, out=self.pushed)
         if not self.alone:
             keys = reversed(range(len(self.gradient_shards)))
-            tickets = [self.client.sum(key, self.gradient_shards[key], everybody=False) for key in keys]
-            self.client.mail.wait("the group's gradient", tickets=tickets)
+            handles = [self.client.sum(key, self.gradient_shards[key], everybody=False) for key in keys]
+            self.client.control.wait("the group's gradient", handles=handles)
         summed_s = time.perf_counter()
         share_frac = 1.0 / self.num_workers if self.alone else 1.0
         contribution = Contribution(weight=share_frac, share_frac=share_frac, options=RULE.options[0], present=[True])
-        tickets = self.client.push(self.gradient_shards, contribution)
+        handles = self.client.push(self.gradient_shards, contribution)
         self.client.take(self.value_shards, slack=0)
-        self.client.mail.wait("the pushes to leave", tickets=tickets)
+        self.client.control.wait("the pushes to leave", handles=handles)
         return summed_s - began_s, time.perf_counter() - began_s
 
     def meet(self) -> None:
         """Wait for the other worker; at a barrier of the job groups would pause, and no window wait for them."""
-        ticket = self.client.allreduce(np.zeros(1), everyone=True)
-        self.client.mail.wait("the other worker", tickets=(ticket,))
+        handle = self.client.allreduce(np.zeros(1), everyone=True)
+        self.client.control.wait("the other worker", handles=(handle,))
 
 
-def _order(groups: list[list[int]]) -> Order:
+def _order(groups: list[list[int]]) -> BatchAssignment:
     """Says nothing but the grouping."""
-    return Order(
+    return BatchAssignment(
         loader=0, epoch=0, index=0, end=False, start=0, count=0, group_count=0, share_frac=1.0,
         generation=1, groups=groups,
     )  # fmt: skip

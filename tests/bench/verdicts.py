@@ -1,7 +1,7 @@
 """Real jobs over the lab's links, each with one planted trouble: does the report name it first? As root.
 
 Links are real ones, shaped; speeds of devices and of the hot server are emulated, and the idle port is an entry in
-/sys. With --record the events become the files in tests/recorded, which tests/unit/test_verdict.py judges.
+/sys. With --record the events become the files in tests/recorded, which tests/unit/telemetry/test_diagnosis.py judges.
 
     python tests/bench/verdicts.py [--record] [KIND ...]
 """
@@ -17,8 +17,8 @@ from pathlib import Path
 from net import NETNS, open_lab, run_hpcps
 from runs import ROOT, Figure, run_program
 
-from hpcps.report.events import read_run
-from hpcps.report.summary import judge
+from hpcps.telemetry.reader import read_run
+from hpcps.telemetry.summary import judge
 
 UNEVEN, EVEN = "--emulate-speeds=3:2:1:1", "--emulate-speeds=1:1:1:1"
 SMALL, LARGE = "64:64:10", "64:1024:512:10"  # 19 kB and 2.4 MB

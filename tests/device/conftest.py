@@ -23,12 +23,12 @@ import standin
 import torch
 from clocks import TICK_S, simulate_time
 
-import hpcps.torch.encoding
+import hpcps.compression.device_encoder
 
 if not torch.cuda.is_available():
     if shutil.which("g++"):
         standin.load()
-        hpcps.torch.encoding.find_module = kernels.StandinModule
+        hpcps.compression.device_encoder.find_module = kernels.StandinModule
     else:
         collect_ignore_glob = ["test_*.py"]
 

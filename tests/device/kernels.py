@@ -1,4 +1,4 @@
-"""The kernels of `hpcps.device` on the made-up accelerator: on its streams, in its memory, by the shim for CPUs."""
+"""The kernels of `hpcps.kernels.gpu` on the mock device: on its streams, in its memory, by the shim for CPUs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "gpu"))
 
 from host_module import HostModule, build_library
 
-from hpcps.device.arrays import address_of
+from hpcps.kernels.gpu.arrays import address_of
 
 _one_at_a_time = threading.Lock()  # the shim has one machine
 _calls: dict[int, Callable[[], None]] = {}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hpcps.torch.about import gpus
+from hpcps.torch.device_info import gpus
 from hpcps.torch.devices import accelerator
 
 

@@ -11,7 +11,7 @@ from kernels import on_host
 from test_training import CHANGES, SMALL, both, crossed
 
 from hpcps.comm.loopback import LoopbackChannel
-from hpcps.config import CommConfig, RunConfig
+from hpcps.core.config import CommConfig, RunConfig
 from hpcps.torch.arrays import DeviceArray
 
 pytestmark = pytest.mark.usefixtures("made_up")

@@ -14,16 +14,17 @@ import torch
 from kernels import on_host
 from test_training import CHANGES, KIND, ROUNDING, both, crossed
 
-from hpcps.codec.device import Task
-from hpcps.comm.channel import Ticket
+from hpcps.comm.channel import RequestHandle
 from hpcps.comm.loopback import LoopbackChannel
-from hpcps.config import CommConfig, CompressionConfig, RunConfig
+from hpcps.compression import device_encoder as encoding
+from hpcps.compression.config import CompressionConfig
+from hpcps.compression.device import Task
+from hpcps.compression.device_encoder import DeviceEncoder
+from hpcps.compression.spec import CodecSpec
+from hpcps.core.config import CommConfig, RunConfig
 from hpcps.errors import ConfigError, NotBuiltError
-from hpcps.plan import CodecSpec
-from hpcps.torch import encoding
 from hpcps.torch.arrays import DeviceArray
 from hpcps.torch.devices import accelerator
-from hpcps.torch.encoding import DeviceEncoder
 
 pytestmark = pytest.mark.usefixtures("on_servers")
 
@@ -53,7 +54,7 @@ def test_shards_of_one_model_with_unlike_codecs() -> None:
 
 def test_what_auto_switches_to_owes_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every few steps a shard is tried on the host, which then needs what is owed."""
-    monkeypatch.setattr("hpcps.worker.compression._TRIAL_STEPS", 2)
+    monkeypatch.setattr("hpcps.compression.worker_encoders._TRIAL_STEPS", 2)
     expected, got = both(config("0.*=auto", "*=topk:0.2"), CHANGES["nothing"], num_workers=1)
     assert len(got[0]) == len(expected[0])
     assert all(torch.isfinite(each).all() for each in got[0])
@@ -77,7 +78,7 @@ def from_device(made_up: None, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Sizes of payloads that the channel read on the device: at once, so that one which is late has old bytes."""
     push, sizes = LoopbackChannel.push, []
 
-    def push_from_device(self: LoopbackChannel, server: int, head: bytes, payload: Any) -> Ticket:
+    def push_from_device(self: LoopbackChannel, server: int, head: bytes, payload: Any) -> RequestHandle:
         if isinstance(payload, DeviceArray):
             sizes.append(payload.size)
             payload = on_host(payload)
@@ -85,7 +86,7 @@ def from_device(made_up: None, monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
     monkeypatch.setattr(LoopbackChannel, "push", push_from_device)
     monkeypatch.setattr(LoopbackChannel, "reach_from_device", lambda self, enter: frozenset({0}))
-    monkeypatch.setattr("hpcps.worker.compression._STRAIGHT_BYTES", 100)
+    monkeypatch.setattr("hpcps.compression.worker_encoders._STRAIGHT_BYTES", 100)
     return sizes
 
 

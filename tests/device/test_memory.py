@@ -11,10 +11,11 @@ from ranks import run_ranks
 from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
-from hpcps.config import CompressionConfig, EmulateConfig, RunConfig
+from hpcps.compression.config import CompressionConfig
+from hpcps.core.config import EmulateConfig, RunConfig
+from hpcps.core.units import MiB
 from hpcps.torch import offloaded_state
 from hpcps.torch.devices import memory_failures, memory_meter
-from hpcps.units import MiB
 from hpcps.worker.job import Job
 
 SAMPLE_BYTES = 90 * MiB
@@ -28,7 +29,7 @@ BATCH, NUM_BATCHES = 32, 40
 def test_a_batch_that_does_not_fit_is_void_there_and_the_next_are_smaller(mode: str) -> None:
     def worker(job: Job) -> tuple[list[int], list[int], float]:
         place = torch.device("standin", job.worker_index)
-        job.course.ledger.watch_memory(memory_meter(str(place)), memory_failures(str(place)))
+        job.loop.metrics.watch_memory(memory_meter(str(place)), memory_failures(str(place)))
         model = torch.nn.Linear(1, 1, bias=False).to(place)
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
         data = TensorDataset(torch.ones(BATCH * NUM_BATCHES, 1))

@@ -20,9 +20,11 @@ from test_training import CHANGES, MODEL, POINTS, SMALL, both, crossed
 
 import hpcps.torch as ht
 from hpcps.comm.loopback import LoopbackChannel
-from hpcps.config import CommConfig, CompressionConfig, PartitionConfig, RunConfig, StalenessConfig, WindowConfig
+from hpcps.compression.config import CompressionConfig
+from hpcps.core.config import CommConfig, RunConfig
 from hpcps.errors import DataError
-from hpcps.torch.near_sums import NearSums
+from hpcps.policy.config import PartitionConfig, StalenessConfig, WindowConfig
+from hpcps.torch.intra_node_allreduce import IntraNodeAllReduce
 from hpcps.worker.job import Job
 
 pytestmark = pytest.mark.usefixtures("nccl", "both_places")
@@ -178,9 +180,9 @@ def test_what_crosses_in_a_step() -> None:
 @pytest.mark.usefixtures("on_servers")
 def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch, what: str, waits: bool) -> None:
     """The tests above can fail: here gradients are whole late, or sums take long."""
-    begin = NearSums.begin
+    begin = IntraNodeAllReduce.begin
 
-    def begin_late(self: NearSums, key: int) -> Any:
+    def begin_late(self: IntraNodeAllReduce, key: int) -> Any:
         gradient = self.gradients[key]
         assert gradient is not None
         whole = gradient.clone()
@@ -189,9 +191,11 @@ def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch, what: str
         return begin(self, key)
 
     if what == "gradients":
-        monkeypatch.setattr(NearSums, "begin", begin_late)
+        monkeypatch.setattr(IntraNodeAllReduce, "begin", begin_late)
     if not waits:
-        place = "standin.Stream.wait_stream" if what == "gradients" else "hpcps.torch.near_sums.NearSums.wait"
+        place = (
+            "standin.Stream.wait_stream" if what == "gradients" else "hpcps.torch.intra_node_allreduce.NearSums.wait"
+        )
         monkeypatch.setattr(place, lambda *_: None, raising=False)
     expected, got = both(SMALL, CHANGES["nothing"])
     assert all(map(torch.equal, got[0], expected[0])) == waits
@@ -199,12 +203,12 @@ def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch, what: str
 
 @pytest.mark.usefixtures("on_servers")
 def test_another_order_of_sums_shows(monkeypatch: pytest.MonkeyPatch) -> None:
-    begin = NearSums.begin
+    begin = IntraNodeAllReduce.begin
 
-    def begin_another(self: NearSums, key: int) -> Any:
+    def begin_another(self: IntraNodeAllReduce, key: int) -> Any:
         return begin(self, key if self._client.rank == 1 else len(self.gradients) - 1 - key)
 
-    monkeypatch.setattr(NearSums, "begin", begin_another)
+    monkeypatch.setattr(IntraNodeAllReduce, "begin", begin_another)
     expected, got = both(SMALL, CHANGES["nothing"])
     assert not all(map(torch.equal, got[0], expected[0]))
 
@@ -221,7 +225,7 @@ def test_trouble_of_one_member_lets_all_use_their_hosts(
             return getattr(collectives, name)
 
     monkeypatch.setitem(sys.modules, "cupy.cuda.nccl", Faulty())
-    monkeypatch.setattr("hpcps.torch.near_sums._TRY_S", 1.0)
+    monkeypatch.setattr("hpcps.torch.intra_node_allreduce._TRY_S", 1.0)
     with caplog.at_level("INFO"):
         expected, got = both(SMALL, CHANGES["nothing"])
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
@@ -239,7 +243,7 @@ def test_trouble_of_one_member_lets_all_use_their_hosts(
 def test_members_that_share_a_gpu_use_their_hosts(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("hpcps.torch.near_sums.gpu_identities", lambda: ("one", "one", "one"))
+    monkeypatch.setattr("hpcps.torch.intra_node_allreduce.gpu_identities", lambda: ("one", "one", "one"))
     with caplog.at_level("INFO"):
         both(SMALL, CHANGES["nothing"])
     assert caplog.messages.count("the host sums gradients: members share a GPU") == 2

@@ -11,10 +11,13 @@ import torch
 from ranks import run_ranks
 from test_training import CHANGES, KIND, ROUNDING, SMALL, train
 
-from hpcps.config import CheckpointConfig, CommConfig, CompressionConfig, RunConfig
+from hpcps.checkpoint.config import CheckpointConfig
+from hpcps.compression import device_encoder as encoding
+from hpcps.compression.config import CompressionConfig
+from hpcps.core.config import CommConfig, RunConfig
+from hpcps.core.plan import Piece, Shard, TensorSpec
 from hpcps.errors import ConfigError, NotBuiltError
-from hpcps.plan import Piece, Shard, TensorSpec
-from hpcps.torch import encoding, server_device
+from hpcps.torch import server_device
 from hpcps.torch.server_device import DeviceRule, rules_on
 from hpcps.torch.server_optim import TorchRule, describe_optimizer
 from hpcps.worker.job import Job

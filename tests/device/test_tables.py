@@ -11,8 +11,8 @@ from test_training import KIND, ROUNDING, counts
 from torch import nn
 
 import hpcps.torch as ht
+from hpcps.embedding.staging import RowStaging
 from hpcps.torch.devices import accelerator
-from hpcps.torch.ferry import Ferry
 from hpcps.worker.job import Job
 
 NUM_ROWS, DIM = 50, 4
@@ -90,8 +90,8 @@ def test_gradients_that_are_thrown_away_keep_no_memory() -> None:
         for _ in range(20):
             model(IDS[:12]).square().mean().backward()
             model.zero_grad()
-        (ferry,) = job.course.stepper._tables._ferries.values()
-        return len(ferry._slots)
+        (staging,) = job.loop.stepper._tables._ferries.values()
+        return len(staging._slots)
 
     assert run_ranks(worker, num_workers=1).results[0] < 12
 
@@ -99,7 +99,7 @@ def test_gradients_that_are_thrown_away_keep_no_memory() -> None:
 @pytest.mark.usefixtures("late")
 def test_who_reads_a_gradient_waits_for_it() -> None:
     place = torch.device(KIND, 1)
-    ferry = Ferry(place)
+    staging = RowStaging(place)
     for number in range(3):
-        crossing = ferry.fetch(torch.full((500,), float(number), device=place))
+        crossing = staging.fetch(torch.full((500,), float(number), device=place))
         assert crossing().tolist() == [number] * 500

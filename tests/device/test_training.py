@@ -19,11 +19,13 @@ from ranks import run_ranks
 from torch import nn
 
 import hpcps.torch as ht
-from hpcps.config import CheckpointConfig, CommConfig, CompressionConfig, RunConfig
-from hpcps.torch.bridge import Bridge
+from hpcps.checkpoint.config import CheckpointConfig
+from hpcps.compression.config import CompressionConfig
+from hpcps.core.config import CommConfig, RunConfig
 from hpcps.torch.devices import accelerator
+from hpcps.torch.host_bridge import Bridge
 from hpcps.worker.job import Job
-from hpcps.worker.ledger import Ledger
+from hpcps.worker.step_metrics import StepMetrics
 
 KIND = "cuda" if torch.cuda.is_available() else "standin"
 ROUNDING = 1e-3 if KIND == "cuda" else 0.0
@@ -265,8 +267,8 @@ def test_the_time_of_the_device_is_the_workers(
 
 @pytest.mark.usefixtures("both_places")
 def test_a_device_that_lags_more_than_the_host_waited_gives_no_negative_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    catch_up = Ledger.catch_up
-    monkeypatch.setattr(Ledger, "catch_up", lambda self: catch_up(self) + 1000.0)
+    catch_up = StepMetrics.catch_up
+    monkeypatch.setattr(StepMetrics, "catch_up", lambda self: catch_up(self) + 1000.0)
     outcome = run_ranks(lambda job: train(job, KIND, CHANGES["nothing"]), num_workers=2)
     assert min(each["wait_s"] for each in outcome.of_event("step")) >= 0
 

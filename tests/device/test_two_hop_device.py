@@ -17,16 +17,18 @@ from ranks import run_ranks
 from test_training import CHANGES, KIND, SMALL, counts, crossed, train
 
 import hpcps.torch as ht
-from hpcps.config import CheckpointConfig, CompressionConfig, RunConfig
+from hpcps.checkpoint.config import CheckpointConfig
+from hpcps.compression import device_replies
+from hpcps.compression.config import CompressionConfig
+from hpcps.compression.device_encoder import DeviceEncoder, DeviceMemory
+from hpcps.compression.device_replies import choose_reply_encoder
+from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.core.config import RunConfig
 from hpcps.errors import ConfigError, NotBuiltError
 from hpcps.exchange import aggregator
 from hpcps.exchange.devices import ReplyShape
-from hpcps.plan import Codec, CodecSpec
-from hpcps.policy.link_watch import WatchLinks
-from hpcps.torch import device_replies
-from hpcps.torch.device_replies import choose_reply_encoder
+from hpcps.policy.link_monitor import RemeasureLinks
 from hpcps.torch.device_stage import DeviceStage
-from hpcps.torch.encoding import DeviceEncoder, DeviceMemory
 from hpcps.torch.server_device import replies_on
 
 pytestmark = pytest.mark.usefixtures("made_up")
@@ -55,8 +57,8 @@ def test_each_host_sums_by_itself_first(
 ) -> None:
     """With new plans on the way, which move the residuals off the devices and back."""
     request.getfixturevalue(sums)
-    monkeypatch.setattr(WatchLinks, "decide", lambda *_, **__: True)
-    monkeypatch.setattr("hpcps.torch.near_sums.NearSums._describe", on_two_hosts)
+    monkeypatch.setattr(RemeasureLinks, "decide", lambda *_, **__: True)
+    monkeypatch.setattr("hpcps.torch.intra_node_allreduce.NearSums._describe", on_two_hosts)
     with caplog.at_level("INFO"):
         got = run(KIND, config_of(codec), hosts=TWO_NODES)
     assert caplog.text.count("2 GPUs of this host sum gradients by NCCL") == 2 * (sums == "nccl")
@@ -108,7 +110,7 @@ def test_workers_sum_and_encode_their_chunks_on_their_devices() -> None:
 
 @pytest.mark.usefixtures("nccl")
 def test_a_sum_crosses_once_for_a_node_and_keeps_every_bit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("hpcps.torch.near_sums.NearSums._describe", on_two_hosts)
+    monkeypatch.setattr("hpcps.torch.intra_node_allreduce.NearSums._describe", on_two_hosts)
     factors = torch.tensor([-0.0, 0.0, 1e-42, -3.0]).repeat(1000)
 
     def worker(job: Any, kind: str) -> torch.Tensor:
@@ -210,7 +212,9 @@ def test_a_push_that_the_full_device_cannot_encode_is_encoded_by_the_host(monkey
 
 
 @pytest.mark.parametrize(
-    "place", ["hpcps.torch.encoding.find_module", "kernels.StandinModule.get_function"], ids=["load", "compile"]
+    "place",
+    ["hpcps.compression.device_encoder.find_module", "kernels.StandinModule.get_function"],
+    ids=["load", "compile"],
 )
 def test_a_device_without_kernels(monkeypatch: pytest.MonkeyPatch, place: str) -> None:
     def refuse(*_: object) -> None:
@@ -235,9 +239,11 @@ def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("late")
-@pytest.mark.parametrize("missing", ["", "device_replies.has_happened", "device_stage.DeviceStage.show"])
+@pytest.mark.parametrize(
+    "missing", ["", "compression.device_replies.has_happened", "torch.device_stage.DeviceStage.show"]
+)
 def test_a_missing_wait_of_the_second_hop_shows(monkeypatch: pytest.MonkeyPatch, missing: str) -> None:
     expected = run("cpu", config_of("int8"))
     if missing:
-        monkeypatch.setattr(f"hpcps.torch.{missing}", lambda *_: True)
+        monkeypatch.setattr(f"hpcps.{missing}", lambda *_: True)
     assert all(map(torch.equal, run(KIND, config_of("int8"))[0], expected[0])) == (not missing)

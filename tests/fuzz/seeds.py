@@ -13,8 +13,8 @@ from pathlib import Path
 
 import numpy as np
 
-from hpcps import native
-from hpcps.plan import CodecSpec
+from hpcps import kernels
+from hpcps.compression.spec import CodecSpec
 
 CODECS = ("none", "fp32", "fp16", "bf16", "int8", "onebit", "topk:0.05", "topk:1")
 SIZES = (1, 7, 256, 700)
@@ -27,7 +27,7 @@ SAMPLED_ELEMS = 65537
 def payload_of(text: str, x: np.ndarray) -> tuple[int, bytes]:
     spec = CodecSpec.parse(text)
     out = np.zeros(spec.wire_bytes(x.size, x.itemsize), dtype=np.uint8)
-    num_bytes, _ = native.encode(int(spec.codec), x, out, keep=spec.keep(x.size))
+    num_bytes, _ = kernels.encode(int(spec.codec), x, out, keep=spec.keep(x.size))
     return int(spec.codec), out[:num_bytes].tobytes()
 
 

@@ -15,11 +15,11 @@ from typing import Any
 
 import numpy as np
 
-from hpcps.device.module import SOURCES
+from hpcps.kernels.gpu.module import SOURCES
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
-KERNELS = ROOT / "hpcps" / "cuda_src"
+KERNELS = ROOT / "hpcps" / "kernels" / "cuda_src"
 FLAGS = ("-std=c++17", "-ffp-contract=off", "-fno-strict-aliasing", "-fPIC", "-shared", "-Wall", "-Wextra")
 MOST_ARGUMENTS = 16
 

@@ -15,8 +15,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from rigs import make_rig
 from test_gpu_codecs import check_encode, numbers, same_bits
 
-from hpcps import native
-from hpcps.plan import Codec
+from hpcps import kernels
+from hpcps.compression.spec import Codec
 
 NUMEL, KEEP, NUM_SEEDS = 5000, 2600, 6
 
@@ -29,7 +29,7 @@ def main() -> None:
         x, residual = numbers(seed, NUMEL), numbers(seed + 9, NUMEL)
         payload = check_encode(rig, Codec.TOPK, x, residual, keep=KEEP)
         acc, expected = np.zeros(NUMEL, np.float32), np.zeros(NUMEL, np.float32)
-        native.decode_accumulate(expected, [payload], [Codec.TOPK], [1.0])
+        kernels.decode_accumulate(expected, [payload], [Codec.TOPK], [1.0])
         rig.codecs.decode_accumulate(acc, [payload], [Codec.TOPK], [1.0])
         assert same_bits(acc, expected)
 

@@ -9,9 +9,9 @@ import numpy as np
 from host_module import HostModule, build_library, compiler
 from native_arrays import NativeArrays
 
-from hpcps.device import BuiltModule, DeviceCodecs, load_module, probe
-from hpcps.device.arrays import to_host
 from hpcps.errors import NotBuiltError
+from hpcps.kernels.gpu import BuiltModule, DeviceCodecs, load_module, probe
+from hpcps.kernels.gpu.arrays import to_host
 
 NAMES = ("shim", "cupy", "built")
 

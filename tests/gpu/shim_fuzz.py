@@ -14,7 +14,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from host_module import HostModule
 
-from hpcps.device import DeviceCodecs
+from hpcps.kernels.gpu import DeviceCodecs
 
 TOPK = 6
 

@@ -15,8 +15,8 @@ from host_module import MOST_ARGUMENTS, build_library, compiler
 from rigs import Rig, make_rig
 from test_gpu_codecs import check_encode, numbers, payloads_of, same_bits
 
-from hpcps import native
-from hpcps.plan import Codec
+from hpcps import kernels
+from hpcps.compression.spec import Codec
 
 TYPES = {"l": np.int64, "i": np.int32, "f": np.float32, "p": np.uint64}
 
@@ -82,7 +82,7 @@ def test_codecs_run_through_the_extension(built, codec):
     payloads = payloads_of([codec, codec], numel, 3)
     acc, expected = built.to_device(numbers(4, numel)), numbers(4, numel)
     built.codecs.decode_accumulate(acc, [built.to_device(each) for each in payloads], [codec] * 2, [0.5, 2.0])
-    native.decode_accumulate(expected, payloads, [codec] * 2, [0.5, 2.0])
+    kernels.decode_accumulate(expected, payloads, [codec] * 2, [0.5, 2.0])
     assert same_bits(built.to_host(acc), expected)
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from host_module import KERNELS, ROOT
 
-from hpcps.device.module import COMPILE_OPTIONS, SOURCES, kernel_source
+from hpcps.kernels.gpu.module import COMPILE_OPTIONS, SOURCES, kernel_source
 
 NVCC = shutil.which("nvcc")
 KERNEL_NAMES = sorted(re.findall(r"^HPCPS_KERNEL (hpcps_\w+)\(", kernel_source(), flags=re.MULTILINE))

@@ -11,7 +11,9 @@ from types import ModuleType, SimpleNamespace
 import numpy as np
 import pytest
 
-from hpcps.device import (
+from hpcps.compression.spec import Codec
+from hpcps.errors import NotBuiltError
+from hpcps.kernels.gpu import (
     BuiltModule,
     codecs,
     find_module,
@@ -20,10 +22,8 @@ from hpcps.device import (
     probe,
     topk,
 )
-from hpcps.device.arrays import address_of
-from hpcps.device.nccl import Communicator, load_nccl, new_name
-from hpcps.errors import NotBuiltError
-from hpcps.plan import Codec
+from hpcps.kernels.gpu.arrays import address_of
+from hpcps.kernels.gpu.nccl import Communicator, load_nccl, new_name
 
 # --- is there a device ------------------------------------------------------------------------------------------------
 
@@ -59,7 +59,7 @@ def test_probe_names_the_first_cause_and_the_remedy(monkeypatch, cupy, message):
 
 
 def test_the_room_loads_without_cupy(monkeypatch):
-    code = "import sys; sys.modules['cupy'] = None; import hpcps.device; print(bool(hpcps.device.probe()))"
+    code = "import sys; sys.modules['cupy'] = None; import hpcps.kernels.gpu; print(bool(hpcps.kernels.gpu.probe()))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout.strip() == "True"
 

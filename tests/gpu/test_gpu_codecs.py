@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from rigs import Rig
 
-from hpcps import native
-from hpcps.plan import Codec, CodecSpec
+from hpcps import kernels
+from hpcps.compression.spec import Codec, CodecSpec
 
 CODECS = list(Codec)
 SIZES = (0, 1, 31, 32, 255, 256, 257, 2047, 2048, 2049, 4096, 9001)
@@ -79,7 +79,7 @@ def encode_both(rig: Rig, codec: Codec, x: np.ndarray, residual: np.ndarray | No
     room = room_of(codec, x.size, keep)
     expected = np.zeros(room, np.uint8)
     left = None if residual is None else residual.copy()
-    num_bytes, num_not_finite = native.encode(codec, x, expected, residual=left, keep=keep)
+    num_bytes, num_not_finite = kernels.encode(codec, x, expected, residual=left, keep=keep)
     whole = rig.to_device(np.full(offset + room + 2 * GUARD, 0xA5, np.uint8))
     out = whole[GUARD + offset : GUARD + offset + room]
     owed = None if residual is None else rig.to_device(residual)
@@ -128,7 +128,7 @@ def test_payloads_stand_at_any_address(rig, codec, offset):
     begin = -room.ctypes.data % 16 + offset
     room[begin : begin + payload.size] = payload
     acc, expected = numbers(9, x.size), numbers(9, x.size)
-    native.decode_accumulate(expected, [payload], [codec], [0.7])
+    kernels.decode_accumulate(expected, [payload], [codec], [0.7])
     device = rig.to_device(acc)
     rig.codecs.decode_accumulate(device, [rig.to_device(room[begin : begin + payload.size])], [codec], [0.7])
     assert same_bits(rig.to_host(device), expected)
@@ -157,7 +157,7 @@ def payloads_of(codecs: list[Codec], numel: int, seed: int) -> list[np.ndarray]:
     for index, codec in enumerate(codecs):
         x, keep = numbers(seed + index // 2, numel), keep_of(codec, numel)
         out = np.zeros(room_of(codec, numel, keep), np.uint8)
-        num_bytes, _ = native.encode(codec, x, out, keep=keep)
+        num_bytes, _ = kernels.encode(codec, x, out, keep=keep)
         found.append(out[:num_bytes].copy())
     return found
 
@@ -179,7 +179,7 @@ def test_sums_have_the_bits_of_the_cpu(rig, codecs, assign):
         for weights in ([1.0] * len(codecs), [0.5, 0.5, -1 / 3, -1 / 3, 0.0, 1e-30, 7, 7][: len(codecs)]):
             start = numbers(77, numel)
             expected = start.copy()
-            native.decode_accumulate(expected, payloads, codecs, weights, assign=assign)
+            kernels.decode_accumulate(expected, payloads, codecs, weights, assign=assign)
             acc = rig.to_device(start)
             device = [rig.to_device(payload) for payload in payloads]
             rig.codecs.decode_accumulate(acc, device, codecs, weights, assign=assign)
@@ -191,7 +191,7 @@ def test_decode_gives_the_values(rig, codec):
     for numel in (0, 1, 300, 4097):
         (payload,) = payloads_of([codec], numel, seed=3)
         expected = np.full(numel, 9, np.float32)
-        native.decode(codec, payload, expected)
+        kernels.decode(codec, payload, expected)
         out = rig.to_device(np.full(numel, 9, np.float32))
         rig.codecs.decode(codec, rig.to_device(payload), out)
         assert same_bits(rig.to_host(out), expected)
@@ -213,7 +213,7 @@ def test_random_bytes_are_refused_or_decoded_as_on_the_cpu(rig, codec):
             payload = payload[: rng.integers(0, payload.size)]
         expected, acc = numbers(1, numel), rig.to_device(numbers(1, numel))
         try:
-            native.decode_accumulate(expected, [payload], [codec], [0.5])
+            kernels.decode_accumulate(expected, [payload], [codec], [0.5])
         except ValueError:
             refused += 1
             with pytest.raises(ValueError, match=r"cannot decode_accumulate payloads\[0\]: topk payload of "):
@@ -250,7 +250,7 @@ TOPK_FAULTS = [
 def test_damaged_topk_payloads_are_refused_before_any_effect(rig, payload, message):
     damaged, start = np.frombuffer(payload, np.uint8), np.arange(10, dtype=np.float32)
     with pytest.raises(ValueError, match="topk payload"):
-        native.decode_accumulate(start.copy(), [damaged], [Codec.TOPK], [1.0])
+        kernels.decode_accumulate(start.copy(), [damaged], [Codec.TOPK], [1.0])
     acc = rig.to_device(start)
     sound = rig.to_device(np.ones(10, np.float32).view(np.uint8))
     with pytest.raises(ValueError) as error:
@@ -292,6 +292,6 @@ def test_an_encoding_can_be_waited_for_later(rig):
     ]
     expected = np.zeros(20000, np.uint8)
     assert under_way[0].wait() == (6000, 0)
-    assert under_way[1].wait() == native.encode(Codec.TOPK, x, expected, keep=30)
+    assert under_way[1].wait() == kernels.encode(Codec.TOPK, x, expected, keep=30)
     num_bytes = under_way[1].wait()[0]
     assert np.array_equal(rig.to_host(out[1])[:num_bytes], expected[:num_bytes])

@@ -17,11 +17,11 @@ from typing import TypeVar
 
 from mpi4py import MPI
 
-from hpcps.comm.channel import Channel, Event, Ticket
+from hpcps.comm.channel import Channel, Event, RequestHandle
 from hpcps.comm.mpi import MpiChannel
 from hpcps.comm.start import open_channel
-from hpcps.config import CommConfig
-from hpcps.plan import Roles
+from hpcps.core.config import CommConfig
+from hpcps.core.plan import Roles
 from hpcps.transport.world import World, open_world
 
 T = TypeVar("T")
@@ -135,6 +135,6 @@ def _attempt(body: Callable[[], T]) -> tuple[T | None, str]:
         return None, traceback.format_exc()
 
 
-def all_done(channel: Channel, tickets: Sequence[Ticket], what: str) -> None:
+def all_done(channel: Channel, handles: Sequence[RequestHandle], what: str) -> None:
     """Wait for all of them."""
-    channel.wait(lambda: all(ticket.done for ticket in tickets), what)
+    channel.wait(lambda: all(handle.done for handle in handles), what)

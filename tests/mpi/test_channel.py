@@ -18,17 +18,19 @@ import pytest
 from mpi4py import MPI
 from mpi_ranks import DEADLINE_S, Inbox, Ranks, all_done, free_world
 
-from hpcps.comm import device_memory, mpi, pieces, start
-from hpcps.comm.channel import Answer, Bytes, Channel, Control, Parcel, Push
+from hpcps.comm import mpi, start
+from hpcps.comm.channel import BulkMessage, Bytes, Channel, Control, PullResponse, Push
 from hpcps.comm.mpi import MpiChannel
-from hpcps.comm.start import find_near, open_channel
-from hpcps.config import CommConfig
+from hpcps.comm.start import find_intra_node, open_channel
+from hpcps.core.config import CommConfig
+from hpcps.core.units import MiB
 from hpcps.errors import ChannelError, DeadlineError
+from hpcps.transport import chunking as pieces
+from hpcps.transport import device_memory
 from hpcps.transport.device_memory import is_built_for_devices
-from hpcps.transport.letters import ENVELOPE_BYTES
+from hpcps.transport.messages import ENVELOPE_BYTES
 from hpcps.transport.shared_memory import SharedMemory
 from hpcps.transport.world import open_world
-from hpcps.units import MiB
 
 MODES = pytest.mark.parametrize("mode", ["auto", "messages", "rma"])
 HOSTS = pytest.mark.parametrize("hosts", [0, 2], ids=["", "two-hosts"])
@@ -73,11 +75,11 @@ def test_world_knows_every_rank(ranks: Ranks) -> None:
 @pytest.mark.mpi(min_size=2)
 def test_ranks_of_a_host_read_each_others_memory_or_none_does(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
     world = open_world(versions="test")
-    near = find_near(world, SharedMemory(), 0)
+    near = find_intra_node(world, SharedMemory(), 0)
     reads = start._reads
     # to rank 1 every word looks wrong, as that of a process with the same number in another container would
     monkeypatch.setattr(start, "_reads", lambda memory, shown: world.rank != 1 and reads(memory, shown))
-    none = find_near(world, SharedMemory(), 0)
+    none = find_intra_node(world, SharedMemory(), 0)
     free_world(world)
 
     def check() -> None:
@@ -155,7 +157,7 @@ class OnDevice:
 def push_all(channel: Channel, servers: int, from_device: Collection[int] = ()) -> None:
     """Payloads are overwritten as soon as their tickets are done."""
     under_way: deque[tuple[object, Bytes]] = deque()
-    tickets = []
+    handles = []
     for number in range(NUM_PUSHES):
         for server in range(servers):
             head, payload = frame(channel.rank, server, number)
@@ -163,14 +165,14 @@ def push_all(channel: Channel, servers: int, from_device: Collection[int] = ()) 
             shared[:] = payload
             sent = shared if number % 2 else payload
             is_near = payload.size == 0 or server not in from_device
-            ticket = channel.push(server, head, sent if is_near else OnDevice(sent))  # type: ignore[arg-type]
-            tickets.append(ticket)
-            under_way.append((ticket, sent))
+            handle = channel.push(server, head, sent if is_near else OnDevice(sent))  # type: ignore[arg-type]
+            handles.append(handle)
+            under_way.append((handle, sent))
         while len(under_way) >= IN_FLIGHT * servers:
-            ticket, payload = under_way.popleft()  # type: ignore[assignment]
-            all_done(channel, [ticket], "a frame to be taken")
+            handle, payload = under_way.popleft()  # type: ignore[assignment]
+            all_done(channel, [handle], "a frame to be taken")
             payload[:] = 0
-    all_done(channel, tickets, "the last frames to be taken")
+    all_done(channel, handles, "the last frames to be taken")
     assert channel.counters.pushes == NUM_PUSHES * servers
 
 
@@ -289,11 +291,11 @@ def test_messages_wait_at_their_sender_while_a_server_holds_as_many_as_it_takes_
                 inbox.take(Push, "the rest").release()
         else:
             payloads = [np.full(1 * MiB, number, np.uint8) for number in range(4)]
-            tickets = [channel.push(0, b"", payload) for payload in payloads]
+            handles = [channel.push(0, b"", payload) for payload in payloads]
             inbox.take(Control, "the server")
-            assert not tickets[2].done and not tickets[3].done
+            assert not handles[2].done and not handles[3].done
             channel.send(0, b"")
-            all_done(channel, tickets, "the frames to leave")
+            all_done(channel, handles, "the frames to leave")
 
     ranks.play("messages", 1, body)
 
@@ -315,23 +317,23 @@ def test_an_answer_reaches_each_member_of_the_pushers_group_once(ranks: Ranks, m
             for _ in workers:
                 inbox.take(Control, "the workers to regroup")
             values = [[np.full(size, worker, np.uint8) for size in sizes] for worker in workers]
-            tickets = [
+            handles = [
                 channel.answer(worker, b"from %d" % worker, each)
                 for worker, all_values in zip(workers, values, strict=True)
                 for each in all_values
             ]
-            all_done(channel, tickets, "the answers to be read")
+            all_done(channel, handles, "the answers to be read")
             return
         channel.regroup(groups)
         channel.send(0, b"")
         group = next(group for group in groups if ranks.rank in group)
-        came: dict[bytes, list[Answer]] = {b"from %d" % worker: [] for worker in group}
+        came: dict[bytes, list[PullResponse]] = {b"from %d" % worker: [] for worker in group}
         while sum(map(len, came.values())) < len(sizes) * len(group):
-            answer = inbox.take(Answer, "answers")
+            answer = inbox.take(PullResponse, "answers")
             came[answer.head].append(answer)
-        for head, answers in came.items():
-            assert sorted(answer.body.size for answer in answers) == sorted(sizes)
-            for answer in answers:
+        for head, responses in came.items():
+            assert sorted(answer.body.size for answer in responses) == sorted(sizes)
+            for answer in responses:
                 assert (answer.body == int(head.split()[1])).all()
                 answer.release()
         assert channel.counters.pushes == 0
@@ -361,10 +363,10 @@ def test_sums_reach_their_root_or_everybody(ranks: Ranks, mode: str, hosts: int,
                 buffers.append(shared if number % 2 else np.empty(size, dtype))
                 buffers[-1][:] = ranks.rank * 100 + number + turn
             roots = [workers[number % len(workers)] for number in range(len(sizes))]
-            tickets = [
+            handles = [
                 channel.sum(buffer, root, everybody=everybody) for buffer, root in zip(buffers, roots, strict=True)
             ]
-            all_done(channel, tickets, "the sums")
+            all_done(channel, handles, "the sums")
             for number, (buffer, root) in enumerate(zip(buffers, roots, strict=True)):
                 if everybody or root == ranks.rank:
                     assert (buffer == sum(worker * 100 + number + turn for worker in workers)).all()
@@ -393,11 +395,11 @@ def test_sums_wait_for_parts_that_a_device_still_fills(ranks: Ranks, mode: str) 
 
         device = threading.Thread(target=fill)
         device.start()
-        tickets = [
+        handles = [
             channel.sum(buffer, ranks.roles(1).workers[0], everybody=True, is_there=there.is_set)
             for buffer, there in zip(buffers, filled, strict=True)
         ]
-        all_done(channel, tickets, "the sums")
+        all_done(channel, handles, "the sums")
         device.join()
         for number, buffer in enumerate(buffers):
             assert (buffer == number * len(ranks.roles(1).workers)).all()
@@ -419,8 +421,8 @@ def test_reductions_of_group_and_everyone_run_side_by_side(
             return
         for _ in range(3):
             buffers = [np.full(size, ranks.rank + number, dtype) for number, size in enumerate(sizes * 2)]
-            tickets = [channel.allreduce(buffer, everyone=number % 2 == 1) for number, buffer in enumerate(buffers)]
-            all_done(channel, tickets, "reductions")
+            handles = [channel.allreduce(buffer, everyone=number % 2 == 1) for number, buffer in enumerate(buffers)]
+            all_done(channel, handles, "reductions")
             for number, buffer in enumerate(buffers):
                 assert buffer.dtype == dtype and (buffer == sum(worker + number for worker in workers)).all()
 
@@ -456,12 +458,12 @@ def test_regrouped_workers_reduce_in_their_groups(ranks: Ranks, mode: str) -> No
             channel.regroup(groups)
             group = next(group for group in groups if ranks.rank in group)
             mine, everyone, large = (np.full(size, float(ranks.rank)) for size in (1_000, 1_000, 50_000))
-            tickets = [
+            handles = [
                 channel.allreduce(mine),
                 channel.allreduce(everyone, everyone=True),
                 channel.sum(large, max(group), everybody=True),
             ]
-            all_done(channel, tickets, "reductions")
+            all_done(channel, handles, "reductions")
             assert (mine == sum(group)).all() and (large == sum(group)).all()
             assert (everyone == sum(workers)).all()
 
@@ -486,17 +488,17 @@ def test_parcels_of_all_sizes_come_whole_and_in_order_both_ways(ranks: Ranks, mo
         left = threading.Semaphore(0)
         sent = [parcel_of(ranks.rank, number) for number in range(len(PARCEL_SIZES))]
         for head, contents in sent:
-            channel.parcel(1 - ranks.rank, head, contents, then=left.release)
+            channel.bulk(1 - ranks.rank, head, contents, then=left.release)
         inbox = Inbox(channel)
         for number in range(len(PARCEL_SIZES)):
-            parcel = inbox.take(Parcel, "a parcel")
+            bulk = inbox.take(BulkMessage, "a parcel")
             head, contents = parcel_of(1 - ranks.rank, number)
-            assert (parcel.source, parcel.head) == (1 - ranks.rank, head)
-            assert parcel.body.size == contents.size and zlib.crc32(parcel.body) == zlib.crc32(contents)
-            parcel.release()
+            assert (bulk.source, bulk.head) == (1 - ranks.rank, head)
+            assert bulk.body.size == contents.size and zlib.crc32(bulk.body) == zlib.crc32(contents)
+            bulk.release()
         assert all(left.acquire(timeout=DEADLINE_S) for _ in sent)
-        assert channel.counters.parcels == len(sent)
-        assert channel.counters.parcel_bytes == sum(len(head) + contents.size for head, contents in sent)
+        assert channel.counters.bulk_messages == len(sent)
+        assert channel.counters.bulk_bytes == sum(len(head) + contents.size for head, contents in sent)
 
     ranks.play(mode, 2, body)
 
@@ -509,20 +511,20 @@ def test_what_a_parcel_was_made_of_may_change_at_once(ranks: Ranks, mode: str) -
     def body(channel: Channel) -> None:
         if ranks.rank > 1:
             return
-        inbox, held = Inbox(channel), deque[Parcel]()
+        inbox, held = Inbox(channel), deque[BulkMessage]()
         for number in range(43):
             if number < 40:
                 parts = [np.full(1000 * (number % 5), number, np.int32), np.full((7, 3), number, np.float64)]
-                channel.parcel_parts(1 - ranks.rank, b"", parts)
+                channel.bulk_parts(1 - ranks.rank, b"", parts)
                 for part in parts:
                     part.fill(-1)
-                held.append(inbox.take(Parcel, "a parcel"))
+                held.append(inbox.take(BulkMessage, "a parcel"))
             if number >= 3:
-                parcel = held.popleft()
-                first, second = np.split(parcel.body, [4000 * ((number - 3) % 5)])
+                bulk = held.popleft()
+                first, second = np.split(bulk.body, [4000 * ((number - 3) % 5)])
                 assert second.size == 168 and (second.view(np.float64) == number - 3).all()
                 assert (first.view(np.int32) == number - 3).all()
-                parcel.release()
+                bulk.release()
 
     ranks.play(mode, 1, body)
 
@@ -539,13 +541,13 @@ def test_what_follows_a_long_head_can_be_read_as_numbers(ranks: Ranks, mode: str
         inbox = Inbox(channel)
         for length in range(ENVELOPE_BYTES, ENVELOPE_BYTES + 9):
             if ranks.rank == 1:
-                channel.parcel(0, b"x" * length, np.arange(1000))
+                channel.bulk(0, b"x" * length, np.arange(1000))
             elif ranks.rank == 0:
-                parcel = inbox.take(Parcel, "a parcel")
-                assert parcel.head == b"x" * length
-                assert parcel.body.ctypes.data % 8 == 0
-                assert (parcel.body.view(np.int64) == np.arange(1000)).all()
-                parcel.release()
+                bulk = inbox.take(BulkMessage, "a parcel")
+                assert bulk.head == b"x" * length
+                assert bulk.body.ctypes.data % 8 == 0
+                assert (bulk.body.view(np.int64) == np.arange(1000)).all()
+                bulk.release()
 
     ranks.play(mode, 1, body)
 
@@ -555,12 +557,12 @@ def test_misuse_is_refused_before_anything_happens(ranks: Ranks) -> None:
     def body(channel: Channel) -> None:
         if ranks.rank == 2:
             with pytest.raises(ChannelError, match="cannot send a parcel from rank 2 to rank 2: both work"):
-                channel.parcel(2, b"", np.zeros(0))
+                channel.bulk(2, b"", np.zeros(0))
             with pytest.raises(ChannelError, match="cannot send a control message from rank 2 to rank 2: both work"):
                 channel.send(2, b"")
         if ranks.rank == 0:
             with pytest.raises(ChannelError, match="cannot send a parcel from rank 0 to rank 0: both work, or it"):
-                channel.parcel(0, b"", np.zeros(0))
+                channel.bulk(0, b"", np.zeros(0))
 
     ranks.play("auto", 2, body)
 

@@ -16,8 +16,8 @@ from mpi_ranks import Ranks
 import hpcps
 import hpcps.torch as ht
 from hpcps.protocol.messages import Kind, PushHeader
-from hpcps.report.events import read_run
-from hpcps.transport.letters import Letters
+from hpcps.telemetry.reader import read_run
+from hpcps.transport.messages import Messenger
 from hpcps.transport.tags import Tag
 
 pytestmark = pytest.mark.usefixtures("on_servers")
@@ -58,8 +58,8 @@ def train(folder: Path, *, epochs: int, **settings: object) -> Outcome | None:
                     optimizer.zero_grad()
                     (model(inputs) * factors).sum(1).mean().backward()
                     optimizer.step()
-            client = job.course.client
-            owed = [client.compression.take_owed(shard) for shard in client.route.shards]
+            client = job.loop.client
+            owed = [client.compression.take_residual(shard) for shard in client.route.shards]
             return Outcome(
                 values=model.weight.detach().numpy().reshape(-1).copy(),
                 owed=np.concatenate(owed),
@@ -76,14 +76,14 @@ def test_nothing_is_lost_and_the_volume_is_what_was_sent(
     ranks: Ranks, tmp_path: Path, mode: str, rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent: list[int] = []
-    send = Letters.send
+    send = Messenger.send
 
-    def counting(self: Letters, rank: int, tag: Tag, head: bytes, *more: Any, **options: Any) -> None:
+    def counting(self: Messenger, rank: int, tag: Tag, head: bytes, *more: Any, **options: Any) -> None:
         if tag is Tag.PUSH and PushHeader.unpack(head).kind is not Kind.ASK:
             sent.append(len(head) + more[0].size)
         send(self, rank, tag, head, *more, **options)
 
-    monkeypatch.setattr(Letters, "send", counting)
+    monkeypatch.setattr(Messenger, "send", counting)
     folder = Path(ranks.comm.bcast(str(tmp_path)))
     outcome = train(
         folder,

@@ -7,10 +7,11 @@ import pytest
 from mpi_ranks import Ranks
 
 from hpcps.comm.mpi import MpiChannel
-from hpcps.config import CommConfig, CompressionConfig, RunConfig
+from hpcps.compression.config import CompressionConfig
+from hpcps.core.config import CommConfig, RunConfig
+from hpcps.core.plan import Piece, Route, Shard
 from hpcps.exchange.member import Batch
-from hpcps.plan import Piece, Route, Shard
-from hpcps.runtime.metrics import EventLog
+from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.exchange import GroupExchange
 from hpcps.worker.exchange_control import SegmentRule
@@ -46,7 +47,7 @@ def test_sums_and_residuals_make_up_the_gradients(ranks: Ranks, mode: str, hosts
             gradient[:] = gradient_of(ranks.rank, number)
             for stop in sorted({1, (1 + len(plan.chunks)) // 2, len(plan.chunks)}):
                 exchange.submit(Batch(stop=stop))
-            client.mail.wait("the sum", tickets=[exchange.ticket])
+            client.control.wait("the sum", handles=[exchange.handle])
             exchange.end_round(np.zeros((len(roles.workers), 3)))
             total += gradient
         residuals = (exchange.own_residual(0), exchange.reply_residual(0))

@@ -80,7 +80,7 @@ def train(folder: Path, *, use: tuple[int, ...] = (), **settings: object) -> Lef
                     optimizer.zero_grad()
                     torch.nn.functional.mse_loss(model(batch), wanted).backward()
                     optimizer.step()
-            final, servers = flat(model), {shard.server for shard in job.course.client.route.shards}
+            final, servers = flat(model), {shard.server for shard in job.loop.client.route.shards}
     except SystemExit as left:
         assert left.code == 0
     [path] = folder.glob("events-*.jsonl")

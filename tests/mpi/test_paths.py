@@ -17,19 +17,19 @@ from mpi_ranks import Inbox, Ranks, all_done, free_world
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.comm.channel import Control, Ticket
+from hpcps.comm.channel import Control, RequestHandle
 from hpcps.comm.mpi import MpiChannel
 from hpcps.comm.start import open_channel
-from hpcps.config import CommConfig, RunConfig
+from hpcps.core.config import CommConfig, RunConfig
 from hpcps.errors import ChannelError
-from hpcps.report.events import read_run
-from hpcps.runtime.metrics import EventLog
+from hpcps.telemetry.event_log import EventLog
+from hpcps.telemetry.reader import read_run
 from hpcps.transport import windows
 from hpcps.transport.collectives import Collectives
 from hpcps.transport.tags import Stream
 from hpcps.transport.world import open_world
 from hpcps.worker.client import WorkerClient
-from hpcps.worker.paths import choose_exchange, choose_push_transport, choose_shard_sums
+from hpcps.worker.path_trials import choose_exchange, choose_push_transport, choose_shard_sums
 
 NUMEL, NUM_STEPS, BATCH = 30_000, 8, 12
 
@@ -158,26 +158,26 @@ def test_a_worker_that_is_ahead_overwrites_no_slot(ranks: Ranks) -> None:
         return np.random.default_rng([worker, number]).integers(0, 256, sizes[number], np.uint8)
 
     def body(channel: MpiChannel) -> None:
-        transport, tickets = channel.transport, [Ticket() for _ in sizes]
+        transport, handles = channel.transport, [RequestHandle() for _ in sizes]
         if ranks.rank:
-            for number, ticket in enumerate(tickets):
-                write = (0, Stream.PUT, payload(ranks.rank, number), lambda ticket=ticket: channel.finish(ticket))
+            for number, handle in enumerate(handles):
+                write = (0, Stream.PUT, payload(ranks.rank, number), lambda handle=handle: channel.finish(handle))
                 transport.call(lambda write=write: transport.write(*write))
-            all_done(channel, tickets[:4], "the first slots to be filled")
+            all_done(channel, handles[:4], "the first slots to be filled")
             assert transport.windows.put_bytes < sum(sizes)
-            assert not tickets[-1].done
+            assert not handles[-1].done
             channel.send(0, b"")
-            all_done(channel, tickets, "the server to read")
+            all_done(channel, handles, "the server to read")
             return
         inbox = Inbox(channel)
         for _ in workers:
             inbox.take(Control, "the workers to fill their slots")
         for worker in workers:
             for number, size in enumerate(sizes):
-                ticket, into = Ticket(), np.zeros(size, np.uint8)
-                read = (worker, Stream.PUT, into, lambda _, ticket=ticket: channel.finish(ticket))
+                handle, into = RequestHandle(), np.zeros(size, np.uint8)
+                read = (worker, Stream.PUT, into, lambda _, handle=handle: channel.finish(handle))
                 transport.call(lambda read=read: transport.read(*read))
-                all_done(channel, [ticket], "a payload")
+                all_done(channel, [handle], "a payload")
                 assert np.array_equal(into, payload(worker, number))
 
     ranks.play("rma", 1, body)

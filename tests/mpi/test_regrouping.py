@@ -16,7 +16,7 @@ from scripted_groups import Groups, cycle, follow
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.comm import letters
+from hpcps.transport import messages as letters
 from hpcps.transport.tags import Tag
 
 SAMPLES, EPOCHS, SHARE, FEATURES = 600, 2, 2, 6
@@ -61,12 +61,12 @@ def train(num_workers: int, folder: Path, **settings: object) -> tuple[list[list
             for _ in job.epochs(EPOCHS):
                 seen.append([])
                 for numbers, batch, wanted in loader:
-                    seen[-1] += numbers[: job.course.ledger.order.count].tolist()
+                    seen[-1] += numbers[: job.loop.metrics.order.count].tolist()
                     dist.zero_grad()
                     torch.nn.functional.mse_loss(model(batch), wanted).backward()
                     dist.step()
             final = np.concatenate([param.detach().numpy().reshape(-1).copy() for param in model.parameters()])
-            return seen, final, job.course.client.grouping.generation
+            return seen, final, job.loop.client.grouping.generation
     except SystemExit as left:
         assert left.code == 0
         return None
@@ -81,17 +81,17 @@ def events(folder: Path, name: str) -> list[dict[str, float]]:
 def hand_on_late(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let answers wait at the first worker, which hands them on, as if its link were slower than the others'."""
     since_s: dict[int, float] = {}
-    may_leave = letters.Letters._may_leave
+    may_leave = letters.Messenger._may_leave
 
-    def later(self: letters.Letters, letter: letters._Outgoing, busy: Collection[int]) -> bool:
-        waited_s = time.monotonic() - since_s.setdefault(id(letter), time.monotonic())
-        if letter.tag is Tag.ANSWER and self._envelopes.rank == 1 and waited_s < 0.02:
+    def later(self: letters.Messenger, message: letters._Outgoing, busy: Collection[int]) -> bool:
+        waited_s = time.monotonic() - since_s.setdefault(id(message), time.monotonic())
+        if message.tag is Tag.RESPONSE and self._envelopes.rank == 1 and waited_s < 0.02:
             return False
-        since_s.pop(id(letter))
-        return may_leave(self, letter, busy)
+        since_s.pop(id(message))
+        return may_leave(self, message, busy)
 
     monkeypatch.setattr(letters, "_ROOM_BYTES", 512)  # so that the bodies of this small model follow as messages
-    monkeypatch.setattr(letters.Letters, "_may_leave", later)
+    monkeypatch.setattr(letters.Messenger, "_may_leave", later)
 
 
 @pytest.mark.mpi(min_size=4)

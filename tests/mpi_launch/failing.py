@@ -31,7 +31,7 @@ fail("before_init")
 import torch  # noqa: E402
 
 import hpcps  # noqa: E402
-import hpcps.entry as entry  # noqa: E402
+import hpcps.runtime.bootstrap as entry  # noqa: E402
 import hpcps.torch as ht  # noqa: E402
 import hpcps.torch.server_optim as server_optim  # noqa: E402
 

@@ -19,7 +19,7 @@ runpy.run_module("hpcps", run_name="__main__")
 SILENT = """
 import os, sys, time
 from hpcps.cli import doctor
-from hpcps.comm import world
+from hpcps.transport import world
 doctor._PATIENCE_S = 5.0
 if os.environ.get("PMIX_RANK", os.environ.get("PMI_RANK")) == "1":
     world.gather_texts = lambda *_: time.sleep(50)

@@ -15,8 +15,8 @@ from launching import ROOT, RunMpi
 from terminal import terminal
 
 from hpcps.cli.main import main
-from hpcps.report.events import read_run
-from hpcps.report.profile import read_profile
+from hpcps.telemetry.profile import read_profile
+from hpcps.telemetry.reader import read_run
 
 HPCPS = [sys.executable, "-m", "hpcps"]
 UNLIKE_CLOCKS = """
@@ -33,7 +33,7 @@ torch.manual_seed(0)
 data = torch.utils.data.TensorDataset(torch.randn(1200, 8))
 with hpcps.init(log={"progress_s": 0.2}) as job:
     if job.is_first:
-        print(os.getpid(), file=open(os.path.join(job.course.config.log.dir or "hpcps-run", "pid"), "w"), flush=True)
+        print(os.getpid(), file=open(os.path.join(job.loop.config.log.dir or "hpcps-run", "pid"), "w"), flush=True)
     model = torch.nn.Linear(8, 1)
     optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
     job.checkpoint(os.environ.get("SAVES_TO", ""), every=5)

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 from launching import Job, RunMpi, processes
 
+from hpcps.checkpoint.directory import Checkpoints
 from hpcps.launch.mpirun import find_launcher
-from hpcps.storage.checkpoints import Checkpoints
 
 needs_open_mpi = pytest.mark.skipif(
     find_launcher(os.environ).kind != "openmpi5", reason="other launchers end all ranks with one"

@@ -5,13 +5,13 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from hpcps import native
-from hpcps.native import reference
+from hpcps import kernels
+from hpcps.kernels import reference
 
 BUILT = pytest.param(
-    native.checksum,
+    kernels.checksum,
     id="built",
-    marks=pytest.mark.skipif(not native.available(), reason=native.why_not() or "built kernels are there"),
+    marks=pytest.mark.skipif(not kernels.available(), reason=kernels.why_not() or "built kernels are there"),
 )
 REFERENCE = pytest.param(reference.checksum, id="numpy")
 
@@ -94,7 +94,7 @@ def test_the_same_bit_flipped_in_any_two_words_is_found(bit):
             for second in range(first + 1, 64):
                 words = data.view(np.uint64).copy()
                 words[[first, second]] ^= np.uint64(1 << bit)
-                values.add(native.checksum(words.view(np.uint8)))
+                values.add(kernels.checksum(words.view(np.uint8)))
         assert len(values) == 64 * 63 // 2
 
 

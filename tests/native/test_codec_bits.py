@@ -14,9 +14,9 @@ import numpy as np
 import pytest
 from codec_cases import CODECS, KINDS, LOSSY, bits, decode, encode, values
 
-from hpcps import native
-from hpcps.native import reference
-from hpcps.plan import Codec, CodecSpec
+from hpcps import kernels
+from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.kernels import reference
 
 
 def digests_of(isa_setting: str) -> tuple[str, dict[str, str]]:
@@ -35,7 +35,7 @@ def reference_digests() -> dict[str, str]:
     return dict(codec_cases.digests(reference))
 
 
-@pytest.mark.skipif(not native.available(), reason=native.why_not() or "built kernels are there")
+@pytest.mark.skipif(not kernels.available(), reason=kernels.why_not() or "built kernels are there")
 @pytest.mark.parametrize("setting", ["portable", "auto"])
 def test_built_kernels_have_the_bits_of_numpy(setting):
     isa, found = digests_of(setting)
@@ -46,7 +46,7 @@ def test_built_kernels_have_the_bits_of_numpy(setting):
 
 
 def test_without_the_built_kernels_numpy_is_used():
-    program = "from hpcps import native; print(native.encode is native.reference.encode)"
+    program = "from hpcps import kernels as native; print(native.encode is native.reference.encode)"
     environ = os.environ | {"HPCPS_NATIVE": "off"}
     done = subprocess.run([sys.executable, "-c", program], env=environ, capture_output=True, timeout=60, check=False)
     assert (done.stdout, done.stderr) == (b"True\n", b"")
@@ -156,22 +156,22 @@ import sys
 sys.path.insert(0, sys.argv[1])
 import hashlib, numpy as np
 from codec_cases import CODECS, bits, decode, encode, values
-from hpcps import native
-from hpcps.plan import CodecSpec
+from hpcps import kernels
+from hpcps.compression.spec import CodecSpec
 numel = 800_001  # three parts
 for kind in ("ties", "not_finite"):
     xs = [values(kind, numel, seed) for seed in range(2)]
     for text in CODECS:
         found = set()
         for num_threads in (1, 2, 5):
-            native.set_num_threads(num_threads)
-            assert native.num_threads() == num_threads
+            kernels.set_num_threads(num_threads)
+            assert kernels.num_threads() == num_threads
             residual = np.full(numel, 1e-3, np.float32)
-            payloads = [encode(native, text, x, residual) for x in xs]
+            payloads = [encode(kernels, text, x, residual) for x in xs]
             acc = xs[1].copy()
             codec = int(CodecSpec.parse(text).codec)
-            native.decode_accumulate(acc, [payload for payload, _ in payloads], [codec] * 2, [0.5, 0.5])
-            out = decode(native, text, payloads[0][0], numel)
+            kernels.decode_accumulate(acc, [payload for payload, _ in payloads], [codec] * 2, [0.5, 0.5])
+            out = decode(kernels, text, payloads[0][0], numel)
             parts = [residual, bits(acc), bits(out), *(payload for payload, _ in payloads)]
             digest = hashlib.sha256(b"".join(part.tobytes() for part in parts)).hexdigest()
             found.add((digest, *(count for _, count in payloads)))
@@ -185,15 +185,15 @@ import sys
 sys.path.insert(0, sys.argv[1])
 import os, threading, numpy as np
 from codec_cases import encode, values
-from hpcps import native
-native.set_num_threads(2)
+from hpcps import kernels
+kernels.set_num_threads(2)
 x = values("normal", 600_001)
 texts = ("fp16", "int8", "topk:0.01")
-want = [encode(native, text, x)[0].tobytes() for text in texts]
+want = [encode(kernels, text, x)[0].tobytes() for text in texts]
 wrong = []
 def work(text, payload):
     for _ in range(10):
-        if encode(native, text, x)[0].tobytes() != payload:
+        if encode(kernels, text, x)[0].tobytes() != payload:
             wrong.append(text)
 def work_in_threads():
     threads = [threading.Thread(target=work, args=each) for each in zip(texts, want)]
@@ -219,12 +219,12 @@ def run_program(program: str) -> str:
     return done.stdout + done.stderr
 
 
-@pytest.mark.skipif(not native.available(), reason="numpy uses one thread")
+@pytest.mark.skipif(not kernels.available(), reason="numpy uses one thread")
 def test_results_do_not_depend_on_the_number_of_threads():
     assert run_program(THREADS_PROGRAM) == "same\n"
 
 
-@pytest.mark.skipif(not native.available(), reason="numpy uses one thread")
+@pytest.mark.skipif(not kernels.available(), reason="numpy uses one thread")
 def test_the_threads_serve_several_callers_and_a_forked_child():
     assert run_program(POOL_PROGRAM) == "[] 0\n"
 

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 from codec_cases import CODECS, decode, encode, values
 
-from hpcps import native
-from hpcps.native import reference
-from hpcps.plan import Codec, CodecSpec
+from hpcps import kernels as native
+from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.kernels import reference
 
 NUMEL = 1000
 

@@ -13,8 +13,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpcps import native
-from hpcps.native import reference
+from hpcps import kernels as native
+from hpcps.kernels import reference
 
 NUM_ROWS, DIM = 50, 3
 NUMBERS = {

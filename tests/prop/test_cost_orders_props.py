@@ -8,13 +8,14 @@ import numpy as np
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpcps.config import CapacityConfig, PartitionConfig, RunConfig
+from hpcps.coordinator.costs import KnownTerms
+from hpcps.coordinator.state_machine import Coordinator
+from hpcps.core.config import RunConfig
 from hpcps.policy.assign import AssignSamples
+from hpcps.policy.config import CapacityConfig, PartitionConfig
 from hpcps.policy.policies import Policies
-from hpcps.protocol.control import LoaderOpen, Order, OrderRequest
+from hpcps.protocol.control import AssignmentRequest, BatchAssignment, LoaderOpen
 from hpcps.protocol.control_wire import decode_control, encode_control
-from hpcps.protocol.coordinator import Coordinator
-from hpcps.protocol.costs import KnownTerms
 
 
 class Member:
@@ -27,7 +28,7 @@ class Member:
         self._costs, self._policy = costs, AssignSamples(PartitionConfig(min_share=least))
 
     def step(self, made: Coordinator) -> None:
-        request = OrderRequest(
+        request = AssignmentRequest(
             rank=self.rank,
             loader=0,
             epoch=0,
@@ -42,7 +43,7 @@ class Member:
         [(rank, reply)] = made.on_request(request)
         assert rank == self.rank
         order = decode_control(encode_control(reply))  # what it says after the wire
-        assert isinstance(order, Order)
+        assert isinstance(order, BatchAssignment)
         order = self._terms.fill(order)
         self.index += 1
         self.ended = order.end

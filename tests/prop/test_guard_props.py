@@ -13,25 +13,25 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpcps.config import GuardConfig, StalenessConfig, WindowConfig
-from hpcps.plan import Shard
-from hpcps.policy.guard import GuardFacts, GuardMemory, GuardRail
+from hpcps.coordinator.divergence_monitor import ssp_bound
+from hpcps.core.plan import Shard
+from hpcps.policy.config import GuardConfig, StalenessConfig, WindowConfig
+from hpcps.policy.divergence import DivergenceFacts, DivergencePolicy, DivergenceState
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy
-from hpcps.protocol.actions import Accumulate, Action, Reply
-from hpcps.protocol.guard import ssp_bound
 from hpcps.protocol.messages import Kind, PushHeader
-from hpcps.protocol.server import ServerProtocol
+from hpcps.server.actions import Accumulate, Action, Reply
+from hpcps.server.state_machine import ServerProtocol
 
 # --- loss and agreement -----------------------------------------------------------------------------------
 
 
 def levels_of(losses: list[float], *, agreements: list[float] | None = None, hold_steps: int = 50) -> list[int]:
     """The level after each look, ten steps apart."""
-    rail, memory, levels = GuardRail(GuardConfig(hold_steps=hold_steps)), GuardMemory(), []
+    rail, memory, levels = DivergencePolicy(GuardConfig(hold_steps=hold_steps)), DivergenceState(), []
     for look, loss in enumerate(losses):
         agreement = agreements[look] if agreements else None
-        facts = GuardFacts(mode="async", num_groups=4, step=10 * (look + 1), loss=loss, agreement=agreement)
+        facts = DivergenceFacts(mode="async", num_groups=4, step=10 * (look + 1), loss=loss, agreement=agreement)
         decision = rail.decide(facts, memory)
         assert abs(decision.level - memory.level) <= 1 or decision.level == 3, "down by one, up by one or all the way"
         memory = decision.memory
@@ -163,12 +163,12 @@ class Run:
         for key in range(len(self.servers)):
             self.push(key, header(group.index, group.clock, groups=len(self.groups), base=group.used[key]))
         group.waits = True
-        self.go_on()
+        self.resume_from()
 
     def push(self, key: int, frame: PushHeader) -> None:
         self.sent(lambda: self.take(key, self.servers[key].on_push(frame, frame, now_s=self.now_s)))
 
-    def go_on(self) -> None:
+    def resume_from(self) -> None:
         """Let every group take its next step that may."""
         for group in self.groups:
             others = [each.ahead for each in self.groups if each is not group and not each.ended]
@@ -183,7 +183,7 @@ class Run:
                             key, server.on_end_of_data(group.index, group.clock, generation=0, now_s=self.now_s)
                         )
                     )
-                self.go_on()
+                self.resume_from()
             elif not held_back:
                 group.waits = False
                 pace_s = group.step_s * (0.8 + 0.4 * self.rng.random())
@@ -211,7 +211,7 @@ class Run:
             group = self.groups[rank - 1]
             group.answered[key] = max(group.answered[key], clock)
             group.used[key] = max(group.used[key], answer.version)
-        self.go_on()
+        self.resume_from()
 
     def slide(self, level: int) -> None:
         """What the coordinator does at a new level, but for the one group of level 3."""
@@ -221,8 +221,8 @@ class Run:
                 group.ahead = 0
         self.ssp = bound
         for key, server in enumerate(self.servers):
-            self.sent(lambda key=key, server=server: self.take(key, server.set_guard(level, now_s=self.now_s)))  # type: ignore[misc]
-        self.go_on()
+            self.sent(lambda key=key, server=server: self.take(key, server.set_sync_level(level, now_s=self.now_s)))  # type: ignore[misc]
+        self.resume_from()
 
 
 def header(group: int, clock: int, *, groups: int, base: int) -> PushHeader:

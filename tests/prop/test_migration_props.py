@@ -17,14 +17,14 @@ import msgspec
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpcps.config import StalenessConfig, WindowConfig
-from hpcps.plan import Shard
+from hpcps.core.plan import Shard
+from hpcps.policy.config import StalenessConfig, WindowConfig
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy
-from hpcps.protocol.actions import Accumulate, Action, Close, Load, Refuse, Reply
-from hpcps.protocol.key_state import KeyState
 from hpcps.protocol.messages import Kind, PushHeader
-from hpcps.protocol.server import ServerProtocol
+from hpcps.server.actions import Accumulate, Action, Close, Load, Refuse, Reply
+from hpcps.server.key_state import KeyState
+from hpcps.server.state_machine import ServerProtocol
 
 Name = tuple[int, int, int, int]
 """Generation, key, group and clock of a push."""
@@ -158,9 +158,9 @@ class World:
         if server.holds(header.key):
             self.do(index, server.on_push(header, header, now_s=self.clock(index)))
         else:
-            self.parcel(index, self.targets[index][header.key], lambda target: self.arrive(target, header))
+            self.bulk(index, self.targets[index][header.key], lambda target: self.arrive(target, header))
 
-    def parcel(self, source: int, target: int, action: Callable[[int], None]) -> None:
+    def bulk(self, source: int, target: int, action: Callable[[int], None]) -> None:
         arrival_s = max(self.now_s + self.rng.random(), self.last_parcel_s.get((source, target), 0.0))
         self.last_parcel_s[source, target] = arrival_s
         self.at(arrival_s, lambda: action(target))
@@ -209,19 +209,19 @@ class World:
             for index in range(len(self.servers)):
                 end_s = at_s + 3 * self.rng.random()
                 self.at(end_s, lambda i=index, e=end: self.end(i, *e, generation=generation))  # type: ignore[misc]
-        self.at(self.now_s, lambda: self.wait_answered(generation, since + num_steps))
+        self.at(self.now_s, lambda: self.wait_responses(generation, since + num_steps))
 
     def end(self, index: int, group: int, clock: int, *, generation: int) -> None:
         server = self.servers[index]
         self.do(index, server.on_end_of_data(group, clock, generation=generation, now_s=self.clock(index)))
 
-    def wait_answered(self, generation: int, next_clock: int) -> None:
+    def wait_responses(self, generation: int, next_clock: int) -> None:
         """Workers regroup when all that they sent is answered; late copies may still be under way."""
         num_groups = self.traffic.phases[generation][0]
         last = itertools.product(range(self.traffic.num_keys), range(num_groups), [next_clock - 1])
         if not self.account.answered.issuperset(last):
             if self.queue:
-                self.at(self.now_s + 0.5, lambda: self.wait_answered(generation, next_clock))
+                self.at(self.now_s + 0.5, lambda: self.wait_responses(generation, next_clock))
         elif generation + 1 < len(self.traffic.phases):
             self.phase(generation + 1, next_clock)
 
@@ -245,9 +245,9 @@ class World:
         assert not giver.holds(key)
         text = msgspec.msgpack.encode(state)
         self.targets[source][key] = target
-        self.parcel(source, target, lambda index: self.take(key, index, epoch, text))
+        self.bulk(source, target, lambda index: self.take(key, index, epoch, text))
         for header in waiting:
-            self.parcel(source, target, lambda index, h=header: self.arrive(index, h))  # type: ignore[misc]
+            self.bulk(source, target, lambda index, h=header: self.arrive(index, h))  # type: ignore[misc]
 
     def take(self, key: int, index: int, epoch: int, text: bytes) -> None:
         state = msgspec.msgpack.decode(text, type=KeyState)

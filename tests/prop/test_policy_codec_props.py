@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpcps.config import CompressionConfig
-from hpcps.plan import CodecSpec
-from hpcps.policy.codec_choice import ChoiceMemory, CodecChoice, CodecCost, CodecFacts, SetBack
+from hpcps.compression.choice import ChoiceMemory, CodecChoice, CodecCost, CodecFacts, SetBack
+from hpcps.compression.config import CompressionConfig
+from hpcps.compression.spec import CodecSpec
 from hpcps.policy.link_estimate import LinkEstimate, LinkFacts
 
 SPECS = [CodecSpec.parse(text) for text in ("none", "fp16", "int8", "topk:0.01", "bf16", "onebit")]

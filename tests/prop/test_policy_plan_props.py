@@ -5,12 +5,12 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpcps.cluster import Cluster, Host, RankPlace
-from hpcps.plan import TensorSpec, digest
+from hpcps.core.cluster import Cluster, Host, RankPlace
+from hpcps.core.plan import TensorSpec, digest
+from hpcps.core.units import GiB
 from hpcps.policy.grouping import GroupWorkers
 from hpcps.policy.placement import PlaceRoles
 from hpcps.policy.routing import PlaceShards
-from hpcps.units import GiB
 
 speeds_by_rank = st.dictionaries(
     st.integers(0, 200), st.one_of(st.sampled_from([1.0, 2.0, 3.0]), st.floats(0.1, 100.0)), min_size=1, max_size=30

@@ -9,12 +9,12 @@ import statistics
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpcps.config import StalenessConfig, WindowConfig
-from hpcps.plan import Shard
+from hpcps.core.plan import Shard
+from hpcps.policy.config import StalenessConfig, WindowConfig
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowFacts, WindowPolicy
 from hpcps.protocol.messages import Kind, PushHeader
-from hpcps.protocol.server import ServerProtocol
+from hpcps.server.state_machine import ServerProtocol
 
 window_configs = st.builds(
     lambda quorum, deadline, fixed, k, history: WindowConfig(

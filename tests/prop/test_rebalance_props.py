@@ -11,11 +11,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpcps.config import RoutingConfig
+from hpcps.core.units import MiB
+from hpcps.policy.config import RoutingConfig
 from hpcps.policy.rebalance import STATE_COPIES, Rebalance, RebalanceDecision, RoutingFacts, ServerSpeed, ShardLoad
 from hpcps.policy.routing import HELD_COPIES
-from hpcps.policy.server_rate import NUM_LOOKS, EstimateRate, Look, RateWithMore
-from hpcps.units import MiB
+from hpcps.policy.server_rate import NUM_LOOKS, EstimateRate, LoadSample, RateWithMore
 
 
 @dataclass
@@ -32,7 +32,7 @@ class Cluster:
     """By server: bytes a step from which on it takes longer, and how much longer, for all of them."""
     warned: bool = True
     """Servers that were slower with more are known."""
-    looks: list[deque[Look]] = field(init=False)
+    looks: list[deque[LoadSample]] = field(init=False)
     num_looks: int = 0
     moved_at: dict[int, int] = field(default_factory=dict)
     unequal_at: dict[tuple[int, int], int] = field(default_factory=dict)
@@ -73,7 +73,7 @@ class Cluster:
         held = {shard.server for shard in self.shards}
         for server in held:
             byte_s = self.rates()[server] * math.exp(self.rng.gauss(0, self.noise))
-            self.looks[server].append(Look(byte_s=byte_s, load=self.loads()[server]))
+            self.looks[server].append(LoadSample(byte_s=byte_s, load=self.loads()[server]))
         rates = [EstimateRate().decide([each.byte_s for each in looks]) if looks else None for looks in self.looks]
         more = [RateWithMore().decide(list(looks)) if self.warned else 0.0 for looks in self.looks]
         servers = tuple(

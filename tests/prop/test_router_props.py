@@ -8,12 +8,13 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from hpcps.config import RoutingConfig, RunConfig
-from hpcps.plan import Route, TensorSpec
+from hpcps.coordinator.router import MOST_UNDER_WAY, Router
+from hpcps.core.config import RunConfig
+from hpcps.core.plan import Route, TensorSpec
+from hpcps.policy.config import RoutingConfig
 from hpcps.policy.rebalance import Rebalance
 from hpcps.policy.routing import HELD_COPIES, PlaceShards
 from hpcps.protocol.control import DrainTo, Move, Moved, RouteChange, ServerFacts, ServerLoad
-from hpcps.protocol.router import MOST_UNDER_WAY, Router
 
 STEPS = 20
 

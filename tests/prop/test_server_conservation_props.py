@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpcps.config import StalenessConfig, WindowConfig
-from hpcps.plan import Shard
+from hpcps.core.plan import Shard
+from hpcps.policy.config import StalenessConfig, WindowConfig
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy
-from hpcps.protocol.actions import Accumulate, Action, Close, Load, Refuse, Reply
 from hpcps.protocol.messages import Kind, PushHeader
-from hpcps.protocol.server import ServerProtocol
+from hpcps.server.actions import Accumulate, Action, Close, Load, Refuse, Reply
+from hpcps.server.state_machine import ServerProtocol
 
 
 @dataclass(frozen=True)
@@ -165,7 +165,7 @@ def test_every_push_is_added_once_or_refused_with_a_reason(
                 account.take(protocol.on_timer(now_s=protocol.next_deadline_s))
             protocol.num_queued = rng.choice([0, 0, 2])
             if levels and rng.random() < 0.3:
-                account.take(protocol.set_guard(rng.choice(levels), now_s=now_s))
+                account.take(protocol.set_sync_level(rng.choice(levels), now_s=now_s))
             if isinstance(event, End):
                 actions = protocol.on_end_of_data(event.group, event.clock, generation=event.generation, now_s=now_s)
             else:

@@ -12,10 +12,10 @@ from typing import Any
 
 import hpcps
 import hpcps.torch
-from hpcps import settings
 from hpcps.cli.main import COMMANDS
 from hpcps.cli.options import read_request
-from hpcps.config import RunConfig
+from hpcps.core import settings
+from hpcps.core.config import RunConfig
 from hpcps.worker.job import Job
 
 EXAMPLES = (

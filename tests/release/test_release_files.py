@@ -15,12 +15,14 @@ import torch
 from ranks import as_read, run_ranks
 from release_jobs import LEARNING_RATE, NUM_STEPS, train, train_plain
 
+from hpcps.checkpoint.config import CheckpointConfig
 from hpcps.cli.main import main
-from hpcps.config import CheckpointConfig, CompressionConfig, RunConfig
+from hpcps.compression.config import CompressionConfig
+from hpcps.core.config import RunConfig
 from hpcps.errors import DataError
-from hpcps.report.events import read_run
-from hpcps.report.profile import read_profile
-from hpcps.report.summary import summarize
+from hpcps.telemetry.profile import read_profile
+from hpcps.telemetry.reader import read_run
+from hpcps.telemetry.summary import summarize
 
 HERE = Path(__file__).resolve().parent
 SAVED_STEPS = 7

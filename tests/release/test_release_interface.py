@@ -11,7 +11,7 @@ import torch
 from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
-from hpcps.settings import Layer, resolve
+from hpcps.core.settings import Layer, resolve
 
 PINNED = json.loads((Path(__file__).resolve().parent / "8d0fb8c.json").read_text())
 

@@ -23,12 +23,14 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
 import hpcps.torch as ht
-from hpcps.config import CheckpointConfig, CommConfig, CompressionConfig, RunConfig
+from hpcps.checkpoint import replicas as copies
+from hpcps.checkpoint.config import CheckpointConfig
+from hpcps.checkpoint.directory import Checkpoints
+from hpcps.checkpoint.reader import Saved
+from hpcps.checkpoint.writer import CheckpointWriter
+from hpcps.compression.config import CompressionConfig
+from hpcps.core.config import CommConfig, RunConfig
 from hpcps.errors import ConfigError
-from hpcps.server import copies
-from hpcps.server.saving import Saving
-from hpcps.storage.checkpoints import Checkpoints
-from hpcps.storage.saved import Saved
 from hpcps.worker.job import Job
 
 pytestmark = pytest.mark.usefixtures("both_places")
@@ -89,10 +91,10 @@ def train(job: Job, *, noise: float = 0.0, habit: str = "") -> dict[str, Any]:
             optimizer.step()
             schedule.step()
             if habit == "dies" and len(seen) > NUM_SAMPLES // 2:
-                while len(list(copies._MEMORY.glob("*/*/*/index.json"))) < len(job.course.roles.servers):
+                while len(list(copies._MEMORY.glob("*/*/*/index.json"))) < len(job.loop.roles.servers):
                     time.sleep(0.01)
                 raise Died
-            if job.course.ledger.order.count:
+            if job.loop.metrics.order.count:
                 seen += [(epoch, int(each)) for each in index]
     return {
         "state": model.state_dict(),
@@ -148,7 +150,7 @@ def test_a_copy_in_memory_is_newer_than_the_newest_checkpoint(
     memory.mkdir()
     monkeypatch.setattr(copies, "_MEMORY", memory)
     for name in ("_COPY_S", "_COPY_REST"):
-        monkeypatch.setattr(f"hpcps.server.checkpointing.{name}", 0.0)
+        monkeypatch.setattr(f"hpcps.checkpoint.coordinator.{name}", 0.0)
     run = partial(run_ranks, num_workers=num_workers, num_servers=num_servers)
     whole = run(train, config=config_of(tmp_path / "whole")).results
     config = config_of(folder, every="1000")
@@ -173,9 +175,9 @@ def test_where_memory_is_full_checkpoints_alone_are_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(copies, "_MEMORY", tmp_path)
-    monkeypatch.setattr(copies.Copies, "folder", lambda _, place: Path("/proc/none", place))
+    monkeypatch.setattr(copies.ReplicaStore, "folder", lambda _, place: Path("/proc/none", place))
     for name in ("_COPY_S", "_COPY_REST"):
-        monkeypatch.setattr(f"hpcps.server.checkpointing.{name}", 0.0)
+        monkeypatch.setattr(f"hpcps.checkpoint.coordinator.{name}", 0.0)
     config = config_of(tmp_path / "saved", every="10")
     config = dataclasses.replace(config, checkpoint=dataclasses.replace(config.checkpoint, replicas=1))
     run_ranks(train, num_workers=2, num_servers=2, config=config)
@@ -240,7 +242,7 @@ def steps(job: Job, loader: ht.DistributedLoader, optimizer: ht.DistributedOptim
         optimizer.zero_grad()
         (model(x).squeeze(1) - y).square().mean().backward()
         optimizer.step()
-        seen += job.course.ledger.order.count
+        seen += job.loop.metrics.order.count
     return seen
 
 
@@ -342,7 +344,7 @@ def test_whatever_a_script_does_it_stops_and_goes_on(
     """A stop file in the third epoch ends the first life, one before its first batch the second, one soon after it the
     third; all together see every sample of an epoch once.
     """
-    monkeypatch.setattr("hpcps.server.checkpointing._LOOK_S", 0.0)
+    monkeypatch.setattr("hpcps.checkpoint.coordinator._LOOK_S", 0.0)
     num_loaders = 1 + (habit in ("in turns", "one after the other", "anew each epoch"))
     endless = 10**6
 
@@ -365,7 +367,7 @@ def test_whatever_a_script_does_it_stops_and_goes_on(
                     optimizer.zero_grad()
                     (model(x).squeeze(1) - y).square().mean().backward()
                     optimizer.step()
-                    has_own = job.is_first if habit == "own loader" else job.course.ledger.order.count > 0
+                    has_own = job.is_first if habit == "own loader" else job.loop.metrics.order.count > 0
                     if has_own:
                         seen += [(epoch, number, int(each)) for each in index]
         except SystemExit as end:
@@ -462,12 +464,12 @@ def test_a_checkpoint_that_one_host_cannot_read_is_no_damaged_one(
 ) -> None:
     run_ranks(train, config=config_of(tmp_path), num_workers=1, num_servers=2)
     before = sorted(tmp_path.iterdir())
-    read = Saving.read
+    read = CheckpointWriter.read
 
-    def read_or_not(saving: Saving, path: Path, saved: Saved | None = None) -> str:
+    def read_or_not(saving: CheckpointWriter, path: Path, saved: Saved | None = None) -> str:
         return read(saving, path, saved) if saved is not None else "cannot read it: Stale file handle"
 
-    monkeypatch.setattr(Saving, "read", read_or_not)
+    monkeypatch.setattr(CheckpointWriter, "read", read_or_not)
     with pytest.raises(ConfigError, match=r"cannot go on from .*33: cannot read it: Stale file handle; let the hosts"):
         run_ranks(train, config=config_of(tmp_path), num_workers=1, num_servers=2)
     assert sorted(tmp_path.iterdir()) == before
@@ -567,7 +569,7 @@ def test_the_end_that_could_not_be_saved_is_not_told_of_the_next(tmp_path: Path)
             folder.rename(tmp_path / "moved")
             folder.touch()
         job.barrier()
-        return job.course.client.mail._saved
+        return job.loop.client.control._saved
 
     assert run_ranks(worker, num_workers=1).results == [{}]
 
@@ -602,7 +604,7 @@ def test_an_end_that_is_not_saved_is_told(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, habit: str, num_told: int
 ) -> None:
     told: list[str] = []
-    monkeypatch.setattr("hpcps.worker.course.logger.warning", lambda text, *_: told.append(text))
+    monkeypatch.setattr("hpcps.worker.training_loop.logger.warning", lambda text, *_: told.append(text))
 
     def worker(job: Job) -> None:
         loader, optimizer, model = made(job)

@@ -19,10 +19,11 @@ from torch.utils.data import TensorDataset
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.config import CommConfig, EmulateConfig, RunConfig, StalenessConfig
-from hpcps.protocol.control import Order
-from hpcps.torch.leaving import LeavingGradient
-from hpcps.torch.noise import Noise
+from hpcps.core.config import CommConfig, EmulateConfig, RunConfig
+from hpcps.policy.config import StalenessConfig
+from hpcps.protocol.control import BatchAssignment
+from hpcps.torch.inflight_gradient import InflightGradient
+from hpcps.torch.rng import WorkerRng
 from hpcps.torch.stream import Stream
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.job import Job
@@ -271,7 +272,7 @@ def test_gradients_may_be_used_after_the_step(monkeypatch: pytest.MonkeyPatch, n
     if is_late:
         monkeypatch.setattr(WorkerClient, "push", push_late)
     compare(script, num_workers=num_workers, num_samples=96)
-    assert seen == {torch.Tensor, LeavingGradient} if is_late else {torch.Tensor}
+    assert seen == {torch.Tensor, InflightGradient} if is_late else {torch.Tensor}
 
 
 @pytest.mark.parametrize("mode", ["sync", "async"])
@@ -338,7 +339,7 @@ def test_all_workers_count_alike_in_steps_outside_of_a_loop(breaks: bool, kind: 
                     break
             before = model.weight.item()
             optimizer.zero_grad()
-            (model.weight.sum() * (1 + job.course.worker_index)).backward()
+            (model.weight.sum() * (1 + job.loop.worker_index)).backward()
             optimizer.step()
             moved.append(before - model.weight.item())
         return moved
@@ -458,12 +459,12 @@ def test_a_stream_is_shared_out_once_and_ends_for_all_together(mode: str, num_sa
         num_steps = num_used = 0
         for _ in job.epochs(2):
             for x, y in loader:
-                num_used += job.course.ledger.order.count if job.course.ledger.order else 0
+                num_used += job.loop.metrics.order.count if job.loop.metrics.order else 0
                 optimizer.zero_grad()
                 loss(model, x, y).backward()
                 optimizer.step()
                 num_steps += 1
-        return num_steps, job.sum(num_used), job.course.ledger.num_samples
+        return num_steps, job.sum(num_used), job.loop.metrics.num_samples
 
     config = RunConfig(sync_mode=mode, sync_group_size=1, heterogeneous=mode != "sync")
     results = run_ranks(worker, num_workers=3, config=config, timeout_s=20).results
@@ -477,12 +478,12 @@ def test_a_stream_trains_as_the_same_samples_in_a_list() -> None:
     orders = []
     for worker in (0, 2):
         torch.manual_seed(4)
-        noise = Noise(worker)
+        noise = WorkerRng(worker)
         stream = Stream(Shuffled(20), spare=2, seed=7)
         own, seen = [], []
         for start in range(0, 25, 5):
             own.append(torch.rand(1).item())
-            order = Order(
+            order = BatchAssignment(
                 loader=0,
                 epoch=0,
                 index=0,
@@ -508,7 +509,7 @@ def test_workers_that_were_seeded_alike_draw_unlike_numbers_in_training_only() -
     drawn, after = [], []
     for worker in (0, 1, 2):
         torch.manual_seed(1), np.random.seed(1), random.seed(1)
-        noise = Noise(worker)
+        noise = WorkerRng(worker)
         drawn.append((torch.rand(1).item(), np.random.rand(), random.random()))
         torch.rand(worker)
         noise.join()
@@ -519,7 +520,7 @@ def test_workers_that_were_seeded_alike_draw_unlike_numbers_in_training_only() -
     assert all(len(set(numbers)) == 3 for numbers in zip(*drawn, strict=True))
     assert after[0] == after[1] == after[2] != plain
     state = torch.get_rng_state()
-    Noise(1).forget()
+    WorkerRng(1).forget()
     assert torch.equal(torch.get_rng_state(), state)
 
 
@@ -648,7 +649,7 @@ def test_what_the_first_worker_only_looks_at_costs_nothing(habit: str) -> None:
                 optimizer.step()
                 if job.is_first and index == 1 and habit != "kept iterator":
                     next(iter(loader if habit == "look inside" else other))
-        return job.num_steps, job.sum(job.course.ledger.num_samples)
+        return job.num_steps, job.sum(job.loop.metrics.num_samples)
 
     for mode in ("sync", "async"):
         found = run_ranks(worker, num_workers=2, config=RunConfig(sync_mode=mode, heterogeneous=False), timeout_s=20)

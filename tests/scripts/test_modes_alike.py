@@ -11,9 +11,9 @@ import torch
 from ranks import run_ranks
 
 import hpcps.torch as ht
-from hpcps.comm.channel import Array, Ticket
+from hpcps.comm.channel import Array, RequestHandle
 from hpcps.comm.loopback import LoopbackChannel
-from hpcps.config import CommConfig, RunConfig
+from hpcps.core.config import CommConfig, RunConfig
 from hpcps.worker.job import Job
 
 NUM_BATCHES = 120
@@ -56,13 +56,13 @@ def test_a_worker_may_hear_of_the_plan_last(monkeypatch: pytest.MonkeyPatch) -> 
     def worker(job: Job) -> int:
         model = torch.nn.Linear(40, 40)
         ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
-        return len(job.course.client.route.shards)
+        return len(job.loop.client.route.shards)
 
-    def broadcast(self: LoopbackChannel, buffer: Array, root: int) -> Ticket:
+    def broadcast(self: LoopbackChannel, buffer: Array, root: int) -> RequestHandle:
         """As MPI, which lets the root go on when the others have not come."""
-        ticket = Ticket()
-        ticket.done = True
-        return ticket
+        handle = RequestHandle()
+        handle.done = True
+        return handle
 
     monkeypatch.setattr(LoopbackChannel, "send", late)
     monkeypatch.setattr(LoopbackChannel, "broadcast", broadcast)

@@ -14,8 +14,10 @@ from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
 from hpcps.comm.hub import Faults
-from hpcps.config import CapacityConfig, CommConfig, CompressionConfig, EmulateConfig, RunConfig, StalenessConfig
+from hpcps.compression.config import CompressionConfig
+from hpcps.core.config import CommConfig, EmulateConfig, RunConfig
 from hpcps.errors import ConfigError, DataError
+from hpcps.policy.config import CapacityConfig, StalenessConfig
 from hpcps.worker.job import Job
 
 pytestmark = pytest.mark.usefixtures("both_places")
@@ -110,7 +112,7 @@ def test_each_optimizer_moves_its_own_model(script: Script, num_workers: int, nu
         ]
         loader = ht.DistributedLoader(data(), BATCH, job, shuffle=False)
         script(*both, list(made), (batch for _ in job.epochs(2) for batch in loader))
-        samples.append(job.course.ledger.num_samples)
+        samples.append(job.loop.metrics.num_samples)
         return [param.detach().clone() for model in both for param in model.parameters()]
 
     alone = models()

@@ -11,7 +11,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
-from hpcps.config import RunConfig
+from hpcps.core.config import RunConfig
 from hpcps.errors import ConfigError, DataError
 from hpcps.torch.precision import Precision, choose_precision
 from hpcps.worker.job import Job
@@ -54,7 +54,7 @@ def train(job: Job) -> tuple[float, int]:
 
 
 def precision_of(job: Job) -> str:
-    chosen = job.course.config.precision
+    chosen = job.loop.config.precision
     return chosen[job.worker_index] if chosen else "fp32"
 
 
@@ -124,9 +124,9 @@ def test_a_scale_falls_and_grows_and_goes_on() -> None:
     assert precision.scale == 1
     assert not any(precision.learn(is_finite=True) for _ in range(2500))
     later, other = (Precision(name, torch.device("cpu"), "") for name in ("fp16", "bf16"))
-    later.go_on(precision.save())
+    later.resume_from(precision.save())
     assert (later.scale, later.save()) == (2, precision.save())
-    other.go_on(precision.save())
+    other.resume_from(precision.save())
     assert (other.scale, other.save()) == (1, [])
 
 

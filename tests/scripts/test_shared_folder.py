@@ -13,10 +13,11 @@ from ranks import run_ranks
 from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
-from hpcps.config import CheckpointConfig, RunConfig
+from hpcps.checkpoint import lock
+from hpcps.checkpoint.config import CheckpointConfig
+from hpcps.checkpoint.directory import Checkpoints
+from hpcps.core.config import RunConfig
 from hpcps.errors import ConfigError
-from hpcps.storage import lock
-from hpcps.storage.checkpoints import Checkpoints
 from hpcps.worker.job import Job
 
 

@@ -14,7 +14,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
-from hpcps.config import CommConfig, RunConfig
+from hpcps.core.config import CommConfig, RunConfig
 from hpcps.errors import ConfigError
 from hpcps.worker.job import Job
 

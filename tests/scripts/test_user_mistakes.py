@@ -14,8 +14,9 @@ from torch.utils.data import TensorDataset
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.config import CapacityConfig, CommConfig, PartitionConfig, RunConfig, StalenessConfig
+from hpcps.core.config import CommConfig, RunConfig
 from hpcps.errors import DataError, PlanError
+from hpcps.policy.config import CapacityConfig, PartitionConfig, StalenessConfig
 from hpcps.protocol.control import StepDropped
 from hpcps.worker.job import Job
 
@@ -238,7 +239,7 @@ def test_a_step_that_one_member_dropped_is_an_error_also_when_that_is_told_late(
 
     def worker(job: Job) -> None:
         model, optimizer = made(job)
-        client = job.course.client
+        client = job.loop.client
         for (x,) in ht.DistributedLoader(ones(16), 4, job):
             model(x).mean().backward()
             optimizer.step()

@@ -16,9 +16,12 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import hpcps.torch as ht
+from hpcps.checkpoint.config import CheckpointConfig
 from hpcps.cli.ckpt import main as ckpt
-from hpcps.config import CapacityConfig, CheckpointConfig, CommConfig, CompressionConfig, RunConfig
+from hpcps.compression.config import CompressionConfig
+from hpcps.core.config import CommConfig, RunConfig
 from hpcps.errors import ConfigError, DataError
+from hpcps.policy.config import CapacityConfig
 from hpcps.torch import replicas, update_site
 from hpcps.worker.job import Job
 
@@ -273,9 +276,9 @@ def test_the_servers_take_a_state_that_does_not_fit(monkeypatch: pytest.MonkeyPa
     script, optimizers = with_optimizer("fused"), []
 
     def worker(job: Job) -> list[torch.Tensor]:
-        job.course.client.free_memory = lambda: 10**9 * (2 - job.worker_index)
+        job.loop.client.free_memory = lambda: 10**9 * (2 - job.worker_index)
         found = script(job)
-        optimizers.append(job.course.stepper.models[0].optimizer)
+        optimizers.append(job.loop.stepper.models[0].optimizer)
         return found
 
     monkeypatch.setattr(
@@ -301,7 +304,7 @@ def test_the_state_follows_the_groups(monkeypatch: pytest.MonkeyPatch) -> None:
                 optimizer.zero_grad()
                 (model(x) - y).square().mean().backward()
                 optimizer.step()
-            if job.any(epoch >= 7 and job.course.client.grouping.generation >= 2):
+            if job.any(epoch >= 7 and job.loop.client.grouping.generation >= 2):
                 break
         job.finish()
         return [float(each["step"]) / (5 * (epoch + 1)) for each in optimizer.state_dict()["state"].values()]

@@ -1,0 +1,139 @@
+"""A checkpoint as a file that plain PyTorch loads, without this package."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import numpy as np
+import torch
+
+from hpcps import kernels
+from hpcps.checkpoint.serialization import unpack_tree
+from hpcps.core.plan import Shard
+from hpcps.embedding.modules import ANY_ID
+from hpcps.errors import StorageError
+from hpcps.torch.optimizer_state import OptimizerStates, join_optimizer_state
+from hpcps.worker.client import Array
+
+__all__ = ["describe_modules", "join_states", "put_tables", "write_states"]
+
+States: TypeAlias = list[dict[str, Any]]
+"""What ``state_dict`` gives, of each model or optimizer."""
+
+
+def describe_modules(modules: Iterable[torch.nn.Module], saved: Sequence[torch.Tensor]) -> States:
+    """The ``state_dict`` of each model, with numbers for the tensors that are saved elsewhere."""
+    numbers = {id(tensor): number for number, tensor in enumerate(saved)}
+    return [
+        {
+            name: numbers.get(id(tensor), tensor)
+            for name, tensor in torch.nn.Module.state_dict(module, keep_vars=True).items()
+            if isinstance(tensor, torch.Tensor)
+        }
+        for module in modules
+    ]
+
+
+def join_states(
+    told: bytes, *, tensors: Sequence[Shard], values: Sequence[Array], memories: OptimizerStates
+) -> tuple[States, States]:
+    """The states of the models and of the optimizers of a job, in the order in which they were made.
+
+    Args:
+        told: what a worker said of itself.
+        tensors: all that are trained, each as a shard of its own.
+        values: of each.
+        memories: what optimizers remember of each.
+    """
+    found = unpack_tree(told)
+    shapes = found["shapes"]
+    saved = [*map(_shape, values, shapes), *found["buffers"]]
+    models = [
+        {name: saved[tensor] if isinstance(tensor, int) else tensor for name, tensor in model.items()}
+        for model in found["models"]
+    ]
+    moments = join_optimizer_state(memories, tensors, dict(enumerate(shapes)))
+    optimizers: States = []
+    first, rests = 0, found.get("on_workers", {}).get("optimizers")
+    for numbers, groups in zip(found["numbers"], found["groups"], strict=True):
+        state = {number: moments[tensor] for tensor, number in enumerate(numbers, first) if tensor in moments}
+        rest = rests[len(optimizers)] if rests else {}
+        for number, more in rest.pop("state", {}).items():
+            state[number] = state[number] | more if number in state else more
+        optimizers.append({"state": state, "param_groups": groups, **rest})
+        first += len(numbers)
+    return models, optimizers
+
+
+def put_tables(
+    models: States, sizes: Sequence[tuple[str, int, int]], parts: Sequence[dict[str, Array]], *, whole: bool
+) -> None:
+    """Put embedding tables into the states of their models.
+
+    Args:
+        models: states, which lack them.
+        sizes: name, rows and width of each table.
+        parts: what each server saved of them.
+        whole: as ``torch.nn.Embedding`` has them, rows that were never trained with their first values; else
+            ``ids`` and ``rows`` of those that were. So are tables for any id.
+    """
+    for index, (name, num_rows, dim) in enumerate(sizes):
+        prefix = f"{name}." if name else ""
+        state = next(each for each in models if tuple(each.get(f"{prefix}weight", torch.empty(())).shape) == (0, dim))
+        ids, values = (np.concatenate([part[f"{index}/{word}"] for part in parts]) for word in ("ids", "values"))
+        if not whole or num_rows == ANY_ID:
+            del state[f"{prefix}weight"]
+            order = np.argsort(ids)
+            state[f"{prefix}ids"] = torch.from_numpy(ids[order])
+            state[f"{prefix}rows"] = torch.from_numpy(values.reshape(-1, dim)[order])
+            continue
+        seed, scale = (parts[0][f"{index}/{word}"][0] for word in ("seed", "scale"))
+        table = kernels.RowTable(num_rows, dim, seed=int(seed), scale=float(scale), rule="sgd")
+        rows = np.empty(num_rows * dim, np.float32)
+        table.look_up(np.arange(num_rows), rows)
+        rows.reshape(-1, dim)[ids] = values.reshape(-1, dim)
+        state[f"{prefix}weight"] = torch.from_numpy(rows).view(-1, dim)
+
+
+def write_states(path: Path, models: States, optimizers: States) -> None:
+    """Write a file, which is there as a whole or not at all.
+
+    Its name says what: the models alone for ``.safetensors``, where several are named as in a ``ModuleList``; else
+    ``{"model": ..., "optimizer": ...}``, where several are a list.
+
+    Raises:
+        StorageError: it cannot be written.
+    """
+    from safetensors import SafetensorError
+    from safetensors.torch import save_file
+
+    part = path.with_name(f"{path.name}.{uuid.uuid4().hex[:8]}.partial")
+    try:
+        part.touch()
+        mode = part.stat().st_mode
+        if path.suffix == ".safetensors":
+            named: dict[str, torch.Tensor] = {}
+            for at, model in enumerate(models):
+                prefix = f"{at}." if len(models) > 1 else ""
+                named |= {prefix + name: tensor.clone() for name, tensor in model.items()}  # no two may share memory
+            save_file(named, part, {"format": "pt"})
+        else:
+            found = {"model": models, "optimizer": optimizers}
+            torch.save({name: each[0] if len(each) == 1 else each for name, each in found.items()}, part)
+        part.chmod(mode)  # safetensors lets the owner alone read its files
+        part.replace(path)
+    except (OSError, RuntimeError, SafetensorError) as error:
+        raise StorageError(f"cannot write {path}: {error}") from error
+    finally:
+        part.unlink(missing_ok=True)
+
+
+def _shape(values: Array, like: torch.Tensor) -> torch.Tensor:
+    """A parameter's values in its shape and dtype."""
+    flat = torch.from_numpy(values)
+    if like.is_complex():
+        flat = torch.view_as_complex(flat.view(like.numel(), 2))
+    return flat.view(like.shape).to(like.dtype)

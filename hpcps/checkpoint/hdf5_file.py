@@ -1,0 +1,133 @@
+"""One HDF5 file of named arrays, written at the speed of the disk and checked byte by byte when read.
+
+HDF5 lays the file out; the arrays are then written into it by plain system calls, which let Python's other threads go
+on.
+Any HDF5 tool reads such a file. A file is written once, as a whole, and never opened for writing again.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+
+from hpcps.core.units import MiB
+from hpcps.errors import StorageError
+from hpcps.kernels import checksum
+
+__all__ = ["FileFacts", "as_os_error", "hdf5_version", "lay_out", "read_file", "write_file"]
+
+Array: TypeAlias = npt.NDArray[Any]
+
+_PIECE_BYTES = 64 * MiB
+_REASON = re.compile(r"error message = '([^']*)'")
+"""The system's own words in the middle of HDF5's."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FileFacts:
+    """By what a file is known again.
+
+    Args:
+        name: of the file in its folder.
+        num_bytes: its size.
+        checksum: of all of its bytes.
+    """
+
+    name: str
+    num_bytes: int
+    checksum: str
+
+
+def hdf5_version() -> str:
+    """Of the library that h5py brings, or that it was built for."""
+    import h5py
+
+    return str(h5py.version.hdf5_version)
+
+
+def lay_out(file: Any, name: str, *, shape: tuple[int, ...], dtype: np.dtype[Any]) -> int:
+    """Make a dataset in one piece, with nothing written there; returns where it begins in the file."""
+    import h5py
+
+    layout = h5py.h5p.create(h5py.h5p.DATASET_CREATE)
+    layout.set_layout(h5py.h5d.CONTIGUOUS)
+    layout.set_alloc_time(h5py.h5d.ALLOC_TIME_EARLY)
+    layout.set_fill_time(h5py.h5d.FILL_TIME_NEVER)
+    return file.create_dataset(name, shape=shape, dtype=dtype, dcpl=layout).id.get_offset() or 0
+
+
+@contextmanager
+def as_os_error() -> Iterator[None]:
+    """Let what HDF5 cannot write be said in the system's words."""
+    try:
+        yield
+    except (OSError, RuntimeError) as error:
+        reason = _REASON.search(str(error))
+        raise OSError(errno.EIO, reason[1] if reason else str(error)) from error
+
+
+def write_file(path: Path, arrays: Mapping[str, Array]) -> FileFacts:
+    """Write arrays to a file of their own, through to the disk; what was there is gone.
+
+    Raises:
+        OSError: there is no room, no permission or no folder.
+    """
+    import h5py  # takes a while, and most jobs need it late or never
+
+    places: list[tuple[int, Array]] = []
+    with as_os_error(), h5py.File(path, "w", locking=False) as file:
+        for name, array in arrays.items():
+            if array.ndim == 0:
+                file[name] = array
+            else:
+                places.append((lay_out(file, name, shape=array.shape, dtype=array.dtype), array))
+    with open(path, "r+b", buffering=0) as raw:
+        for offset, array in places:
+            _write(raw.fileno(), np.ascontiguousarray(array).reshape(-1).view(np.uint8), offset)
+        os.fsync(raw.fileno())
+    data = np.memmap(path, np.uint8, "r")
+    return FileFacts(name=path.name, num_bytes=data.size, checksum=f"{checksum(np.asarray(data)):016x}")
+
+
+def read_file(folder: Path, facts: FileFacts) -> dict[str, Array]:
+    """The arrays of a file, where they lie in it: they are not to be written.
+
+    Raises:
+        StorageError: it is not the file that was written.
+    """
+    import h5py
+
+    path = folder / facts.name
+    try:
+        data = np.asarray(np.memmap(path, np.uint8, "r")) if path.stat().st_size else np.empty(0, np.uint8)
+        if data.size != facts.num_bytes:
+            raise StorageError(f"cannot use {path}: it has {data.size} bytes, need {facts.num_bytes}")
+        if f"{checksum(data):016x}" != facts.checksum:
+            raise StorageError(f"cannot use {path}: its bytes are not those that were written")
+        arrays: dict[str, Array] = {}
+        with h5py.File(path, "r", locking=False) as file:
+
+            def read(name: str, found: object) -> None:
+                if isinstance(found, h5py.Dataset):
+                    begin = found.id.get_offset() or 0
+                    arrays[name] = data[begin : begin + found.nbytes].view(found.dtype).reshape(found.shape)
+
+            file.visititems(read)
+        return arrays
+    except OSError as error:
+        raise StorageError(f"cannot read {path}: {error.strerror or error}") from error
+
+
+def _write(file: int, data: Array, offset: int) -> None:
+    at = 0
+    while at < data.size:
+        at += os.pwrite(file, data[at : at + _PIECE_BYTES].data, offset + at)

@@ -1,0 +1,102 @@
+"""State of a script as bytes: what ``state_dict`` of schedulers, scalers and models give, without pickle.
+
+Numbers, text, None, lists, tuples, sets and dicts stand as JSON, tensors and arrays beside it by number. What JSON has
+no word for is an object with one key, which begins with ``$``.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import torch
+
+from hpcps.checkpoint.client import read_arrays, write_arrays
+from hpcps.errors import ConfigError
+from hpcps.worker.client import Array
+
+__all__ = ["pack_tree", "unpack_tree"]
+
+_TEXT = "text"
+
+
+def pack_tree(value: object) -> bytes:
+    """A value as bytes.
+
+    Raises:
+        ConfigError: there is something in it that is neither data nor made of data.
+    """
+    arrays: dict[str, Array] = {}
+    text = json.dumps(_write(value, arrays, "state")).encode()
+    return write_arrays({_TEXT: np.frombuffer(text, np.uint8), **arrays})
+
+
+def unpack_tree(data: bytes) -> Any:
+    """Read what `pack_tree` wrote."""
+    arrays = read_arrays(data)
+    return _read(json.loads(arrays.pop(_TEXT).tobytes()), arrays)
+
+
+def _write(value: Any, arrays: dict[str, Array], where: str) -> Any:
+    if value is None or isinstance(value, (bool, int, float, str)):
+        return value.item() if isinstance(value, np.generic) else value
+    if isinstance(value, torch.Tensor) and value.is_meta:
+        return {"$meta": [str(value.dtype), list(value.shape)]}
+    if isinstance(value, torch.Tensor):
+        host = value.detach().cpu().contiguous()
+        return {
+            "$tensor": [_add(host.reshape(-1).view(torch.uint8).numpy(), arrays), str(host.dtype), list(host.shape)]
+        }
+    if isinstance(value, np.ndarray | np.generic):
+        array = np.ascontiguousarray(value)
+        return {"$array": [_add(array.reshape(-1).view(np.uint8), arrays), array.dtype.str, list(np.shape(value))]}
+    if isinstance(value, dict):
+        pairs = [[_write(key, arrays, where), _write(each, arrays, f"{where}[{key!r}]")] for key, each in value.items()]
+        if isinstance(value, Counter):
+            return {"$counter": pairs}
+        plain = all(isinstance(key, str) and not key.startswith("$") for key in value)
+        return dict(pairs) if plain else {"$dict": pairs}
+    if isinstance(value, (list, tuple, set, frozenset)):
+        items = [_write(each, arrays, f"{where}[{index}]") for index, each in enumerate(value)]
+        return items if isinstance(value, list) else {"$tuple" if isinstance(value, tuple) else "$set": items}
+    raise ConfigError(
+        f"cannot save {where}: it is a {type(value).__name__}; need numbers, text, tensors, or lists and dicts of them"
+    )
+
+
+def _add(data: Array, arrays: dict[str, Array]) -> str:
+    name = str(len(arrays))
+    arrays[name] = data
+    return name
+
+
+def _read(value: Any, arrays: dict[str, Array]) -> Any:
+    if isinstance(value, list):
+        return [_read(each, arrays) for each in value]
+    if not isinstance(value, dict):
+        return value
+    if len(value) != 1 or not next(iter(value)).startswith("$"):
+        return {key: _read(each, arrays) for key, each in value.items()}
+    ((kind, inner),) = value.items()
+    if kind == "$meta":
+        dtype, shape = inner
+        return torch.empty(shape, dtype=getattr(torch, dtype.removeprefix("torch.")), device="meta")
+    if kind == "$tensor":
+        name, dtype, shape = inner
+        data, kind = torch.from_numpy(arrays[name]), getattr(torch, dtype.removeprefix("torch."))
+        return data.view(kind).view(shape) if data.numel() else torch.zeros(shape, dtype=kind, device="cpu")
+    if kind == "$array":
+        name, dtype, shape = inner
+        return arrays[name].view(dtype).reshape(shape)
+    return _KINDS[kind](_read(inner, arrays))
+
+
+_KINDS: dict[str, Callable[[Any], Any]] = {
+    "$tuple": tuple,
+    "$set": set,
+    "$dict": dict,
+    "$counter": lambda pairs: Counter(dict(pairs)),
+}

@@ -1,0 +1,1 @@
+"""The coordinator on the first server: batch assignment, worker speeds, regrouping and shard routes."""

@@ -1,0 +1,1 @@
+"""Embedding tables that are stored and trained on the servers."""

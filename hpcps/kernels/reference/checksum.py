@@ -1,0 +1,75 @@
+"""The checksum in numpy."""
+
+from __future__ import annotations
+
+from typing import TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+
+from hpcps.kernels.reference.arrays import check_bytes
+
+__all__ = ["checksum"]
+
+Words: TypeAlias = npt.NDArray[np.uint64]
+
+_CHUNK_ELEMS = 1 << 14
+"""Elements handled at a time, so that temporaries stay in the second-level cache (at most 128 KiB)."""
+
+# Constants of the checksum; ext/checksum.cpp defines the algorithm and has the same ones.
+_START = 0xC0AC29B7C97C50DD
+_EVEN_START, _EVEN_STEP = 0x243F6A8885A308D3, 0x13198A2E03707345
+_ODD_START, _ODD_STEP = 0xA4093822299F31D1, 0x082EFA98EC4E6C89
+_MIX_LENGTH, _MIX_LAST = 0x452821E638D01377, 0xBE5466CF34E90C6D
+_MASK_64 = (1 << 64) - 1
+_BLOCK_BYTES = 16
+_LOW_HALF, _HALF_BITS = np.uint64(0xFFFFFFFF), np.uint64(32)
+
+
+def checksum(data: npt.NDArray[np.uint8]) -> int:
+    """The 63-bit checksum of bytes."""
+    check_bytes(data, "checksum data")
+    num_blocks, num_tail = divmod(data.size, _BLOCK_BYTES)
+    whole = data[: num_blocks * _BLOCK_BYTES].view("<u8")
+    total = _START
+    for begin in range(0, num_blocks, _CHUNK_ELEMS):
+        total += _sum_blocks(whole[2 * begin : 2 * (begin + _CHUNK_ELEMS)], begin)
+    if num_tail:
+        tail = np.zeros(_BLOCK_BYTES, dtype=np.uint8)
+        tail[:num_tail] = data[-num_tail:]
+        total += _sum_blocks(tail.view("<u8"), num_blocks)
+    return _finish(total & _MASK_64, data.size)
+
+
+def _sum_blocks(words: Words, first_block: int) -> int:
+    """Sum of the terms of consecutive blocks, modulo 2^64."""
+    index = np.arange(words.size // 2, dtype=np.uint64)
+    even = words[0::2] ^ _keys(index, first_block, _EVEN_START, _EVEN_STEP)
+    odd = words[1::2] ^ _keys(index, first_block, _ODD_START, _ODD_STEP)
+    low = even * odd
+    return int((low ^ _high_product(even, odd)).sum(dtype=np.uint64))
+
+
+def _keys(index: Words, first_block: int, start: int, step: int) -> Words:
+    keys: Words = index * np.uint64(step) + np.uint64((start + first_block * step) & _MASK_64)
+    return keys
+
+
+def _high_product(a: Words, b: Words) -> Words:
+    """Upper 64 bits of the 128-bit products, from products of 32-bit halves that cannot overflow."""
+    a_low, a_high = a & _LOW_HALF, a >> _HALF_BITS
+    b_low, b_high = b & _LOW_HALF, b >> _HALF_BITS
+    middle = a_high * b_low + ((a_low * b_low) >> _HALF_BITS)
+    other = a_low * b_high + (middle & _LOW_HALF)
+    high: Words = a_high * b_high + (middle >> _HALF_BITS) + (other >> _HALF_BITS)
+    return high
+
+
+def _finish(total: int, num_bytes: int) -> int:
+    total ^= (num_bytes * _MIX_LENGTH) & _MASK_64
+    total ^= total >> 32
+    total = (total * _MIX_LAST) & _MASK_64
+    total ^= total >> 29
+    total = (total * _MIX_LENGTH) & _MASK_64
+    total ^= total >> 32
+    return total & (_MASK_64 >> 1)

@@ -1,0 +1,315 @@
+"""The rows of embeddings in numpy; ``ext/rows.cpp`` computes the same bits, on several threads."""
+
+from __future__ import annotations
+
+import math
+from typing import TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+
+from hpcps.kernels.reference.arrays import Floats, check_apart, check_typed, check_writable
+
+__all__ = ["Ids", "RowMemory", "RowTable", "find_ids", "sum_rows", "unique_ids"]
+
+Ids: TypeAlias = npt.NDArray[np.int64]
+
+_NUMBERS_OF = {
+    "sgd": ["lr"],
+    "adagrad": ["lr", "lr_decay", "eps", "initial_accumulator_value", "step"],
+    "sparse_adam": ["lr", "beta1", "beta2", "eps", "step"],
+}
+_STEP = 0x9E3779B97F4A7C15  # of SplitMix64
+
+
+class RowMemory:
+    """Memory for the rows of several tables, their state and their index, of which only so many bytes are in use.
+
+    What was not used for a while lies in a file without a name. In numpy everything stays in memory.
+
+    Args:
+        folder: on a disk; the file takes 32 MiB there at a time.
+        num_bytes: at least 16 MiB. Where an index takes more than three quarters, it is exceeded.
+
+    Raises:
+        OSError: there is no room on the disk, or it is none. In a step nothing is changed.
+    """
+
+    def __init__(self, folder: str, num_bytes: int) -> None:
+        if num_bytes < 1 << 24:
+            raise ValueError(f"cannot make a RowMemory: {num_bytes} bytes, need at least 16 MiB")
+
+
+class RowTable:
+    """One server's rows of a big embedding table, in float32, with the state of its optimizer.
+
+    Only rows that were stepped or restored take memory (the first one 2 MiB, where there are huge pages). The first
+    values of all others are computed when they are asked for, from the seed, the id and the column alone: near-normal
+    (a sum of four uniform pieces of a hash), with mean 0. Any number of threads may use a table; a step waits for
+    those that read.
+
+    Args:
+        num_rows: ids are from 0 to below it, at most 2^63; up to 2^32 - 1 of them can be stored.
+        dim: values a row, at most 65536.
+        seed: any int64.
+        scale: standard deviation of the first values.
+        rule: sgd, adagrad or sparse_adam; with 0, 1 and 2 numbers of state a value.
+        memory: that it shares with other tables; None: all rows stay in memory.
+
+    Raises:
+        TypeError: an array of another kind.
+        ValueError: a wrong size, id or number, or shared memory. Nothing is changed.
+    """
+
+    def __init__(
+        self, num_rows: int, dim: int, *, seed: int, scale: float, rule: str, memory: RowMemory | None = None
+    ) -> None:
+        if not (1 <= num_rows <= 1 << 63 and 1 <= dim <= 65536 and 0 <= scale < math.inf and rule in _NUMBERS_OF):
+            raise ValueError(
+                f"cannot make a RowTable: num_rows {num_rows}, dim {dim}, scale {float(scale)}, rule {rule}; need at"
+                " most 2^63 rows, a dim of at most 65536, a finite scale of at least 0 and sgd, adagrad or sparse_adam"
+            )
+        self._num_rows, self._dim, self._rule = num_rows, dim, rule
+        self._state_dim = dim * list(_NUMBERS_OF).index(rule)
+        self._seed, self._unit = np.uint64(seed % 2**64), np.float32(scale / math.sqrt((65536.0 * 65536.0 - 1) / 3))
+        self._rows: dict[int, Floats] = {}
+        self._copy: list[tuple[int, Floats]] = []
+
+    def look_up(self, ids: Ids, out: Floats) -> None:
+        """Write the present values of rows, ``dim`` an id, to out; any id as often as you like."""
+        self._check_ids(ids, "look_up ids")
+        self._check_rows(out, "look_up out", ids, self._dim)
+        check_writable(out, "look_up out")
+        check_apart(out, "look_up out", ids, "ids")
+        rows = out.reshape(-1, self._dim)
+        rows[:] = self._first_values(ids)
+        for row, each in zip(rows, ids.tolist(), strict=True):
+            if each in self._rows:
+                row[:] = self._rows[each][: self._dim]
+
+    def step(self, ids: list[Ids], grads: list[Floats], factor: float, numbers: dict[str, float]) -> None:
+        """Add up the gradients of equal ids, in the order given, and step each row once, as torch does for sparse ones.
+
+        Args:
+            ids: an array a worker, each with any ids.
+            grads: for each array of ids its gradients, ``dim`` an id.
+            factor: of the sums, for example 1 / number of workers.
+            numbers: by torch's names, exactly those of the rule. sgd: lr. adagrad: lr, lr_decay, eps,
+                initial_accumulator_value and step. sparse_adam: lr, beta1, beta2, eps and step. ``step`` counts the
+                steps of the whole table, from 1.
+        """
+        if len(ids) != len(grads):
+            raise ValueError(f"cannot step grads: {len(grads)} arrays, ids has {len(ids)}; pass one for each")
+        if not math.isfinite(factor):
+            raise ValueError("cannot step rows: the factor is not finite; look at what it is made of")
+        self._check_numbers(numbers)
+        for at, (some, values) in enumerate(zip(ids, grads, strict=True)):
+            if not isinstance(some, np.ndarray) or not isinstance(values, np.ndarray):
+                raise TypeError(f"cannot step ids[{at}]: it or its gradients are no array; pass arrays")
+            self._check_ids(some, f"step ids[{at}]")
+            self._check_rows(values, f"step grads[{at}]", some, self._dim)
+        if not ids:
+            return
+        touched, index = np.unique(np.concatenate(ids), return_inverse=True)
+        sums = np.zeros((touched.size, self._dim), np.float32)
+        np.add.at(sums, index, np.concatenate(grads).reshape(-1, self._dim))
+        rows = np.full((touched.size, self._dim + self._state_dim), numbers.get("initial_accumulator_value", 0), "f4")
+        rows[:, : self._dim] = self._first_values(touched)
+        for row, each in zip(rows, touched.tolist(), strict=True):
+            row[:] = self._rows.get(each, row)
+        self._apply(rows, sums * np.float32(factor), numbers)
+        self._rows.update(zip(touched.tolist(), rows.copy(), strict=True))
+
+    def forget(self, ids: Ids) -> None:
+        """Give rows their first values again, and their memory to others."""
+        self._check_ids(ids, "forget ids")
+        for each in ids.tolist():
+            self._rows.pop(each, None)
+
+    def touched(self, part: int = -1) -> Ids:
+        """The ids of all stored rows, ascending; or those of one of 256 parts, which an id alone decides."""
+        if not -1 <= part < 256:
+            raise ValueError(f"cannot tell touched rows: part {part}, need 0 to 255")
+        ids = np.array(sorted(self._rows), np.int64)
+        return ids if part < 0 else ids[_part_of(ids) == part]
+
+    def read(self, ids: Ids, values: Floats, state: Floats) -> None:
+        """Write stored rows to values, ``dim`` an id, and their state to state; one that is not stored is an error."""
+        self._check_ids(ids, "read ids")
+        self._check_rows(values, "read values", ids, self._dim)
+        self._check_rows(state, "read state", ids, self._state_dim)
+        check_writable(values, "read values")
+        check_writable(state, "read state")
+        check_apart(values, "read values", ids, "ids")
+        check_apart(state, "read state", ids, "ids")
+        check_apart(state, "read state", values, "values")
+        for at, each in enumerate(ids.tolist()):
+            if each not in self._rows:
+                raise ValueError(f"cannot read ids[{at}]: row {each} is not stored; ask for those of touched()")
+        for at, each in enumerate(ids.tolist()):
+            values[at * self._dim : (at + 1) * self._dim] = self._rows[each][: self._dim]
+            state[at * self._state_dim : (at + 1) * self._state_dim] = self._rows[each][self._dim :]
+
+    def restore(self, ids: Ids, values: Floats, state: Floats) -> None:
+        """Store rows as ``read`` gave them, whatever they were before."""
+        self._check_ids(ids, "restore ids")
+        self._check_rows(values, "restore values", ids, self._dim)
+        self._check_rows(state, "restore state", ids, self._state_dim)
+        rows = np.concatenate([values.reshape(-1, self._dim), state.reshape(ids.size, self._state_dim)], axis=1)
+        self._rows.update(zip(ids.tolist(), rows, strict=True))
+
+    def write(self, ids: Ids, values: Floats, first_state: float) -> None:
+        """Give rows other values. Those that are stored keep their state, that of the others begins so."""
+        self._check_ids(ids, "write ids")
+        self._check_rows(values, "write values", ids, self._dim)
+        for each, row in zip(ids.tolist(), values.reshape(-1, self._dim), strict=True):
+            new = np.full(self._dim + self._state_dim, first_state, np.float32)
+            self._rows.setdefault(each, new)[: self._dim] = row
+
+    def begin_copy(self) -> None:
+        """Begin a copy of all stored rows as they are now; see ``copy``."""
+        self._copy = [(each, row.copy()) for each, row in self._rows.items()]
+
+    def copy(self, ids: Ids, values: Floats, state: Floats) -> int:
+        """Write the next rows of the copy, in no order, at most as many as ids has; returns how many, 0 at its end.
+
+        Between two calls rows may change; the copy has them as they were when it began.
+        """
+        check_typed(ids, "copy ids", np.int64)
+        self._check_rows(values, "copy values", ids, self._dim)
+        self._check_rows(state, "copy state", ids, self._state_dim)
+        next_ones, self._copy = self._copy[: ids.size], self._copy[ids.size :]
+        for at, (each, row) in enumerate(next_ones):
+            ids[at] = each
+            values[at * self._dim : (at + 1) * self._dim] = row[: self._dim]
+            state[at * self._state_dim : (at + 1) * self._state_dim] = row[self._dim :]
+        return len(next_ones)
+
+    @property
+    def num_touched(self) -> int:
+        """How many rows are stored."""
+        return len(self._rows)
+
+    @property
+    def num_bytes(self) -> int:
+        """Memory of the stored rows, their state and the index."""
+        return len(self._rows) * (self._dim + self._state_dim + 6) * 4
+
+    def _first_values(self, ids: Ids) -> Floats:
+        start = _mix(self._seed + _mix(ids.astype(np.uint64)))
+        bits = _mix(start[:, None] + np.arange(1, self._dim // 2 + 2, dtype=np.uint64) * np.uint64(_STEP))
+        piece = [(bits >> np.uint64(shift) & np.uint64(0xFFFF)).astype(np.int32) for shift in (0, 16, 32, 48)]
+        x, y = piece[0] + piece[1], piece[2] + piece[3]
+        values = np.empty((ids.size, 2 * bits.shape[1]), np.float32)
+        values[:, 0::2], values[:, 1::2] = x + y - 2 * 65535, x - y
+        return values[:, : self._dim] * self._unit
+
+    def _apply(self, rows: Floats, grads: Floats, numbers: dict[str, float]) -> None:
+        values, first, second = (rows[:, at * self._dim : (at + 1) * self._dim] for at in range(3))
+        lr, eps = numbers["lr"], np.float32(numbers.get("eps", 0))
+        if self._rule == "sgd":
+            values -= np.float32(lr) * grads
+        elif self._rule == "adagrad":
+            first += grads * grads
+            step_size = lr / (1 + (numbers["step"] - 1) * numbers["lr_decay"])
+            values -= np.float32(step_size) * (grads / (np.sqrt(first) + eps))
+        else:
+            beta1, beta2, step = numbers["beta1"], numbers["beta2"], numbers["step"]
+            first += (grads - first) * np.float32(1 - beta1)
+            second += (grads * grads - second) * np.float32(1 - beta2)
+            step_size = lr * math.sqrt(1 - beta2**step) / (1 - beta1**step)
+            values -= np.float32(step_size) * (first / (np.sqrt(second) + eps))
+
+    def _check_ids(self, ids: Ids, what: str) -> None:
+        check_typed(ids, what, np.int64)
+        outside = np.flatnonzero((ids < 0) | (ids > self._num_rows - 1))
+        if outside.size:
+            at = outside[0]
+            raise ValueError(f"cannot {what}[{at}]: row {ids[at]}, need 0 to {self._num_rows - 1}; correct the id")
+
+    def _check_numbers(self, numbers: dict[str, float]) -> None:
+        names = _NUMBERS_OF[self._rule]
+        if set(numbers) != set(names) or not all(
+            int(name == "step") <= numbers[name] < (1 if name.startswith("beta") else math.inf) for name in names
+        ):
+            raise ValueError(
+                f"cannot step numbers: {numbers}, {self._rule} needs {names}; pass these, finite and at least 0, step"
+                " at least 1, betas below 1"
+            )
+
+    @staticmethod
+    def _check_rows(array: Floats, what: str, ids: Ids, dim: int) -> None:
+        check_typed(array, what, np.float32)
+        if array.size != ids.size * dim:
+            need = f"need {ids.size * dim} for {ids.size} ids; pass {dim} an id"
+            raise ValueError(f"cannot {what}: {array.size} elements, {need}")
+
+
+def unique_ids(ids: Ids, unique: Ids, places: Ids) -> int:
+    """See `hpcps.kernels.load.Kernels`."""
+    for name, array in (("ids", ids), ("unique", unique), ("places", places)):
+        check_typed(array, f"unique_ids {name}", np.int64)
+    if not unique.size == places.size == ids.size < 2**31:
+        raise ValueError(
+            f"cannot unique_ids: {ids.size}, {unique.size} and {places.size} elements; pass arrays of one size, below"
+            " 2^31"
+        )
+    for name, array in (("unique", unique), ("places", places)):
+        check_writable(array, f"unique_ids {name}")
+        check_apart(array, f"unique_ids {name}", ids, "ids")
+    check_apart(places, "unique_ids places", unique, "unique")
+    found, places[:] = np.unique(ids, return_inverse=True)
+    unique[: found.size] = found
+    return found.size
+
+
+def find_ids(known: Ids, ids: Ids, places: Ids) -> None:
+    """See `hpcps.kernels.load.Kernels`."""
+    for name, array in (("known", known), ("ids", ids), ("places", places)):
+        check_typed(array, f"find_ids {name}", np.int64)
+    if places.size != ids.size:
+        raise ValueError(f"cannot find_ids: {places.size} places for {ids.size} ids; pass as many")
+    check_writable(places, "find_ids places")
+    check_apart(places, "find_ids places", known, "known")
+    check_apart(places, "find_ids places", ids, "ids")
+    found = np.searchsorted(known, ids)
+    places[:] = np.where(known.take(found, mode="clip") == ids, found, -1) if known.size else -1
+
+
+def sum_rows(places: Ids, gradients: Floats, out: Floats, dim: int) -> None:
+    """See `hpcps.kernels.load.Kernels`."""
+    check_typed(places, "sum_rows places", np.int64)
+    check_typed(gradients, "sum_rows gradients", np.float32)
+    check_typed(out, "sum_rows out", np.float32)
+    num_gradients, num_rows = (array.size // dim if dim > 0 else 0 for array in (gradients, out))
+    wrong = places.size % num_gradients if num_gradients > 0 else places.size
+    if num_gradients * dim != gradients.size or num_rows * dim != out.size or wrong:
+        raise ValueError(
+            f"cannot sum_rows: {places.size} places, {gradients.size} gradients and {out.size} sums for rows of {dim};"
+            " pass whole rows, and as many places for each"
+        )
+    outside = np.flatnonzero((places < 0) | (places >= num_rows))
+    if outside.size:
+        at = outside[0]
+        raise ValueError(f"cannot sum_rows places[{at}]: row {places[at]}, need 0 to {num_rows - 1}")
+    check_writable(out, "sum_rows out")
+    check_apart(out, "sum_rows out", places, "places")
+    check_apart(out, "sum_rows out", gradients, "gradients")
+    out[:] = 0
+    if num_gradients:
+        terms = np.repeat(gradients.reshape(-1, dim), places.size // num_gradients, axis=0)
+        np.add.at(out.reshape(-1, dim), places, terms)
+
+
+def _part_of(ids: Ids) -> npt.NDArray[np.uint64]:
+    given, mask = ids.astype(np.uint64), np.uint64((1 << 40) - 1)
+    key = (given ^ given >> np.uint64(40) << np.uint64(13)) * np.uint64(_STEP) & mask
+    part: npt.NDArray[np.uint64] = ((key ^ key >> np.uint64(20)) * np.uint64(_STEP) & mask) >> np.uint64(32)
+    return part
+
+
+def _mix(x: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
+    """The output function of SplitMix64."""
+    x = (x ^ x >> np.uint64(30)) * np.uint64(0xBF58476D1CE4E5B9)
+    x = (x ^ x >> np.uint64(27)) * np.uint64(0x94D049BB133111EB)
+    return x ^ x >> np.uint64(31)

@@ -1,0 +1,88 @@
+"""Tells workers what optimizers remember of their shards, and takes another state of them from workers.
+
+A question goes after its shard: from a server that gave it away to the one that got it, where it waits until the shard
+has come.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from hpcps.checkpoint.shard_upload import RESIDUAL, VALUES, unpack_deposit
+from hpcps.comm.channel import BulkMessage, Channel
+from hpcps.protocol.arrays import read_arrays, write_arrays
+from hpcps.protocol.control import Memory, OptimizerStateRequest
+from hpcps.protocol.control_wire import encode_control
+from hpcps.server.shard_store import ShardStore
+
+__all__ = ["OptimizerStateService"]
+
+
+class OptimizerStateService:
+    """Questions and wishes that came to one server.
+
+    Args:
+        channel: the server's channel.
+        store: its shards.
+        servers: world ranks of the servers.
+        target: the server (an index) that a shard was given to, None for one that was not given away.
+        renew: told of a shard that gets other values; returns their version.
+    """
+
+    def __init__(
+        self,
+        channel: Channel,
+        store: ShardStore,
+        *,
+        servers: Sequence[int],
+        target: Callable[[int], int | None],
+        renew: Callable[[int], int],
+    ) -> None:
+        self._channel = channel
+        self._store = store
+        self._servers = servers
+        self._target = target
+        self._renew = renew
+        self._waiting: list[OptimizerStateRequest | Memory | BulkMessage] = []
+
+    def take(self, message: OptimizerStateRequest | Memory | BulkMessage) -> None:
+        """Answer a message, or take a parcel with a shard's state, as soon as the shard is here."""
+        self._waiting.append(message)
+
+    def answer(self) -> None:
+        """Answer what can be answered."""
+        waiting, self._waiting = self._waiting, []
+        for message in waiting:
+            if not (self._deposit(message) if isinstance(message, BulkMessage) else self._recall(message)):
+                self._waiting.append(message)
+
+    def _recall(self, message: OptimizerStateRequest | Memory) -> bool:
+        key, store, target = message.key, self._store, self._target(message.key)
+        if key not in store.keys:
+            if target is not None:
+                self._channel.send(self._servers[target], encode_control(message))
+            return target is not None
+        body = b""
+        if isinstance(message, Memory):
+            store.remember(key, read_arrays(message.body))
+        elif message.wants.startswith(RESIDUAL):
+            body = write_arrays(store.owed(key, message.wants))
+        else:
+            values = {VALUES: store.values(key)} if message.wants == VALUES else {}
+            body = write_arrays({**store.memory(key), **store.owed(key), **values})
+        self._channel.send(message.rank, encode_control(Memory(rank=message.rank, key=key, body=body)))
+        return True
+
+    def _deposit(self, bulk: BulkMessage) -> bool:
+        rank, key, arrays = unpack_deposit(bulk.head[1:], bulk.body)
+        if key not in self._store.keys:
+            if (target := self._target(key)) is not None:
+                self._channel.bulk(self._servers[target], bulk.head, bulk.body, then=bulk.release)
+            return target is not None
+        residuals = {name: arrays.pop(name).copy() for name in list(arrays) if name.startswith(RESIDUAL)}
+        if VALUES in arrays:
+            self._store.resume_from(key, arrays.pop(VALUES), arrays, version=self._renew(key))
+        self._store.deposit_residuals(key, residuals)
+        bulk.release()
+        self._channel.send(rank, encode_control(Memory(rank=rank, key=key, body=b"")))
+        return True

@@ -1,0 +1,61 @@
+"""What stands in for an optimizer that runs on the workers alone: it keeps a shard's state for checkpoints."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import numpy as np
+
+from hpcps.core.plan import Shard
+from hpcps.core.update_rule import Rule, RuleSpec, RuleState
+from hpcps.errors import ProtocolError
+from hpcps.kernels import RealArray
+
+__all__ = ["StoredRule", "stored_spec", "stored_unless"]
+
+
+class StoredRule(Rule):
+    """Holds values and optimizer state, and cannot step.
+
+    Args:
+        shard: what it holds.
+        why_not: the error for whoever wants it to step.
+    """
+
+    adaptive = False
+
+    def __init__(self, shard: Shard, why_not: str) -> None:
+        self.values = np.zeros(shard.numel, shard.dtype)
+        self._why_not = why_not
+        self._state: RuleState = {}
+
+    def adopt(self, values: RealArray) -> None:
+        self.values = values
+
+    def move_to(self, values: RealArray) -> None:
+        np.copyto(values, self.values)
+        self.values = values
+
+    def step(
+        self, gradient: RealArray, *, present: Sequence[bool], hyper: Sequence[Sequence[float]], step_frac: float
+    ) -> None:
+        raise ProtocolError(self._why_not)
+
+    def state(self) -> RuleState:
+        return self._state
+
+    def restore(self, state: RuleState) -> None:
+        self._state = {name: np.array(array) for name, array in state.items()}
+
+
+def stored_spec(kind: str, num_groups: int) -> RuleSpec:
+    """The spec of an optimizer that servers cannot run: it has a name and no options."""
+    return RuleSpec(kind=kind, option_names=(), options=((),) * num_groups, flags=((),) * num_groups)
+
+
+def stored_unless(make: Callable[[], Rule], shard: Shard, spec: RuleSpec) -> Rule:
+    """The optimizer that a function makes, so that the job can still move it here; where it cannot, a stored one."""
+    try:
+        return make() if spec.option_names else StoredRule(shard, f"cannot run {spec.kind} on servers")
+    except ProtocolError as error:
+        return StoredRule(shard, str(error))

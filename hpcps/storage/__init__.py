@@ -1,1 +1,0 @@
-"""Files: what outlives a job. The only room that knows HDF5."""

@@ -1,0 +1,1 @@
+"""Logs, events, progress displays, bottleneck diagnosis, reports and traces."""

@@ -1,0 +1,89 @@
+"""Writes the events of a rank: one JSON object a line, on the wall clock, so that the files of several
+ranks can be laid side by side. The steps of a long run go to HDF5 tables (`hpcps.telemetry.step_tables`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+from pathlib import Path
+from types import TracebackType
+from typing import Any
+
+import msgspec
+
+from hpcps.core.events import EndEvent, Event, RunEvent, StepEvent
+from hpcps.core.host_memory import free_memory, peak_memory
+from hpcps.telemetry.logs import open_file
+from hpcps.telemetry.step_tables import StepTables
+
+__all__ = ["EventLog"]
+
+logger = logging.getLogger(__name__)
+
+LINE_STEPS = 1000
+"""First steps of a rank, which are lines like all other events: 300 kB."""
+
+
+class EventLog:
+    """Writes ``events-rNNN.jsonl``; without a folder it writes nothing.
+
+    Args:
+        folder: of the run.
+        rank: world rank.
+    """
+
+    def __init__(self, folder: Path | None, *, rank: int) -> None:
+        self.folder = None if folder is None else folder.absolute()  # a script may change its directory
+        self._rank = rank
+        self._num_steps = 0
+        self._tables: StepTables | None = None
+        self._encoder = msgspec.json.Encoder(enc_hook=_plain)
+        self._file = None
+        if folder is not None:
+            self._file = open_file(folder / f"events-r{rank:03d}.jsonl")
+
+    def write(self, event: Event) -> None:
+        """Add an event, at once, so that it outlives an abort. A full disk ends the events, not the job."""
+        if self._file is None or self.folder is None:
+            return
+        event = msgspec.structs.replace(event, t_s=round(time.time(), 6), rank=self._rank)
+        if isinstance(event, RunEvent):
+            self._tables = StepTables(self.folder, rank=self._rank, began_s=event.began_s)
+        self._num_steps += isinstance(event, StepEvent)
+        try:
+            if isinstance(event, StepEvent) and self._num_steps > LINE_STEPS and self._tables is not None:
+                self._tables.add(event)
+            else:
+                self._file.write(self._encoder.encode(event).decode() + "\n")
+        except OSError as error:
+            logger.warning("cannot write events to %s: %s; this rank trains on without", self.folder, error.strerror)
+            self.close()
+
+    def end(self) -> None:
+        """Say that this rank is through, and close."""
+        if self._file is not None:
+            self.write(EndEvent(peak_bytes=peak_memory(), free_bytes=free_memory()))
+        self.close()
+
+    def close(self) -> None:
+        """Write no more; a second call does nothing."""
+        for file in (self._file, self._tables):
+            if file is not None:
+                with contextlib.suppress(OSError):  # what could not be written is tried once more
+                    file.close()
+        self._file = self._tables = None
+
+    def __enter__(self) -> EventLog:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+
+def _plain(value: Any) -> object:
+    """The Python number of one that numpy made."""
+    return value.item()

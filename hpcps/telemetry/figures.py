@@ -1,0 +1,273 @@
+"""Figures of runs as SVG text, by matplotlib, which only this module loads, and only when it draws.
+
+Each figure has a panel a run, on the same scales. Colours differ in lightness too and lines also in their dashes, so
+that figures can be read in grey; more than eight ranks become bands, so that two hundred can.
+"""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import numpy.typing as npt
+
+from hpcps.errors import NotBuiltError
+from hpcps.telemetry.diagnosis import Diagnosis
+from hpcps.telemetry.reader import RunEvents
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+__all__ = ["FIGURES", "Drawing", "Judged", "draw"]
+
+Numbers = npt.NDArray[Any]
+Line = tuple[Numbers, Numbers]
+
+MOST_LINES = 8
+NUM_BINS = 120
+"""Points of a line over time."""
+DARK, MIDDLE, LIGHT = "#0b3c5d", "#5b8db3", "#b9cbda"
+COLOURS = ("#000000", "#0072b2", "#d55e00", "#009e73", "#cc79a7", "#56b4e9", "#e69f00", "#8c8c8c")
+"""Okabe and Ito's, for all kinds of colour vision."""
+DASHES = ("-", "--", ":", "-.", (0, (9, 2)), (0, (5, 1.5, 1, 1.5, 1, 1.5)), (0, (2, 3)), (0, (9, 2, 3, 2)))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Judged:
+    """A run, its name in the report, and what was found."""
+
+    name: str
+    run: RunEvents
+    verdict: Diagnosis
+
+    @property
+    def began_s(self) -> float:
+        """Wall clock at its start."""
+        return self.run.runs[0].began_s
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Drawing:
+    """A figure of the report: what it shows, how to read it, and what draws a panel (False: the run has no data)."""
+
+    title: str
+    caption: str
+    panel: Callable[[Any, Judged], bool]
+    least_top: float = 0.0
+    """The scale goes up to this at least."""
+
+
+def draw(drawing: Drawing, runs: Sequence[Judged]) -> str:
+    """An SVG element; empty where no run has data.
+
+    Raises:
+        NotBuiltError: matplotlib is not installed.
+    """
+    try:
+        import matplotlib
+        from matplotlib.figure import Figure
+        from matplotlib.ticker import MaxNLocator
+    except ImportError as error:
+        raise NotBuiltError(
+            f"cannot draw the report: {error}, need matplotlib; run pip install 'hpcps[report]', or use --json"
+        ) from error
+    settings: Any = {"svg.fonttype": "none", "svg.hashsalt": drawing.title, "font.size": 9}
+    settings |= {"axes.grid": True, "grid.color": "#e4e8ec", "axes.axisbelow": True}
+    with matplotlib.rc_context(settings):
+        figure = Figure(figsize=(10.5, 3.0), layout="constrained")
+        panels = figure.subplots(1, len(runs), sharey=True, squeeze=False)[0]
+        drawn = [drawing.panel(axes, judged) for axes, judged in zip(panels, runs, strict=True)]
+        if not any(drawn):
+            return ""
+        low, high = min(axes.dataLim.y0 for axes in panels), max(axes.dataLim.y1 for axes in panels)
+        for axes, judged, has_data in zip(panels, runs, drawn, strict=True):
+            axes.spines[["top", "right"]].set_visible(False)
+            has_bars = bool(axes.containers)
+            axes.xaxis.set_major_locator(MaxNLocator(8, steps=[1, 2, 5, 10], integer=has_bars, min_n_ticks=1))
+            axes.set_ylim(1.05 * min(0, low), 1.05 * max(high, drawing.least_top) if low or high else 1)
+            axes.label_outer()
+            if len(runs) > 1:
+                axes.set_title(judged.name, parse_math=False, fontsize=9)
+            if not has_data:
+                axes.text(0.5, 0.5, "no data", transform=axes.transAxes, ha="center")
+                axes.set_axis_off()
+            elif len(_labels(axes)) > 1 and (axes is panels[-1] or _labels(axes) != _labels(panels[-1])):
+                axes.legend(loc="center left", bbox_to_anchor=(1.0, 0.5), frameon=False, fontsize=8)
+        text = io.StringIO()
+        figure.savefig(text, format="svg", metadata={"Date": None, "Creator": None})
+    return text.getvalue().partition("<svg")[1] + text.getvalue().partition("<svg")[2]
+
+
+def _labels(axes: Axes) -> list[str]:
+    return axes.get_legend_handles_labels()[1]
+
+
+def _lines(axes: Axes, judged: Judged, lines: Mapping[str, Line], *, label: str) -> bool:
+    """Draw numbers over time: up to eight lines, else the bands that they fill."""
+    lines = {name: _binned(*line) for name, line in lines.items() if len(line[0])}
+    if not lines:
+        return False
+    began_s, seconds = judged.began_s, judged.run.last_s - judged.began_s
+    first_s, last_s = min(line[0][0] for line in lines.values()), max(line[0][-1] for line in lines.values())
+    units = ((3600.0, "hours"), (60.0, "minutes"), (1.0, "seconds"))
+    unit_s, unit = next((each for each in units if seconds > 3 * each[0]), units[-1])
+    if len(lines) <= MOST_LINES:
+        for index, (name, (times, values)) in enumerate(lines.items()):
+            (line,) = axes.plot((times - began_s) / unit_s, values, label=name)
+            line.set(color=COLOURS[index], linestyle=DASHES[index], marker="o" if len(times) == 1 else "")
+    else:
+        grid = np.linspace(float(first_s), float(last_s), NUM_BINS)
+        table = np.stack([np.interp(grid, *line) for line in lines.values()])
+        low, quarter, middle, upper, high = np.percentile(table, (0, 25, 50, 75, 100), axis=0)
+        times = (grid - began_s) / unit_s
+        axes.fill_between(times, low, high, color=LIGHT, label=f"all {len(lines)}")
+        axes.fill_between(times, quarter, upper, color=MIDDLE, label="middle half")
+        axes.plot(times, middle, color="black", label="median")
+    axes.set_xlim(0, 1.02 * seconds / unit_s)
+    axes.set_xlabel(f"{unit} since the start")
+    axes.set_ylabel(label, parse_math=False)
+    return True
+
+
+def _binned(times: Numbers, values: Numbers, weights: Numbers | None = None) -> Line:
+    """Sums of values over sums of weights, or means, in bins of equal counts."""
+    bounds = np.linspace(0, len(times), min(NUM_BINS, len(times)) + 1).round().astype(int)
+    totals = np.diff(bounds) if weights is None else np.add.reduceat(weights, bounds[:-1])
+    counts = totals > 0
+    return times[bounds[1:] - 1][counts], np.add.reduceat(values, bounds[:-1])[counts] / totals[counts]
+
+
+def _step_times(axes: Axes, judged: Judged) -> bool:
+    workers = judged.verdict.workers
+    ranks = [worker.rank for worker in workers]
+    compute_ms = np.array([1e3 * worker.compute_s for worker in workers])
+    rest_ms = np.array([1e3 * worker.idle_s for worker in workers])
+    width = 0.7 if len(ranks) <= 40 else 1.0
+    axes.bar(ranks, compute_ms, width=width, color=DARK, label="computes")
+    axes.bar(ranks, rest_ms, width=width, bottom=compute_ms, color=LIGHT, label="waits for others")
+    axes.set_xlim(ranks[0] - 0.9, ranks[-1] + 0.9)
+    axes.set_xlabel("rank")
+    axes.set_ylabel("milliseconds of a step")
+    return True
+
+
+def _queues(axes: Axes, judged: Judged) -> bool:
+    loads = judged.run.loads
+    lines = {
+        f"server {server}": _binned(*np.transpose([(load.t_s, load.queue) for load in loads if load.server == server]))
+        for server in sorted({load.server for load in loads})
+    }
+    axes.locator_params(axis="y", integer=True)
+    return _lines(axes, judged, lines, label="pushes waiting at once")
+
+
+def _rates(axes: Axes, judged: Judged) -> bool:
+    """What was done, and what the same workers would do with shares of the other kind."""
+    told = [each for each in judged.run.progress if each.ideal_samples_per_s > 0]
+    times = np.array([each.t_s for each in judged.run.progress])
+    lines = {"measured": (times, np.array([each.samples_per_s for each in judged.run.progress]))}
+    if told:
+        ideal = np.array([each.ideal_samples_per_s for each in told])
+        when = np.array([each.t_s for each in told])
+        lines["possible, balanced"] = when, ideal
+        lines["possible, equal shares"] = when, ideal / np.array([each.s_star for each in told])
+    return _lines(axes, judged, lines, label="samples/s")
+
+
+def _shares(axes: Axes, judged: Judged) -> bool:
+    lines = {}
+    for rank, steps in judged.run.by_rank().items():
+        times, counts = _binned(steps.t_s, steps.num_samples)
+        # the last batch of an epoch is a smaller one, and the warm-up takes two sizes in turns
+        around = np.lib.stride_tricks.sliding_window_view(np.pad(counts, (2, 1), mode="reflect"), 4)
+        lines[f"rank {rank}"] = times, np.median(around, axis=1)
+    return _lines(axes, judged, lines, label="samples of a step")
+
+
+def _speeds(axes: Axes, judged: Judged) -> bool:
+    by_rank = judged.run.by_rank().items()
+    lines = {f"rank {rank}": _binned(own.t_s, own.num_samples, own.compute_s) for rank, own in by_rank}
+    return _lines(axes, judged, lines, label="samples/s while it computes")
+
+
+def _efficiency(axes: Axes, judged: Judged) -> bool:
+    told = [each for each in judged.run.progress if each.ideal_samples_per_s > 0]
+    percent = [100 * min(1.0, each.samples_per_s / each.ideal_samples_per_s) for each in told]
+    line = np.array([each.t_s for each in told]), np.array(percent)
+    return _lines(axes, judged, {"reached": line}, label="percent of the possible speed")
+
+
+def _staleness(axes: Axes, judged: Judged) -> bool:
+    late = judged.run.steps.staleness
+    if not late.any():
+        return False
+    most = max(20, int(np.percentile(late, 99)))
+    width = -(-most // 40)
+    counts = np.bincount(np.minimum(late, most).astype(int) // width)
+    axes.bar(width * np.arange(len(counts)), 100 * counts / len(late), width=0.8 * width, color=DARK)
+    axes.set_xlabel("versions behind" + (" (the last bar: or more)" if late.max() > most else ""))
+    axes.set_ylabel("percent of steps")
+    return True
+
+
+def _logged(judged: Judged) -> tuple[str, list[tuple[float, int, float]]]:
+    """The loss, or else the first value that the script logged."""
+    names = [name for each in judged.run.progress for name in each.logged]
+    name = "loss" if "loss" in names else names[0] if names else ""
+    values = ((each.t_s, each.num_samples, each.logged.get(name)) for each in judged.run.progress)
+    return name, [(t_s, num_samples, value) for t_s, num_samples, value in values if value is not None]
+
+
+def _loss_by_time(axes: Axes, judged: Judged) -> bool:
+    name, rows = _logged(judged)
+    line = np.array([t_s for t_s, _, _ in rows]), np.array([value for _, _, value in rows])
+    return _lines(axes, judged, {name: line}, label=f"{name}, mean over samples")
+
+
+def _loss_by_samples(axes: Axes, judged: Judged) -> bool:
+    name, rows = _logged(judged)
+    if not rows:
+        return False
+    samples, values = _binned(*np.transpose(rows)[1:])
+    unit, word = (1e6, "millions") if samples[-1] > 3e6 else (1e3, "thousands")
+    axes.plot(samples / unit, values, color="black", label=name, marker="o" if len(rows) == 1 else "")
+    axes.set_xlabel(f"{word} of samples")
+    axes.set_ylabel(f"{name}, mean over samples", parse_math=False)
+    return True
+
+
+FIGURES = (
+    Drawing(
+        title="Step time of each worker",
+        caption="Balanced shares make the dark parts equally high. The light parts are time that nobody uses.",
+        panel=_step_times,
+    ),
+    Drawing(
+        title="Queue at the servers",
+        caption="The most pushes that a server found waiting at once. A queue that stays long means too few servers.",
+        panel=_queues,
+        least_top=2,
+    ),
+    Drawing(
+        title="Samples per second, with and without balancing",
+        caption="The possible rates are those of the workers' measured speeds if the exchange took no time.",
+        panel=_rates,
+    ),
+    Drawing(title="Shares", caption="What each worker gets of the global batches.", panel=_shares),
+    Drawing(title="Speeds", caption="What each worker does while it computes.", panel=_speeds),
+    Drawing(
+        title="Efficiency",
+        caption="Measured rate over the best possible one: 100 % is all of S*, the gain of balanced over equal shares.",
+        panel=_efficiency,
+        least_top=100,
+    ),
+    Drawing(title="Staleness", caption="How old the parameters of a step were.", panel=_staleness),
+    Drawing(title="Loss by time", caption="What it reached by when.", panel=_loss_by_time),
+    Drawing(
+        title="Loss by samples", caption="The same whatever the speed: does it learn as well?", panel=_loss_by_samples
+    ),
+)
+"""In the order of the page."""

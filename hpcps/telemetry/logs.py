@@ -1,0 +1,132 @@
+"""Logging of a rank: its own file, and the console by the rule: rank 0 from INFO, every rank from WARNING."""
+
+from __future__ import annotations
+
+import contextlib
+import fnmatch
+import itertools
+import json
+import logging
+import os
+import re
+import socket
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import IO
+
+from hpcps.errors import LaunchError
+from hpcps.telemetry.config import USUAL_DIR
+
+__all__ = ["open_file", "open_logs", "run_dir", "set_aside"]
+
+_FORMAT = "%(asctime)s %(levelname).1s %(place)s %(name)s: %(message)s"
+
+
+def run_dir(setting: str, *, world_size: int) -> Path | None:
+    """The folder of a run, made private to its user; None where nothing is to be written.
+
+    Args:
+        setting: ``log.dir``.
+        world_size: a world of one writes nothing unless asked.
+
+    Raises:
+        LaunchError: it cannot be written.
+    """
+    name = setting or (USUAL_DIR if world_size > 1 else "")
+    if not name:
+        return None
+    path = Path(name)
+    try:
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with tempfile.TemporaryFile(dir=path):
+            return path
+    except OSError as error:
+        raise LaunchError(
+            f"cannot write logs to {str(path.absolute())!r} on {socket.gethostname()}: {error.strerror}; choose another"
+            " folder by --log-dir, one that all hosts see"
+        ) from error
+
+
+def set_aside(folder: Path | None, *, rank: int, world_size: int) -> None:
+    """Put a rank's files of an earlier run into a folder of that run's own, named by when it began.
+
+    The first rank does so for those that there are no more.
+    """
+    if folder is None:
+        return
+    files = os.listdir(folder)
+    names = (re.fullmatch(r"events-r(\d+)\.jsonl", file) for file in files)
+    there = {int(name[1]) for name in names if name}
+    for each in (rank, *sorted(other for other in there if rank == 0 and other >= world_size)):
+        tables = fnmatch.filter(files, f"steps-r{each:03d}-*.h5")
+        _set_aside(folder, [f"events-r{each:03d}.jsonl", f"rank-{each:03d}.log", *tables])
+
+
+def _set_aside(folder: Path, names: Sequence[str]) -> None:
+    if not any((folder / name).exists() for name in names):
+        return
+    try:
+        with open(folder / names[0], encoding="utf-8") as events:
+            began_s = float(json.loads(events.readline())["began_s"])
+    except (OSError, ValueError, KeyError, TypeError):
+        began_s = 0.0
+    moment = time.strftime("%Y%m%d-%H%M%S", time.localtime(began_s))
+    earlier = folder / f"run-{moment}-{int(began_s % 1 * 1000):03d}"
+    earlier.mkdir(mode=0o700, exist_ok=True)
+    for name in names:
+        with contextlib.suppress(FileNotFoundError):
+            goals = (earlier / (f"{name}.{count}" if count else name) for count in itertools.count())
+            os.rename(folder / name, next(goal for goal in goals if not os.path.lexists(goal)))
+
+
+def open_file(path: Path) -> IO[str]:
+    """Open a file that only its user may read, to be written line by line.
+
+    Raises:
+        LaunchError: it is a link, or cannot be written.
+    """
+    try:
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
+    except OSError as error:
+        raise LaunchError(
+            f"cannot write {str(path)!r}: {error.strerror}; need a plain file: remove what is there, or choose another"
+            " --log-dir"
+        ) from error
+    return os.fdopen(descriptor, "a", buffering=1)
+
+
+def open_logs(folder: Path | None, *, rank: int, world_size: int, host: str, role: str, level: str) -> None:
+    """Set up the ``hpcps`` logger of this rank. A second call replaces the first.
+
+    Args:
+        folder: where ``rank-NNN.log`` goes, None for no file.
+        rank: world rank.
+        world_size: number of ranks.
+        host: host name.
+        role: server or worker.
+        level: console level of rank 0.
+    """
+    place = f"r{rank:03d}/{world_size:03d} {host} {role}"
+
+    def mark(record: logging.LogRecord) -> bool:
+        record.place = place
+        return True
+
+    logger = logging.getLogger("hpcps")
+    for handler in list(logger.handlers):
+        logger.removeHandler(handler)
+        handler.close()
+    console = logging.StreamHandler(sys.stderr)
+    console.setLevel(level.upper() if rank == 0 else logging.WARNING)
+    handlers: list[logging.Handler] = [console]
+    if folder is not None:
+        handlers.append(logging.StreamHandler(open_file(folder / f"rank-{rank:03d}.log")))
+    for handler in handlers:
+        handler.addFilter(mark)
+        handler.setFormatter(logging.Formatter(_FORMAT, "%H:%M:%S"))
+        logger.addHandler(handler)
+    logger.setLevel(logging.DEBUG if level == "debug" else logging.INFO)
+    logger.propagate = False

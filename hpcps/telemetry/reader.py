@@ -1,0 +1,291 @@
+"""Read the event files of a run (`hpcps.core.events` says what is in them) into typed values.
+
+A rank may have been killed at any moment, so a last line without its end is left out. Events that this version does not
+know are passed over. Everything else that does not fit is an error which names file and line; nothing is guessed.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Union, get_args, get_type_hints
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from hpcps.core.events import (
+    EVENT_VERSION,
+    CapacityEvent,
+    ChangeEvent,
+    CodecEvent,
+    CostsEvent,
+    EndEvent,
+    Event,
+    ExchangeEvent,
+    GroupingEvent,
+    GroupingFixedEvent,
+    GroupingKeptEvent,
+    GuardEvent,
+    LinksEvent,
+    LoadEvent,
+    MovedEvent,
+    NetworkEvent,
+    NotFiniteEvent,
+    OptimizerEvent,
+    PathEvent,
+    ProgressEvent,
+    RouteEvent,
+    RowsEvent,
+    RunEvent,
+    ServerEvent,
+    SharesEvent,
+    StaleEvent,
+    StepEvent,
+    SummaryEvent,
+    TopologyEvent,
+    TraceEvent,
+)
+from hpcps.errors import DataError, HpcpsError
+from hpcps.telemetry.step_tables import Steps, as_steps, join_steps, read_steps
+
+__all__ = ["SILENT_S", "STRETCH_STEPS", "RunEvents", "RunReader", "read_run"]
+
+STRETCH_STEPS = 100
+"""Steps in a row, where only some of a rank's are read."""
+SILENT_S = 60.0
+"""Time in which a network's file system shows what another host wrote."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunEvents:
+    """All events of a run: steps in order of rank and step, the others in order of time."""
+
+    folder: Path
+    steps: Steps = field(default_factory=lambda: as_steps(()))
+    shares: tuple[SharesEvent, ...] = ()
+    groupings: tuple[GroupingEvent, ...] = ()
+    groupings_fixed: tuple[GroupingFixedEvent, ...] = ()
+    groupings_kept: tuple[GroupingKeptEvent, ...] = ()
+    capacities: tuple[CapacityEvent, ...] = ()
+    links: tuple[LinksEvent, ...] = ()
+    changes: tuple[ChangeEvent, ...] = ()
+    costs: tuple[CostsEvent, ...] = ()
+    routes: tuple[RouteEvent, ...] = ()
+    moves: tuple[MovedEvent, ...] = ()
+    row_moves: tuple[RowsEvent, ...] = ()
+    guards: tuple[GuardEvent, ...] = ()
+    stale: tuple[StaleEvent, ...] = ()
+    codecs: tuple[CodecEvent, ...] = ()
+    optimizers: tuple[OptimizerEvent, ...] = ()
+    exchanges: tuple[ExchangeEvent, ...] = ()
+    paths: tuple[PathEvent, ...] = ()
+    topologies: tuple[TopologyEvent, ...] = ()
+    not_finite: tuple[NotFiniteEvent, ...] = ()
+    loads: tuple[LoadEvent, ...] = ()
+    servers: tuple[ServerEvent, ...] = ()
+    networks: tuple[NetworkEvent, ...] = ()
+    progress: tuple[ProgressEvent, ...] = ()
+    runs: tuple[RunEvent, ...] = ()
+    summaries: tuple[SummaryEvent, ...] = ()
+    traces: tuple[TraceEvent, ...] = ()
+    ends: tuple[EndEvent, ...] = ()
+
+    @property
+    def events(self) -> list[Event]:
+        """All but the steps, kind by kind."""
+        return [event for name in _FIELDS.values() for event in getattr(self, name)]
+
+    @property
+    def is_over(self) -> bool:
+        """True if all ranks that left files ended well."""
+        return len(self.ends) == len(self.runs)
+
+    @property
+    def last_s(self) -> float:
+        """When the newest event was written."""
+        newest = (event.t_s for name in _FIELDS.values() for event in getattr(self, name)[-1:])
+        return float(self.steps.t_s.max(initial=max(newest)))
+
+    def is_alive(self, now_s: float) -> bool:
+        """True unless it is over, or has written nothing for long: it may have been killed."""
+        return not self.is_over and now_s - self.last_s < SILENT_S + 3 * float(self.steps.step_s[-1:].sum())
+
+    @property
+    def decisions(self) -> list[Event]:
+        """What was found and decided, in order of time."""
+        kinds = (
+            self.shares, self.groupings, self.groupings_fixed, self.changes, self.costs, self.routes, self.row_moves,
+            self.guards, self.stale, self.codecs, self.optimizers, self.exchanges, self.not_finite, self.paths,
+            self.groupings_kept, [each for each in self.topologies if each.uplink_bytes_per_s],
+        )  # fmt: skip
+        return sorted((event for kind in kinds for event in kind), key=lambda event: event.t_s)
+
+    def by_rank(self) -> dict[int, Steps]:
+        """The steps of each worker that made any."""
+        bounds = np.flatnonzero(np.diff(self.steps.rank, prepend=-1, append=-1))
+        return {
+            int(self.steps.rank[begin]): self.steps[begin:end].view(np.recarray)
+            for begin, end in itertools.pairwise(bounds)
+        }
+
+    def metric(self, name: str) -> float:
+        """A number that the training script reported; the last one where it did so twice.
+
+        Raises:
+            DataError: no summary holds that name, or it was not finite.
+        """
+        values = {key: value for summary in self.summaries for key, value in summary.values.items()}
+        value = values.get(name)
+        if value is None:
+            raise DataError(
+                f"cannot find metric {name!r} of run {str(self.folder)!r}: got {values}, need that name with a finite"
+                f" number; call job.summary({name}=...) at the end of the script"
+            )
+        return value
+
+
+_FIELDS = {
+    get_args(hint)[0]: name for name, hint in get_type_hints(RunEvents).items() if name not in ("folder", "steps")
+}
+_TAGS = {kind.__struct_config__.tag for kind in (*_FIELDS, StepEvent)}
+_DECODER: msgspec.json.Decoder[Any] = msgspec.json.Decoder(Union[(*_FIELDS, StepEvent)])
+
+
+class _Head(msgspec.Struct):
+    """What tells whether a line is of this format at all."""
+
+    event: str
+    version: int = 0
+    v: int = 0  # as versions 1 and 2 had it
+
+
+_HEADS = msgspec.json.Decoder(_Head)
+
+
+def read_run(folder: Path | str, *, most_steps: int = 0) -> RunEvents:
+    """Read the events of a run once; see `RunReader.read`."""
+    return RunReader(Path(folder)).read(most_steps=most_steps)
+
+
+class RunReader:
+    """Reads the folder that a run logs to, again and again: each line once."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._files: dict[Path, _RankFile] = {}
+
+    def read(self, *, most_steps: int = 0) -> RunEvents:
+        """All events so far. Where ranks left files of several runs, only those of the newest count.
+
+        Args:
+            most_steps: of a rank, in stretches spread over the run, the newest among them; 0: all.
+
+        Raises:
+            DataError: the folder holds no event, a file cannot be read, or a line does not fit; names file and line.
+        """
+        paths = self._folder.glob("events-r*.jsonl")
+        self._files = {path: self._files.get(path) or _RankFile(path) for path in paths}
+        files = sorted((file for file in self._files.values() if file.read_on()), key=lambda file: file.run.rank)
+        if not files:
+            raise DataError(
+                f"cannot read run {str(self._folder)!r}: got no event, need files events-r000.jsonl and so on; pass the"
+                " run's --log-dir"
+            )
+        began_s = max(file.run.began_s for file in files)
+        files = [file for file in files if file.run.began_s == began_s]
+        found: dict[str, Any] = {name: [] for name in _FIELDS.values()}
+        for event in sorted((event for file in files for event in file.events), key=lambda event: event.t_s):
+            found[_FIELDS[type(event)]].append(event)
+        tables = ([file.steps, *read_steps(self._folder, rank=file.run.rank, began_s=began_s)] for file in files)
+        steps = join_steps(part for own in tables for part in _some(own, most_steps))
+        return RunEvents(folder=self._folder, steps=steps, **{name: tuple(events) for name, events in found.items()})
+
+
+def _some(tables: Sequence[npt.NDArray[Any]], most_steps: int) -> Sequence[npt.NDArray[Any]]:
+    """Stretches of the rows of tables that follow one another."""
+    *begins, total = itertools.accumulate(map(len, tables), initial=0)
+    if not 0 < most_steps < total:
+        return tables
+    length = min(STRETCH_STEPS, most_steps)
+    firsts = np.linspace(total - length, 0, most_steps // length, dtype=int)[::-1]
+    rows = np.add.outer(firsts, np.arange(length)).ravel()
+    parts = np.split(rows, np.searchsorted(rows, begins[1:]))
+    return [table[part - begin] for table, part, begin in zip(tables, parts, begins, strict=True)]
+
+
+class _RankFile:
+    """What was read of one rank's lines."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._begin(b"")
+
+    def _begin(self, first: bytes) -> None:
+        self._first = first
+        self._num_bytes = self._num_lines = 0
+        self.events: list[Event] = []
+        self.steps = as_steps(())
+
+    @property
+    def run(self) -> RunEvent:
+        assert isinstance(self.events[0], RunEvent)  # `_check_format` has seen to it
+        return self.events[0]
+
+    def read_on(self) -> bool:
+        """Take in the new lines, from the first one where another run writes the file now; True if it has any."""
+        try:
+            with self._path.open("rb") as file:
+                if (first := file.readline()) != self._first:
+                    self._begin(first)
+                file.seek(self._num_bytes)
+                text = file.read()
+        except FileNotFoundError:  # a new run has just put it aside
+            return False
+        except OSError as error:
+            raise DataError(
+                f"cannot read events of {str(self._path)!r}: {error.strerror}, need a file that you may read; let its"
+                f" owner run chmod a+r {self._path}",
+                op="read_run",
+            ) from error
+        text = text.partition(b"\0")[0]  # what a lost host, or a network's file system, has yet to fill in
+        if text := text[: text.rfind(b"\n") + 1]:
+            if not self._num_lines:
+                self._check_format(text.partition(b"\n")[0])
+            new = self._decode_lines(text)
+            self.events += [event for event in new if not isinstance(event, StepEvent)]
+            self.steps = join_steps([self.steps, as_steps(event for event in new if isinstance(event, StepEvent))])
+            self._num_bytes += len(text)
+            self._num_lines += text.count(b"\n")
+        return bool(self.events)
+
+    def _check_format(self, first: bytes) -> None:
+        place = f"{str(self._path)!r} line 1"
+        head = _decode(_HEADS, first, place)
+        if (head.event, head.version) != ("run", EVENT_VERSION):
+            raise _unfit(place, f"event {head.event!r} of version {head.version or head.v}", "another hpcps wrote it")
+
+    def _decode_lines(self, text: bytes) -> list[Event]:
+        try:
+            return _DECODER.decode_lines(text)
+        except (msgspec.MsgspecError, HpcpsError):  # find the line, or pass over events that are not known
+            numbered = enumerate(text.split(b"\n")[:-1], self._num_lines + 1)
+            lines = [(line, f"{str(self._path)!r} line {number}") for number, line in numbered]
+            return [_decode(_DECODER, *line) for line in lines if _decode(_HEADS, *line).event in _TAGS]
+
+
+def _decode(decoder: msgspec.json.Decoder[Any], line: bytes, place: str) -> Any:
+    try:
+        return decoder.decode(line)
+    except (msgspec.MsgspecError, HpcpsError) as error:
+        raise _unfit(place, f"{line[:60]!r}", str(error)) from error
+
+
+def _unfit(place: str, got: str, why: str) -> DataError:
+    return DataError(
+        f"cannot read events of {place}: got {got}, need one of event format {EVENT_VERSION} ({why}); remove it, or"
+        " read it with the hpcps that wrote it",
+        op="read_run",
+    )

@@ -1,0 +1,148 @@
+"""A report of one run or two: the same findings as text, and as one HTML file that needs no network.
+
+What users named (folders, logged values, reasons) is escaped.
+"""
+
+from __future__ import annotations
+
+import html
+import textwrap
+from collections.abc import Sequence
+
+from hpcps.core.units import format_seconds
+from hpcps.telemetry.figures import FIGURES, Judged, draw
+
+__all__ = ["compare", "make_page", "make_text"]
+
+MOST_DECISIONS = 25
+"""Newest ones of each kind that the page lists."""
+MOST_ROWS = 16
+"""Workers that the text lists."""
+
+_STYLE = """
+body{font:16px/1.5 system-ui,sans-serif;color:#16202a;background:#fff;max-width:1080px;margin:2.5rem auto;
+padding:0 1.5rem}
+h1{font-size:1rem;font-weight:600;color:#52606d;margin:0}h2{font-size:1.15rem;margin:2.6rem 0 0}
+.verdicts{display:flex;gap:2rem;flex-wrap:wrap}.verdicts section{flex:1 1 20rem;margin-top:1rem}
+.verdict{font-size:1.55rem;line-height:1.3;font-weight:600;margin:.3rem 0 .6rem}
+section .verdict::first-letter{text-transform:uppercase}
+p.note{color:#52606d;margin:.1rem 0 .6rem}ul{padding-left:1.2rem}
+dl{display:flex;gap:.8rem 1.2rem;flex-wrap:wrap;margin:1rem 0}
+dt{color:#52606d;font-size:.85rem}dd{margin:0;font-size:1.25rem}
+svg{display:block;width:100%;height:auto}
+table{border-collapse:collapse;font-size:.87rem;width:100%}td{border-top:1px solid #e4e8ec;padding:.3rem 1rem .3rem 0;
+vertical-align:top;overflow-wrap:anywhere}td:first-child{white-space:nowrap;font-variant-numeric:tabular-nums}
+"""
+
+
+def compare(runs: Sequence[Judged]) -> str:
+    """How much faster the balanced one of two runs was, or else the first; empty for one."""
+    if len(runs) < 2:
+        return ""
+    first, second = runs = sorted(runs, key=lambda judged: not judged.run.runs[0].config.heterogeneous)
+    gain = first.verdict.samples_per_s / second.verdict.samples_per_s
+    text = f"{first.name} is {gain:.2f} times as fast as {second.name}"
+    balanced, equal = (judged.run.runs[0].config.heterogeneous for judged in runs)
+    sizes = [sum(worker.num_samples for worker in judged.verdict.workers) for judged in runs]
+    if max(sizes) > 1.2 * min(sizes):
+        text += f", with steps of {sizes[0]:,.0f} samples against {sizes[1]:,.0f}"
+    elif balanced and not equal:
+        best = second.verdict.s_star
+        rest = f"so this is {gain / best:.0%} of it" if gain <= 1.05 * best else "so they differ in more than that"
+        text += f"; balancing can bring {best:.2f} times (S*), {rest}"
+    return text
+
+
+def _numbers(judged: Judged) -> dict[str, str]:
+    verdict, run = judged.verdict, judged.run
+    steps = [own[-max(1, len(own) - 1) :] for own in run.by_rank().values()]  # the first one has the start in it
+
+    def per_s(name: str) -> float:
+        return float(sum(own[name].sum() / own["step_s"].sum() for own in steps))
+
+    numbers = {
+        "samples/s": f"{verdict.samples_per_s:,.0f}",
+        "of the possible speed": f"{verdict.reached_frac:.0%}",
+        "S*": f"{verdict.s_star:.2f}",
+        "workers": str(len(verdict.workers)),
+        "time": format_seconds(run.steps.t_s.max() - judged.began_s),
+        "samples/s with warm-up and pauses": f"{per_s('num_samples'):,.0f}",
+    }
+    if rows_per_s := per_s("num_rows"):
+        numbers["rows/s"] = f"{rows_per_s:,.0f}"
+        numbers["rows found on workers"] = f"{per_s('num_kept_rows') / rows_per_s:.0%}"
+        numbers["waiting for rows"] = f"{per_s('rows_wait_s') / len(steps):.0%}"
+    return numbers
+
+
+def make_text(runs: Sequence[Judged]) -> str:
+    """The report for a terminal."""
+    parts = [compare(runs)]
+    for judged in runs:
+        workers = judged.verdict.workers
+        lines = [f"{judged.name}: " + "\nalso: ".join(map(str, judged.verdict.findings))]
+        lines.append(", ".join(f"{name} {value}" for name, value in _numbers(judged).items()))
+        paths = {(each.what, each.optimizer_on): each for each in judged.run.paths}
+        lines += map(str, judged.run.optimizers[-1:])
+        lines += (f"with it on the {each.optimizer_on}, {each}" for each in paths.values())
+        lines.append(f"{'rank':>6} {'samples':>8} {'computes':>10} {'waits':>10} {'step':>10}")
+        longest = sorted(workers, key=lambda worker: -worker.compute_s)[:MOST_ROWS]
+        for worker in workers if len(workers) <= MOST_ROWS else longest:
+            times = " ".join(
+                f"{format_seconds(seconds):>10}" for seconds in (worker.compute_s, worker.idle_s, worker.step_s)
+            )
+            lines.append(f"{worker.rank:>6} {worker.num_samples:>8.0f} {times}")
+        if len(workers) > MOST_ROWS:
+            lines.append(f"and {len(workers) - MOST_ROWS} more, which compute shorter")
+        parts.append("\n".join(lines))
+    return "\n\n".join(filter(None, parts))
+
+
+def make_page(runs: Sequence[Judged]) -> str:
+    """The report as HTML.
+
+    Raises:
+        NotBuiltError: matplotlib is not installed.
+    """
+    escape = html.escape
+    names = escape(" and ".join(judged.name for judged in runs))
+    parts = [f"<h1>hpcps report: {names}</h1>"]
+    if len(runs) > 1:
+        parts.append(f'<p class="verdict">{escape(compare(runs))}</p>')
+    parts.append('<div class="verdicts">')
+    for judged in runs:
+        first, *others = judged.verdict.findings
+        name = f"<h1>{escape(judged.name)}</h1>" if len(runs) > 1 else ""
+        remedy = f"<p>What to do: {escape(first.remedy)}</p>" if first.remedy else ""
+        also = "".join(f"<li>{escape(str(each))}</li>" for each in others)
+        numbers = "".join(
+            f"<div><dt>{escape(key)}</dt><dd>{value}</dd></div>" for key, value in _numbers(judged).items()
+        )
+        parts.append(f'<section>{name}<p class="verdict">{escape(first.text)}</p>{remedy}')
+        parts.append(f"{f'<ul>{also}</ul>' if also else ''}<dl>{numbers}</dl></section>")
+    parts.append("</div>")
+    for drawing in FIGURES:
+        if svg := draw(drawing, runs):
+            parts.append(f'<h2>{escape(drawing.title)}</h2><p class="note">{escape(drawing.caption)}</p>{svg}')
+    parts += [_decisions(judged, f" of {judged.name}" if len(runs) > 1 else "") for judged in runs]
+    head = f'<meta charset="utf-8"><meta name="viewport" content="width=device-width"><title>{names}</title>'
+    return (
+        f"<!doctype html><html lang=en><head>{head}<style>{_STYLE}</style></head><body>{''.join(parts)}</body></html>\n"
+    )
+
+
+def _decisions(judged: Judged, whose: str) -> str:
+    """What was decided, newest last, with reasons."""
+    events = judged.run.decisions
+    if not events:
+        return ""
+    kinds = ([each for each in events if type(each) is kind] for kind in dict.fromkeys(map(type, events)))
+    shown = sorted((each for kind in kinds for each in kind[-MOST_DECISIONS:]), key=lambda each: each.t_s)
+    left = len(events) - len(shown)
+    note = f"The newest of each kind; the event files have {left} more." if left else "Each with its reason."
+    rows = "".join(
+        f"<tr><td>{format_seconds(max(0.0, event.t_s - judged.began_s))}</td>"
+        f"<td>{html.escape(textwrap.shorten(str(event), 400))}</td></tr>"
+        for event in shown
+    )
+    return f'<h2>Decisions{html.escape(whose)}</h2><p class="note">{note}</p><table>{rows}</table>'

@@ -1,0 +1,128 @@
+"""The steps of a long run, as rows of HDF5 tables: a quarter of the bytes of JSON lines, and read without parsing.
+
+HDF5 lays a table out in one piece and closes the file; each step then is one plain write into its row. So the file is
+whole at every moment, needs no lock, and can be read while it grows. Rows that are not written yet are zeros and take
+no room. When a table is full the next file has a larger one: ``steps-r001-00.h5``, ``steps-r001-01.h5``, ...
+"""
+
+from __future__ import annotations
+
+import bisect
+import operator
+import os
+import struct
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any, TypeAlias, get_type_hints
+
+import numpy as np
+import numpy.typing as npt
+
+from hpcps.checkpoint.hdf5_file import as_os_error, lay_out
+from hpcps.core.events import EVENT_VERSION, StepEvent
+from hpcps.errors import DataError
+
+__all__ = ["Steps", "StepTables", "as_steps", "join_steps", "read_steps"]
+
+Steps: TypeAlias = "np.recarray[Any, Any]"
+"""A row a step, with the fields of `StepEvent`."""
+
+FIRST_ROWS = 1 << 14
+"""Of the first table; each next one has twice as many."""
+
+_KINDS = get_type_hints(StepEvent)
+_NAMES = sorted(StepEvent.__struct_fields__, key=lambda name: name == "step")
+"""The number, which is never 0, stands last: a row that has it is whole."""
+_CODES = [{int: "iq", float: "fd"}[_KINDS[name]][name == "t_s" or name.endswith("_bytes")] for name in _NAMES]
+_PACKED = struct.Struct("<" + "".join(_CODES))
+_IN_FILE = np.dtype([(name, f"<{code}") for name, code in zip(_NAMES, _CODES, strict=True)])
+_IN_MEMORY = np.dtype([(name, _KINDS[name]) for name in _NAMES])
+_values = operator.attrgetter(*_NAMES)
+
+
+class StepTables:
+    """Writes the steps of one rank.
+
+    Args:
+        folder: of the run.
+        rank: world rank.
+        began_s: when the run began, by which a reader knows its files.
+    """
+
+    def __init__(self, folder: Path, *, rank: int, began_s: float) -> None:
+        self._folder, self._rank, self._began_s = folder, rank, began_s
+        self._file: int | None = None
+        self._num_files = 0
+        self._places: Iterator[int] = iter(())
+
+    def add(self, step: StepEvent) -> None:
+        """Write a row.
+
+        Raises:
+            OSError: there is no room, no permission or no folder.
+        """
+        place = next(self._places, None)
+        if place is None or self._file is None:
+            self.close()
+            self._file, self._places = self._open_next()
+            place = next(self._places)
+        os.pwrite(self._file, _PACKED.pack(*_values(step)), place)
+
+    def close(self) -> None:
+        """A second call does nothing."""
+        if self._file is not None:
+            file, self._file = self._file, None
+            os.close(file)
+
+    def _open_next(self) -> tuple[int, Iterator[int]]:
+        """A new file, which gets its name when it is whole, and the places of its rows."""
+        import h5py
+
+        path = self._folder / f"steps-r{self._rank:03d}-{self._num_files:02d}.h5"
+        new, num_rows = path.with_suffix(".new"), FIRST_ROWS << self._num_files
+        new.unlink(missing_ok=True)
+        new.touch(0o600, exist_ok=False)
+        with as_os_error(), h5py.File(new, "w", locking=False) as file:
+            file.attrs.update(version=EVENT_VERSION, began_s=self._began_s)
+            first = lay_out(file, "steps", shape=(num_rows,), dtype=_IN_FILE)
+        new.replace(path)
+        self._num_files += 1
+        places = range(first, first + num_rows * _PACKED.size, _PACKED.size)
+        return os.open(path, os.O_WRONLY | os.O_NOFOLLOW), iter(places)
+
+
+def read_steps(folder: Path, *, rank: int, began_s: float) -> list[npt.NDArray[Any]]:
+    """The written rows of each of a rank's tables, where they lie in the files; those of another run are left out.
+
+    Raises:
+        DataError: a file is no such table.
+    """
+    tables: list[npt.NDArray[Any]] = []
+    while (path := folder / f"steps-r{rank:03d}-{len(tables):02d}.h5").exists():
+        import h5py
+
+        try:
+            with h5py.File(path, "r", locking=False) as file:
+                if file.attrs["began_s"] != began_s:
+                    break
+                table = file["steps"]
+                rows = np.memmap(path, table.dtype, "r", table.id.get_offset(), table.shape)[_NAMES]
+        except (OSError, KeyError, TypeError, ValueError) as error:
+            raise DataError(
+                f"cannot read steps of {str(path)!r}: {error}, need a table as hpcps wrote it; copy it again, or remove"
+                " it",
+                op="read_run",
+            ) from error
+        tables.append(rows[: bisect.bisect_left(rows["step"], True, key=operator.not_)])
+    return tables
+
+
+def as_steps(steps: Iterable[StepEvent]) -> Steps:
+    """Events as rows."""
+    return np.array(list(map(_values, steps)), _IN_MEMORY).view(np.recarray)
+
+
+def join_steps(parts: Iterable[npt.NDArray[Any]]) -> Steps:
+    """Rows in one table in memory, less those that a network's file system does not show yet."""
+    whole = (np.asarray(part[part["step"] > 0], _IN_MEMORY) for part in parts)
+    return np.concatenate([np.empty(0, _IN_MEMORY), *whole]).view(np.recarray)

@@ -1,0 +1,162 @@
+"""Sum up a run: throughput, what each worker's steps took, staleness, and efficiency. Reads events only.
+
+The rule of the steady part, the same for every run so that runs can be compared: a worker's step belongs to it if
+    - it is not among the worker's first ``SETTLE_STEPS`` steps, and
+    - it started at or after the first "shares" event whose reason does not begin with "warm-up", where there is one.
+Throughput is all samples of these steps over the time from the earliest start to the latest end.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+
+from hpcps.core.config import RunConfig
+from hpcps.errors import ConfigError, DataError
+from hpcps.policy.config import CapacityConfig
+from hpcps.telemetry.diagnosis import SETTLE_STEPS, STEP_FIELDS, Diagnosis, Evidence, WorkerTimes
+from hpcps.telemetry.reader import RunEvents
+from hpcps.telemetry.step_tables import Steps, join_steps
+
+__all__ = ["RunSummary", "efficiency", "judge", "s_star_of_speeds", "summarize"]
+
+LEAST_STEPS = 20
+"""Steps of a worker that a verdict rests on at least."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunSummary:
+    """What a run did.
+
+    Args:
+        samples_per_s: throughput of the steady part, all workers together.
+        num_samples: samples of the steady part.
+        num_steps: steps of the steady part, counted over all workers.
+        before: each worker's times over its first steps, the untimed ones left out; in rank order.
+        after: each worker's times over the steady part; in rank order.
+        staleness_mean: over pushes where servers report it, else over worker steps, in versions.
+        staleness_max: the largest, in versions.
+    """
+
+    samples_per_s: float
+    num_samples: int
+    num_steps: int
+    before: tuple[WorkerTimes, ...]
+    after: tuple[WorkerTimes, ...]
+    staleness_mean: float
+    staleness_max: float
+
+
+def summarize(run: RunEvents) -> RunSummary:
+    """Sum up a run by the rule of this module.
+
+    Raises:
+        DataError: a worker has no step in the steady part.
+    """
+    since_s = _settled_s(run)
+    before: list[WorkerTimes] = []
+    after: list[WorkerTimes] = []
+    parts: list[Steps] = []
+    for rank, own in run.by_rank().items():
+        late = _steady(own, since_s)
+        if not len(late):
+            raise DataError(
+                f"cannot sum up run {str(run.folder)!r}: rank {rank} has {len(own)} steps and none after the speed"
+                f" measurement, need more than {SETTLE_STEPS}; train for more steps",
+                rank=rank,
+            )
+        early = own[: len(own) - len(late)]
+        before.append(_times_of(early[CapacityConfig().drop_steps :]))
+        after.append(_times_of(late))
+        parts.append(late)
+    if not parts:
+        raise DataError(f"cannot sum up run {str(run.folder)!r}: got no worker step, need some; train for more steps")
+    steady = join_steps(parts)
+    span_s = float(steady.t_s.max() - (steady.t_s - steady.step_s).min())
+    num_samples = int(steady.num_samples.sum())
+    mean, largest = _staleness(run)
+    return RunSummary(
+        samples_per_s=num_samples / span_s,
+        num_samples=num_samples,
+        num_steps=len(steady),
+        before=tuple(before),
+        after=tuple(after),
+        staleness_mean=mean,
+        staleness_max=largest,
+    )
+
+
+def judge(run: RunEvents) -> Diagnosis:
+    """Find what holds a run back, by its steps since speeds, groups, codecs or routes last changed.
+
+    Raises:
+        DataError: no worker made a step.
+    """
+    changes = (*run.changes, *run.groupings, *run.codecs, *run.moves, *run.exchanges[1:])
+    since_s, steps = max([_settled_s(run), *(change.t_s for change in changes)]), {}
+    for rank, own in run.by_rank().items():
+        late = _steady(own, since_s)
+        some = late if len(late) >= LEAST_STEPS else own[-min(LEAST_STEPS, max(1, len(own) - 1)) :]
+        steps[rank] = np.column_stack([some[name] for name in STEP_FIELDS])
+    evidence = Evidence(run.runs[0].config if run.runs else RunConfig())
+    for event in run.events:
+        evidence.note(event)
+    verdict = evidence.judge(steps)
+    if verdict is None:
+        remedy = "read batches by a DistributedLoader, which counts them" if steps else "wait until it trains"
+        raise DataError(f"cannot judge run {str(run.folder)!r}: got no step with samples, need some; {remedy}")
+    return verdict
+
+
+def s_star_of_speeds(speeds: Sequence[float]) -> float:
+    """Ideal speed-up of a balanced over an equal split: mean over least speed.
+
+    Args:
+        speeds: relative speed of each worker, above 0.
+
+    Raises:
+        ConfigError: there is no speed, or one is not above 0.
+    """
+    if not speeds or min(speeds) <= 0:
+        raise ConfigError(
+            f"cannot compute S*: got speeds {tuple(speeds)}, need positive ones; write for example 3:2:1:1"
+        )
+    return statistics.fmean(speeds) / min(speeds)
+
+
+def efficiency(measured_speedup: float, s_star: float) -> float:
+    """Heterogeneity efficiency: the part of the ideal speed-up that was reached.
+
+    Raises:
+        ConfigError: ``s_star`` is below 1, which no split can have.
+    """
+    if s_star < 1:
+        raise ConfigError(f"cannot compute efficiency: got S* = {s_star:.3f}, need at least 1; check the speeds")
+    return measured_speedup / s_star
+
+
+def _settled_s(run: RunEvents) -> float:
+    """When the first shares by speed came; long ago where none did."""
+    return next((shares.t_s for shares in run.shares if not shares.reason.startswith("warm-up")), float("-inf"))
+
+
+def _steady(steps: Steps, since_s: float) -> Steps:
+    late: Steps = steps[(np.arange(len(steps)) >= SETTLE_STEPS) & (steps.t_s - steps.step_s >= since_s)]
+    return late
+
+
+def _times_of(steps: npt.NDArray[np.void]) -> WorkerTimes:
+    medians = {name: float(np.median(steps[name])) for name in STEP_FIELDS[1:]}
+    return WorkerTimes(rank=int(steps["rank"][0]), num_steps=len(steps), **medians)
+
+
+def _staleness(run: RunEvents) -> tuple[float, float]:
+    num_pushes = sum(server.num_pushes for server in run.servers)
+    if num_pushes:
+        total = sum(server.staleness_mean * server.num_pushes for server in run.servers)
+        return total / num_pushes, max(server.staleness_max for server in run.servers)
+    return float(run.steps.staleness.mean()), float(run.steps.staleness.max())

@@ -1,0 +1,179 @@
+"""A run as it is now, for a terminal, by textual, which only this module loads.
+
+Nothing is said by colour alone, and nothing that a user named is read as markup.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import functools
+import shutil
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import ClassVar
+
+from rich.console import Group
+from rich.text import Text
+from textual.app import App, ComposeResult
+from textual.binding import BindingType
+from textual.containers import VerticalScroll
+from textual.widgets import Static
+
+from hpcps.core.units import format_seconds
+from hpcps.errors import DataError
+from hpcps.telemetry.diagnosis import Diagnosis, WorkerTimes
+from hpcps.telemetry.reader import STRETCH_STEPS, RunEvents, RunReader
+from hpcps.telemetry.summary import judge
+
+__all__ = ["Top", "View", "as_text", "look"]
+
+LOOK_S = 2.0
+"""Between two readings."""
+MOST_SERVERS = 3
+"""The busiest ones are shown."""
+_HOST_WIDTH = 12
+_LEVELS = "▁▂▃▄▅▆▇█"
+_NUM_RATES, _NUM_LOGGED = 30, 10_000
+"""Last events of progress whose rates are drawn, and in which logged values are looked for."""
+_ORDERS: dict[str, Callable[[WorkerTimes], float]] = {
+    "longest compute": lambda worker: -worker.compute_s,
+    "longest wait": lambda worker: -worker.idle_s,
+    "lowest speed": lambda worker: worker.speed,
+    "rank": lambda worker: worker.rank,
+}
+_HEAD = f"{'rank':>4} {'host':<{_HOST_WIDTH}} {'samples':>7} {'speed, 1/s':>10} {'█ computes':>10} {'░ waits':>9}  step"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class View:
+    """What there is to see.
+
+    Args:
+        title: the run and its state.
+        verdict: what holds it back, or why that is not known.
+        lines: what else is known, a line each.
+        workers: their last steps.
+        hosts: by rank.
+    """
+
+    title: str
+    verdict: str
+    lines: Sequence[str] = ()
+    workers: Sequence[WorkerTimes] = ()
+    hosts: dict[int, str] = dataclasses.field(default_factory=dict)
+
+    def rows(self, width: int, order: str = "rank") -> list[str]:
+        """A worker a row, with its step as a bar in what is left of so many columns."""
+        longest_s = max((max(worker.step_s, worker.compute_s) for worker in self.workers), default=1.0)
+        per_s = max(4, width - _HEAD.index("step")) / longest_s
+        rows = []
+        for each in sorted(self.workers, key=_ORDERS[order]):
+            host = self.hosts[each.rank].partition(".")[0]
+            host = host if len(host) <= _HOST_WIDTH else f"…{host[1 - _HOST_WIDTH :]}"
+            bar = ("█" * round(per_s * each.compute_s)).ljust(round(per_s * each.step_s), "░")
+            speed = f"{each.speed:>10,.{0 if each.speed >= 10 else 2}f}"
+            times = f"{format_seconds(each.compute_s):>10} {format_seconds(each.idle_s):>9}"
+            rows.append(f"{each.rank:>4} {host:<{_HOST_WIDTH}} {each.num_samples:>7,.0f} {speed} {times}  {bar}")
+        return rows
+
+
+def look(reader: RunReader) -> View:
+    """Read what is new of a run.
+
+    Raises:
+        DataError: it cannot be read.
+    """
+    run, now_s = reader.read(most_steps=STRETCH_STEPS), time.time()
+    first = run.runs[0]
+    state = f"running for {format_seconds(max(0.0, now_s - first.began_s))}"
+    if run.is_over:
+        state = f"ended after {format_seconds(run.last_s - first.began_s)}"
+    elif not run.is_alive(now_s):
+        state = f"silent for {format_seconds(now_s - run.last_s)}"
+    seen = "" if len(run.runs) == first.world_size else f"files of {len(run.runs)} of "
+    title = f"{run.folder.resolve().name}: {state}, {seen}{first.world_size} ranks, {first.config.sync_mode} mode"
+    try:
+        verdict = judge(run)
+    except DataError as error:
+        return View(title=title, verdict=str(error) if len(run.steps) else "no step yet")
+    hosts = {each.rank: each.host for each in run.runs}
+    return View(title=title, verdict=str(verdict), lines=_lines(run, verdict), workers=verdict.workers, hosts=hosts)
+
+
+def _lines(run: RunEvents, verdict: Diagnosis) -> list[str]:
+    lines = [f"also: {finding.text}" for finding in verdict.findings[1:3]]
+    speed = f"{verdict.reached_frac:.0%} of the possible speed, S* {verdict.s_star:.2f}"
+    if run.progress:
+        last = functools.reduce(lambda earlier, each: each.after(earlier), run.progress[-_NUM_LOGGED:])
+        lines.append(str(last).rpartition("; ")[0])
+        rates = [each.samples_per_s for each in run.progress[-_NUM_RATES:]]
+        speed += ", samples/s " + "".join(_LEVELS[round(7 * rate / (max(rates) or 1))] for rate in rates)
+    lines.append(speed)
+    queues = {load.server: load.queue for load in run.loads}
+    for server in sorted(verdict.busy_frac, key=lambda each: -verdict.busy_frac[each])[:MOST_SERVERS]:
+        lines.append(f"server {server} works {verdict.busy_frac[server]:.0%} of the time, queue up to {queues[server]}")
+    for event in run.decisions[-1:]:
+        lines.append(f"at {format_seconds(max(0.0, event.t_s - run.runs[0].began_s))}: {event}")
+    return lines
+
+
+def as_text(view: View) -> str:
+    """All of it, to be printed."""
+    rows = view.rows(shutil.get_terminal_size().columns)
+    return "\n".join([view.title, view.verdict, *view.lines, *(["", _HEAD, *rows] if rows else [])])
+
+
+class Top(App[None]):
+    """Shows a view, and reads on; in the terminal's own colours."""
+
+    CSS = """
+    #run { max-height: 60%; margin-bottom: 1 }
+    #head, #keys { text-style: reverse; height: 1 }
+    #head, #keys, #rows { text-wrap: nowrap; text-overflow: clip }
+    VerticalScroll { scrollbar-size-vertical: 1 }
+    """
+    BINDINGS: ClassVar[list[BindingType]] = [("q,escape,ctrl+c", "quit"), ("s", "sort")]
+    ENABLE_COMMAND_PALETTE = False
+
+    def __init__(self, reader: RunReader, view: View) -> None:
+        super().__init__(ansi_color=True)
+        self.animation_level = "none"  # each frame would cross ssh
+        self._reader, self._view = reader, view
+        self._orders = list(_ORDERS)
+
+    def compose(self) -> ComposeResult:
+        yield Static(id="run")
+        yield Static(_HEAD, id="head", markup=False)
+        yield VerticalScroll(Static(id="rows", markup=False))
+        yield Static(id="keys", markup=False)
+
+    def on_mount(self) -> None:
+        self._draw()
+        self.run_worker(self._follow())
+
+    def on_resize(self) -> None:
+        self.call_after_refresh(self._draw)
+
+    def action_sort(self) -> None:
+        self._orders.append(self._orders.pop(0))
+        self._draw()
+
+    async def _follow(self) -> None:
+        while True:
+            await asyncio.sleep(LOOK_S)
+            try:
+                self._view = await asyncio.to_thread(look, self._reader)
+            except DataError as error:  # as between two lives of a job
+                self._view = dataclasses.replace(self._view, title=str(error))
+            self._draw()
+
+    def _draw(self) -> None:
+        view, order = self._view, self._orders[0]
+        is_full = len(view.workers) + 2 * len(view.lines) > self.size.height - 6
+        lines = (Text(line, no_wrap=is_full, overflow="ellipsis") for line in view.lines)
+        self.query_one("#run", Static).update(Group(Text(view.title), Text(view.verdict, "bold"), *lines))
+        self.query_one("#rows", Static).update("\n".join(view.rows(self.size.width - 2, order)))
+        keys = f"workers: {len(view.workers)}, by {order}    s sort    ↑ ↓ PgUp PgDn scroll    q quit"
+        self.query_one("#keys", Static).update(keys)

@@ -1,0 +1,113 @@
+"""The traced steps of a run as one timeline, in the Trace Event Format that Perfetto and Chrome read.
+
+A rank is a process there and each kind of span a track. Spans of one kind that overlap, such as the pushes of several
+shards, are one slice. All times are by one rank's clock: `hpcps.telemetry.tracing` says how clocks are compared.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+
+from hpcps.core.events import SPAN_KINDS, Span
+from hpcps.telemetry.reader import RunEvents
+
+__all__ = ["Clock", "Trace", "align", "make_trace"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Clock:
+    """How far a rank's clock is ahead of the first one's, and the most that this may be off by."""
+
+    ahead_s: float = 0.0
+    error_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Trace:
+    """A timeline.
+
+    Args:
+        events: as the format has them.
+        clocks: of the ranks in it.
+        seconds: its length.
+    """
+
+    events: list[dict[str, object]]
+    clocks: Mapping[int, Clock]
+    seconds: float
+
+
+def align(lags_s: Mapping[int, Mapping[int, float]]) -> dict[int, Clock]:
+    """The clocks of all ranks that ticks went to and fro between, beginning with the one that heard of most.
+
+    No tick comes before it left, so a clock is ahead of its peer's by at most the lag of the peer's ticks, and by at
+    least minus that of its own. Where a known clock fits between them it is that one, as on one host; else the middle.
+
+    Args:
+        lags_s: by rank and peer, the least time from a tick's leaving, by the peer's clock, to its coming, by the own.
+
+    Source: F. Cristian, Probabilistic clock synchronization, Distributed Computing 3 (1989).
+    """
+    known = [max(sorted(lags_s), key=lambda rank: len(lags_s[rank]))]
+    clocks = {known[0]: Clock()}
+    for rank in known:  # it grows
+        own = clocks[rank]
+        for peer, lag_s in sorted(lags_s[rank].items()):
+            if peer not in clocks and rank in lags_s.get(peer, {}):
+                least_s, most_s = own.ahead_s - lag_s, own.ahead_s + lags_s[peer][rank]
+                fitting = (each.ahead_s for each in clocks.values() if least_s <= each.ahead_s <= most_s)
+                ahead_s = next(fitting, (least_s + most_s) / 2)
+                clocks[peer] = Clock(ahead_s=ahead_s, error_s=own.error_s + max(ahead_s - least_s, most_s - ahead_s))
+                known.append(peer)
+    return clocks
+
+
+def make_trace(run: RunEvents, name: str) -> Trace:
+    """The timeline of one of a run's traces; a rank whose clock is not known is left out."""
+    parts = [part for part in run.traces if part.trace == name]
+    clocks = align({part.rank: part.lags_s for part in parts})
+    spans = {rank: [span for part in parts if part.rank == rank for span in part.spans] for rank in sorted(clocks)}
+    times = [
+        t_s - clocks[rank].ahead_s for rank in spans for span in spans[rank] for t_s in (span.began_s, span.ended_s)
+    ]
+    first_s, places = min(times, default=0.0), {each.rank: each for each in run.runs}
+    events: list[dict[str, object]] = []
+    for rank, own in spans.items():
+        process = {"pid": rank + 1}  # 0 is the kernel's
+        events += _named("process", f"rank {rank}: {places[rank].role} on {places[rank].host}", process, order=rank)
+        for order, kind in enumerate(SPAN_KINDS):
+            track = {**process, "tid": max(spans) + 2 + len(SPAN_KINDS) * rank + order}  # no process has it
+            slices = list(_overlapping(span for span in own if span.kind == kind))
+            events += _named("thread", kind, track, order=order) if slices else []
+            events += [{**track, **_slice(each, zero_s=first_s + clocks[rank].ahead_s)} for each in slices]
+    return Trace(events=events, clocks=clocks, seconds=max(times, default=0.0) - first_s)
+
+
+def _named(what: str, name: str, place: Mapping[str, int], *, order: int) -> list[dict[str, object]]:
+    facts = {"name": name, "sort_index": order}
+    return [{"ph": "M", "name": f"{what}_{key}", **place, "args": {key: value}} for key, value in facts.items()]
+
+
+def _overlapping(spans: Iterable[Span]) -> Iterator[list[Span]]:
+    together: list[Span] = []
+    end_s = -math.inf
+    for span in sorted(spans, key=lambda span: span.began_s):
+        if together and span.began_s >= end_s:
+            yield together
+            together = []
+        together.append(span)
+        end_s = max(end_s, span.ended_s)
+    if together:
+        yield together
+
+
+def _slice(spans: list[Span], *, zero_s: float) -> dict[str, object]:
+    began_us, ended_us = (
+        round(1e6 * (t_s - zero_s)) for t_s in (spans[0].began_s, max(each.ended_s for each in spans))
+    )
+    kind, what = spans[0].kind, ", ".join(sorted({span.what for span in spans}))
+    facts = {"what": what, "count": len(spans), "bytes": sum(span.num_bytes for span in spans)}
+    name = f"step {what}" if kind == "step" else kind
+    return {"ph": "X", "name": name, "cat": kind, "ts": began_us, "dur": ended_us - began_us, "args": facts}

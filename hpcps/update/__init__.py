@@ -1,1 +1,0 @@
-"""Server-side arithmetic: sums of gradients and optimizers of one shard, in numpy. It knows no transport."""

@@ -1,0 +1,40 @@
+"""The arithmetic of the race against DDP. Runs no job."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "bench"))
+
+from converge import seconds_to
+from race import Result, batch_seconds, figures_of, needed_on
+
+
+def test_a_slow_warm_up_and_the_tail_do_not_count() -> None:
+    ends_s = [5.0, 10.0, 10.5, 11.0, 11.5, 20.0, 30.0]
+    workers = [[(end_s, size) for end_s in ends_s] for size in (6, 2)]
+    assert batch_seconds(workers, batch=8, num_batches=3) == pytest.approx(0.5)
+
+
+def test_workers_without_lockstep_add_their_rates() -> None:
+    fast, slow = ([(step * step_s, 4) for step in range(int(60 / step_s))] for step_s in (1.0, 3.0))
+    assert batch_seconds([fast, slow], batch=8, num_batches=10) == pytest.approx(8 / (4 / 1.0 + 4 / 3.0))
+
+
+def test_figures_compare_the_contestants_that_ran() -> None:
+    steps_s = {"ddp": 0.48, "ddp-tuned": 0.4, "lossless": 0.36, "fp16": 0.25, "int8": 0.3, "auto": 0.26}
+    results = {("mixed", name): Result(step_s=step_s, peak_bytes=1, loss=0) for name, step_s in steps_s.items()}
+    assert [figure.line() for figure in figures_of(results)] == [
+        "figure race_lossless_mixed 0.9000 1 ok",
+        "figure race_int8_mixed 1.6000 1.65 SHORT",
+        "figure race_auto_mixed 1.0400 1.05 ok",
+    ]
+    assert needed_on("large") == ["ddp-tuned", "lossless", "hybrid"]
+
+
+@pytest.mark.parametrize(("target", "seconds"), [(5.0, 0.0), (3.0, 1.0), (1.5, 4.0), (0.5, None)])
+def test_the_time_to_a_loss_is_interpolated(target: float, seconds: float | None) -> None:
+    assert seconds_to([(0.0, 4.0), (2.0, 2.0), (6.0, 1.0)], target) == seconds

@@ -1,0 +1,122 @@
+"""Checkpoint files: whole or refused, whatever happens to them."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from hpcps.checkpoint.directory import Checkpoints, read_checkpoint
+from hpcps.checkpoint.hdf5_file import read_file, write_file
+from hpcps.checkpoint.reader import lay_out, misfits
+from hpcps.core.plan import Piece, Route, Shard, TensorSpec
+from hpcps.errors import StorageError
+
+ARRAYS = {
+    "shards/0/values": np.arange(5000, dtype=np.float32),
+    "shards/0/counts/step": np.array([3.0, np.nan], np.float32),
+    "workers/0": np.frombuffer(b"state", np.uint8),
+    "one": np.array(7.5),
+    "none": np.zeros((0, 3), np.float32),
+}
+
+
+def written(folder: Path, *numbers: int, keep: int = 3) -> Checkpoints:
+    found = Checkpoints(folder, keep=keep)
+    for number in numbers:
+        place = found.place(number)
+        found.finish(place, number, [write_file(place / "server-0.h5", ARRAYS)], {"number": number})
+    return found
+
+
+def newest(folder: Path) -> int:
+    """Number of the newest sound checkpoint."""
+    for path in Checkpoints(folder).newest_first():
+        try:
+            checkpoint = read_checkpoint(path)
+            for facts in checkpoint.files:
+                read_file(path, facts)
+            return int(checkpoint.about["number"])
+        except StorageError as error:
+            assert str(path) in str(error)
+    return 0
+
+
+def test_arrays_come_back(tmp_path: Path) -> None:
+    facts = write_file(tmp_path / "a.h5", ARRAYS)
+    found = read_file(tmp_path, facts)
+    assert found.keys() == ARRAYS.keys()
+    for name, array in ARRAYS.items():
+        assert (found[name].dtype, found[name].shape) == (array.dtype, array.shape)
+        np.testing.assert_array_equal(found[name], array)
+
+
+def test_other_tools_read_the_files(tmp_path: Path) -> None:
+    h5py = pytest.importorskip("h5py")
+    write_file(tmp_path / "a.h5", ARRAYS)
+    with h5py.File(tmp_path / "a.h5") as file:
+        np.testing.assert_array_equal(file["shards/0/values"][()], ARRAYS["shards/0/values"])
+
+
+def test_a_thousand_damages_are_found_and_the_one_before_is_used(tmp_path: Path) -> None:
+    """A byte or a cut, anywhere in any file of the newest."""
+    written(tmp_path, 1, 2)
+    files = sorted((tmp_path / "step-00000002").iterdir())
+    assert [path.name for path in files] == ["index.json", "server-0.h5"]
+    draw = random.Random(1)
+    for _ in range(1000):
+        path = draw.choice(files)
+        whole = path.read_bytes()
+        at = draw.randrange(len(whole))
+        damaged = (
+            whole[:at]
+            if draw.random() < 0.3
+            else whole[:at] + bytes([whole[at] ^ 1 << draw.randrange(8)]) + whole[at + 1 :]
+        )
+        path.write_bytes(damaged)
+        assert newest(tmp_path) == 1, (path.name, at)
+        path.write_bytes(whole)
+    assert newest(tmp_path) == 2
+
+
+def test_the_last_ones_are_kept_and_debris_goes(tmp_path: Path) -> None:
+    found = written(tmp_path, 10, 20)
+    (found.place(25) / "server-0.h5").write_bytes(b"half")
+    assert newest(tmp_path) == 20
+    written(tmp_path, 30, 40, keep=2)
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["step-00000030", "step-00000040"]
+
+
+def test_a_file_that_is_not_there_ends_it(tmp_path: Path) -> None:
+    found = Checkpoints(tmp_path)
+    place = found.place(1)
+    facts = write_file(place / "server-0.h5", ARRAYS)
+    (place / "server-0.h5").unlink()
+    with pytest.raises(StorageError, match="use a folder that all servers share"):
+        found.finish(place, 1, [facts], {})
+
+
+def test_a_shard_is_laid_out_by_what_its_optimizer_remembers() -> None:
+    pieces = (Piece(tensor=0, start=0, stop=2, offset=0), Piece(tensor=1, start=0, stop=3, offset=2))
+    shard = Shard(key=0, server=0, dtype="float32", begin=0, numel=5, pieces=pieces)
+    memory = {"1/step": np.array(4.0, np.float32), "1/exp_avg": np.ones(3, np.float32), "0/row": np.ones((1, 4))}
+    found = lay_out(shard, np.zeros(5, np.float32), memory)
+    assert found["memory/exp_avg"].tolist() == [0, 0, 1, 1, 1]
+    assert found["marks/exp_avg"].tolist() == [0, 1]
+    assert str(found["counts/step"].tolist()) == "[nan, 4.0]"
+    assert found["other/0/row"].shape == (1, 4)
+    assert Route(epoch=0, num_servers=1, shards=(shard,)).of_server(0) == (shard,)
+
+
+def test_what_does_not_fit_is_listed() -> None:
+    def spec(name: str, numel: int = 2, part: int = 0) -> TensorSpec:
+        return TensorSpec(name=name, numel=numel, dtype="float32", param_group=0, part=part)
+
+    assert misfits([spec("a"), spec("b")], [spec("a"), spec("b")]) == []
+    assert misfits([spec("a"), spec("b"), spec("c")], [spec("a", 3), spec("b", part=1), spec("c")]) == [
+        "b is missing",
+        "b is too much",
+        "a has 2 float32, need 3 float32",
+    ]

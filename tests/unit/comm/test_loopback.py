@@ -1,0 +1,213 @@
+"""The in-process channel: what comes is whole, answers reach the group, and a server is never flooded."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import TypeVar
+
+import numpy as np
+import pytest
+
+from hpcps.comm.channel import BulkMessage, Channel, Control, Event, Message, PullResponse, Push
+from hpcps.comm.loopback import Faults, Hub, LoopbackChannel
+from hpcps.errors import ChannelError, DeadlineError
+
+FAULTS = Faults(seed=3, delay_s=0.002, drop_frac=0.4, repeat_frac=0.5)
+Kind = TypeVar("Kind", bound=Event)
+
+
+class Job:
+    """Two servers, ranks 0 and 1, and three workers, ranks 2 to 4, in one group."""
+
+    def __init__(self, faults: Faults | None = None) -> None:
+        self.hub = Hub(faults=faults)
+        self.servers = [LoopbackChannel(self.hub, rank, serves=True, deadline_s=10.0) for rank in (0, 1)]
+        self.workers = [LoopbackChannel(self.hub, rank, serves=False, deadline_s=10.0) for rank in (2, 3, 4)]
+
+
+@pytest.fixture
+def job() -> Iterator[Job]:
+    job = Job()
+    yield job
+    job.hub.stop()
+
+
+@pytest.fixture
+def faulty() -> Iterator[Job]:
+    job = Job(FAULTS)
+    yield job
+    job.hub.stop()
+
+
+def gather(end: Channel, kind: type[Kind], until: Callable[[list[Kind]], bool]) -> list[Kind]:
+    """Take events as they come, until there are enough."""
+    got: list[Kind] = []
+    while not until(got):
+        end.wait(lambda: end.num_events > 0, "events")
+        got += [event for event in end.take() if isinstance(event, kind)]
+    return got
+
+
+def numbers(message: Message) -> list[float]:
+    found: list[float] = message.body.view(np.float64).tolist()
+    return found
+
+
+# --- frames ---------------------------------------------------------------------------------------------
+
+
+def test_frames_come_whole_under_delay_loss_and_repeats(faulty: Job) -> None:
+    """In any order, some of them twice; the sender may change its payload at once."""
+    num_frames = 60
+    payload = np.zeros(7)
+    for number in range(num_frames):
+        payload[:] = number
+        handle = faulty.workers[0].push(1, b"%d" % number, payload[: number % 8])
+        faulty.workers[0].wait(lambda handle=handle: handle.done, "the payload")  # type: ignore[misc]
+        payload[:] = np.nan
+    heads: list[bytes] = []
+    while len(set(heads)) < num_frames:
+        for push in gather(faulty.servers[1], Push, bool):
+            number = int(push.head)
+            assert (push.source, numbers(push)) == (2, [float(number)] * min(number % 8, 7))
+            heads.append(push.head)
+            push.release()
+    assert len(heads) > num_frames, "no frame came twice, so this says little"
+    counters = faulty.workers[0].counters
+    sizes = [len(b"%d" % number) + 8 * min(number % 8, 7) for number in range(num_frames)]
+    assert (counters.pushes, counters.pushed_bytes) == (num_frames, sum(sizes))
+    assert faulty.workers[0].link_use(1)[:2] == (num_frames, sum(sizes))
+    assert faulty.workers[0].link_use(0)[:2] == (0, 0)
+
+
+def test_a_server_has_two_frames_of_a_worker_until_it_releases_one(job: Job) -> None:
+    for number in range(5):
+        job.workers[0].push(0, b"%d" % number, np.zeros(1))
+    job.workers[1].push(0, b"other", np.zeros(1))
+    job.workers[0].push(1, b"elsewhere", np.zeros(1))
+    first, second, other = gather(job.servers[0], Push, lambda got: len(got) == 3)
+    assert [push.head for push in (first, second, other)] == [b"0", b"1", b"other"]
+    assert [push.head for push in gather(job.servers[1], Push, bool)] == [b"elsewhere"]
+    other.release()
+    assert not job.servers[0].num_events, "each worker has its own line"
+    second.release()
+    [third] = gather(job.servers[0], Push, bool)
+    first.hold(1)
+    first.release()
+    assert (third.head, job.servers[0].num_events) == (b"2", 0), "somebody still holds the first"
+    first.release()
+    third.release()
+    assert [push.head for push in gather(job.servers[0], Push, bool)] == [b"3", b"4"]
+
+
+# --- answers --------------------------------------------------------------------------------------------
+
+
+def test_an_answer_reaches_every_member_of_the_pushers_group(faulty: Job) -> None:
+    faulty.hub.groups = [[2, 4], [3]]
+    values = np.arange(4.0)
+    handle = faulty.servers[1].answer(4, b"head", values)
+    faulty.servers[1].wait(lambda: handle.done, "the values")
+    values[:] = np.nan
+    for worker in (faulty.workers[0], faulty.workers[2]):
+        [answer] = gather(worker, PullResponse, bool)
+        assert (answer.head, numbers(answer)) == (b"head", [0.0, 1.0, 2.0, 3.0])
+        answer.release()
+    faulty.servers[1].answer(3, b"alone", values)
+    assert [answer.head for answer in gather(faulty.workers[1], PullResponse, bool)] == [b"alone"]
+    assert not faulty.workers[0].num_events
+
+
+# --- sums -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("everybody", [False, True])
+def test_a_sum_goes_to_the_root_alone_or_to_everybody(job: Job, everybody: bool) -> None:
+    buffers = [np.array([1.0, 10.0]) * rank for rank in (1, 2, 3)]
+    handles = [worker.sum(buffer, 3, everybody=everybody) for worker, buffer in zip(job.workers, buffers, strict=True)]
+    assert all(handle.done for handle in handles)
+    have = [buffer.tolist() == [6.0, 60.0] for buffer in buffers]
+    assert have == [everybody, True, everybody]
+
+
+def test_nobody_has_a_sum_before_all_have_come(job: Job) -> None:
+    buffers = [np.ones(1) for _ in job.workers]
+    early = [worker.sum(buffer, 2, everybody=True) for worker, buffer in zip(job.workers[:2], buffers, strict=False)]
+    assert [handle.done for handle in early] == [False, False]
+    assert job.workers[2].sum(buffers[2], 2, everybody=True).done
+    assert all(handle.done for handle in early)
+    job.hub.groups = [[2, 3], [4]]
+    assert job.workers[2].sum(buffers[2], 4, everybody=False).done, "alone there is nobody to wait for"
+    assert buffers[2].tolist() == [3.0]
+
+
+def test_reductions_and_broadcasts_of_all_workers_do_not_mind_groups(job: Job) -> None:
+    job.hub.groups = [[2, 3], [4]]
+    buffers = [np.array([float(rank)]) for rank in (2, 3, 4)]
+    for worker, buffer in zip(job.workers, buffers, strict=True):
+        worker.allreduce(buffer, everyone=True)
+    assert [float(buffer[0]) for buffer in buffers] == [9.0] * 3
+    buffers[1][0] = 5.0
+    for worker, buffer in zip(job.workers, buffers, strict=True):
+        worker.broadcast(buffer, 3)
+    assert [float(buffer[0]) for buffer in buffers] == [5.0] * 3
+
+
+# --- parcels and control --------------------------------------------------------------------------------
+
+
+def test_parcels_of_a_pair_come_once_whole_and_in_order_whatever_the_line_does(faulty: Job) -> None:
+    num_parcels = 60
+    bodies = [[np.full(number % 7, 10.0 * source + number) for number in range(num_parcels)] for source in (0, 1)]
+    free: list[list[int]] = [[], []]
+    for number in range(num_parcels):
+        for source in (0, 1):
+            faulty.servers[source].bulk(
+                1 - source,
+                b"%d" % number,
+                bodies[source][number],
+                then=lambda source=source, number=number: free[source].append(number),  # type: ignore[misc]
+            )
+    for source in (0, 1):
+        got = gather(faulty.servers[1 - source], BulkMessage, lambda got: len(got) >= num_parcels)
+        assert [bulk.head for bulk in got] == [b"%d" % number for number in range(num_parcels)]
+        assert {bulk.source for bulk in got} == {source}
+        for bulk, body in zip(got, bodies[source], strict=True):
+            assert numbers(bulk) == body.tolist()
+        assert faulty.servers[source].counters.bulk_messages == num_parcels
+        assert faulty.servers[source].counters.bulk_bytes == sum(len(each.head) + each.body.size for each in got)
+    faulty.hub.stop()
+    with faulty.hub.lock:  # the last body is given back just after its parcel has come
+        assert free == [list(range(num_parcels))] * 2
+
+
+def test_a_parcel_for_a_server_that_left_is_dropped_and_its_body_given_back(job: Job) -> None:
+    free: list[bool] = []
+    job.servers[1].close()
+    job.servers[0].bulk(1, b"head", np.zeros(3), then=lambda: free.append(True))
+    assert free == [True]
+
+
+def test_servers_send_control_messages_to_each_other_and_to_workers(job: Job) -> None:
+    job.servers[0].send(1, b"to a server")
+    job.servers[1].send(2, b"to a worker")
+    job.servers[0].send(0, b"to nobody")
+    assert job.servers[1].take() == [Control(0, b"to a server")]
+    assert job.workers[0].take() == [Control(1, b"to a worker")]
+    assert job.servers[0].take() == []
+
+
+# --- waiting --------------------------------------------------------------------------------------------
+
+
+def test_who_waits_in_vain_gets_an_error() -> None:
+    end = LoopbackChannel(Hub(), 3, serves=False, deadline_s=0.01)
+    with pytest.raises(DeadlineError, match=r"cannot go on at rank 3: waited 0\.01 s for nothing at all; look at the"):
+        end.wait(lambda: False, "nothing at all")
+
+
+def test_an_abort_reaches_all_ranks(job: Job) -> None:
+    job.workers[0].abort(4)
+    for end in (*job.servers, *job.workers):
+        with pytest.raises(ChannelError, match="cannot go on at rank .*rank 2 ended the job with code 4"):
+            end.take()

@@ -1,0 +1,204 @@
+"""Replies of the servers' optimizer as differences: both ends agree in any order; master weights are exact."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from ranks import run_ranks
+from scripted_groups import cycle, follow
+from wander import WHERE, Wander
+
+import hpcps.torch as ht
+from hpcps.checkpoint.config import CheckpointConfig
+from hpcps.comm.channel import PullResponse
+from hpcps.comm.loopback import Faults
+from hpcps.compression.config import CompressionConfig
+from hpcps.compression.replies import ReplyStreams
+from hpcps.compression.spec import Codec
+from hpcps.core.config import CommConfig, RunConfig
+from hpcps.policy.config import RoutingConfig, StalenessConfig
+from hpcps.protocol.messages import FULL, Kind, PushHeader, ResponseHeader
+from hpcps.worker.job import Job
+from hpcps.worker.pull_responses import PullResponses
+from hpcps.worker.state_machine import WorkerProtocol
+
+NUMEL, BATCH, NUM_STEPS, RATE = 1024, 8, 60, 0.7
+PUSH = PushHeader(
+    kind=Kind.GRADIENT, codec=Codec.INT8, key=0, route_epoch=0, generation=0, group=0, num_groups=1, sender=1, clock=1,
+    base_version=0, weight=1.0, share_frac=1.0, numel=NUMEL, meta_bytes=0, payload_bytes=0,
+)  # fmt: skip
+MASTERS = np.random.default_rng(0).standard_normal((200, NUMEL), np.float32).cumsum(0, np.float32)
+"""By version."""
+
+
+def server_of(codec: Codec = Codec.INT8, memory: int = 0) -> ReplyStreams:
+    streams = ReplyStreams(lambda: memory)
+    streams.note_push(dataclasses.replace(PUSH, codec=codec))
+    return streams
+
+
+def reply(streams: ReplyStreams, version: int, *, clock: int = 0) -> tuple[bytes, np.ndarray]:
+    """With a clock: to a refused push, of a version that was sent before."""
+    body = streams.encode(0, 1, MASTERS[version], version=version, is_new=not clock)
+    header = ResponseHeader(
+        kind=Kind.GRADIENT,
+        key=0,
+        clock=clock or version,
+        version=version,
+        codec=body.codec,
+        base_version=body.base_version,
+    )
+    return header.pack(), body.data.view(np.uint8)
+
+
+def held_after(replies: Any, *, takes_each: bool = True) -> np.ndarray:
+    responses, out, released = PullResponses(WorkerProtocol(1, num_keys=1), num_keys=1), np.zeros(NUMEL, np.float32), []
+    for head, body in replies:
+        responses.add(PullResponse(0, head, body, lambda: released.append(1)))
+        if takes_each:
+            responses.take_newest(0, out, kind=Kind.GRADIENT, clock=0)
+    assert responses.take_newest(
+        0, out, kind=Kind.GRADIENT, clock=max(ResponseHeader.unpack(h).clock for h, _ in replies)
+    )
+    assert len(released) == len(replies)
+    return out
+
+
+@pytest.mark.parametrize(
+    ("codec", "frac"),
+    [(Codec.INT8, 0.251), (Codec.TOPK, 0.251), (Codec.ONEBIT, 0.251), (Codec.FP16, 0.5), (Codec.NONE, 1)],
+)
+def test_the_error_stays_that_of_one_reply(codec: Codec, frac: float) -> None:
+    streams = server_of(codec)
+    replies = [reply(streams, version) for version in range(1, 200)]
+    assert [body.size / (4 * NUMEL) for _, body in replies] == pytest.approx([1] + [frac] * 198, abs=1e-3)
+    assert np.abs(held_after(replies) - MASTERS[199]).max() <= (frac < 1) * 2**-5
+
+
+@pytest.mark.parametrize("takes_each", [False, True])
+def test_any_order_of_arrival_gives_the_same_values_also_across_a_migration(takes_each: bool) -> None:
+    first, second = server_of(), server_of()
+    replies = [
+        reply(first, 1),
+        reply(first, 2),
+        reply(first, 4),
+        reply(second, 4, clock=5),
+        reply(second, 6),
+        reply(second, 7),
+    ]
+    expected = held_after(replies[3:])
+    for order in itertools.permutations(replies):
+        assert np.array_equal(held_after(order, takes_each=takes_each), expected)
+
+
+def test_a_difference_that_overtook_its_base_is_no_answer_yet() -> None:
+    streams, responses, out = (
+        server_of(),
+        PullResponses(WorkerProtocol(1, num_keys=1), num_keys=1),
+        np.zeros(NUMEL, np.float32),
+    )
+    reply(streams, 1)
+    responses.add(PullResponse(0, *reply(streams, 2)))
+    assert not responses.take_newest(0, out, kind=Kind.GRADIENT, clock=2)
+    assert not responses.take(0, out, clock=2)
+    assert not out.any()
+
+
+@pytest.mark.parametrize("change", [{"kind": Kind.ASK}, {"kind": Kind.INIT}, {"generation": 1}, {"codec": Codec.NONE}])
+def test_full_values_follow_whatever_breaks_a_stream(change: dict[str, Any]) -> None:
+    streams = server_of()
+    replies = [reply(streams, 1), reply(streams, 2)]
+    streams.note_push(dataclasses.replace(PUSH, **change))
+    assert np.array_equal(held_after([*replies, reply(streams, 3)]), MASTERS[3])
+
+
+def test_values_that_are_not_finite_and_a_server_without_memory_send_full_values() -> None:
+    streams = server_of()
+    reply(streams, 1)
+    assert streams.encode(0, 1, np.full(NUMEL, np.inf, np.float32), version=2, is_new=True).base_version == FULL
+    assert np.array_equal(held_after([reply(streams, 3)]), MASTERS[3])
+    small = server_of(memory=4 * NUMEL)
+    assert [reply(small, version)[1].size for version in (1, 2)] == [4 * NUMEL] * 2
+
+
+# --- whole jobs --------------------------------------------------------------------------------------------
+
+DATA = torch.randn(NUM_STEPS * BATCH, NUMEL, generator=torch.Generator().manual_seed(0))
+
+
+def train(job: Job) -> tuple[torch.Tensor, torch.Tensor, np.ndarray]:
+    """A gradient that does not depend on the parameters. Returns them in each step and at the end, and the residual."""
+    model = torch.nn.ParameterList([torch.zeros(NUMEL)])
+    optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=RATE), model, job)
+    loader, seen = ht.DistributedLoader(DATA, BATCH, job), []
+    for _ in job.epochs(1):
+        for batch in loader:
+            optimizer.zero_grad()
+            (batch @ model[0]).mean().backward()
+            optimizer.step()
+            seen.append(model[0].detach().clone())
+    client = job.loop.client
+    return (
+        torch.stack(seen),
+        model[0].detach(),
+        np.concatenate([client.compression.take_residual(s) for s in client.route.shards]),
+    )
+
+
+def config_of(replies: str, **settings: Any) -> RunConfig:
+    compression = CompressionConfig(rules=("*=int8",), replies=replies)
+    return RunConfig(compression=compression, comm=CommConfig(shard_bytes=2048), optimizer_on="servers", **settings)
+
+
+@pytest.mark.parametrize("overlap", [0, 1])
+@pytest.mark.parametrize("moves", [False, True])
+def test_master_weights_are_those_of_full_replies(overlap: int, moves: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(WHERE, Wander)
+    settings = {"overlap": overlap, "routing": RoutingConfig(move=moves, interval_steps=5)}
+    options = {
+        "num_workers": 3,
+        "num_servers": 2,
+        "faults": Faults(seed=1, delay_s=0.001, drop_frac=0.2, repeat_frac=0.2),
+    }
+    full, got = (run_ranks(train, config=config_of(replies, **settings), **options) for replies in ("off", "on"))
+    for seen, final, _ in got.results:
+        assert torch.equal(final, full.results[0][1])
+        assert torch.equal(seen, got.results[0][0]), "members compute on the same values"
+        assert 0 < (seen - full.results[0][0]).abs().max() < 0.02
+    pulled = [sum(step["pull_bytes"] for step in outcome.of_event("step")) for outcome in (got, full)]
+    assert pulled[0] / pulled[1] < (1.0 if moves else 0.28)
+    assert any(stats.num_moves for stats in got.stats) == moves
+
+
+@pytest.mark.parametrize("mode", ["async", "hybrid"])
+def test_several_groups_end_with_the_master_weights(mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(WHERE, Wander)
+    follow(monkeypatch, cycle([[[1, 2], [3, 4]], [[1], [2, 3, 4]], [[1, 2, 3, 4]]]), every=6)
+    settings = {"routing": RoutingConfig(interval_steps=7), "staleness": StalenessConfig(decay="none", ssp=4)}
+    config = config_of("on", sync_mode=mode, heterogeneous=mode == "hybrid", **settings)
+    faults = Faults(seed=2, delay_s=0.002, drop_frac=0.2)
+    outcome = run_ranks(train, num_workers=4, num_servers=2, config=config, faults=faults)
+    assert mode == "async" or len(outcome.of_event("grouping")) > 2
+    owed = torch.from_numpy(sum(residual for *_, residual in outcome.results))
+    for seen, final, _ in outcome.results:
+        assert torch.equal(final, outcome.results[0][1])
+        assert (seen[-1] - final).abs().mean() < 0.4 * final.abs().mean(), "the model follows the servers"
+    assert (outcome.results[0][1] / RATE - owed + DATA.sum(0) / BATCH).abs().mean() < (
+        1e-4 if mode == "async" else 0.02
+    )
+
+
+def test_a_resumed_run_starts_from_the_master_weights(tmp_path: Path) -> None:
+    config = config_of("on", checkpoint=CheckpointConfig(dir=str(tmp_path), every="20", keep=9))
+    whole = run_ranks(train, num_workers=2, config=config).results
+    for path in sorted(tmp_path.glob("step-*"))[1:]:
+        path.rename(path.with_name(f"later-{path.name}"))
+    seen, final, _ = run_ranks(train, num_workers=2, config=config).results[0]
+    assert len(seen) < NUM_STEPS
+    assert torch.equal(final, whole[0][1])

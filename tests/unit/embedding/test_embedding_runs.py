@@ -1,0 +1,771 @@
+"""Embedding tables on servers train as torch's sparse ones do in one process on the pooled batch."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import re
+import shutil
+import statistics
+from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from clocks import simulate_time
+from ranks import Outcome, run_ranks, seeded
+from torch import nn
+
+import hpcps.torch as ht
+from hpcps.checkpoint.config import CheckpointConfig
+from hpcps.comm.loopback import Faults, LoopbackChannel
+from hpcps.compression.config import CompressionConfig
+from hpcps.core.config import EmulateConfig, RunConfig
+from hpcps.embedding import snapshot as row_copy
+from hpcps.embedding.config import TablesConfig
+from hpcps.embedding.modules import ServerTable
+from hpcps.errors import ConfigError, DataError
+from hpcps.policy.config import PartitionConfig, RoutingConfig
+from hpcps.worker.control_client import ControlClient
+from hpcps.worker.job import Job
+
+NUM_ROWS, DIM, BATCH = 40, 5, 12
+IDS = torch.randint(NUM_ROWS, (50, 7), generator=torch.Generator().manual_seed(1))
+WEIGHTS = torch.rand(IDS.shape, generator=torch.Generator().manual_seed(2))
+TARGETS = torch.sin(IDS.sum(1).float())
+with seeded(0):
+    DENSE = nn.Sequential(nn.Linear(DIM, 8), nn.Tanh(), nn.Linear(8, 1))
+CLOSE = {"rtol": 1e-6, "atol": 1e-6}
+"""Of values of about 1. In another order of its batch, or in float64, torch differs from itself by up to 0.7 of it."""
+
+Make = Callable[..., nn.Module]
+
+
+class Net(nn.Module):
+    """A table, and something dense above it."""
+
+    def __init__(self, table: nn.Module, *, weighs: bool = False) -> None:
+        super().__init__()
+        self.table, self.weighs = table, weighs
+        self.dense = copy.deepcopy(DENSE)
+
+    def forward(self, ids: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
+        found = self.table(ids, per_sample_weights=weights) if self.weighs else self.table(ids)
+        return self.dense(found.sum(1) if found.dim() == 3 else found).squeeze(1)
+
+
+def optimizer_of(kind: str, model: nn.Module) -> torch.optim.Optimizer:
+    return getattr(torch.optim, kind)(model.parameters(), lr=0.1)
+
+
+def plain(table: nn.Module, kind: str, batches: list[torch.Tensor], *, weighs: bool) -> list[torch.Tensor]:
+    """The same batches in one process of plain PyTorch; the table's rows, then all else."""
+    model = Net(table, weighs=weighs)
+    optimizer = optimizer_of(kind, model)
+    for batch in batches:
+        optimizer.zero_grad()
+        (model(IDS[batch], WEIGHTS[batch]) - TARGETS[batch]).square().mean().backward()
+        optimizer.step()
+    return [param.detach() for param in model.parameters()]
+
+
+def train(
+    job: Job, table: ServerTable, kind: str, *, weighs: bool, ahead: bool = False
+) -> tuple[list[torch.Tensor], list[Any]]:
+    """First rows, then what `plain` gives; and the samples of each batch that this worker had."""
+    model = Net(table, weighs=weighs)
+    optimizer = ht.DistributedOptimizer(optimizer_of(kind, model), model, job)
+    first = table.rows(torch.arange(NUM_ROWS))
+    rows = {"rows": lambda batch: {table: IDS[batch[0]]}} if ahead else {}
+    loader = ht.DistributedLoader(torch.utils.data.TensorDataset(torch.arange(len(IDS))), BATCH, job, **rows)
+    seen = []
+    for _ in job.epochs(2):
+        for (batch,) in loader:
+            optimizer.zero_grad()
+            (model(IDS[batch], WEIGHTS[batch]) - TARGETS[batch]).square().mean().backward()
+            optimizer.step()
+            seen.append(batch)
+    rows = table.rows(torch.arange(NUM_ROWS))
+    return [first, rows, *(param.detach() for name, param in model.named_parameters() if name != "table.weight")], seen
+
+
+KINDS: dict[str, tuple[Make, Make, bool]] = {
+    "embedding": (
+        lambda **options: ht.ServerEmbedding(NUM_ROWS, DIM, **options),
+        lambda rows: nn.Embedding.from_pretrained(rows, freeze=False, sparse=True),
+        False,
+    ),
+    **{
+        mode: (
+            lambda mode=mode, **options: ht.ServerEmbeddingBag(NUM_ROWS, DIM, mode=mode, **options),
+            lambda rows, mode=mode: nn.EmbeddingBag.from_pretrained(
+                rows, freeze=False, sparse=mode != "max", mode=mode
+            ),
+            False,
+        )
+        for mode in ("sum", "mean", "max")
+    },
+    "weighted": (
+        lambda **options: ht.ServerEmbeddingBag(NUM_ROWS, DIM, mode="sum", **options),
+        lambda rows: nn.EmbeddingBag.from_pretrained(rows, freeze=False, sparse=True, mode="sum"),
+        True,
+    ),
+}
+
+
+@pytest.mark.parametrize("name", KINDS)
+@pytest.mark.parametrize("kind", ["SGD", "Adagrad"])
+@pytest.mark.parametrize(
+    ("num_workers", "num_servers", "ahead"), [(1, 1, False), (3, 2, False), (3, 2, True), (3, 3, True)]
+)
+def test_they_train_as_sparse_ones_do(name: str, kind: str, num_workers: int, num_servers: int, ahead: bool) -> None:
+    ours, theirs, weighs = KINDS[name]
+    uneven = {"heterogeneous": True, "partition": PartitionConfig(caps=(2, 0, 0))} if num_workers > 1 else {}
+    results = run_ranks(
+        lambda job: train(job, ours(seed=5), kind, weighs=weighs, ahead=ahead),
+        num_workers=num_workers,
+        num_servers=num_servers,
+        config=RunConfig(**uneven),
+    ).results
+    batches = [torch.cat(parts) for parts in zip(*(seen for _, seen in results), strict=True)]
+    (first, *got), _ = results[0]
+    expected = plain(theirs(first), kind, batches, weighs=weighs)
+    torch.testing.assert_close(got, expected, **CLOSE)
+    assert all(torch.equal(mine, other) for values, _ in results for mine, other in zip(got, values[1:], strict=True))
+
+
+@pytest.mark.parametrize(("bytes_per_s", "num_turns"), [(1e8, 1), (1e3, 4)])
+def test_over_links_rows_that_the_next_batch_wants_are_stepped_first(
+    monkeypatch: pytest.MonkeyPatch, bytes_per_s: float, num_turns: int
+) -> None:
+    """Each step comes in several parts, which count as one: the numbers are the same, to the bit."""
+
+    def worker(job: Job) -> tuple[list[torch.Tensor], int]:
+        model = nn.ModuleList([ht.ServerEmbedding(NUM_ROWS, DIM, seed=3), ht.ServerEmbedding(9, 2, seed=4)])
+        optimizer = torch.optim.Adagrad(model.parameters(), lr=0.1, lr_decay=0.5)
+        optimizer = ht.DistributedOptimizer(optimizer, model, job)
+        loader = ht.DistributedLoader(
+            torch.utils.data.TensorDataset(IDS), BATCH, job, rows=lambda batch: {model[0]: batch[0]}
+        )
+        for _ in job.epochs(2):
+            for (ids,) in loader:
+                optimizer.zero_grad()
+                twice = model[0](ids).sum()  # a row with two gradients is stepped once
+                (model[0](ids).square().sum() + twice + model[1](ids % 9).sum()).backward()
+                optimizer.step()
+        return [
+            table.rows(torch.arange(table.num_embeddings)) for table in model
+        ], job.loop.client.channel.counters.bulk_messages
+
+    ((whole, few),) = run_ranks(worker, num_workers=1, num_servers=2).results
+    monkeypatch.setattr(LoopbackChannel, "slowest_link_bytes_per_s", bytes_per_s)
+    ((in_parts, more),) = run_ranks(worker, num_workers=1, num_servers=2).results
+    assert all(map(torch.equal, in_parts, whole))
+    assert more - few == 2 * 8 * (2 * num_turns - 1), "to each server, in all steps but the last of an epoch"
+
+
+@pytest.mark.parametrize("habit", ["plain", "one does not announce", "accumulates", "drops", "announces late"])
+def test_members_agree_on_the_turn_of_each_row(monkeypatch: pytest.MonkeyPatch, habit: str) -> None:
+    """The last batch has no sample for one of them."""
+    data = torch.randint(400, (86, 7), generator=torch.Generator().manual_seed(1)) << 8
+
+    def worker(job: Job) -> tuple[torch.Tensor, int]:
+        table = ht.ServerEmbedding(400 << 8, 16, seed=3)
+        optimizer = ht.DistributedOptimizer(torch.optim.Adagrad(table.parameters(), lr=0.1, lr_decay=0.5), table, job)
+        is_silent = habit in ("one does not announce", "announces late") and job.is_first
+        loader = ht.DistributedLoader(data, BATCH, job, rows=None if is_silent else lambda ids: {table: ids})
+        for _ in job.epochs(2):
+            for index, ids in enumerate(loader):
+                table(ids).sum(1).square().mean().backward()
+                if habit == "announces late" and is_silent:
+                    job.loop.stepper.expect_rows({table: data})
+                if habit == "accumulates" and index == 2:
+                    continue
+                if habit != "drops" or index != 2:
+                    optimizer.step()
+                optimizer.zero_grad()
+        return table.rows(data), job.loop.client.channel.counters.bulk_messages
+
+    whole, few = run_ranks(worker, num_workers=3, num_servers=2).results[0]
+    monkeypatch.setattr(LoopbackChannel, "slowest_link_bytes_per_s", 1e3)
+    in_parts, more = run_ranks(worker, num_workers=3, num_servers=2, faults=Faults(seed=1, delay_s=0.002)).results[0]
+    assert torch.equal(in_parts, whole)
+    assert more > few + 2 * 10 * 4, "to each server, in most steps, four more turns"
+
+
+@pytest.mark.parametrize(("codec", "error"), [("fp16", 0.002), ("bf16", 0.02), ("int8", 0.02)])
+def test_rows_travel_as_a_rule_says(codec: str, error: float) -> None:
+    """They train as well with fewer digits, and who asks for their values gets those of the servers."""
+
+    def worker(job: Job) -> list[torch.Tensor]:
+        got, _ = train(job, ht.ServerEmbedding(NUM_ROWS, DIM, seed=5), "SGD", weighs=False)
+        return got
+
+    config = RunConfig(compression=CompressionConfig(rules=(f"table.weight={codec}",)))
+    coarse, whole = (run_ranks(worker, num_workers=2, config=each).results[0] for each in (config, RunConfig()))
+    assert torch.equal(coarse[0], whole[0])
+    for mine, other in zip(coarse[1:], whole[1:], strict=True):
+        assert 0 < (mine - other).abs().max() < error
+
+
+@pytest.mark.parametrize(("mode", "memory_bytes"), [("sync", 0), ("sync", 16 << 20), ("async", 0)])
+def test_rows_leave_a_server_that_becomes_slow(monkeypatch: pytest.MonkeyPatch, mode: str, memory_bytes: int) -> None:
+    """From its 20th step on it takes 30 ms a KB. In one group the model learns the same as without."""
+    monkeypatch.setattr("hpcps.embedding.client._MOVING_FRAC", 1e-5)  # five turns
+
+    def worker(job: Job) -> list[torch.Tensor]:
+        model = Net(ht.ServerEmbedding(NUM_ROWS, DIM, seed=5))
+        optimizer = ht.DistributedOptimizer(optimizer_of("Adagrad", model), model, job)
+        loader = ht.DistributedLoader(torch.utils.data.TensorDataset(torch.arange(len(IDS))), BATCH, job)
+        for _ in job.epochs(20):
+            for (batch,) in loader:
+                optimizer.zero_grad()
+                (model(IDS[batch], WEIGHTS[batch]) - TARGETS[batch]).square().mean().backward()
+                optimizer.step()
+        return [model.table.rows(torch.arange(NUM_ROWS)), *(param.detach() for param in model.dense.parameters())]
+
+    def run(*script: str) -> Outcome:
+        config = RunConfig(
+            sync_mode=mode,
+            emulate=EmulateConfig(script=script),
+            routing=RoutingConfig(interval_steps=10),
+            tables=TablesConfig(memory_bytes=memory_bytes),
+        )
+        return run_ranks(worker, num_workers=2, num_servers=2, config=config)
+
+    outcome = run("20:s1=3e4")
+    reasons = [fields["reason"] for fields in outcome.of_event("rows")]
+    assert len(reasons) >= 1
+    assert all(re.search("from now on they have [5-9][0-9]%, [0-4]?[0-9]% of them", reason) for reason in reasons[:1])
+    if mode == "sync":
+        torch.testing.assert_close(outcome.results[0], run().results[0], rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("mode", ["async", "hybrid"])
+def test_groups_train_on_one_table(mode: str) -> None:
+    """Nobody waits for rows of other groups, and the loss falls; at the end all see the same rows."""
+
+    def worker(job: Job) -> tuple[list[float], torch.Tensor]:
+        model = Net(ht.ServerEmbedding(NUM_ROWS, DIM, seed=5))
+        optimizer = ht.DistributedOptimizer(optimizer_of("Adagrad", model), model, job)
+        loader = ht.DistributedLoader(torch.utils.data.TensorDataset(torch.arange(len(IDS))), BATCH, job)
+
+        def error() -> float:
+            with torch.no_grad():
+                return float((model(IDS, WEIGHTS) - TARGETS).square().mean())
+
+        errors = [error()]
+        for _ in job.epochs(20):
+            for (batch,) in loader:
+                optimizer.zero_grad()
+                (model(IDS[batch], WEIGHTS[batch]) - TARGETS[batch]).square().mean().backward()
+                optimizer.step()
+        job.barrier()
+        return [*errors, error()], model.table.rows(torch.arange(NUM_ROWS))
+
+    results = run_ranks(worker, num_workers=3, num_servers=2, config=RunConfig(sync_mode=mode)).results
+    for (before, after), rows in results:
+        assert after < before / 2
+        assert torch.equal(rows, results[0][1])
+
+
+def test_batches_that_are_accumulated_count_together() -> None:
+    def worker(job: Job) -> list[torch.Tensor]:
+        model = Net(ht.ServerEmbedding(NUM_ROWS, DIM, seed=5))
+        optimizer = ht.DistributedOptimizer(optimizer_of("SGD", model), model, job)
+        first = model.table.rows(torch.arange(NUM_ROWS))
+        own = torch.arange(job.worker_index, 12, job.num_workers)
+        with optimizer.no_sync():
+            (model(IDS[own], WEIGHTS[own]) - TARGETS[own]).square().mean().backward()
+        own = own + 12
+        (model(IDS[own], WEIGHTS[own]) - TARGETS[own]).square().mean().backward()
+        optimizer.step()
+        return [first, model.table.rows(torch.arange(NUM_ROWS))]
+
+    first, got = run_ranks(worker, num_workers=2, num_servers=1).results[0]
+    model = Net(nn.Embedding.from_pretrained(first, freeze=False, sparse=True))
+    optimizer = optimizer_of("SGD", model)
+    for batch in (torch.arange(12), torch.arange(12, 24)):
+        (model(IDS[batch], WEIGHTS[batch]) - TARGETS[batch]).square().mean().backward()
+    optimizer.step()
+    torch.testing.assert_close(got, model.table.weight.detach(), **CLOSE)
+
+
+def test_a_padded_row_stays_as_it_is() -> None:
+    def worker(job: Job) -> None:
+        for table in (ht.ServerEmbedding(9, 3, padding_idx=4), ht.ServerEmbeddingBag(9, 3, padding_idx=-5, mode="sum")):
+            first = table.rows
+            model = nn.Sequential(table)
+            optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1.0), model, job)
+            before = first(torch.arange(9))
+            found = model(torch.tensor([[4, 1], [4, 4]]))
+            if isinstance(table, ht.ServerEmbeddingBag):
+                assert torch.equal(found[0], before[1])
+                assert torch.equal(found[1], torch.zeros(3))
+            found.sum().backward()
+            optimizer.step()
+            assert (table.rows(torch.arange(9)) != before).any(1).nonzero().tolist() == [[1]]
+            return
+
+    ht.run(worker)
+
+
+def test_rows_that_come_and_go_are_the_same_on_any_servers() -> None:
+    """Also where the loader asks for them ahead."""
+
+    def run(num_servers: int, *, ahead: bool) -> list[torch.Tensor]:
+        def worker(job: Job) -> list[torch.Tensor]:
+            table = ht.ServerEmbedding(None, DIM, seed=5, admit_after=3, expire_after=2)
+            return train(job, table, "Adagrad", weighs=False, ahead=ahead)[0]
+
+        return run_ranks(worker, num_workers=2, num_servers=num_servers).results[0]
+
+    first, *rows = run(1, ahead=False)
+    assert 0 < (rows[0] != first).any(1).sum() <= NUM_ROWS
+    for num_servers, ahead in ((3, False), (2, True)):
+        torch.testing.assert_close(run(num_servers, ahead=ahead), [first, *rows], rtol=0, atol=0)
+
+
+def test_rows_that_cannot_come_and_go_are_refused() -> None:
+    with pytest.raises(ConfigError, match="^cannot make a table with admit_after=0 and expire_after=0; need"):
+        ht.ServerEmbedding(9, 3, admit_after=0)
+    with pytest.raises(ConfigError, match="^cannot forget rows of a matrix: they would come back as others; leave out"):
+        ht.ServerEmbedding.from_pretrained(torch.zeros(9, 3), expire_after=5)
+
+
+def test_any_id_has_its_own_row() -> None:
+    """Such as hashes of words: the largest, and some that are alike in most of their bits."""
+    words = torch.cat([torch.tensor([0, 2**63 - 1]), (torch.arange(NUM_ROWS - 2) << 56) + 9])
+
+    def worker(job: Job) -> list[torch.Tensor]:
+        model = Net(ht.ServerEmbedding(None, DIM))
+        optimizer = ht.DistributedOptimizer(optimizer_of("SGD", model), model, job)
+        first = model.table.rows(words)
+        for batch in torch.arange(48).split(12):
+            optimizer.zero_grad()
+            own = batch[job.worker_index :: job.num_workers]
+            (model(words[IDS[own]], WEIGHTS[own]) - TARGETS[own]).square().mean().backward()
+            optimizer.step()
+        return [first, model.table.rows(words), *(param.detach() for param in model.dense.parameters())]
+
+    first, *got = run_ranks(worker, num_workers=2, num_servers=2).results[0]
+    batches = list(torch.arange(48).split(12))
+    expected = plain(nn.Embedding.from_pretrained(first, freeze=False, sparse=True), "SGD", batches, weighs=False)
+    torch.testing.assert_close(got, expected, **CLOSE)
+
+
+@pytest.mark.parametrize(
+    ("ids", "message"),
+    [
+        ([[3, 1], [2, 9]], r"^cannot look up id 9 at \[1, 1\]: table '0' has 9 rows; correct the data"),
+        ([[-1, 9]], r"^cannot look up id -1 at \[0, 0\]: table '0' has 9 rows"),
+    ],
+)
+def test_an_id_out_of_range_is_named(ids: list[list[int]], message: str) -> None:
+    def worker(job: Job) -> None:
+        model = nn.Sequential(ht.ServerEmbedding(9, 3))
+        with pytest.raises(ConfigError, match="^cannot use a table that belongs to no job"):
+            model(torch.tensor([1]))
+        ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1.0), model, job)
+        with pytest.raises(DataError, match=message):
+            model(torch.tensor(ids))
+
+    ht.run(worker)
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "message"),
+    [
+        (
+            lambda params: torch.optim.Adam(params),
+            "by Adam, which moves rows that a batch does not touch",
+        ),
+        (lambda params: torch.optim.SGD(params, lr=0.1, momentum=0.9), r"with momentum=0\.9, which moves"),
+    ],
+    ids=["Adam", "momentum"],
+)
+def test_what_would_move_other_rows_is_refused(optimizer: Callable[[Any], torch.optim.Optimizer], message: str) -> None:
+    def worker(job: Job) -> None:
+        model = Net(ht.ServerEmbedding(9, DIM))
+        with pytest.raises(ConfigError, match=f"^cannot train table 'table'.*{message}"):
+            ht.DistributedOptimizer(optimizer(model.parameters()), model, job)
+
+    ht.run(worker)
+
+
+@pytest.mark.parametrize("frozen", [False, True])
+def test_a_table_begins_with_given_rows(frozen: bool) -> None:
+    given = torch.randn(NUM_ROWS, DIM)
+
+    def worker(job: Job) -> None:
+        model = Net(ht.ServerEmbeddingBag.from_pretrained(given, freeze=frozen, mode="sum"))
+        optimizer = ht.DistributedOptimizer(optimizer_of("Adagrad", model), model, job)
+        assert torch.equal(model.table.rows(torch.arange(NUM_ROWS)), given)
+        model(IDS[:4], WEIGHTS[:4]).sum().backward()
+        optimizer.step()
+        assert torch.equal(model.table.rows(torch.arange(NUM_ROWS)), given) == frozen
+
+    run_ranks(worker, num_workers=2, num_servers=2)
+
+
+def resume_from(job: Job, *, num_epochs: int = 2, dies_at: int = -1) -> list[torch.Tensor]:
+    """Train for some steps; the rows and all else."""
+    model = Net(ht.ServerEmbedding(NUM_ROWS, DIM, seed=5))
+    optimizer = ht.DistributedOptimizer(torch.optim.Adagrad(model.parameters(), lr_decay=0.01), model, job)
+    loader = ht.DistributedLoader(torch.utils.data.TensorDataset(torch.arange(len(IDS))), BATCH, job)
+    for _ in job.epochs(num_epochs):
+        for (batch,) in loader:
+            if job.num_steps == dies_at:
+                raise InterruptedError
+            optimizer.zero_grad()
+            (model(IDS[batch], WEIGHTS[batch]) - TARGETS[batch]).square().mean().backward()
+            optimizer.step()
+    return [model.table.rows(torch.arange(NUM_ROWS)), *(param.detach() for param in model.parameters())]
+
+
+def test_a_job_goes_on_with_its_tables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With too little memory, on another number of servers, to the bit. Steps go on between two rows of a copy."""
+    monkeypatch.setattr(row_copy, "_PIECE_BYTES", 80)
+    config = RunConfig(checkpoint=CheckpointConfig(dir=str(tmp_path), every="4", keep=100))
+    whole = run_ranks(resume_from, num_workers=2, num_servers=2, config=config).results[0]
+    for path in sorted(tmp_path.iterdir())[1:]:
+        shutil.rmtree(path)
+    config = dataclasses.replace(config, tables=TablesConfig(memory_bytes=16 << 20, dir=str(tmp_path.parent)))
+    for num_servers in (3, 1):
+        later = run_ranks(resume_from, num_workers=2, num_servers=num_servers, config=config).results[0]
+        torch.testing.assert_close(later, whole, rtol=0, atol=0)
+
+
+def test_a_job_that_died_goes_on_with_the_tables_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    memory = tmp_path / "memory"
+    memory.mkdir()
+    monkeypatch.setattr("hpcps.checkpoint.replicas._MEMORY", memory)
+    for name in ("_COPY_S", "_COPY_REST"):
+        monkeypatch.setattr(f"hpcps.checkpoint.coordinator.{name}", 0.0)
+    train = partial(resume_from, num_epochs=20)
+    whole = run_ranks(train, num_workers=2, num_servers=2).results[0]
+    config = RunConfig(checkpoint=CheckpointConfig(dir=str(tmp_path / "saved"), every="1000", replicas=1))
+    with pytest.raises(InterruptedError):
+        run_ranks(partial(train, dies_at=90), num_workers=2, num_servers=2, config=config)
+    assert not list((tmp_path / "saved").glob("step-*[0-9]"))
+    later = run_ranks(train, num_workers=2, num_servers=2, config=config)
+    assert 0 < len([name for name, _ in later.worker_events[0] if name == "step"]) < 100
+    torch.testing.assert_close(later.results[0], whole, rtol=0, atol=0)
+
+
+def test_a_checkpoint_of_other_tables_is_refused(tmp_path: Path) -> None:
+    def worker(num_rows: int) -> Callable[[Job], None]:
+        def train(job: Job) -> None:
+            model = nn.Sequential(ht.ServerEmbedding(num_rows, 3), nn.Linear(3, 1))  # tables are found by their order
+            optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
+            loader = ht.DistributedLoader(torch.utils.data.TensorDataset(torch.arange(9)), 3, job)
+            for _ in job.epochs(1):
+                for (batch,) in loader:
+                    model(batch).sum().backward()
+                    optimizer.step()
+                    optimizer.zero_grad()
+
+        return train
+
+    checkpoint = {"dir": str(tmp_path), "every": "1"}
+    ht.run(worker(9), checkpoint=checkpoint)
+    with pytest.raises(ConfigError, match=r"its embedding tables were \[\['0', 9, 3\]\], are \[\['0', 10, 3\]\]"):
+        ht.run(worker(10), checkpoint=checkpoint)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_table_may_have_an_optimizer_of_its_own(order: int) -> None:
+    """As people train tables by SparseAdam, and all else by Adam."""
+
+    def steps(model: Net, optimizers: list[Any], batches: list[torch.Tensor]) -> None:
+        for batch in batches:
+            for optimizer in optimizers:
+                optimizer.zero_grad()
+            (model(IDS[batch], WEIGHTS[batch]) - TARGETS[batch]).square().mean().backward()
+            for optimizer in optimizers:
+                optimizer.step()
+
+    def made(model: Net) -> list[torch.optim.Optimizer]:
+        return [
+            torch.optim.SparseAdam([model.table.weight], lr=0.05),
+            torch.optim.Adam(model.dense.parameters(), lr=0.01),
+        ]
+
+    def worker(job: Job) -> list[torch.Tensor]:
+        model = Net(ht.ServerEmbedding(NUM_ROWS, DIM, seed=5))
+        optimizers = [ht.DistributedOptimizer(each, model, job) for each in made(model)[::order]]
+        first = model.table.rows(torch.arange(NUM_ROWS))
+        own = [torch.arange(begin + job.worker_index, begin + 12, job.num_workers) for begin in range(0, 48, 12)]
+        steps(model, optimizers, own)
+        return [first, model.table.rows(torch.arange(NUM_ROWS)), *(p.detach() for p in model.dense.parameters())]
+
+    first, *got = run_ranks(worker, num_workers=2, num_servers=2).results[0]
+    model = Net(nn.Embedding.from_pretrained(first, freeze=False, sparse=True))
+    steps(model, made(model), list(torch.arange(48).split(12)))
+    torch.testing.assert_close(got, [param.detach() for param in model.parameters()], **CLOSE)
+
+
+def test_copies_of_a_model_see_the_same_rows_and_files_have_them(tmp_path: Path) -> None:
+    """As people keep an average of the weights, or save the whole model."""
+
+    def worker(job: Job) -> None:
+        model = Net(ht.ServerEmbedding(NUM_ROWS, DIM))
+        optimizer = ht.DistributedOptimizer(optimizer_of("SGD", model), model, job)
+        twin = copy.deepcopy(model)
+        model(IDS[:4], WEIGHTS[:4]).sum().backward()
+        optimizer.step()
+        assert torch.equal(twin.table.rows(IDS[0]), model.table.rows(IDS[0]))
+        torch.save(model, tmp_path / "model")
+        again = torch.load(tmp_path / "model", weights_only=False)
+        assert torch.equal(again.dense[0].weight, model.dense[0].weight)
+        assert torch.equal(again.state_dict()["table.weight"], model.table.rows(torch.arange(NUM_ROWS)))
+        with pytest.raises(ConfigError, match="belongs to no job"):
+            again(IDS[:4], WEIGHTS[:4]).sum().backward()
+
+    ht.run(worker)
+
+
+def test_waiting_for_rows_is_no_work(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else the quick workers would seem as slow as those that they wait for, and get as little."""
+    wait, clock = ControlClient.wait, simulate_time(monkeypatch)
+
+    def wait_long(self: ControlClient, what: str, *args: Any, **options: Any) -> None:
+        if what == "rows of embedding tables":
+            clock.sleep(100.0)
+        wait(self, what, *args, **options)
+
+    monkeypatch.setattr(ControlClient, "wait", wait_long)
+
+    def worker(job: Job) -> None:
+        table = ht.ServerEmbeddingBag(NUM_ROWS, DIM)
+        optimizer = ht.DistributedOptimizer(optimizer_of("SGD", table), table, job)
+        loader = ht.DistributedLoader(torch.utils.data.TensorDataset(torch.arange(len(IDS))), BATCH, job)
+        for _ in job.epochs(1):
+            for (batch,) in loader:
+                clock.sleep(0.2 * job.worker_index)
+                table(IDS[batch]).square().mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+
+    events = run_ranks(worker, num_workers=2).worker_events
+    quick, slow = ([fields for name, fields in each if name == "step"] for each in events)
+    assert all(0 < fields["num_rows"] <= 7 * BATCH / 2 for fields in quick + slow)
+    own, other = (statistics.median(fields["compute_s"] for fields in each) for each in (quick, slow))
+    assert own < other / 2
+    assert all(fields["rows_wait_s"] >= 100.0 for fields in quick)
+
+
+@pytest.mark.parametrize("habit", ["scales", "accumulates", "sets to zero"])
+def test_habits_of_scripts(habit: str) -> None:
+    """A loss that overflows at first; two backward calls a step; gradients that are set to zero, not to None."""
+
+    def worker(job: Job, table: nn.Module) -> list[torch.Tensor]:
+        model = Net(table)
+        optimizer = ht.DistributedOptimizer(optimizer_of("SGD", model), model, job)
+        for begin in range(0, 48, 12):
+            batch = torch.arange(begin + job.worker_index, begin + 12, job.num_workers)
+            optimizer.zero_grad(set_to_none=habit != "sets to zero")
+            for part in batch.chunk(2 if habit == "accumulates" else 1):
+                with job.autocast():
+                    loss = (model(IDS[part], WEIGHTS[part]).float() - TARGETS[part]).square().mean()
+                job.backward(loss)
+            optimizer.step()
+        rows = table.rows(torch.arange(NUM_ROWS)) if isinstance(table, ServerTable) else table.weight.detach()
+        return [rows, *(param.detach() for param in model.dense.parameters())]
+
+    first = torch.randn(NUM_ROWS, DIM)
+    config = RunConfig(precision=("fp16" if habit == "scales" else "fp32",))
+
+    def run(make: Make) -> list[torch.Tensor]:
+        outcome = run_ranks(lambda job: worker(job, make(first.clone(), freeze=False)), num_workers=2, config=config)
+        return outcome.results[0]
+
+    torch.testing.assert_close(run(ht.ServerEmbedding.from_pretrained), run(nn.Embedding.from_pretrained), **CLOSE)
+
+
+def test_the_rows_of_a_job_that_is_over_are_gone() -> None:
+    with ht.init() as job:
+        model = Net(ht.ServerEmbedding(NUM_ROWS, DIM, 3, sparse=True))
+        ht.DistributedOptimizer(optimizer_of("SGD", model), model, job)
+        assert not model.table.rows(torch.tensor([3])).any(), "a row for padding begins with zeros"
+    with pytest.raises(ConfigError, match="^cannot look up rows of embedding tables: the job is over"):
+        model(IDS[:4], WEIGHTS[:4])
+
+
+def test_what_a_loader_expects_may_be_more_and_of_any_kind() -> None:
+    """One table for two fields; ids that the script corrects; a table that some batches do without."""
+
+    def worker(job: Job) -> None:
+        table, other = ht.ServerEmbedding(NUM_ROWS, DIM), ht.ServerEmbedding(9, 2)
+        model = nn.ModuleList([table, other])
+        optimizer = ht.DistributedOptimizer(optimizer_of("SGD", model), model, job)
+        loader = ht.DistributedLoader(
+            torch.utils.data.TensorDataset(torch.arange(len(IDS))),
+            BATCH,
+            job,
+            rows=lambda batch: {table: IDS[batch[0]].int() - 1, other: IDS[batch[0]] % 9},
+        )
+        for _ in job.epochs(2):
+            for number, (batch,) in enumerate(loader):
+                optimizer.zero_grad()
+                ids = (IDS[batch] - 1).clamp(min=0)
+                loss = table(ids[:, :3]).sum() + table(ids[:, 3:]).square().sum()
+                (loss + other(IDS[batch] % 9).sum() if number % 2 else loss).backward()
+                optimizer.step()
+        assert len(job.loop.stepper._tables._expected) <= 2
+
+    run_ranks(worker, num_workers=2, num_servers=2)
+
+
+def test_one_of_several_optimizers_forgets_its_own_rows() -> None:
+    """As where the critic of a GAN must not learn from the generator's loss."""
+
+    def steps(tables: list[nn.Module], optimizers: list[Any], batches: list[torch.Tensor]) -> None:
+        for batch in batches:
+            for optimizer in optimizers:
+                optimizer.zero_grad()
+            (tables[0](IDS[batch]) * tables[1](IDS[batch])).square().mean().backward()
+            optimizers[1].zero_grad()
+            tables[1](IDS[batch]).square().mean().backward()
+            for optimizer in optimizers:
+                optimizer.step()
+
+    first = torch.randn(2, NUM_ROWS, DIM)
+
+    def worker(job: Job) -> list[torch.Tensor]:
+        tables = [ht.ServerEmbedding.from_pretrained(rows, freeze=False) for rows in first]
+        optimizers = [ht.DistributedOptimizer(optimizer_of("SGD", table), table, job) for table in tables]
+        steps([*tables], optimizers, [torch.arange(12), torch.arange(12, 24)])
+        return [table.rows(torch.arange(NUM_ROWS)) for table in tables]
+
+    got = run_ranks(worker, num_workers=1).results[0]
+    tables = [nn.Embedding.from_pretrained(rows.clone(), freeze=False, sparse=True) for rows in first]
+    steps([*tables], [optimizer_of("SGD", table) for table in tables], [torch.arange(12), torch.arange(12, 24)])
+    torch.testing.assert_close(got, [table.weight.detach() for table in tables], **CLOSE)
+
+
+@pytest.mark.parametrize("clips", ["itself", "by a setting"])
+def test_a_gradient_with_rows_is_not_clipped(clips: str) -> None:
+    """As in torch, which cannot tell the norm of a sparse one."""
+
+    def worker(job: Job) -> None:
+        model = Net(ht.ServerEmbedding(NUM_ROWS, DIM))
+        options = {} if clips == "itself" else {"max_grad_norm": 1.0}
+        optimizer = ht.DistributedOptimizer(optimizer_of("SGD", model), model, job, **options)
+        model(IDS[:4], WEIGHTS[:4]).sum().backward()
+        with pytest.raises(ConfigError, match="^cannot clip the gradient: rows of table 'table' are part of it"):
+            optimizer.clip_grad_norm_(1.0) if clips == "itself" else optimizer.step()
+
+    ht.run(worker)
+
+
+@pytest.mark.parametrize("has_optimizer", [True, False])
+def test_a_table_that_was_frozen_at_first(has_optimizer: bool) -> None:
+    """Where no optimizer has its weight it stays as it is, as in torch."""
+
+    def worker(job: Job) -> None:
+        model = Net(ht.ServerEmbedding(NUM_ROWS, DIM))
+        model.table.weight.requires_grad = False
+        params = [*model.dense.parameters(), *([model.table.weight] if has_optimizer else [])]
+        optimizer = ht.DistributedOptimizer(torch.optim.Adagrad(params), model, job)
+        before = model.table.rows(IDS[0])
+        model.table.weight.requires_grad = True
+        if has_optimizer:
+            with pytest.raises(ConfigError, match="^cannot train table 'table': it was frozen when"):
+                model(IDS[:4], WEIGHTS[:4])
+            return
+        model(IDS[:4], WEIGHTS[:4]).sum().backward()
+        optimizer.step()
+        assert torch.equal(model.table.rows(IDS[0]), before)
+
+    ht.run(worker)
+
+
+@pytest.mark.parametrize("habit", ["skips a batch", "leaves an epoch", "looks up others"])
+def test_a_batch_may_have_no_use_for_the_rows_that_were_announced(habit: str) -> None:
+    def worker(job: Job) -> int:
+        model = Net(ht.ServerEmbedding(NUM_ROWS, DIM))
+        optimizer = ht.DistributedOptimizer(optimizer_of("SGD", model), model, job)
+        data = torch.utils.data.TensorDataset(torch.arange(len(IDS)))
+        shift = 1 if habit == "looks up others" else 0
+        loader = ht.DistributedLoader(data, 6, job, rows=lambda batch: {model.table: IDS[batch[0] - shift]})
+        for _ in job.epochs(3):
+            for number, (batch,) in enumerate(loader):
+                if habit == "skips a batch" and number == 1:
+                    continue
+                if habit == "leaves an epoch" and number == 3:
+                    break
+                model(IDS[batch], WEIGHTS[batch]).sum().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+        return job.num_steps
+
+    assert run_ranks(worker, num_workers=1, num_servers=2).results[0] > 0
+
+
+def check_moves(worker: Callable[[Job], list[torch.Tensor]]) -> None:
+    """Rows leave a server that becomes slow, and the worker returns what it does without."""
+
+    def run(*script: str) -> Outcome:
+        config = RunConfig(emulate=EmulateConfig(script=script), routing=RoutingConfig(interval_steps=7))
+        return run_ranks(worker, num_workers=2, num_servers=2, config=config)
+
+    outcome = run("5:s1=3e4")
+    assert outcome.of_event("rows")
+    torch.testing.assert_close(outcome.results[0], run().results[0], rtol=0, atol=0)
+
+
+def test_rows_move_while_gradients_are_accumulated() -> None:
+    """Over the ends of epochs, so that no batch is a good moment for all."""
+
+    def worker(job: Job) -> list[torch.Tensor]:
+        model = Net(ht.ServerEmbedding(NUM_ROWS, DIM, seed=5))
+        optimizer = ht.DistributedOptimizer(optimizer_of("Adagrad", model), model, job)
+        loader = ht.DistributedLoader(torch.utils.data.TensorDataset(torch.arange(48)), 12, job)
+        number = 0
+        for _ in job.epochs(40):
+            for (batch,) in loader:
+                number += 1
+                with optimizer.no_sync() if number % 3 else nullcontext():
+                    (model(IDS[batch], WEIGHTS[batch]) - TARGETS[batch]).square().mean().backward()
+                if number % 3 == 0:
+                    optimizer.step()
+                    optimizer.zero_grad()
+        return [model.table.rows(torch.arange(NUM_ROWS)), *(param.detach() for param in model.dense.parameters())]
+
+    check_moves(worker)
+
+
+def test_what_servers_do_not_know_is_refused() -> None:
+    with pytest.raises(ConfigError, match=r"^cannot make a table with max_norm=1.0: servers do not know it; leave it"):
+        ht.ServerEmbeddingBag(9, 2, max_norm=1.0)
+    ht.ServerEmbedding(9, 2, max_norm=None, scale_grad_by_freq=False)
+
+
+def test_a_rule_may_name_a_table_of_another_optimizer() -> None:
+    def worker(job: Job) -> None:
+        model = Net(ht.ServerEmbedding(NUM_ROWS, DIM))
+        ht.DistributedOptimizer(torch.optim.Adam(model.dense.parameters()), model, job)
+        ht.DistributedOptimizer(torch.optim.SparseAdam([model.table.weight]), model, job)
+
+    run_ranks(worker, num_workers=1, config=RunConfig(compression=CompressionConfig(rules=("table.*=fp16",))))
+
+
+def test_rows_move_between_the_steps_of_two_optimizers() -> None:
+    def worker(job: Job) -> list[torch.Tensor]:
+        model = Net(ht.ServerEmbedding(NUM_ROWS, DIM, seed=5))
+        kinds = torch.optim.SGD(model.dense.parameters(), lr=0.1), torch.optim.SparseAdam([model.table.weight], lr=0.01)
+        optimizers = [ht.DistributedOptimizer(each, model, job) for each in kinds]
+        loader = ht.DistributedLoader(torch.utils.data.TensorDataset(torch.arange(48)), 12, job)
+        for _ in job.epochs(20):
+            for (batch,) in loader:
+                (model(IDS[batch], WEIGHTS[batch]) - TARGETS[batch]).square().mean().backward()
+                for optimizer in optimizers:
+                    optimizer.step()
+                    optimizer.zero_grad()
+        return [model.table.rows(torch.arange(NUM_ROWS)), *(param.detach() for param in model.dense.parameters())]
+
+    check_moves(worker)

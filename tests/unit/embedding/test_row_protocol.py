@@ -1,0 +1,98 @@
+"""Rows of embedding tables: a step counts when all members' parts are here, and who asks sees all that it made."""
+
+from __future__ import annotations
+
+import pytest
+
+from hpcps.embedding.protocol import (
+    NewCut,
+    RowGradients,
+    RowProtocol,
+    RowRequest,
+    RowResponse,
+    RowValues,
+    is_about_rows,
+    pack_rows,
+    unpack_rows,
+)
+from hpcps.errors import ProtocolError
+from hpcps.protocol.messages import BulkKind
+
+
+def part(clock: int, *, generation: int = 0, group: int = 0, num_members: int = 2) -> RowGradients:
+    return RowGradients(
+        generation=generation,
+        group=group,
+        clock=clock,
+        num_members=num_members,
+        share_frac=1.0,
+        counts=[2, 0],
+        touched=[True, False],
+        num_steps=clock,
+        options=[{"lr": 0.1}, {"lr": 0.1}],
+    )
+
+
+def request(clock: int, *, group: int = 0, early: bool = False) -> RowRequest:
+    return RowRequest(number=1, generation=0, group=group, clock=clock, counts=[1, 1], early=early)
+
+
+def test_a_step_waits_for_all_members_and_for_the_one_before() -> None:
+    protocol = RowProtocol()
+    assert list(protocol.on_gradients(part(2), 5, "5b")) == []
+    assert list(protocol.on_gradients(part(2), 4, "4b")) == []
+    assert list(protocol.on_gradients(part(1), 5, "5a")) == []
+    assert list(protocol.on_gradients(part(1), 4, "4a")) == [["4a", "5a"], ["4b", "5b"]]
+
+
+def test_groups_and_generations_do_not_wait_for_each_other() -> None:
+    protocol = RowProtocol()
+    assert list(protocol.on_gradients(part(1), 4, "a")) == []
+    assert list(protocol.on_gradients(part(1, group=1, num_members=1), 6, "b")) == [["b"]]
+    assert list(protocol.on_gradients(part(1, generation=1, num_members=1), 4, "c")) == [["c"]]
+
+
+def test_who_asks_sees_its_own_steps() -> None:
+    protocol = RowProtocol()
+    for name, wanted in {
+        "first": request(0),
+        "later": request(1),
+        "other group": request(1, group=1),
+        "early": request(1, early=True),
+    }.items():
+        protocol.on_request(wanted, name)
+    assert protocol.take_ready() == ["first"]
+    assert protocol.take_ready() == []
+    assert protocol.waiting() == ["later", "other group", "early"]
+    list(protocol.on_gradients(part(1, num_members=1), 4, "a"))
+    assert protocol.take_ready() == ["later", "early"], "else its rows take the link first, and some come twice"
+
+
+@pytest.mark.parametrize(
+    "said",
+    [
+        request(3),
+        part(3),
+        RowValues(counts=[4]),
+        RowResponse(number=7, changed=[1, 2]),
+        NewCut(number=1, ends=[9], parts=[0]),
+    ],
+    ids=lambda said: type(said).__name__,
+)
+def test_what_is_said_comes_as_it_was(said: RowRequest | RowGradients | RowValues | RowResponse | NewCut) -> None:
+    assert unpack_rows(pack_rows(said)) == said
+
+
+@pytest.mark.parametrize("head", [b"", b"\xff", bytes([BulkKind.SHARD]), bytes([BulkKind.ROWS]) + b"\xc1"])
+def test_anything_else_is_refused(head: bytes) -> None:
+    with pytest.raises(ProtocolError, match="^cannot read what a rank says of embedding tables: "):
+        unpack_rows(head)
+
+
+def test_servers_know_which_parcels_are_for_their_rows() -> None:
+    assert [kind.name for kind in BulkKind if is_about_rows(kind)] == [
+        "ROW_REQUEST",
+        "ROW_GRADIENTS",
+        "ROW_VALUES",
+        "ROW_CUT",
+    ]

@@ -1,0 +1,248 @@
+"""What scripts do to the weight of a table, and to the state of its model, is as in plain PyTorch, or they are told."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from ranks import run_ranks
+from torch import nn
+
+import hpcps.torch as ht
+from hpcps.checkpoint.config import CheckpointConfig
+from hpcps.core.config import RunConfig
+from hpcps.embedding import tables
+from hpcps.embedding import weight as table_weight
+from hpcps.embedding.config import TablesConfig
+from hpcps.errors import ConfigError, HpcpsError
+from hpcps.worker.job import Job
+
+NUM_ROWS, DIM = 40, 5
+FIRST = torch.randn(NUM_ROWS, DIM, generator=torch.Generator().manual_seed(0))
+BATCHES = torch.randint(NUM_ROWS, (6, 12), generator=torch.Generator().manual_seed(1))
+
+
+@pytest.fixture
+def warnings(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    told: list[str] = []
+    monkeypatch.setattr(tables.logger, "warning", lambda text, *values: told.append(text % values))
+    return told
+
+
+def model_of(table: nn.Module) -> nn.ModuleDict:
+    return nn.ModuleDict({"table": table})
+
+
+def optimizer_of(model: nn.Module, job: Job | None) -> torch.optim.Optimizer:
+    optimizer = torch.optim.Adagrad(model.parameters(), lr=0.1, initial_accumulator_value=0.01)
+    return ht.DistributedOptimizer(optimizer, model, job) if job else optimizer
+
+
+def train(model: nn.Module, optimizer: torch.optim.Optimizer, job: Job | None) -> None:
+    for batch in BATCHES:
+        optimizer.zero_grad()
+        model.table(batch[job.worker_index :: job.num_workers] if job else batch).square().mean().backward()
+        optimizer.step()
+
+
+GIVES: dict[str, Callable[[Any], object]] = {
+    "data": lambda model: setattr(model.table.weight, "data", FIRST.clone()),
+    "parameter": lambda model: setattr(model.table, "weight", nn.Parameter(FIRST.clone())),
+    "state": lambda model: model.load_state_dict({"table.weight": FIRST}),
+}
+
+
+@pytest.mark.parametrize("way", GIVES)
+def test_a_script_gives_rows_saves_them_and_goes_back(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, way: str
+) -> None:
+    for module in (tables, table_weight):
+        monkeypatch.setattr(module, "PIECE_ROWS", 16)
+
+    def script(job: Job | None) -> list[dict[str, torch.Tensor]]:
+        model = model_of((ht.ServerEmbedding if job else nn.Embedding)(NUM_ROWS, DIM))
+        GIVES[way](model)
+        optimizer = optimizer_of(model.to("cpu"), job)
+        train(model, optimizer, job)
+        if not job or job.is_first:
+            torch.save(model.state_dict(), tmp_path / "best")
+        train(model, optimizer, job)
+        model.load_state_dict(best := torch.load(tmp_path / "best", weights_only=True))
+        train(model, optimizer, job)
+        return [best, model.state_dict()]
+
+    for got in run_ranks(script, num_workers=2, num_servers=2).results:
+        torch.testing.assert_close(got, script(None), rtol=1e-6, atol=1e-6)
+
+
+@pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
+def test_rows_are_loaded_between_epochs(mode: str) -> None:
+    def worker(job: Job) -> None:
+        model = model_of(ht.ServerEmbedding(NUM_ROWS, DIM))
+        optimizer = optimizer_of(model, job)
+        loader = ht.DistributedLoader(BATCHES.view(-1), 12, job, rows=lambda ids: {model.table: ids})
+        for _ in job.epochs(2):
+            for ids in loader:
+                optimizer.zero_grad()
+                model.table(ids).square().mean().backward()
+                optimizer.step()
+            model.load_state_dict({"table.weight": FIRST})
+        assert torch.equal(model.table(torch.arange(NUM_ROWS)), FIRST)
+
+    run_ranks(worker, num_workers=3, num_servers=2, config=RunConfig(sync_mode=mode))
+
+
+def test_one_worker_cannot_load_rows_alone() -> None:
+    def worker(job: Job) -> None:
+        model = model_of(ht.ServerEmbedding(NUM_ROWS, DIM))
+        optimizer_of(model, job)
+        if job.is_first:
+            model.load_state_dict({"table.weight": FIRST})
+
+    with pytest.raises(HpcpsError, match="loads the rows of table 'table'"):
+        run_ranks(worker, num_workers=2)
+
+
+@pytest.mark.parametrize(
+    ("habit", "message"),
+    [
+        (lambda model: nn.init.normal_(model.table.weight, std=0.1), "by changing its weight in place"),
+        (lambda model: nn.init.xavier_uniform_(model.table.weight.data), "by changing its weight in place"),
+        (lambda model: setattr(model.table.weight, "data", FIRST[1:]), r"got a matrix of \(39, 5\)"),
+        (lambda model: model.load_state_dict({"table.weight": FIRST[1:]}), r"got a matrix of \(39, 5\)"),
+        (lambda model: setattr(model.table, "weight", model.out.weight), "cannot share the weight"),
+        (lambda model: setattr(model.out, "weight", model.table.weight), "cannot share the weight"),
+    ],
+)
+def test_what_would_be_in_vain_is_refused(habit: Callable[[Any], object], message: str) -> None:
+    model = nn.ModuleDict({"table": ht.ServerEmbedding(NUM_ROWS, DIM), "out": nn.Linear(DIM, NUM_ROWS)})
+    with ht.init() as job, pytest.raises(ConfigError, match=message):
+        habit(model)
+        optimizer_of(model, job)
+
+
+def test_a_table_with_its_own_deviation_ignores_what_is_done_to_all_parameters() -> None:
+    model = model_of(ht.ServerEmbedding(NUM_ROWS, DIM, std=0.0))
+    nn.init.ones_(model.table.weight)
+    with ht.init() as job:
+        optimizer_of(model, job)
+        assert torch.equal(model.state_dict()["table.weight"], torch.zeros(NUM_ROWS, DIM))
+
+
+def test_a_penalty_on_the_weight_is_refused() -> None:
+    model = model_of(ht.ServerEmbedding(NUM_ROWS, DIM))
+    with pytest.raises(ConfigError, match="the loss uses it"), ht.init() as job:
+        optimizer_of(model, job)
+        (model.table(BATCHES).mean() + model.table.weight.square().sum()).backward()
+
+
+def test_a_state_that_lacks_something_says_so_once(warnings: list[str]) -> None:
+    def worker(job: Job) -> nn.Module:
+        model = nn.ModuleList(ht.ServerEmbedding(size, DIM) for size in (NUM_ROWS, NUM_ROWS + 1, None))
+        model.load_state_dict(model.state_dict())
+        model.append(ht.ServerEmbedding(3, DIM, expire_after=9))
+        optimizer = optimizer_of(model, job)
+        optimizer.load_state_dict(optimizer.state_dict())
+        assert [len(each) for each in model.state_dict().values()] == [NUM_ROWS, 0, 0, 0]
+        model[3].load_state_dict(model[3].state_dict())
+        twin = copy.deepcopy(model[0])
+        before = twin.state_dict()
+        twin.load_state_dict({"weight": FIRST})
+        torch.testing.assert_close(model[0].state_dict(), before)
+        return model[0]
+
+    config = RunConfig(tables=TablesConfig(state_dict_bytes=4 * NUM_ROWS * DIM))
+    run_ranks(worker, num_workers=1, config=config).results[0].state_dict()
+    reasons = [
+        "what it remembers",
+        "state_dict_bytes is",
+        "takes any id",
+        "expire",
+        "is loaded lacks",
+        "it looks up those",
+        "a copy",
+        "the job is over",
+    ]
+    assert all(reason in text for reason, text in zip(reasons, warnings, strict=True))
+
+
+def test_a_checkpoint_has_the_rows_of_a_kept_copy_from_the_servers(tmp_path: Path, warnings: list[str]) -> None:
+    def worker(job: Job) -> tuple[bool, torch.Tensor]:
+        model = model_of(ht.ServerEmbedding(NUM_ROWS, DIM, seed=1))
+        optimizer = optimizer_of(model, job)
+        goes_on = job.checkpoint(average=copy.deepcopy(model))
+        warnings.clear()
+        for _ in job.epochs(1):
+            train(model, optimizer, job)
+        return goes_on, model.state_dict()["table.weight"]
+
+    config = RunConfig(checkpoint=CheckpointConfig(dir=str(tmp_path)))
+    first, second = (run_ranks(worker, num_workers=2, config=config).results[0] for _ in range(2))
+    assert (first[0], second[0], warnings) == (False, True, [])
+    assert torch.equal(first[1], second[1])
+
+
+@pytest.mark.parametrize("way", GIVES)
+def test_a_model_with_its_rows_predicts_without_a_job(way: str) -> None:
+    ours, plain = (model_of(kind(NUM_ROWS, DIM, padding_idx=5)) for kind in (ht.ServerEmbeddingBag, nn.EmbeddingBag))
+    for model in (ours, plain):
+        GIVES[way](model)
+    torch.testing.assert_close(ours.table(BATCHES), plain.table(BATCHES))
+    for model in (ours, model_of(ht.ServerEmbedding(NUM_ROWS, DIM))):
+        with pytest.raises(ConfigError, match="belongs to no job"):
+            model.table(BATCHES).sum().backward()
+
+
+@pytest.mark.parametrize("clone", [copy.deepcopy, lambda model: pickle.loads(pickle.dumps(model))])
+def test_a_copy_is_refused_where_its_original_is(clone: Callable[[Any], Any]) -> None:
+    model = model_of(ht.ServerEmbedding.from_pretrained(FIRST, freeze=False))
+    ht.run(lambda job: optimizer_of(clone(model), job))
+    model.table.weight.data.mul_(0.1)
+    with pytest.raises(ConfigError, match="in place"):
+        ht.run(lambda job: optimizer_of(clone(model), job))
+
+
+def test_a_second_job_needs_the_state_of_the_first() -> None:
+    def script(job: Job | None, model: nn.Module) -> dict[str, torch.Tensor]:
+        train(model, optimizer := optimizer_of(model, job), job)
+        optimizer.load_state_dict(optimizer.state_dict())
+        return model.state_dict()
+
+    ours, plain = (model_of(kind(NUM_ROWS, DIM)) for kind in (ht.ServerEmbedding, nn.Embedding))
+    plain.load_state_dict(ht.run(lambda job: script(job, ours)))
+    for is_trained in (False, True):
+        ours.requires_grad_(is_trained)
+        with pytest.raises(ConfigError, match="have gone with the servers"):
+            ht.run(lambda job: script(job, ours))
+    ours.load_state_dict(plain.state_dict())
+    expected = script(None, plain)
+    torch.testing.assert_close(ht.run(lambda job: script(job, ours)), expected)
+
+
+def test_what_comes_too_late_is_refused() -> None:
+    ours, plain = (model_of(kind(NUM_ROWS, DIM)) for kind in (ht.ServerEmbedding, nn.Embedding))
+    train(plain, optimizer := optimizer_of(plain, None), None)
+    with ht.init() as job:
+        with pytest.raises(ConfigError, match="what its optimizer remembers"):
+            optimizer_of(ours, job).load_state_dict(optimizer.state_dict())
+        GIVES["parameter"](ours)
+        for use in (ours.state_dict, lambda: ours.table(BATCHES)):
+            with pytest.raises(ConfigError, match="joined a job by now"):
+                use()
+
+
+def test_rows_that_are_loaded_between_two_optimizers_stay() -> None:
+    def worker(job: Job) -> None:
+        model = model_of(ht.ServerEmbedding(NUM_ROWS, DIM))
+        optimizer_of(model, job)
+        model.load_state_dict({"table.weight": (given := FIRST.clone())})
+        given.zero_()
+        optimizer_of(nn.Linear(1, 1), job)
+        assert torch.equal(model.state_dict()["table.weight"], FIRST)
+
+    run_ranks(worker, num_workers=2)

@@ -1,0 +1,210 @@
+"""The pure parts of the two-hop exchange: placement, chunks, codecs per link, when links are measured."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from hpcps.compression.config import CompressionConfig
+from hpcps.compression.limits import CodecLimits
+from hpcps.compression.link_codecs import Candidate, LinkCodecChoice, LinkCodecs, LinkFacts
+from hpcps.core.config import EmulateConfig, RunConfig
+from hpcps.core.units import KiB, MiB
+from hpcps.errors import ConfigError
+from hpcps.exchange.plan import ALIGN_ELEMS, Segment, cut_segment, deal
+from hpcps.exchange.planner import Topology, find_topology, make_plan
+from hpcps.policy.chunk_placement import HostRates, Volume, chunk_bytes, in_flight_bytes, place_chunks
+from hpcps.policy.link_monitor import KEPT_ROUNDS, RemeasureLinks, RoundTimes
+from hpcps.policy.optimizer_place import OptimizerFacts, place_optimizer
+
+
+def links(*rates: float) -> list[HostRates]:
+    return [HostRates(link_bytes_per_s=rate) for rate in rates]
+
+
+def plain(num_nodes: int, num_bytes: float = 1.0) -> Volume:
+    return Volume(raw_bytes=num_bytes, push_bytes=(num_bytes,) * num_nodes, reply_bytes=num_bytes)
+
+
+@pytest.mark.parametrize(("n", "k"), [(3, 0), (4, 1), (6, 2), (8, 1), (4, 4)])
+def test_equal_links_take_the_known_optimum(n: int, k: int) -> None:
+    ring_s = 2 * (n - 1) / n
+    found = place_chunks(links(*[1.0] * (n + k)), plain(n))
+    assert found.seconds == pytest.approx(ring_s * n * n / (n * n + k * n - 2 * k))
+    assert sum(found.fractions) == pytest.approx(1)
+
+
+def test_a_slow_link_sums_nothing_and_carries_its_own_gradient_once() -> None:
+    found = place_chunks(links(4, 4, 4, 1, 4), plain(4))
+    assert (found.fractions[3], found.seconds) == (0, pytest.approx(1))
+
+
+def test_a_quick_server_sums_all() -> None:
+    assert place_chunks(links(1, 1, 1, 1, 8), plain(4)).fractions == pytest.approx((0, 0, 0, 0, 1))
+
+
+def test_a_slow_processor_sums_less() -> None:
+    slow = place_chunks([*links(1, 1, 1, 1), HostRates(link_bytes_per_s=1, sum_bytes_per_s=0.25)], plain(4))
+    assert slow.fractions[4] == pytest.approx(0.25 * place_chunks(links(*[1] * 5), plain(4)).fractions[4], rel=0.1)
+
+
+@given(st.lists(st.floats(0.1, 100), min_size=3, max_size=8), st.integers(2, 3), st.data())
+def test_no_other_placement_is_quicker(rates: list[float], n: int, data: st.DataObject) -> None:
+    other = data.draw(st.lists(st.floats(0.01, 1), min_size=len(rates), max_size=len(rates)))
+    loads = [(1 + (n - 2) * f if host < n else n * f) for host, f in enumerate(each / sum(other) for each in other)]
+    found = place_chunks(links(*rates), plain(n))
+    assert found.seconds <= max(load / rate for load, rate in zip(loads, rates, strict=True)) * (1 + 1e-6)
+
+
+def test_chunks_and_bytes_in_flight_follow_the_link() -> None:
+    assert [chunk_bytes(mbit * 1e6 / 8) for mbit in (10, 250, 10_000, 400_000)] == [
+        62 * KiB,
+        62 * KiB,
+        1984 * KiB,
+        4 * MiB,
+    ]
+    assert [in_flight_bytes(rate, 100_000) for rate in (1e6, 50e6, 1e10)] == [400_000, 800_000, 1_600_000]
+
+
+@given(st.integers(1, 100_000), st.integers(0, 5000))
+def test_chunks_cover_a_segment_once(numel: int, most: int) -> None:
+    ranges = list(cut_segment(numel, most))
+    assert [begin for begin, _ in ranges] == [0, *(end for _, end in ranges[:-1])]
+    assert ranges[-1][1] == numel
+    assert all(begin % ALIGN_ELEMS == 0 and 0 < end - begin <= max(most, ALIGN_ELEMS) for begin, end in ranges)
+
+
+def test_every_prefix_is_dealt_by_the_fractions() -> None:
+    assert deal([1] * 8, [0.5, 0.25, 0.0, 0.25]) == [0, 1, 3, 0, 0, 1, 3, 0]
+
+
+def test_servers_beside_workers_sum_nothing() -> None:
+    hosts = {0: 0, 1: 1, 2: 1, 3: 0, 4: 0, 5: 2}
+    assert find_topology([3, 4, 5], [0, 1, 2], hosts.__getitem__) == Topology(nodes=((3, 4), (5,)), servers=((1, 2),))
+
+
+def test_chunks_leave_in_the_order_of_backward_and_nodes_sum_at_their_delegates() -> None:
+    segment = Segment(numel=4096, dtype="float32", push=("none", "none"), reply="none")
+    topology = Topology(nodes=((1, 2), (3,)), servers=((0,),))
+    plan, _ = make_plan(
+        topology, links(1e9, 1e9, 1e9), [segment], ready_at=lambda _, begin, end: begin % 2048, most_bytes=4096
+    )
+    assert [chunk.begin for chunk in plan.chunks] == [2048, 0, 3072, 1024]
+    for number, chunk in enumerate(plan.chunks):
+        assert chunk.aggregator in (0, plan.delegate(0, number), plan.delegate(1, number))
+
+
+def choose(*mbit: float, current: str = "none") -> LinkCodecs:
+    """For 5 MB that a backward of 180 ms yields evenly; the last host is a server."""
+    sizes = {"none": 5e6, "fp16": 2.5e6, "int8": 1.25e6, "topk:0.01": 4e4}
+    facts = LinkFacts(
+        hosts=links(*(each * 1e6 / 8 for each in mbit)),
+        others=Volume(raw_bytes=5e6, push_bytes=(0.0,) * (len(mbit) - 1), reply_bytes=0.0),
+        candidates=[
+            Candidate(name=name, num_bytes=size, seconds=0.002 * (name != "none")) for name, size in sizes.items()
+        ],
+        backlog=[(0.012 * left, (left + 1) / 16) for left in range(16)],
+        compute_s=0.27,
+        current=current,
+    )
+    return LinkCodecChoice(CompressionConfig()).decide(facts)[0]
+
+
+@pytest.mark.parametrize(("mbit", "codec"), [(2000, "none"), (200, "fp16"), (110, "int8"), (10, "topk:0.01")])
+def test_auto_takes_the_least_lossy_codec_that_hides_behind_backward(mbit: float, codec: str) -> None:
+    assert choose(*[mbit] * 5) == LinkCodecs(push=(codec,) * 4, reply=codec)
+
+
+def test_auto_compresses_only_the_push_of_the_slow_link() -> None:
+    assert choose(2000, 2000, 2000, 80, 2000) == LinkCodecs(push=("none", "none", "none", "int8"), reply="int8")
+
+
+def asks(watch: RemeasureLinks, transfer_s: float, wait_s: float, *, now_s: float) -> bool:
+    times = RoundTimes(transfer_s=transfer_s, wait_s=wait_s, step_s=0.3 + wait_s)
+    return [watch.decide(times, now_s=now_s) for _ in range(KEPT_ROUNDS)][-1]
+
+
+@pytest.mark.parametrize(
+    ("transfer_s", "wait_s", "now_s", "expected"),
+    [
+        (0.6, 0.4, 20, True),  # a link became slow
+        (0.22, 0.02, 20, True),  # it recovered
+        (0.6, 0.4, 5, False),  # too soon after the last measurement
+        (0.3, 0.2, 20, False),  # a shorter backward hides less
+        (0.6, 0.1, 20, False),  # a longer one
+        (0.3, 0.1, 1000, True),  # steps wait, and nobody has measured for long
+    ],
+)
+def test_when_links_are_measured_again(transfer_s: float, wait_s: float, now_s: float, expected: bool) -> None:
+    watch = RemeasureLinks()
+    watch.note_measured(now_s=0.0, cost_s=1.0, changed=True)
+    assert not asks(watch, 0.3, 0.1, now_s=1.0)
+    assert asks(watch, transfer_s, wait_s, now_s=now_s) == expected
+
+
+def test_measurements_that_find_nothing_become_rarer() -> None:
+    watch = RemeasureLinks()
+    watch.note_measured(now_s=0.0, cost_s=1.0, changed=False)
+    asks(watch, 0.3, 0.1, now_s=1.0)
+    assert [asks(watch, 0.6, 0.4, now_s=now_s) for now_s in (15.0, 21.0)] == [False, True]
+    assert math.isclose(watch.usual.wait_s, 0.4)
+
+
+INT8 = CompressionConfig(rules=("*=int8",))
+
+
+@pytest.mark.parametrize(
+    ("settings", "facts", "on_servers", "reason"),
+    [
+        ({}, {}, False, "one group"),
+        ({"sync_mode": "hybrid"}, {}, False, "one group"),
+        ({"sync_mode": "async"}, {}, True, "a group of its own"),
+        ({"sync_mode": "async"}, {"num_workers": 1}, False, "the job has only one"),
+        ({"optimizer_on": "servers"}, {}, True, "optimizer_on"),
+        ({"overlap": 1}, {}, True, "overlap"),
+        ({}, {"has_tables": True}, True, "tables"),
+        ({}, {"is_owned": True}, True, "owned"),
+        ({}, {"lacks_memory": True}, True, "memory"),
+        ({}, {"has_narrow_params": True}, True, "master weights"),
+        ({}, {"has_narrow_params": True, "is_portable": False}, False, "one group"),
+        ({"optimizer_on": "workers"}, {"has_narrow_params": True, "lacks_memory": True}, False, "one group"),
+        ({"compression": INT8}, {}, False, "one group"),
+        ({"compression": INT8}, {"num_optimizers": 2}, True, "several optimizers"),
+        ({"emulate": EmulateConfig(server_bytes_per_s=(1e6,))}, {}, True, "emulated"),
+    ],
+)
+def test_where_the_optimizer_runs(settings: dict, facts: dict, on_servers: bool, reason: str) -> None:
+    place = place_optimizer(RunConfig(**settings), OptimizerFacts(**{"num_workers": 2, **facts}))
+    assert (place.on_servers, reason in place.reason) == (on_servers, True)
+    assert place.needs_servers == (on_servers or settings.get("sync_mode") == "hybrid")
+
+
+@pytest.mark.parametrize(
+    ("settings", "why"), [({"sync_mode": "hybrid"}, "several groups"), ({"overlap": 1}, "overlap")]
+)
+def test_workers_are_refused_where_servers_are_needed(settings: dict, why: str) -> None:
+    with pytest.raises(ConfigError, match=f"cannot accept optimizer_on=workers: .*{why}.*; leave it at auto"):
+        place_optimizer(RunConfig(optimizer_on="workers", **settings), OptimizerFacts(num_workers=2))
+
+
+def test_scaled_gradients_travel_as_bf16_in_place_of_fp16():
+    limits = CodecLimits()
+    assert limits.decide("fp16") == ("fp16", "")
+    assert [limits.note_scaled(), limits.note_scaled()] == [True, False]
+    assert [limits.decide(codec)[0] for codec in ("fp16", "int8", "topk:0.01")] == ["bf16", "int8", "topk:0.01"]
+
+
+@pytest.mark.parametrize(
+    ("discarded", "changes_at"),
+    [([0, 2, 4, 6], [4]), ([0, 1, 2, 3, 4], []), ([0, 2000, 4000, 6000], [])],
+    ids=["every other step", "a loss scaler starts", "a loss scaler goes on"],
+)
+def test_sparse_codecs_give_way_only_to_regular_discards(discarded, changes_at):
+    limits = CodecLimits()
+    assert [number for number in discarded if limits.note_discard(number)] == changes_at
+    for codec in ("topk:0.01", "onebit"):
+        assert limits.decide(codec)[0] == ("int8" if changes_at else codec)
+    assert limits.decide("fp16")[0] == "fp16"

@@ -1,0 +1,179 @@
+"""Batch scripts: those of jobs/ and those that ``hpcps sbatch`` writes start ranks as Slurm gives them."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from hpcps.cli.main import main
+
+JOBS = Path(__file__).resolve().parents[3] / "jobs"
+NAMES = ("train.sbatch", "train_het.sbatch", "train_mpirun.sbatch")
+SAVED = "--log-dir=hpcps-run-77 --checkpoint-dir=hpcps-checkpoints-77"
+PART = {"SLURM_JOB_ID": "77", "SLURM_JOB_NUM_NODES": "8"}
+HET = {
+    "SLURM_JOB_ID": "77",
+    "SLURM_HET_SIZE": "2",
+    "SLURM_JOB_NUM_NODES_HET_GROUP_0": "1",
+    "SLURM_NTASKS_HET_GROUP_1": "4",
+    "SLURM_CPUS_PER_TASK_HET_GROUP_1": "8",
+}
+ONE = "srun --mpi=pmix --kill-on-bad-exit=0 --wait=300 --cpu-bind=none"
+
+
+@pytest.fixture
+def slurm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A folder in PATH with Slurm's programs: they note their words, and srun ends with the code in ``code``."""
+    state = 'case "$*" in show*) echo "   JobState=$(cat "$0.state") Reason=None" ;; *) echo "$@" >>"$0.log" ;; esac'
+    programs = {
+        "srun": 'case "$1" in --mpi=list) exit ;; esac;echo "srun $*" >>"$0.log"; exit $(cat "$0.code")',
+        "sbatch": 'echo "$@" >"$0.log"; cat >>"$0.log"',
+        "scontrol": state,
+        "hpcps": f'exec {sys.executable} -m hpcps "$@"',
+    }
+    for name, text in programs.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    (tmp_path / "srun.code").write_text("0")
+    (tmp_path / "scontrol.state").write_text("RUNNING")
+    (tmp_path / "train.py").touch()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setenv("MPI4PY_LIBMPI", "/x/libmpi.so.40")
+    monkeypatch.setattr("hpcps.cli.launch._REQUEUE_S", 0.0)
+    return tmp_path
+
+
+def started(slurm: Path, name: str, environ: dict[str, str]) -> str:
+    """The line by which a script of jobs/ starts its ranks."""
+    done = subprocess.run(
+        ["bash", str(JOBS / name), "train.py", "--epochs", "3"],
+        env={**{k: v for k, v in os.environ.items() if not k.startswith("SLURM")}, **environ},
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    python = f"{sys.executable} -m hpcps run --heterogeneous=on"
+    return (slurm / "srun.log").read_text().strip().replace(python, "RANK")
+
+
+def test_every_script_is_listed() -> None:
+    assert sorted(path.name for path in JOBS.glob("*.sbatch")) == sorted(NAMES)
+    readme = (JOBS / "README.md").read_text()
+    assert [name for name in NAMES if name not in readme] == []
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_bash_accepts_it(name: str) -> None:
+    bash = shutil.which("bash")
+    assert bash is not None
+    done = subprocess.run([bash, "-n", str(JOBS / name)], capture_output=True, text=True, timeout=30, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+@pytest.mark.parametrize(
+    ("more", "flags"),
+    [
+        ({}, "--ntasks=8"),
+        ({"SLURM_NTASKS": "3"}, "--ntasks=3"),
+        ({"SLURM_CPUS_PER_TASK": "4"}, "--ntasks=8 --cpus-per-task=4"),
+    ],
+    ids=["nodes alone", "ntasks", "cpus"],
+)
+def test_ranks_are_what_slurm_gives(slurm: Path, more: dict[str, str], flags: str) -> None:
+    assert started(slurm, "train.sbatch", {**PART, **more}) == f"{ONE} {flags} RANK {SAVED} train.py --epochs 3"
+
+
+def test_components_are_one_world(slurm: Path) -> None:
+    rank = f"RANK {SAVED} train.py --epochs 3"
+    words = f"--het-group=0 --ntasks=1 {rank} : --het-group=1 --ntasks=4 --cpus-per-task=8 {rank}"
+    assert started(slurm, "train_het.sbatch", HET) == f"{ONE} {words}"
+
+
+@pytest.mark.parametrize(
+    ("code", "state", "flags", "requeued", "said"),
+    [
+        ("85", "RUNNING", ["--requeue"], True, "the job is saved and back in Slurm's queue"),
+        ("85", "CANCELLED", ["--requeue"], False, "not put back into Slurm's queue: Slurm has ended it (CANCELLED)"),
+        ("85", "RUNNING", [], False, ""),
+        ("1", "RUNNING", ["--requeue"], False, ""),
+        ("137", "RUNNING", ["--requeue"], True, "the job is lost and back in Slurm's queue"),
+    ],
+    ids=["saved", "cancelled", "not asked", "failed", "lost"],
+)
+def test_a_job_that_was_saved_comes_back(
+    slurm: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    code: str,
+    state: str,
+    flags: list[str],
+    requeued: bool,
+    said: str,
+) -> None:
+    (slurm / "srun.code").write_text(code)
+    (slurm / "scontrol.state").write_text(state)
+    for name, value in PART.items():
+        monkeypatch.setenv(name, value)
+    assert main(["launch", *flags, "--checkpoint-dir", "c", "train.py"]) == int(code)
+    assert (slurm / "scontrol.log").exists() is requeued
+    assert said in capsys.readouterr().err
+
+
+def test_a_job_that_gets_nowhere_stays_away(
+    slurm: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (slurm / "srun.code").write_text("137")
+    for name, value in {**PART, "SLURM_RESTART_COUNT": "1"}.items():
+        monkeypatch.setenv(name, value)
+    assert main(["launch", "--requeue", "--checkpoint-dir", "c", "train.py"]) == 137
+    assert "lost again before it saved anything, so it does not come back" in capsys.readouterr().err
+    assert not (slurm / "scontrol.log").exists()
+
+
+def test_what_the_user_says_counts_more(slurm: Path) -> None:
+    (slurm / "run.toml").write_text('heterogeneous = false\n[checkpoint]\ndir = "runs"\n')
+    line = started(slurm, "train.sbatch", {**PART, "HPCPS_CONFIG": "run.toml"})
+    assert "--log-dir=hpcps-run-77 " in line and "--checkpoint-dir" not in line and "--heterogeneous" not in line
+
+
+SCRIPTS = [
+    ("--worker-num 3 train.py a", ["--ntasks=4"], "--worker-num=3 train.py a"),
+    ("-p gpu -n 4 --log-dir=l train.py", ["--partition=gpu", "--ntasks=4"], "--log-dir=l train.py"),
+    (
+        "--partition cpu --ntasks 1 : --nodes=2 --slurm=--exclusive --sync-mode async train.py",
+        ["--partition=cpu", "--ntasks=1", "hetjob", "--nodes=2", "--exclusive"],
+        "--sync-mode=async train.py",
+    ),
+]
+
+
+@pytest.mark.parametrize(("line", "directives", "rest"), SCRIPTS, ids=["workers", "ranks", "components"])
+def test_sbatch_writes_such_a_script(slurm: Path, line: str, directives: list[str], rest: str) -> None:
+    assert main(["sbatch", *line.split()]) == 0
+    text = (slurm / "sbatch.log").read_text().splitlines()
+    found = [words.removeprefix("#SBATCH ") for words in text if words.startswith("#SBATCH")]
+    assert found[0] == "--job-name=train"
+    assert [words for words in found[1:] if words != "--requeue --open-mode=append"] == directives
+    assert text[-1] == f"exec {sys.executable} -m hpcps launch --requeue {rest}"
+
+
+@pytest.mark.parametrize(
+    ("line", "text"),
+    [
+        ("train.py", "cannot write the script: the number of ranks is not known; pass --worker-num, or --ntasks"),
+        ("--partitoin=gpu train.py", "cannot accept flag '--partitoin': unknown, nearest is --partition"),
+        ("-n 3 trian.py", "cannot run 'trian.py': no such file"),
+    ],
+)
+def test_what_cannot_be_submitted(slurm: Path, capsys: pytest.CaptureFixture[str], line: str, text: str) -> None:
+    assert main(["sbatch", *line.split()]) == 2
+    assert capsys.readouterr().err.startswith(f"hpcps sbatch: {text}")
+    assert not (slurm / "sbatch.log").exists()

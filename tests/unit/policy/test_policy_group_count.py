@@ -1,0 +1,198 @@
+"""How many groups pay: the cost model on small clusters, stalls, and the rule for a path."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import pytest
+
+from hpcps.compression.config import CompressionConfig
+from hpcps.coordinator.cluster_facts import with_event, with_route
+from hpcps.coordinator.regrouping import Regrouping
+from hpcps.coordinator.stalls import Stalls
+from hpcps.core.config import CommConfig, RunConfig
+from hpcps.core.events import Event, GroupingEvent, GroupingKeptEvent, OptimizerEvent, TopologyEvent
+from hpcps.core.plan import Piece, Route, Shard
+from hpcps.errors import ConfigError
+from hpcps.policy.capacity import TimedStep
+from hpcps.policy.config import StalenessConfig
+from hpcps.policy.cost_model import ClusterFacts, CostModel
+from hpcps.policy.grouping import GroupWorkers
+from hpcps.policy.paths import choose_path
+from hpcps.policy.policies import Policies
+from hpcps.policy.pull_wait import wait_limit_s
+from hpcps.policy.speed_classes import WorkerFacts
+
+STEP_S, MODEL_BYTES, MBIT = 0.27, 5_000_000, 125_000
+SIX, ALL = (2, 2, 2, 1, 1, 1), ((1, 2, 3, 4, 5, 6),)
+HALVES, SINGLES = ((1, 2, 3), (4, 5, 6)), tuple((rank,) for rank in range(1, 7))
+
+
+def workers_of(speeds: Sequence[int]) -> dict[int, WorkerFacts]:
+    """Balanced."""
+    return {rank: WorkerFacts(speed=s, num_samples=16 * s, step_s=STEP_S) for rank, s in enumerate(speeds, 1)}
+
+
+def cluster_of(mbit: float, *, far: Sequence[int] = (), codec: str = "none", replies: str = "auto") -> ClusterFacts:
+    """Six workers and the server, rank 0, on a host each; some behind an uplink of 100 Mb/s."""
+    ranks, numel = (1, 2, 3, 4, 5, 6, 0), MODEL_BYTES // 4
+    topology = TopologyEvent(
+        hosts=tuple((rank,) for rank in ranks),
+        num_nodes=6,
+        link_bytes_per_s=(mbit * MBIT,) * 7,
+        racks=tuple(int(rank in far) for rank in ranks),
+        uplink_bytes_per_s=(100.0 * MBIT,) * 2 * bool(far),
+    )
+    pieces = (Piece(tensor=0, start=0, stop=numel, offset=0),)
+    shard = Shard(key=0, server=0, dtype="float32", begin=0, numel=numel, pieces=pieces, codec=codec)
+    facts = ClusterFacts(is_on_workers=False)
+    for event in (topology, OptimizerEvent(on="workers", reason=""), OptimizerEvent(on="servers", reason="")):
+        facts = with_event(facts, event)
+    config = RunConfig(compression=CompressionConfig(replies=replies))
+    return with_route(facts, Route(epoch=0, num_servers=1, shards=(shard,)), config, servers=(0,), rates=(2e9,))
+
+
+def stalling(cluster: ClusterFacts, *, together: bool = False) -> ClusterFacts:
+    """Each worker for 1 s in one step of 20."""
+    stalls = {rank: np.eye(20)[0 if together else rank] for rank in range(1, 7)}
+    return dataclasses.replace(cluster, stalls_s=stalls)
+
+
+def chosen(speeds: Sequence[int], cluster: ClusterFacts, *, size: int = 0, present: Any = None, **options: Any) -> Any:
+    workers, config = workers_of(speeds), RunConfig(sync_mode="hybrid", sync_group_size=size)
+    by_speed = GroupWorkers("hybrid", size).decide(dict(enumerate(speeds, 1)), generation=1, workers=workers)
+    options = {"is_first": present is None, **options}
+    decision = Policies.of(config).group_count.decide(by_speed, workers, cluster, present=present, **options)
+    return tuple(sorted(group.workers for group in decision.grouping.groups))
+
+
+@pytest.mark.parametrize(
+    ("speeds", "cluster", "groups"),
+    [
+        (SIX, ClusterFacts(), HALVES),
+        (SIX, cluster_of(400_000), HALVES),
+        (SIX, cluster_of(1000), ALL),
+        (SIX, cluster_of(250), ALL),
+        ((1,) * 6, ClusterFacts(), ALL),
+        ((1,) * 6, cluster_of(1000), ALL),
+        ((1,) * 6, cluster_of(1000, far=(4, 5, 6)), ALL),
+        (SIX, cluster_of(1000, far=(2, 4, 6)), ((1, 3, 5), (2, 4, 6))),
+        (SIX, cluster_of(1000, far=(4, 5, 6), codec="int8"), ALL),
+        (SIX, cluster_of(1000, far=(4, 5, 6), codec="auto", replies="off"), ALL),
+        (SIX, stalling(cluster_of(1000)), SINGLES),
+        (SIX, stalling(cluster_of(1000), together=True), ALL),
+        (SIX, stalling(cluster_of(100)), ALL),
+        (SIX, stalling(cluster_of(1000, far=(4, 5, 6))), HALVES),
+    ],
+    ids=[
+        "one host", "groups cost nothing", "fast links", "slow links", "equal on one host", "equal",
+        "equal in two racks", "racks across speeds", "a compressed sum hides", "so does auto", "stalls",
+        "stalls at the same steps", "stalls, but the server's link is full", "stalls, but the uplink is full",
+    ],
+)  # fmt: skip
+def test_the_groups_that_pay(speeds: Sequence[int], cluster: ClusterFacts, groups: Any) -> None:
+    assert chosen(speeds, cluster) == groups
+
+
+def test_groups_of_a_given_size_stay_within_racks() -> None:
+    assert chosen(SIX, cluster_of(1000, far=(2, 4, 6)), size=3) == ((1, 3, 5), (2, 4, 6))
+    assert chosen(SIX, cluster_of(1000), size=3) == HALVES
+    others = ((1, 5), (2, 6), (3,), (4,))
+    assert chosen(SIX, cluster_of(1000, far=(2, 4, 6)), size=2, present=others) == others
+
+
+def test_workers_of_one_host_do_not_split_to_push_over_a_slow_link() -> None:
+    slow = cluster_of(100)
+    one_host = dataclasses.replace(slow, hosts=(*ALL, (0,)), num_nodes=1, rates=slow.rates[:2])
+    assert chosen(SIX, stalling(one_host)) == ALL
+
+
+def test_groups_in_force_stay_unless_others_gain() -> None:
+    assert chosen(SIX, ClusterFacts(), present=ALL) == ALL
+    assert chosen(SIX, cluster_of(1000), present=SINGLES) == ALL
+    assert chosen(SIX, cluster_of(250), is_first=False) == ALL
+
+
+@pytest.mark.parametrize(
+    ("cluster", "groups", "seconds"),
+    [
+        (cluster_of(1000, far=(4, 5, 6)), ALL, STEP_S / 3 + 0.4),
+        (cluster_of(1000, far=(4, 5, 6)), HALVES, 0.4),
+        (cluster_of(1000, far=(4, 5, 6)), SINGLES, 3 * 0.4),
+        (cluster_of(250), SINGLES, 6 * 0.16),
+        (stalling(ClusterFacts()), ALL, STEP_S + 6 / 20),
+        (stalling(ClusterFacts()), SINGLES, STEP_S + 1 / 20),
+    ],
+)
+def test_predictions_are_those_of_arithmetic(cluster: ClusterFacts, groups: Any, seconds: float) -> None:
+    assert CostModel(workers_of(SIX), cluster, StalenessConfig()).predict(groups).seconds == pytest.approx(seconds)
+
+
+def test_only_lone_long_steps_are_stalls() -> None:
+    stalls = Stalls([1, 2, 3])
+    stalls.take(1, [TimedStep(work=n, seconds=0.1 * n) for n in [3, 5] * 20])  # the warm-up's sizes
+    stalls.take(2, [TimedStep(work=1, seconds=s) for s in [0.3] * 20 + [0.9] * 20])  # another speed
+    stalls.take(3, [TimedStep(work=1, seconds=s) for s in [0.01, 0.09] * 10 + [0.3, 1.3, 0.3] * 2])
+    assert stalls.recent() == {}, "two are accidents"
+    stalls.take(3, [TimedStep(work=1, seconds=s) for s in [0.3, 1.3] + [0.3] * 12])
+    assert {rank: round(sum(each), 6) for rank, each in stalls.recent().items()} == {1: 0, 2: 0, 3: 3}
+    for rank in (1, 2, 3):
+        stalls.take(rank, [TimedStep(work=1, seconds=0.3)] * 300)
+    assert stalls.recent() == {}, "they are forgotten"
+
+
+def test_groups_split_when_stalls_begin_and_merge_when_they_are_over() -> None:
+    config, events, workers = RunConfig(sync_mode="hybrid", heterogeneous=True), list[Event](), workers_of(SIX)
+    policies = Policies.of(config)
+    regrouping = Regrouping(
+        config,
+        list(workers),
+        group=policies.group,
+        regroup=policies.regroup,
+        count=policies.group_count,
+        report=events.append,
+    )
+    regrouping.cluster, sizes = cluster_of(1000), []
+    for step in range(700):
+        regrouping.consider(lambda: workers, measured=step > 20, index=step)
+        sizes.append(len(regrouping.grouping.groups))
+        for rank in workers:
+            regrouping.give(rank, regrouping.grouping.generation)
+            is_stalled = 50 < step < 300 and step % 20 == 3 * rank
+            regrouping.stalls.take(rank, [TimedStep(work=16, seconds=STEP_S + is_stalled)])
+    assert (sizes[50], sizes[-1]) == (1, 1)
+    assert sizes[300] > 2
+    assert isinstance(events[0], GroupingKeptEvent)
+    assert "one group" in str(events[0])
+    changes = [event for event in events if isinstance(event, GroupingEvent)]
+    assert [event.generation for event in changes] == list(range(1, len(changes) + 1))
+    assert len(changes) <= 4
+
+
+@pytest.mark.parametrize(
+    ("own", "blocked_frac", "path"), [(2.0, 0.0, "rma"), (0.96, 0.2, "rma"), (0.95, 0.0, "p2p"), (2.0, 0.9, "p2p")]
+)
+def test_the_first_path_is_preferred_within_five_percent(own: float, blocked_frac: float, path: str) -> None:
+    assert choose_path({"rma": own, "p2p": 1.0}, blocked_frac=blocked_frac)[0] == path
+
+
+@pytest.mark.parametrize(
+    ("most_s", "step_s", "limit_s"), [(0.01, 0.004, 0.002), (0.01, 0.1, 0.01), (0.01, 2, 0.1), (0, 2, 1)]
+)
+def test_a_reply_is_waited_for_only_while_that_is_cheap(most_s: float, step_s: float, limit_s: float) -> None:
+    assert math.isclose(wait_limit_s(0.5, most_s, step_s), limit_s)
+
+
+def test_a_patience_of_the_users_own_is_bounded_only_if_the_user_says_so() -> None:
+    settings = [{}, {"patience": 5.0}, {"patience": 5.0, "patience_s": 0.2}]
+    assert [StalenessConfig(**each).wait_bound_s for each in settings] == [0.01, 0.0, 0.2]
+
+
+@pytest.mark.parametrize(("comm", "name"), [({"mode": "rma"}, "comm.mode"), ({"reduce": "mpi"}, "comm.reduce")])
+def test_a_path_that_cannot_survive_a_death_is_refused(comm: dict[str, str], name: str) -> None:
+    with pytest.raises(ConfigError, match=f"{name}: .*--survive.*auto"):
+        RunConfig(survive=True, comm=CommConfig(**comm))

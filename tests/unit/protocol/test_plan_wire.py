@@ -1,0 +1,62 @@
+"""The plan as text: it comes back as it was, and anything else is refused; the frames that follow from it."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from hpcps.core.plan import Piece, Route, Shard, TensorSpec
+from hpcps.core.update_rule import RuleSpec
+from hpcps.errors import ProtocolError
+from hpcps.protocol.messages import FrameShape
+from hpcps.protocol.plan_wire import frame_shape, route_from_json, tensors_from_json, to_json
+
+TENSORS = (
+    TensorSpec(name="a", numel=5, dtype="float32", param_group=0, codec="fp16"),
+    TensorSpec(name="b", numel=4, dtype="float32", param_group=1, server=1),
+)
+ROUTE = Route(
+    epoch=3,
+    num_servers=2,
+    shards=(
+        Shard(key=0, server=0, dtype="float32", begin=0, numel=5, pieces=(Piece(tensor=0, start=0, stop=5, offset=0),)),
+        Shard(
+            key=1,
+            server=1,
+            dtype="float64",
+            begin=5,
+            numel=4,
+            pieces=(Piece(tensor=0, start=5, stop=7, offset=0), Piece(tensor=1, start=0, stop=2, offset=2)),
+            codec="fp16",
+            pinned=True,
+            epoch=2,
+        ),
+    ),
+)
+
+
+def test_route_and_tensors_come_back_as_they_were() -> None:
+    assert route_from_json(to_json(ROUTE)) == ROUTE
+    assert tensors_from_json(to_json(TENSORS)) == TENSORS
+
+
+@pytest.mark.parametrize("text", ["", "3", "[]", "{}", "[[1]]", '[{"name": "a"}]'])
+def test_other_text_is_refused(text: str) -> None:
+    with pytest.raises(ProtocolError, match="cannot read a route: .*; run the same hpcps on every rank"):
+        route_from_json(text)
+    if text not in ("[]", "{}"):  # a model without tensors
+        with pytest.raises(ProtocolError, match="cannot read the tensors: .*; run the same hpcps on every rank"):
+            tensors_from_json(text)
+
+
+def test_a_field_that_this_version_does_not_know_is_refused() -> None:
+    fields = json.loads(to_json(ROUTE))
+    fields["shards"][0]["room"] = 0
+    with pytest.raises(ProtocolError, match="cannot read a route: .*room"):
+        route_from_json(json.dumps(fields))
+
+
+def test_a_frame_has_options_of_every_group_and_a_mark_of_every_piece() -> None:
+    rule = RuleSpec(kind="sgd", option_names=("lr", "momentum"), options=((0.1, 0.9),) * 3, flags=((),) * 3)
+    assert frame_shape(ROUTE.shards[1], rule) == FrameShape(num_options=6, num_pieces=2, payload_bytes=32)

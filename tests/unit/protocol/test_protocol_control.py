@@ -1,0 +1,194 @@
+"""Control messages: each comes back as it was; whatever else arrives is a ProtocolError and nothing else."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from hpcps.errors import ProtocolError
+from hpcps.protocol.control import (
+    AssignmentRequest,
+    BarrierEnter,
+    BarrierLeave,
+    BatchAssignment,
+    ControlMessage,
+    DecodeCosts,
+    Done,
+    EndOfData,
+    LoaderOpen,
+    Move,
+    Register,
+    RegisterReply,
+    RouteChange,
+    SyncLevel,
+)
+from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
+
+MESSAGES: list[ControlMessage] = [
+    Register(rank=1, digest="ab-cd", route="{}", tensors="[]", rules=['"ü\\"']),
+    RegisterReply(refusal=""),
+    LoaderOpen(rank=1, loader=0, num_samples=10, global_batch=4, trains=True),
+    AssignmentRequest(
+        rank=1,
+        loader=0,
+        epoch=2,
+        index=3,
+        num_epochs=4,
+        timed=[4.0, 0.5],
+        logged=["loss"],
+        sums=[1.5],
+        weights=[4.0],
+        staleness=1,
+    ),
+    BatchAssignment(
+        loader=0,
+        epoch=1,
+        index=2,
+        end=False,
+        start=3,
+        count=4,
+        group_count=5,
+        share_frac=0.5,
+        generation=1,
+        groups=[[1, 2], [3]],
+    ),
+    EndOfData(generation=0, group=0, clock=7),
+    BarrierEnter(rank=2, index=1),
+    BarrierLeave(index=1),
+    Done(rank=3),
+    DecodeCosts(server=1, codecs=[2, 4], elem_s=[1e-9, 5e-10]),
+]
+values = st.recursive(
+    st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.floats() | st.text(),
+    lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=8), inner, max_size=4),
+    max_leaves=12,
+)
+
+
+@pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
+def test_a_message_comes_back_as_it_was(message: ControlMessage) -> None:
+    assert decode_control(encode_control(message)) == message
+
+
+@pytest.mark.parametrize("data", [b"", b"{", b"\xff\xfe", b"\x91" * 100_000])
+def test_other_bytes_are_refused(data: bytes) -> None:
+    with pytest.raises(ProtocolError, match="cannot read a control message of .* bytes"):
+        decode_control(data)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        None,
+        3,
+        "Done",
+        ["Done"],
+        ["Done", {"rank": 1}, 2],
+        ["Nobody", {}],
+        [["Done"], {"rank": 1}],
+        ["Done", {}],
+        ["Done", {"rank": True}],
+        ["Done", {"rank": 1.0}],
+        ["Done", {"rank": "1"}],
+        ["Done", ["rank"]],
+        ["RegisterReply", {"refusal": None}],
+    ],
+)
+def test_other_values_are_refused(value: object) -> None:
+    with pytest.raises(ProtocolError, match="cannot read a control message of .* bytes"):
+        decode_control(msgspec.msgpack.encode(value))
+
+
+@pytest.mark.parametrize("groups", [[1, 2], [["a"]], [[1.5]], "ab", {"a": [1]}, [[True]]])
+def test_nested_lists_are_checked(groups: object) -> None:
+    name, fields = msgspec.msgpack.decode(encode_control(MESSAGES[4]))
+    with pytest.raises(ProtocolError, match=r"groups"):
+        decode_control(msgspec.msgpack.encode([name, {**fields, "groups": groups}]))
+
+
+# message, what is changed, what is said
+OUT_OF_RANGE = [
+    (MESSAGES[5], {"group": -1}, "field group is -1, need finite numbers of 0 or more"),
+    (MESSAGES[3], {"index": -1}, "field index is -1"),
+    (MESSAGES[3], {"timed": [4.0, math.nan]}, "field timed is"),
+    (MESSAGES[3], {"timed": [4.0, math.inf]}, "field timed is"),
+    (MESSAGES[3], {"timed": [4.0]}, "field timed has an odd length"),
+    (MESSAGES[3], {"link_s": [-0.5]}, "field link_s is"),
+    (MESSAGES[3], {"num_samples": -3}, "field num_samples is -3"),
+    (MESSAGES[3], {"sums": []}, "fields logged, sums, weights differ in length"),
+    (MESSAGES[4], {"groups": [[1, -2]]}, "field groups is"),
+    (MESSAGES[5], {"clock": -1}, "field clock is -1"),
+    (MESSAGES[9], {"elem_s": [1e-9]}, "fields codecs, elem_s differ in length"),
+    (RouteChange(epoch=1, keys=[0], servers=[1]), {"servers": []}, "fields keys, servers differ in length"),
+    (MESSAGES[6], {"index": 2**63}, "field index is 9223"),
+    (MESSAGES[9], {"elem_s": [math.inf, 1e-9]}, "field elem_s is"),
+    (MESSAGES[4], {"cost_weights": [math.nan]}, "field cost_weights or agreement is not finite"),
+]
+
+
+@pytest.mark.parametrize(("message", "change", "said"), OUT_OF_RANGE)
+def test_numbers_out_of_range_are_refused(message: ControlMessage, change: dict[str, object], said: str) -> None:
+    name, fields = msgspec.msgpack.decode(encode_control(message))
+    with pytest.raises(ProtocolError, match=said):
+        decode_control(msgspec.msgpack.encode([name, {**fields, **change}]))
+
+
+def test_a_script_may_log_any_number() -> None:
+    message = dataclasses.replace(MESSAGES[3], sums=[-math.inf])  # type: ignore[type-var]
+    assert decode_control(encode_control(message)) == message
+
+
+# message, who sent it, whether that is right; ranks 0 and 1 serve, 2 and 3 work
+SENDERS = [
+    (Done(rank=3), 3, True),
+    (Done(rank=3), 2, False),
+    (Done(rank=0), 0, True),
+    (Done(rank=7), 7, False),
+    (EndOfData(generation=0, group=0, clock=7), 2, True),
+    (EndOfData(generation=0, group=0, clock=7), 9, False),
+    (DecodeCosts(server=1, codecs=[], elem_s=[]), 1, True),
+    (DecodeCosts(server=1, codecs=[], elem_s=[]), 0, False),
+    (DecodeCosts(server=2, codecs=[], elem_s=[]), 2, False),
+    (BarrierLeave(index=1), 0, True),
+    (BarrierLeave(index=1), 1, False),
+    (MESSAGES[4], 1, False),
+    (SyncLevel(level=3), 0, True),
+    (SyncLevel(level=3), 2, False),
+    (Move(key=0, epoch=1, target=1), 2, False),
+]
+
+
+@pytest.mark.parametrize(("message", "source", "fine"), SENDERS)
+def test_nobody_speaks_for_somebody_else(message: ControlMessage, source: int, fine: bool) -> None:
+    if fine:
+        check_sender(message, source, servers=(0, 1), workers=(2, 3))
+        return
+    with pytest.raises(
+        ProtocolError, match=f"cannot accept {type(message).__name__} from rank {source}: it is for rank"
+    ):
+        check_sender(message, source, servers=(0, 1), workers=(2, 3))
+
+
+@settings(deadline=None, max_examples=300, derandomize=True)
+@given(data=st.binary(max_size=60))
+def test_random_bytes_give_only_protocol_errors(data: bytes) -> None:
+    with pytest.raises(ProtocolError):
+        decode_control(data)
+
+
+@settings(deadline=None, max_examples=300, derandomize=True)
+@given(message=st.sampled_from(MESSAGES), data=st.data())
+def test_one_changed_field_is_fine_or_a_protocol_error(message: ControlMessage, data: st.DataObject) -> None:
+    name, fields = msgspec.msgpack.decode(encode_control(message))
+    field = data.draw(st.sampled_from(sorted(fields)))
+    changed = msgspec.msgpack.encode([name, {**fields, field: data.draw(values)}])
+    try:
+        decoded = decode_control(changed)
+    except ProtocolError:
+        return
+    assert type(decoded) is type(message)

@@ -1,0 +1,144 @@
+"""Ranks hear of each other's deaths, and nothing where all ends well."""
+
+from __future__ import annotations
+
+import json
+import logging
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+
+import pytest
+
+import hpcps.runtime.failure_detector as watch_module
+from hpcps.runtime.failure_detector import FailureDetector, RankStatus, position
+
+NAMES = ["server 0 (rank 0 on a)", "worker 0 (rank 1 on b)", "worker 1 (rank 2 on c)"]
+
+
+made: list[FailureDetector] = []
+"""Those of the test that runs; each has threads."""
+
+
+class Ranks:
+    """Three ranks in one process; what they say of the job is in the log."""
+
+    def __init__(self, hosts: list[str], *, deadline_s: float = 60.0) -> None:
+        self.ends = [threading.Event() for _ in NAMES]
+        self.waits = ["work", "barrier 3", "barrier 4"]
+        self.watches = [FailureDetector(rank, NAMES, hosts=hosts, first=0) for rank in range(3)]
+        made.extend(self.watches)
+        for rank, watch in enumerate(self.watches):
+            watch.join(self.watches[0].address, self.job(rank, deadline_s))
+
+    def job(self, rank: int, deadline_s: float) -> RankStatus:
+        return RankStatus(
+            deadline_s=deadline_s,
+            silence_s=5.0,
+            serves=rank == 0,
+            waits_for=lambda: self.waits[rank],
+            goes_on=lambda: "the same command goes on from step-7",
+            end=lambda lost_rank: self.ends[rank].set(),
+        )
+
+    def die(self, rank: int) -> None:
+        """Close a rank's sockets as the system does."""
+        watch = self.watches[rank]
+        watch._over = True
+        assert watch._socket is not None
+        watch._socket.shutdown(2)
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(watch_module, "_LAUNCHER_S", 0.1)
+    monkeypatch.setattr(watch_module, "_LOOK_S", 0.2)
+    yield
+    for watch in reversed(made):
+        watch.close()
+    made.clear()
+
+
+def said(caplog: pytest.LogCaptureFixture, text: str) -> bool:
+    end_s = time.monotonic() + 10.0
+    while time.monotonic() < end_s:
+        with suppress(RuntimeError):
+            if any(text in record.getMessage() for record in caplog.records):
+                return True
+        time.sleep(0.01)
+    return False
+
+
+@pytest.fixture
+def log(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> pytest.LogCaptureFixture:
+    monkeypatch.setattr(logging.getLogger("hpcps"), "propagate", True)
+    return caplog
+
+
+@pytest.mark.parametrize("hosts", [["a", "a", "a"], ["a", "b", "c"]])
+def test_a_dead_rank_is_named_and_the_job_ends(log: pytest.LogCaptureFixture, hosts: list[str]) -> None:
+    ranks = Ranks(hosts)
+    ranks.die(2)
+    assert said(
+        log,
+        "worker 1 (rank 2 on c) is gone, killed or lost with its host; the job ends: the same command goes on from"
+        " step-7",
+    )
+    assert ranks.ends[0].wait(10.0)
+
+
+def test_the_others_end_when_the_watching_rank_is_gone(log: pytest.LogCaptureFixture) -> None:
+    ranks = Ranks(["a", "b", "c"])
+    watcher = ranks.watches[0]._watcher
+    assert watcher is not None
+    while len(watcher._writers) < len(NAMES):
+        time.sleep(0.01)
+    for writer in list(watcher._writers.values()):
+        watcher._loop.call_soon_threadsafe(writer.transport.abort)
+    assert said(log, "server 0 (rank 0 on a) is gone")
+    assert all(end.wait(10.0) for end in ranks.ends[1:])
+
+
+def test_a_good_end_says_nothing(log: pytest.LogCaptureFixture) -> None:
+    ranks = Ranks(["a", "a", "a"])
+    for watch in reversed(ranks.watches):
+        watch.close()
+    time.sleep(0.3)
+    assert not log.records
+    assert not any(end.is_set() for end in ranks.ends)
+
+
+def test_a_hang_is_told_with_the_place_of_each_rank(
+    log: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """All ranks share this process with what other tests have left, so what it uses is nobody's work."""
+    monkeypatch.setattr(watch_module, "position", lambda job: replace(position(job), cpu_s=0.0, num_blocks=0))
+    ranks = Ranks(["a", "a", "a"], deadline_s=12.0)
+    assert ranks.ends[0].wait(30.0)
+    assert said(log, ") has waited")
+    assert said(log, "worker 0 (rank 1 on b):\n")
+    assert said(log, "worker 1 (rank 2 on c):\n")
+    assert said(log, "test_failure_detector.py")
+    assert said(log, "cannot go on: no rank has worked for")
+
+
+def test_a_position_names_the_line_of_the_script() -> None:
+    here = position(Ranks(["a", "a", "a"]).job(1, 1.0))
+    assert here.place.endswith("in test_a_position_names_the_line_of_the_script")
+    assert "test_failure_detector.py" in here.place
+    assert here.stacks[0].startswith("  MainThread: ")
+
+
+def test_who_gave_up_to_join_is_not_missed(log: pytest.LogCaptureFixture) -> None:
+    ranks = Ranks(["a", "a", "a"])
+    place = json.loads(ranks.watches[0].address)
+    with socket.create_connection((place["hosts"][0], place["port"])) as late:
+        late.sendall(f"{place['word']} 1\n".encode())
+    with socket.create_connection((place["hosts"][0], place["port"])) as stranger:
+        stranger.sendall("é\n".encode())
+    time.sleep(0.5)
+    assert not log.records
+    assert not any(end.is_set() for end in ranks.ends)

@@ -1,0 +1,170 @@
+"""Parcels between servers: what was packed comes out, and damage is an error that says so, never another array."""
+
+from __future__ import annotations
+
+import dataclasses
+import random
+from typing import Any
+
+import msgspec
+import numpy as np
+import pytest
+
+from hpcps.checkpoint.hdf5_file import FileFacts
+from hpcps.errors import ProtocolError
+from hpcps.server.bulk_messages import (
+    BulkKind,
+    FileTransfer,
+    ShardTransfer,
+    pack_file,
+    pack_frame,
+    pack_shard,
+    unpack_file,
+    unpack_head,
+    unpack_shard,
+)
+from hpcps.server.key_state import KeyState
+from hpcps.server.shard_store import ShardArrays
+
+STATE = KeyState(
+    version=3,
+    generation=0,
+    num_groups=2,
+    since_clock=1,
+    received=[[0, 3], [1, 4]],
+    window=[[1, 3, 4]],
+    weight=2.0,
+    decayed=1.0,
+    share_frac=0.5,
+    window_age_s=0.125,
+    missed=[0],
+    missed_age_s=0.5,
+)
+ARRAYS: dict[str, np.ndarray] = {
+    "values": np.arange(5, dtype=np.float32),
+    "sum": np.array([1, np.nan, np.inf, -0.0, 1e-40], np.float32),
+    "rule/0/step": np.array(7.0, np.float32),
+    "rule/0/exp_avg": np.linspace(0, 1, 17),
+    "rule/1/count": np.array([1 << 40], np.int64),
+    "rule/1/flag": np.array([True, False]),
+    "rule/1/empty": np.zeros(0),
+}
+
+
+def parcel_of(arrays: dict[str, np.ndarray], **fields: Any) -> ShardTransfer:
+    given = ShardArrays(arrays=arrays, presence=[1, 0], options=[0.1, 1e-300], options_clock=4, window_bytes=80)
+    made = ShardTransfer(key=2, epoch=7, began_s=0.25, state=STATE, given=given)
+    return dataclasses.replace(made, **fields)
+
+
+def test_a_shard_comes_out_as_it_went_in() -> None:
+    sent = parcel_of(ARRAYS)
+    head, body = pack_shard(sent)
+    kind, rest = unpack_head(head)
+    assert kind is BulkKind.SHARD
+    got = unpack_shard(rest, body)
+    assert list(got.given.arrays) == list(ARRAYS)
+    for name, array in ARRAYS.items():
+        assert (got.given.arrays[name].dtype, got.given.arrays[name].shape) == (array.dtype, array.shape)
+        assert got.given.arrays[name].tobytes() == array.tobytes(), name
+    bare = dataclasses.replace(sent.given, arrays={})
+    assert dataclasses.replace(got, given=dataclasses.replace(got.given, arrays={})) == dataclasses.replace(
+        sent, given=bare
+    )
+
+
+def test_parts_of_arrays_travel_too() -> None:
+    """What a rule gives may be a piece of a larger array, or one that is not contiguous."""
+    whole = np.arange(24.0).reshape(4, 6)
+    head, body = pack_shard(parcel_of({"values": whole[:, 1], "sum": whole[1]}))
+    got = unpack_shard(head[1:], body).given.arrays
+    assert got["values"].tolist() == [1.0, 7.0, 13.0, 19.0]
+    assert got["sum"].tolist() == whole[1].tolist()
+
+
+def test_a_frame_keeps_its_head() -> None:
+    assert unpack_head(pack_frame(b"head")) == (BulkKind.FRAME, b"head")
+
+
+@pytest.mark.parametrize("head", [b"", b"\0", b"\x7f{}"])
+def test_an_unknown_kind_is_refused(head: bytes) -> None:
+    with pytest.raises(ProtocolError, match="cannot read a parcel"):
+        unpack_head(head)
+
+
+def test_a_file_keeps_its_facts() -> None:
+    facts = FileFacts(name="server-1.h5", num_bytes=7, checksum="00ff")
+    sent = FileTransfer(server=1, place="step-00000007-1.partial", facts=facts)
+    kind, head = unpack_head(pack_file(sent))
+    assert (kind, unpack_file(head)) == (BulkKind.FILE, sent)
+    astray = dataclasses.replace(sent, place="../elsewhere")
+    for damaged in (head[:-1], b"{}", pack_file(astray)[1:]):
+        with pytest.raises(ProtocolError, match="cannot read a parcel"):
+            unpack_file(damaged)
+
+
+def test_an_array_that_does_not_travel_is_refused() -> None:
+    with pytest.raises(ProtocolError, match="cannot send 'values' to another rank: its dtype is complex128"):
+        pack_shard(parcel_of({"values": np.zeros(2, np.complex128)}))
+
+
+# field of the head, or of the state; its value; the message
+DAMAGE: list[tuple[str, Any, str]] = [
+    ("key", -1, "out of range"),
+    ("epoch", -1, "out of range"),
+    ("window_bytes", -1, "out of range"),
+    ("options_clock", -2, "out of range"),
+    ("began_s", float("nan"), "out of range"),
+    ("options", [0.1, float("inf")], "out of range"),
+    ("names", ["values"], "1 names, 7 dtypes and 7 shapes"),
+    ("names", ["values"] * 7, "7 names, 7 dtypes"),
+    ("dtypes", ["object"] * 7, "array 'values' of object"),
+    ("dtypes", ["float32", "float32", "float32", "float32", "int64", "bool", "float64"], "704 bytes of arrays|need"),
+    ("shapes", [[5], [5], [], [17], [1], [2], [-1]], "array 'rule/1/empty' of float64"),
+    ("shapes", [[5], [5], [], [17], [1], [2], [1 << 60]], "ends at byte"),
+    ("shapes", [[5, 1 << 40], [5], [], [17], [1], [2], [0]], "array 'values' ends at byte"),
+    ("version", -5, "its state has version -5"),
+    ("received", 3, "Expected `array`, got `int`"),
+    ("received", [[0, 3], [0, 4]], "its state has received"),
+    ("window", [[1, 3]], "its state has window"),
+    ("presence", ["1"], r"Expected `int`, got `str` - at `\$\[0\]\.presence"),
+]
+
+
+@pytest.mark.parametrize(("field", "value", "message"), DAMAGE)
+def test_damage_is_refused(field: str, value: Any, message: str) -> None:
+    head, body = pack_shard(parcel_of(ARRAYS))
+    first, second = msgspec.msgpack.decode(head[1:])
+    target = first if field in first else second
+    assert field in target
+    target[field] = value
+    with pytest.raises(ProtocolError, match=message):
+        unpack_shard(msgspec.msgpack.encode([first, second]), body)
+
+
+@pytest.mark.parametrize("text", [b"", b"[]", b"{}", b"[1, 2]", b"\xff\xfe", b"[" * 100_000])
+def test_a_head_that_is_none_is_refused(text: bytes) -> None:
+    with pytest.raises(ProtocolError, match="cannot read a parcel"):
+        unpack_shard(text, np.zeros(64, np.uint8))
+
+
+@pytest.mark.parametrize("change", [-64, -1, 1, 64])
+def test_a_body_of_another_length_is_refused(change: int) -> None:
+    head, body = pack_shard(parcel_of(ARRAYS))
+    other = np.resize(body, body.size + change)
+    with pytest.raises(ProtocolError, match="cannot read a parcel"):
+        unpack_shard(head[1:], other)
+
+
+def test_any_changed_byte_of_a_head_is_an_error_or_a_parcel() -> None:
+    head, body = pack_shard(parcel_of(ARRAYS))
+    rng = random.Random(1)
+    refused = 0
+    for _ in range(2000):
+        text = bytearray(head[1:])
+        text[rng.randrange(len(text))] = rng.randrange(256)
+        try:
+            unpack_shard(bytes(text), body)
+        except ProtocolError:
+            refused += 1
+    assert refused > 1000

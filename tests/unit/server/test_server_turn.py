@@ -1,0 +1,59 @@
+"""What a server's turn tells its state machine of the frames that have come with it."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from hpcps.comm.channel import BulkMessage, Control, Event, Push
+from hpcps.core.config import RunConfig
+from hpcps.core.plan import Roles
+from hpcps.errors import ProtocolError
+from hpcps.protocol.control import EndOfData
+from hpcps.protocol.control_wire import encode_control
+from hpcps.server.bulk_messages import pack_frame
+from hpcps.server.loop import ServerLoop
+from hpcps.telemetry.event_log import EventLog
+from hpcps.transport.timeline import Timeline
+
+ROLES = Roles(servers=(0, 1), workers=(2, 3))
+END = Control(2, encode_control(EndOfData(generation=0, group=0, clock=1)))
+NOTHING = np.zeros(0, np.uint8)
+PUSH = Push(2, b"", NOTHING)
+BULK = BulkMessage(0, pack_frame(b""), NOTHING)
+
+
+def loop_of(events: list[Event]) -> ServerLoop:
+    channel = SimpleNamespace(rank=1, take=lambda: events, send=lambda rank, data: None, timeline=Timeline())
+    return ServerLoop(
+        channel,  # type: ignore[arg-type]
+        RunConfig(server_num=2),
+        roles=ROLES,
+        make_rule=lambda *_: None,  # type: ignore[arg-type,return-value]
+        events=EventLog(None, rank=1),
+    )
+
+
+@pytest.mark.parametrize(
+    ("events", "queued"),
+    [([END, PUSH], [1, 0]), ([END, BULK, END, PUSH], [2, 1, 1, 0]), ([PUSH, END], [0, 0])],
+)
+def test_frames_of_the_same_turn_are_queued_from_its_start(events: list[Event], queued: list[int]) -> None:
+    loop = loop_of(events)
+    protocol = SimpleNamespace(num_queued=0, next_deadline_s=None, version=lambda key: 0)
+    store = SimpleNamespace(settle=lambda: None, totals=lambda codec: [], newest=-1, keys=())
+    idle = SimpleNamespace(answer=lambda: None, look=lambda: None)
+    loop._parts = SimpleNamespace(protocol=protocol, store=store, recall=idle, saving=idle)  # type: ignore[assignment]
+    seen: list[int] = []
+    protocol.on_end_of_data = lambda *_, **__: seen.append(protocol.num_queued) or []
+    loop._on_frame = lambda *_: seen.append(protocol.num_queued)  # type: ignore[method-assign]
+    loop.turn()
+    assert seen == queued
+
+
+def test_a_shard_before_there_is_a_plan_is_refused() -> None:
+    loop = loop_of([BulkMessage(0, b"\x01{}", NOTHING)])
+    with pytest.raises(ProtocolError, match="cannot take a parcel from rank 0: rank 1 has no plan yet; run the same"):
+        loop.turn()

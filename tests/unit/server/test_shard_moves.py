@@ -1,0 +1,375 @@
+"""Two servers' arrays and moves over a channel that only notes what it is asked: order, frames, and what is refused."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+import pytest
+
+from hpcps.comm.channel import Bytes, Message, Push, RequestHandle
+from hpcps.core.plan import Piece, Route, Shard, TensorSpec
+from hpcps.core.update_rule import Rule, RuleSpec
+from hpcps.errors import ProtocolError
+from hpcps.policy.config import StalenessConfig, WindowConfig
+from hpcps.policy.staleness import StalenessPolicy
+from hpcps.policy.window import WindowPolicy
+from hpcps.protocol.control import Move
+from hpcps.protocol.messages import HEADER_BYTES, FrameShape, PushHeader, ResponseHeader
+from hpcps.protocol.messages import Kind as FrameKind
+from hpcps.server.actions import Accumulate, Action, Close, Load, Reply
+from hpcps.server.bulk_messages import BulkKind, unpack_head, unpack_shard
+from hpcps.server.load import LoadMeter
+from hpcps.server.migration import Migration
+from hpcps.server.shard_store import ShardArrays, ShardStore
+from hpcps.server.state_machine import ServerProtocol
+from hpcps.server.stats import ServerStats
+from hpcps.torch.server_optim import TorchRule
+from hpcps.transport.timeline import Timeline
+
+NUMEL = 4
+TENSORS = (TensorSpec(name="t", numel=2 * NUMEL, dtype="float32", param_group=0),)
+SHARDS = tuple(
+    Shard(
+        key=key,
+        server=key,
+        dtype="float32",
+        begin=NUMEL * key,
+        numel=NUMEL,
+        pieces=(Piece(tensor=0, start=NUMEL * key, stop=NUMEL * (key + 1), offset=0),),
+    )
+    for key in range(2)
+)
+ROUTE = Route(epoch=0, num_servers=2, shards=SHARDS)
+SPEC = RuleSpec(
+    kind="SGD",
+    option_names=("lr", "momentum", "dampening", "weight_decay"),
+    options=((0.5, 0.9, 0.0, 0.0),),
+    flags=((),),
+)
+SHAPE = FrameShape(num_options=4, num_pieces=1, payload_bytes=4 * NUMEL)
+
+
+def make_rule(shard: Shard) -> Rule:
+    return TorchRule(shard, SPEC, tensors=TENSORS)
+
+
+class NotingChannel:
+    """Does nothing at once; the test says when a parcel has left."""
+
+    shares_memory = False
+    timeline = Timeline()
+    servers = range(9)
+
+    def __init__(self, rank: int) -> None:
+        self.rank = rank
+        self.calls: list[tuple[Any, ...]] = []
+        self.bulk_messages: list[tuple[int, bytes, np.ndarray, Callable[[], None] | None]] = []
+        self.responses: list[tuple[np.ndarray, RequestHandle]] = []
+        self.num_allocated = 0
+
+    def allocate(self, num_bytes: int) -> Bytes:
+        self.num_allocated += 1
+        return np.zeros(num_bytes, np.uint8)
+
+    def answer(self, worker: int, head: bytes, values: np.ndarray) -> RequestHandle:
+        header = ResponseHeader.unpack(head)
+        self.calls.append(("answer", worker, header.clock, header.version, values.tolist()))
+        self.responses.append((values, RequestHandle()))
+        return self.responses[-1][1]
+
+    def bulk(self, server: int, head: bytes, body: np.ndarray, *, then: Callable[[], None] | None = None) -> None:
+        self.calls.append(("parcel", server, unpack_head(head)[0].name))
+        self.bulk_messages.append((server, head, body, then))
+
+
+@dataclass
+class Server:
+    """One server without its loop."""
+
+    index: int
+    stats: ServerStats = field(default_factory=ServerStats)
+    now_s: float = 0.0
+
+    def __post_init__(self) -> None:
+        self.channel = NotingChannel(self.index)
+        self.store = ShardStore(
+            self.channel,  # type: ignore[arg-type]
+            num_options=[4],
+            stats=self.stats,
+            meter=LoadMeter(self.index, interval_steps=1000),
+        )
+        own = ROUTE.of_server(self.index)
+        for shard in own:
+            self.store.add(shard, make_rule(shard))
+        self.protocol = ServerProtocol(
+            own,
+            window=WindowPolicy(WindowConfig(deadline="mad", quorum_frac=1.0)),
+            staleness=StalenessPolicy(StalenessConfig(decay="none")),
+            num_workers=4,
+            adaptive=(),
+        )
+        self.migration = Migration(
+            self.channel,  # type: ignore[arg-type]
+            route=ROUTE,
+            server=self.index,
+            protocol=self.protocol,
+            store=self.store,
+            make_rule=make_rule,
+            stats=self.stats,
+            clock=lambda: self.now_s,
+        )
+
+    def push(self, head: bytes, payload: np.ndarray, name: int) -> None:
+        """A worker's frame; the name stands for it once it is released."""
+        self.frame(head, Push(2, b"", payload, lambda: self.channel.calls.append(("release", name))))
+
+    def frame(self, head: bytes, message: Message) -> None:
+        """A frame, as the loop takes it."""
+        header = PushHeader.unpack(head[:HEADER_BYTES])
+        if self.protocol.holds(header.key):
+            frame = self.store.frame(header, head, message, shape=SHAPE)
+            self.do(self.protocol.on_push(header, frame, now_s=self.now_s))
+        else:
+            self.migration.send_on(header.key, head, message)
+
+    def do(self, actions: list[Action]) -> None:
+        for action in actions:
+            if isinstance(action, Load):
+                self.store.load(action)
+            elif isinstance(action, Accumulate):
+                self.store.accumulate(action)
+            elif isinstance(action, Close):
+                self.store.close(action)
+            elif isinstance(action, Reply):
+                self.store.reply(action)
+            else:
+                self.store.refuse(action)
+
+
+def frame(
+    clock: int,
+    *,
+    group: int = 0,
+    groups: int = 1,
+    key: int = 0,
+    value: float = 1.0,
+    rate: float = 0.5,
+    presence: bytes = b"\1",
+) -> tuple[bytes, np.ndarray]:
+    header = PushHeader(
+        kind=FrameKind.GRADIENT if clock else FrameKind.INIT,
+        key=key,
+        route_epoch=0,
+        generation=0,
+        group=group,
+        num_groups=groups,
+        sender=2 + group,
+        clock=clock,
+        since_clock=1,
+        base_version=0,
+        weight=1.0 if clock else 0.0,
+        share_frac=1.0 / groups,
+        numel=NUMEL,
+        meta_bytes=SHAPE.meta_bytes,
+        payload_bytes=4 * NUMEL,
+    )
+    payload = np.full(NUMEL, value, np.float32).view(np.uint8)
+    return header.pack() + SHAPE.pack_meta((rate, *SPEC.options[0][1:]), presence), payload
+
+
+def loaded() -> tuple[Server, Server]:
+    servers = Server(0), Server(1)
+    for key, server in enumerate(servers):
+        server.push(*frame(0, key=key, value=10.0), 0)
+        server.channel.responses.pop()[1].done = True
+        server.channel.calls.clear()
+    return servers
+
+
+def deliver(source: Server, target: Server) -> list[Any]:
+    """Parcels arrive in order; returns what the coordinator is told."""
+    told = []
+    sent, source.channel.bulk_messages = source.channel.bulk_messages, []
+    for server, head, body, then in sent:
+        assert server == target.index
+        kind, rest = unpack_head(head)
+        if kind is BulkKind.FRAME:
+            target.frame(rest, Message(source.index, b"", body.copy()))
+        else:
+            moved, actions = target.migration.take(rest, body.copy(), began_s=target.now_s)
+            target.do(actions)
+            told.append(moved)
+        if then is not None:
+            then()
+    return told
+
+
+def responses(server: Server) -> list[tuple[Any, ...]]:
+    """Worker, clock, version and values of each answer."""
+    return [call[1:] for call in server.channel.calls if call[0] == "answer"]
+
+
+MOVE = Move(key=0, epoch=3, target=1)
+
+
+def test_a_shard_moves_with_its_sum_its_momentum_and_its_values() -> None:
+    """The open window has a gradient at half the rate; what comes for it afterwards has none and leaves the rate."""
+    giver, taker = loaded()
+    alone, _ = loaded()
+    for server in (giver, alone):
+        for clock, group, rate in ((1, 0, 0.5), (1, 1, 0.5), (2, 0, 0.25)):
+            server.push(*frame(clock, group=group, groups=2, value=1.0 + clock + group, rate=rate), clock)
+    values = [8.75] * NUMEL  # 10 - 0.5 * (2 + 3) / 2
+    assert responses(giver) == [(2, 1, 1, values), (3, 1, 1, values)]
+    giver.channel.calls.clear()
+    giver.now_s, taker.now_s = 7.5, 100.0
+    giver.migration.give(MOVE, began_s=7.25)
+    assert [call for call in giver.channel.calls if call[0] != "release"] == [("parcel", 1, "SHARD")]
+    assert not giver.protocol.holds(0)
+    assert not giver.store.keys
+    assert giver.store.newest == -1
+    assert giver.migration.target(0) == 1
+    [moved] = deliver(giver, taker)
+    assert (moved.key, moved.epoch, moved.server, moved.seconds) == (0, 3, 1, 0.25)
+    assert moved.num_bytes == giver.stats.moved_bytes > 2 * 4 * NUMEL
+    assert taker.channel.calls == [], "whoever pushed is answered when the window closes"
+    for server in (taker, alone):
+        server.push(*frame(2, group=1, groups=2, value=0.0, presence=b"\0"), 9)
+    # momentum 0.9 * 2.5 and the mean of 3 and 0
+    updated = pytest.approx([8.75 - 0.25 * 3.75] * NUMEL)
+    assert responses(taker) == [(2, 2, 2, updated), (3, 2, 2, updated)]
+    assert responses(taker) == responses(alone)[-2:]
+    assert giver.stats.pushed_weight + taker.stats.pushed_weight == 4.0
+    assert giver.stats.applied_weight + taker.stats.applied_weight == 4.0
+    assert giver.stats.num_moves == 1
+
+
+def test_a_frame_is_kept_until_it_has_left() -> None:
+    giver, taker = loaded()
+    giver.push(*frame(1, groups=2), 1)
+    giver.push(*frame(2, groups=2), 2)  # waits for the other group
+    giver.channel.calls.clear()
+    giver.migration.give(MOVE, began_s=0.0)
+    giver.push(*frame(3, groups=2), 3)
+    # the first one is in the sum, so it is free before anything leaves
+    assert giver.channel.calls == [
+        ("release", 1),
+        ("parcel", 1, "SHARD"),
+        ("parcel", 1, "FRAME"),
+        ("parcel", 1, "FRAME"),
+    ]
+    deliver(giver, taker)
+    assert giver.channel.calls[4:] == [("release", 2), ("release", 3)]
+    assert (giver.stats.num_pushes, giver.stats.num_relayed) == (1, 2)
+    assert (taker.stats.num_pushes, taker.stats.num_relayed) == (2, 0)
+    taker.push(*frame(1, group=1, groups=2), 1)
+    assert taker.protocol.version(0) == 1
+
+
+def test_a_shard_that_comes_back_is_held_again() -> None:
+    giver, taker = loaded()
+    giver.migration.give(MOVE, began_s=0.0)
+    deliver(giver, taker)
+    taker.migration.give(Move(key=0, epoch=4, target=0), began_s=0.0)
+    giver.push(*frame(1), 1)  # goes round: the taker sends it back, after the shard
+    back = taker.channel.bulk_messages
+    taker.channel.bulk_messages = []
+    deliver(giver, taker)
+    taker.channel.bulk_messages = back + taker.channel.bulk_messages
+    deliver(taker, giver)
+    assert giver.migration.target(0) is None
+    assert taker.migration.target(0) == 0
+    assert [answer[:3] for answer in responses(giver)] == [(2, 1, 1)]
+    assert (giver.stats.num_pushes, giver.stats.num_relayed, taker.stats.num_relayed) == (1, 1, 1)
+
+
+def test_an_answer_on_its_way_keeps_its_values_while_the_shard_goes_on() -> None:
+    """Here and elsewhere."""
+    giver, taker = loaded()
+    for clock in (1, 2, 3):
+        giver.push(*frame(clock), clock)
+    giver.migration.give(MOVE, began_s=0.0)
+    deliver(giver, taker)
+    taker.push(*frame(4), 4)
+    sent = [*giver.channel.responses[-3:], *taker.channel.responses[-1:]]
+    told = [values for *_, values in responses(giver) + responses(taker)]
+    assert [values.tolist() for values, _ in sent] == told, "an answer was overwritten"
+    assert len({tuple(values) for values in told}) == 4
+
+
+def test_memory_is_used_again_once_nobody_reads_it() -> None:
+    """One answer takes for ever, all others leave at once."""
+    server, _ = loaded()
+    server.push(*frame(1), 1)
+    slow, _ = server.channel.responses[-1]
+    before, addresses = slow.tolist(), set()
+    for clock in range(2, 20):
+        server.push(*frame(clock), clock)
+        values, _ = server.channel.responses[-1]
+        addresses.add(values.ctypes.data)
+        if clock > 2:
+            server.channel.responses[-2][1].done = True
+    assert slow.tolist() == before
+    assert len(addresses) <= 3
+
+
+def test_a_shard_that_moves_again_and_again_finds_the_memory_that_it_left() -> None:
+    giver, taker = loaded()
+    for epoch in range(1, 20):
+        giver.migration.give(Move(key=MOVE.key, target=taker.index, epoch=epoch), began_s=0.0)
+        deliver(giver, taker)
+        giver, taker = taker, giver
+    assert max(giver.channel.num_allocated, taker.channel.num_allocated) <= 2
+
+
+@pytest.mark.parametrize("move", [MOVE, dataclasses.replace(MOVE, key=1, target=1), Move(key=0, epoch=1, target=2)])
+def test_moves_of_what_is_not_here_are_refused(move: Move) -> None:
+    giver, _ = loaded()
+    if move is MOVE:
+        giver.migration.give(move, began_s=0.0)
+    with pytest.raises(ProtocolError, match=f"cannot give shard {move.key} to server {move.target}"):
+        giver.migration.give(move, began_s=0.0)
+
+
+def test_a_parcel_of_a_shard_that_is_here_is_refused() -> None:
+    giver, taker = loaded()
+    giver.migration.give(MOVE, began_s=0.0)
+    _, head, body, _ = giver.channel.bulk_messages[0]
+    taker.migration.take(head[1:], body, began_s=0.0)
+    with pytest.raises(ProtocolError, match=r"cannot take over shard 0: .* \[0, 1\] are here"):
+        taker.migration.take(head[1:], body, began_s=0.0)
+
+
+def test_a_parcel_of_no_shard_of_the_route_is_refused() -> None:
+    giver, taker = loaded()
+    giver.migration.give(MOVE, began_s=0.0)
+    _, head, body, _ = giver.channel.bulk_messages[0]
+    with pytest.raises(ProtocolError, match="cannot take over shard 8: the route has 2 shards"):
+        taker.migration.take(head[1:].replace(b"key\x00", b"key\x08"), body, began_s=0.0)
+
+
+def test_arrays_that_do_not_fit_the_shard_are_refused() -> None:
+    giver, taker = loaded()
+    giver.migration.give(MOVE, began_s=0.0)
+    _, head, body, _ = giver.channel.bulk_messages[0]
+    good = unpack_shard(head[1:], body).given
+    shard = dataclasses.replace(SHARDS[0], server=1)
+    values = np.zeros(NUMEL, np.float32)
+    cases: list[tuple[ShardArrays, str]] = [
+        (dataclasses.replace(good, arrays={}), "need values of 4 float32"),
+        (dataclasses.replace(good, arrays={"values": values[1:]}), "need values of 4 float32"),
+        (dataclasses.replace(good, arrays={"values": np.zeros(NUMEL)}), "need values of 4 float32"),
+        (dataclasses.replace(good, arrays={"values": values, "other": values}), r"got \['other', 'values'\]"),
+        (dataclasses.replace(good, presence=[]), "0 marks of presence"),
+        (dataclasses.replace(good, arrays={"values": values, "sum": values[1:]}), "cannot go on from a sum"),
+        (dataclasses.replace(good, arrays={"values": values, "rule/7/x": values}), "cannot restore an optimizer"),
+    ]
+    for given, message in cases:
+        with pytest.raises(ProtocolError, match=message):
+            taker.store.put_in(shard, make_rule(shard), given, version=1)
+        assert list(taker.store.keys) == [1]
+        assert taker.channel.calls == []

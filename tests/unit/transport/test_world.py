@@ -1,0 +1,56 @@
+"""Opening the world: what must come before the first message."""
+
+from __future__ import annotations
+
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+from hpcps.errors import LaunchError
+from hpcps.transport import world
+
+
+def test_all_ranks_have_started_before_the_first_message(monkeypatch: pytest.MonkeyPatch) -> None:
+    steps: list[str] = []
+
+    def first_message() -> None:
+        steps.append("message")
+        raise InterruptedError
+
+    library = SimpleNamespace(
+        COMM_WORLD=SimpleNamespace(Dup=first_message),
+        Get_library_version=lambda: "an MPI library",
+        Query_thread=lambda: 2,
+        THREAD_SERIALIZED=2,
+    )
+    monkeypatch.setitem(sys.modules, "mpi4py", SimpleNamespace(rc=SimpleNamespace(), MPI=library))
+    monkeypatch.setattr(world, "_wait_for_all", lambda: steps.append("wait"))
+    with pytest.raises(InterruptedError):
+        world.open_world(versions="test")
+    assert steps == ["wait", "message"]
+
+
+def facts(**settings: str) -> world.RankFacts:
+    return world.RankFacts(
+        host="gpu-02",
+        local_rank=0,
+        cpus=(0,),
+        memory_bytes=1,
+        gpus=(),
+        versions="1",
+        settings=settings,
+        began_s=0.0,
+    )
+
+
+def test_unlike_settings_are_named_with_their_places() -> None:
+    script, flag = facts(seed="1 (script)"), facts(seed="1 (command line)")
+    world._check_alike((script, flag))
+    message = (
+        r"cannot start: seed is 2 \(file run.toml\) at rank 1 on gpu-02, and 1 \(script\) at rank 0; give all ranks"
+    )
+    with pytest.raises(LaunchError, match=message):
+        world._check_alike((script, facts(seed="2 (file run.toml)")))
+    with pytest.raises(LaunchError, match=r"sync_mode is the default at rank 1 .*, and \"async\" \(script\) at rank 0"):
+        world._check_alike((facts(sync_mode='"async" (script)'), facts()))

@@ -1,0 +1,49 @@
+"""A worker's way through an epoch, in batches."""
+
+from __future__ import annotations
+
+from hpcps.protocol.control import BatchAssignment
+from hpcps.worker.epoch import Epoch
+
+
+def order(
+    index: int, *, count: int = 2, groups: tuple[tuple[int, ...], ...] = (), end: bool = False
+) -> BatchAssignment:
+    return BatchAssignment(
+        loader=0,
+        epoch=3,
+        index=index,
+        end=end,
+        start=2 * index,
+        count=count,
+        group_count=4,
+        share_frac=1.0,
+        generation=len(groups),
+        groups=[list(group) for group in groups],
+    )
+
+
+def test_batches_are_asked_for_ahead_and_given_one_by_one() -> None:
+    epoch: Epoch[str] = Epoch(loader=0, number=3)
+    assert [epoch.ask(), epoch.ask(), epoch.ask()] == [0, 1, 2]
+    for index in range(2):
+        epoch.take(order(index, groups=((1,), (2,)) if index else ()), waited_s=0.5)
+        epoch.add(order(index), f"work {index}")
+    assert (epoch.waits, epoch.waited_s) == (True, 1.0)
+    assert [news.index for news in epoch.news] == [1]
+    assert epoch.give() == (order(0), "work 0")
+    epoch.done += 1
+    assert epoch.give() == (order(1), "work 1")
+    epoch.take(order(2, end=True), waited_s=0.0)
+    assert (epoch.waits, epoch.asked, epoch.given, epoch.done) == (False, 3, 2, 1)
+
+
+def test_a_batch_without_samples_may_be_passed_over() -> None:
+    epoch: Epoch[None] = Epoch(loader=0, number=3)
+    for index, count in enumerate((2, 0)):
+        epoch.add(order(index, count=count), None)
+    assert epoch.has_samples
+    epoch.skip()
+    assert not epoch.has_samples
+    epoch.skip()
+    assert (epoch.given, epoch.done) == (2, 2)

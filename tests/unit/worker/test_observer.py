@@ -1,0 +1,159 @@
+"""What a worker tells of itself: its link, its memory."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+import torch
+from clocks import simulate_time
+from ranks import run_ranks
+
+import hpcps.torch as ht
+from hpcps.comm.channel import Channel
+from hpcps.core.config import EmulateConfig, RunConfig
+from hpcps.core.units import GiB, MiB
+from hpcps.torch.devices import memory_meter
+from hpcps.transport.link import LinkUse
+from hpcps.worker.job import Job
+from hpcps.worker.observer import Observer
+
+
+class Links:
+    """A channel that only knows how long its links were busy, and what they carried."""
+
+    def __init__(self, *busy_s: float) -> None:
+        self.busy_s = list(busy_s)
+        self.responses = [LinkUse() for _ in busy_s]
+        self.num_frames = self.num_bytes = 0
+
+    def link_use(self, server: int) -> LinkUse:
+        return LinkUse(self.num_frames, self.num_bytes, self.busy_s[server])
+
+    def response_use(self, server: int) -> LinkUse:
+        return self.responses[server]
+
+
+def observer(*busy_s: float) -> tuple[Observer, Links]:
+    links = Links(*busy_s)
+    return Observer(cast(Channel, links), num_servers=len(busy_s)), links
+
+
+def test_a_link_is_told_for_each_batch_of_a_step() -> None:
+    made, links = observer(1.0, 2.0)
+    made.end_step(1)
+    links.busy_s = [1.5, 2.5]
+    made.end_step(4)
+    made.end_step(0)
+    assert made.take().link_s == pytest.approx([3.0, 0.25, 0.0])
+    assert made.take().link_s == []
+    alone, _ = observer()
+    alone.end_step(1)
+    assert alone.take().link_s == [], "one process has no link"
+
+
+def test_memory_is_measured_for_the_first_sizes_only() -> None:
+    made, _ = observer()
+    calls = []
+
+    def meter() -> tuple[int, int] | None:
+        calls.append(size)
+        return (100 + 10 * size) * MiB, GiB
+
+    made.watch_memory(meter)
+    caps = []
+    for size in (24, 40, 24, 32, 0, 36, 28):
+        made.begin_batch(size, alike=True)
+        made.end_compute(size)
+        caps.append(made.take().max_samples)
+    assert calls == [24, 24, 40, 40, 32, 32, 36, 36], "reset before, read after; four sizes"
+    assert caps == [0, *[82] * 6]
+
+
+def test_memory_is_not_measured_where_it_says_nothing() -> None:
+    made, _ = observer()
+    responses: list[tuple[int, int] | None] = [None, (100 * MiB, GiB), None]
+    made.begin_batch(8, alike=True)
+    made.end_compute(8)
+    made.watch_memory(lambda: responses.pop(0))
+    made.begin_batch(8, alike=True)
+    made.end_compute(8)
+    assert len(responses) == 2, "not measured on this device"
+    made.begin_batch(8, alike=False)
+    made.end_compute(8)
+    assert len(responses) == 2, "samples need what they need"
+    made.begin_batch(8, alike=True)
+    made.end_compute(8)
+    assert made.take().max_samples == 0
+
+
+def test_a_batch_that_does_not_fit_makes_the_next_ones_smaller() -> None:
+    made, _ = observer()
+    failures = [0]
+    made.watch_memory(lambda: None, lambda: failures[0])
+    made.miss_batch(64)
+    assert made.take().max_samples == 0, "the script had another reason"
+    failures[0] = 2
+    made.miss_batch(64)
+    made.miss_batch(64)
+    assert made.take().max_samples == 51
+
+
+def test_the_memory_of_a_device(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert memory_meter("cpu")() is None
+    resets: list[Any] = []
+    fake = SimpleNamespace(
+        max_memory_allocated=lambda device: 300,
+        mem_get_info=lambda device: (500, 2000),
+        memory_reserved=lambda device: 400,
+        reset_peak_memory_stats=resets.append,
+    )
+    monkeypatch.setattr("hpcps.torch.devices.torch.cuda", fake)
+    assert memory_meter("cuda:1")() == (300, 900)
+    assert [(device.type, device.index) for device in resets] == [("cuda", 1)]
+
+
+@pytest.mark.usefixtures("on_servers")
+def test_a_job_tells_what_it_sees_of_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Memory of a made-up device caps the first worker, whose emulated speed asks for more; links are told too."""
+    simulate_time(monkeypatch)
+    config = RunConfig(heterogeneous=True, emulate=EmulateConfig(speeds=(3.0, 1.0), sample_s=10.0))
+    num_steps = 2 * config.capacity.warmup_steps + config.capacity.history_steps
+
+    def worker(job: Job) -> list[int]:
+        if job.is_first:
+            metrics = job.loop.metrics
+            metrics.watch_memory(lambda: ((100 + 10 * metrics.order.count if metrics.order else 0) * MiB, 200 * MiB))
+        model = torch.nn.Linear(1, 1)
+        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
+        counts = []
+        for (values,) in ht.DistributedLoader(torch.utils.data.TensorDataset(torch.zeros(16 * num_steps, 1)), 16, job):
+            optimizer.zero_grad()
+            model(values).mean().backward()
+            optimizer.step()
+            counts.append(len(values))
+        return counts
+
+    outcome = run_ranks(worker, num_workers=2, config=config)
+    assert max(outcome.results[0]) == 10, "12 would be even; 10 ran in the warm-up, though memory says 8"
+    capacity = outcome.of_event("capacity")[-1]
+    assert capacity["caps"] == [10, 0]
+    assert max(capacity["link_s"]) > 0, "one of the two owns the only shard, and pushes it"
+    assert all(error_frac > 0 for error_frac in capacity["error_frac"])
+
+
+def test_links_are_told_by_server_and_direction() -> None:
+    made, links = observer(0.0, 0.0)
+    told = []
+    for step in range(1, 21):
+        size = 4_000_000 if step <= 10 else 1_000_000
+        links.num_frames += 2
+        links.num_bytes += 2 * size
+        links.busy_s[0] += 2 * (0.001 + size / 1e9)
+        links.busy_s[1] += 2 * (0.002 + size / 1e8)
+        links.responses[1] = LinkUse(step, step * 500_000, step * 0.01)
+        made.end_step(1)
+        told.append(made.take().links)
+    assert [bool(numbers) for numbers in told] == [step in (10, 20) for step in range(1, 21)]
+    assert told[-1] == pytest.approx([0.001, 1e9, 0.0, 0.0, 0.002, 1e8, 0.0, 5e7])

@@ -1,0 +1,91 @@
+"""The state machine of a step, and which buckets are complete during backward; no tensors."""
+
+from __future__ import annotations
+
+import pytest
+
+from hpcps.errors import DataError
+from hpcps.worker.buckets import Buckets, Readiness
+from hpcps.worker.step_state import BatchShare, GroupSum, Phase, StepState
+
+
+def members(*samples: int, adds: bool = False) -> list[StepState]:
+    """Each in a backward over its samples, with a gradient for the first of two parameters."""
+    states = [StepState(rank, adds=adds) for rank in range(len(samples))]
+    for state, own in zip(states, samples, strict=True):
+        state.add_parameters(2)
+        state.begin_gradient(BatchShare(samples=own, group_samples=sum(samples), place=1, num_members=len(samples)))
+        state.enter_backward()
+        state.set_present(0)
+    return states
+
+
+def summed(states: list[StepState], places: tuple[int, ...] = (1, 1, 1)) -> GroupSum:
+    sizes = {"num_members": len(states), "num_shared": 2}
+    total = sum(state.summary([7.0 + at], place=places[at], member=at, **sizes) for at, state in enumerate(states))
+    return [state.on_summary(total, **sizes) for state in states][-1]
+
+
+def test_a_step_goes_through_its_phases() -> None:
+    first, second = members(3, 1)
+    assert (first.phase, first.gradient.scale, second.gradient.scale) == (Phase.BACKWARD, 0.75, 0.25)
+    first.leave_backward(syncs=True)
+    assert first.accumulating and not first.is_between_steps
+    found = summed([first, second])
+    assert (found.total_weight, found.present, found.divisor, found.rows.tolist()) == (4, [True, False], 1, [[7], [8]])
+    assert (first.phase, first.num_summed, first.can_apply(1)) == (Phase.REDUCED, 1, False)
+    first.apply(0)
+    assert (first.is_between_steps, first.can_apply(0), first.can_apply(1)) == (True, False, True)
+    first.reset()
+    assert (first.phase, first.gradient.present, first.num_uses) == (Phase.EMPTY, [False, False], 1)
+
+
+def test_the_mean_is_over_those_who_had_a_part() -> None:
+    states = members(2, 2, 4)
+    states[2].abort_backward(syncs=True, num_started=0)
+    states[2].reset()
+    states[2].join_without_gradient(8)
+    found = summed(states)
+    assert (found.divisor, found.computed, found.is_partial) == (0.5, [True, True, False], True)
+
+
+def test_a_failed_backward_counts_in_the_buckets_that_had_left() -> None:
+    states = members(2, 2, 4)
+    states[1].abort_backward(syncs=True, num_started=5)
+    states[2].abort_backward(syncs=True, num_started=3)
+    assert states[2].phase is Phase.FAILED and states[2].awaits_sum
+    found = summed(states)
+    assert [found.divisor_of(bucket) for bucket in (0, 2, 3, 4, 5, 9)] == [1, 1, 0.5, 0.5, 0.25, 0.25]
+
+
+def test_an_overflow_takes_the_weight_of_one_member() -> None:
+    states = members(3, 1)
+    assert states[0].on_overflow(True)
+    assert (summed(states).total_weight, states[1].last.divisor) == (1, 0.25)
+
+
+def test_sums_are_not_divided() -> None:
+    states = members(3, 1, adds=True)
+    assert [state.gradient.scale for state in states] == [1, 1]
+    assert summed(states).divisor == 1
+
+
+def test_members_that_disagree_are_told() -> None:
+    with pytest.raises(DataError, match="workers are at different batches"):
+        summed(members(1, 1), places=(1, 2))
+    states = members(1, 1)
+    states[0].set_weight(2.0)
+    with pytest.raises(DataError, match="1 of 2 workers called set_batch_weight"):
+        summed(states)
+
+
+def test_buckets_are_complete_in_their_order_once_a_backward_was_counted() -> None:
+    buckets, readiness = Buckets(4, [3, 1, 0]), Readiness()
+    found = []
+    for _ in range(2):
+        readiness.reset(buckets)
+        found.append([readiness.note(index) for index in (1, 2, 1, 0)])  # parameter 1 is used twice
+        readiness.end_backward()
+    assert found == [[0, 0, 0, 0], [0, 1, 3, 4]]
+    readiness.start(3)
+    assert [readiness.is_late(index) for index in range(4)] == [False, True, True, False]
