@@ -1,7 +1,7 @@
-"""Flags that ``run`` and ``launch`` share, and the split of a command line into flags and program.
+"""The flags that several commands share, and the split of a command line into flags and program.
 
-Everything from the program on belongs to the program, even what looks like a flag of ours. A flag that is not
-known is refused with the nearest one; flags are never guessed from their first letters.
+Everything from the program on belongs to the program, even words that look like hpcps flags. An unknown flag is an
+error that suggests the nearest one; abbreviations are not accepted.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from hpcps.core.settings import (
     Layer,
     Resolved,
     document,
+    documented_name,
     file_layers,
     nested_layer,
     parse_assignment,
@@ -26,7 +27,7 @@ from hpcps.core.settings import (
 )
 from hpcps.errors import ConfigError
 
-__all__ = ["Request", "add_flags", "read_request", "split_arguments"]
+__all__ = ["RENAMED_FLAGS", "Request", "add_flags", "read_request", "split_arguments"]
 
 _SETTING_FLAGS = (
     ("--server-num", "server_num", "N"),
@@ -48,23 +49,25 @@ _SETTING_FLAGS = (
     ("--capacity-prior", "capacity.prior", "3:2:1:1"),
     ("--comm-mode", "comm.mode", "MODE"),
     ("--compression", "compression.rules", "PATTERN=CODEC,..."),
-    ("--log-dir", "log.dir", "FOLDER"),
+    ("--log-dir", "log.dir", "DIR"),
     ("--trace-at", "log.trace_at", "STEP,..."),
-    ("--tensorboard", "log.tensorboard", "FOLDER"),
+    ("--tensorboard", "log.tensorboard", "DIR"),
     ("--prometheus", "log.prometheus", "[HOST:]PORT"),
-    ("--survive", "survive", "on|off"),
-    ("--checkpoint-dir", "checkpoint.dir", "FOLDER"),
+    ("--fault-tolerant", "fault_tolerant", "on|off"),
+    ("--checkpoint-dir", "checkpoint.dir", "DIR"),
     ("--checkpoint-every", "checkpoint.every", "10min|500"),
     ("--replicas", "checkpoint.replicas", "N"),
     ("--time-limit", "checkpoint.time_limit", "2h"),
 )
-_BARE_IS_ON = ("--heterogeneous", "--survive")
+RENAMED_FLAGS: Mapping[str, str] = MappingProxyType({"--survive": "--fault-tolerant"})
+"""Old flag to documented flag. Old flags still work, but help and messages do not show them."""
+_BARE_IS_ON = ("--heterogeneous", "--fault-tolerant")
 _BOOL_WORDS = ("on", "off", "true", "false", "yes", "no", "1", "0")
 _LAUNCH_ONLY = ("--num-ranks", "--dry-run", "--restarts", "--launcher", "--requeue")
 _SHORT = {
     "-n": "--num-ranks",
     "-h": "--help",
-    # Slurm's own, for hpcps sbatch
+    # Slurm's short flags, for hpcps sbatch
     "-A": "--account",
     "-C": "--constraint",
     "-J": "--job-name",
@@ -77,19 +80,19 @@ _SHORT = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Request:
-    """A command line, read and checked.
+    """A parsed and validated command line.
 
     Args:
-        layers: the settings file, if any, and the command line; lowest first.
-        resolved: the defaults under these layers; the script's own settings are not known yet.
-        flags: flags in one spelling, ``--flag=value``, that ``hpcps run`` takes to the same effect.
+        layers: the settings file, if any, then the command line.
+        resolved: these layers applied to the defaults; the script's own settings are not known yet.
+        flags: the flags to forward to ``hpcps run``, normalized to ``--flag=value``.
         program: the script or ``-m module``, and its arguments.
         show_config: only print the settings.
-        num_ranks: ranks to launch; 0 if not said.
+        num_ranks: ranks to launch; 0 if not given.
         dry_run: only print the command.
-        restarts: times that a failed job is started again.
-        launcher: what starts the ranks; empty: what is found.
-        requeue: a job that saved itself is put back into Slurm's queue.
+        restarts: how often a failed job is restarted.
+        launcher: ``srun`` or ``mpirun``; empty: detect it.
+        requeue: requeue the Slurm job after it has saved a checkpoint and stopped.
     """
 
     layers: tuple[Layer, ...]
@@ -105,7 +108,7 @@ class Request:
 
 
 class _Assign(argparse.Action):
-    """Append (name, text) to ``namespace.assignments``, so that the later of two flags wins."""
+    """Appends (name, text) to ``namespace.assignments``, so that the later of two flags wins."""
 
     def __init__(self, option_strings: Sequence[str], dest: str, *, setting: str = "", **others: str) -> None:
         super().__init__(option_strings, "assignments", help=others["help"], metavar=others["metavar"])
@@ -123,27 +126,29 @@ class _Assign(argparse.Action):
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
-    """Add the shared flags; their help is the documentation of the settings."""
+    """Add the shared flags. Their help texts are the docs of the settings."""
     for flag, setting, metavar in _SETTING_FLAGS:
         text = document(setting).replace("%", "%%")
         if flag in _BARE_IS_ON:
-            text += f"; {flag} alone is on"
+            text += "; without a value: on"
         parser.add_argument(flag, action=_Assign, setting=setting, metavar=metavar, help=text)
-    parser.add_argument("--no-heterogeneous", action="store_true", help="the same as --heterogeneous=off")
-    parser.add_argument("--config", metavar="FILE.toml", help="settings file; else the one that HPCPS_CONFIG names")
+        for old in (old for old, new in RENAMED_FLAGS.items() if new == flag):
+            parser.add_argument(old, action=_Assign, setting=setting, metavar=metavar, help=argparse.SUPPRESS)
+    parser.add_argument("--no-heterogeneous", action="store_true", help="same as --heterogeneous=off")
+    parser.add_argument("--config", metavar="FILE.toml", help="settings file; default: $HPCPS_CONFIG")
     parser.add_argument(
-        "--set", action=_Assign, metavar="NAME=VALUE", help="any setting, such as comm.mode=rma; may be repeated"
+        "--set", action=_Assign, metavar="NAME=VALUE", help="set any setting, such as comm.mode=rma; may be repeated"
     )
-    parser.add_argument("--show-config", action="store_true", help="print all settings with their sources, and stop")
+    parser.add_argument("--show-config", action="store_true", help="print all settings with their sources and exit")
 
 
 def split_arguments(parser: argparse.ArgumentParser, arguments: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Split into flags, each as one word ``--flag=value`` with hyphens, and the program with its arguments.
+    """Split a command line into flags, each normalized to ``--flag=value``, and the program with its arguments.
 
-    The program starts at the first word that is no flag and no flag's value, at ``-m``, or after ``--``.
+    The program starts at the first word that is neither a flag nor a flag's value, at ``-m``, or after ``--``.
 
     Raises:
-        ConfigError: a flag is unknown (names the nearest), lacks its value, or has one too many.
+        ConfigError: a flag is unknown (names the nearest), lacks its value, or has an unexpected one.
     """
     takes_value = {
         flag: action.nargs != 0 for action in parser._actions for flag in action.option_strings if flag[:2] == "--"
@@ -172,32 +177,34 @@ def split_arguments(parser: argparse.ArgumentParser, arguments: Sequence[str]) -
 
 
 def _canonical(word: str) -> str:
-    """A flag in its long form with hyphens; its value is left alone."""
+    """A flag in its documented long form with hyphens; its value is unchanged."""
     if not word.startswith("--"):
         short, value = word[:2], word[2:]
         return _SHORT.get(short, word[:1]) + (f"={value.removeprefix('=')}" if value else "")
     flag, equals, value = word.partition("=")
-    return flag.replace("_", "-") + equals + value
+    flag = flag.replace("_", "-")
+    return RENAMED_FLAGS.get(flag, flag) + equals + value
 
 
 def _unknown(flag: str, known: Sequence[str], prog: str) -> ConfigError:
     near = difflib.get_close_matches(flag.replace("_", "-"), known, n=1, cutoff=0.6)
-    hint = f"nearest is {near[0]}; write that" if near else "no flag is near it"
+    hint = f"nearest is {_canonical(near[0])}; write that" if near else "no similar flag exists; remove it"
     return ConfigError(f"cannot accept flag {flag!r}: unknown, {hint}, or see {prog} --help")
 
 
 def read_request(parser: argparse.ArgumentParser, arguments: Sequence[str], environ: Mapping[str, str]) -> Request:
-    """Read the words after the command's name. Prints and leaves only for ``--help``.
+    """Parse the words after the command name. Prints and exits only for ``--help``.
 
     Raises:
-        ConfigError: a flag, a setting or the settings file is wrong.
+        ConfigError: a flag, a setting or the settings file is invalid.
     """
     from hpcps.launch.slurm import settings_of
 
     flags, program = split_arguments(parser, arguments)
     flags = list(map(_with_profile, flags))
     parsed = parser.parse_args(flags)
-    own = Layer(source=COMMAND_LINE, values=MappingProxyType(dict(parsed.assignments or [])))
+    values = {documented_name(name): value for name, value in parsed.assignments or []}
+    own = Layer(source=COMMAND_LINE, values=MappingProxyType(values))
     from_file = file_layers(parsed.config, environ)
     layers = (*from_file, own)
     passed = [flag for flag in flags if flag.partition("=")[0] not in _LAUNCH_ONLY]
@@ -209,16 +216,16 @@ def read_request(parser: argparse.ArgumentParser, arguments: Sequence[str], envi
         flags=tuple(passed),
         program=tuple(program),
         show_config=parsed.show_config,
-        num_ranks=_whole("launch {} ranks", getattr(parsed, "num_ranks", None)),
+        num_ranks=_positive_int("launch {} ranks", getattr(parsed, "num_ranks", None)),
         dry_run=getattr(parsed, "dry_run", False),
-        restarts=_whole("start a job again {} times", getattr(parsed, "restarts", None)),
+        restarts=_positive_int("restart a job {} times", getattr(parsed, "restarts", None)),
         launcher=getattr(parsed, "launcher", None) or "",
         requeue=getattr(parsed, "requeue", False),
     )
 
 
 def _with_profile(flag: str) -> str:
-    """The speeds of a profile in place of its file, which other hosts need not see then."""
+    """Replace a profile file by the speeds in it, so that other hosts do not need the file."""
     name, _, value = flag.partition("=")
     if name != "--capacity-prior" or not value.endswith(".json"):
         return flag
@@ -227,10 +234,10 @@ def _with_profile(flag: str) -> str:
     return f"{name}={read_profile(Path(value)).prior}"
 
 
-def _whole(what: str, text: str | None) -> int:
-    """A number of at least 1, or 0 where the flag is not there."""
+def _positive_int(what: str, text: str | None) -> int:
+    """The value of a flag that must be at least 1, or 0 if the flag is absent."""
     if text is None:
         return 0
     if not (text.isascii() and text.isdigit() and int(text) > 0):
-        raise ConfigError(f"cannot {what.format(repr(text))}: need a whole number of at least 1; write for example 4")
+        raise ConfigError(f"cannot {what.format(repr(text))}: need an integer of at least 1; write for example 4")
     return int(text)

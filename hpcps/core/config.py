@@ -1,6 +1,7 @@
-"""Settings of a run: frozen dataclasses that check themselves. Reads no file and no environment.
+"""The settings of a run, as frozen dataclasses that validate themselves. Reads no file and no environment.
 
-Each field's ``doc`` is one line with unit and range; the command line's help prints it.
+Each field has a one-line ``doc`` with unit and range, which ``--help`` and the reference print. Field names are stored
+in events; ``core/settings.py`` maps some of them to the names that users see.
 """
 
 from __future__ import annotations
@@ -28,48 +29,49 @@ __all__ = ["CommConfig", "DataConfig", "EmulateConfig", "RunConfig", "SpeedChang
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommConfig:
-    """The data path."""
+    """Transport and gradient reduction."""
 
     mode: str = setting(
         "auto",
-        "how pushes reach servers: rma: by MPI_Put into their windows; p2p: messages between hosts, shared memory"
-        " within one; messages: also within one; auto: rma between hosts unless p2p measures over 5 % faster",
+        "how pushes reach the servers; rma: MPI_Put into server windows; p2p: messages between hosts, shared memory"
+        " within a host; messages: messages everywhere; auto: rma between hosts unless p2p measures over 5 % faster",
     )
     reduce: str = setting(
         "auto",
-        "how a group sums gradients: mpi: by MPI's collectives; servers: in two hops, or round a ring while servers"
-        " run the optimizer; auto: mpi between hosts unless the other measures over 5 % faster",
+        "how a group reduces gradients; mpi: MPI collectives; servers: in two hops, or over a ring if the servers run"
+        " the optimizer; auto: mpi between hosts unless the alternative measures over 5 % faster",
     )
     sums: str = setting(
-        "auto",
-        "who sums the gradients of one host: its GPUs by NCCL where they can (auto), or always its CPUs (host)",
+        "auto", "where gradients are reduced within a host; auto: on the GPUs with NCCL if possible; host: on the CPU"
     )
-    pushes_at_once: int = setting(2, "pushes of one worker that a server takes in at once, at least 2")
-    shard_bytes: int = setting(0, "largest shard or chunk in bytes, at least 1024; 0: by model and links")
-    poll_max_s: float = setting(0.001, "longest sleep of the communication thread, 20 us to 2 ms")
-    deadline_s: float = setting(1800.0, "seconds for which no rank may work while one waits for another, above 0")
-    silence_s: float = setting(6.0, "seconds after which a host that answers nothing is lost, above 0")
-    checksum: bool = setting(False, "gradient payloads carry a checksum that their receivers verify")
-    gpu_aware: bool = setting(True, "an MPI that can sends payloads from a GPU's memory; off: by way of the host")
+    pushes_at_once: int = setting(2, "pushes per worker that a server receives concurrently, at least 2")
+    shard_bytes: int = setting(0, "largest shard or chunk in bytes, at least 1024; 0: chosen from model and links")
+    poll_max_s: float = setting(0.001, "longest sleep of the progress thread in seconds, 20 us to 2 ms")
+    deadline_s: float = setting(1800.0, "seconds that a rank may wait while no rank makes progress, above 0")
+    silence_s: float = setting(6.0, "seconds after which an unresponsive host counts as lost, above 0")
+    checksum: bool = setting(False, "add a checksum to gradient payloads and verify it on receipt")
+    gpu_aware: bool = setting(True, "send directly from GPU memory if MPI supports it; off: stage through the host")
 
     def __post_init__(self) -> None:
         for name, known in (("mode", ("auto", "rma", "p2p", "messages")), ("reduce", ("auto", "mpi", "servers"))):
             require(getattr(self, name) in known, f"comm.{name}", getattr(self, name), " or ".join(known), "choose one")
-        require(self.sums in ("auto", "host"), "comm.sums", self.sums, "auto or host", "choose one")
-        require(self.pushes_at_once >= 2, "comm.pushes_at_once", self.pushes_at_once, "at least 2", "raise it")
+        require(self.sums in ("auto", "host"), "comm.intra_node_reduce", self.sums, "auto or host", "choose one")
+        require(self.pushes_at_once >= 2, "comm.max_inflight_pushes", self.pushes_at_once, "at least 2", "raise it")
         fits = self.shard_bytes == 0 or self.shard_bytes >= 1024
         require(fits, "comm.shard_bytes", self.shard_bytes, "0 or at least 1024", "raise it")
         require(20e-6 <= self.poll_max_s <= 2e-3, "comm.poll_max_s", self.poll_max_s, "20 us to 2 ms", "try 0.001")
         require(self.deadline_s > 0, "comm.deadline_s", self.deadline_s, "above 0", "try 1800")
-        require(self.silence_s > 0, "comm.silence_s", self.silence_s, "above 0", "try 6")
+        require(self.silence_s > 0, "comm.heartbeat_timeout_s", self.silence_s, "above 0", "try 6")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataConfig:
-    """How samples are handed out."""
+    """Batch prefetching and model buffers."""
 
-    prefetch_steps: int = setting(2, "batches that a worker asks for ahead of use, at least 1")
-    buffers: str = setting("mean", "model buffers at the end: mean over samples, first worker's, none")
+    prefetch_steps: int = setting(2, "batch assignments that a worker requests in advance, at least 1")
+    buffers: str = setting(
+        "mean", "final model buffers; mean: weighted by samples; first: the first worker's; none: not merged"
+    )
 
     def __post_init__(self) -> None:
         require(self.prefetch_steps >= 1, "data.prefetch_steps", self.prefetch_steps, "at least 1", "raise it")
@@ -79,18 +81,18 @@ class DataConfig:
 
 
 _CHANGE = re.compile(r"(\d+):(s?)(\d+)=(\d*\.?\d+(?:[eE][+-]?\d+)?)", re.ASCII)
-"""One entry of ``emulate.script``: step, s for a server, number, speed."""
+"""One entry of ``emulate.script``: step, ``s`` for a server, index, speed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SpeedChange:
-    """From a step on an emulated device has another speed.
+    """A change in the speed of an emulated device.
 
     Args:
-        step: the worker's own step, from 1; of a server the version of a shard.
-        is_server: a server, else a worker.
-        index: its number among the servers or the workers.
-        speed: relative speed of a worker; gradient bytes that a server takes in a second, 0: the real rate.
+        step: when it takes effect: the worker's own step, from 1, or the shard version on a server.
+        is_server: the device is a server, not a worker.
+        index: its index among the servers or the workers.
+        speed: relative speed of a worker, or gradient bytes per second of a server (0: the real rate).
     """
 
     step: int
@@ -103,21 +105,21 @@ class SpeedChange:
 class EmulateConfig:
     """Emulated device speeds, for trying hpcps on one machine."""
 
-    speeds: tuple[float, ...] = setting((), "relative speed of each worker, in rank order; empty: real speed")
-    sample_s: float = setting(0.001, "seconds that one sample takes on a device of speed 1, above 0")
-    link_bytes_per_s: float = setting(0.0, "rate of each worker's pushes and of its pulls; 0: the real one")
+    speeds: tuple[float, ...] = setting((), "emulated relative speed of each worker, in rank order; empty: real speeds")
+    sample_s: float = setting(0.001, "seconds per sample on an emulated device of speed 1, above 0")
+    link_bytes_per_s: float = setting(0.0, "emulated push and pull bandwidth of each worker; 0: the real bandwidth")
     server_bytes_per_s: tuple[float, ...] = setting(
-        (), "gradient bytes that each server takes in a second, in rank order, 0: the real rate; empty: the real rates"
+        (), "emulated gradient bytes per second of each server, in rank order; 0 or empty: the real rate"
     )
     script: tuple[str, ...] = setting(
         (),
-        "changes of speed while it runs, STEP:WORKER=SPEED or STEP:sSERVER=BYTES_PER_S, workers and servers numbered"
-        " from 0: for example 300:0=1,600:0=3,400:s1=25e6",
+        "speed changes during the run, STEP:WORKER=SPEED or STEP:sSERVER=BYTES_PER_S, with indices from 0;"
+        " for example 300:0=1,600:0=3,400:s1=25e6",
     )
     trace: str = setting(
         "",
-        "file of lines 'STEP SECONDS SECONDS ...': seconds a sample takes on each worker from that step on, in place of"
-        " speeds and sample_s; empty: none",
+        "file of lines 'STEP SECONDS SECONDS ...' with each worker's seconds per sample from that step on; replaces"
+        " emulate.speeds and emulate.sample_s; empty: none",
     )
 
     def __post_init__(self) -> None:
@@ -131,15 +133,13 @@ class EmulateConfig:
         changes = self.parsed_script()
         devices = [(change.step, change.is_server, change.index) for change in changes]
         twice = len(set(devices)) < len(devices)
-        require(not twice, "emulate.script", self.script, "one change of a device at a step", "leave one out")
+        require(not twice, "emulate.script", self.script, "at most one change per device and step", "remove one")
         paced = bool(self.speeds) or any(not change.is_server for change in changes)
-        remedy = "leave out emulate.speeds and the workers' part of emulate.script, or the trace"
-        require(
-            not (self.trace and paced), "emulate.trace", self.trace, "no other statement of workers' speeds", remedy
-        )
+        remedy = "remove emulate.speeds and the worker entries of emulate.script, or remove the trace"
+        require(not (self.trace and paced), "emulate.trace", self.trace, "no other source of worker speeds", remedy)
 
     def parsed_script(self) -> tuple[SpeedChange, ...]:
-        """The changes of speed, in order of time."""
+        """The speed changes, sorted by step."""
         changes = []
         for text in self.script:
             match = _CHANGE.fullmatch(text.strip())
@@ -154,37 +154,43 @@ class EmulateConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunConfig:
-    """Everything that describes a run."""
+    """All settings of a run."""
 
-    server_num: int = setting(1, "ranks that serve, at least 1; a world of one rank serves and works")
-    worker_num: int = setting(0, "ranks that train; 0: all that do not serve")
-    heterogeneous: bool = setting(False, "shares follow measured speed, or are equal; default: off in sync mode only")
-    sync_mode: str = setting("sync", "sync: one group, async: every worker its own, hybrid: groups of like speed")
-    sync_group_size: int = setting(0, "workers in a group of hybrid mode; 0: found from the speeds")
-    overlap: int = setting(0, "1: the next forward runs while push and pull are under way")
+    server_num: int = setting(1, "number of server ranks, at least 1; a single process is both server and worker")
+    worker_num: int = setting(0, "number of worker ranks; 0: all ranks that are not servers")
+    heterogeneous: bool = setting(
+        False, "size local batches by measured throughput; off: equal sizes; on by default except in sync mode"
+    )
+    sync_mode: str = setting(
+        "sync", "sync: all workers in one group; async: one group per worker; hybrid: groups of similar speed"
+    )
+    sync_group_size: int = setting(0, "workers per group in hybrid mode; 0: chosen from the measured speeds")
+    overlap: int = setting(0, "1: overlap the next forward pass with push and pull; 0: wait for the pull")
     optimizer_on: str = setting(
-        "auto", "where the optimizer steps: workers, servers, or auto: on the workers while they are one group"
+        "auto", "where the optimizer runs: workers, servers, or auto (on the workers while they form one group)"
     )
     seed: int = setting(0, "seed of the sample order, 0 or more")
     precision: tuple[str, ...] = setting(
-        (), "fp32, bf16 or fp16 inside of job.autocast(), for all workers or each, in rank order; empty: by device"
+        (), "fp32, bf16 or fp16 for job.autocast(), one for all workers or one each in rank order; empty: by device"
     )
-    survive: bool = setting(False, "when a rank dies the others begin again, from the newest checkpoint; Open MPI 5")
-    worker_endpoints: tuple[str, ...] = setting((), "hosts of the workers, host or host:port")
-    server_endpoints: tuple[str, ...] = setting((), "hosts of the servers, host or host:port")
-    capacity: CapacityConfig = setting(CapacityConfig(), "speed measurement")
-    partition: PartitionConfig = setting(PartitionConfig(), "bounds of shares")
-    grouping: GroupingConfig = setting(GroupingConfig(), "changes of groups")
-    routing: RoutingConfig = setting(RoutingConfig(), "places and moves of shards")
-    guard: GuardConfig = setting(GuardConfig(), "guard rail of asynchronous runs")
+    survive: bool = setting(
+        False, "if a rank dies, the others resume from the newest checkpoint without it; needs Open MPI 5"
+    )
+    worker_endpoints: tuple[str, ...] = setting((), "hosts of the workers, as host or host:port")
+    server_endpoints: tuple[str, ...] = setting((), "hosts of the servers, as host or host:port")
+    capacity: CapacityConfig = setting(CapacityConfig(), "throughput measurement")
+    partition: PartitionConfig = setting(PartitionConfig(), "bounds on local batch sizes")
+    grouping: GroupingConfig = setting(GroupingConfig(), "regrouping in hybrid mode")
+    routing: RoutingConfig = setting(RoutingConfig(), "shard placement and migration")
+    guard: GuardConfig = setting(GuardConfig(), "divergence monitor of async and hybrid runs")
     window: WindowConfig = setting(WindowConfig(), "aggregation window")
-    staleness: StalenessConfig = setting(StalenessConfig(), "late gradients")
-    comm: CommConfig = setting(CommConfig(), "data path")
-    compression: CompressionConfig = setting(CompressionConfig(), "encoding of gradients")
-    tables: TablesConfig = setting(TablesConfig(), "rows of embedding tables")
-    data: DataConfig = setting(DataConfig(), "samples and buffers")
+    staleness: StalenessConfig = setting(StalenessConfig(), "stale gradients")
+    comm: CommConfig = setting(CommConfig(), "transport and gradient reduction")
+    compression: CompressionConfig = setting(CompressionConfig(), "gradient compression")
+    tables: TablesConfig = setting(TablesConfig(), "embedding tables")
+    data: DataConfig = setting(DataConfig(), "batch prefetching and model buffers")
     emulate: EmulateConfig = setting(EmulateConfig(), "emulated speeds")
-    log: LogConfig = setting(LogConfig(), "logs")
+    log: LogConfig = setting(LogConfig(), "logging and monitoring")
     checkpoint: CheckpointConfig = setting(CheckpointConfig(), "checkpoints")
 
     def __post_init__(self) -> None:
@@ -196,10 +202,10 @@ class RunConfig:
         require(self.overlap in (0, 1), "overlap", self.overlap, "0 or 1", "choose one")
         places = ("auto", "workers", "servers")
         require(self.optimizer_on in places, "optimizer_on", self.optimizer_on, " or ".join(places), "choose one")
-        remedy = "leave out --survive, or write --comm-mode auto"
-        need = "another one with --survive, as a flush towards a dead server never returns"
+        remedy = "leave out --fault-tolerant, or write --comm-mode auto"
+        need = "another mode with --fault-tolerant, because an RMA flush to a dead server never returns"
         require(not (self.survive and self.comm.mode == "rma"), "comm.mode", self.comm.mode, need, remedy)
-        need = "another one with --survive, as a large collective cannot be left when a rank dies"
+        need = "another method with --fault-tolerant, because a large collective cannot be interrupted when a rank dies"
         require(
             not (self.survive and self.comm.reduce == "mpi"), "comm.reduce", self.comm.reduce, need, "leave it at auto"
         )

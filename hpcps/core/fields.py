@@ -7,19 +7,19 @@ from typing import Any, TypeVar
 
 from hpcps.errors import ConfigError
 
-__all__ = ["T", "describe", "require", "setting"]
+__all__ = ["describe", "require", "setting"]
 
 T = TypeVar("T")
 
 
 def setting(default: T, doc: str) -> T:
-    """A dataclass field with its line of documentation."""
+    """A dataclass field with one line of documentation."""
     value: T = dataclasses.field(default=default, metadata={"doc": doc})
     return value
 
 
 def describe(section: Any, name: str) -> str:
-    """The line of documentation of one field."""
+    """The documentation of one field."""
     fields = {field.name: field for field in dataclasses.fields(section)}
     return str(fields[name].metadata.get("doc", ""))
 

@@ -1,8 +1,10 @@
-"""Layered settings: from names and texts to one checked ``RunConfig`` that knows where each value comes from.
+"""Merges layers of settings into one validated ``RunConfig`` and records the source of each value.
 
-One precedence, lowest first: defaults, the script's ``hpcps.init(...)``, the TOML file, the command line.
-Within a layer the later value wins. Refuses what it does not know: a misspelled name is an error with the
-nearest name, never a default in silence. Nothing read here is evaluated.
+Precedence, lowest first: defaults, the script's ``hpcps.init(...)``, the TOML file, the command line. Within a layer
+the later value wins. An unknown name is an error that suggests the nearest one. No input is evaluated.
+
+A renamed setting has a documented name and an old name. Both are accepted everywhere, and all output uses the
+documented one. The old name is the path of the dataclass field, because events and checkpoints store it.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ import difflib
 import json
 import math
 import numbers
+import operator
 import os
 import re
 import sys
@@ -33,11 +36,14 @@ else:
 
 __all__ = [
     "COMMAND_LINE",
-    "SLURM",
     "CONFIG_VARIABLE",
+    "DEFAULT_SOURCE",
+    "SLURM",
     "Layer",
     "Resolved",
+    "SettingDoc",
     "document",
+    "documented_name",
     "file_layers",
     "given",
     "load_toml",
@@ -45,33 +51,49 @@ __all__ = [
     "nested_layer",
     "parse_assignment",
     "pending",
+    "reference",
     "resolve",
     "set_pending",
     "show",
 ]
 
 CONFIG_VARIABLE = "HPCPS_CONFIG"
-"""Environment variable with the path of a TOML file, read where ``--config`` is not given."""
+"""Environment variable with the path of a TOML file; ``--config`` overrides it."""
 
 COMMAND_LINE = "command line"
-"""Source of flags."""
+"""Source of the settings that flags give."""
 
 SLURM = "first component of the Slurm job"
-"""Source of what a heterogeneous job says by its shape; everything else that is said counts more."""
+"""Source of the settings that a heterogeneous Slurm job implies; it overrides only the defaults."""
 
 DEFAULT_SOURCE = "default"
 
 _TRUE_WORDS = ("on", "true", "yes", "1")
 _FALSE_WORDS = ("off", "false", "no", "0")
 
+_RENAMED = {
+    "survive": "fault_tolerant",
+    "capacity.follow": "capacity.rebalance",
+    "partition.min_share": "partition.min_batch_size",
+    "partition.max_share": "partition.max_batch_size",
+    "routing.move": "routing.migrate",
+    "guard": "divergence",
+    "staleness.patience": "staleness.pull_wait_frac",
+    "staleness.patience_s": "staleness.pull_wait_s",
+    "comm.sums": "comm.intra_node_reduce",
+    "comm.pushes_at_once": "comm.max_inflight_pushes",
+    "comm.silence_s": "comm.heartbeat_timeout_s",
+}
+"""Field path to documented name, for single settings and for whole sections."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Layer:
-    """Settings from one place.
+    """Settings from one source.
 
     Args:
-        source: the place, as a user knows it: ``script``, ``file run.toml``, ``command line``.
-        values: dotted name to value; text is read by the type of the setting.
+        source: its name in messages: ``script``, ``file run.toml``, ``command line``.
+        values: dotted name to value; a string is parsed according to the type of the setting.
     """
 
     source: str
@@ -80,21 +102,52 @@ class Layer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Resolved:
-    """A checked configuration, and the source of every setting in it, by dotted name."""
+    """A validated configuration, and the source of every setting by dotted field path."""
 
     config: RunConfig
     sources: Mapping[str, str]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Setting:
-    """One setting: ``section`` is empty at the top level; ``kind`` is the type of its field."""
+class SettingDoc:
+    """One row of the settings reference.
+
+    Args:
+        name: the documented dotted name.
+        old_name: the older name that still works; empty if the setting was never renamed.
+        default: the default value as a TOML literal.
+        doc: one line with unit and range.
+    """
 
     name: str
-    section: str
-    leaf: str
+    old_name: str
+    default: str
+    doc: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Setting:
+    """One setting: its documented ``name``, the ``path`` of its field in ``RunConfig``, and the field's type."""
+
+    name: str
+    path: str
     kind: object
     doc: str
+
+
+def documented_name(name: str) -> str:
+    """The documented spelling of a setting or section; other names are returned unchanged."""
+    section, dot, leaf = name.partition(".")
+    return _RENAMED.get(name, _RENAMED.get(section, section) + dot + leaf)
+
+
+def _section(name: str) -> str:
+    """The section of a dotted name; empty at the top level."""
+    return name.rpartition(".")[0]
+
+
+def _leaf(name: str) -> str:
+    return name.rpartition(".")[2]
 
 
 def _settings_of(section: str, owner: type) -> Iterator[_Setting]:
@@ -103,28 +156,37 @@ def _settings_of(section: str, owner: type) -> Iterator[_Setting]:
         if dataclasses.is_dataclass(hints[field.name]):
             yield from _settings_of(field.name, hints[field.name])
         else:
-            name = f"{section}.{field.name}" if section else field.name
-            doc = describe(owner, field.name)
-            yield _Setting(name=name, section=section, leaf=field.name, kind=hints[field.name], doc=doc)
+            path = f"{section}.{field.name}" if section else field.name
+            yield _Setting(
+                name=documented_name(path), path=path, kind=hints[field.name], doc=describe(owner, field.name)
+            )
 
 
-_SETTINGS: Mapping[str, _Setting] = MappingProxyType({s.name: s for s in _settings_of("", RunConfig)})
-_SECTIONS: Mapping[str, type] = MappingProxyType(
-    {
-        field.name: type(field.default)
-        for field in dataclasses.fields(RunConfig)
-        if dataclasses.is_dataclass(field.default)
-    }
-)
+_SETTINGS = tuple(_settings_of("", RunConfig))
+_BY_NAME: Mapping[str, _Setting] = {s.name: s for s in _SETTINGS} | {s.path: s for s in _SETTINGS}
+_SECTIONS: Mapping[str, type] = {
+    field.name: type(field.default)
+    for field in dataclasses.fields(RunConfig)
+    if dataclasses.is_dataclass(field.default)
+}
 
 
 def names() -> tuple[str, ...]:
-    """All dotted names, in the order of ``RunConfig``."""
-    return tuple(_SETTINGS)
+    """All accepted dotted names: the documented ones in the order of ``RunConfig``, then the old ones."""
+    return tuple(_BY_NAME)
+
+
+def reference() -> tuple[SettingDoc, ...]:
+    """Name, old name, default and documentation of every setting, in the order of ``RunConfig``."""
+    defaults = RunConfig()
+    return tuple(
+        SettingDoc(name=s.name, old_name="" if s.path == s.name else s.path, default=_shown(defaults, s), doc=s.doc)
+        for s in _SETTINGS
+    )
 
 
 def document(name: str) -> str:
-    """The line of documentation of a setting.
+    """The one-line documentation of a setting.
 
     Raises:
         ConfigError: no setting has this name.
@@ -133,35 +195,31 @@ def document(name: str) -> str:
 
 
 def _find(name: str, source: str) -> _Setting:
-    if name in _SETTINGS:
-        return _SETTINGS[name]
-    where = f"cannot accept setting {name!r} of the {source}"
-    if name in _SECTIONS:
-        inside = ", ".join(n for n in _SETTINGS if n.startswith(f"{name}."))
+    if name in _BY_NAME:
+        return _BY_NAME[name]
+    where = f"cannot accept setting {name!r} from the {source}"
+    if inside := ", ".join(s.name for s in _SETTINGS if s.name.startswith(f"{documented_name(name)}.")):
         raise ConfigError(f"{where}: it is a section, need one setting; set one of {inside}")
-    near = _nearest(name)
+    near = documented_name(_nearest(name))
     if not near:
-        raise ConfigError(f"{where}: unknown, and no name is near it; list all with hpcps run --show-config")
-    section = _SETTINGS[near].section
-    place = f"section {section!r}" if section else "the top level"
+        raise ConfigError(f"{where}: unknown, and no similar name exists; list all with hpcps run --show-config")
+    place = f"section {_section(near)!r}" if _section(near) else "the top level"
     raise ConfigError(f"{where}: unknown, nearest is {near!r} in {place}; write {near}")
 
 
 def _nearest(name: str) -> str:
-    """The best guess for an unknown name; a right name in the wrong section comes first. Empty: no guess."""
-    leaf = name.rpartition(".")[2]
-    misplaced = [s.name for s in _SETTINGS.values() if s.leaf == leaf]
+    """The accepted name closest to an unknown one, or an empty string. A valid name in the wrong section wins."""
+    misplaced = [known for known in _BY_NAME if _leaf(known) == _leaf(name)]
     if misplaced:
         return difflib.get_close_matches(name, misplaced, n=1, cutoff=0.0)[0]
-    whole = difflib.get_close_matches(name, _SETTINGS, n=1, cutoff=0.7)
-    if whole:
-        return whole[0]
-    leaves = {s.leaf: s.name for s in reversed(list(_SETTINGS.values()))}
-    near = difflib.get_close_matches(leaf, leaves, n=1, cutoff=0.7)
-    return leaves[near[0]] if near else ""
+    if close := difflib.get_close_matches(name, _BY_NAME, n=1, cutoff=0.7):
+        return close[0]
+    leaves = {_leaf(known): known for known in reversed(names())}
+    close = difflib.get_close_matches(_leaf(name), leaves, n=1, cutoff=0.7)
+    return leaves[close[0]] if close else ""
 
 
-# Readers: each takes a value or text and gives the value of its kind, or raises ValueError or ConfigError.
+# Each reader converts a value or a string to its type, or raises ValueError or ConfigError.
 
 
 def _read_bool(value: object) -> bool:
@@ -226,40 +284,41 @@ def _read_texts(value: object) -> tuple[str, ...]:
 
 _READERS: Mapping[object, tuple[Callable[[object], object], str, str]] = {
     bool: (_read_bool, "on or off", "on"),
-    int: (_read_int, "a whole number", "2"),
+    int: (_read_int, "an integer", "2"),
     float: (_read_float, "a finite number", "0.5"),
-    str: (_read_text, "text", "auto"),
+    str: (_read_text, "a string", "auto"),
     tuple[float, ...]: (_read_floats, "finite numbers", "3:2:1:1"),
-    tuple[int, ...]: (_read_ints, "whole numbers", "64:64:0:0"),
+    tuple[int, ...]: (_read_ints, "integers", "64:64:0:0"),
     tuple[str, ...]: (_read_texts, "names separated by commas", "node1,node2"),
 }
 _BYTES_READER = (_read_bytes, "a size in bytes", "4MiB")
 
 
 def _read(setting: _Setting, value: object, source: str) -> object:
-    in_bytes = setting.kind is int and setting.leaf.endswith("_bytes")
+    in_bytes = setting.kind is int and setting.name.endswith("_bytes")
     reader, need, example = _BYTES_READER if in_bytes else _READERS[setting.kind]
     try:
         return reader(value)
     except (ValueError, ConfigError):
         raise ConfigError(
-            f"cannot accept {setting.name} of the {source}: got {value!r}, need {need};"
+            f"cannot accept {setting.name} from the {source}: got {value!r}, need {need};"
             f" write for example {setting.name}={example}"
         ) from None
 
 
 def resolve(layers: Sequence[Layer]) -> Resolved:
-    """Lay the layers over the defaults, lowest first, and check the outcome.
+    """Apply the layers to the defaults, lowest first, and validate the result.
 
     Raises:
-        ConfigError: a name is unknown, a value is of the wrong type or out of range; names the source.
+        ConfigError: a name is unknown, or a value has the wrong type or is out of range; names the source.
     """
     values: dict[str, object] = {}
-    sources = dict.fromkeys(_SETTINGS, DEFAULT_SOURCE)
+    sources = {setting.path: DEFAULT_SOURCE for setting in _SETTINGS}
     for layer in layers:
         for name, value in layer.values.items():
-            values[name] = _read(_find(name, layer.source), value, layer.source)
-            sources[name] = layer.source
+            setting = _find(name, layer.source)
+            values[setting.path] = _read(setting, value, layer.source)
+            sources[setting.path] = layer.source
     values.setdefault("heterogeneous", values.get("sync_mode", "sync") != "sync")
     sections = {name: _build(name, kind, values, sources) for name, kind in _SECTIONS.items()}
     return Resolved(config=_build("", RunConfig, values, sources, **sections), sources=MappingProxyType(sources))
@@ -268,21 +327,25 @@ def resolve(layers: Sequence[Layer]) -> Resolved:
 def _build(
     section: str, kind: type, values: Mapping[str, object], sources: Mapping[str, str], **parts: object
 ) -> typing.Any:
-    """Make one dataclass; a value out of range is reported with the sources of what was set beside it."""
-    given = {n: v for n, v in values.items() if _SETTINGS[n].section == section}
+    """Build one config dataclass. A validation error also names the sources of the settings involved."""
+    own = {path: value for path, value in values.items() if _section(path) == section}
     try:
-        return kind(**{_SETTINGS[n].leaf: v for n, v in given.items()}, **parts)
+        return kind(**{_leaf(path): value for path, value in own.items()}, **parts)
     except ConfigError as error:
-        named = (n for n in values if n in given or n in str(error))
-        origin = ", ".join(f"{n} is set by the {sources[n]}" for n in named if sources[n] != DEFAULT_SOURCE)
+        involved = (path for path in values if path in own or documented_name(path) in str(error))
+        origin = ", ".join(
+            f"{documented_name(path)} is set by the {sources[path]}"
+            for path in involved
+            if sources[path] != DEFAULT_SOURCE
+        )
         raise ConfigError(f"{error} ({origin})") from None
 
 
 def nested_layer(source: str, values: Mapping[str, object]) -> Layer:
-    """Make a layer from values in which a section is a mapping or one of the config dataclasses.
+    """Build a layer from values in which a section is a mapping or a config dataclass.
 
     Args:
-        source: the place, see ``Layer``.
+        source: see ``Layer``.
         values: such as ``{"seed": 3, "comm": {"mode": "rma"}, "window": WindowConfig(mad_k=2)}``.
     """
     flat: dict[str, object] = {}
@@ -301,7 +364,7 @@ def load_toml(path: str | Path) -> Layer:
     """Read a TOML file; its tables are the sections.
 
     Raises:
-        ConfigError: the file cannot be opened, or is no TOML; names the first place that is wrong.
+        ConfigError: the file cannot be opened or is not valid TOML; names the first syntax error.
     """
     try:
         with open(path, "rb") as stream:
@@ -315,16 +378,16 @@ def load_toml(path: str | Path) -> Layer:
 
 
 def file_layers(path: str | None, environ: Mapping[str, str]) -> tuple[Layer, ...]:
-    """The layer of the settings file: ``path`` where given, else what ``HPCPS_CONFIG`` names, else none."""
+    """The layer of the settings file at ``path``, else at ``HPCPS_CONFIG``; empty if neither is given."""
     chosen = path or environ.get(CONFIG_VARIABLE, "")
     return (load_toml(chosen),) if chosen else ()
 
 
 def parse_assignment(text: str) -> tuple[str, str]:
-    """Split ``a.b=c`` into name and value. The name may be written with hyphens.
+    """Split ``a.b=c`` into name and value. Hyphens in the name count as underscores.
 
     Raises:
-        ConfigError: no ``=``, or nothing before it.
+        ConfigError: the ``=`` or the name is missing.
     """
     name, equals, value = text.partition("=")
     name = name.strip().replace("-", "_")
@@ -334,30 +397,27 @@ def parse_assignment(text: str) -> tuple[str, str]:
 
 
 def show(resolved: Resolved) -> str:
-    """One line a setting, ``name = value  # source``. The text is TOML that ``load_toml`` reads back."""
-    lines = [(f"{name} = {_literal(_value(resolved.config, name))}", resolved.sources[name]) for name in _SETTINGS]
+    """One line per setting, ``name = value  # source``. The text is TOML that ``load_toml`` reads back."""
+    lines = [(f"{s.name} = {_shown(resolved.config, s)}", resolved.sources[s.path]) for s in _SETTINGS]
     width = max(len(left) for left, _ in lines)
     return "\n".join(f"{left:<{width}}  # {' '.join(source.split())}" for left, source in lines)
 
 
 def given(resolved: Resolved) -> dict[str, str]:
-    """Each setting that is not the default, with the place that it comes from, as a person reads it."""
+    """``value (source)`` of each explicitly set setting, by documented name."""
     return {
-        name: f"{_literal(_value(resolved.config, name))} ({source})"
-        for name, source in resolved.sources.items()
-        if source != DEFAULT_SOURCE
+        s.name: f"{_shown(resolved.config, s)} ({resolved.sources[s.path]})"
+        for s in _SETTINGS
+        if resolved.sources[s.path] != DEFAULT_SOURCE
     }
 
 
-def _value(config: RunConfig, name: str) -> object:
-    value: object = config
-    for part in name.split("."):
-        value = getattr(value, part)
-    return value
+def _shown(config: RunConfig, setting: _Setting) -> str:
+    return _literal(operator.attrgetter(setting.path)(config))
 
 
 def _literal(value: object) -> str:
-    """A TOML literal. JSON's strings are TOML's, but for DEL, which TOML wants escaped."""
+    """A TOML literal. JSON strings are valid TOML, except that TOML needs DEL escaped."""
     if isinstance(value, tuple):
         return f"[{', '.join(_literal(item) for item in value)}]"
     if isinstance(value, str):

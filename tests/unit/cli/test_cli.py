@@ -32,6 +32,9 @@ SPLITS = [
     ("--heterogeneous=no train.py", ["--heterogeneous=no"], ["train.py"]),
     ("--heterogeneous --seed 1", ["--heterogeneous=on", "--seed=1"], []),
     ("--no_heterogeneous train.py", ["--heterogeneous=off"], ["train.py"]),
+    ("--fault_tolerant t.py", ["--fault-tolerant=on"], ["t.py"]),
+    ("--survive t.py", ["--fault-tolerant=on"], ["t.py"]),
+    ("--survive off t.py", ["--fault-tolerant=off"], ["t.py"]),
     ("--set a.b=c --set d=-e t.py", ["--set=a.b=c", "--set=d=-e"], ["t.py"]),
     ("--seed -1 t.py", ["--seed=-1"], ["t.py"]),
     ("--seed 1 -m pkg.mod -n 3", ["--seed=1"], ["-m", "pkg.mod", "-n", "3"]),
@@ -51,8 +54,9 @@ REFUSED = [
     ("--sync-mod hybrid t.py", "cannot accept flag '--sync-mod': unknown, nearest is --sync-mode; write that"),
     ("--sync_grup_size=3 t.py", "cannot accept flag '--sync_grup_size': unknown, nearest is --sync-group-size;"),
     ("--server 2 t.py", "cannot accept flag '--server': unknown, nearest is --server-num; write that"),
-    ("--qqq t.py", "cannot accept flag '--qqq': unknown, no flag is near it, or see hpcps run --help"),
-    ("-x t.py", "cannot accept flag '-x': unknown, no flag is near it"),
+    ("--surviv t.py", "cannot accept flag '--surviv': unknown, nearest is --fault-tolerant; write that"),
+    ("--qqq t.py", "cannot accept flag '--qqq': unknown, no similar flag exists; remove it, or see hpcps run --help"),
+    ("-x t.py", "cannot accept flag '-x': unknown, no similar flag exists"),
     ("-n 4 t.py", "cannot accept flag '-n': unknown"),
     ("--seed", "cannot accept flag '--seed': no value, need one; write --seed=VALUE"),
     ("--show-config=yes", "cannot accept flag '--show-config=yes': got 'yes', it takes no value"),
@@ -103,6 +107,19 @@ def test_every_flag_sets_its_setting() -> None:
 def test_the_later_of_two_words_wins(line: str, seed: int, heterogeneous: bool) -> None:
     config = request(line).resolved.config
     assert (config.seed, config.heterogeneous) == (seed, heterogeneous)
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("--survive --fault-tolerant=off", False),
+        ("--fault-tolerant --set survive=off", False),
+        ("--set survive=off --set fault-tolerant=off --set survive=on", True),
+        ("--fault-tolerant=off --set survive=off --survive", True),
+    ],
+)
+def test_the_later_of_two_spellings_wins(line: str, expected: bool) -> None:
+    assert request(line).resolved.config.survive is expected
 
 
 def test_the_command_line_stands_over_the_file_and_ranks_read_the_same_file(tmp_path: Path) -> None:
@@ -282,8 +299,8 @@ def test_dry_run_prints_the_whole_command(
 
 LAUNCH_REFUSED = [
     ("train.py", 2, "cannot launch: the number of ranks is not known; pass --worker-num, or -n for all ranks"),
-    ("-n two train.py", 2, "cannot launch 'two' ranks: need a whole number of at least 1"),
-    ("-n 0 train.py", 2, "cannot launch '0' ranks: need a whole number of at least 1"),
+    ("-n two train.py", 2, "cannot launch 'two' ranks: need an integer of at least 1"),
+    ("-n 0 train.py", 2, "cannot launch '0' ranks: need an integer of at least 1"),
     ("-n 4 --worker-num 6 --server-num 2 train.py", 2, "cannot launch 4 ranks: worker_num 6 and server_num 2 make 8"),
     ("-n 2 --server-num 2 train.py", 2, "cannot launch 2 ranks: server_num is 2, need at least one rank more"),
     ("-n 3 --worker-endpoints a,b train.py", 2, "cannot place 1 servers: got 0 server_endpoints, need 1 to 1"),
@@ -366,7 +383,9 @@ def test_help_of_a_command_documents_the_flags(command: str, capsys: pytest.Capt
         main([command, "--seed", "1", "--help"])
     out = " ".join(capsys.readouterr().out.split())
     assert caught.value.code == 0
-    assert "--sync-group-size N workers in a group of hybrid mode; 0: found from the speeds" in out
+    assert "--sync-group-size N workers per group in hybrid mode; 0: chosen from the measured speeds" in out
+    assert "--fault-tolerant" in out
+    assert "survive" not in out
 
 
 @pytest.mark.parametrize(

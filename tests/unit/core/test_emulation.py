@@ -54,8 +54,8 @@ def test_a_change_that_does_not_fit_is_refused(text: str) -> None:
     [
         (
             {"script": ("5:0=1", "5:0=2")},
-            "cannot accept emulate.script: got ('5:0=1', '5:0=2'), need one change of a device at a step; leave one"
-            " out",
+            "cannot accept emulate.script: got ('5:0=1', '5:0=2'), need at most one change per device and step; remove"
+            " one",
         ),
         (
             {"server_bytes_per_s": (1.0, -1.0)},
@@ -63,13 +63,13 @@ def test_a_change_that_does_not_fit_is_refused(text: str) -> None:
         ),
         (
             {"trace": "t.txt", "speeds": (1.0,)},
-            "cannot accept emulate.trace: got 't.txt', need no other statement of workers' speeds; leave out"
-            " emulate.speeds and the workers' part of emulate.script, or the trace",
+            "cannot accept emulate.trace: got 't.txt', need no other source of worker speeds; remove emulate.speeds and"
+            " the worker entries of emulate.script, or remove the trace",
         ),
         (
             {"trace": "t.txt", "script": ("5:0=1",)},
-            "cannot accept emulate.trace: got 't.txt', need no other statement of workers' speeds; leave out"
-            " emulate.speeds and the workers' part of emulate.script, or the trace",
+            "cannot accept emulate.trace: got 't.txt', need no other source of worker speeds; remove emulate.speeds and"
+            " the worker entries of emulate.script, or remove the trace",
         ),
     ],
 )

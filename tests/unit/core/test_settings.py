@@ -1,8 +1,10 @@
-"""Settings: precedence, reading of text, refusals, and the printed form."""
+"""Settings: precedence, parsing, errors, old and new names, and the printed form."""
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
+from itertools import permutations
 from pathlib import Path
 
 import pytest
@@ -10,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hpcps.compression.config import CompressionConfig
+from hpcps.core import settings as layered
 from hpcps.core.config import RunConfig
 from hpcps.core.settings import (
     Layer,
@@ -20,6 +23,7 @@ from hpcps.core.settings import (
     nested_layer,
     parse_assignment,
     pending,
+    reference,
     resolve,
     set_pending,
     show,
@@ -44,7 +48,7 @@ def test_no_layers_give_the_defaults() -> None:
     resolved = resolve([])
     assert resolved.config == RunConfig()
     assert set(resolved.sources.values()) == {"default"}
-    assert tuple(resolved.sources) == names()
+    assert list(resolved.sources) == [row.old_name or row.name for row in reference()]
 
 
 def test_later_layers_win_setting_by_setting() -> None:
@@ -109,15 +113,15 @@ def test_values_are_read_by_the_type_of_their_setting(name: str, value: object, 
 BAD = [
     ("heterogeneous", "maybe", "need on or off"),
     ("heterogeneous", 1, "need on or off"),
-    ("seed", "two", "need a whole number"),
-    ("seed", 2.0, "need a whole number"),
-    ("seed", True, "need a whole number"),
+    ("seed", "two", "need an integer"),
+    ("seed", 2.0, "need an integer"),
+    ("seed", True, "need an integer"),
     ("window.mad_k", "fast", "need a finite number"),
     ("window.mad_k", "nan", "need a finite number"),
     ("window.mad_k", True, "need a finite number"),
     ("comm.shard_bytes", "4 parsecs", "need a size in bytes"),
     ("comm.shard_bytes", 4.5, "need a size in bytes"),
-    ("comm.mode", 3, "need text"),
+    ("comm.mode", 3, "need a string"),
     ("capacity.prior", "3::1", "need finite numbers"),
     ("capacity.prior", 3, "need finite numbers"),
     ("capacity.prior", ["inf"], "need finite numbers"),
@@ -131,19 +135,22 @@ def test_a_wrong_type_is_refused(name: str, value: object, need: str) -> None:
     with pytest.raises(ConfigError) as caught:
         resolve([Layer(source="file run.toml", values={name: value})])
     text = str(caught.value)
-    assert text.startswith(f"cannot accept {name} of the file run.toml: got {value!r}, {need}")
+    assert text.startswith(f"cannot accept {name} from the file run.toml: got {value!r}, {need}")
     assert f"write for example {name}=" in text
 
 
 UNKNOWN = [
     ("sync_mod", "unknown, nearest is 'sync_mode' in the top level; write sync_mode"),
-    ("comm.pushes_at_one", "unknown, nearest is 'comm.pushes_at_once' in section 'comm'; write comm.pushes_at_once"),
+    ("routing.migrat", "unknown, nearest is 'routing.migrate' in section 'routing'; write routing.migrate"),
+    ("routing.mov", "unknown, nearest is 'routing.migrate' in section 'routing'; write routing.migrate"),
+    ("surviv", "unknown, nearest is 'fault_tolerant' in the top level; write fault_tolerant"),
+    ("guard.enable", "unknown, nearest is 'divergence.enabled' in section 'divergence'; write divergence.enabled"),
     ("com.shard_bytes", "unknown, nearest is 'comm.shard_bytes' in section 'comm'; write comm.shard_bytes"),
     ("quorum_frac", "unknown, nearest is 'window.quorum_frac' in section 'window'; write window.quorum_frac"),
     ("quorum_fraction", "unknown, nearest is 'window.quorum_frac' in section 'window'; write window.quorum_frac"),
     ("comm.seed", "unknown, nearest is 'seed' in the top level; write seed"),
     ("data", "it is a section, need one setting; set one of data.prefetch_steps, data.buffers"),
-    ("xyzzy", "unknown, and no name is near it; list all with hpcps run --show-config"),
+    ("xyzzy", "unknown, and no similar name exists; list all with hpcps run --show-config"),
 ]
 
 
@@ -151,7 +158,7 @@ UNKNOWN = [
 def test_an_unknown_name_is_refused_with_the_nearest(name: str, text: str) -> None:
     with pytest.raises(ConfigError) as caught:
         resolve([Layer(source="script", values={name: 1})])
-    assert str(caught.value) == f"cannot accept setting {name!r} of the script: {text}"
+    assert str(caught.value) == f"cannot accept setting {name!r} from the script: {text}"
 
 
 def test_a_value_out_of_range_names_its_source() -> None:
@@ -160,8 +167,73 @@ def test_a_value_out_of_range_names_its_source() -> None:
         resolve(layers)
     assert str(caught.value) == (
         "cannot accept partition.max_share: got 3, need 0 or at least partition.min_share = 5; raise it"
-        " (partition.min_share is set by the script, partition.max_share is set by the file run.toml)"
+        " (partition.min_batch_size is set by the script, partition.max_batch_size is set by the file run.toml)"
     )
+
+
+RENAMED = [
+    ("fault_tolerant", "survive", True),
+    ("capacity.rebalance", "capacity.follow", False),
+    ("partition.min_batch_size", "partition.min_share", 3),
+    ("partition.max_batch_size", "partition.max_share", 9),
+    ("routing.migrate", "routing.move", False),
+    ("divergence.enabled", "guard.enabled", False),
+    ("divergence.loss_name", "guard.loss_name", "nll"),
+    ("divergence.loss_rise_frac", "guard.loss_rise_frac", 0.5),
+    ("divergence.min_agreement", "guard.min_agreement", 0.25),
+    ("divergence.hold_steps", "guard.hold_steps", 7),
+    ("staleness.pull_wait_frac", "staleness.patience", 3.5),
+    ("staleness.pull_wait_s", "staleness.patience_s", 1.5),
+    ("comm.intra_node_reduce", "comm.sums", "host"),
+    ("comm.max_inflight_pushes", "comm.pushes_at_once", 5),
+    ("comm.heartbeat_timeout_s", "comm.silence_s", 9.0),
+]
+
+
+def test_the_reference_lists_both_names_and_the_defaults() -> None:
+    assert [(row.name, row.old_name) for row in reference() if row.old_name] == [row[:2] for row in RENAMED]
+    rows = {row.name: (row.default, row.doc) for row in reference()}
+    assert rows["comm.intra_node_reduce"] == ('"auto"', document("comm.sums"))
+    assert set(names()) == {*rows, *(old for _, old, _ in RENAMED)}
+
+
+@pytest.mark.parametrize(("new", "old", "value"), RENAMED)
+def test_both_names_set_the_same_field_and_output_uses_the_new_one(
+    tmp_path: Path, new: str, old: str, value: object
+) -> None:
+    path, literal = tmp_path / "run.toml", json.dumps(value)
+    assert value_of(RunConfig(), old) != value
+    for name in (new, old):
+        section, _, leaf = name.rpartition(".")
+        path.write_text(f"[{section}]\n{leaf} = {literal}" if section else f"{leaf} = {literal}")
+        script = nested_layer("script", {section: {leaf: value}} if section else {leaf: value})
+        for source in (script, *file_layers(None, {"HPCPS_CONFIG": str(path)})):
+            resolved = resolve([source])
+            assert value_of(resolved.config, old) == value
+            assert layered.given(resolved) == {new: f"{literal} ({source.source})"}
+            assert f"\n{new} = {literal} " in show(resolved)
+            assert f"\n{old} = " not in show(resolved)
+
+
+@pytest.mark.parametrize(("lower", "upper"), list(permutations(["comm.sums", "comm.intra_node_reduce"])))
+def test_precedence_does_not_depend_on_the_spelling(lower: str, upper: str) -> None:
+    resolved = resolve([layer("script", **{lower: "auto"}), layer(**{upper: "host"})])
+    assert (resolved.config.comm.sums, resolved.sources["comm.sums"]) == ("host", "command line")
+    assert resolve([layer(**{lower: "auto", upper: "host"})]).config.comm.sums == "host"
+
+
+@pytest.mark.parametrize(
+    ("values", "text"),
+    [
+        ({"comm.silence_s": "x"}, "^cannot accept comm.heartbeat_timeout_s from the script: got 'x'"),
+        ({"comm.silence_s": 0}, r"^cannot accept comm.heartbeat_timeout_s: .*\(comm.heartbeat_timeout_s is set by"),
+        ({"guard": 1}, "it is a section, need one setting; set one of divergence.enabled, "),
+        ({"survive": True, "comm.mode": "rma"}, r"--fault-tolerant.*\(fault_tolerant is set by the script, comm.mode"),
+    ],
+)
+def test_errors_use_the_new_names(values: dict[str, object], text: str) -> None:
+    with pytest.raises(ConfigError, match=text):
+        resolve([layer("script", **values)])
 
 
 COMPRESSION = [
@@ -254,13 +326,13 @@ def test_an_assignment_needs_a_name_and_an_equals_sign(text: str) -> None:
 
 def test_every_setting_has_a_line_of_documentation() -> None:
     assert [name for name in names() if not document(name)] == []
-    assert document("comm.pushes_at_once") == "pushes of one worker that a server takes in at once, at least 2"
+    assert document("comm.pushes_at_once") == "pushes per worker that a server receives concurrently, at least 2"
 
 
 def test_show_prints_value_and_source_of_each_setting() -> None:
     resolved = resolve([layer(comm__shard_bytes="1MiB", emulate__speeds="2:1", heterogeneous="on", log__dir='a"b')])
     lines = dict(line.split(" = ", 1) for line in show(resolved).splitlines())
-    assert tuple(lines) == names()
+    assert list(lines) == [row.name for row in reference()]
     parts = {name: tuple(part.strip() for part in text.split("  # ")) for name, text in lines.items()}
     assert parts["comm.shard_bytes"] == ("1048576", "command line")
     assert parts["emulate.speeds"] == ("[2.0, 1.0]", "command line")
