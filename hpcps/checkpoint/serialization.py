@@ -1,7 +1,7 @@
-"""State of a script as bytes: what ``state_dict`` of schedulers, scalers and models give, without pickle.
+"""Serializes a script's state (the ``state_dict`` of schedulers, scalers and models) without pickle.
 
-Numbers, text, None, lists, tuples, sets and dicts stand as JSON, tensors and arrays beside it by number. What JSON has
-no word for is an object with one key, which begins with ``$``.
+Numbers, strings, None, lists, tuples, sets and dicts become JSON, which refers to tensors and arrays by index. A type
+that JSON lacks becomes an object with a single key that starts with ``$``.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ _TEXT = "text"
 
 
 def pack_tree(value: object) -> bytes:
-    """A value as bytes.
+    """Serialize a value.
 
     Raises:
-        ConfigError: there is something in it that is neither data nor made of data.
+        ConfigError: the value contains an unsupported type.
     """
     arrays: dict[str, Array] = {}
     text = json.dumps(_write(value, arrays, "state")).encode()
@@ -35,7 +35,7 @@ def pack_tree(value: object) -> bytes:
 
 
 def unpack_tree(data: bytes) -> Any:
-    """Read what `pack_tree` wrote."""
+    """Deserialize the output of `pack_tree`."""
     arrays = read_arrays(data)
     return _read(json.loads(arrays.pop(_TEXT).tobytes()), arrays)
 

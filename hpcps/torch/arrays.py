@@ -1,4 +1,4 @@
-"""Tensors of a device as arrays, for the rooms that know no torch."""
+"""Array views of torch tensors, for the packages that do not import torch."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ AS_TORCH = {
 
 
 class DeviceArray:
-    """A flat tensor of a device, for whoever knows arrays alone; what needs the numbers on the host gets a copy."""
+    """A flat device tensor with a minimal array interface. Converting it to numpy copies it to the host."""
 
     ndim = 1
     flags = SimpleNamespace(c_contiguous=True)
@@ -76,17 +76,17 @@ class DeviceArray:
         self.tensor.fill_(value)
 
     def get(self) -> Array:
-        """A copy on the host."""
+        """Copy the tensor to the host."""
         copied: Array = self.tensor.cpu().numpy().view(self.dtype)
         return copied
 
 
 def as_array(flat: torch.Tensor) -> Array:
-    """A flat tensor as an array in the same memory."""
+    """View a flat tensor as an array, without copying."""
     array: Any = flat.numpy() if flat.device.type == "cpu" else DeviceArray(flat, str(flat.dtype).partition(".")[2])
     return cast(Array, array)
 
 
 def as_tensor(array: Any) -> torch.Tensor:
-    """The reverse."""
+    """View an array as a tensor, without copying."""
     return array.tensor if isinstance(array, DeviceArray) else torch.from_numpy(array)

@@ -1,4 +1,4 @@
-"""What hooks need of torch: to stay uncompiled, the end of the outermost backward, a sum without a temporary."""
+"""Support for gradient hooks: opting out of torch.compile, end-of-backward callbacks, in-place accumulation."""
 
 from __future__ import annotations
 
@@ -14,31 +14,31 @@ _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 def uncompiled(function: _Function) -> _Function:
-    """The same function, which ``torch.compile`` calls as it is; torch's compiler is not loaded for that."""
+    """Exclude a function from ``torch.compile`` without importing the compiler."""
     return cast(_Function, torch._disable_dynamo(function))  # type: ignore[attr-defined]
 
 
-def at_end_of_backward(then: Callable[[], None]) -> None:
-    """Call a function at the end of the outermost backward: reentrant checkpointing runs some inside of it."""
-    torch.autograd.Variable._execution_engine.queue_callback(partial(_ended, then))
+def at_end_of_backward(callback: Callable[[], None]) -> None:
+    """Run a callback when the outermost backward ends; reentrant checkpointing nests backward passes."""
+    torch.autograd.Variable._execution_engine.queue_callback(partial(_ended, callback))
 
 
 @uncompiled
-def _ended(then: Callable[[], None]) -> None:
+def _ended(callback: Callable[[], None]) -> None:
     node: torch.autograd.graph.Node | None = torch._C._current_autograd_node()
     if node is None:
-        then()
+        callback()
         return
 
-    def look_again(*_: object) -> None:
+    def requeue(*_: object) -> None:
         hook.remove()
-        at_end_of_backward(then)
+        at_end_of_backward(callback)
 
-    hook = node.register_hook(look_again)
+    hook = node.register_hook(requeue)
 
 
 def add_weighted_(total: torch.Tensor, gradient: torch.Tensor, scale: float, *, is_first: bool) -> None:
-    """Add a gradient times a factor to a buffer, or put it there if it is the first; none of it for a factor of 0."""
+    """Add ``scale * gradient`` to ``total``, or assign it if ``is_first``. A scale of 0 ignores even NaN and inf."""
     if gradient.requires_grad:
         gradient = gradient.detach()
     if gradient.is_sparse:

@@ -1,8 +1,8 @@
-"""What of a model the servers do not train: buffers (BatchNorm's statistics) and frozen parameters.
+"""Synchronizes the untrained tensors of a model: buffers (such as BatchNorm statistics) and frozen parameters.
 
-They start as the first worker's. While training, each worker keeps its own; at the end the policy
-``data.buffers`` makes them one: ``mean`` weighs floats by the samples that each worker saw and takes the
-largest of integer counters, ``first`` takes the first worker's, ``none`` leaves them apart.
+They are broadcast from the first worker at the start and stay local during training. At the end ``data.buffers`` merges
+them: ``mean`` averages floats, weighted by each worker's sample count, and takes the maximum of integer counters;
+``first`` takes the first worker's; ``none`` leaves them different.
 """
 
 from __future__ import annotations
@@ -18,13 +18,7 @@ __all__ = ["BufferKeeper"]
 
 
 class BufferKeeper:
-    """Buffers and frozen parameters of one model.
-
-    Args:
-        model: the model.
-        trained: parameters that the servers train.
-        loop: of this worker.
-    """
+    """The buffers and frozen parameters of a model, that is, everything outside ``trained``."""
 
     def __init__(self, model: torch.nn.Module, trained: Sequence[torch.nn.Parameter], loop: TrainingLoop) -> None:
         skip = {id(param) for param in trained}
@@ -33,18 +27,18 @@ class BufferKeeper:
         self._frozen = [param for param in model.parameters() if id(param) not in skip]
 
     def broadcast(self) -> None:
-        """Give all workers the first worker's. Collective over the workers."""
+        """Broadcast the first worker's tensors. Collective over the workers."""
         for tensor in self.tensors:
             self._broadcast_one(tensor.data)
 
     @property
     def tensors(self) -> list[torch.Tensor]:
-        """All of them, as they are now: a model may put new tensors in the place of its buffers."""
+        """The current buffers and frozen parameters. Not cached, because a model may replace its buffers."""
         return [*self._model.buffers(), *self._frozen]
 
     @torch.no_grad()
     def finish(self) -> None:
-        """Apply the policy. Collective over the workers."""
+        """Merge the buffers according to ``data.buffers``. Collective over the workers."""
         policy = self._loop.config.data.buffers
         if policy == "none" or self._loop.num_workers == 1:
             return
@@ -63,7 +57,7 @@ class BufferKeeper:
             tensor.copy_(torch.from_numpy(host).view(tensor.dtype).view(tensor.shape))
 
     def _mean(self, buffer: torch.Tensor) -> None:
-        """Weighted by samples, summed in double."""
+        """Average over the workers in float64, weighted by sample count."""
         weight = float(self._loop.metrics.num_samples)
         total = np.append(buffer.detach().double().cpu().reshape(-1).numpy() * weight, weight)
         self._sum(total)
@@ -71,7 +65,7 @@ class BufferKeeper:
             buffer.copy_(torch.from_numpy(total[:-1] / total[-1]).view(buffer.shape))
 
     def _largest(self, buffer: torch.Tensor) -> None:
-        """Every worker shows its numbers in a row of its own; exact up to 2**53."""
+        """Take the maximum over the workers, each of which fills one row of a sum; exact up to 2**53."""
         rows = np.zeros((self._loop.num_workers, buffer.numel()))
         rows[self._loop.worker_index] = buffer.detach().cpu().reshape(-1).numpy()
         self._sum(rows.reshape(-1))

@@ -1,7 +1,7 @@
-"""Sums for an optimizer on the workers, in two hops or by MPI: buckets are the plan's chunks, and all get the sum.
+"""Gradient all-reduce for an optimizer on the workers, in two hops or by MPI. Each chunk of the plan is a bucket.
 
-Gradients lie end to end in *segments*, one for each dtype and compression rule. Parameters that the script begins to
-train later get segments of their own, so nothing ever moves. The parameters themselves are not touched.
+Gradients are stored in flat *segments*, one per dtype and compression rule. Parameters that are unfrozen later get new
+segments, so existing memory never moves. The parameters themselves are not touched.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _TRIAL_ELEMS = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class Residuals:
-    """By parameter, flat: what a worker's pushes have left out, and on the first worker what the replies have."""
+    """Flat error-feedback residuals by parameter index: of a worker's pushes and, on the first worker, of replies."""
 
     push: Mapping[int, Array]
     reply: Mapping[int, Array]
@@ -44,7 +44,7 @@ class Residuals:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Segment:
-    """Its parameters that have elements, where each begins and the last one ends, and the flat gradient."""
+    """A flat gradient, the indices of its non-empty parameters, and their boundaries in it."""
 
     rule: SegmentRule
     indices: list[int]
@@ -60,13 +60,13 @@ class _Segment:
 
 
 class ChunkReducer(Reducer):
-    """For a group of all workers, two or more.
+    """The reducer for a single group of two or more workers.
 
     Args:
-        params: those that are trained.
-        codecs: the compression rule of each.
-        client: this worker's end.
-        exchange: of the group.
+        params: the trainable parameters.
+        codecs: the compression rule of each parameter.
+        client: this worker's client.
+        exchange: the group's gradient exchange.
     """
 
     def __init__(
@@ -78,13 +78,13 @@ class ChunkReducer(Reducer):
         self._views: list[torch.Tensor] = []
         device = params[0].device if params else torch.device("cpu")
         self._stage = DeviceStage(device, client.rank) if device.type != "cpu" else None
-        self._near: IntraNodeAllReduce | None = None
+        self._intra_node: IntraNodeAllReduce | None = None
         self._replies: DeviceReplies | None = None
         self._is_planned = False
         self._arrivals: Sequence[int] = ()
         self._present: Sequence[bool] = ()
         self._restored = Residuals({}, {})
-        """Those of a checkpoint or of the servers' optimizer, until the first plan."""
+        """Residuals from a checkpoint or from a server-side optimizer, held until the first plan."""
         self._has_restored = False
         self.add(params, codecs)
         self.num_shared, self._num_planned = len(self.params), len(self._segments)
@@ -103,7 +103,7 @@ class ChunkReducer(Reducer):
         self._views += [shaped(None, 0, 0, param) if not param.numel() else param for param in params]
         for dtype, codec in sorted({(spec.dtype, codec) for spec, codec in zip(specs, codecs, strict=True)}):
             own = [at for at, spec in enumerate(specs) if (spec.dtype, codecs[at]) == (dtype, codec) and spec.numel]
-            own.sort(key=lambda at: not params[at].is_complex())  # pairs must lie at even places
+            own.sort(key=lambda at: not params[at].is_complex())  # complex values need even offsets
             bounds = np.cumsum([0, *(specs[at].numel for at in own)]).tolist()
             if own:
                 self._add_segment(
@@ -113,18 +113,20 @@ class ChunkReducer(Reducer):
     def prepare(self, arrivals: Sequence[int]) -> None:
         self._arrivals = arrivals or self._arrivals
         if not self._is_planned:
-            rows = self._client.gather([self._growth(), self._is_large()], "the other workers' first gradient")
+            rows = self._client.gather(
+                [self._new_params_digest(), self._is_large()], "the other workers' first gradient"
+            )
             self._check_shared(rows[:, 0])
             if rows[:, 1].any():
                 self.note_scaled()
             self._replan()
 
     def start(self, begin: int, stop: int) -> None:
-        near, stage = self._nccl, self._stage
-        batch = Batch(stop=stop) if stage is None else stage.leave(begin, stop, near)
+        nccl, stage = self._nccl, self._stage
+        batch = Batch(stop=stop) if stage is None else stage.leave(begin, stop, nccl)
         if not self._stays_on_devices:
             target = stage if stage is not None and stage.has_node_sum else None
-            self._exchange.submit(batch, is_node_sum=near is not None, target=target)
+            self._exchange.submit(batch, is_node_sum=nccl is not None, target=target)
 
     def clear(self, begin: int) -> None:
         plan = self._exchange.plan
@@ -137,13 +139,13 @@ class ChunkReducer(Reducer):
         return all(read_together([segment.flat.isfinite().all() for segment in self._segments]))
 
     def facts(self) -> list[float]:
-        return [self._growth(), *self._exchange.facts()]
+        return [self._new_params_digest(), *self._exchange.facts()]
 
     def wait(self, handles: Sequence[RequestHandle] = ()) -> bool:
         own = self._exchange.handle
         super().wait([*handles, own] if own is not None else handles)
-        if self._near is not None:
-            self._near.wait()
+        if self._intra_node is not None:
+            self._intra_node.wait()
         if self._stage is not None and not self._stays_on_devices:
             self._stage.show(range(self._num_planned), self._nccl)
         return True
@@ -153,17 +155,17 @@ class ChunkReducer(Reducer):
 
     def finish(self, summed: GroupSum, *, computed: bool) -> Sequence[bool]:
         wants_plan = self._exchange.end_round(summed.rows[:, -NUM_FACTS:])
-        growths = summed.rows[:, -NUM_FACTS - 1]
-        self._check_shared(growths, is_summed=False)
-        present = [*summed.present, *self._sum_new()] if growths[0] else summed.present
+        digests = summed.rows[:, -NUM_FACTS - 1]
+        self._check_shared(digests, is_summed=False)
+        present = [*summed.present, *self._sum_new()] if digests[0] else summed.present
         self._divide(summed)
-        if wants_plan or growths[0]:
+        if wants_plan or digests[0]:
             self.num_shared = len(self.params)
             self._replan()
         return present
 
     def reset(self, *, discarded: bool) -> None:
-        if discarded:  # what the codecs left out of that gradient must not come with the next one
+        if discarded:  # the residual of a discarded gradient must not leak into the next step
             self.drop_residuals()
             self._exchange.note_discard()
 
@@ -171,8 +173,8 @@ class ChunkReducer(Reducer):
         self._exchange.note_scaled()
 
     def close(self) -> None:
-        if self._near is not None:
-            self._near.close()
+        if self._intra_node is not None:
+            self._intra_node.close()
 
     # --- residuals -------------------------------------------------------------------------------------
 
@@ -182,7 +184,7 @@ class ChunkReducer(Reducer):
         return self._stage.residual_bytes + (0 if self._replies is None else self._replies.residual_bytes)
 
     def residuals(self) -> Residuals:
-        """Copies of this worker's; with those of all others they are all that the codecs have left out."""
+        """Copy this worker's residuals. The residuals of all workers add up to the total compression error."""
         if not self._is_planned:
             return self._restored
         push: dict[int, Array] = {}
@@ -198,17 +200,17 @@ class ChunkReducer(Reducer):
         return Residuals(push, reply)
 
     def restore_residuals(self, residuals: Residuals) -> None:
-        """Begin with these; before the first gradient, on all workers."""
+        """Set the initial residuals. Call it on all workers, before the first gradient."""
         self._restored, self._has_restored = residuals, True
 
     def drop_residuals(self) -> None:
-        """Forget all of this worker's."""
+        """Discard this worker's residuals."""
         self._exchange.drop_residuals()
         if self._stage is not None:
             self._stage.drop_residuals()
 
     def _join(self, parts: Mapping[int, Array]) -> dict[int, Array]:
-        """By segment, what is given by parameter."""
+        """Convert per-parameter arrays to per-segment arrays."""
         joined: dict[int, Array] = {}
         for number, segment in enumerate(self._segments):
             if segment.rule.codec != "none" and not parts.keys().isdisjoint(segment.indices):
@@ -217,17 +219,17 @@ class ChunkReducer(Reducer):
                     part[:] = parts.get(index, 0)
         return joined
 
-    # --- inside ----------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------
 
     @property
     def _nccl(self) -> IntraNodeAllReduce | None:
-        """What sums over this worker's node on the devices, if anything does."""
-        return self._near if self._near is not None and self._near.is_used else None
+        """The NCCL all-reduce over this worker's node, if it is in use."""
+        return self._intra_node if self._intra_node is not None and self._intra_node.is_used else None
 
     @property
     def _stays_on_devices(self) -> bool:
         """True if NCCL sums over all workers."""
-        return self._near is not None and self._near.num_members == len(self._client.roles.workers)
+        return self._intra_node is not None and self._intra_node.num_members == len(self._client.roles.workers)
 
     def _add_segment(self, rule: SegmentRule, indices: list[int], bounds: list[int]) -> None:
         number, stage = len(self._segments), self._stage
@@ -244,17 +246,17 @@ class ChunkReducer(Reducer):
             self._views[index] = shaped(flat, begin, end, self.params[index])
 
     def _is_large(self) -> bool:
-        """True if a gradient that may travel as fp16 looks scaled; one that is not finite does."""
+        """Whether a gradient under the fp16 codec looks loss-scaled. A non-finite gradient does."""
         narrow = [segment.flat for segment in self._segments if segment.rule.codec == "fp16"]
         largest = read_together([torch.linalg.vector_norm(flat, torch.inf) for flat in narrow])
         return not all(each <= LARGE_GRADIENT for each in largest)
 
-    def _growth(self) -> float:
-        """A number for the parameters that the other members may not know of; 0: there are none."""
+    def _new_params_digest(self) -> float:
+        """A fingerprint of the parameters that the other members may not know about yet; 0 if there are none."""
         return float(sum(place * (1 + param.numel()) for place, param in enumerate(self.params[self.num_shared :], 1)))
 
-    def _check_shared(self, growths: Array, *, is_summed: bool = True) -> None:
-        if np.ptp(growths):
+    def _check_shared(self, digests: Array, *, is_summed: bool = True) -> None:
+        if np.ptp(digests):
             raise DataError(
                 f"cannot sum gradients at rank {self._client.rank}: the workers train different parameters; unfreeze"
                 " parameters and add parameter groups on all workers before the same batch"
@@ -263,7 +265,7 @@ class ChunkReducer(Reducer):
             self.num_shared = len(self.params)
 
     def _sum_new(self) -> list[bool]:
-        """Sum the segments that no plan covers yet; returns by parameter whether any member had a gradient."""
+        """Sum the segments that no plan covers yet. Returns, per parameter, whether any member had a gradient."""
         present = np.array(self._present[self.num_shared :], np.uint8)
         new = [segment.flat for segment in self._segments[self._num_planned :]]
         hosts = [flat.cpu() for flat in new]
@@ -281,7 +283,7 @@ class ChunkReducer(Reducer):
             self._segments[chunk.segment].flat[chunk.begin : chunk.end].div_(summed.divisor_of(number))
 
     def _replan(self) -> None:
-        """Plan for all segments and for the order of the last backward. Collective over the workers."""
+        """Make a plan for all segments, in the gradient order of the last backward. Collective over the workers."""
         exchange, stage = self._exchange, self._stage
         for number in range(self._num_planned) if stage is not None else ():
             if stage is not None and (residual := exchange.residual(number)) is not None:
@@ -291,11 +293,12 @@ class ChunkReducer(Reducer):
             self._restored, self._has_restored = Residuals({}, {}), False
         if not self._is_planned or self._num_planned < len(self._segments):
             self._choose_nccl()
-        came = {index: place for place, index in enumerate(self._arrivals)}
+        arrival_order = {index: place for place, index in enumerate(self._arrivals)}
 
         def ready_at(segment: int, begin: int, end: int) -> int:
             return max(
-                came.get(index, len(self._arrivals)) for index in self._segments[segment].overlapping(begin, end)
+                arrival_order.get(index, len(self._arrivals))
+                for index in self._segments[segment].overlapping(begin, end)
             )
 
         plan = exchange.replan(ready_at, as_one_node=self._stays_on_devices)
@@ -312,9 +315,9 @@ class ChunkReducer(Reducer):
     def _choose_nccl(self) -> None:
         config, mirrors = self._client.config, self._stage.mirrors if self._stage is not None else {}
         self.close()
-        are_apart = self._exchange.wants_links and len(self._exchange.nodes) == len(self._client.roles.workers)
-        if not (config.survive or config.comm.sums == "host" or are_apart or self._exchange.is_collective):
-            self._near = IntraNodeAllReduce(
+        are_separate = self._exchange.wants_links and len(self._exchange.nodes) == len(self._client.roles.workers)
+        if not (config.survive or config.comm.sums == "host" or are_separate or self._exchange.is_collective):
+            self._intra_node = IntraNodeAllReduce(
                 self._client, [mirrors.get(number) for number in range(len(self._segments))]
             )
-            self._near.choose(self._exchange.nodes)
+            self._intra_node.choose(self._exchange.nodes)

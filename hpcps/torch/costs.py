@@ -1,7 +1,7 @@
-"""What each sample of a dataset costs: read from a column or computed by a function, or features to learn it from.
+"""Per-sample costs, read from a column or computed by a function, or the features from which they are learned.
 
-Every worker reads the costs of all samples once, at the start, since any of them may get any sample. Their digest is
-compared over the workers. This module decides nothing.
+Every worker reads the costs of all samples once at the start, because it may be assigned any sample. The workers
+compare a digest of the costs. This module makes no decisions.
 """
 
 from __future__ import annotations
@@ -24,26 +24,36 @@ __all__ = ["Cost", "Floats", "LearnedCost", "Numbers", "SampleCosts", "read_cost
 
 Floats: TypeAlias = npt.NDArray[np.float64]
 Numbers: TypeAlias = npt.NDArray[np.int64]
-"""Numbers of samples in the dataset."""
+"""Indices of samples in the dataset."""
 
 Column: TypeAlias = str | int | Sequence[Any] | npt.NDArray[Any] | torch.Tensor | Callable[[Any], Any]
-"""The key of dict samples, the place in tuple samples, a number a sample, or a function of the sample."""
+"""A key of dict samples, an index into tuple samples, one number per sample, or a function of the sample."""
 
 MAX_FEATURES = 4
-"""Each brings two weights; more than so many cannot be told apart from a few dozen steps."""
+"""Each feature adds two weights, and a few dozen steps cannot determine more than this."""
 
 LEAST_COST = 1e-3
-"""Least cost that learned weights give a sample, in mean samples: no work is done in no time."""
+"""Lower bound on a learned cost, relative to the mean sample, so that no sample is predicted to be free."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LearnedCost:
-    """Learn what samples cost while it runs, by features such as their length: a weight for each and for its square.
+    """Learn each sample's compute cost during training, from features such as its length.
 
-    Until enough steps are timed, all samples cost the same.
+    Pass it as ``cost`` to ``DistributedLoader``. The cost model has a linear and a quadratic term per feature. All
+    samples cost the same until enough steps have been timed.
 
     Args:
-        features: a column, or a function of the sample; one to four numbers of 0 or more for each sample.
+        features: one to four non-negative numbers per sample, given as an array with a row per sample, a key of dict
+            samples, an index into tuple samples, or a function of the sample.
+
+    Example:
+        Balance text batches by sequence length::
+
+            import hpcps.torch as ht
+
+            lengths = [len(tokens) for tokens, label in dataset]
+            loader = ht.DistributedLoader(dataset, 256, job, cost=ht.LearnedCost(features=lengths))
     """
 
     features: Column
@@ -53,13 +63,13 @@ Cost: TypeAlias = Column | LearnedCost
 
 
 class SampleCosts:
-    """Costs of all samples, scaled to a mean of 1, or the features that they are learned from.
+    """The costs of all samples, scaled to a mean of 1, or the features from which they are learned.
 
-    Sums are taken in one order and without fused operations, so that all machines get the same bits.
+    Sums use a fixed order and no fused operations, so that all machines get the same bits.
 
     Args:
         columns: costs, shape [num_samples, 1]; or features, shape [num_samples, num_features], each of mean 1.
-        learned: which of the two.
+        learned: whether ``columns`` holds features.
     """
 
     def __init__(self, columns: Floats, *, learned: bool) -> None:
@@ -71,15 +81,15 @@ class SampleCosts:
 
     @property
     def num_features(self) -> int:
-        """Features of a sample, 0 where costs are given."""
+        """Features per sample; 0 if the costs are given."""
         return self._columns.shape[1] if self._learned else 0
 
     def of(self, samples: Numbers, weights: Sequence[float]) -> Floats:
-        """Costs of some samples.
+        """Return the costs of some samples.
 
         Args:
-            samples: which.
-            weights: of each feature as learned so far; empty: not yet, so all cost 1. Not used for given costs.
+            samples: their indices.
+            weights: the learned weight of each feature; if empty, every sample costs 1. Ignored for given costs.
         """
         if not self._learned:
             costs: Floats = self._columns[samples, 0]
@@ -92,28 +102,23 @@ class SampleCosts:
         return np.maximum(total, LEAST_COST)
 
     def sums(self, samples: Numbers) -> tuple[float, ...]:
-        """The sum of each feature over some samples; nothing where costs are given."""
+        """Sum each feature over some samples; empty if the costs are given."""
         return tuple(self._columns[samples].sum(axis=0).tolist()) if self._learned else ()
 
 
 def read_costs(dataset: Dataset[Any], cost: Cost, num_samples: int) -> SampleCosts:
-    """Read the costs or the features of all samples.
-
-    Args:
-        dataset: the samples.
-        cost: what the user gave for their cost.
-        num_samples: samples of the dataset.
+    """Read the costs or features of all samples, as specified by the loader's ``cost`` argument.
 
     Raises:
-        DataError: not one number a sample, or a number out of range; names the sample.
+        DataError: the shape is wrong, or a value is out of range; names the sample.
     """
     if isinstance(cost, LearnedCost):
         features = _table(dataset, cost.features, num_samples, what="feature")
         _check(features, features >= 0, what="feature", need="a finite number of 0 or more")
         if features.shape[1] > MAX_FEATURES:
             raise DataError(
-                f"cannot learn costs from {features.shape[1]} features a sample; need 1 to {MAX_FEATURES}; choose those"
-                " that tell most of a sample's length"
+                f"cannot learn costs from {features.shape[1]} features per sample; need 1 to {MAX_FEATURES}; choose"
+                " those that best predict a sample's compute time"
             )
         parts = [np.ones((num_samples, 1))]
         for column in features.T:
@@ -122,15 +127,15 @@ def read_costs(dataset: Dataset[Any], cost: Cost, num_samples: int) -> SampleCos
     costs = _table(dataset, cost, num_samples, what="cost")
     _check(costs, costs > 0, what="cost", need="a finite number above 0")
     if costs.shape[1] != 1:
-        raise DataError(f"cannot use {costs.shape[1]} costs a sample; need one; use LearnedCost for features")
+        raise DataError(f"cannot use {costs.shape[1]} costs per sample; need one; use LearnedCost for features")
     return SampleCosts(_scaled(costs[:, 0])[:, None], learned=False)
 
 
 def _table(dataset: Dataset[Any], column: Column, num_samples: int, *, what: str) -> Floats:
-    """One row a sample."""
+    """Read a column into an array with one row per sample."""
     values: Any = column
     if isinstance(column, int) and reads_like(dataset, TensorDataset):
-        _check_place(column, len(dataset.tensors), what=what)
+        _check_index(column, len(dataset.tensors), what=what)
         values = dataset.tensors[column]
     elif callable(column):
         values = [column(dataset[index]) for index in range(num_samples)]
@@ -142,39 +147,38 @@ def _table(dataset: Dataset[Any], column: Column, num_samples: int, *, what: str
     try:
         table = np.asarray(values, dtype=np.float64)
     except (TypeError, ValueError, RuntimeError) as error:
-        raise DataError(f"cannot read the {what} of each sample: {error}; give one number a sample") from error
+        raise DataError(f"cannot read the {what} of each sample: {error}; give one number per sample") from error
     if table.ndim == 1:
         table = table[:, None]
     if table.ndim != 2 or len(table) != num_samples or table.shape[1] < 1:
         raise DataError(
-            f"cannot read the {what} of each sample: got shape {np.shape(values)}, need {num_samples} rows, one a"
+            f"cannot read the {what} of each sample: got shape {np.shape(values)}, need {num_samples} rows, one per"
             " sample; pass the column of this dataset"
         )
     return table
 
 
 def _field(sample: Any, column: str | int, index: int, *, what: str) -> Any:
-    """One field of a sample."""
     try:
         return sample[column]
     except (KeyError, IndexError, TypeError) as error:
         raise DataError(
             f"cannot read the {what} of sample {index}: a {type(sample).__name__} has no field {column!r}; pass the key"
-            " of a dict sample, the place in a tuple sample, or a function of the sample"
+            " of a dict sample, an index into a tuple sample, or a function of the sample"
         ) from error
 
 
-def _check_place(column: int, count: int, *, what: str) -> None:
+def _check_index(column: int, count: int, *, what: str) -> None:
     if not -count <= column < count:
         raise DataError(
-            f"cannot read the {what} of each sample: the dataset has {count} tensors, not number {column}; pass the"
-            " place of the column"
+            f"cannot read the {what} of each sample: the dataset has {count} tensors, got index {column}; pass the"
+            " index of the column"
         )
 
 
-def _check(table: Floats, fine: npt.NDArray[np.bool_], *, what: str, need: str) -> None:
-    """All numbers are finite and in range, or the first sample whose number is not is named."""
-    bad = np.flatnonzero(~(fine & np.isfinite(table)).all(axis=1))
+def _check(table: Floats, valid: npt.NDArray[np.bool_], *, what: str, need: str) -> None:
+    """Raise for the first sample whose value is not finite or out of range."""
+    bad = np.flatnonzero(~(valid & np.isfinite(table)).all(axis=1))
     if bad.size:
         index = int(bad[0])
         raise DataError(
@@ -184,7 +188,7 @@ def _check(table: Floats, fine: npt.NDArray[np.bool_], *, what: str, need: str) 
 
 
 def _scaled(column: Floats) -> Floats:
-    """The column with a mean of 1; as it is where all are 0. Summed exactly: the same on every machine."""
+    """Scale a column to a mean of 1, unless it is all zero. The sum is exact, hence equal on every machine."""
     mean = math.fsum(column.tolist()) / len(column)
     scaled: Floats = column / mean if mean > 0 else column
     return scaled

@@ -1,4 +1,4 @@
-"""Which torch this is, and what the GPUs that it sees compute in."""
+"""Reports the torch version, and the visible GPUs with their preferred precision."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ["gpus", "torch_versions"]
 
 
 def torch_versions() -> dict[str, str]:
-    """Of torch and what it brings; empty: it has none. Builds for CPU and for GPUs of one version are alike."""
+    """Versions of torch and its libraries, empty where absent. The build suffix (+cpu, +cu121) is dropped."""
     return {
         "torch": torch.__version__.partition("+")[0],
         "CUDA": torch.version.cuda or "",
@@ -21,7 +21,7 @@ def torch_versions() -> dict[str, str]:
 
 
 def gpus() -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """The GPUs that this process sees, as all processes of the host call them; and what they are and compute in."""
+    """Return the host-wide identifiers of the visible GPUs, and the name and preferred precision of each."""
     identities, module = gpu_identities(), accelerator()
     kinds = []
     for number in range(len(identities)):

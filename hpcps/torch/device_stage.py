@@ -1,18 +1,17 @@
-"""Gradients of the two-hop exchange that are computed on a device: what happens there before and after the host's part.
+"""The device side of the two-hop gradient exchange.
 
-    a span of chunks is complete ──▶ NCCL over the node ──▶ encode ──▶ pinned host memory      beside the backward
-    a chunk's sum                ◀── decode ◀── pinned host memory                             as replies arrive
-    the group's sum              ◀── NCCL over the node                                        after the last one
+    a span of chunks is ready ──▶ intra-node NCCL ──▶ encode ──▶ pinned host memory      overlaps with backward
+    a chunk's sum             ◀── decode ◀── pinned host memory                          as replies arrive
+    the group's sum           ◀── intra-node NCCL                                        after the last reply
 
-That is where the node's sum is on the device, because the worker is alone there or NCCL made it: only the chunks that
-this worker is the delegate of cross, encoded ones as payloads, and their residuals stay on the device. Otherwise the
-whole gradient crosses to the host, and the whole sum comes back at the end.
+This applies when the node's sum is on the device, because the worker is alone on its node or NCCL computed it. The
+worker then copies only the chunks that it is the delegate of, encoded where a codec applies, and their residuals stay
+on the device. Otherwise the whole gradient is copied to the host, and the whole sum is copied back at the end.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
 from typing import Any
 
 import torch
@@ -24,7 +23,7 @@ from hpcps.core.units import MiB
 from hpcps.exchange.member import Payloads
 from hpcps.exchange.payload import push_format, reply_format
 from hpcps.torch.arrays import DeviceArray, as_array
-from hpcps.torch.devices import accelerator, has_happened, pin
+from hpcps.torch.devices import accelerator, pin, record_event
 from hpcps.torch.intra_node_allreduce import IntraNodeAllReduce
 from hpcps.worker.client import Array, Bytes
 from hpcps.worker.exchange import Batch, ExchangePlan
@@ -32,22 +31,22 @@ from hpcps.worker.exchange import Batch, ExchangePlan
 __all__ = ["DeviceStage"]
 
 _NUM_SPANS = 16
-_LARGEST_SPAN_ELEMS = 8 * MiB
-"""Chunks cross in spans of about a sixteenth of the gradient and at most so many elements: each costs some launches."""
+_MAX_SPAN_ELEMS = 8 * MiB
+"""Spans are about 1/16 of the gradient and at most this many elements, because each costs several kernel launches."""
 
 
 class DeviceStage:
-    """One device of one worker, and its `ReplyTarget`.
+    """Stages one worker's gradients between its device and the host. Implements `ReplyTarget`.
 
     Args:
-        device: where the parameters are.
-        rank: world rank of the worker.
+        device: the device of the parameters.
+        rank: the worker's world rank.
 
     Attributes:
-        mirrors: by segment, its gradient on the device.
-        encoder: encodes there; None: the host encodes and decodes.
-        has_node_sum: the node's sum is on the device, so replies go there.
-        is_read_by_mpi: MPI sums the chunks of the next plans in the device's memory, and none crosses.
+        mirrors: the device gradient of each segment.
+        encoder: encodes on the device; if None, the host encodes and decodes.
+        has_node_sum: whether the node's sum is on the device, so that replies go there.
+        is_read_by_mpi: whether, from the next plan on, MPI sums the chunks in device memory and none is copied.
     """
 
     def __init__(self, device: torch.device, rank: int) -> None:
@@ -64,28 +63,28 @@ class DeviceStage:
         self._plan: ExchangePlan | None = None
         self._spans: list[range] = []
         self._copied: set[int] = set()
-        """Chunks that cross as they are."""
+        """Chunks that are copied to the host unencoded."""
         self._tasks: dict[int, Task] = {}
-        """By chunk that is encoded here."""
+        """The task of each chunk that is encoded on the device."""
         self._decoded: dict[int, int] = {}
-        """By chunk whose reply is decoded here: its codec."""
+        """The codec of each chunk whose reply is decoded on the device."""
 
     @property
     def residual_bytes(self) -> int:
-        """Of the residuals of pushes on the device."""
+        """Device memory used by the residuals of pushes."""
         return sum(task.residual.nbytes for task in self._tasks.values() if task.residual is not None)
 
     def add(self, segment: int, host: torch.Tensor) -> torch.Tensor:
-        """A segment's gradient on the device, given that of the host."""
+        """Pin a segment's host gradient and return its new mirror on the device."""
         pin(host, self.device)
         self._hosts[segment] = host
         self.mirrors[segment] = torch.zeros_like(host, device=self.device)
         return self.mirrors[segment]
 
     def adopt(self, plan: ExchangePlan, residual_of: Callable[[int], Array | None], *, is_node_sum: bool) -> list[int]:
-        """Follow a plan, and take over the residuals of the chunks that are encoded here.
+        """Switch to a plan, and take over the residuals of the chunks that are encoded on the device.
 
-        Returns: by chunk, the first chunk of its span.
+        Returns: for each chunk, the first chunk of its span.
         """
         self._plan, self._tasks, self._copied, self._decoded = plan, {}, set(), {}
         node = plan.node_of(self._rank)
@@ -104,16 +103,18 @@ class DeviceStage:
             if not has_sum or self.encoder is None or spec.codec not in DEVICE_CODECS:
                 self._copied.add(number)
                 continue
-            there = None
+            on_device = None
             if residual is not None:
-                there = self.encoder.put(residual[chunk.begin : chunk.end])
+                on_device = self.encoder.put(residual[chunk.begin : chunk.end])
                 residual[chunk.begin : chunk.end] = 0
-            self._tasks[number] = Task(spec, DeviceArray(self.mirrors[chunk.segment][chunk.begin : chunk.end]), there)
+            self._tasks[number] = Task(
+                spec, DeviceArray(self.mirrors[chunk.segment][chunk.begin : chunk.end]), on_device
+            )
         self._spans = _spans([chunk.end - chunk.begin for chunk in plan.chunks])
         return [span.start for span in self._spans for _ in span]
 
     def add_residuals_to(self, segment: int, residual: Array) -> None:
-        """Add the residuals that are on the device to a segment's on the host."""
+        """Add a segment's device residuals to its host residual."""
         for number, task in self._tasks.items():
             assert self._plan is not None  # there are tasks
             chunk = self._plan.chunks[number]
@@ -121,43 +122,45 @@ class DeviceStage:
                 residual[chunk.begin : chunk.end] += task.residual.get()
 
     def move_residuals_to(self, segment: int, residual: Array) -> None:
-        """The same before another plan, which may give the chunks to another delegate; each writes its own alone."""
+        """Move a segment's device residuals to the host, since the next plan may give its chunks another delegate.
+
+        Each delegate writes only its own chunks.
+        """
         self.add_residuals_to(segment, residual)
         chunks = self._plan.chunks if self._plan is not None else ()
         self._tasks = {number: task for number, task in self._tasks.items() if chunks[number].segment != segment}
 
     def drop_residuals(self) -> None:
-        """They are zero."""
+        """Zero the device residuals."""
         for task in self._tasks.values():
             if task.residual is not None:
                 task.residual.fill(0)
 
-    def leave(self, begin: int, stop: int, near: IntraNodeAllReduce | None) -> Batch:
-        """Some whole spans are complete: sum them over the node if NCCL does; let them cross unless that was all."""
+    def leave(self, begin: int, stop: int, nccl: IntraNodeAllReduce | None) -> Batch:
+        """Start some complete spans: sum over the node if NCCL is used; copy to the host unless that is the total."""
         plan = self._plan
-        assert plan is not None  # `adopt` came first
-        stream = self._stream if near is None else near.stream
-        for span in self._spans if near is not None else ():
+        assert plan is not None  # `adopt` was called
+        stream = self._stream if nccl is None else nccl.stream
+        for span in self._spans if nccl is not None else ():
             for segment, part in _merged(plan, span) if begin <= span.start < stop else ():
-                near.sum_(self.mirrors[segment][part])  # type: ignore[union-attr]
-        if len(plan.nodes) == 1 and near is not None:
+                nccl.sum_(self.mirrors[segment][part])  # type: ignore[union-attr]
+        if len(plan.nodes) == 1 and nccl is not None:
             return Batch(stop=stop)
         stream.wait_stream(self._module.current_stream(self.device))
         with self._module.stream(stream):
             for segment, part in _merged(plan, filter(self._copied.__contains__, range(begin, stop))):
                 self._hosts[segment][part].copy_(self.mirrors[segment][part], non_blocking=True)
-            for segment, part in _merged(plan, self._of_peers(plan, range(begin, stop))) if near is not None else ():
-                self.mirrors[segment][part].fill_(-0.0)  # adding it changes no bit, not even of a zero
+            for segment, part in _merged(plan, self._of_peers(plan, range(begin, stop))) if nccl is not None else ():
+                self.mirrors[segment][part].fill_(-0.0)  # adding -0.0 changes no bit, not even the sign of a zero
             payloads: dict[int, Any] = {}
             for number in filter(self._tasks.__contains__, range(begin, stop)):
                 payloads |= self._encode(number)
-            event = self._module.Event()
-            event.record(stream)
+            is_there = record_event(self.device, stream)
         ranges = {number: self._range_of(number) for number in range(begin, stop) if self.is_read_by_mpi}
-        there = {
+        on_device = {
             n: as_array(self.mirrors[segment][part]) for n, (segment, part) in ranges.items() if segment in self.mirrors
         }
-        return Batch(stop=stop, is_there=partial(has_happened, event, self.device), payloads=payloads, on_device=there)
+        return Batch(stop=stop, is_there=is_there, payloads=payloads, on_device=on_device)
 
     def decode(self, number: int, payload: Bytes) -> bool:
         if self._decoder is None or number not in self._decoded:
@@ -166,7 +169,7 @@ class DeviceStage:
         try:
             with self._module.device(self.device), self._module.stream(self._reply_stream):
                 self._decoder.assign_sum(DeviceArray(self.mirrors[segment][part]), [payload], [self._decoded[number]])
-        except torch.OutOfMemoryError:  # a backward has filled the device; an upload needs no memory
+        except torch.OutOfMemoryError:  # backward has filled the device; an upload needs no extra memory
             return False
         return True
 
@@ -176,19 +179,19 @@ class DeviceStage:
             with self._module.device(self.device), self._module.stream(self._reply_stream):
                 self.mirrors[segment][part].copy_(self._hosts[segment][part], non_blocking=True)
 
-    def show(self, segments: Iterable[int], near: IntraNodeAllReduce | None) -> None:
-        """All replies have arrived: let the script see the sums. Whatever leaves next waits for this work."""
+    def show(self, segments: Iterable[int], nccl: IntraNodeAllReduce | None) -> None:
+        """Expose the sums to the script after the last reply. Later transfers wait for this work."""
         self._module.current_stream(self.device).wait_stream(self._reply_stream)
         for segment in sorted(self.mirrors.keys() & segments):
-            if near is not None:
-                near.sum_(self.mirrors[segment])
+            if nccl is not None:
+                nccl.sum_(self.mirrors[segment])
             elif not self.has_node_sum:
                 self.mirrors[segment].copy_(self._hosts[segment], non_blocking=True)
-        if near is not None:
-            near.wait()
+        if nccl is not None:
+            nccl.wait()
 
     def _encode(self, number: int) -> Payloads:
-        """On a full device the chunk crosses as it is; what the host's codec leaves out waits for the next plan."""
+        """Encode a chunk. Out of memory, copy it unencoded; the host codec's residual then waits for the next plan."""
         assert self.encoder is not None  # there is a task
         try:
             return self.encoder.start({number: self._tasks[number]})
@@ -198,18 +201,18 @@ class DeviceStage:
             return {}
 
     def _range_of(self, number: int) -> tuple[int, slice]:
-        assert self._plan is not None  # `adopt` came first
+        assert self._plan is not None  # `adopt` was called
         chunk = self._plan.chunks[number]
         return chunk.segment, slice(chunk.begin, chunk.end)
 
     def _of_peers(self, plan: ExchangePlan, numbers: Iterable[int]) -> list[int]:
-        """The chunks that another worker of the node is the delegate of."""
+        """Select the chunks whose delegate is another worker of this node."""
         node = plan.node_of(self._rank)
         return [number for number in numbers if plan.delegate(node, number) != self._rank]
 
 
 def _spans(sizes: Sequence[int]) -> list[range]:
-    most, spans, begin, size = min(_LARGEST_SPAN_ELEMS, sum(sizes) // _NUM_SPANS), [], 0, 0
+    most, spans, begin, size = min(_MAX_SPAN_ELEMS, sum(sizes) // _NUM_SPANS), [], 0, 0
     for number, more in enumerate(sizes):
         size += more
         if size >= most or number == len(sizes) - 1:
@@ -219,7 +222,7 @@ def _spans(sizes: Sequence[int]) -> list[range]:
 
 
 def _merged(plan: ExchangePlan, numbers: Iterable[int]) -> list[tuple[int, slice]]:
-    """Segment and range of some chunks, neighbours as one."""
+    """Return the segment and range of some chunks, with adjacent ranges merged."""
     ranges: list[tuple[int, slice]] = []
     for segment, begin, end in sorted(
         (each.segment, each.begin, each.end) for each in map(plan.chunks.__getitem__, numbers)

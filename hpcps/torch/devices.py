@@ -1,4 +1,4 @@
-"""Which torch device a worker computes on, and how many threads torch uses on the processor."""
+"""Device selection, device events, memory measurement and the CPU thread count of a worker."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import contextlib
 import os
 import weakref
 from collections.abc import Callable, Collection
+from functools import partial
 from typing import Any
 
 import torch
@@ -23,17 +24,18 @@ __all__ = [
     "memory_meter",
     "on_host",
     "pin",
+    "record_event",
     "spare_memory",
     "use_threads",
 ]
 
 
 _last_peaks: dict[torch.device, int] = {}
-"""What `memory_meter` last read, before it reset torch's own count."""
+"""The peak that `memory_meter` last read before it reset torch's counter."""
 
 
 def accelerator(device: torch.device | None = None) -> Any:
-    """Torch's module for a device, such as ``torch.cuda``, or for the one kind that this process has; None: none."""
+    """Return torch's module (such as ``torch.cuda``) for a device, or for the available accelerator, or None."""
     if device is not None:
         return torch.get_device_module(device)
     if torch.cuda.is_available():
@@ -46,11 +48,7 @@ def accelerator(device: torch.device | None = None) -> Any:
 
 
 def device_name(number: int) -> str:
-    """The GPU of a worker, from now on the one that ``.cuda()`` means, or the CPU.
-
-    Args:
-        number: of the GPU among those that this process sees.
-    """
+    """Make the visible GPU with this index the current device and return its name, or "cpu" if there is none."""
     module = accelerator()
     count = module.device_count() if module is not None else 0
     if not count:
@@ -60,12 +58,12 @@ def device_name(number: int) -> str:
 
 
 def on_host() -> contextlib.AbstractContextManager[object]:
-    """New tensors are on the host inside, whatever default device the script has chosen."""
+    """A context in which new tensors are created on the CPU, whatever the script's default device is."""
     return contextlib.nullcontext() if torch.get_default_device().type == "cpu" else torch.device("cpu")
 
 
 def gpu_identities() -> tuple[str, ...]:
-    """The GPUs that this process sees, in its order, each by what all processes of the host call it."""
+    """Return an identifier for each visible GPU, in order. All processes on a host use the same identifiers."""
     module = accelerator()
     count = module.device_count() if module is not None else 0
     numbers = os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")
@@ -76,7 +74,7 @@ def gpu_identities() -> tuple[str, ...]:
 
 
 def pin(flat: torch.Tensor, device: torch.device) -> None:
-    """Lock memory of the host in its place while it is there, so that copies to a device and back need not wait."""
+    """Page-lock a host tensor for its lifetime, so that copies to and from the device are asynchronous."""
     module = accelerator(device)
     if not hasattr(module, "cudart") or not flat.numel():
         return
@@ -84,39 +82,36 @@ def pin(flat: torch.Tensor, device: torch.device) -> None:
         runtime, start = module.cudart(), flat.data_ptr()
         if int(runtime.cudaHostRegister(start, flat.nbytes, 0)) == 0:
             weakref.finalize(flat, runtime.cudaHostUnregister, start).atexit = False
-        else:  # the host has no more for it, and copies wait; the next kernel would raise that error
+        else:  # pinning failed, so copies will block; clear the error, which the next kernel would raise
             with contextlib.suppress(RuntimeError):
                 torch.zeros(1, device=device).add_(1)
 
 
 class DeviceClock:
-    """Times what is queued on a device, by events: nobody waits for it but who asks too early."""
+    """Times device work with events. It blocks only when a result is read before the work has finished."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._module = accelerator(device)
 
     def mark(self) -> Any:
-        """A moment: the device is through with all that it was told so far."""
+        """Record an event after all work queued so far."""
         event = self._module.Event(enable_timing=True)
         event.record(self._module.current_stream(self._device))
         return event
 
     def seconds(self, since: Any, until: Any) -> float:
-        """Between two moments; waits for the second one."""
+        """Return the time between two events; waits for the second."""
         if not until.query():
             until.synchronize()
         return float(since.elapsed_time(until)) / 1e3
 
 
 def memory_meter(name: str) -> Callable[[], tuple[int, int] | None]:
-    """What measures the memory of a device; on the processor it knows nothing.
+    """Return a function that measures the memory of a device such as cuda:0. On the CPU the function returns None.
 
-    Each call gives the peak bytes of this process's tensors since the call before, and the bytes that it may hold: what
-    is free and what it holds already, so that others on the same GPU count.
-
-    Args:
-        name: the device, for example cuda:0.
+    Each call gives the peak bytes of this process's tensors since the previous call, and the bytes available to the
+    process: free plus already reserved, which accounts for other processes on the same GPU.
     """
     device = torch.device(name)
     module = accelerator(device)
@@ -133,19 +128,27 @@ def memory_meter(name: str) -> Callable[[], tuple[int, int] | None]:
     return measure
 
 
+def record_event(device: torch.device, stream: Any = None) -> Callable[[], bool]:
+    """Record an event on a stream (default: the current one) and return a function that polls it from any thread."""
+    module = accelerator(device)
+    event = module.Event()
+    event.record(module.current_stream(device) if stream is None else stream)
+    return partial(has_happened, event, device)
+
+
 def has_happened(event: Any, device: torch.device) -> bool:
-    """Whether a device has reached an event. Any thread."""
-    with accelerator(device).device(device):  # or the thread would start a context on another device
+    """Whether a device has reached an event. Callable from any thread."""
+    with accelerator(device).device(device):  # otherwise the thread would create a context on another device
         return bool(event.query())
 
 
 def spare_memory(device: torch.device, of_host: Callable[[], int], *, at_peak: bool) -> int | None:
-    """Bytes that this process can still take of a device, now or when it has used the most lately; None: unknown.
+    """Return the bytes that this process can still allocate on a device, or None if unknown.
 
     Args:
-        device: which.
-        of_host: tells what this process may still take of the host's memory, 0: unknown.
-        at_peak: at the peak.
+        device: a GPU or the CPU.
+        of_host: returns the host memory that this process may still allocate, 0 if unknown.
+        at_peak: measure at the recent peak of usage instead of now.
     """
     if device.type == "cpu":
         free_bytes = of_host()
@@ -160,23 +163,21 @@ def spare_memory(device: torch.device, of_host: Callable[[], int], *, at_peak: b
 
 
 def memory_failures(name: str) -> Callable[[], int]:
-    """What counts how often a device had too little memory; 0 on the processor."""
+    """Return a function that counts a device's out-of-memory errors; always 0 on the CPU."""
     device = torch.device(name)
     module = accelerator(device)
     return lambda: module.memory_stats(device).get("num_ooms", 0) if hasattr(module, "mem_get_info") else 0
 
 
 def use_threads(number: int, by_itself: Collection[int]) -> int:
-    """Let one operation of torch use so many threads, unless the script has chosen a number.
+    """Set torch's intra-op thread count, unless the script has set one. Returns the count in effect.
 
     Args:
         number: threads, at least 1.
-        by_itself: what torch takes where nobody chose.
-
-    Returns: threads that it uses now.
+        by_itself: the counts that torch would choose by default.
     """
     if torch.get_num_threads() in by_itself:
         torch.set_num_threads(number)
     if not any(name.endswith("_NUM_THREADS") for name in os.environ):
-        threadpool_limits(limits=number, user_api="blas")  # numpy's, which takes all cores
+        threadpool_limits(limits=number, user_api="blas")  # numpy's BLAS uses all cores by default
     return torch.get_num_threads()

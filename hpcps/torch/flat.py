@@ -1,9 +1,9 @@
-"""The flat spaces on a worker: parameters and gradients laid end to end, space by space.
+"""A worker's flat buffers: parameters and gradients concatenated, one buffer per space.
 
-Where it can be, a parameter's memory is a range of the flat values, so that a pull writes straight into
-the model, and its gradient a range of the flat gradients, so that a push reads straight from it. A parameter
-of another dtype or memory order keeps its own memory, and values are copied by logical index. Where the parameters
-of a space are on a device, so are flat values and gradients, beside those of the host (``bridge.py``).
+Where possible, a parameter is a view of the flat values, so that a pull writes straight into the model, and its
+gradient is a view of the flat gradients, so that a push needs no copy. A parameter with another dtype or memory format
+keeps its own storage, and its values are copied by logical index. If the parameters of a space are on a device, the
+flat buffers exist both there and on the host (``host_bridge.py``).
 """
 
 from __future__ import annotations
@@ -34,20 +34,20 @@ _NAMES = {torch.float32: "float32", torch.float64: "float64"}
 
 
 def wire_dtype(dtype: torch.dtype) -> torch.dtype:
-    """In which real dtype gradients of a dtype are summed."""
+    """Return the real dtype in which gradients of a dtype are summed."""
     return _WIRE[dtype]
 
 
 def describe_tensor(param: torch.Tensor, name: str, *, param_group: int = 0, whole: bool = False) -> TensorSpec:
-    """A trainable parameter as other ranks know it.
+    """Describe a trainable parameter for the other ranks.
 
     Raises:
-        DataError: it has no shape yet, or a dtype that cannot be trained.
+        DataError: the parameter has no shape yet, or its dtype is not supported.
     """
     if torch.nn.parameter.is_lazy(param):
         raise DataError(
-            f"cannot train parameter {name!r}: it is of a lazy module and has no shape yet; call the model on one batch"
-            " before DistributedOptimizer is made"
+            f"cannot train parameter {name!r}: it belongs to a lazy module and has no shape yet; call the model on one"
+            " batch before creating the DistributedOptimizer"
         )
     wire = _WIRE.get(param.dtype)
     if wire is None:
@@ -63,15 +63,15 @@ def describe_tensor(param: torch.Tensor, name: str, *, param_group: int = 0, who
 def describe_parameters(
     param_groups: Sequence[Mapping[str, object]], names: Mapping[int, str], *, whole: bool = False
 ) -> tuple[list[torch.nn.Parameter], tuple[TensorSpec, ...]]:
-    """The trainable parameters of an optimizer, in its order, and what servers need to know of each.
+    """Return an optimizer's trainable parameters, in its order, and their descriptions for the servers.
 
     Args:
-        param_groups: of the optimizer.
-        names: name by ``id`` of the parameter; the model's first name for a tied one.
-        whole: the optimizer needs whole tensors.
+        param_groups: the optimizer's parameter groups.
+        names: parameter names by ``id``; a tied parameter has its first name in the model.
+        whole: whether the optimizer needs unsplit tensors.
 
     Raises:
-        DataError: a parameter's dtype cannot be trained.
+        DataError: a parameter's dtype is not supported.
     """
     params: list[torch.nn.Parameter] = []
     specs: list[TensorSpec] = []
@@ -86,14 +86,14 @@ def describe_parameters(
 
 
 class FlatTensors:
-    """Flat values and gradients of a model.
+    """The flat values and gradients of a model.
 
     Args:
-        params: trainable parameters, in the order of the specs.
-        specs: their description.
-        route: the shards that cut the flat space.
-        allocate: makes the memory of the gradients, which will be sent; None: nobody is there to send them to, and all
-            stays where the parameters are.
+        params: the trainable parameters, in the order of ``specs``.
+        specs: their descriptions.
+        route: the shards that partition the flat spaces.
+        allocate: allocates send buffers for the gradients; if None, nothing is sent and all buffers stay on the
+            parameters' device.
     """
 
     def __init__(
@@ -111,9 +111,9 @@ class FlatTensors:
         for spec in specs:
             sizes[spec.space] = sizes.get(spec.space, 0) + spec.numel
         kinds = {name: dtype for dtype, name in _NAMES.items()}
-        places, host = self._find_places(specs), torch.device("cpu")
+        space_devices, host = self._find_devices(specs), torch.device("cpu")
         self.values = {
-            space: torch.zeros(size, dtype=kinds[space[0]], device=host if allocate else places.get(space, host))
+            space: torch.zeros(size, dtype=kinds[space[0]], device=host if allocate else space_devices.get(space, host))
             for space, size in sizes.items()
             if size
         }
@@ -123,11 +123,11 @@ class FlatTensors:
         }
         self._bridges = {
             space: Bridge(device, self.values[space], self._grads[space])
-            for space, device in places.items()
+            for space, device in space_devices.items()
             if allocate and space in self.values
         }
-        near_values = self.values | {space: bridge.values for space, bridge in self._bridges.items()}
-        near_grads = self._grads | {space: bridge.grads for space, bridge in self._bridges.items()}
+        local_values = self.values | {space: bridge.values for space, bridge in self._bridges.items()}
+        local_grads = self._grads | {space: bridge.grads for space, bridge in self._bridges.items()}
         begins = dict.fromkeys(sizes, 0)
         self.value_views: list[torch.Tensor] = []
         self.grad_views: list[torch.Tensor] = []
@@ -135,8 +135,8 @@ class FlatTensors:
             space = spec.space
             begin, end = begins[space], begins[space] + spec.numel
             begins[space] = end
-            self.value_views.append(shaped(near_values.get(space), begin, end, param))
-            self.grad_views.append(shaped(near_grads.get(space), begin, end, param))
+            self.value_views.append(shaped(local_values.get(space), begin, end, param))
+            self.grad_views.append(shaped(local_grads.get(space), begin, end, param))
             _adopt(param, self.value_views[-1])
         for bridge in self._bridges.values():
             bridge.fetch_values()
@@ -151,84 +151,84 @@ class FlatTensors:
                 self.keys_of[tensor].append(shard.key)
 
     def shard_values(self) -> list[Array]:
-        """The values of every shard as numpy ranges of the flat space."""
+        """Return the values of every shard as array views of the flat buffers."""
         return self._cut(self.values)
 
     def shard_grads(self) -> list[Array]:
-        """The gradients of every shard, likewise."""
+        """Return the gradients of every shard as array views of the flat buffers."""
         return self._cut(self._grads)
 
-    def _find_places(self, specs: Sequence[TensorSpec]) -> dict[Space, torch.device]:
-        """The device of each space whose parameters are all on one."""
+    def _find_devices(self, specs: Sequence[TensorSpec]) -> dict[Space, torch.device]:
+        """Return the device of each space whose parameters are all on the same accelerator."""
         devices: dict[Space, set[torch.device]] = {}
         for param, spec in zip(self.params, specs, strict=True):
             devices.setdefault(spec.space, set()).add(param.device)
         found = {space: next(iter(each)) for space, each in devices.items() if len(each) == 1}
-        # complex numbers must lie at even places, for which no shard has room: they cross one by one
+        # Complex values need even offsets and shards have no padding, so such parameters are copied one by one.
         complex_spaces = {spec.space for param, spec in zip(self.params, specs, strict=True) if param.is_complex()}
         return {
             space: device for space, device in found.items() if device.type != "cpu" and space not in complex_spaces
         }
 
-    # --- what crosses between a device and the host ---------------------------------------------------
+    # --- transfers between device and host ------------------------------------------------------------
 
     def leave(self, key: int) -> Callable[[], bool] | None:
-        """The gradient of a shard is whole: let it go to the host. Returns what tells that it is there; None: it is."""
+        """Start copying a shard's gradient to the host. Returns a poll function, or None if it is already there."""
         shard = self._route.shards[key]
         bridge = self._bridges.get(shard.space)
         return bridge.leave(shard.begin, shard.begin + shard.numel) if bridge is not None else None
 
     def clear_gradient(self, key: int) -> None:
-        """The gradient of a shard is void."""
+        """Zero a shard's gradient."""
         shard = self._route.shards[key]
         bridge = self._bridges.get(shard.space)
-        near = bridge.grads if bridge is not None else self._grads[shard.space]
-        near[shard.begin : shard.begin + shard.numel].zero_()
+        local = bridge.grads if bridge is not None else self._grads[shard.space]
+        local[shard.begin : shard.begin + shard.numel].zero_()
 
     def has_finite_gradients(self) -> bool:
-        """Whether all of them are finite, where they were computed."""
-        near = self._grads | {space: bridge.grads for space, bridge in self._bridges.items()}
-        return all(read_together([flat.isfinite().all() for flat in near.values()]))
+        """Whether all gradients are finite, checked on the device that computed them."""
+        local = self._grads | {space: bridge.grads for space, bridge in self._bridges.items()}
+        return all(read_together([flat.isfinite().all() for flat in local.values()]))
 
     def show_gradients(self) -> None:
-        """Where the host has the group's means: let the script see them."""
+        """Copy the group's mean gradients back to the device if they were computed on the host."""
         for bridge in self._bridges.values():
-            if bridge.is_told:
+            if bridge.is_host_current:
                 bridge.show()
 
     def forget_gradients(self) -> None:
-        """Those of a step that is over are void."""
+        """Mark the host's gradients as stale at the end of a step."""
         for bridge in self._bridges.values():
-            bridge.is_told = False
+            bridge.is_host_current = False
 
     def settle(self) -> None:
-        """Before the host's values or gradients are written."""
+        """Wait for pending uploads. Call this before writing the host's values or gradients."""
         for bridge in self._bridges.values():
             bridge.settle()
 
     def change_gradient(self, index: int) -> None:
-        """A parameter's gradient is another one now."""
+        """Mark the host's copy of a parameter's gradient as stale."""
         bridge = self._bridges.get(self._spaces[index])
         if bridge is not None:
-            bridge.is_told = False
+            bridge.is_host_current = False
 
     @property
     def devices(self) -> set[torch.device]:
-        """Those that hold flat gradients beside the host."""
+        """The devices that hold flat gradients in addition to the host."""
         return {bridge.device for bridge in self._bridges.values()}
 
     def near_gradient(self, key: int) -> torch.Tensor | None:
-        """A shard's gradient where it is on a device."""
+        """Return a shard's device gradient, or None if it exists only on the host."""
         shard = self._route.shards[key]
         bridge = self._bridges.get(shard.space)
         return bridge.grads[shard.begin : shard.begin + shard.numel] if bridge is not None else None
 
     def fetch_gradients(self, keys: Collection[int]) -> None:
-        """Let the host have gradients of some shards that the script changed, or that were never exchanged."""
+        """Copy some shards' gradients to the host if the script changed them or they were never exchanged."""
         for space, bridge in self._bridges.items():
             shards = [shard for shard in self._route.shards if shard.space == space]
             wanted = [shard for shard in shards if shard.key in keys]
-            if bridge.is_told or not wanted:
+            if bridge.is_host_current or not wanted:
                 continue
             if len(wanted) == len(shards):
                 bridge.fetch_grads()
@@ -238,7 +238,7 @@ class FlatTensors:
     # --- values ---------------------------------------------------------------------------------------
 
     def install(self) -> None:
-        """Copy the flat values into the parameters that have memory of their own, or were given some since."""
+        """Copy the flat values into the parameters that are not, or no longer, views of them."""
         for bridge in self._bridges.values():
             bridge.install()
         with torch.no_grad():
@@ -248,8 +248,8 @@ class FlatTensors:
                 self._seen[index] = _state(param)
 
     def collect(self) -> list[int]:
-        """Parameters that the script changed, as far as torch knows; those with memory of their own are copied back."""
-        edited = self._look_over_bridges()
+        """Return the parameters that the script visibly changed, and copy those with separate storage back."""
+        edited = self._check_bridges()
         own = [
             index
             for index, (param, view) in enumerate(zip(self.params, self.value_views, strict=True))
@@ -257,10 +257,10 @@ class FlatTensors:
         ]
         changed = {index for index, param in enumerate(self.params) if _state(param) != self._seen[index]}
         with torch.no_grad():
-            near = [index for index in own if self.params[index].device == self.value_views[index].device]
-            pairs = [(self.params[index], self.value_views[index]) for index in near]
-            unlike = _differ(pairs)
-            changed = {index for index in changed if index not in near}.union(itertools.compress(near, unlike))
+            local = [index for index in own if self.params[index].device == self.value_views[index].device]
+            pairs = [(self.params[index], self.value_views[index]) for index in local]
+            differs = _differ(pairs)
+            changed = {index for index in changed if index not in local}.union(itertools.compress(local, differs))
             for index in changed.intersection(own):
                 self.value_views[index].copy_(self.params[index])
         changed |= {index for index, space in enumerate(self._spaces) if space in edited}
@@ -268,20 +268,20 @@ class FlatTensors:
             self._bridges[space].fetch_values()
         return sorted(changed)
 
-    def _look_over_bridges(self) -> set[Space]:
-        """Spaces whose values the script changed on a device; its gradients there are noted too."""
+    def _check_bridges(self) -> set[Space]:
+        """Return the spaces whose device values the script changed, and mark changed gradients as stale."""
         spaces = list(self._bridges)
         edited = set()
         for space, (values, grads) in zip(
-            spaces, read_together([self._bridges[space].look() for space in spaces]), strict=True
+            spaces, read_together([self._bridges[space].changed() for space in spaces]), strict=True
         ):
-            self._bridges[space].is_told &= not grads
+            self._bridges[space].is_host_current &= not grads
             if values:
                 edited.add(space)
         return edited
 
     def is_pushed(self, index: int, gradient: torch.Tensor) -> bool:
-        """True if a push reads a parameter's gradient where it lies."""
+        """Whether a push reads this gradient in place."""
         return self._spaces[index] not in self._bridges and gradient is self.grad_views[index]
 
     def _cut(self, flats: Mapping[Space, torch.Tensor]) -> list[Array]:
@@ -290,7 +290,7 @@ class FlatTensors:
 
 
 def _differ(pairs: Sequence[tuple[torch.Tensor, torch.Tensor]]) -> list[bool]:
-    """By parameter, whether it is another than its range of the flat values; on devices all are asked at once."""
+    """Whether each parameter differs from its flat values, with one synchronization per device."""
     found = {
         index: not torch.equal(own, flat.to(own.dtype))
         for index, (own, flat) in enumerate(pairs)
@@ -303,12 +303,12 @@ def _differ(pairs: Sequence[tuple[torch.Tensor, torch.Tensor]]) -> list[bool]:
 
 
 def _state(param: torch.Tensor) -> tuple[int, int]:
-    """What changes when a script writes into a parameter, or gives it other memory; not by ``p.data.clamp_()``."""
+    """A value that changes when a script writes to a parameter or replaces its storage; misses ``p.data.clamp_()``."""
     return param._version, param.data_ptr()
 
 
 def _adopt(param: torch.nn.Parameter, view: torch.Tensor) -> None:
-    """Copy a parameter's values into the flat space, and let it live there where it can."""
+    """Copy a parameter into the flat buffer and, if possible, make it a view of that buffer."""
     with torch.no_grad():
         view.copy_(param)
         if param.dtype == view.dtype and param.device == view.device and param.is_contiguous():
@@ -316,10 +316,10 @@ def _adopt(param: torch.nn.Parameter, view: torch.Tensor) -> None:
 
 
 def shaped(flat: torch.Tensor | None, begin: int, end: int, param: torch.nn.Parameter) -> torch.Tensor:
-    """A range of a flat tensor in the shape of a parameter, a complex one as pairs; an empty range needs no tensor."""
+    """View a range of a flat tensor in a parameter's shape, complex values as pairs. ``flat`` is None if empty."""
     if flat is None or begin == end:
         return torch.empty_like(param, dtype=_WIRE[param.dtype] if not param.is_complex() else param.dtype)
-    # a storage of its own, so that who saves a part of a model saves no more
+    # Use a separate storage object, so that saving part of a model does not save the whole buffer.
     own: torch.Tensor = dlpack.from_dlpack(dlpack.to_dlpack(flat[begin:end]))  # type: ignore[attr-defined]
     if param.is_complex():
         return torch.view_as_complex(own.view(*param.shape, 2))

@@ -1,8 +1,8 @@
-"""What the members of a group decide together about a gradient, and what each does to its part.
+"""Collective decisions of a group about its gradient: commit, discard, clip or unscale.
 
-Members without samples follow what the others decide, to the end of the step: their scripts do not run meanwhile. Where
-each member holds a part only, whoever needs all of it, to clip it or to see whether it is finite, decides with the
-others too; the push of a shard waits for its own sum alone.
+Members without samples follow the others' decisions until the step ends, and their scripts do not run meanwhile. With
+sharded gradients, clipping and the finiteness check need the whole gradient and are collective too, whereas the push of
+a shard waits only for that shard's sum.
 """
 
 from __future__ import annotations
@@ -21,104 +21,100 @@ from hpcps.worker.client import Array, RequestHandle, WorkerClient
 __all__ = ["Decisions", "ShardedDecisions"]
 
 
-class _Wish(enum.IntEnum):
-    """What members want to do with the gradient."""
+class _Action(enum.IntEnum):
+    """What a member wants to do with the gradient."""
 
     COMMIT = 0
-    DISCARDED = 1
+    DISCARD = 1
     CLIP = 2
     UNSCALE = 3
 
 
 class Decisions:
-    """Whether a step counts, for the members that had no part in it.
-
-    Args:
-        client: this worker's end.
-    """
+    """Tells the members without samples whether a step is committed."""
 
     def __init__(self, client: WorkerClient) -> None:
         self._client = client
         self._num_params = self._num_computing = 0
         self._computes = False
         self.is_open = False
-        """Members without samples wait for what the others decide."""
+        """Whether members without samples are waiting for a decision."""
 
     def begin(self, *, num_computing: int, computes: bool) -> None:
-        """A gradient is summed; so many members had samples, and this one had or not."""
+        """Start a step in which ``num_computing`` members had samples; ``computes`` says whether this one did."""
         self._num_computing, self._computes = num_computing, computes
         self.is_open = num_computing < len(self._client.group.workers)
 
     def clip(self, max_norm: float) -> torch.Tensor:
-        """Scale an owned gradient so that its norm is at most this; returns the norm before. Collective."""
-        return torch.tensor(self._decide(_Wish.CLIP if self._computes else None, max_norm)[1])
+        """Clip a sharded gradient to ``max_norm`` and return its norm before clipping. Collective."""
+        return torch.tensor(self._decide(_Action.CLIP if self._computes else None, max_norm)[1])
 
     def unscale(self, indices: Sequence[int], factor: float) -> bool:
-        """Multiply the owned gradients of some parameters; tells whether all of them are finite. Collective."""
-        return math.isfinite(self._decide(_Wish.UNSCALE, factor, indices)[1])
+        """Multiply the sharded gradients of some parameters and return whether all are finite. Collective."""
+        return math.isfinite(self._decide(_Action.UNSCALE, factor, indices)[1])
 
     def end(self, *, commits: bool) -> None:
-        """The step is over for those who computed: tell the others whether it counts."""
+        """End the step on a member that had samples, and tell the others whether it is committed."""
         if self.is_open and self._computes:
             self.is_open = False
-            self._decide(_Wish.COMMIT if commits else _Wish.DISCARDED)
+            self._decide(_Action.COMMIT if commits else _Action.DISCARD)
 
     def follow(self) -> bool:
-        """Without samples: do what the others decide until the step is over. Returns: whether it counts."""
+        """On a member without samples, follow the others until the step ends. Returns whether it is committed."""
         while self.is_open:
-            wish, _ = self._decide(None)
-            self.is_open = wish not in (_Wish.COMMIT, _Wish.DISCARDED)
-            if wish is _Wish.DISCARDED:
+            action, _ = self._decide(None)
+            self.is_open = action not in (_Action.COMMIT, _Action.DISCARD)
+            if action is _Action.DISCARD:
                 return False
         return True
 
-    # --- inside ----------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------
 
-    def _decide(self, wish: _Wish | None, value: float = 0.0, indices: Sequence[int] = ()) -> tuple[_Wish, float]:
-        """One decision of the group, and the norm that it saw. Collective: all members."""
-        num_params, num_wishes = self._num_params, len(_Wish)
-        words = np.zeros(num_wishes + 1 + 2 * num_params)
-        if wish is not None:
-            words[wish], words[num_wishes] = 1.0, value / self._num_computing
-            words[num_wishes + 1 :][list(indices)] = 1.0
-        if wish is None or wish in (_Wish.CLIP, _Wish.UNSCALE):
-            words[num_wishes + 1 + num_params :] = self._squares()
-        self._client.control.wait("a decision of the group", handles=(self._client.allreduce(words),))
-        counts = words[:num_wishes]
-        made = _Wish(int(counts.argmax()))
-        if counts[made] != self._num_computing:
+    def _decide(self, action: _Action | None, value: float = 0.0, indices: Sequence[int] = ()) -> tuple[_Action, float]:
+        """Agree on one action and apply it. Returns the action and the gradient norm. Collective over the group."""
+        num_params, num_actions = self._num_params, len(_Action)
+        votes = np.zeros(num_actions + 1 + 2 * num_params)
+        if action is not None:
+            votes[action], votes[num_actions] = 1.0, value / self._num_computing
+            votes[num_actions + 1 :][list(indices)] = 1.0
+        if action is None or action in (_Action.CLIP, _Action.UNSCALE):
+            votes[num_actions + 1 + num_params :] = self._squares()
+        self._client.control.wait("a decision of the group", handles=(self._client.allreduce(votes),))
+        counts = votes[:num_actions]
+        agreed = _Action(int(counts.argmax()))
+        if counts[agreed] != self._num_computing:
             raise DataError(
-                f"cannot go on with a step at rank {self._client.rank}: {counts[made]:g} of {self._num_computing}"
-                f" workers want to {made.name.lower()}, others something else; clip, unscale and step on all of them"
+                f"cannot continue the step at rank {self._client.rank}: {counts[agreed]:g} of {self._num_computing}"
+                f" workers want to {agreed.name.lower()}, others something else; clip, unscale and step on all of them"
             )
-        value = words[num_wishes]
-        chosen, squares = words[num_wishes + 1 :][:num_params] > 0, words[num_wishes + 1 + num_params :]
-        if made is _Wish.CLIP:
+        value = votes[num_actions]
+        chosen, squares = votes[num_actions + 1 :][:num_params] > 0, votes[num_actions + 1 + num_params :]
+        if agreed is _Action.CLIP:
             norm = math.sqrt(squares.sum())
             factor = torch.tensor(value / (norm + 1e-6), device="cpu").clamp(max=1.0).item()
             self._scale(range(num_params), factor)
-        elif made is _Wish.UNSCALE:
+        elif agreed is _Action.UNSCALE:
             norm = math.sqrt(squares[chosen].sum())
             self._scale(np.nonzero(chosen)[0].tolist(), value)
         else:
             norm = 0.0
-        return made, norm
+        return agreed, norm
 
     def _squares(self) -> Array:
-        """Sums of squares of what this member holds, by parameter."""
+        """Return this member's sum of squared gradient elements per parameter."""
         return np.zeros(self._num_params)
 
     def _scale(self, indices: Sequence[int], factor: float) -> None:
-        """Multiply what this member holds of some parameters."""
+        """Multiply this member's part of some parameters' gradients."""
 
 
 class ShardedDecisions(Decisions):
-    """The same where a member may hold only the parts of the gradient that it pushes.
+    """Decisions for a group whose members may hold only the gradient shards that they push.
 
     Args:
-        client: this worker's end.
-        flat: the model's flat space.
-        shards: the flat gradients of every shard, by key.
+        client: this worker's client.
+        flat: the model's flat buffers.
+        shards: the flat gradient of every shard, by key.
     """
 
     def __init__(self, client: WorkerClient, flat: FlatTensors, shards: Sequence[Array]) -> None:
@@ -127,11 +123,11 @@ class ShardedDecisions(Decisions):
         self._shards = shards
         self._num_params = len(flat.params)
         self._sums: dict[int, RequestHandle] = {}
-        """By shard: sums that nobody waited for yet."""
+        """Sums that have not been waited for yet, by shard key."""
         self._divisors: Sequence[float] = ()
 
     def expect(self, sums: dict[int, RequestHandle], divisors: Sequence[float]) -> None:
-        """Sums are under way, by shard, which these numbers turn into means."""
+        """Register the sums in flight and the divisors that turn them into means, both by shard key."""
         self._sums, self._divisors = dict(sums), divisors
 
     def wait(self, key: int) -> None:
@@ -143,7 +139,7 @@ class ShardedDecisions(Decisions):
                 self._shards[key][:] /= self._divisors[key]
 
     def _parts(self, index: int) -> Iterator[Array]:
-        """What this member holds of a parameter's gradient."""
+        """Yield the pieces of a parameter's gradient that this member holds."""
         for key in self._flat.keys_of[index]:
             if self._client.owns(key):
                 self.wait(key)
@@ -163,6 +159,6 @@ class ShardedDecisions(Decisions):
 
 
 def _square(part: Array) -> float:
-    """Sum of squares, of large numbers too."""
+    """Return the sum of squares, recomputed in float64 if it overflows."""
     square = float(np.dot(part, part))
     return square if math.isfinite(square) else float(np.dot(part.astype(np.float64), part.astype(np.float64)))

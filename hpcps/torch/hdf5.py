@@ -1,4 +1,4 @@
-"""``HDF5Dataset``: samples that stay in a file until a batch needs them."""
+"""``HDF5Dataset``: a map-style dataset that reads its samples from an HDF5 file on demand."""
 
 from __future__ import annotations
 
@@ -16,18 +16,27 @@ __all__ = ["HDF5Dataset"]
 
 
 class HDF5Dataset(Dataset[Any]):
-    """Samples of an HDF5 file, for ``DistributedLoader`` and torch's ``DataLoader``, with loading processes or without.
+    """A dataset backed by an HDF5 file, for ``DistributedLoader`` or torch's ``DataLoader``.
 
-    A sample is a tuple of tensors, as of a ``TensorDataset``. A batch is read at once, each chunk of the file one time.
+    A sample is a tuple of tensors, as in a ``TensorDataset``. A batch is read in one call, which reads each HDF5 chunk
+    at most once. The dataset is safe to use with DataLoader workers.
 
     Args:
-        path: the file.
-        keys: names of its datasets, for example ``"images", "labels"``; each has a row a sample.
-        transform: called with the tensors of a sample, ``transform(image, label)``; returns the sample to use.
+        path: the HDF5 file.
+        keys: the names of its datasets, each with one row per sample.
+        transform: called with the tensors of one sample; returns the sample to use.
 
     Raises:
-        StorageError: the file is missing, no HDF5 file, or was not closed by its writer.
-        DataError: a key is missing, holds no numbers, or has not as many rows as the others.
+        StorageError: the file is missing, is not an HDF5 file, or was not closed by its writer.
+        DataError: a key is missing, is not numeric, or differs from the others in its number of rows.
+
+    Example:
+        Read images and labels, and scale each image::
+
+            import hpcps.torch as ht
+
+            dataset = ht.HDF5Dataset("train.h5", "images", "labels", transform=lambda x, y: (x / 255, y))
+            loader = ht.DistributedLoader(dataset, 256, job)
     """
 
     def __init__(self, path: str | os.PathLike[str], *keys: str, transform: Callable[..., Any] | None = None) -> None:
@@ -41,7 +50,7 @@ class HDF5Dataset(Dataset[Any]):
         return (self._samples if self._overrides_item_only() else self.__getitems__)([number])[0]
 
     def __getitems__(self, numbers: Iterable[int]) -> list[Any]:
-        """The samples of a batch; one by one where a subclass overrides ``__getitem__``."""
+        """Read a batch of samples; one at a time if a subclass overrides ``__getitem__``."""
         return [self[number] for number in numbers] if self._overrides_item_only() else self._samples(numbers)
 
     def _overrides_item_only(self) -> bool:
@@ -53,7 +62,7 @@ class HDF5Dataset(Dataset[Any]):
         return list(samples) if self._transform is None else [self._transform(*sample) for sample in samples]
 
     def read(self, numbers: Iterable[int]) -> list[torch.Tensor]:
-        """A tensor a key, with a row for each of some samples, as they are in the file."""
+        """Read some samples without the transform. Returns one tensor per key, with one row per sample."""
         rows = [self._row(number) for number in numbers]
         return [
             torch.from_numpy(each.astype(each.dtype.newbyteorder("="), copy=False)) for each in self._file.read(rows)

@@ -1,4 +1,4 @@
-"""Samples in an HDF5 file: rows of its datasets, read when they are asked for."""
+"""Reads rows of the datasets in an HDF5 file on demand."""
 
 from __future__ import annotations
 
@@ -23,22 +23,22 @@ __all__ = ["SampleFile"]
 
 Array: TypeAlias = npt.NDArray[Any]
 
-_HELD_BYTES = 64 * MiB
-"""Most of a dataset that is held beside the rows that are wanted."""
+_MAX_EXTRA_BYTES = 64 * MiB
+"""Upper bound on the data that is read into memory in addition to the requested rows."""
 
 
 class SampleFile:
-    """Datasets of a file that have a row for each sample.
+    """Datasets of an HDF5 file that have one row per sample.
 
-    Each process opens the file for itself when it first reads: no open file goes through a fork or a pickle.
+    Each process opens the file on its first read, so no open handle is used after a fork or pickled.
 
     Args:
-        path: the file.
-        keys: its datasets, at least one.
+        path: the HDF5 file.
+        keys: the names of its datasets, at least one.
 
     Raises:
-        StorageError: the file is missing, no HDF5 file, or was not closed by its writer.
-        DataError: a dataset is missing, holds no numbers, or has not as many rows as the others.
+        StorageError: the file is missing, is not an HDF5 file, or was not closed by its writer.
+        DataError: a dataset is missing, is not numeric, or differs from the others in its number of rows.
     """
 
     def __init__(self, path: str | os.PathLike[str], keys: Sequence[str]) -> None:
@@ -54,15 +54,15 @@ class SampleFile:
             if length != lengths[0]:
                 raise DataError(
                     f"cannot pair {keys[0]!r} with {key!r} of {path}: they have {lengths[0]} and {length} rows;"
-                    " need one a sample in each"
+                    " need one row per sample in each"
                 )
         self.num_rows = lengths[0]
 
     def read(self, rows: Sequence[int]) -> list[Array]:
-        """Some rows of each dataset, in the order given, in memory of their own."""
+        """Read some rows of each dataset into new arrays, in the given order."""
         if self._opened is None or self._opened[0] != os.getpid():
             if self._opened is not None:
-                self._opened[1].close()  # it came through a fork, and HDF5 would go on with it
+                self._opened[1].close()  # inherited through a fork; HDF5 would reuse the handle
             file = _open(self.path)
             self._opened = os.getpid(), file, [file[key] for key in self._keys]
         return [_read(dataset, rows) for dataset in self._opened[2]]
@@ -72,13 +72,13 @@ class SampleFile:
 
 
 def _read(dataset: h5py.Dataset, rows: Sequence[int]) -> Array:
-    """Rows of a dataset; each chunk is read, and decompressed, once.
+    """Read rows of a dataset, reading and decompressing each chunk once.
 
-    HDF5 can pick rows by itself: that is best without chunks, but took 80 times as long for 128 images of a chunk each.
+    HDF5's own row selection is best for unchunked data, but was 80 times slower for 128 images with one chunk each.
     """
     found: Array
     span = dataset.chunks[0] if dataset.chunks else 1
-    if len(rows) > 1 and (not dataset.chunks or span * dataset.nbytes > _HELD_BYTES * len(dataset)):
+    if len(rows) > 1 and (not dataset.chunks or span * dataset.nbytes > _MAX_EXTRA_BYTES * len(dataset)):
         distinct, places = np.unique(rows, return_inverse=True)
         found = dataset[distinct][places]
         return found
@@ -95,56 +95,56 @@ def _read(dataset: h5py.Dataset, rows: Sequence[int]) -> Array:
 
 
 def _check_closed(path: Path) -> None:
-    """Refuse a file that cannot be read, or that a program has open for writing, as far as locks tell."""
+    """Reject a file that is unreadable or, judging by its lock, open for writing."""
     try:
         with open(path, "rb") as file:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError as error:
         raise StorageError(_unfinished(path, "a program has it open for writing")) from error
     except OSError as error:
-        if error.filename:  # else it is there, on a file system without locks
+        if error.filename:  # otherwise the file exists, on a file system without locks
             raise StorageError(f"cannot read {path}: {error.strerror}") from error
 
 
 def _open(path: Path) -> h5py.File:
-    """Open a file for reading without locks, which many clusters' file systems lack."""
+    """Open a file for reading without locking, which many cluster file systems do not support."""
     import h5py
 
     try:
         return h5py.File(path, "r", locking=False)
     except (OSError, ValueError) as error:
         with contextlib.suppress(OSError):
-            return h5py.File(path, "r")  # this process has it open with locks, or HDF5 is too old to go without
+            return h5py.File(path, "r")  # this process has it open with locking, or HDF5 is too old
         if not h5py.is_hdf5(path):
-            raise StorageError(f"cannot read {path}: it is no HDF5 file") from error
+            raise StorageError(f"cannot read {path}: it is not an HDF5 file") from error
         raise StorageError(_unfinished(path, str(error))) from error
 
 
 def _unfinished(path: Path, reason: str) -> str:
     return (
         f"cannot read {path}: its writer has not closed it ({reason}); close it first, or if the writer was killed run"
-        f" `h5clear -s {path}` or write the file anew"
+        f" `h5clear -s {path}` or write the file again"
     )
 
 
 def _num_rows(file: h5py.File, key: str) -> int:
-    """Rows of a dataset, if tensors can be made of them."""
+    """Return the number of rows of a dataset, after checking that it can be converted to tensors."""
     import h5py
 
     found = file.get(key)
     if not isinstance(found, h5py.Dataset):
-        problem = "there is none" if found is None else "it is a group"
+        problem = "it does not exist" if found is None else "it is a group"
         raise DataError(f"cannot read dataset {key!r} of {file.filename}: {problem}; it has {_names(file, key)}")
     if found.dtype.kind not in "biufc" or not found.shape:
         raise DataError(
-            f"cannot make tensors of {key!r} of {file.filename}: it has type {found.dtype} and shape {found.shape},"
-            " need numbers, a row a sample; write texts as codes, and each field of a record as a dataset"
+            f"cannot convert {key!r} of {file.filename} to tensors: it has type {found.dtype} and shape {found.shape},"
+            " need numbers with one row per sample; store text as integer codes, and each record field as a dataset"
         )
     return len(found)
 
 
 def _names(file: h5py.File, key: str = "") -> str:
-    """Datasets of a file, at most ten, those first whose names are nearest to a key."""
+    """List up to ten datasets of a file, the names most similar to ``key`` first."""
     import h5py
 
     names: list[str] = []

@@ -1,4 +1,4 @@
-"""What stands in ``p.grad`` after a step while the push still reads that memory: whoever uses it waits for the push."""
+"""A proxy for ``p.grad`` while a push still reads its memory. Any use of it waits for the push."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ __all__ = ["InflightGradient"]
 
 
 class InflightGradient(torch.Tensor):
-    """A gradient to which everything can be done that can be done to one.
+    """A tensor subclass that forwards every operation to the real gradient.
 
     Args:
-        held: the gradient.
-        wait: returns when its memory may be written.
+        held: the real gradient.
+        wait: blocks until its memory may be written.
     """
 
     held: torch.Tensor
@@ -33,20 +33,20 @@ class InflightGradient(torch.Tensor):
     def __torch_function__(
         cls, function: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        """Scripts come here."""
+        """Handle calls from Python code."""
         return function(*_held(args), **_held(kwargs or {}))
 
     @classmethod
     def __torch_dispatch__(  # type: ignore[override]
         cls, operation: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        """A backward comes here that adds to the gradient."""
+        """Handle a backward pass that accumulates into the gradient."""
         result = operation(*_held(args), **_held(kwargs or {}))
         return args[0] if args and result is getattr(args[0], "held", None) else result
 
 
 def _held(value: Any) -> Any:
-    """The gradients in some arguments, once they have left."""
+    """Replace the proxies in some arguments by their gradients, waiting for the pushes."""
     if isinstance(value, InflightGradient):
         value.wait()
         return value.held

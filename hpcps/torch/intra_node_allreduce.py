@@ -1,10 +1,10 @@
-"""Members of a group that have a GPU each on one host sum their gradients there, by NCCL: none crosses for it.
+"""Intra-node all-reduce: group members with one GPU each on the same host sum gradients by NCCL, without a copy.
 
-    all workers    say where they train, once
-    a new group    or its part on one host, with as many GPUs of one kind: tries NCCL by a sum that all members check
-    each shard     is summed on a stream of its own, beside the backward
+    all workers    exchange their host and GPU, once
+    a new group    (or its part on one host) with distinct GPUs of one model tests NCCL with a sum that all check
+    each shard     is summed on a side stream during backward
 
-Whatever is in the way, the hosts sum, on all members alike.
+If NCCL is unusable for any reason, all members fall back to summing on the host.
 """
 
 from __future__ import annotations
@@ -30,19 +30,19 @@ __all__ = ["IntraNodeAllReduce"]
 
 logger = logging.getLogger(__name__)
 
-_TRY_S = 60.0
-"""A member that fails may leave the others waiting in NCCL; to load it takes some seconds."""
-_MOST_TRIAL_ELEMS = 1 << 23
-_LOOK_S = 1e-4
-"""Between the first looks at the device: to wait in CUDA would take a core, and not hear of a rank that is lost."""
+_TRIAL_TIMEOUT_S = 60.0
+"""Timeout of the test sum: a failing member may leave the others blocked in NCCL, and loading NCCL takes seconds."""
+_MAX_TRIAL_ELEMS = 1 << 23
+_POLL_S = 1e-4
+"""Initial polling interval. Blocking in CUDA would occupy a core and miss the failure of a rank."""
 
 
 class IntraNodeAllReduce:
-    """Sums on GPUs, where this worker's group can.
+    """Sums gradients on the GPUs if this worker's group supports it.
 
     Args:
-        client: this worker's end.
-        gradients: of every shard, where they are on a device; empty on all workers: the hosts are to sum them.
+        client: this worker's client.
+        gradients: the device gradient of every shard, or None; pass an empty list on all workers to sum on the host.
 
     Collective: all workers.
     """
@@ -52,39 +52,37 @@ class IntraNodeAllReduce:
         self._client = client
         self._communicator: Communicator | None = None
         self._generation = -1
-        """Of the grouping that it has chosen for."""
+        """The generation of the grouping for which ``choose`` last ran."""
         self._members: tuple[int, ...] = ()
-        """Of that group, or of this worker's part of it."""
+        """The ranks of that group, or of this worker's node within it."""
         self._problem = ""
-        """Why this worker has no NCCL."""
+        """Why NCCL is unavailable on this worker."""
         devices = {each.device if each is not None else torch.device("cpu") for each in gradients}
         self._device = devices.pop() if len(devices) == 1 else torch.device("cpu")
         self._module: Any = accelerator(self._device) if self._device.type != "cpu" else None
         self.stream: Any = self._module.Stream(device=self._device) if self._module is not None else None
-        self._places = (
-            client.gather(self._describe(), "the other workers to say where they train") if gradients else None
-        )
+        self._locations = client.gather(self._describe(), "the other workers' devices") if gradients else None
 
     @property
     def is_used(self) -> bool:
-        """True if the GPUs of this group sum."""
+        """Whether this group sums by NCCL."""
         return self._communicator is not None
 
     @property
     def has_chosen(self) -> bool:
-        """True once ``choose`` was called for this group."""
+        """Whether ``choose`` has been called for the current group."""
         return self._generation == self._client.grouping.generation
 
     @property
     def num_members(self) -> int:
-        """Workers whose GPUs sum with this one's, itself included; 0: none do."""
+        """The size of the NCCL communicator; 0 if there is none."""
         return len(self._members) if self.is_used else 0
 
     def choose(self, nodes: Sequence[tuple[int, ...]] = ()) -> None:
-        """Before the first sum of a group: find out whether its GPUs can. Collective over the group.
+        """Find out whether NCCL can be used, before a group's first sum. Collective over the group.
 
         Args:
-            nodes: parts of the group, each of which may sum by itself where the whole cannot.
+            nodes: subsets of the group, each of which may use NCCL on its own if the whole group cannot.
         """
         if self.has_chosen:
             return
@@ -93,7 +91,7 @@ class IntraNodeAllReduce:
         if self.is_used and group == self._members:
             return
         self.close()
-        if self._places is None or len(group) == 1:
+        if self._locations is None or len(group) == 1:
             return
         whole = self._obstacle(group)
         teams = {team: self._obstacle(team) if len(team) > 1 else whole for team in nodes} if whole else {}
@@ -108,67 +106,67 @@ class IntraNodeAllReduce:
             logger.info("the host sums gradients: %s", why_not)
 
     def sum_(self, gradient: torch.Tensor) -> None:
-        """Queue a sum on ``stream``, behind all that the current stream has to do; the same order on all members."""
-        assert self._communicator is not None  # `choose` saw to it
+        """Queue an all-reduce on ``stream`` after the current stream's work. All members must use the same order."""
+        assert self._communicator is not None  # ensured by `choose`
         self._sum(self._communicator, gradient)
 
     def begin(self, key: int) -> RequestHandle:
-        """Sum a shard, whose gradient is whole; all members begin their sums in the same order.
+        """Start summing a shard whose gradient is complete. All members must use the same order.
 
-        Returns: a ticket that is done, for the host has no part in it; ``wait`` waits for all sums.
+        Returns: a completed handle, because the host is not involved; ``wait`` waits for all sums.
         """
         gradient = self.gradients[key]
-        assert gradient is not None  # `choose` saw to it
+        assert gradient is not None  # ensured by `choose`
         self.sum_(gradient)
         handle = RequestHandle()
         handle.done = True
         return handle
 
     def wait(self) -> None:
-        """Wait until the device is through with all sums.
+        """Wait until the device has finished all sums.
 
         Raises:
-            DeadlineError: it took too long.
+            DeadlineError: ``comm.deadline_s`` has passed.
         """
         channel, limit_s = self._client.channel, self._client.config.comm.deadline_s
         began_s = time.monotonic()
         channel.waits_for = "NCCL to sum gradients"
         waited_s = 0.0
-        while self.is_used and not self._client.control.wait_a_little(_LOOK_S + waited_s / 100, self.stream.query):
+        while self.is_used and not self._client.control.wait_a_little(_POLL_S + waited_s / 100, self.stream.query):
             waited_s = time.monotonic() - began_s
             if waited_s > limit_s:
                 raise DeadlineError(
-                    f"cannot go on at rank {self._client.rank}: waited {limit_s:g} s for NCCL to sum gradients; look at"
-                    " the other ranks' logs for the first error, or set comm.sums to host",
+                    f"cannot continue at rank {self._client.rank}: waited {limit_s:g} s for NCCL to sum gradients;"
+                    " check the other ranks' logs for the first error, or set comm.intra_node_reduce to host",
                     rank=self._client.rank,
                 )
         channel.waits_for = ""
 
     def close(self) -> None:
-        """Leave the GPUs of the last group, all of which are through with their sums."""
+        """Release the communicator. All members must have finished their sums."""
         if self._communicator is not None:
             self._communicator.abort()
             self._communicator = None
 
     def _describe(self) -> list[float]:
-        """Numbers for this worker's host, kind of GPU and GPU; zeros: it has no NCCL."""
+        """Return hashes of this worker's host, GPU model and GPU, or zeros if it has no NCCL."""
         if self._module is not None:
             try:
                 load_nccl()
                 kind = self._module.get_device_name(self._device)
-                return [_number(each) for each in (socket.gethostname(), kind, gpu_identities()[self._device.index])]
-            except Exception as error:  # whatever a driver or CuPy may raise
+                return [_hash(each) for each in (socket.gethostname(), kind, gpu_identities()[self._device.index])]
+            except Exception as error:  # drivers and CuPy raise arbitrary types
                 self._problem = str(error)
         return [0.0, 0.0, 0.0]
 
     def _obstacle(self, team: Sequence[int]) -> str:
-        assert self._places is not None  # `choose` saw to it
-        return _obstacle(self._places[[self._client.roles.workers.index(rank) for rank in team]])
+        assert self._locations is not None  # ensured by `choose`
+        return _obstacle(self._locations[[self._client.roles.workers.index(rank) for rank in team]])
 
     def _join(self, obstacle: str) -> str:
-        """Meet the other members in NCCL. Returns: why it does not work; empty: it does, on all of them.
+        """Create the NCCL communicator. Returns the reason for a failure, or "" if it works on all members.
 
-        All of the group come here; who knows of an obstacle only lets the others talk.
+        The whole group calls this; a member with an ``obstacle`` only takes part in the gathers.
         """
         problems = [obstacle or "NCCL does not work on all members"]
         places = [self._client.group.workers.index(rank) for rank in self._members]
@@ -188,31 +186,31 @@ class IntraNodeAllReduce:
         return problems[-1]
 
     def _try(self, name: bytes, problems: list[str]) -> Communicator | None:
-        """A communicator that has given the right sum; in a thread, for NCCL may wait for ever."""
+        """Return a communicator that passed a test sum, or None. Uses a thread, because NCCL may block forever."""
         members = self._members
         size, index = len(members), members.index(self._client.rank)
-        most = max(each.numel() for each in self.gradients if each is not None)  # NCCL has other ways for small sums
-        most = min(most, _MOST_TRIAL_ELEMS)
+        most = max(each.numel() for each in self.gradients if each is not None)  # NCCL treats small sums differently
+        most = min(most, _MAX_TRIAL_ELEMS)
         made: list[Communicator] = []
-        is_right = threading.Event()
+        is_correct = threading.Event()
 
         def sum_trial() -> None:
             try:
                 with self._module.device(self._device):
-                    self._module.empty_cache()  # NCCL takes memory beside torch's
+                    self._module.empty_cache()  # NCCL allocates outside torch's cache
                     made.append(Communicator(name, size=size, index=index))
                     trial = torch.full((most,), 2.0**index, dtype=torch.float32, device=self._device)
                     self._sum(made[0], trial)
                     self.stream.synchronize()
                     if bool((trial == 2**size - 1).all()):
-                        is_right.set()
+                        is_correct.set()
             except Exception as error:
                 problems.append(str(error))
 
         thread = threading.Thread(target=sum_trial, name="hpcps-nccl", daemon=True)
         thread.start()
-        thread.join(_TRY_S)
-        if is_right.is_set():
+        thread.join(_TRIAL_TIMEOUT_S)
+        if is_correct.is_set():
             return made[0]
         for each in made:
             each.abort()
@@ -223,21 +221,21 @@ class IntraNodeAllReduce:
         communicator.all_reduce_(as_array(gradient), self.stream.cuda_stream)
 
     def _gather(self, row: Sequence[float]) -> Array:
-        return self._client.gather(row, "the group to choose who sums gradients", everyone=False)
+        return self._client.gather(row, "the group to set up NCCL", everyone=False)
 
 
-def _number(text: str) -> float:
-    """One that other texts do not have, above 0, and whole as a float."""
+def _hash(text: str) -> float:
+    """Hash a string to a positive integer that a float represents exactly."""
     return 1.0 + int.from_bytes(hashlib.sha256(text.encode()).digest()[:6], "big")
 
 
 def _obstacle(places: Array) -> str:
-    """Why GPUs of some workers cannot sum, by what each said of itself; empty: they can."""
+    """Return why workers with these `_describe` rows cannot use NCCL together, or "" if they can."""
     num_hosts, num_kinds, num_gpus = (len(set(column)) for column in places.T.tolist())
     reasons = {
         "a member has no NCCL": not places.all(),
-        "the group has several hosts": num_hosts > 1,
-        "its GPUs are of several kinds": num_kinds > 1,
+        "the group spans several hosts": num_hosts > 1,
+        "the group has different GPU models": num_kinds > 1,
         "members share a GPU": num_gpus < len(places),
     }
     return next((reason for reason, holds in reasons.items() if holds), "")

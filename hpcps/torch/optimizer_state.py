@@ -1,6 +1,6 @@
-"""What optimizers on servers remember, in the form of torch's ``state_dict``, and back.
+"""Converts server-side optimizer state to and from the layout of torch's ``state_dict``.
 
-Servers remember by piece of a shard (``"<piece>/exp_avg"``), torch by parameter, in its shape.
+Servers store state per piece of a shard (``"<piece>/exp_avg"``); torch stores it per parameter, in its shape.
 """
 
 from __future__ import annotations
@@ -13,94 +13,94 @@ import torch
 
 from hpcps.core.plan import Shard
 from hpcps.errors import ConfigError
+from hpcps.torch.arrays import AS_TORCH
 from hpcps.worker.client import Array
 
 __all__ = ["OptimizerStates", "check_shapes", "join_optimizer_state", "split_optimizer_state"]
 
 OptimizerStates: TypeAlias = Mapping[int, Mapping[str, Array]]
-"""By key of a shard, and name."""
+"""State arrays by shard key and name."""
 
 
 def join_optimizer_state(
-    memories: OptimizerStates, shards: Sequence[Shard], params: Mapping[int, torch.Tensor]
+    states: OptimizerStates, shards: Sequence[Shard], params: Mapping[int, torch.Tensor]
 ) -> dict[int, dict[str, torch.Tensor]]:
-    """What an optimizer remembers of each parameter; none of one that it has not moved yet.
+    """Assemble per-parameter state from the shards. Parameters that were never updated have none.
 
     Args:
-        memories: of the shards.
-        shards: by key.
-        params: by number of the tensor.
+        states: the state of the shards.
+        shards: all shards, by key.
+        params: the parameters, by tensor index.
     """
     found: dict[int, dict[str, torch.Tensor]] = {}
-    for key, arrays in sorted(memories.items()):
+    for key, arrays in sorted(states.items()):
         for name, array in arrays.items():
-            number, _, word = name.partition("/")
+            number, _, entry = name.partition("/")
             piece = shards[key].pieces[int(number)]
             param = params[piece.tensor]
-            kept = found.setdefault(piece.tensor, {})
+            param_state = found.setdefault(piece.tensor, {})
             values = torch.from_numpy(array)
-            if array.shape == () or array.size != piece.numel:  # a count, or a row of a whole tensor's matrix
-                kept[word] = torch.maximum(values, kept[word]) if word in kept else values
+            if array.shape == () or array.size != piece.numel:  # a counter, or a factor of an unsplit matrix
+                param_state[entry] = torch.maximum(values, param_state[entry]) if entry in param_state else values
                 continue
-            if word not in kept:
+            if entry not in param_state:
                 like = torch.view_as_real(param) if param.is_complex() else param
-                kept[word] = torch.zeros(like.shape, dtype=values.dtype, device="cpu")
-            kept[word].view(-1)[piece.start : piece.stop] = values.reshape(-1)
-    for tensor, kept in found.items():
+                param_state[entry] = torch.zeros(like.shape, dtype=values.dtype, device="cpu")
+            param_state[entry].view(-1)[piece.start : piece.stop] = values.reshape(-1)
+    for tensor, param_state in found.items():
         if params[tensor].is_complex():
-            found[tensor] = {w: torch.view_as_complex(v) if v.dim() else v for w, v in kept.items()}
+            found[tensor] = {w: torch.view_as_complex(v) if v.dim() else v for w, v in param_state.items()}
     return found
 
 
 def split_optimizer_state(
     state: Mapping[int, Mapping[str, Any]], shards: Sequence[Shard], params: Mapping[int, torch.Tensor]
 ) -> dict[int, dict[str, Array]]:
-    """The reverse, for every shard that holds one of the parameters.
+    """Split per-parameter state over the shards that hold these parameters.
 
     Raises:
-        ConfigError: something does not fit its parameter.
+        ConfigError: a state tensor does not match its parameter's shape.
     """
-    memories: dict[int, dict[str, Array]] = {}
+    states: dict[int, dict[str, Array]] = {}
     for shard in shards:
         if shard.pieces[0].tensor not in params:
             continue
-        arrays = memories.setdefault(shard.key, {})
+        arrays = states.setdefault(shard.key, {})
         for index, piece in enumerate(shard.pieces):
             param = params[piece.tensor]
-            for word, value in state.get(piece.tensor, {}).items():
+            for entry, value in state.get(piece.tensor, {}).items():
                 if value is None:
                     continue
                 tensor = torch.as_tensor(value).detach().cpu()
-                if tensor.shape == param.shape and (tensor.dim() or word not in _COUNTS):
+                if tensor.shape == param.shape and (tensor.dim() or entry not in _COUNTS):
                     real = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
                     flat = real.reshape(-1)[piece.start : piece.stop]
-                    arrays[f"{index}/{word}"] = flat.to(_WIRE[shard.dtype]).numpy()
+                    arrays[f"{index}/{entry}"] = flat.to(AS_TORCH[shard.dtype]).numpy()
                 elif tensor.dim() == 0 or piece.numel == param.numel():
-                    arrays[f"{index}/{word}"] = np.array(tensor.numpy())
+                    arrays[f"{index}/{entry}"] = np.array(tensor.numpy())
                 else:
-                    raise _misfit(word, tensor, param)
-    return memories
+                    raise _shape_error(entry, tensor, param)
+    return states
 
 
 def check_shapes(state: Mapping[int, Mapping[str, Any]], params: Sequence[torch.Tensor]) -> None:
-    """Check the state of an elementwise optimizer, by number of the parameter; torch would fail in a later step.
+    """Check an elementwise optimizer's state, by parameter index. Torch would only fail in a later step.
 
     Raises:
-        ConfigError: something does not fit its parameter.
+        ConfigError: a state tensor does not match its parameter's shape.
     """
-    for number, kept in state.items():
-        for word, value in kept.items():
+    for number, param_state in state.items():
+        for entry, value in param_state.items():
             if isinstance(value, torch.Tensor) and value.dim() and value.shape != params[number].shape:
-                raise _misfit(word, value, params[number])
+                raise _shape_error(entry, value, params[number])
 
 
-def _misfit(word: str, value: torch.Tensor, param: torch.Tensor) -> ConfigError:
+def _shape_error(entry: str, value: torch.Tensor, param: torch.Tensor) -> ConfigError:
     return ConfigError(
-        f"cannot load {word!r} of an optimizer: its shape is {tuple(value.shape)}, need that of the parameter,"
-        f" {tuple(param.shape)}; make model and optimizer as when it was saved"
+        f"cannot load {entry!r} of an optimizer: its shape is {tuple(value.shape)}, need that of the parameter,"
+        f" {tuple(param.shape)}; build the model and optimizer as they were when saved"
     )
 
 
 _COUNTS = ("eta", "mu", "mu_product", "step")
-"""One number for a parameter, whatever its shape."""
-_WIRE = {"float32": torch.float32, "float64": torch.float64}
+"""State entries that are scalars, whatever the parameter's shape."""

@@ -1,4 +1,4 @@
-"""What sums a worker's gradients over its group, as `GroupGradients` sees it; and the one for a group of one."""
+"""The interface through which `GroupGradients` sums gradients over a group, and its single-worker version."""
 
 from __future__ import annotations
 
@@ -18,21 +18,17 @@ __all__ = ["LocalReducer", "Reducer"]
 
 
 class Reducer(abc.ABC):
-    """Holds the weighted gradients of one worker and sums them, bucket by bucket.
-
-    Args:
-        params: those that are trained.
-        client: this worker's end.
+    """Holds one worker's weighted gradients and sums them over the group, bucket by bucket.
 
     Attributes:
-        params: grows with ``add``.
-        num_shared: first ones of them, which all members are known to train.
-        buckets: as they are from the next step on.
-        decisions: of the group about the gradient.
+        params: the trainable parameters; grows with ``add``.
+        num_shared: how many leading ``params`` all members are known to train.
+        buckets: the bucket layout from the next step on.
+        decisions: the group's decisions about the gradient.
     """
 
     leaves_plain = False
-    """A gradient that needs no weighting stays in ``p.grad`` as autograd made it."""
+    """Whether a gradient that needs no weighting stays in ``p.grad`` as autograd produced it."""
 
     def __init__(self, params: Sequence[torch.nn.Parameter], client: WorkerClient) -> None:
         self.params = list(params)
@@ -43,81 +39,81 @@ class Reducer(abc.ABC):
 
     @property
     def may_overlap(self) -> bool:
-        """True if buckets may leave while backward runs."""
+        """Whether buckets may be sent during backward."""
         return False
 
     @abc.abstractmethod
     def view(self, index: int) -> torch.Tensor:
-        """Where a parameter's weighted gradient is added up, and where the group's stands afterwards."""
+        """Return the buffer that accumulates a parameter's weighted gradient and later holds the group's."""
 
     def shown(self, index: int) -> torch.Tensor:
-        """What the script finds in ``p.grad``: the view, or a copy with the parameter's dtype, device and strides."""
+        """Return the tensor for ``p.grad``: the view, or a copy with the parameter's dtype, device and strides."""
         param, view = self.params[index], self.view(index)
         if param.dtype == view.dtype and param.device == view.device and param.stride() == view.stride():
             return view
         return torch.empty_like(param, requires_grad=False).copy_(view)
 
     def add(self, params: Sequence[torch.nn.Parameter], codecs: Sequence[str]) -> None:
-        """More parameters are trained, each under a compression rule; the others hear of it with the next sum."""
+        """Add trainable parameters, each with a compression rule. The other members learn of it in the next sum."""
         self.params += params
 
     def prepare(self, arrivals: Sequence[int]) -> None:  # noqa: B027
-        """A backward is over, whose gradients came in this order; ``buckets`` holds from here on. Collective."""
+        """Fix ``buckets`` after a backward whose gradients arrived in this order. Collective."""
 
     def start(self, begin: int, stop: int) -> None:  # noqa: B027
-        """Sum some buckets, the next ones in order."""
+        """Start summing the next buckets, from ``begin`` up to ``stop``."""
 
     @abc.abstractmethod
     def clear(self, begin: int) -> None:
-        """The buckets from one on, none of which has left, are zero."""
+        """Zero the buckets from ``begin`` on. None of them may have started."""
 
     @abc.abstractmethod
     def is_finite(self) -> bool:
-        """Whether all of this worker's gradients are."""
+        """Whether all of this worker's gradients are finite."""
 
     def residual_bytes(self, device: torch.device) -> int:
-        """What residuals take of a device since the end of the first backward."""
+        """Return the device memory that error-feedback residuals have taken since the first backward ended."""
         return 0
 
     def facts(self) -> list[float]:
-        """What the other members are to hear with the summary; they come back as the last columns of its rows."""
+        """Return values to share with the other members. They come back as the last columns of the summary rows."""
         return []
 
     def wait(self, handles: Sequence[RequestHandle] = ()) -> bool:
-        """Wait until the script may have the sums that were started, and for some more; True if a device was too."""
+        """Wait for the started sums and for ``handles``. Returns whether it also waited for the device."""
         self._client.control.wait("the gradients of the group", handles=handles)
         return False
 
     @abc.abstractmethod
     def finish(self, summed: GroupSum, *, computed: bool) -> Sequence[bool]:
-        """Turn the sums into means. Returns by parameter whether any member had a gradient. Collective.
+        """Turn the sums into means. Returns, per parameter, whether any member had a gradient. Collective.
 
         Args:
-            summed: what the summary said.
-            computed: this member had a part in the gradient.
+            summed: the group's summary of the step.
+            computed: whether this member contributed to the gradient.
         """
 
     def note_present(self, present: Sequence[bool]) -> None:  # noqa: B027
-        """By parameter, whether this worker has a gradient; told before ``finish``."""
+        """Record which parameters have a gradient on this worker. Called before ``finish``."""
 
     def note_scaled(self) -> None:  # noqa: B027
-        """The script multiplies gradients by a loss scale, or by weights of its own."""
+        """Record that the script multiplies gradients by a loss scale or by its own weights."""
 
     def wait_idle(self) -> None:  # noqa: B027
-        """Wait until no sum that was started uses the buffers any more."""
+        """Wait until no started sum uses the buffers."""
 
     def wait_free(self) -> None:  # noqa: B027
-        """After a step: wait until the buffers may be written again."""
+        """Wait until the buffers may be written again after a step."""
 
     def reset(self, *, discarded: bool) -> None:  # noqa: B027
-        """A step is over; its gradient was summed and then discarded, or not."""
+        """End a step. ``discarded`` says whether its gradient was summed and then discarded."""
 
     def close(self) -> None:  # noqa: B027
-        """Nothing is summed any more."""
+        """Release the resources after the last sum."""
 
 
 class LocalReducer(Reducer):
-    """For the only worker of a job: it has buffers only where a batch needs a weight."""
+    """The reducer of a single-worker job. It allocates buffers only if a batch needs a weight."""
 
     leaves_plain = True
 

@@ -1,9 +1,9 @@
-"""Keeps the workers' copies of parameters and optimizer state equal while each steps its own.
+"""Keeps the replicas of parameters and optimizer state equal when every worker runs its own optimizer.
 
-All apply the same gradient, so copies differ only where hardware rounds differently, or where the script treats workers
-differently. Checksums are compared at steps 1, 2, 4, 8 and every 16th, and whenever a script wrote into a parameter.
-A difference within rounding is repaired at most every 256 steps; any other at once, with a warning, and from then on
-every step is checked. To repair is to copy parameters and their optimizer state from one worker.
+All workers apply the same gradient, so replicas diverge only if hardware rounds differently or the script treats
+workers differently. Checksums are compared at steps 1, 2, 4, 8 and every 16th, and whenever the script writes to a
+parameter. A rounding difference is repaired at most every 256 steps. Any other difference is repaired at once, with a
+warning, and from then on every step is checked. A repair broadcasts one worker's parameters and optimizer state.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ logger = logging.getLogger(__name__)
 
 CHECK_STEPS, REPAIR_STEPS = 16, 256
 _ROUNDING_ULPS = 16
-"""Mean difference of the sampled values, in units of the last place, up to which it counts as rounding."""
+"""The largest mean difference of the sampled values, in ulps, that counts as rounding."""
 _NUM_SAMPLED = 64
-"""Values of each parameter that tell how large a difference is."""
+"""Values sampled per parameter to estimate the size of a difference."""
 _STAGED_BYTES = 16 * MiB
 _AS_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class Replicas:
-    """Those of a group of all workers. Every method but ``was_edited`` and ``note_step`` is collective.
+    """The replicas in a single group of all workers. All methods but ``was_edited`` and ``note_step`` are collective.
 
     Args:
-        client: this worker's end.
-        models: all that is trained.
-        trained: the parameters that are; the reducer's own list, which grows in place.
+        client: this worker's client.
+        models: all trained models.
+        trained: the trainable parameters; this is the reducer's list, which grows in place.
     """
 
     def __init__(self, client: WorkerClient, models: Sequence[TrainedModel], trained: Sequence[torch.Tensor]) -> None:
@@ -53,28 +53,28 @@ class Replicas:
         self._versions = 0
         self._warned = False
         self._checksums: list[int] = []
-        """Of each parameter, when they were last compared."""
+        """The checksum of each parameter at the last comparison."""
         self.have_diverged = False
-        """The script has made them differ before."""
+        """Whether the script has ever made the replicas differ."""
 
     def was_edited(self) -> bool:
-        """True if the script wrote into a parameter since the last step, as far as torch knows."""
+        """Whether torch has seen the script write to a parameter since the last step."""
         return self._versions != self._count_versions()
 
     def note_step(self) -> None:
-        """The optimizer has written."""
+        """Record the parameter versions after an optimizer step."""
         self._versions = self._count_versions()
 
     def before_step(self, *, source: int, was_edited: bool, was_partial: bool) -> None:
-        """Check if it is time, and repair.
+        """Compare the replicas if a check is due, and repair them if they differ.
 
         Args:
-            source: index of the worker whose copy counts.
-            was_edited: on any worker.
-            was_partial: some worker's script skipped the step before.
+            source: the index of the worker whose replica is kept.
+            was_edited: whether the script wrote to a parameter on any worker.
+            was_partial: whether some worker's script skipped the previous step.
 
         Raises:
-            DataError: that worker has missed a change that the others' scripts made.
+            DataError: that worker missed a change that the other workers' scripts made.
         """
         self._num_steps += 1
         number = self._num_steps
@@ -82,14 +82,14 @@ class Replicas:
         if (is_due or was_edited or was_partial or self.have_diverged) and self.differ():
             if was_partial:
                 raise DataError(
-                    f"cannot train on at rank {self._client.rank}: the script changed weights by itself after a batch"
-                    " that had no samples for another worker, which missed it; use drop_last=True or a global batch"
-                    " that divides the data"
+                    f"cannot continue training at rank {self._client.rank}: the script modified weights after a batch"
+                    " in which another worker had no samples, so that worker missed the change; use drop_last=True or a"
+                    " global batch size that divides the dataset size"
                 )
             self.repair(source)
 
     def differ(self) -> bool:
-        """Whether any bit of the parameters differs between workers, as far as a checksum of each tells."""
+        """Whether the checksum of any parameter differs between workers."""
         words = [_real(param.detach()) for param in self._trained]
         sums = [each.view(kind := _AS_INTEGERS[each.itemsize]).sum(dtype=kind).long() for each in words]
         self._checksums = read_together(sums)
@@ -97,25 +97,25 @@ class Replicas:
         return bool(np.ptp(self._client.gather([checksum], "the other workers to compare their parameters")))
 
     def repair(self, source: int) -> None:
-        """`differ` has just found so: make the copies equal, unless it is by rounding and that was done lately."""
+        """Make the replicas equal after `differ` returned True, unless it is rounding and the last repair is recent."""
         if not self.have_diverged and not self._is_rounding():
             self.have_diverged = True
             self._warn(
                 "the workers' parameters differ by more than rounding, so the script changes weights or gradients"
-                " differently on them; from now on they are compared in every step, and the first worker's count"
+                " differently on each; from now on they are compared in every step and reset to the first worker's"
             )
         if self.have_diverged or self._num_steps >= self._repaired + REPAIR_STEPS:
-            logger.info("the workers' parameters differ at step %d, and are made equal", self._num_steps)
+            logger.info("the workers' parameters differ at step %d; synchronizing them", self._num_steps)
             self._repaired = self._num_steps
             self.copy_from(source, only=self._differing(source) if self.have_diverged else None)
 
     def copy_from(self, source: int = 0, *, params: bool = True, only: Sequence[torch.Tensor] | None = None) -> None:
-        """Give all workers the optimizer state of one, by its index, and its parameters: all, or only some."""
+        """Broadcast the optimizer state and parameters (all, or ``only`` some) of the worker with index ``source``."""
         if params:
             broadcast_tensors(self._client, self._trained if only is None else only, source=source)
         for model in self._models:
             self._copy_state(model, source, None if only is None else set(map(id, only)))
-            if model.has_custom_optimizer:  # a class of another library may count in attributes
+            if model.has_custom_optimizer:  # third-party optimizers may keep counters in attributes
                 own = {name: each for name, each in vars(model.optimizer).items() if type(each) in (bool, int, float)}
                 vars(model.optimizer).update(unpack_tree(self._client.broadcast_bytes(pack_tree(own), source=source)))
         self.note_step()
@@ -130,25 +130,25 @@ class Replicas:
         return [param for param, each in zip(self._trained, differs, strict=True) if each]
 
     def _copy_state(self, model: TrainedModel, source: int, only: set[int] | None) -> None:
-        """In place where the states have the same form; else the optimizer loads it."""
+        """Broadcast optimizer state: in place if its structure matches, otherwise by loading it."""
         tensors: list[torch.Tensor] = []
         own = {name: value for name, value in model.optimizer.state_dict().items() if name != "param_groups"}
         others = {number for number, param in enumerate(model.all_params) if only is not None and id(param) not in only}
         kept = {number: each for number, each in own["state"].items() if number in others}
         own["state"] = {number: each for number, each in own["state"].items() if number not in others}
         try:
-            form = pack_tree(_map_tensors(own, lambda tensor: _note(tensor, tensors)))
+            structure = pack_tree(_map_tensors(own, lambda tensor: _to_meta(tensor, tensors)))
         except ConfigError as error:
-            form = b""
+            structure = b""
             self._warn(f"workers cannot copy each other's optimizer state: {error}")
-        theirs = self._client.broadcast_bytes(form, source=source)
+        theirs = self._client.broadcast_bytes(structure, source=source)
         if not theirs:
             return
-        if theirs == form:
+        if theirs == structure:
             broadcast_tensors(self._client, tensors, source=source)
             return
         tensors.clear()
-        made = _map_tensors(unpack_tree(theirs), lambda meta: _make(meta, tensors))
+        made = _map_tensors(unpack_tree(theirs), lambda meta: _from_meta(meta, tensors))
         broadcast_tensors(self._client, tensors, source=source)
         model.load_state(kept | made.pop("state"), made)
 
@@ -161,7 +161,7 @@ class Replicas:
         ulps = np.concatenate(
             [np.full(len(some), torch.finfo(each.dtype).eps) for some, each in zip(samples, params, strict=True)]
         )
-        with np.errstate(invalid="ignore"):  # parameters that are not finite are no difference
+        with np.errstate(invalid="ignore"):  # non-finite parameters do not count as a difference
             is_far = np.abs(own - first).sum() > _ROUNDING_ULPS * (ulps * np.abs(first)).sum()
         return not self._client.gather([bool(is_far)], "the other workers to compare their parameters").any()
 
@@ -175,7 +175,7 @@ class Replicas:
 
 
 def broadcast_tensors(client: WorkerClient, tensors: Sequence[torch.Tensor], *, source: int = 0) -> None:
-    """Give all workers the values of one worker's tensors, in place and with little memory. Collective."""
+    """Broadcast one worker's tensors in place, through a small staging buffer. Collective over the workers."""
     if len(client.roles.workers) == 1:
         return
     is_source = client.rank == client.roles.workers[source]
@@ -194,7 +194,7 @@ def broadcast_tensors(client: WorkerClient, tensors: Sequence[torch.Tensor], *, 
 
 
 def _batches(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
-    """Small tensors together, large ones by their rows."""
+    """Batch small tensors together, and split large ones by rows."""
     batch: list[torch.Tensor] = []
     num_bytes = 0
     for tensor in tensors:
@@ -223,13 +223,13 @@ def _map_tensors(value: Any, change: Callable[[torch.Tensor], torch.Tensor]) -> 
     return type(value)(_map_tensors(each, change) for each in value) if type(value) in (list, tuple) else value
 
 
-def _note(tensor: torch.Tensor, tensors: list[torch.Tensor]) -> torch.Tensor:
+def _to_meta(tensor: torch.Tensor, tensors: list[torch.Tensor]) -> torch.Tensor:
     if tensor.is_sparse:
         raise ConfigError("it has a sparse tensor")
     tensors.append(tensor)
     return torch.empty(tensor.shape, dtype=tensor.dtype, device="meta")
 
 
-def _make(meta: torch.Tensor, tensors: list[torch.Tensor]) -> torch.Tensor:
+def _from_meta(meta: torch.Tensor, tensors: list[torch.Tensor]) -> torch.Tensor:
     tensors.append(torch.empty_like(meta, device="cpu"))
     return tensors[-1]

@@ -1,6 +1,6 @@
-"""Reading datasets: which shortcuts give the same samples as ``dataset[i]``, and whether all workers hold the same.
+"""Dataset checks: which fast paths return the same samples as ``dataset[i]``, and whether workers hold the same data.
 
-No shortcut bypasses a method that a subclass overrides.
+No fast path bypasses a method that a subclass overrides.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ __all__ = ["digest_samples", "reads_like", "without_bypass"]
 _Base = TypeVar("_Base")
 _READERS = ("__getitem__", "__getitems__", "__len__")
 _ROWS = 16
-"""Samples of a dataset of tensors, or of a file, that are looked at."""
+"""Samples that are hashed from a tensor dataset or a file."""
 
 
 def reads_like(dataset: Any, base: type[_Base]) -> TypeGuard[_Base]:
-    """True for an instance of a dataset class that overrides none of the methods which say what its samples are."""
+    """Whether a dataset is an instance of ``base`` that overrides none of the methods that define its samples."""
     return (
         isinstance(dataset, base)
         and "__getitems__" not in vars(dataset)
@@ -32,12 +32,12 @@ def reads_like(dataset: Any, base: type[_Base]) -> TypeGuard[_Base]:
 
 
 def without_bypass(dataset: Any) -> Any:
-    """The dataset, with its ``__getitems__`` hidden if that would bypass a ``__getitem__``."""
+    """Return the dataset, with ``__getitems__`` hidden if it would bypass a ``__getitem__``."""
     return _SampleBySample(dataset) if _bypasses(dataset) else dataset
 
 
 def _bypasses(dataset: Any) -> bool:
-    """True if ``__getitems__`` is inherited from above ``__getitem__``, or forwarded by a wrapper's ``__getattr__``."""
+    """Whether ``__getitems__`` is inherited from above ``__getitem__`` or forwarded by a wrapper's ``__getattr__``."""
     if getattr(dataset, "__getitems__", None) is None or "__getitems__" in getattr(dataset, "__dict__", ()):
         return False
     for owner in type(dataset).__mro__:
@@ -49,7 +49,7 @@ def _bypasses(dataset: Any) -> bool:
 
 
 class _SampleBySample:
-    """A dataset without its batched read. A ``worker_init_fn`` gets and sets the dataset's attributes through it."""
+    """Hides a dataset's batched read. Attributes are forwarded, so that a ``worker_init_fn`` can get and set them."""
 
     __getitems__ = None
 
@@ -73,7 +73,7 @@ class _SampleBySample:
 
 
 def digest_samples(dataset: Any) -> str:
-    """A short hash of which samples a dataset of torch's has; empty for any other, whose samples may cost much."""
+    """Hash a few samples of a built-in dataset type. Returns "" for other types, whose samples may be expensive."""
     if reads_like(dataset, Subset):
         return _hash(np.asarray(dataset.indices, np.int64).tobytes(), digest_samples(dataset.dataset).encode())
     if reads_like(dataset, ConcatDataset):

@@ -1,8 +1,8 @@
-"""A server's GPU: gradients are added up and shards stepped there, where that is quicker than on the processor.
+"""Accumulates gradients and updates shards on a server's GPU, if that is faster than the CPU.
 
-    payload ──▶ decoded, added, stepped ──▶ values on the host, where workers read them
+    payload ──▶ decode, accumulate, step ──▶ values on the host, where workers read them
 
-Moments and sums stay on the device.
+Optimizer state and accumulators stay on the device.
 """
 
 from __future__ import annotations
@@ -38,95 +38,91 @@ MakeRule: TypeAlias = Callable[[Shard, RuleSpec, Sequence[TensorSpec]], Rule]
 
 _ROUNDS = 3
 _COPIES = 6
-"""Values, a gradient, a sum and what an optimizer remembers, as multiples of a shard."""
-_MOST_FRAC = 0.8
-"""Of the memory that is free at the start."""
+"""Device memory per shard, in multiples of its size: values, a gradient, an accumulator and optimizer state."""
+_MAX_MEMORY_FRAC = 0.8
+"""Shards may use this fraction of the device memory that is free at the start."""
 
 
 class ServerDevice:
-    """A GPU that no worker computes on.
-
-    Args:
-        name: of the torch device.
-    """
+    """A GPU that no worker uses, given by its torch device name."""
 
     def __init__(self, name: str) -> None:
         self.device = torch.device(name)
         self.memory = DeviceMemory(self.device)
         self._module = accelerator(self.device)
         self._codecs = DeviceCodecs(self.memory, kernels_of(self.device))
-        self._free_bytes = _MOST_FRAC * self._module.mem_get_info(self.device)[0]
+        self._free_bytes = _MAX_MEMORY_FRAC * self._module.mem_get_info(self.device)[0]
 
     def claim(self, shard: Shard) -> bool:
-        """Keep a shard there, if it is of numbers that kernels know, and there is room for all that its steps need."""
+        """Reserve memory for a shard. Returns False if the kernels do not support its dtype or it does not fit."""
         need = _COPIES * shard.num_bytes
         fits = shard.dtype == "float32" and need <= self._free_bytes
         self._free_bytes -= need if fits else 0
         return fits
 
-    def give_back(self, shard: Shard) -> None:
-        """The shard has left."""
+    def release(self, shard: Shard) -> None:
+        """Release a shard's reservation."""
         self._free_bytes += _COPIES * shard.num_bytes
 
     def empty(self, numel: int, dtype: Any) -> DeviceArray:
-        """A sum to be."""
+        """Allocate an accumulator."""
         return self.memory.empty(numel, dtype)
 
     def decode_accumulate(
         self, acc: Any, payloads: Sequence[Bytes], codecs: Sequence[int], weights: Sequence[float], *, assign: bool
     ) -> None:
-        """As `hpcps.kernels`'s, of payloads that the host may write over after."""
+        """Like `hpcps.kernels.decode_accumulate`; the host may overwrite the payloads afterwards."""
         with self._module.device(self.device):
-            near = [self.memory.asarray(payload) for payload in payloads]
-            self._codecs.decode_accumulate(acc, near, codecs, weights, assign=assign)
+            on_device = [self.memory.asarray(payload) for payload in payloads]
+            self._codecs.decode_accumulate(acc, on_device, codecs, weights, assign=assign)
 
 
 class DeviceRule(TorchRule):
-    """The optimizer of a shard that a GPU keeps; its values stand on the host too.
+    """The optimizer of a shard on a GPU. The values are mirrored on the host.
 
     Args:
-        shard: what it holds.
+        shard: the shard to update.
         spec: the worker's optimizer.
         tensors: all tensors of the model.
         place: the GPU.
     """
 
     def __init__(self, shard: Shard, spec: RuleSpec, *, tensors: Sequence[TensorSpec], place: ServerDevice) -> None:
-        self._place = place
+        self._gpu = place
         super().__init__(shard, spec, tensors=tensors)
 
     def accumulator(self) -> Accumulator:
-        return Accumulator(self._shard.numel, self._shard.dtype, self._place)
+        return Accumulator(self._shard.numel, self._shard.dtype, self._gpu)
 
     def load(self, values: RealArray) -> None:
         super().load(values)
-        self._near[:] = values
+        self._device_values[:] = values
 
     def move_to(self, values: RealArray) -> None:
         np.copyto(values, self.values)
         self.values = values
 
     def step(self, gradient: Any, **how: Any) -> None:
-        near: Any = gradient if isinstance(gradient, DeviceArray) else self._place.memory.asarray(gradient)
-        super().step(near, **how)
-        torch.from_numpy(self.values).copy_(self._near.tensor)
+        on_device: Any = gradient if isinstance(gradient, DeviceArray) else self._gpu.memory.asarray(gradient)
+        super().step(on_device, **how)
+        torch.from_numpy(self.values).copy_(self._device_values.tensor)
 
     def _build(self, values: RealArray, *, fused: bool) -> None:
-        near: Any = self._place.memory.zeros(values.size, values.dtype)
-        self._near = near
-        super()._build(near, fused=False)  # which loop is quicker there torch knows
+        on_device: Any = self._gpu.memory.zeros(values.size, values.dtype)
+        self._device_values = on_device
+        super()._build(on_device, fused=False)  # torch picks the fastest implementation on a GPU
         self.values = values
 
 
 def rules_on(device: str, *, where: str) -> MakeRule:
-    """What makes the optimizers of a server's shards.
+    """Return a factory for the optimizers of a server's shards.
 
     Args:
-        device: torch device that the server has for itself; cpu: none.
-        where: host, device, or auto: the quicker one for the first shard.
+        device: the server's own torch device, or "cpu".
+        where: "host", "device", or "auto" for whichever is faster on the first shard.
 
     Raises:
-        ConfigError: the device is asked for and cannot.
+        ConfigError: ``where`` is "device" and the device is unusable.
     """
     if device == "cpu" or where == "host":
         return server_optim.make_rule
@@ -139,7 +135,7 @@ def rules_on(device: str, *, where: str) -> MakeRule:
             place, is_chosen = _choose(device, where, shard, spec, tensors), True
         if place is not None and place.claim(shard):
             rule = DeviceRule(shard, spec, tensors=tensors, place=place)
-            weakref.finalize(rule, place.give_back, shard)
+            weakref.finalize(rule, place.release, shard)
             return rule
         return server_optim.make_rule(shard, spec, tensors)
 
@@ -147,10 +143,10 @@ def rules_on(device: str, *, where: str) -> MakeRule:
 
 
 def replies_on(device: str, config: RunConfig) -> DeviceReplies | None:
-    """What sums and encodes a server's chunks of the two-hop exchange on its torch device; None: the host does.
+    """Return the device that sums and encodes a server's chunks of the two-hop exchange, or None for the host.
 
     Raises:
-        ConfigError: the device is asked for and cannot.
+        ConfigError: ``compression.where`` is "device" and the device is unusable.
     """
     exchanges = config.sync_mode != "async" and config.optimizer_on != "servers"
     if not (exchanges and any(is_encoded(codec) for _, codec in config.compression.parsed_rules())):
@@ -164,20 +160,20 @@ def _choose(
     try:
         place = ServerDevice(device)
         device_s = step_s(DeviceRule(shard, spec, tensors=tensors, place=place), shard, spec)
-    except Exception as error:  # whatever a driver, a compiler or CuPy may raise
+    except Exception as error:  # drivers, compilers and CuPy raise arbitrary types
         if where == "device":
             raise ConfigError(f"cannot serve on {device}: {error}; or set compression.where auto") from error
         logger.info("this server uses no GPU: %s", error)
         return None
     host_s = step_s(server_optim.make_rule(shard, spec, tensors), shard, spec)
-    is_quicker = device_s < host_s
-    who = f"{device} adds and steps" if is_quicker else "the processor adds and steps"
-    logger.info("%s: %.2g ms a shard on the GPU, %.2g ms on the processor", who, 1e3 * device_s, 1e3 * host_s)
-    return place if is_quicker or where == "device" else None
+    is_faster = device_s < host_s
+    winner = device if is_faster else "the CPU"
+    logger.info("%s updates shards: %.2g ms each on the GPU, %.2g ms on the CPU", winner, 1e3 * device_s, 1e3 * host_s)
+    return place if is_faster or where == "device" else None
 
 
 def step_s(rule: Rule, shard: Shard, spec: RuleSpec) -> float:
-    """Seconds from two gradients on the host to new values there."""
+    """Measure the time from two gradients on the host to updated values on the host."""
     total, taken_s = rule.accumulator(), []
     gradient = np.ones_like(rule.values)
     for _ in range(_ROUNDS):

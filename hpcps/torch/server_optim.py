@@ -1,8 +1,8 @@
-"""Optimizers of torch.optim on the flat shards of a server, and their description for the wire.
+"""Runs torch.optim optimizers on a server's flat shards, and describes them for the wire.
 
-Most are elementwise: their update of an element needs nothing but that element, so a shard may cut a tensor anywhere.
-The others get whole tensors. Each piece of a shard is a parameter of its own, so a tensor without a gradient keeps its
-moments and its step count, as on one process. A script's own optimizer may be made from one of these.
+Most optimizers are elementwise, so a shard may split a tensor anywhere; the others get unsplit tensors. Each piece of a
+shard is a separate parameter, so a tensor without a gradient keeps its moments and step count, as in a single process.
+A script may subclass any of these optimizers.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import importlib
 import math
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -20,6 +20,7 @@ import torch
 from hpcps.core.plan import Shard, TensorSpec
 from hpcps.core.update_rule import Flag, Rule, RuleSpec, RuleState, read_state
 from hpcps.errors import ConfigError, ProtocolError
+from hpcps.kernels import RealArray
 from hpcps.torch.arrays import as_tensor
 from hpcps.torch.devices import on_host
 
@@ -34,8 +35,6 @@ __all__ = [
     "option_row",
 ]
 
-RealArray: TypeAlias = npt.NDArray[np.floating[Any]]
-
 ELEMENTWISE = {
     "ASGD": False,
     "Adadelta": True,
@@ -49,18 +48,18 @@ ELEMENTWISE = {
     "Rprop": True,
     "SGD": False,
 }
-"""Optimizers that may work on a part of a tensor; True where the update does not grow with the gradient."""
+"""Optimizers that can update part of a tensor. True: adaptive, so the update does not scale with the gradient."""
 
 WHOLE = {"Adafactor": True, "Muon": True}
-"""Those that need whole tensors, in their shape; likewise."""
+"""Optimizers that need unsplit tensors in their original shape. True: adaptive."""
 
 OF_ROWS = ("SparseAdam",)
-"""Those that are for embedding tables alone."""
+"""Optimizers that are supported only for embedding tables."""
 
 MOMENTS = {"SGD": 0, "ASGD": 1, "Adafactor": 0, "Adagrad": 1, "Muon": 0, "RMSprop": 1}
-"""Numbers that an optimizer remembers of an element, without its options; the others of the list remember two."""
+"""State values per parameter element, before options add more. The other supported optimizers keep two."""
 
-_MEMORY = {
+_DECAY_OPTIONS = {
     "Adadelta": ("rho",),
     "Adam": ("betas",),
     "AdamW": ("betas",),
@@ -69,43 +68,45 @@ _MEMORY = {
     "RAdam": ("betas",),
     "RMSprop": ("alpha",),
 }
-"""Options that say how much of a mean over past gradients is left after a step."""
+"""The options that are decay rates of moving averages of the gradient."""
 
 _FUSED = ("Adagrad", "Adam", "AdamW", "SGD")
-"""Optimizers with a fused loop for the CPU: measured 1.3 to 3 times as fast, the same to a rounding."""
+"""Optimizers with a fused CPU implementation: measured 1.3 to 3 times as fast, and equal up to rounding."""
 
 _LOCAL_FLAGS = ("capturable", "differentiable")
-"""Settings that only make sense where the model is."""
+"""Options that only work in the process that holds the model."""
 
 _FIXED = ("ns_steps",)
-"""Numbers that stay as they are, and whole."""
+"""Integer options that are constant during training."""
 
 
 def describe_optimizer(optimizer: torch.optim.Optimizer) -> RuleSpec:
-    """An optimizer as the servers need it.
+    """Describe an optimizer for the servers.
 
     Raises:
-        ConfigError: it is not elementwise, or has a setting that servers cannot follow.
+        ConfigError: the servers do not support this optimizer or one of its options.
     """
     own, base = type(optimizer), _base(type(optimizer))
     if own.__name__ in OF_ROWS and any(param.numel() for group in optimizer.param_groups for param in group["params"]):
         raise ConfigError(
-            f"cannot run {own.__name__} on servers: it is for rows of embedding tables; give it the weights of"
-            " ServerEmbedding and ServerEmbeddingBag alone, and all else to an optimizer of its own"
+            f"cannot run {own.__name__} on servers: it is only supported for embedding tables; give it only the weights"
+            " of ServerEmbedding and ServerEmbeddingBag, and use a separate optimizer for the other parameters"
         )
     if base is None:
         raise ConfigError(
             f"cannot run {own.__module__}.{own.__name__} on servers: it is not one of torch.optim's"
-            f" {', '.join(sorted(ELEMENTWISE | WHOLE))}, and not made from one; use one of these"
+            f" {', '.join(sorted(ELEMENTWISE | WHOLE))}, or a subclass of one; use one of these"
         )
     kind = own.__name__ if own is base else f"{own.__module__}:{own.__qualname__}"
     known = ("defaults", "param_groups", "state", "step")
-    beside = [name for name in vars(optimizer) if not name.startswith("_") and name not in known]
-    if own is not base and ("<locals>" in kind or beside):
-        what = f"it keeps {', '.join(beside)} outside of its parameter groups" if beside else "a function defines it"
+    attributes = [name for name in vars(optimizer) if not name.startswith("_") and name not in known]
+    if own is not base and ("<locals>" in kind or attributes):
+        what = (
+            f"it keeps {', '.join(attributes)} outside of its parameter groups" if attributes else "it is a local class"
+        )
         raise ConfigError(
-            f"cannot run {own.__name__} on servers: {what}, where they cannot find it; define the class at the top of a"
-            " module, or of the script before hpcps.init, and put its settings into the defaults"
+            f"cannot run {own.__name__} on servers: {what}, so the servers cannot rebuild it; define the class at the"
+            " top level of a module, or of the script before hpcps.init, and put its settings into the defaults"
         )
     names = tuple(name for name, value in optimizer.defaults.items() for name in _option_names(name, value))
     flag_names = [name for name, value in optimizer.defaults.items() if not _option_names(name, value)]
@@ -115,7 +116,7 @@ def describe_optimizer(optimizer: torch.optim.Optimizer) -> RuleSpec:
             if group.get(name):
                 raise ConfigError(
                     f"cannot run {kind} on servers: parameter group {index} has {name}=True, which needs the model's"
-                    " own process; leave it off"
+                    " own process; turn it off"
                 )
         flags.append(tuple((name, group[name]) for name in flag_names if name not in _LOCAL_FLAGS))
     rows = tuple(option_row(group, names) for group in optimizer.param_groups)
@@ -123,7 +124,7 @@ def describe_optimizer(optimizer: torch.optim.Optimizer) -> RuleSpec:
 
 
 def num_moments(optimizer: torch.optim.Optimizer) -> int:
-    """Numbers that it remembers of an element of a tensor."""
+    """Return the number of state values that an optimizer keeps per parameter element."""
     kind = _base(type(optimizer))
     base = MOMENTS.get(kind.__name__, 2) if kind is not None else 2
     options = ("amsgrad", "centered", "momentum")
@@ -131,22 +132,22 @@ def num_moments(optimizer: torch.optim.Optimizer) -> int:
 
 
 def needs_whole(optimizer: torch.optim.Optimizer) -> bool:
-    """True if it must see whole tensors."""
+    """Whether an optimizer needs unsplit tensors."""
     kind = _base(type(optimizer))
     return kind is not None and kind.__name__ in WHOLE
 
 
 def _base(kind: type) -> type[torch.optim.Optimizer] | None:
-    """The optimizer of torch.optim that a class is, or is made from."""
+    """Return the supported torch.optim class that ``kind`` is or derives from."""
     known = (each for each in kind.__mro__ if each.__name__ in (*ELEMENTWISE, *WHOLE, *OF_ROWS))
     return next((each for each in known if each is getattr(torch.optim, each.__name__, None)), None)
 
 
 def _class_of(kind: str) -> type[torch.optim.Optimizer]:
-    """The class that a spec names.
+    """Resolve the optimizer class that a spec names.
 
     Raises:
-        ProtocolError: there is none here.
+        ProtocolError: this process has no such supported class.
     """
     module, _, name = kind.rpartition(":")
     found: Any = torch.optim if not module else None
@@ -159,25 +160,25 @@ def _class_of(kind: str) -> type[torch.optim.Optimizer]:
     except (ImportError, AttributeError):
         pass
     raise ProtocolError(
-        f"cannot make a server optimizer {kind!r}: need one of {sorted(ELEMENTWISE | WHOLE)}, or a class made from one"
-        " at the top of a module, or of the script before hpcps.init"
+        f"cannot create the server optimizer {kind!r}: need one of {sorted(ELEMENTWISE | WHOLE)}, or a subclass defined"
+        " at the top level of a module, or of the script before hpcps.init"
     )
 
 
 def option_row(group: Mapping[str, Any], names: Sequence[str]) -> tuple[float, ...]:
-    """The present numbers of a parameter group, in the order of the spec."""
+    """Return the current numeric options of a parameter group, in the order of ``names``."""
     row = []
     for name in names:
         field, _, index = name.partition(".")
         value = group[field][int(index)] if index else group[field]
-        if value is None:  # Adafactor's least divisor: that of the parameters' numbers
+        if value is None:  # Adafactor's first epsilon defaults to that of the parameter dtype
             value = torch.finfo(group["params"][0].dtype).eps
         row.append(float(value))
     return tuple(row)
 
 
 def _option_names(name: str, value: object) -> tuple[str, ...]:
-    """Names of the numbers in a setting: none for a flag, one for a number, one each for a tuple."""
+    """Name the numbers in an option: none for a flag, one for a scalar, one per element for a tuple."""
     if name in _FIXED:
         return ()
     if isinstance(value, (tuple, list)):
@@ -188,7 +189,7 @@ def _option_names(name: str, value: object) -> tuple[str, ...]:
 
 
 def make_rule(shard: Shard, spec: RuleSpec, tensors: Sequence[TensorSpec]) -> Rule:
-    """The optimizer of a shard."""
+    """Create the optimizer of a shard."""
     return TorchRule(shard, spec, tensors=tensors)
 
 
@@ -196,12 +197,12 @@ class TorchRule(Rule):
     """A torch optimizer on one flat shard.
 
     Args:
-        shard: what it holds.
+        shard: the shard to update.
         spec: the worker's optimizer.
         tensors: all tensors of the model, for their parameter groups.
 
     Raises:
-        ProtocolError: the spec names no elementwise optimizer.
+        ProtocolError: the spec names an unsupported optimizer.
     """
 
     def __init__(self, shard: Shard, spec: RuleSpec, *, tensors: Sequence[TensorSpec]) -> None:
@@ -209,7 +210,7 @@ class TorchRule(Rule):
         base = cast(type, _base(self._class))
         self.adaptive = (ELEMENTWISE | WHOLE)[base.__name__]
         self._is_whole = base.__name__ in WHOLE
-        self._memory = _MEMORY.get(base.__name__, ())
+        self._decay_options = _DECAY_OPTIONS.get(base.__name__, ())
         self._spec = spec
         self._shard = shard
         self._pieces = [(piece.offset, piece.offset + piece.numel) for piece in shard.pieces]
@@ -218,7 +219,7 @@ class TorchRule(Rule):
         self._build(np.zeros(shard.numel, shard.dtype), fused=True)
 
     def adopt(self, values: RealArray) -> None:
-        """Live in this memory; see `Rule.adopt`. One process computes what plain torch does, to the bit."""
+        """Update ``values`` in place; see `Rule.adopt`. Not fused, so one process matches plain torch bit for bit."""
         self._build(values, fused=False)
 
     def move_to(self, values: RealArray) -> None:
@@ -241,14 +242,14 @@ class TorchRule(Rule):
         if ":" not in spec.kind:
             with on_host():
                 self._optimizer: torch.optim.Optimizer = self._class(groups)
-        else:  # a script's own class may ask for any arguments, and all that it knows is in the groups
+        else:  # a subclass may require any constructor arguments, and all its settings are in the groups
             self._optimizer = self._class.__new__(self._class)
             torch.optim.Optimizer.__init__(self._optimizer, groups, dict.fromkeys(_LOCAL_FLAGS, False))
-        # without the hooks that a script has for all optimizers: they act on its own one
+        # Skip the script's global optimizer hooks, which are meant for its own optimizer.
         self._step: Callable[[torch.optim.Optimizer], object] = self._class.step.__wrapped__
 
     def _cut(self, values: RealArray) -> list[torch.Tensor]:
-        """The pieces, whole tensors in their shape."""
+        """View the shard's pieces; unsplit tensors get their original shape."""
         flat = as_tensor(values)
         return [flat[begin:end].view(shape) for (begin, end), shape in zip(self._pieces, self._shapes, strict=True)]
 
@@ -266,16 +267,16 @@ class TorchRule(Rule):
                 f" {self.values.shape}; run the same plan on every rank"
             )
         if not all(math.isfinite(number) for row in hyper for number in row):
-            raise ProtocolError(f"cannot step: an option of {hyper} is not finite; look at the scheduler")
+            raise ProtocolError(f"cannot step: an option of {hyper} is not finite; check the scheduler")
         for group in self._optimizer.param_groups:
             group.update(_settings(self._spec.option_names, hyper[group["hpcps_group"]]))
             if step_frac != 1:
-                group.update(self._part_of_step(group, step_frac))
+                group.update(self._fractional_options(group, step_frac))
         here = [
             (param, part) for param, part, has in zip(self._params, self._cut(gradient), present, strict=True) if has
         ]
         self._rescale_counts(here, 1 / step_frac)
-        # torch's fused SGD takes no tensor without momentum beside others that have some
+        # Torch's fused SGD cannot mix tensors with and without a momentum buffer.
         begun = [bool(self._optimizer.state.get(param)) for param, _ in here]
         for turn in sorted(set(begun)):
             for (param, part), has_begun in zip(here, begun, strict=True):
@@ -286,17 +287,17 @@ class TorchRule(Rule):
         for param, _ in here:
             param.grad = None
 
-    def _part_of_step(self, group: Mapping[str, Any], step_frac: float) -> dict[str, Any]:
-        """The options of a group for a part of a step: it moves as far as that part, and forgets as much."""
+    def _fractional_options(self, group: Mapping[str, Any], step_frac: float) -> dict[str, Any]:
+        """Scale a group's learning rate and decay rates for a fractional step."""
         options = {"lr": group["lr"] * step_frac}
-        for name in self._memory:
-            kept = group[name]
-            options[name] = tuple(each**step_frac for each in kept) if isinstance(kept, tuple) else kept**step_frac
+        for name in self._decay_options:
+            decay = group[name]
+            options[name] = tuple(each**step_frac for each in decay) if isinstance(decay, tuple) else decay**step_frac
         return options
 
     def _rescale_counts(self, params: Sequence[tuple[torch.Tensor, torch.Tensor]], factor: float) -> None:
-        """Adam and its kin correct young means by a count of steps: it holds whole steps, and is told in parts."""
-        if factor != 1 and "betas" in self._memory:
+        """Rescale the step count for Adam-style bias correction: stored in whole steps, applied in fractional ones."""
+        if factor != 1 and "betas" in self._decay_options:
             for param, _ in params:
                 if "step" in self._optimizer.state[param]:
                     self._optimizer.state[param]["step"] *= factor
@@ -322,7 +323,7 @@ class TorchRule(Rule):
 
 
 def _like(param: torch.Tensor, array: npt.NDArray[Any], *, fused: bool) -> torch.Tensor:
-    """What an optimizer remembers of a parameter, in its shape if it is of each element; a fused one counts there."""
+    """Convert a state array: per-element state gets the parameter's shape; fused optimizers count on its device."""
     tensor = torch.from_numpy(array)
     if tensor.dim() and tensor.numel() == param.numel():
         return tensor.view(param.shape).to(param.device)
@@ -330,12 +331,12 @@ def _like(param: torch.Tensor, array: npt.NDArray[Any], *, fused: bool) -> torch
 
 
 def _choose(flags: dict[str, Flag], faster: dict[str, Flag]) -> dict[str, Flag]:
-    """The user's flags; torch's fused loop where the user left the choice of a loop to torch."""
+    """Add the ``faster`` flags unless the user has set ``fused`` or ``foreach``."""
     return flags | faster if flags.get("fused") is None and flags.get("foreach") is None else flags
 
 
 def _settings(names: Sequence[str], row: Sequence[float]) -> dict[str, Any]:
-    """Numbers back in the form that torch wants."""
+    """Convert a row of numeric options back to the form that torch expects."""
     settings: dict[str, Any] = {}
     for name, number in zip(names, row, strict=True):
         field, _, index = name.partition(".")

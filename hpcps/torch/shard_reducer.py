@@ -1,6 +1,6 @@
-"""Sums for an optimizer on the servers: MPI or a ring sums each shard over the group, for one member to push.
+"""Gradient reduction for an optimizer on the servers: MPI or a ring sums each shard, and one member pushes it.
 
-Buckets are the shards from the last to the first. All members get the sums, or with owned gradients only the owners.
+The buckets are the shards in reverse order. Every member gets the sums, or with sharded gradients only the owner.
 """
 
 from __future__ import annotations
@@ -12,7 +12,8 @@ from typing import Any
 import torch
 
 from hpcps.torch.arrays import as_array
-from hpcps.torch.device_collectives import mpi_sums_on, when_computed
+from hpcps.torch.device_collectives import mpi_sums_on
+from hpcps.torch.devices import record_event
 from hpcps.torch.flat import FlatTensors
 from hpcps.torch.group_decisions import ShardedDecisions
 from hpcps.torch.intra_node_allreduce import IntraNodeAllReduce
@@ -26,17 +27,17 @@ __all__ = ["ShardReducer"]
 
 
 class ShardReducer(Reducer):
-    """Collective over the workers when made.
+    """Sums each shard over the group. The constructor is collective over the workers.
 
     Args:
-        flat: the model's flat space.
-        loop: of this worker.
-        owned: leave each shard's gradient with the member that pushes it.
+        flat: the model's flat buffers.
+        loop: this worker's training loop.
+        owned: whether gradients are sharded, so that only the member that pushes a shard gets its sum.
 
     Attributes:
-        shards: the flat gradients of every shard, by key.
-        sums: by key, those of this step.
-        pushes: that may still read the flat gradients.
+        shards: the flat gradient of every shard, by key.
+        sums: the handles of this step's sums, by key.
+        pushes: the pushes that may still read the flat gradients.
     """
 
     def __init__(self, flat: FlatTensors, loop: TrainingLoop, *, owned: bool) -> None:
@@ -46,25 +47,25 @@ class ShardReducer(Reducer):
         self.pushes: list[RequestHandle] = []
         self._flat = flat
         self._metrics = loop.metrics
-        self._owned = owned
-        self._leaving_s = 0.0
+        self._sharded = owned
+        self._push_wait_s = 0.0
         self._is_read_by_mpi = False
-        """MPI sums in the device's memory."""
+        """Whether MPI sums in device memory."""
         self._last = len(self.shards) - 1
         self.buckets = Buckets(len(self.shards), [self._last - max(keys, default=-1) for keys in flat.keys_of])
         self.decisions: ShardedDecisions = ShardedDecisions(loop.client, flat, self.shards)
         config, keys = loop.config, range(len(self.shards))
         on_hosts = owned or config.survive or config.comm.sums == "host" or loop.num_workers == 1
         self._on_device = [] if on_hosts else [flat.near_gradient(key) for key in keys]
-        self._near = IntraNodeAllReduce(loop.client, [] if config.comm.reduce == "mpi" else self._on_device)
+        self._intra_node = IntraNodeAllReduce(loop.client, [] if config.comm.reduce == "mpi" else self._on_device)
 
     @property
     def may_overlap(self) -> bool:
-        return self._near.has_chosen
+        return self._intra_node.has_chosen
 
     @property
     def is_leaving(self) -> bool:
-        """True while a push may still read the gradients."""
+        """Whether a push may still read the gradients."""
         return not all(handle.done for handle in self.pushes)
 
     def view(self, index: int) -> torch.Tensor:
@@ -75,25 +76,25 @@ class ShardReducer(Reducer):
         return self.view(index).to(param.device, param.dtype)
 
     def prepare(self, arrivals: Sequence[int]) -> None:
-        if not self._near.has_chosen:
-            self._near.choose()
+        if not self._intra_node.has_chosen:
+            self._intra_node.choose()
             devices, client = {each if each is None else each.device for each in self._on_device}, self._client
             device = devices.pop() if len(devices) == 1 and len(client.group.workers) > 1 else None
-            by_mpi = not self._near.is_used and client.sums_by_mpi("servers")
+            by_mpi = not self._intra_node.is_used and client.sums_by_mpi("servers")
             self._is_read_by_mpi = by_mpi and device is not None and mpi_sums_on(client, device)
 
     def start(self, begin: int, stop: int) -> None:
         for key in range(self._last - begin, self._last - stop, -1):
-            if self._near.is_used:
-                self.sums[key] = self._near.begin(key)
+            if self._intra_node.is_used:
+                self.sums[key] = self._intra_node.begin(key)
             elif self._is_read_by_mpi:
                 gradient = self._flat.near_gradient(key)
-                assert gradient is not None  # `prepare` saw to it
-                is_done = when_computed(gradient.device)
+                assert gradient is not None  # ensured by `prepare`
+                is_done = record_event(gradient.device)  # MPI is not stream-aware
                 self.sums[key] = self._client.sum(key, as_array(gradient), everybody=True, is_there=is_done)
             else:
                 is_there = self._flat.leave(key)
-                self.sums[key] = self._client.sum(key, self.shards[key], everybody=not self._owned, is_there=is_there)
+                self.sums[key] = self._client.sum(key, self.shards[key], everybody=not self._sharded, is_there=is_there)
 
     def clear(self, begin: int) -> None:
         for key in range(len(self.shards) - begin):
@@ -103,17 +104,17 @@ class ShardReducer(Reducer):
         return self._flat.has_finite_gradients()
 
     def wait(self, handles: Sequence[RequestHandle] = ()) -> bool:
-        sums = () if self._owned else self.sums.values()
+        sums = () if self._sharded else self.sums.values()
         super().wait([*sums, *handles])
-        self._near.wait()
+        self._intra_node.wait()
         return bool(sums)
 
     def finish(self, summed: GroupSum, *, computed: bool) -> Sequence[bool]:
         divisors = [summed.divisor_of(self._last - key) for key in range(len(self.shards))]
-        if self._owned:
+        if self._sharded:
             self.decisions.expect(self.sums, divisors)
             return summed.present
-        gradients: Sequence[Any] = self._on_device if self._near.is_used or self._is_read_by_mpi else self.shards
+        gradients: Sequence[Any] = self._on_device if self._intra_node.is_used or self._is_read_by_mpi else self.shards
         for gradient, divisor in zip(gradients, divisors, strict=True):
             if divisor != 1.0:
                 gradient /= divisor
@@ -122,18 +123,18 @@ class ShardReducer(Reducer):
         return summed.present
 
     def wait_idle(self) -> None:
-        self._near.wait()
+        self._intra_node.wait()
         super().wait(list(self.sums.values()))
 
     def wait_free(self) -> None:
         began_s = time.monotonic()
         with self._metrics.waiting():
-            self._client.control.wait("the last push to leave its buffers", handles=self.pushes)
-        self._leaving_s += time.monotonic() - began_s
+            self._client.control.wait("the last push to release its buffers", handles=self.pushes)
+        self._push_wait_s += time.monotonic() - began_s
 
     def take_leaving_s(self) -> float:
-        """What was waited for pushes to leave since the last call."""
-        seconds, self._leaving_s = self._leaving_s, 0.0
+        """Return the time spent waiting for pushes since the last call."""
+        seconds, self._push_wait_s = self._push_wait_s, 0.0
         return seconds
 
     def reset(self, *, discarded: bool) -> None:
@@ -141,4 +142,4 @@ class ShardReducer(Reducer):
         self.sums = {}
 
     def close(self) -> None:
-        self._near.close()
+        self._intra_node.close()

@@ -1,4 +1,4 @@
-"""What stands in ``p.grad`` where each member of a group holds a part of the gradient."""
+"""A placeholder for ``p.grad`` when the gradient is sharded over the members of a group."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ __all__ = ["ShardedGradient"]
 _UNSCALE = torch.ops.aten._amp_foreach_non_finite_check_and_unscale_.default
 _ZERO = torch.ops.aten.zero_.default
 _HARMLESS = (_ZERO, torch.ops.aten.detach.default)
-"""What ``zero_grad`` of a module does."""
+"""The operations of ``Module.zero_grad``."""
 
 
 class ShardedGradient(torch.Tensor):
-    """It has no elements, and whoever reads it gets an error. A ``GradScaler`` may use it.
+    """A tensor without data that raises when it is read, but supports ``GradScaler``.
 
     Args:
         param: the parameter that it belongs to.
-        number: its number.
-        unscale: multiplies the gradients of some parameters by a number; tells whether they are finite.
+        number: the parameter's index.
+        unscale: multiplies the gradients of some parameters by a factor and returns whether they are finite.
     """
 
     __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
@@ -52,16 +52,16 @@ class ShardedGradient(torch.Tensor):
             if not gradients[0].unscale([gradient.number for gradient in gradients], float(factor)):
                 found_inf.fill_(1.0)
             return None
-        if operation is _ZERO:  # without elements it can only be forgotten
+        if operation is _ZERO:  # there is no data to zero, so drop the gradient
             param = args[0].owner()
             if param is not None and param.grad is args[0]:
                 param.grad = None
         if operation in _HARMLESS:
             return args[0]
         raise DataError(
-            f"cannot use p.grad in {operation}: with gradients='owned' each member of the group holds a part of it;"
-            " call optimizer.clip_grad_norm_ or set max_grad_norm, call zero_grad before each backward, or leave"
-            " gradients='whole'"
+            f"cannot use p.grad in {operation}: with gradients='sharded' each member of the group holds a part of it;"
+            " call optimizer.clip_grad_norm_ or set max_grad_norm, call zero_grad before each backward, or use"
+            " gradients='replicated'"
         )
 
     def __repr__(self, **_: object) -> str:  # type: ignore[override]

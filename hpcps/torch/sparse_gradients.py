@@ -1,4 +1,4 @@
-"""Sparse gradients travel as dense ones. An optimizer that tells them apart gets them back with the group's rows."""
+"""Sparse gradients are exchanged as dense ones, then made sparse again for optimizers that treat them differently."""
 
 from __future__ import annotations
 
@@ -13,13 +13,10 @@ __all__ = ["SparseGradients"]
 
 
 class SparseGradients:
-    """The rows that this worker's sparse gradients had in one step.
-
-    Args:
-        client: this worker's end.
+    """Tracks the rows of this worker's sparse gradients during one step.
 
     Attributes:
-        kept: ids of the parameters whose optimizer wants them sparse.
+        kept: the ids of the parameters whose optimizer needs sparse gradients.
     """
 
     def __init__(self, client: WorkerClient) -> None:
@@ -29,20 +26,20 @@ class SparseGradients:
 
     @property
     def has_any(self) -> bool:
-        """True if this worker had a sparse gradient that is to stay so."""
+        """Whether this worker had a gradient that must stay sparse."""
         return bool(self._rows)
 
     def note(self, index: int, param: torch.Tensor, gradient: torch.Tensor) -> None:
-        """A sparse gradient counts."""
+        """Record the rows of a sparse gradient."""
         if id(param) in self.kept:
             self._rows.setdefault(index, []).append(gradient._indices()[0])
 
     def reset(self) -> None:
-        """A step begins."""
+        """Start a new step."""
         self._rows = {}
 
     def restore(self, params: Sequence[torch.nn.Parameter]) -> list[int]:
-        """Make ``p.grad`` sparse where it was on any member; returns for which. Collective over the group."""
+        """Make ``p.grad`` sparse if it was on any member, and return those indices. Collective over the group."""
         is_sparse = np.zeros(len(params), np.uint8)
         is_sparse[list(self._rows)] = 1
         self._join(is_sparse)

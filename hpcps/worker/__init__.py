@@ -1,1 +1,1 @@
-"""What a worker runs: it sums, pushes and takes answers, and asks for work. Never imports the server's room."""
+"""The worker side: sums and pushes gradients, pulls parameters and requests batches. Never imports hpcps.server."""

@@ -1,7 +1,7 @@
-"""Which buckets of a gradient are complete while backward runs. Buckets leave in one order on all members.
+"""Tracks which gradient buckets are complete during backward. All members send buckets in the same order.
 
-A parameter of a module that is used again, or under reentrant checkpointing, gets several gradients in one backward.
-So the first backward only counts them, and nothing is complete before its end.
+With reused modules or reentrant checkpointing, a parameter gets several gradients in one backward. The first backward
+therefore only counts them, and no bucket is complete before it ends.
 """
 
 from __future__ import annotations
@@ -14,48 +14,48 @@ __all__ = ["Buckets", "Readiness"]
 
 @dataclass(slots=True)
 class Buckets:
-    """How parameters lie in buckets.
+    """The assignment of parameters to buckets.
 
     Args:
-        count: buckets.
-        firsts: by parameter, the first bucket that holds some of it; ``count`` where none does.
+        count: the number of buckets.
+        firsts: for each parameter, the first bucket that holds part of it; ``count`` if none does.
     """
 
     count: int = 0
     firsts: Sequence[int] = ()
     order: list[int] = field(init=False)
-    """Parameters by their first bucket."""
+    """Parameter indices, sorted by first bucket."""
 
     def __post_init__(self) -> None:
         self.order = sorted(range(len(self.firsts)), key=self.firsts.__getitem__)
 
 
 class Readiness:
-    """Counts the gradients of one worker.
+    """Counts one worker's gradients as backward produces them.
 
     Attributes:
-        num_started: buckets that have left in this step.
-        arrivals: parameters in the order in which their gradients came in it.
+        num_started: the buckets sent in this step.
+        arrivals: parameter indices in the order in which their gradients arrived in this step.
     """
 
     def __init__(self) -> None:
         self._expected: dict[int, int] = {}
-        """By parameter: most gradients that it got in one backward."""
+        """The most gradients that each parameter has received in one backward."""
         self.reset(Buckets())
 
     def reset(self, buckets: Buckets) -> None:
-        """A step begins."""
+        """Start a new step."""
         self._buckets = buckets
         self._got: dict[int, int] = {}
         self._num_complete = self.num_started = 0
         self.arrivals: list[int] = []
 
     def is_late(self, index: int) -> bool:
-        """True if a bucket with some of a parameter has left, so that no more can be added to it."""
+        """Whether part of a parameter's gradient has been sent, so that nothing more can be added to it."""
         return index < len(self._buckets.firsts) and self._buckets.firsts[index] < self.num_started
 
     def note(self, index: int) -> int:
-        """A parameter got a gradient. Returns how many buckets are complete."""
+        """Count a gradient of a parameter. Returns the number of complete buckets."""
         got, buckets = self._got, self._buckets
         got[index] = got.get(index, 0) + 1
         self.arrivals.append(index)
@@ -69,10 +69,10 @@ class Readiness:
         return buckets.count
 
     def start(self, stop: int) -> None:
-        """The buckets below a number have left."""
+        """Mark the buckets below ``stop`` as sent."""
         self.num_started = stop
 
     def end_backward(self) -> None:
-        """Expect as many gradients from now on."""
+        """Expect at least this backward's gradient counts from now on."""
         if self._got != self._expected:
             self._expected |= {index: max(count, self._expected.get(index, 0)) for index, count in self._got.items()}

@@ -1,6 +1,6 @@
-"""A worker's end: registers the plan, sums, encodes and pushes shards, and takes the answers.
+"""The worker's parameter-server client: registers the plan, pushes gradients and applies pull responses.
 
-Joins the worker's state machine with the channel. One thread uses it, the script's own.
+It connects the worker's state machine to the channel. Only the script's thread uses it.
 """
 
 from __future__ import annotations
@@ -8,13 +8,10 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import time
-from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
 from typing import Any
-
-import numpy as np
 
 from hpcps.comm.channel import Array, Bytes, Channel, PullResponse, RequestHandle
 from hpcps.compression.encoder import Encoded, plain
@@ -22,17 +19,15 @@ from hpcps.compression.rules import codec_of_rows
 from hpcps.compression.spec import Codec
 from hpcps.compression.worker_encoders import Compression
 from hpcps.core.config import RunConfig
-from hpcps.core.events import ExchangeEvent, OptimizerEvent, PathEvent, TopologyEvent
 from hpcps.core.plan import Group, Grouping, Roles, Route, Shard, TensorSpec, digest
 from hpcps.core.update_rule import RuleSpec
 from hpcps.embedding.table_spec import TableSpec
-from hpcps.errors import DataError, PlanMismatchError, ProtocolError
+from hpcps.errors import PlanMismatchError, ProtocolError
 from hpcps.kernels import checksum
 from hpcps.policy.pull_wait import PullWait
 from hpcps.protocol.control import (
     BarrierEnter,
     BatchAssignment,
-    Decided,
     DecodeCosts,
     Done,
     DrainTo,
@@ -45,30 +40,30 @@ from hpcps.protocol.messages import Kind
 from hpcps.protocol.plan_wire import frame_shape, to_json
 from hpcps.telemetry.event_log import EventLog
 from hpcps.telemetry.tracing import WorkerTraces
+from hpcps.worker.collectives import WorkerCollectives
 from hpcps.worker.control_client import ControlClient
 from hpcps.worker.interfaces import Contribution
 from hpcps.worker.link_survey import LinkSurvey
 from hpcps.worker.placement import check_memory, check_servers, place_shards, rerouted, with_rules
 from hpcps.worker.pull_responses import PullResponses
 from hpcps.worker.state_machine import WorkerProtocol, owner_of
+from hpcps.worker.step_agreement import StepAgreement
 
 __all__ = ["Array", "Bytes", "RequestHandle", "WorkerClient"]
 
 POOLED_AT_ONCE = 8
-"""Shards whose residuals are summed over the workers together: few hold little memory, one waits for each."""
-_TOLD_LATE = 1000
-"""Steps after which a member hears at the latest that another one dropped a gradient."""
+"""Shards whose residuals are all-reduced together: more would take memory, fewer would add latency."""
 
 
-class WorkerClient:
-    """One worker.
+class WorkerClient(WorkerCollectives):
+    """One worker's client.
 
     Args:
         channel: this rank's channel.
         config: the run's settings.
-        roles: who serves and who works.
-        events: where events go.
-        memory: tells the bytes that this worker may still use, 0: unknown.
+        roles: the server and worker ranks.
+        events: the event log.
+        memory: returns the host memory that this worker may still allocate, 0 if unknown.
     """
 
     def __init__(
@@ -80,52 +75,36 @@ class WorkerClient:
         events: EventLog,
         memory: Callable[[], int] = lambda: 0,
     ) -> None:
-        self.channel = channel
-        self.config = config
-        self.roles = roles
-        self.rank = channel.rank
+        self.traces = WorkerTraces(channel, events, at_steps=config.log.trace_at)
+        control = ControlClient(
+            channel, roles=roles, on_response=self._on_response, on_news=self._on_news, traces=self.traces
+        )
+        super().__init__(channel, config, roles=roles, control=control)
         self.events = events
         self.free_memory = memory
         self.compression = Compression(channel, config, events=events)
-        self.grouping = Grouping(generation=0, groups=(Group(index=0, workers=roles.workers),))
-        self._group = self.grouping.groups[0]
+        self.links = LinkSurvey(
+            channel, control, emulated_bytes_per_s=config.emulate.link_bytes_per_s, report=self.report
+        )
+        self.min_share = config.partition.min_share
+        """The smallest local batch size other than 0."""
+        self.encoded_pushes: list[RequestHandle] = []
+        """Recent pushes that read an encoder's buffer instead of the gradient."""
         self._route: Route | None = None
         self._protocol = WorkerProtocol(self.rank, num_keys=0)
         self._responses = PullResponses(self._protocol, num_keys=0)
-        self.traces = WorkerTraces(channel, events, at_steps=config.log.trace_at)
-        self.control = ControlClient(
-            channel, roles=roles, on_response=self._on_response, on_news=self._on_news, traces=self.traces
-        )
-        emulated = config.emulate.link_bytes_per_s
-        self.links = LinkSurvey(channel, self.control, emulated_bytes_per_s=emulated, report=self.report)
-        self.reductions: dict[str, str] = {}
-        """By where the optimizer runs: the value of ``comm.reduce`` that was chosen (``paths.py``)."""
-        self.kept_reductions: set[str] = set()
-        """Those of them that a checkpoint decided."""
-        self.is_exchange_one_sided = bool(channel.put_targets)
-        """The two-hop exchange pushes to servers through their windows."""
-        self.min_share = config.partition.min_share
-        """Samples that no worker gets fewer of, but none at all."""
-        self._patience = PullWait(config.staleness.patience, config.staleness.wait_bound_s)
-        self.encoded_pushes: list[RequestHandle] = []
-        """Those of the last pushes that read an encoder's memory, not the gradient's."""
+        self._agreement = StepAgreement(self.rank)
+        self._pull_wait = PullWait(config.staleness.patience, config.staleness.wait_bound_s)
         self._num_barriers = 0
-        self._pushed: deque[tuple[int, int]] = deque(maxlen=_TOLD_LATE)
-        """Generation, and number of the last gradients of the group that were pushed."""
-        self._dropped: StepDropped | None = None
-        self._sums_after = -1.0
-        """Place of the batch after which this member sums gradients, or did last."""
-        self._skipped: dict[float, int] = {}
-        """By place of a batch: who skipped it while it accumulated."""
-        self._told_end: dict[int, tuple[int, int]] = {}
-        """By optimizer: generation, and clock of the step after which its end was told."""
+        self._sent_end: dict[int, tuple[int, int]] = {}
+        """The generation and clock of the last `EndOfData`, by optimizer index."""
 
     def place(self, tensors: tuple[TensorSpec, ...], *, num_moments: int) -> Route:
-        """Cut the tensors into shards and give each a server; the same on every worker.
+        """Split the tensors into shards and assign each to a server. Every worker gets the same result.
 
         Args:
             tensors: the model's trainable tensors in registration order.
-            num_moments: numbers that the optimizer remembers of an element.
+            num_moments: optimizer state values per parameter element.
 
         Raises:
             PlanError: a server or this worker has too little memory.
@@ -142,11 +121,11 @@ class WorkerClient:
         )
 
     def with_rules(self, tensors: tuple[TensorSpec, ...], others: Collection[str]) -> tuple[TensorSpec, ...]:
-        """Give each tensor the codec that the rules name, which may also name other parameters of the model."""
+        """Assign each tensor its codec. ``others`` names further parameters that the rules may match."""
         return with_rules(tensors, others, config=self.config, roles=self.roles)
 
     def codec_of_rows(self, rule: str) -> Codec:
-        """How rows of an embedding table travel whose weight has this rule."""
+        """Return the codec for the rows of an embedding table with this compression rule."""
         return codec_of_rows(rule, self.config.compression, link_bytes_per_s=self.channel.slowest_link_bytes_per_s)
 
     # --- start ---------------------------------------------------------------------------------------
@@ -161,18 +140,18 @@ class WorkerClient:
         min_share: int = 0,
         on_workers: bool = False,
     ) -> None:
-        """Agree on the plan with all ranks, and on the samples that the model needs at a time. Collective.
+        """Agree with all ranks on the plan and on the model's minimum local batch size. Collective.
 
         Raises:
-            PlanMismatchError: another worker has another plan.
+            PlanMismatchError: another worker has a different plan.
         """
         self.min_share = max(self.min_share, min_share)
         rule_texts = [rule.to_json() for rule in rules]
         first = self.rank == self.roles.workers[0]
-        alike = [dataclasses.replace(table, seed=0) for table in tables]  # the first worker's counts
+        unseeded = [dataclasses.replace(table, seed=0) for table in tables]  # the first worker's seed is used
         message = Register(
             rank=self.rank,
-            digest=f"{digest(route)}-{_text_digest(f'{to_json(tensors)}{rule_texts}{alike}')}",
+            digest=f"{digest(route)}-{_text_digest(f'{to_json(tensors)}{rule_texts}{unseeded}')}",
             route=to_json(route) if first else "",
             tensors=to_json(tensors) if first else "",
             rules=rule_texts if first else [],
@@ -180,7 +159,7 @@ class WorkerClient:
             min_share=min_share,
             on_workers=on_workers,
         )
-        # another worker may hear from all servers first, and hand on their answers before this one does
+        # Another worker may finish registering first and forward pull responses before this one is done.
         parts = [shard.part for shard in route.shards]
         self._protocol = WorkerProtocol(self.rank, num_keys=len(parts), parts=parts, num_parts=len(rules))
         self._responses = PullResponses(self._protocol, num_keys=len(parts))
@@ -188,7 +167,7 @@ class WorkerClient:
         for refusal in self.control.wait_replies():
             if refusal:
                 raise PlanMismatchError(refusal, rank=self.rank)
-        self._route, self._told_end = route, {}
+        self._route, self._sent_end = route, {}
         self._shapes = [frame_shape(shard, rules[shard.part]) for shard in route.shards]
         if self.grouping.generation > 0:
             self.channel.regroup([list(group.workers) for group in self.grouping.groups])
@@ -196,12 +175,12 @@ class WorkerClient:
     def overwrite(
         self, keys: Iterable[int], values: Sequence[Array], options: Sequence[tuple[float, ...]]
     ) -> list[RequestHandle]:
-        """Give the servers values of some shards, ahead of what is pushed after; all that was pushed is answered.
+        """Overwrite some shards on the servers, ahead of later pushes. All earlier pushes must have their responses.
 
         Args:
-            keys: the shards.
-            values: of all shards, by key.
-            options: numbers of each optimizer.
+            keys: the shards to overwrite.
+            values: the values of all shards, by key.
+            options: the numeric options of each optimizer.
         """
         handles = []
         for key in keys:
@@ -211,103 +190,50 @@ class WorkerClient:
         return handles
 
     def settle(self, keys: Collection[int], values: Sequence[Array], options: Sequence[tuple[float, ...]]) -> None:
-        """As ``overwrite``, and wait until the servers have them."""
+        """Like ``overwrite``, but wait until the servers have the values."""
         handles = self.overwrite(keys, values, options)
         self.control.wait(
-            "the servers to take this worker's values",
+            "the servers to receive this worker's values",
             until=lambda: self._protocol.has_responses(keys, Kind.INIT),
             handles=handles,
         )
 
     @property
     def route(self) -> Route:
-        """The route in force."""
+        """The current route."""
         if self._route is None:
             raise ProtocolError(
-                "cannot use the servers: no plan is registered; make a DistributedOptimizer first", rank=self.rank
+                "cannot use the servers: no plan is registered; create a DistributedOptimizer first", rank=self.rank
             )
         return self._route
 
     @property
     def registered(self) -> bool:
-        """True once a plan is in force."""
+        """Whether a plan is registered."""
         return self._route is not None
-
-    @property
-    def group(self) -> Group:
-        """This worker's group."""
-        return self._group
 
     # --- one step --------------------------------------------------------------------------------------
 
     @property
     def clock(self) -> int:
-        """Steps begun by this worker, with the optimizer that made the most."""
+        """The steps that this worker has begun, maximized over its optimizers."""
         return self._protocol.clock
 
     def drop_step(self, number: int, *, adds: bool = False) -> None:
-        """Tell the others of the group that this member does not push a gradient that they summed.
-
-        Args:
-            number: of the gradient.
-            adds: it goes on to add another one to it.
-        """
-        if len(self.group.workers) > 1:
-            generation = self.grouping.generation
-            self.control.send_to_coordinator(
-                StepDropped(member=self.rank, generation=generation, number=number, adds=adds)
-            )
+        """Tell the group that this member will not push summed gradient ``number``; ``adds``: it accumulates more."""
+        self._send_dropped(number=number, adds=adds)
 
     def skip_batch(self, number: int, place: float) -> None:
-        """Tell the others of the group that this member has no part in a sum after a batch: it accumulates.
-
-        Args:
-            number: gradients that the group has summed.
-            place: of the batch.
-        """
-        if len(self.group.workers) > 1:
-            generation = self.grouping.generation
-            self.control.send_to_coordinator(
-                StepDropped(member=self.rank, generation=generation, number=number, place=place)
-            )
+        """Tell the group that this member skipped the batch at ``place`` while accumulating, after ``number`` sums."""
+        self._send_dropped(number=number, place=place)
 
     def sum_after(self, place: float) -> None:
-        """This member is about to wait for the sum after a batch.
-
-        Raises:
-            DataError: at once or while it waits: another one skipped the batch.
-        """
-        self._sums_after = place
-        self._skipped = {skipped: rank for skipped, rank in self._skipped.items() if skipped >= place}
-        self._check_skipped()
-
-    def _check_skipped(self) -> None:
-        if self._sums_after in self._skipped:
-            rank = self._skipped[self._sums_after]
-            raise DataError(
-                f"cannot step at rank {self.rank}: rank {rank} skipped the last batch of those that are accumulated;"
-                " skip it on all workers, by job.any(flag)",
-                rank=self.rank,
-            )
-
-    def _check_dropped(self) -> None:
-        dropped = self._dropped
-        if dropped is not None and (dropped.generation, dropped.number) in self._pushed:
-            what = "adds another gradient to this one" if dropped.adds else "dropped it after backward"
-            raise DataError(
-                f"cannot make this step at rank {self.rank}: rank {dropped.member} {what}; a step is one decision of"
-                " its group: decide by p.grad, which is the same on all members, or by job.any(flag)",
-                rank=self.rank,
-            )
+        """Record that this member is about to wait for the sum after a batch; see `StepAgreement.sum_after`."""
+        self._agreement.sum_after(place)
 
     def commit_step(self, number: int) -> None:
-        """This member steps with a gradient of its group, by its number.
-
-        Raises:
-            DataError: at once or when the news comes: another member dropped it.
-        """
-        self._pushed.append((self.grouping.generation, number))
-        self._check_dropped()
+        """Record that this member steps with the group's gradient ``number``; see `StepAgreement.commit`."""
+        self._agreement.commit(self.grouping.generation, number)
 
     def push(
         self,
@@ -319,15 +245,15 @@ class WorkerClient:
         encoded: Mapping[int, Encoded] = MappingProxyType({}),
         wait: Callable[[int], None] = lambda key: None,
     ) -> list[RequestHandle]:
-        """Begin the next step: send the shards that this member owns. A buffer is free when its ticket is done.
+        """Begin the next step and send the shards that this member owns. A buffer is free once its handle is done.
 
         Args:
-            part: the optimizer whose step it is.
-            number: gradients that the group has summed.
-            gradients: the group's, by key; those of other members are not read.
-            contribution: what the step says besides.
-            encoded: payloads that are made already, by key; those gradients are not read either.
-            wait: returns when the gradient of a shard is there; asked from the last shard on.
+            gradients: the group's gradients, by key; shards of other members are not read.
+            contribution: the step's weight, optimizer options and other metadata.
+            part: the optimizer index.
+            number: how many gradients the group has summed.
+            encoded: payloads that are already encoded, by key; their gradients are not read.
+            wait: blocks until a shard's gradient is ready; called in reverse key order.
         """
         self.commit_step(number)
         self._protocol.advance(part)
@@ -356,14 +282,14 @@ class WorkerClient:
         return handles
 
     def take(self, out: Sequence[Array], *, slack: int, part: int = 0) -> None:
-        """Put the answers to the group's pushes into the model, as they come.
+        """Copy the pull responses to the group's pushes into the model as they arrive.
 
-        In one group that is the answer to one step, so that all runs are alike. Several groups take the newest.
+        A single group takes the response to exactly one step, so runs are reproducible. Several groups take the newest.
 
         Args:
-            out: where the values of each shard go, by key.
-            slack: last steps whose answers are not waited for.
-            part: the optimizer whose steps they are.
+            out: the destination of each shard's values, by key.
+            slack: the number of most recent steps whose responses are not waited for.
+            part: the optimizer index.
         """
         clock = self._protocol.clocks[part] - slack
         if len(self.grouping.groups) == 1:
@@ -371,22 +297,22 @@ class WorkerClient:
         else:
             take = partial(self._responses.take_newest, kind=Kind.GRADIENT, clock=clock)
         keys = [shard.key for shard in self.route.shards if shard.part == part]
-        self._take(keys, out, f"the answers to step {clock}", take)
+        self._take(keys, out, f"the pull responses to step {clock}", take)
 
     def linger(self, part: int) -> None:
-        """Where groups do not wait for each other: wait a little for the answers to the step just made."""
-        limit_s = self._patience.limit_s(time.monotonic())
+        """Wait briefly for the responses to the last step, in modes where groups do not wait for each other."""
+        limit_s = self._pull_wait.limit_s(time.monotonic())
         if limit_s:
             keys = [shard.key for shard in self.route.shards if shard.part == part]
-            self._patience.note(self.control.wait_a_little(limit_s, lambda: self._protocol.has_responses(keys)))
+            self._pull_wait.note(self.control.wait_a_little(limit_s, lambda: self._protocol.has_responses(keys)))
 
     def wait_responses(self) -> None:
-        """Wait until all steps of the group are applied or refused."""
+        """Wait until the servers have applied or rejected all of the group's steps."""
         keys = range(len(self.route.shards))
-        self.control.wait("the answers to all steps", until=lambda: self._protocol.has_responses(keys))
+        self.control.wait("the pull responses to all steps", until=lambda: self._protocol.has_responses(keys))
 
     def refresh(self, out: Sequence[Array]) -> None:
-        """Take the newest values; all pushes are answered. Collective over the workers."""
+        """Pull the newest values. All pushes must have their responses. Collective over the workers."""
         self._protocol.num_questions += 1
         for shard in self.route.shards:
             if self.owns(shard.key):
@@ -395,87 +321,53 @@ class WorkerClient:
         self._take(range(len(out)), out, "the newest values", take)
 
     def take_staleness(self) -> int:
-        """Most versions by which a push was late, of those answered since the last call."""
+        """Return the largest staleness, in versions, among the responses since the last call."""
         return self._protocol.take_staleness()
 
     def end_step(self, *, exchange_s: float, step_s: float) -> None:
-        """A step is over: let the choice of codecs learn from it.
+        """Report a step's timing to the codec selection.
 
         Args:
-            exchange_s: from the push to the end of the pull.
-            step_s: from the end of the step before.
+            exchange_s: the time from the push to the end of the pull.
+            step_s: the time since the end of the previous step.
         """
         runs_ahead = self.config.overlap > 0 or len(self.grouping.groups) > 1
         self.compression.end_step(exchange_s=exchange_s, hidden_s=step_s - exchange_s if runs_ahead else 0.0)
 
     def owns(self, key: int) -> bool:
-        """True if this member pushes the shard for its group."""
+        """Whether this member pushes the shard for its group."""
         return self.owner(key) == self.rank
 
     def owner(self, key: int) -> int:
-        """The member that pushes the shard for the group."""
+        """Return the rank of the member that pushes the shard for the group."""
         return owner_of(self.route.shards[key], self.group)
-
-    def allocate(self, num_bytes: int) -> Bytes:
-        """Zeros for what will be sent."""
-        return self.channel.allocate(num_bytes)
 
     def sum(
         self, key: int, gradient: Array, *, everybody: bool, is_there: Callable[[], bool] | None = None
     ) -> RequestHandle:
-        """Sum a shard's gradients over the group: for all members, or for the one that pushes it."""
+        """Sum a shard's gradient over the group, into every member or only into the shard's owner."""
         by_mpi = self.sums_by_mpi("servers")
         return self.channel.sum(gradient, self.owner(key), everybody=everybody, is_there=is_there, by_mpi=by_mpi)
 
-    def sums_by_mpi(self, optimizer_on: str) -> bool:
-        """Whether this group sums by MPI's collectives. One of several that lies within a host does only if forced."""
-        forced = self.config.comm.reduce
-        if forced != "auto" or self.reductions.get(optimizer_on) != "mpi":
-            return forced == "mpi"
-        return len(self.grouping.groups) == 1 or len(set(map(self.channel.transport.memory_of, self.group.workers))) > 1
-
-    def allreduce(self, buffer: Array, *, everyone: bool = False) -> RequestHandle:
-        """Sum a few numbers over the group, or any over all workers, in place."""
-        return self.channel.allreduce(buffer, everyone=everyone)
-
-    def broadcast(self, buffer: Array, *, source: int = 0) -> None:
-        """Give all workers the buffer of one, by its index."""
-        handle = self.channel.broadcast(buffer, self.roles.workers[source])
-        self.control.wait("the first worker's values", handles=(handle,))
-
-    def broadcast_bytes(self, data: bytes, *, source: int = 0) -> bytes:
-        """The bytes of one worker, by its index; what the others give does not matter."""
-        size = np.array([len(data)], np.int64)
-        self.broadcast(size, source=source)
-        is_source = self.rank == self.roles.workers[source]
-        buffer = np.frombuffer(data, np.uint8).copy() if is_source else np.empty(int(size[0]), np.uint8)
-        self.broadcast(buffer, source=source)
-        return buffer.tobytes()
-
-    def report(self, event: OptimizerEvent | ExchangeEvent | PathEvent | TopologyEvent) -> None:
-        """Let the coordinator record a decision that all workers share; only the first one's call counts."""
-        if self.rank == self.roles.workers[0]:
-            self.control.send_to_coordinator(Decided(rank=self.rank, event=event))
-
     # --- groups and servers ---------------------------------------------------------------------------
 
-    def adopt(self, order: BatchAssignment, *, refresh: Callable[[], None] | None = None) -> bool:
-        """Regroup if the order belongs to a new grouping; True if it did. Collective over the workers.
+    def adopt(self, assignment: BatchAssignment, *, refresh: Callable[[], None] | None = None) -> bool:
+        """Regroup if the batch assignment names a new grouping, and return whether so. Collective over the workers.
 
-        The group pauses, so that no window waits for it, and waits for its own pushes. Once all workers have come so
-        far nothing is under way: all take the newest parameters, and from there on all clocks are the largest of all.
+        The group pauses, so that no aggregation window waits for it, and waits for its own pushes. Once all workers
+        have done so, nothing is in flight: they pull the newest parameters and advance their clocks to the maximum.
 
         Args:
-            order: names the grouping.
-            refresh: takes the newest parameters.
+            assignment: names the grouping.
+            refresh: pulls the newest parameters.
         """
-        if order.generation == self.grouping.generation:
+        if assignment.generation == self.grouping.generation:
             return False
-        if order.generation < self.grouping.generation:
+        if assignment.generation < self.grouping.generation:
             raise ProtocolError(
-                f"cannot go back to grouping {order.generation} at rank {self.rank}: it is in grouping"
-                f" {self.grouping.generation} already; read one loader at a time, or set grouping.regroup and"
-                " guard.enabled off",
+                f"cannot go back to grouping {assignment.generation} at rank {self.rank}: it is already in grouping"
+                f" {self.grouping.generation}; read one loader at a time, or turn off grouping.regroup and"
+                " divergence.enabled",
                 rank=self.rank,
             )
         if self.registered:
@@ -485,57 +377,46 @@ class WorkerClient:
             self._protocol.on_regroup(int(clocks.max()))
             if refresh is not None:
                 refresh()
-            self.meet("the other workers to take the newest values")  # who changes groups hands nothing on meanwhile
+            # A worker that has changed groups would stop forwarding responses to its old group.
+            self.meet("the other workers to pull the newest values")
         self.grouping = Grouping(
-            generation=order.generation,
-            groups=tuple(Group(index=i, workers=tuple(ranks)) for i, ranks in enumerate(order.groups)),
+            generation=assignment.generation,
+            groups=tuple(Group(index=i, workers=tuple(ranks)) for i, ranks in enumerate(assignment.groups)),
         )
-        self._group = self.grouping.group_of(self.rank)
+        self.group = self.grouping.group_of(self.rank)
         if self.registered:
             self._pool_residuals()
-            self.channel.regroup(order.groups)
+            self.channel.regroup(assignment.groups)
         return True
 
-    def meet(self, what: str) -> None:
-        """Wait for all workers."""
-        self.gather([0.0], what)
-
-    def gather(self, row: Sequence[float], what: str, *, everyone: bool = True) -> Array:
-        """The numbers of all workers, or of the group, a row each; returns when all of them have come here."""
-        ranks = self.roles.workers if everyone else self.group.workers
-        rows = np.zeros((len(ranks), len(row)))
-        rows[ranks.index(self.rank)] = row
-        self.control.wait(what, handles=(self.allreduce(rows.reshape(-1), everyone=everyone),))
-        return rows
-
     def _pool_residuals(self) -> None:
-        """Give every worker the sum of what the old groups' codecs left out, each by its part of a batch.
+        """Sum the old groups' error-feedback residuals, weighted by their fractions of the global batch.
 
-        Every new group owes all of it: its own part of the batch is what the servers make of it.
+        Every new group gets the whole sum, because the servers weight its pushes by its own fraction.
         """
         shards = [shard for shard in self.route.shards if self.compression.may_owe(shard)]
         for first in range(0, len(shards), POOLED_AT_ONCE):
-            some = shards[first : first + POOLED_AT_ONCE]
-            totals = [self.compression.take_residual(shard) for shard in some]
+            batch = shards[first : first + POOLED_AT_ONCE]
+            totals = [self.compression.take_residual(shard) for shard in batch]
             self.control.wait(
-                "what the other groups owe", handles=[self.allreduce(each, everyone=True) for each in totals]
+                "the other groups' residuals", handles=[self.allreduce(each, everyone=True) for each in totals]
             )
-            for shard, total in zip(some, totals, strict=True):
+            for shard, total in zip(batch, totals, strict=True):
                 if self.owns(shard.key):
                     self.compression.owe(shard, total)
 
     def end_of_data(self) -> None:
-        """Tell the servers that the group sends nothing until it starts again; a second call says nothing."""
+        """Tell the servers that the group pauses its pushes. Repeated calls send nothing."""
         if not self.registered or self.rank != self.group.workers[0]:
             return
         generation, group = self.grouping.generation, self.group.index
         for part, clock in enumerate(self._protocol.clocks):
-            if self._told_end.get(part) != (generation, clock):
-                self._told_end[part] = generation, clock
+            if self._sent_end.get(part) != (generation, clock):
+                self._sent_end[part] = generation, clock
                 self.control.send_to_servers(EndOfData(generation=generation, group=group, clock=clock, part=part))
 
     def barrier(self) -> None:
-        """Wait for all workers; until the next step no window waits for this one's group."""
+        """Wait for all workers. No aggregation window waits for this group until its next step."""
         self.end_of_data()
         self._num_barriers += 1
         index = self._num_barriers
@@ -543,10 +424,10 @@ class WorkerClient:
         self.control.wait_barrier(index)
 
     def use_servers(self, servers: Sequence[int]) -> None:
-        """Ask for a move of all shards to these servers (indices), beside those that the user gave to others.
+        """Request that all shards migrate to these server indices, except those that the user pinned elsewhere.
 
         Raises:
-            ConfigError: there is no such server, or shards may not move.
+            ConfigError: a server does not exist, or migration is disabled.
         """
         route = self.route
         check_servers(servers, route=route, routing=self.config.routing)
@@ -554,46 +435,42 @@ class WorkerClient:
             self.control.send_to_coordinator(DrainTo(rank=self.rank, servers=sorted(servers)))
 
     def leave(self, **last: Any) -> None:
-        """Say that nothing more will come, with the other fields of `Done`."""
+        """Tell the servers that this worker has finished. ``last`` holds the other fields of `Done`."""
         self._responses.clear()
         self.traces.close()
         self.control.send_to_servers(Done(rank=self.rank, **last))
 
-    # --- inside ----------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------
 
-    def _on_response(self, answer: PullResponse) -> None:
+    def _send_dropped(self, **fields: Any) -> None:
+        if len(self.group.workers) > 1:
+            message = StepDropped(member=self.rank, generation=self.grouping.generation, **fields)
+            self.control.send_to_coordinator(message)
+
+    def _on_response(self, response: PullResponse) -> None:
         self.channel.counters.responses += 1
-        self.channel.counters.response_bytes += answer.body.size
-        self._responses.add(answer)
+        self.channel.counters.response_bytes += response.body.size
+        self._responses.add(response)
 
     def _take(self, keys: Iterable[int], out: Sequence[Array], what: str, take: Callable[[int, Array], bool]) -> None:
-        """Take some shards, each as soon as it can be."""
+        """Wait for some shards, and take each as soon as it is available."""
         left = list(keys)
 
-        def resume_from() -> bool:
+        def take_available() -> bool:
             left[:] = [key for key in left if not take(key, out[key])]
             return not left
 
-        self.control.wait(what, until=resume_from, num_missing=lambda: len(left))
+        self.control.wait(what, until=take_available, num_missing=lambda: len(left))
 
     def _on_news(self, message: RouteChange | DecodeCosts | StepDropped) -> None:
-        """Shards are elsewhere: push them there from now on. Or a server told what decoding takes, or one of the group
-        dropped a step.
-        """
-        if isinstance(message, StepDropped) and message.place:
-            self._skipped[message.place] = message.member
-            self._check_skipped()
-            return
         if isinstance(message, StepDropped):
-            self._dropped = message
-            self._check_dropped()
-            return
-        if isinstance(message, DecodeCosts):
+            self._agreement.on_dropped(message)
+        elif isinstance(message, DecodeCosts):
             self.compression.on_decode_costs(message)
-            return
-        self._route = rerouted(self.route, message)
-        for key in message.keys:
-            self.compression.reroute(self._route.shards[key])
+        else:
+            self._route = rerouted(self.route, message)
+            for key in message.keys:
+                self.compression.reroute(self._route.shards[key])
 
     def _send(
         self,
@@ -624,5 +501,4 @@ class WorkerClient:
 
 
 def _text_digest(text: str) -> str:
-    """A short hash of a text."""
     return hashlib.sha256(text.encode()).hexdigest()[:16]

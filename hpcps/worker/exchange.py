@@ -1,6 +1,6 @@
-"""A worker's handle on the two-hop exchange, for the script's thread: gradient memory, plans, rounds and residuals.
+"""A worker's handle on the two-hop exchange, used by the script's thread: gradient memory, plans, rounds, residuals.
 
-The first worker decides (`ExchangeControl`); it tells the others in the summary of a gradient that a new plan follows.
+The first worker makes the plans (`ExchangeControl`) and announces each new one in the summary of a gradient.
 """
 
 from __future__ import annotations
@@ -31,33 +31,33 @@ __all__ = ["NUM_FACTS", "Batch", "ExchangePlan", "GroupExchange"]
 logger = logging.getLogger(__name__)
 
 NUM_FACTS = 3
-"""Numbers that each member adds to a summary."""
+"""The number of values that each member adds to a summary."""
 _NOWHERE = Place(0, 0, 0)
 
 
 @dataclass(slots=True, kw_only=True)
 class _Segment:
-    """This worker's gradient of a segment, and the node's residual, which its first worker holds."""
+    """This worker's gradient of a segment, and the node's residual, which the node's first worker holds."""
 
     rule: SegmentRule
     gradient: Array
     residual: Array | None
     places: tuple[Place, Place]
     memory: NodeMemory | None = None
-    """With those of the node's other workers, once they are known."""
+    """The buffers of all workers on the node, once they are mapped."""
 
 
 class GroupExchange:
-    """The exchange of a group of all workers.
+    """The gradient exchange of a single group of all workers.
 
     Args:
-        client: this worker's end.
-        is_trial: it only times a reduction.
+        client: this worker's client.
+        is_trial: whether the exchange is only used to time a reduction.
 
     Attributes:
-        wants_links: a codec, an emulated link or one-sided pushes are set, so ranks that all share a host act as if
-            each had its own.
-        plan: in force; None before the first gradient.
+        wants_links: whether a lossy codec, an emulated link or one-sided pushes are configured. If all workers share
+            one host, each then acts as a separate host.
+        plan: the current plan; None before the first gradient.
     """
 
     def __init__(self, client: WorkerClient, *, is_trial: bool = False) -> None:
@@ -69,7 +69,7 @@ class GroupExchange:
         codecs = {codec for _, codec in config.compression.parsed_rules()} - {AUTO}
         is_lossy = not all(CodecSpec.parse(each).lossless for each in codecs)
         self.wants_links = config.emulate.link_bytes_per_s > 0 or is_lossy or config.comm.mode == "rma"
-        is_separate = self.wants_links and len(set(map(transport.memory_of, workers))) == 1
+        is_separate = self.wants_links and not client.spans_hosts(workers)
         self._memory_of: Callable[[int], int] = (lambda rank: rank) if is_separate else transport.memory_of
         self._nodes = find_topology(workers, (), self._memory_of).nodes
         self._node = next(node for node in self._nodes if client.rank in node)
@@ -80,36 +80,38 @@ class GroupExchange:
         self._round: Round | None = None
         self._last: Round | None = None
         self.handle: RequestHandle | None = None
-        """Of the round that has begun."""
+        """The handle of the current round."""
         self._num_rounds = 0
-        self._told_not_finite = False
+        self._warned_not_finite = False
 
     @property
     def is_collective(self) -> bool:
-        """True if MPI sums, uncompressed. A resumed run may change that before its first gradient."""
+        """Whether MPI sums the gradients, uncompressed. A resume may change this before the first gradient."""
         return self._client.sums_by_mpi("workers")
 
     @property
     def nodes(self) -> tuple[tuple[int, ...], ...]:
-        """World ranks of the workers that sum in shared memory."""
+        """The world ranks of the workers that sum in shared memory, per node."""
         return tuple((rank,) for rank in self._client.roles.workers) if self.is_collective else self._nodes
 
     def segment(self, number: int, rule: SegmentRule) -> Array:
-        """The host memory of a segment's gradient; the next number makes another one, which the next plan covers."""
+        """Return a segment's host gradient. The next unused number creates a segment, which the next plan covers."""
         if number == len(self._segments):
-            keeps = rule.codec != "none" and self._client.config.compression.error_feedback and len(self._nodes) > 1
+            has_residual = (
+                rule.codec != "none" and self._client.config.compression.error_feedback and len(self._nodes) > 1
+            )
             gradient, place = self._allocate(rule)
             is_first = self._client.rank == self._node[0]
-            residual, other = self._allocate(rule) if keeps and is_first else (None, _NOWHERE)
+            residual, other = self._allocate(rule) if has_residual and is_first else (None, _NOWHERE)
             self._segments.append(_Segment(rule=rule, gradient=gradient, residual=residual, places=(place, other)))
         return self._segments[number].gradient
 
     def replan(self, ready_at: Callable[[int, int, int], int], *, as_one_node: bool = False) -> ExchangePlan:
-        """Agree on a new plan; no round is under way. Collective over the workers.
+        """Agree on a new plan. No round may be in flight. Collective over the workers.
 
         Args:
             ready_at: see `make_plan`.
-            as_one_node: the devices of all workers sum by themselves.
+            as_one_node: whether NCCL sums over all workers.
         """
         self._attach()
         decided = b""
@@ -125,7 +127,7 @@ class GroupExchange:
     # --- one gradient ----------------------------------------------------------------------------------
 
     def submit(self, batch: Batch, *, is_node_sum: bool = False, target: ReplyTarget | None = None) -> None:
-        """More chunks are ready; the first ones of a gradient begin its round, see `Round`."""
+        """Submit chunks that are ready. The first batch of a gradient begins its `Round`."""
         if self._round is None:
             num_bytes = sum(each.gradient.nbytes for each in self._segments)
             self.handle = RequestHandle(self._channel.timeline.begin("reduce", to=-1, num_bytes=num_bytes))
@@ -135,7 +137,7 @@ class GroupExchange:
         self._transport.call(partial(self._member.submit, batch))
 
     def facts(self) -> list[float]:
-        """For the summary: whether a new plan is to follow, and how long the round before took and was waited for."""
+        """Return the summary values: whether a new plan follows, and the last round's transfer and wait times."""
         wants = self._control is not None and self._control.wants_plan
         last = self._last
         if last is None:
@@ -143,7 +145,7 @@ class GroupExchange:
         return [wants, last.ended_s - last.ready[0][0], last.ended_s - last.ready[-1][0]]
 
     def end_round(self, facts: Array) -> bool:
-        """The sum is there, and the members' `facts`. Returns whether all are to call `replan` now."""
+        """End the round, given every member's `facts`. Returns whether all workers must call `replan` now."""
         before, ended = self._last, self._round
         self._last, self._round, self.handle = ended, None, None
         self._num_rounds += 1
@@ -157,32 +159,32 @@ class GroupExchange:
         return bool(facts[0, 0])
 
     def note_scaled(self) -> None:
-        """Gradients are multiplied by a loss scale or by weights of the script's own."""
+        """Record that gradients are multiplied by a loss scale or by the script's own weights."""
         if self._control is not None:
             self._control.note_scaled()
 
     def note_discard(self) -> None:
-        """The last sum made no step."""
+        """Record that the last summed gradient was discarded."""
         if self._control is not None:
             self._control.note_discard(self._num_rounds)
 
     # --- residuals -------------------------------------------------------------------------------------
 
     def residual(self, segment: int) -> Array | None:
-        """The node's residual of a segment, which all its workers can write; None: there is none, or no plan yet."""
+        """Return the node's residual of a segment, writable by all its workers; None without a residual or a plan."""
         memory = self._segments[segment].memory
         return None if memory is None else memory.residual
 
     def own_residual(self, segment: int) -> Array | None:
-        """The same on the worker that holds it."""
+        """Return the node's residual of a segment if this worker holds it."""
         return self._segments[segment].residual
 
     def reply_residual(self, segment: int) -> Array | None:
-        """On the first worker: what the aggregators' codecs have left out of a segment; None: nothing."""
+        """Return the aggregators' residual of a segment; None if it is zero or this is not the first worker."""
         return None if self._control is None else self._control.reply_residual(segment)
 
     def add_residuals(self, own: dict[int, Array], reply: dict[int, Array]) -> None:
-        """By segment: add to the node's residuals, and set those of replies before the next plan. Collective."""
+        """Add to the node's residuals and set the reply residuals for the next plan, by segment. Collective."""
         self._attach()
         for turn in range(max(map(len, self._nodes))):
             for segment, values in own.items() if self._node.index(self._client.rank) == turn else ():
@@ -193,7 +195,7 @@ class GroupExchange:
             self._control.keep_reply_residuals(reply)
 
     def drop_residuals(self) -> None:
-        """Forget this delegate's residuals, and on the first worker those of all replies; no round is under way."""
+        """Zero this delegate's residuals and, on the first worker, those of replies. No round may be in flight."""
         plan = self.plan
         if plan is None or len(plan.nodes) == 1:
             return
@@ -205,7 +207,7 @@ class GroupExchange:
         if self._control is not None:
             self._control.drop_reply_residuals()
 
-    # --- inside ----------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------
 
     def _allocate(self, rule: SegmentRule) -> tuple[Array, Place]:
         if len(self._node) == 1:
@@ -214,18 +216,18 @@ class GroupExchange:
         return shared.view(rule.dtype), place
 
     def _attach(self) -> None:
-        """Meet all workers, and map the segments of this node's others."""
+        """Map the new segments of the other workers on this node. Collective over the workers."""
         new = [each for each in self._segments if each.memory is None]
         row = [float(number) for each in new for place in each.places for number in place]
         rows = self._client.gather([*row, 0.0], "the other workers to plan the exchange")[:, :-1]
         places = rows.astype(np.int64).reshape(len(rows), len(new), 2, len(_NOWHERE))
-        near = places[[self._client.roles.workers.index(rank) for rank in self._node]].tolist()
+        local = places[[self._client.roles.workers.index(rank) for rank in self._node]].tolist()
         for number, each in enumerate(new):
             gradients = [
-                each.gradient if rank == self._client.rank else self._map(each, Place(*shown[number][0]))
-                for rank, shown in zip(self._node, near, strict=True)
+                each.gradient if rank == self._client.rank else self._map(each, Place(*published[number][0]))
+                for rank, published in zip(self._node, local, strict=True)
             ]
-            residual, place = each.residual, Place(*near[0][number][1])
+            residual, place = each.residual, Place(*local[0][number][1])
             if residual is None and place != _NOWHERE:
                 residual = self._map(each, place)
             each.memory = NodeMemory(gradients=gradients, residual=residual)
@@ -244,14 +246,12 @@ class GroupExchange:
             self._channel.finish(handle)
 
         self._transport.call(configure)
-        self._client.control.wait("the progress thread to take the plan", handles=(handle,))
-        self._client.meet("the other workers to take the plan")
+        self._client.control.wait("the progress thread to install the plan", handles=(handle,))
+        self._client.meet("the other workers to install the plan")
 
     def _note_not_finite(self, ended: Round) -> None:
         for segment, count in ended.num_not_finite.items():
             self._client.events.write(NotFiniteEvent(step=self._num_rounds, key=segment, num_elems=count))
-            if not self._told_not_finite:
-                self._told_not_finite = True
-                logger.warning(
-                    "%d gradient elements are not finite; they are sent as such and enter no residual", count
-                )
+            if not self._warned_not_finite:
+                self._warned_not_finite = True
+                logger.warning("%d gradient elements are not finite; they are sent but not added to residuals", count)

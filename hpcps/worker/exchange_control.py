@@ -1,4 +1,4 @@
-"""The first worker's part in the exchange: have the hosts measured, let the policies decide, install the plan."""
+"""Plans the two-hop exchange on the first worker: measures the hosts, runs the policies and installs the plan."""
 
 from __future__ import annotations
 
@@ -44,15 +44,15 @@ class SegmentRule:
 
 
 class ExchangeControl:
-    """Decides for all.
+    """Makes the exchange plans for all workers.
 
     Args:
-        client: this worker's end.
-        memory_of: by rank, a number that the ranks of a node have in common.
-        is_trial: its plans are not reported.
+        client: this worker's client.
+        memory_of: maps a rank to an id that all ranks of its node share.
+        is_trial: if set, plans are not reported.
 
     Attributes:
-        wants_plan: a new plan is to follow the next gradient.
+        wants_plan: whether a new plan follows the next gradient.
     """
 
     def __init__(self, client: WorkerClient, memory_of: Callable[[int], int], *, is_trial: bool = False) -> None:
@@ -61,52 +61,52 @@ class ExchangeControl:
         self._is_trial = is_trial
         self._config = client.config
         self._memory_of = memory_of
-        self._watch = RemeasureLinks()
+        self._remeasure = RemeasureLinks()
         self._limits = CodecLimits()
-        self._told: set[str] = set()
+        self._warned: set[str] = set()
         self._topology = Topology(nodes=(), servers=())
         self._rates: list[HostRates] = []
         self._rules: Sequence[SegmentRule] = ()
         self._plan: ExchangePlan | None = None
         self._auto: LinkCodecs | None = None
         self._trials: dict[str, tuple[float, float]] = {}
-        """By codec: seconds an element to encode and decode, and relative error."""
-        self._kept: dict[int, Array] = {}
-        """By segment: residuals of replies that no aggregator holds."""
+        """For each codec: the time to encode and decode one element, and the relative error."""
+        self._pending_residuals: dict[int, Array] = {}
+        """Reply residuals that no aggregator currently holds, by segment."""
         self._num_rounds = self._switched = 0
         self._wants_rates = self.wants_plan = self._has_links = False
         self._reason = "first gradient"
 
     def note_round(self, times: RoundTimes, ready: Sequence[tuple[float, int]], *, now_s: float) -> None:
-        """A round is over, whose chunks became ready at these times; find out whether another plan is better."""
+        """Record a finished round and the times at which its chunks were ready, and check for a better plan."""
         self._num_rounds += 1
         if self.wants_plan:
             return
-        if self._watch.decide(times, now_s=now_s) and self._has_links:
+        if self._remeasure.decide(times, now_s=now_s) and self._has_links:
             self._wants_rates = self.wants_plan = True
             self._reason = "the links were measured again"
         elif self._num_rounds % KEPT_ROUNDS == 0 and self._find_topology() != self._topology:
             self.wants_plan, self._reason = True, "other servers are in use"
-        elif self._num_rounds % KEPT_ROUNDS == 0 and (usual := self._watch.usual) is not None:
+        elif self._num_rounds % KEPT_ROUNDS == 0 and (usual := self._remeasure.usual) is not None:
             self._choose_codecs(usual, ready)
 
     def note_scaled(self) -> None:
-        """Gradients are multiplied by a large number."""
+        """Record that gradients are multiplied by a large factor."""
         if self._limits.note_scaled():
-            self._follow_limits()
+            self._apply_limits()
 
     def note_discard(self, number: int) -> None:
-        """A summed gradient, by its number, made no step."""
+        """Record that the summed gradient with this number was discarded."""
         if self._limits.note_discard(number):
-            self._follow_limits()
+            self._apply_limits()
 
     def install(
         self, rules: Sequence[SegmentRule], ready_at: Callable[[int, int, int], int], *, as_one_node: bool
     ) -> ExchangePlan:
-        """Make a plan, and return it once all aggregators follow it and hold the residuals of their chunks."""
+        """Make a plan, and return it once all aggregators have installed it and hold their chunks' residuals."""
         for segment in range(len(self._rules)):
             if (residual := self.reply_residual(segment)) is not None:
-                self._kept[segment] = residual
+                self._pending_residuals[segment] = residual
         before, self._rules = self._topology, tuple(rules)
         self._topology = (
             Topology(nodes=(self._client.roles.workers,), servers=()) if as_one_node else self._find_topology()
@@ -117,7 +117,7 @@ class ExchangeControl:
         ranks = sorted({rank for host in (*before.hosts, *self._topology.hosts) for rank in host})
         self._ask([(rank, Install(self._plan), NO_BYTES) for rank in ranks])
         self._give_reply_residuals(self._plan)
-        self._watch.note_plan()
+        self._remeasure.note_plan()
         self._wants_rates = self.wants_plan = False
         if not self._is_trial:
             self._report(self._plan, placement.fractions, placement.seconds)
@@ -145,10 +145,10 @@ class ExchangeControl:
     # --- residuals of replies --------------------------------------------------------------------------
 
     def reply_residual(self, segment: int) -> Array | None:
-        """A copy of what the aggregators' codecs have left out of a segment; None: nothing."""
+        """Return a copy of the aggregators' residual of a segment; None if it is zero."""
         plan = self._plan
-        if segment in self._kept or plan is None or segment not in self._with_residuals():
-            return self._kept.get(segment)
+        if segment in self._pending_residuals or plan is None or segment not in self._with_residuals():
+            return self._pending_residuals.get(segment)
         whole = np.zeros(plan.segments[segment].numel, plan.segments[segment].dtype)
         ranges = _ranges_by_holder(plan, segment)
         found = self._ask([(rank, GetResiduals(segment, of_relay), NO_BYTES) for rank, of_relay in ranges])
@@ -157,17 +157,17 @@ class ExchangeControl:
             for part in own if body.size else ():
                 whole[part] += values[at : at + part.stop - part.start]
                 at += part.stop - part.start
-        if plan.racks:  # a resumed run has those of relays at the aggregators, so this one does too
+        if plan.racks:  # a resumed run has the relays' residuals at the aggregators, so move them there too
             self._set_reply_residual(plan, segment, whole)
         return whole if whole.any() else None
 
     def keep_reply_residuals(self, residuals: Mapping[int, Array]) -> None:
-        """These are the residuals of replies from the next plan on."""
-        self._kept |= residuals
+        """Set the reply residuals that the next plan starts with."""
+        self._pending_residuals |= residuals
 
     def drop_reply_residuals(self) -> None:
-        """There are none any more."""
-        plan, self._kept = self._plan, {}
+        """Zero all reply residuals."""
+        plan, self._pending_residuals = self._plan, {}
         if plan is not None:
             for segment in self._with_residuals():
                 self._set_reply_residual(plan, segment, None)
@@ -178,22 +178,22 @@ class ExchangeControl:
         return [number for number, rule in enumerate(self._rules) if rule.codec != "none"]
 
     def _give_reply_residuals(self, plan: ExchangePlan) -> None:
-        kept, self._kept = self._kept, {}
+        kept, self._pending_residuals = self._pending_residuals, {}
         for segment, whole in kept.items():
             self._set_reply_residual(plan, segment, whole)
 
     def _set_reply_residual(self, plan: ExchangePlan, segment: int, whole: Array | None) -> None:
-        """The aggregators get it, and the relays have none."""
+        """Give a segment's residual to its aggregators, and zero that of its relays."""
         requests = []
         for (rank, of_relay), own in _ranges_by_holder(plan, segment).items():
             body = NO_BYTES if whole is None or of_relay else np.concatenate([whole[part] for part in own])
             requests.append((rank, SetResiduals(segment, of_relay), body.view(np.uint8)))
         self._ask(requests)
 
-    # --- facts -----------------------------------------------------------------------------------------
+    # --- topology --------------------------------------------------------------------------------------
 
     def _find_topology(self) -> Topology:
-        """Servers sum as long as they hold shards, so that ``job.use_servers`` frees the others."""
+        """Only servers that hold shards aggregate, so that ``job.use_servers`` frees the others."""
         roles, servers = self._client.roles, set(self._client.roles.servers)
         if self._client.registered:
             servers = {roles.servers[shard.server] for shard in self._client.route.shards}
@@ -205,7 +205,7 @@ class ExchangeControl:
         if self._has_links:
             pairs = zip(known, (each.link_bytes_per_s for each in self._rates), strict=False)
             changed = is_new or any(max(a / b, b / a) > LIKE_FACTOR for a, b in pairs)
-            self._watch.note_measured(now_s=time.monotonic(), cost_s=links.cost_s, changed=changed)
+            self._remeasure.note_measured(now_s=time.monotonic(), cost_s=links.cost_s, changed=changed)
 
     # --- codecs ----------------------------------------------------------------------------------------
 
@@ -213,9 +213,7 @@ class ExchangeControl:
         num_nodes, segments = len(self._topology.nodes), []
         for rule in self._rules:
             codec = "none" if rule.codec == AUTO or num_nodes == 1 else rule.codec
-            codecs = (
-                auto if auto is not None and _is_chosen(rule) else LinkCodecs(push=(codec,) * num_nodes, reply=codec)
-            )
+            codecs = auto if auto is not None and _is_auto(rule) else LinkCodecs(push=(codec,) * num_nodes, reply=codec)
             segments.append(
                 Segment(
                     numel=rule.numel,
@@ -228,24 +226,24 @@ class ExchangeControl:
 
     def _usable(self, codec: str) -> str:
         usable, why = self._limits.decide(codec)
-        if why and why not in self._told:
-            self._told.add(why)
-            logger.warning("gradients travel as %s: %s; --optimizer-on servers would keep %s", usable, why, codec)
+        if why and why not in self._warned:
+            self._warned.add(why)
+            logger.warning("gradients are sent as %s: %s; --optimizer-on servers would keep %s", usable, why, codec)
         return usable
 
-    def _follow_limits(self) -> None:
+    def _apply_limits(self) -> None:
         if self._plan is not None and self._segments(self._auto) != list(self._plan.segments):
             self.wants_plan, self._reason = True, "a codec does not suit the script"
 
     def _choose_codecs(self, usual: RoundTimes, ready: Sequence[tuple[float, int]]) -> None:
-        plan, numel = self._plan, sum(rule.numel for rule in self._rules if _is_chosen(rule))
+        plan, numel = self._plan, sum(rule.numel for rule in self._rules if _is_auto(rule))
         if plan is None or not numel:
             return
         if self._switched and self._num_rounds < self._switched + self._config.compression.hold_steps:
             return
         num_nodes = len(plan.nodes)
         fixed = volume_of(
-            [each for each, rule in zip(plan.segments, self._rules, strict=True) if not _is_chosen(rule)], num_nodes
+            [each for each, rule in zip(plan.segments, self._rules, strict=True) if not _is_auto(rule)], num_nodes
         )
         left = [*itertools.accumulate(chunk.end - chunk.begin for chunk in reversed(plan.chunks))][::-1]
         begins = [0, *(stop for _, stop in ready[:-1])]
@@ -267,7 +265,7 @@ class ExchangeControl:
             self._auto, self._switched, self._reason, self.wants_plan = chosen, self._num_rounds, reason, True
 
     def _candidates(self, numel: int) -> list[Candidate]:
-        """The codecs that ``auto`` may take, with what they cost on this host."""
+        """Return the codecs that ``auto`` may choose, with their cost on this host."""
         config, found = self._config.compression, []
         for name in dict.fromkeys(self._limits.decide(str(each))[0] for each in auto_candidates(config, "float32")):
             spec = CodecSpec.parse(name)
@@ -307,13 +305,13 @@ class ExchangeControl:
         self._reason = "other parameters are trained"
 
 
-def _is_chosen(rule: SegmentRule) -> bool:
-    """True for a segment whose codec is chosen; float64 travels as it is."""
+def _is_auto(rule: SegmentRule) -> bool:
+    """Whether a segment's codec is chosen automatically; float64 is sent uncompressed."""
     return rule.codec == AUTO and rule.dtype == "float32"
 
 
 def _ranges_by_holder(plan: ExchangePlan, segment: int) -> dict[tuple[int, bool], list[slice]]:
-    """By world rank, and whether it does so as a relay: the ranges of a segment that it sums, in the plan's order."""
+    """Map (world rank, is relay) to the ranges of a segment that the rank sums, in plan order."""
     ranges: dict[tuple[int, bool], list[slice]] = {}
     for chunk in plan.chunks if len(plan.nodes) > 1 else ():
         if chunk.segment == segment:

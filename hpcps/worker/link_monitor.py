@@ -1,4 +1,4 @@
-"""One direction between a worker and a server, watched: what went over it tells its latency and rate."""
+"""Estimates the latency and bandwidth of one direction of a worker-server link from its traffic."""
 
 from __future__ import annotations
 
@@ -9,23 +9,19 @@ __all__ = ["LinkMonitor"]
 
 
 class LinkMonitor:
-    """Takes in what a link carried, as the mean frame since the last look.
-
-    Attributes:
-        estimate: of the frames that counted.
-    """
+    """Polls a link's counters, and adds the mean frame since the last poll to ``estimate``."""
 
     def __init__(self) -> None:
         self.estimate = LinkEstimate()
         self._seen = NO_USE
 
     def look(self, use: LinkUse, *, number: int, counts: bool = True) -> None:
-        """Look at what it carried.
+        """Update the estimate.
 
         Args:
-            use: the counters now.
-            number: of the look, rising; the estimate forgets by it.
-            counts: False where what was carried since the last look says nothing.
+            use: the link's current counters.
+            number: an increasing poll number, by which the estimate ages its samples.
+            counts: False to ignore the traffic since the last poll.
         """
         frames, busy_s = use.num_frames - self._seen.num_frames, use.busy_s - self._seen.busy_s
         if frames > 0 and busy_s > 0 and counts:
@@ -34,6 +30,6 @@ class LinkMonitor:
         self._seen = use
 
     def described(self) -> tuple[float, float]:
-        """Latency in seconds and bytes a second; 0 and 0: unknown."""
+        """Return the latency in seconds and the bandwidth in bytes per second; zeros if unknown."""
         facts = self.estimate.facts(0)
         return (facts.latency_s, facts.bytes_per_s) if facts.num_transfers else (0.0, 0.0)

@@ -1,4 +1,4 @@
-"""The first worker measures the network for all: each host's link, and which hosts share an uplink."""
+"""Measures the network from the first worker: the bandwidth of each host, and which hosts share an uplink."""
 
 from __future__ import annotations
 
@@ -24,23 +24,23 @@ from hpcps.worker.control_client import ControlClient
 __all__ = ["PROBE_SENDERS", "LinkSurvey"]
 
 _PROBE_S = 0.08
-"""For which each host is sent to: its rate is then known to about 3 %."""
+"""The duration of each host's probe, which gives its bandwidth to about 3 %."""
 PROBE_SENDERS = 4
-_LEAST_PIECE_BYTES = 8 * KiB
+_MIN_PIECE_BYTES = 8 * KiB
 _UNKNOWN_BYTES_PER_S = 1e9
 
 
 class LinkSurvey:
-    """Used by the first worker alone; the progress threads of all other ranks respond.
+    """Runs on the first worker only; the progress threads of the other ranks respond.
 
     Args:
-        channel: this rank's.
-        control: is taken in while it waits.
-        emulated_bytes_per_s: rate of an emulated link; 0: the real one.
-        report: told of every measurement.
+        channel: this rank's channel.
+        control: handles control messages during waits.
+        emulated_bytes_per_s: the bandwidth of an emulated link; 0 for real links.
+        report: receives every measurement.
 
     Attributes:
-        cost_s: what the last measurement took.
+        cost_s: the duration of the last measurement.
     """
 
     def __init__(
@@ -58,14 +58,14 @@ class LinkSurvey:
         self._report = report
         self._known: dict[Topology, list[HostRates]] = {}
         self._racks: dict[str, list[list[int]]] = {}
-        """By `_name` of a topology, the hosts of each rack. They decide the order of a sum, so they are found once."""
+        """The hosts of each rack, by topology `_name`. Racks fix the summation order, so they are detected once."""
 
     def describe(self) -> dict[str, list[list[int]]]:
-        """The racks, for a checkpoint."""
+        """Return the racks for a checkpoint."""
         return self._racks
 
     def keep(self, saved: Mapping[str, list[list[int]]]) -> None:
-        """Where the ranks are on the same hosts as before a checkpoint, use the racks that were found then."""
+        """Reuse a checkpoint's racks for topologies whose ranks are on the same hosts as before."""
         self._known = {
             topology: rates
             for topology, rates in self._known.items()
@@ -77,13 +77,13 @@ class LinkSurvey:
         return repr((self._channel.host_names, topology.hosts))
 
     def has_links(self, topology: Topology) -> bool:
-        """False where its hosts are in truth one, and nothing is emulated."""
+        """False if the topology's hosts are physically one host and no link is emulated."""
         transport = self._channel.transport
         memories = {transport.memory_of(host[0]) for host in topology.hosts}
         return len(memories) > 1 or bool(self._emulated or transport.stated_bytes_per_s())
 
     def rates(self, topology: Topology, *, again: bool = False) -> list[HostRates]:
-        """Of the hosts of a topology, two or more; they are measured at the first call, or again."""
+        """Return the rates of a topology's hosts (at least two), measured on the first call or if ``again``."""
         if not self.has_links(topology):
             return [HostRates(link_bytes_per_s=_UNKNOWN_BYTES_PER_S)] * len(topology.hosts)
         if again or topology not in self._known:
@@ -103,12 +103,12 @@ class LinkSurvey:
         return self._known[topology]
 
     def receive_rate(self, rank: int, senders: Sequence[int], piece_bytes: int, *, one_sided: bool = False) -> float:
-        """Bytes a second that a rank receives from some others together."""
+        """Measure the bytes per second that a rank receives from several concurrent senders."""
         (body,) = self.ask([(rank, Measure(tuple(senders), piece_bytes, _PROBE_S, one_sided), NO_BYTES)])
         return float(body.view(np.float64)[0])
 
     def ask(self, requests: Sequence[tuple[int, Request, Bytes]]) -> list[Bytes]:
-        """Send requests to the exchange of some ranks, and return the bodies of their responses."""
+        """Send requests to the exchange endpoints of some ranks, and return the response bodies."""
         handles, bodies = [RequestHandle() for _ in requests], [NO_BYTES] * len(requests)
 
         def respond(number: int, body: Bytes) -> None:
@@ -129,7 +129,7 @@ class LinkSurvey:
             slowest = found[:, 0].min()
             found = self._probe(hosts, slowest)
         racks = self._find_racks(topology, found[:, 0].tolist(), _piece(slowest))
-        for rack in racks:  # senders of another rack showed the uplink
+        for rack in racks:  # senders from another rack measured the uplink instead
             if len(members := list(rack.hosts)) > 1:
                 found[members] = self._probe([hosts[each] for each in members], found[members, 0].max())
         links, sums = (even_rates(column) for column in found.T.tolist())
@@ -145,7 +145,7 @@ class LinkSurvey:
         def measure(host: int, senders: Sequence[int]) -> float:
             return self.receive_rate(hosts[host], [hosts[each] for each in senders][:PROBE_SENDERS], piece_bytes)
 
-        if name in self._racks:  # only the rates of the uplinks may be others
+        if name in self._racks:  # only the uplink rates may have changed
             known = self._racks[name]
             outside = [known[number - 1][0] for number in range(len(known))]
             return [
@@ -159,18 +159,20 @@ class LinkSurvey:
         return racks
 
     def _probe(self, hosts: Sequence[int], slowest: float) -> Array:
-        """Rates of link and sums, a row a host. Hosts take turns within blocks of five to nine, all blocks at once."""
+        """Measure link and sum rates, one row per host. Hosts take turns within parallel blocks of five to nine."""
         blocks = [each.tolist() for each in np.array_split(hosts, max(1, len(hosts) // (PROBE_SENDERS + 1)))]
         rates: dict[int, Array] = {}
         for turn in range(len(blocks[0])):
-            orders = [block[turn:] + block[:turn] for block in blocks if turn < len(block)]
+            rotations = [block[turn:] + block[:turn] for block in blocks if turn < len(block)]
             asked = [
                 (rank, Measure(tuple(rest[:PROBE_SENDERS]), _piece(slowest), _PROBE_S), NO_BYTES)
-                for rank, *rest in orders
+                for rank, *rest in rotations
             ]
-            rates |= {order[0]: body.view(np.float64) for order, body in zip(orders, self.ask(asked), strict=True)}
+            rates |= {
+                rotation[0]: body.view(np.float64) for rotation, body in zip(rotations, self.ask(asked), strict=True)
+            }
         return np.array([rates[host] for host in hosts])
 
 
 def _piece(link_bytes_per_s: float) -> int:
-    return int(min(chunk_bytes(link_bytes_per_s), max(_LEAST_PIECE_BYTES, link_bytes_per_s * CHUNK_S)))
+    return int(min(chunk_bytes(link_bytes_per_s), max(_MIN_PIECE_BYTES, link_bytes_per_s * CHUNK_S)))

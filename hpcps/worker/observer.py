@@ -1,6 +1,6 @@
-"""What a worker tells of itself beside its timed steps: its link and its memory.
+"""Measures a worker's busy time, device lag, link use and memory for its reports to the coordinator.
 
-Measures; decides nothing and keeps no more than the next report needs.
+This module makes no decisions and keeps only what the next report needs.
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ __all__ = ["Clock", "Lag", "MemoryMeter", "Observer", "Observation", "Stopwatch"
 logger = logging.getLogger(__name__)
 
 MemoryMeter = Callable[[], tuple[int, int] | None]
-"""Peak bytes since the last call, and bytes that this process may hold; None where memory is not measured."""
+"""Returns the peak bytes since the last call and the bytes available to this process, or None if not measured."""
 
 NUM_SIZES = 4
-"""Sizes of batches whose peak is measured: the warm-up's two, and those of the first shares."""
+"""The number of batch sizes whose peak memory is measured: two in the warm-up, then the first assigned ones."""
 
 FITS_FRAC = 0.8
-"""Part of a batch that is tried next, after one that did not fit in memory."""
+"""After a batch runs out of memory, the local batch size is capped at this fraction of it."""
 
 LINK_STEPS = 10
-"""Steps between two looks at the links, and between two reports of them."""
+"""Steps between polls of the links, and between their reports."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observation:
-    """What was seen since the last report; see ``AssignmentRequest``."""
+    """The measurements since the last report; see ``AssignmentRequest``."""
 
     link_s: list[float]
     links: list[float]
@@ -44,7 +44,7 @@ class Observation:
 
 
 class Stopwatch:
-    """Seconds of a worker's own work, without its waits for others; runs from the start."""
+    """Measures a worker's own work, excluding its waits for others. It starts running when created."""
 
     def __init__(self) -> None:
         self._seconds = 0.0
@@ -52,29 +52,29 @@ class Stopwatch:
 
     @property
     def runs(self) -> bool:
-        """True while seconds count."""
+        """Whether the stopwatch is running."""
         return self._since_s is not None
 
     def pause(self) -> None:
-        """Stop; a second call does nothing."""
+        """Stop counting. Idempotent."""
         if self._since_s is not None:
             self._seconds += time.monotonic() - self._since_s
             self._since_s = None
 
     def resume(self, seconds: float = 0.0) -> None:
-        """Go on, with some seconds more."""
+        """Continue counting, after adding ``seconds``."""
         self.pause()
         self._seconds += seconds
         self._since_s = time.monotonic()
 
     def deduct(self, seconds: float) -> None:
-        """Leave out some of the seconds since the last ``take``, as far as there are any."""
+        """Subtract time from the current total, down to zero."""
         if self._since_s is not None:
             self.resume()
         self._seconds = max(0.0, self._seconds - seconds)
 
     def take(self) -> float:
-        """The seconds since the last call."""
+        """Return the time counted since the last call."""
         running = self._since_s is not None
         self.pause()
         seconds, self._seconds = self._seconds, 0.0
@@ -84,44 +84,40 @@ class Stopwatch:
 
 
 class Clock(Protocol):
-    """The time of a device, which does later what the host tells it."""
+    """The clock of a device that runs asynchronously to the host."""
 
     def mark(self) -> Any:
-        """A moment: the device is through with all that it was told so far."""
+        """Record an event after all work queued so far."""
 
     def seconds(self, since: Any, until: Any) -> float:
-        """Between two moments; waits for the second one."""
+        """Return the time between two events; waits for the second."""
 
 
 class Lag:
-    """How far a device is behind the host, which is through with a gradient when it has told the device what to do.
-
-    Args:
-        clock: the device's.
-    """
+    """Measures how far a device lags behind the host, which finishes a gradient as soon as its kernels are queued."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._ended: list[tuple[Any, float]] = []
-        """End of each gradient that nobody asked about, and the host's seconds up to there."""
+        """For each gradient since the last ``take``: its end event, and the host time up to it."""
         self.begin()
 
     @property
     def is_open(self) -> bool:
-        """True while there is something to ask about."""
+        """Whether ``take`` has anything to return."""
         return bool(self._ended)
 
     def begin(self) -> None:
-        """A batch begins; the device is idle, unless others before are still open."""
+        """Mark the start of a batch. The device is idle unless earlier batches are still open."""
         if not self._ended:
             self._began, self._began_s = self._clock.mark(), time.monotonic()
 
     def end(self) -> None:
-        """The host is through with a gradient."""
+        """Mark that the host has queued a whole gradient."""
         self._ended.append((self._clock.mark(), time.monotonic() - self._began_s))
 
     def take(self) -> list[float]:
-        """Seconds that the device was behind after each gradient since the last call; waits for it."""
+        """Return the device's lag in seconds after each gradient since the last call; waits for the device."""
         ended, self._ended = self._ended, []
         behind = [max(0.0, self._clock.seconds(self._began, until) - host_s) for until, host_s in ended]
         self.begin()
@@ -129,11 +125,11 @@ class Lag:
 
 
 class Observer:
-    """Looks at one worker.
+    """Measures one worker's links and memory.
 
     Args:
-        channel: its channel, asked how long its link was busy.
-        num_servers: servers that it pushes to; 0: it shares a process with the only one, so there is no link.
+        channel: the worker's channel, which counts the busy time of its links.
+        num_servers: the servers that it pushes to; 0 if the only server is in the same process.
     """
 
     def __init__(self, channel: Channel, *, num_servers: int) -> None:
@@ -152,37 +148,32 @@ class Observer:
         self._link_s: list[float] = []
 
     def watch_memory(self, meter: MemoryMeter, num_failures: Callable[[], int] = lambda: 0) -> None:
-        """Measure peaks of the first sizes of batches; the meter's peak is only reset for those.
+        """Measure peak memory for the first few batch sizes. The meter's peak is reset only for those batches.
 
         Args:
-            meter: measures them.
-            num_failures: how often there was too little memory so far.
+            meter: measures the memory.
+            num_failures: returns the number of out-of-memory errors so far.
         """
         self._meter, self._num_failures = meter, num_failures
 
     def forget_peaks(self) -> None:
-        """Measure the sizes of batches anew."""
+        """Measure the peak of each batch size again."""
         self._peaks = {}
 
     def miss_batch(self, num_samples: int) -> None:
-        """The script got no gradient of a batch; where memory was the reason, the next ones are smaller."""
+        """Record a batch without a gradient. If it ran out of memory, lower the cap on the local batch size."""
         before, self._failures = self._failures, self._num_failures()
         if self._failures > before and num_samples > 1:
             self._max_samples = int(FITS_FRAC * num_samples)
             logger.warning("%d samples do not fit in memory: at most %d from now on", num_samples, self._max_samples)
 
     def begin_batch(self, num_samples: int, *, alike: bool) -> None:
-        """A batch begins.
-
-        Args:
-            num_samples: its samples.
-            alike: all its samples need the same memory.
-        """
+        """Start a batch. ``alike`` says whether all its samples need the same memory."""
         new = alike and num_samples > 0 and num_samples not in self._peaks and len(self._peaks) < NUM_SIZES
         self._measures = new and self._meter is not None and self._meter() is not None
 
     def end_compute(self, num_samples: int) -> None:
-        """Its gradients are there."""
+        """Record the batch's peak memory after backward, and update the cap on the local batch size."""
         seen = self._meter() if self._measures and self._meter is not None else None
         self._measures = False
         if seen is None:
@@ -194,7 +185,7 @@ class Observer:
             logger.info("at most %d samples fit in memory (%s)", cap.max_samples, cap.reason)
 
     def end_step(self, num_batches: int) -> None:
-        """A step is over; its exchange counts for each of its batches alike."""
+        """End a step, and split its link time evenly over its batches."""
         if not self._pushes:
             return
         self._num_steps += 1
@@ -203,15 +194,15 @@ class Observer:
         self._link_s.append((busy_s - self._busy_s) / max(1, num_batches))
         self._busy_s = busy_s
         if self._num_steps % LINK_STEPS == 0:
-            self._look_at_links(uses)
+            self._poll_links(uses)
 
     def take(self) -> Observation:
-        """What was seen since the last call."""
-        sight = Observation(link_s=self._link_s, links=self._links, max_samples=self._max_samples)
+        """Return the measurements since the last call."""
+        observation = Observation(link_s=self._link_s, links=self._links, max_samples=self._max_samples)
         self._link_s, self._links = [], []
-        return sight
+        return observation
 
-    def _look_at_links(self, uses: Sequence[LinkUse]) -> None:
+    def _poll_links(self, uses: Sequence[LinkUse]) -> None:
         number, self._links = self._num_steps // LINK_STEPS, []
         for server, (pushes, pulls) in enumerate(zip(self._pushes, self._pulls, strict=True)):
             pushes.look(uses[server], number=number)

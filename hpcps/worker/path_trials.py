@@ -1,7 +1,7 @@
-"""Start-up trials of the paths that gradients can take: the transport of pushes, and the reduction of a group.
+"""Start-up benchmarks that choose the transport for pushes and the reduction within a group.
 
-Each trial runs the code that training would. Every function is collective over the workers and gives all the same
-result; the first worker reports it.
+Each trial runs the same code as training. Every function is collective over the workers and returns the same result on
+all of them; the first worker reports it.
 """
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ __all__ = [
 
 logger = logging.getLogger(__name__)
 
-_KEPT = "as before the checkpoint, which keeps the rounding"
+_KEPT = "same as before the checkpoint, to keep the rounding"
 _NUM_TRIALS = 2
-"""Timed runs of each path, of which the best counts."""
+"""Timed runs per path; the fastest counts."""
 _TRIAL_S = 0.1
 _LEAST_TRIAL_BYTES, _MOST_TRIAL_BYTES = 256 * KiB, 32 * MiB
-"""A reduction is tried on the model's size, up to what the slowest link carries in that time within these bounds."""
+"""A trial uses the model's size, capped at what the slowest link carries in `_TRIAL_S`, clamped to these bounds."""
 
 
 def choose_exchange(client: WorkerClient, model_bytes: int, *, on_gpu: bool = False) -> list[PathEvent]:
-    """For an optimizer on the workers: MPI's collectives or two hops, and how the first hop reaches servers."""
+    """For an optimizer on the workers, choose between MPI and two hops, and the transport of the first hop."""
     roles, memory_of = client.roles, client.channel.transport.memory_of
     transport, why_transport = _given_transport(client)
     topology = find_topology(roles.workers, roles.servers, memory_of)
@@ -54,11 +54,11 @@ def choose_exchange(client: WorkerClient, model_bytes: int, *, on_gpu: bool = Fa
         transport, why_transport = "p2p", "no server sums gradients, so nothing is pushed into a window"
     reduction, why_reduction = _given_reduction(client, "workers")
     may_use_nccl = len(topology.nodes) < len(roles.workers) and client.config.comm.sums == "auto"
-    if not reduction and may_use_nccl and client.gather([on_gpu], "the other workers to say where they train").any():
-        reduction, why_reduction = "servers", "the GPUs of a host may sum by NCCL first, which no trial would show"
-    ways = [] if reduction == "mpi" else [transport] if transport else ["rma", "p2p"]
-    ways += [] if reduction == "servers" else ["mpi"]
-    rates, blocked_frac = _time_exchanges(client, _trial_bytes(client, model_bytes), ways) if ways[1:] else ({}, 0.0)
+    if not reduction and may_use_nccl and client.gather([on_gpu], "the other workers' devices").any():
+        reduction, why_reduction = "servers", "the GPUs of a host may sum by NCCL first, which a trial cannot measure"
+    paths = [] if reduction == "mpi" else [transport] if transport else ["rma", "p2p"]
+    paths += [] if reduction == "servers" else ["mpi"]
+    rates, blocked_frac = _time_exchanges(client, _trial_bytes(client, model_bytes), paths) if paths[1:] else ({}, 0.0)
     events = []
     if reduction != "mpi":
         compared = {} if transport else {name: rates[name] for name in ("rma", "p2p")}
@@ -73,34 +73,36 @@ def choose_exchange(client: WorkerClient, model_bytes: int, *, on_gpu: bool = Fa
     events.append(PathEvent(what="reduction", chosen=reduction, bytes_per_s=compared, reason=why_reduction))
     if reduction == "mpi" and _is_compressed(client) and client.rank == roles.workers[0]:
         logger.warning(
-            "gradients travel uncompressed while the workers run the optimizer, as MPI sums no payloads;"
-            " comm.reduce=auto would compress them"
+            "gradients are sent uncompressed while the workers run the optimizer, because MPI cannot sum encoded"
+            " payloads; comm.reduce=auto would compress them"
         )
     client.reductions["workers"], client.is_exchange_one_sided = reduction, transport == "rma"
     return [_report(client, event, "workers") for event in events]
 
 
 def choose_push_transport(client: WorkerClient) -> PathEvent:
-    """For an optimizer on the servers: let pushes go one-sided or as messages."""
+    """For an optimizer on the servers, choose between one-sided and two-sided pushes."""
     (chosen, reason), rates = _given_transport(client), dict[str, float]()
     if not chosen:
         memory_of, workers = client.channel.transport.memory_of, client.roles.workers
-        far = {rank: [each for each in workers if memory_of(each) != memory_of(rank)] for rank in client.roles.servers}
-        server = max(far, key=lambda each: len(far[each]))
-        rates, blocked_frac = _time_pushes(client, server, far[server][:PROBE_SENDERS])
+        remote = {
+            rank: [each for each in workers if memory_of(each) != memory_of(rank)] for rank in client.roles.servers
+        }
+        server = max(remote, key=lambda each: len(remote[each]))
+        rates, blocked_frac = _time_pushes(client, server, remote[server][:PROBE_SENDERS])
         chosen, reason = choose_path(rates, blocked_frac=blocked_frac)
         if chosen == "rma":
-            client.channel.put_to([server for server, senders in far.items() if client.rank in senders])
+            client.channel.put_to([server for server, senders in remote.items() if client.rank in senders])
     return _report(client, PathEvent(what="transport", chosen=chosen, bytes_per_s=rates, reason=reason), "servers")
 
 
 def choose_shard_sums(client: WorkerClient, model_bytes: int, *, everybody: bool) -> PathEvent:
-    """For an optimizer on the servers: let groups sum by MPI's collectives or round a ring.
+    """For an optimizer on the servers, choose whether groups sum by MPI collectives or by a ring.
 
     Args:
-        client: this worker's end.
-        model_bytes: of the gradient.
-        everybody: all members want the sums, not only who pushes them.
+        client: this worker's client.
+        model_bytes: the size of the gradient.
+        everybody: whether every member needs the sums, not only each shard's owner.
     """
     (chosen, reason), rates = _given_reduction(client, "servers"), dict[str, float]()
     if not chosen:
@@ -112,7 +114,7 @@ def choose_shard_sums(client: WorkerClient, model_bytes: int, *, everybody: bool
 
 
 def keep_reductions(client: WorkerClient, saved: Mapping[str, str]) -> None:
-    """Sum as the resumed run did, as the order of a sum decides its rounding; before the first gradient."""
+    """Reuse a checkpoint's reductions, because summation order affects rounding. Call before the first gradient."""
     for place, chosen in saved.items() if client.config.comm.reduce == "auto" else ():
         if chosen == "mpi" and _why_not_mpi(client, place):
             continue
@@ -123,14 +125,14 @@ def keep_reductions(client: WorkerClient, saved: Mapping[str, str]) -> None:
 
 
 def spans_hosts(client: WorkerClient) -> bool:
-    """True if some group sums over a real network; asks nobody."""
+    """Whether any group sums over a real network. Not collective."""
     channel, groups = client.channel, client.grouping.groups
     is_real = channel.slowest_link_bytes_per_s > 0 and not channel.transport.stated_bytes_per_s()
-    return is_real and any(len(set(map(channel.transport.memory_of, each.workers))) > 1 for each in groups)
+    return is_real and any(client.spans_hosts(each.workers) for each in groups)
 
 
 def survey_links(client: WorkerClient) -> None:
-    """Let the coordinator know the network, by which it forms groups."""
+    """Measure the network for the coordinator, which forms groups from it."""
     roles, memory_of = client.roles, client.channel.transport.memory_of
     topology = find_topology(roles.workers, roles.servers, memory_of, is_for_sums=False)
     if len(topology.hosts) > 1 and len(roles.workers) > 1:
@@ -146,11 +148,11 @@ def _report(client: WorkerClient, event: PathEvent, place: str) -> PathEvent:
 
 
 def _given_transport(client: WorkerClient) -> tuple[str, str]:
-    """The transport and its reason where no trial decides; else empty."""
+    """Return the transport and the reason if no trial is needed; otherwise empty strings."""
     channel, mode = client.channel, client.config.comm.mode
     if mode != "auto":
         return mode, f"comm.mode={mode}"
-    if len(set(map(channel.transport.memory_of, (*client.roles.workers, *client.roles.servers)))) == 1:
+    if not client.spans_hosts((*client.roles.workers, *client.roles.servers)):
         return SHARED_MEMORY, "all ranks share one host"
     if client.config.emulate.link_bytes_per_s:
         return "p2p", "the links are emulated, so a trial would show nothing"
@@ -158,7 +160,7 @@ def _given_transport(client: WorkerClient) -> tuple[str, str]:
 
 
 def _given_reduction(client: WorkerClient, place: str) -> tuple[str, str]:
-    """Likewise the reduction, given where the optimizer runs."""
+    """Return the reduction for an optimizer on ``place`` and the reason if no trial is needed; else empty strings."""
     forced = client.config.comm.reduce
     if forced != "auto":
         return forced, f"comm.reduce={forced}"
@@ -182,14 +184,14 @@ def _is_compressed(client: WorkerClient) -> bool:
 def _why_not_mpi(client: WorkerClient, place: str) -> str:
     reasons = {
         "MPI cannot sum compressed gradients": place == "workers" and _is_compressed(client),
-        "--survive cannot leave a large collective that a dead rank is part of": client.config.survive,
+        "--fault-tolerant cannot abort a large collective that includes a failed rank": client.config.survive,
         "emulated links do not slow MPI's collectives": client.config.emulate.link_bytes_per_s > 0,
     }
     return next((reason for reason, holds in reasons.items() if holds), "")
 
 
 def _time_pushes(client: WorkerClient, server: int, senders: list[int]) -> tuple[dict[str, float], float]:
-    """Rates at which a server receives by each transport, and for which part of the time Flush blocked a sender."""
+    """Measure a server's receive rate per transport, and the fraction of time that Flush blocked a sender."""
     rates, put_s, before_s = {"rma": 0.0, "p2p": 0.0}, 0.0, client.channel.flush_s
     piece_bytes = chunk_bytes(client.channel.slowest_link_bytes_per_s)
     client.meet("the other workers to start")
@@ -203,8 +205,8 @@ def _time_pushes(client: WorkerClient, server: int, senders: list[int]) -> tuple
     return {"rma": one_sided, "p2p": two_sided}, flush_s / put_s
 
 
-def _time_exchanges(client: WorkerClient, num_bytes: int, ways: Sequence[str]) -> tuple[dict[str, float], float]:
-    """Gradient bytes a second by ``mpi``, or in two hops by a transport; and as above for Flush."""
+def _time_exchanges(client: WorkerClient, num_bytes: int, paths: Sequence[str]) -> tuple[dict[str, float], float]:
+    """Measure gradient bytes per second for ``mpi`` or each two-hop transport, and the fraction blocked in Flush."""
     exchange, rates, blocked_frac = GroupExchange(client, is_trial=True), {}, 0.0
     exchange.segment(0, SegmentRule(numel=num_bytes // 4, dtype="float32", codec="none"))
 
@@ -213,18 +215,21 @@ def _time_exchanges(client: WorkerClient, num_bytes: int, ways: Sequence[str]) -
         client.control.wait("the trial of a reduction", handles=[each for each in (exchange.handle,) if each])
         exchange.end_round(np.zeros((1, NUM_FACTS)))
 
-    for way in ways:
-        client.reductions["workers"], client.is_exchange_one_sided = "mpi" if way == "mpi" else "servers", way == "rma"
+    for path in paths:
+        client.reductions["workers"], client.is_exchange_one_sided = (
+            "mpi" if path == "mpi" else "servers",
+            path == "rma",
+        )
         plan = exchange.replan(lambda _, begin, __: begin)
         began_s, before_s = time.monotonic(), client.channel.flush_s
-        rates[way] = num_bytes / _best_s(client, partial(run, len(plan.chunks)))
+        rates[path] = num_bytes / _best_s(client, partial(run, len(plan.chunks)))
         blocked_frac = max(blocked_frac, (client.channel.flush_s - before_s) / (time.monotonic() - began_s))
-    client.compression.volume()  # the trial is no part of the first step
+    client.compression.volume()  # reset the counter, so the trial does not count towards the first step
     return rates, float(client.gather([blocked_frac], "the trial of a reduction").max())
 
 
 def _time_shard_sums(client: WorkerClient, num_bytes: int, *, everybody: bool) -> dict[str, float]:
-    """Likewise for an optimizer on the servers, by all groups at once, in buckets of the size of its shards."""
+    """Measure gradient bytes per second for MPI and for the ring, on all groups at once, in shard-sized buckets."""
     workers, whole = client.group.workers, client.allocate(num_bytes).view(np.float32)
     shard_bytes = max((shard.num_bytes for shard in client.route.shards), default=0) if client.registered else 0
     buckets = np.array_split(whole, min(whole.size, max(len(workers), num_bytes // (shard_bytes or num_bytes))))
@@ -240,7 +245,7 @@ def _time_shard_sums(client: WorkerClient, num_bytes: int, *, everybody: bool) -
 
 
 def _best_s(client: WorkerClient, run: Callable[[], None]) -> float:
-    """Seconds until the last worker is through; the first run opens connections and touches memory."""
+    """Return the best time of the slowest worker. An untimed first run opens connections and touches memory."""
     times_s = []
     for _ in range(1 + _NUM_TRIALS):
         client.meet("the other workers to try a reduction")

@@ -1,6 +1,6 @@
-"""Where shards are, as workers know it: the first route from rules and servers' facts, alike on all, and its changes.
+"""A worker's view of shard placement: the initial route, which all workers compute identically, and its updates.
 
-Refuses to measure or to move: servers tell what they can do, and the coordinator moves shards later.
+This module neither measures nor migrates: servers report their capacity, and the coordinator migrates shards later.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ def place_shards(
     num_moments: int,
     link_bytes_per_s: float = 0.0,
 ) -> Route:
-    """Cut the tensors into shards and give each a server.
+    """Split the tensors into shards and assign each to a server.
 
-    One process has nothing to send piece by piece, so it keeps each dtype in one shard.
+    A single-process job has no transfers to pipeline, so it uses one shard per dtype.
 
     Args:
         tensors: the model's trainable tensors in registration order.
         config: the run's settings.
-        roles: who serves and who works.
-        facts: what each server can do, by index; nothing in one process.
-        num_moments: numbers that the optimizer remembers of an element.
-        link_bytes_per_s: rate of the slowest link between hosts; 0: there is one host.
+        roles: the server and worker ranks.
+        facts: each server's capacity, by index; empty in a single-process job.
+        num_moments: optimizer state values per parameter element.
+        link_bytes_per_s: the bandwidth of the slowest link between hosts; 0 on a single host.
     """
     model_bytes = sum(spec.numel * WIRE_DTYPES[spec.dtype] for spec in tensors)
     by_size = shard_size(
@@ -53,33 +53,33 @@ def place_shards(
     return PlaceShards(
         len(roles.servers),
         shard_bytes=shard_bytes,
-        # where links are the limit, a quicker processor is no reason to send more through one of them
+        # If links are the bottleneck, a faster CPU is no reason to send a server more.
         rates=[min(each.bytes_per_s, link_bytes_per_s or each.bytes_per_s) for each in known],
         servers=() if roles.embedded else config.routing.servers,
         memory=[each.memory_bytes for each in known],
-        # values and a gradient that comes; where a step waits for no answer, earlier values that are still read; where
-        # groups differ in pace, the sum of an open window
+        # The values and an incoming gradient; older values that are still being read, if steps do not wait for their
+        # responses; and the accumulator of an open window, if groups run at different speeds.
         held_copies=2 + num_moments + (config.sync_mode != "sync" or config.overlap > 0) + (config.sync_mode != "sync"),
     ).decide(tensors)
 
 
 def check_memory(tensors: Sequence[TensorSpec], *, rank: int, free_bytes: int) -> None:
-    """Check that a worker can hold gradients beside its model: all of them, and the one that autograd just made.
+    """Check that a worker has memory for all gradients, plus the largest one as autograd's temporary.
 
     Args:
         tensors: the model's trainable tensors.
-        rank: this worker.
-        free_bytes: what its host leaves it, 0: unknown.
+        rank: this worker's rank.
+        free_bytes: the host memory available to it, 0 if unknown.
 
     Raises:
-        PlanError: it cannot.
+        PlanError: the gradients do not fit.
     """
     sizes = [spec.numel * WIRE_DTYPES[spec.dtype] for spec in tensors]
     needed = sum(sizes) + max(sizes, default=0)
     if 0 < free_bytes < needed:
         raise PlanError(
-            f"cannot train at rank {rank}: gradients need {format_bytes(needed)} beside the model, the host has"
-            f" {format_bytes(free_bytes)} for this worker; use fewer workers a host, or hosts with more memory",
+            f"cannot train at rank {rank}: gradients need {format_bytes(needed)} in addition to the model, the host has"
+            f" {format_bytes(free_bytes)} for this worker; use fewer workers per host, or hosts with more memory",
             rank=rank,
         )
 
@@ -87,7 +87,7 @@ def check_memory(tensors: Sequence[TensorSpec], *, rank: int, free_bytes: int) -
 def with_rules(
     tensors: tuple[TensorSpec, ...], others: Collection[str], *, config: RunConfig, roles: Roles
 ) -> tuple[TensorSpec, ...]:
-    """Give each tensor the codec that the rules name; one process has no link, so it sends all as it is."""
+    """Assign each tensor the codec that the rules select. A single-process job has no link and compresses nothing."""
     codecs = CodecRules(config.compression).decide(tensors, others)
     if roles.embedded:
         return tensors
@@ -95,15 +95,10 @@ def with_rules(
 
 
 def check_servers(servers: Sequence[int], *, route: Route, routing: RoutingConfig) -> None:
-    """Check that shards may move to these servers.
-
-    Args:
-        servers: indices of servers.
-        route: the route in force.
-        routing: the settings of moves.
+    """Check that shards may migrate to these server indices.
 
     Raises:
-        ConfigError: they may not.
+        ConfigError: the indices are invalid, or migration is disabled.
     """
     number = route.num_servers
     if not servers or len(set(servers)) < len(servers) or not all(0 <= server < number for server in servers):
@@ -113,16 +108,12 @@ def check_servers(servers: Sequence[int], *, route: Route, routing: RoutingConfi
         )
     if not routing.move and {shard.server for shard in route.shards if not shard.pinned} - set(servers):
         raise ConfigError(
-            f"cannot use servers {list(servers)}: routing.move is off, so every shard stays where it is; switch it on"
+            f"cannot use servers {list(servers)}: routing.migrate is off, so no shard can move; turn it on"
         )
 
 
 def rerouted(route: Route, change: RouteChange) -> Route:
-    """The route after a change.
-
-    Args:
-        route: the route in force.
-        change: what the coordinator told.
+    """Apply the coordinator's change to a route.
 
     Raises:
         ProtocolError: a shard or server does not exist.
@@ -131,7 +122,7 @@ def rerouted(route: Route, change: RouteChange) -> Route:
     fits = all(0 <= key < len(route.shards) and 0 <= server < route.num_servers for key, server in moves)
     if not fits or len(change.keys) != len(change.servers):
         raise ProtocolError(
-            f"cannot follow a change of the route: {change}, need shards below {len(route.shards)} and servers below"
+            f"cannot apply a route change: {change}, need shards below {len(route.shards)} and servers below"
             f" {route.num_servers}; run the same hpcps on every rank",
             op="move",
         )

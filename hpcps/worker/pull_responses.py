@@ -1,8 +1,8 @@
-"""Answers that came to a worker, until its model takes their values.
+"""Queues a worker's pull responses until their values are copied into the model.
 
-A compressed answer is the difference from an earlier one. Differences are added in the order of
-their versions to a copy that only they change; one that overtook its base waits for it. Full values replace all that
-is older, so a stream that a migration or a regrouping cut off needs no end.
+A compressed response is a delta from an earlier one. Deltas are added in version order to a private copy of the shard;
+a delta that arrives before its base waits for it. Full values supersede everything older, so a delta stream that a
+migration or regrouping interrupts needs no terminator.
 """
 
 from __future__ import annotations
@@ -20,88 +20,99 @@ __all__ = ["PullResponses"]
 
 
 class PullResponses:
-    """Answers of one worker.
+    """The pull responses of one worker.
 
     Args:
-        protocol: told of every answer, and of every version that the model takes.
-        num_keys: shards of the route.
+        protocol: notified of every response, and of every version that is copied into the model.
+        num_keys: the number of shards.
     """
 
     def __init__(self, protocol: WorkerProtocol, *, num_keys: int) -> None:
         self._protocol = protocol
-        self._came: list[list[tuple[ResponseHeader, PullResponse]]] = [[] for _ in range(num_keys)]
-        self._held: dict[int, tuple[int, Array]] = {}
-        """By shard with compressed answers: the version that their sum has reached, and that sum."""
+        self._queued: list[list[tuple[ResponseHeader, PullResponse]]] = [[] for _ in range(num_keys)]
+        self._bases: dict[int, tuple[int, Array]] = {}
+        """For each shard with compressed responses: the version that the deltas have reached, and its values."""
         self._inexact: set[int] = set()
-        """Shards whose values in the model are such a sum, or a prediction."""
+        """Shards whose values in the model come from deltas or from a prediction."""
 
-    def add(self, answer: PullResponse) -> None:
-        """An answer came; that to first values has none, and only tells that they arrived."""
-        header = ResponseHeader.unpack(answer.head)
+    def add(self, response: PullResponse) -> None:
+        """Queue a response. A response to INIT is only an acknowledgement and has no values."""
+        header = ResponseHeader.unpack(response.head)
         self._protocol.on_response(header)
         if header.kind is Kind.INIT:
-            answer.release()
+            response.release()
         else:
-            self._came[header.key].append((header, answer))
+            self._queued[header.key].append((header, response))
 
     def take(self, key: int, out: Array, *, clock: int) -> bool:
-        """Take the answer to one step and no other; False if it has not come.
+        """Take the response to exactly one step. Returns False if it has not arrived.
 
         Args:
             key: the shard.
-            out: where its values go.
-            clock: the step; one before the group's first has no answer, and nothing is taken.
+            out: the destination of its values.
+            clock: the step; steps before the group's first have no response, and nothing is copied for them.
         """
         if clock >= self._protocol.since_clock:
-            if not any(header.clock == clock for header, _ in self._came[key]):
+            if not any(header.clock == clock for header, _ in self._queued[key]):
                 return False
             return not self._take_newest(key, out, lambda header: header.clock <= clock)
         return True
 
     def take_newest(self, key: int, out: Array, *, kind: Kind, clock: int) -> bool:
-        """Take the newest of a shard's answers; False if a frame of a kind, or a later one, is not answered yet."""
+        """Take a shard's newest response. Returns False until a frame of this kind and clock, or later, has one."""
         if self._protocol.answered(key, kind) < clock:
             return False
         return all(header.clock > clock for header in self._take_newest(key, out, lambda _: True))
 
     def clear(self) -> None:
-        """Nobody takes what is left."""
-        for came in self._came:
-            while came:
-                came.pop()[1].release()
+        """Release all queued responses."""
+        for queue in self._queued:
+            while queue:
+                queue.pop()[1].release()
 
     def _take_newest(self, key: int, out: Array, among: Callable[[ResponseHeader], bool]) -> list[ResponseHeader]:
-        """An answer may overtake another one where its shard moved meanwhile: the version tells which is newer.
+        """Apply the selected responses in version order, since a migration can reorder them.
 
-        Returns: the differences that still wait for their base.
+        Returns: the deltas that still wait for their base.
         """
-        came = [pair for pair in self._came[key] if among(pair[0])]
-        came.sort(key=lambda pair: (pair[0].version, pair[0].base_version == FULL, not pair[0].is_predicted))
-        self._came[key] = [pair for pair in self._came[key] if not among(pair[0])]
+        selected = [pair for pair in self._queued[key] if among(pair[0])]
+        selected.sort(key=lambda pair: (pair[0].version, pair[0].base_version == FULL, not pair[0].is_predicted))
+        self._queued[key] = [pair for pair in self._queued[key] if not among(pair[0])]
         version, values, waiting = self._protocol.used(key), None, []
-        for header, answer in came:
-            if header.base_version == FULL and header.version >= version:
-                full = answer.body.view(out.dtype)
-                if header.version > version or key in self._inexact or values is not None:
-                    version, values = header.version, full
-                (self._inexact.add if header.is_predicted else self._inexact.discard)(key)
-                if header.codec is not Codec.NONE:
-                    self._held[key] = header.version, full.copy()
-            elif header.base_version != FULL and key in self._held and header.base_version == self._held[key][0]:
-                if header.version > version:
-                    version, values = header.version, self._held[key][1]
-                    kernels.decode_accumulate(values, [answer.body], [header.codec], [1.0])
-                    self._held[key] = version, values
-                    self._inexact.add(key)
-            elif header.base_version != FULL:
-                waiting.append((header, answer))
+        for header, response in selected:
+            is_full = header.base_version == FULL
+            if header.version < version or (header.version == version and not is_full):
+                continue
+            if is_full:
+                has_exact_copy = header.version == version and values is None and key not in self._inexact
+                full = self._apply_full(header, response.body.view(out.dtype))
+                version, values = header.version, None if has_exact_copy else full
+            elif key in self._bases and header.base_version == self._bases[key][0]:
+                version, values = header.version, self._apply_delta(header, response)
+            else:
+                waiting.append((header, response))
         if values is not None:
             if address_of(values) != address_of(out):
                 out[:] = values
             self._protocol.on_taken(key, version=version)
         waiting = [pair for pair in waiting if pair[0].version > version]
-        self._came[key] += waiting
-        for pair in came:
+        self._queued[key] += waiting
+        for pair in selected:
             if pair not in waiting:
                 pair[1].release()
         return [header for header, _ in waiting]
+
+    def _apply_full(self, header: ResponseHeader, values: Array) -> Array:
+        """Record full values, keeping a copy as the base if deltas will follow."""
+        (self._inexact.add if header.is_predicted else self._inexact.discard)(header.key)
+        if header.codec is not Codec.NONE:
+            self._bases[header.key] = header.version, values.copy()
+        return values
+
+    def _apply_delta(self, header: ResponseHeader, answer: PullResponse) -> Array:
+        """Add a delta to its base, and return the result."""
+        values = self._bases[header.key][1]
+        kernels.decode_accumulate(values, [answer.body], [header.codec], [1.0])
+        self._bases[header.key] = header.version, values
+        self._inexact.add(header.key)
+        return values

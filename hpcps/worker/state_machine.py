@@ -1,4 +1,4 @@
-"""The worker's half of the protocol: its clock, the versions it computes on, what was answered."""
+"""The worker's half of the protocol: its clocks, the parameter versions in use, and the responses received."""
 
 from __future__ import annotations
 
@@ -13,41 +13,41 @@ __all__ = ["WorkerProtocol", "owner_of"]
 
 
 def owner_of(shard: Shard, group: Group) -> int:
-    """World rank of the member that pushes a shard for its group: shards are spread over the members."""
+    """Return the world rank of the member that pushes a shard for its group; shards are assigned round-robin."""
     return group.workers[shard.key % len(group.workers)]
 
 
 class WorkerProtocol:
-    """Clock and versions of one worker.
+    """The clocks and versions of one worker.
 
     Args:
-        rank: world rank.
-        num_keys: shards of the route.
-        parts: by shard, the optimizer that moves it, each of which has a clock; empty: one moves all.
-        num_parts: optimizers of the job, also those without a shard; 0: those of the shards.
+        rank: the world rank.
+        num_keys: the number of shards.
+        parts: the optimizer index of each shard; empty for a single optimizer. Each optimizer has its own clock.
+        num_parts: the number of optimizers, including those without shards; 0 to infer it from ``parts``.
     """
 
     def __init__(self, rank: int, *, num_keys: int, parts: Sequence[int] = (), num_parts: int = 0) -> None:
         self.rank = rank
         self._parts = list(parts) or [0] * num_keys
         self.clocks = [0] * (num_parts or 1 + max(self._parts, default=0))
-        """By optimizer: steps begun."""
+        """Steps begun, by optimizer index."""
         self.num_questions = 0
-        """Times that all workers asked for the newest values."""
+        """How often the workers have pulled the newest values without a push (ASK frames)."""
         self._bases: dict[tuple[int, int], int] = {}
-        """By shard and clock of a push that is not answered yet: version that its gradient was computed on."""
+        """The version that each outstanding push's gradient was computed on, by shard and clock."""
         self._staleness = 0
         self._used = [0] * num_keys
-        self._answered = {kind: [-1 if kind is Kind.INIT else 0] * num_keys for kind in Kind}
-        """By kind of frame: newest clock of each shard that was answered."""
+        self._response_clocks = {kind: [-1 if kind is Kind.INIT else 0] * num_keys for kind in Kind}
+        """The newest clock with a response, by frame kind and shard."""
         self.since_clock = 1
         """The group's first step in this generation."""
 
     def on_response(self, header: ResponseHeader) -> None:
-        """A frame of this worker's group was answered."""
+        """Record the response to a frame of this worker's group."""
         if header.key >= len(self._used):
             raise ProtocolError(
-                f"cannot accept an answer: key {header.key}, need 0 to {len(self._used) - 1}; run one plan on all"
+                f"cannot accept a pull response: key {header.key}, need 0 to {len(self._used) - 1}; run one plan on all"
                 " ranks",
                 rank=self.rank,
                 key=header.key,
@@ -55,42 +55,42 @@ class WorkerProtocol:
         if header.kind is Kind.GRADIENT:
             base = self._bases.pop((header.key, header.clock), header.version)
             self._staleness = max(self._staleness, header.version - 1 - base)
-        clocks = self._answered[header.kind]
+        clocks = self._response_clocks[header.kind]
         clocks[header.key] = max(clocks[header.key], header.clock)
 
     def used(self, key: int) -> int:
-        """Version of the parameters now in the model."""
+        """Return the version of a shard that is in the model."""
         return self._used[key]
 
     def on_taken(self, key: int, *, version: int) -> None:
-        """The model's parameters of a shard are now of this version."""
+        """Record that this version of a shard is now in the model."""
         self._used[key] = version
 
     def answered(self, key: int, kind: Kind) -> int:
-        """Newest clock of the group's frames of a kind that was answered for a shard."""
-        return self._answered[kind][key]
+        """Return the newest clock for which a shard has a response to this kind of frame."""
+        return self._response_clocks[kind][key]
 
     @property
     def clock(self) -> int:
-        """Steps begun, of the optimizer with the most."""
+        """Steps begun, maximized over the optimizers."""
         return max(self.clocks)
 
     def has_responses(self, keys: Iterable[int], kind: Kind = Kind.GRADIENT) -> bool:
-        """True if the newest frames of a kind are answered for some shards."""
-        return all(self._answered[kind][key] >= self.clocks[self._parts[key]] for key in keys)
+        """Whether these shards have responses to their newest frames of this kind."""
+        return all(self._response_clocks[kind][key] >= self.clocks[self._parts[key]] for key in keys)
 
     def take_staleness(self) -> int:
-        """Most versions that others made between those that a gradient was computed on and the update with it.
+        """Return the largest staleness among the responses since the last call.
 
-        Of the pushes that were answered since the last call.
+        Staleness is the number of other updates between computing a gradient and applying it.
         """
         staleness, self._staleness = self._staleness, 0
         return staleness
 
     def on_regroup(self, clock: int) -> None:
-        """A new grouping begins after a clock, the largest of all workers'; all that was pushed before is answered."""
+        """Start a new grouping after ``clock``, the maximum over all workers. No push may be outstanding."""
         self.clocks = [clock] * len(self.clocks)
-        self._answered[Kind.GRADIENT] = [clock] * len(self._used)
+        self._response_clocks[Kind.GRADIENT] = [clock] * len(self._used)
         self.since_clock = clock + 1
 
     def advance(self, part: int = 0) -> int:
@@ -114,7 +114,7 @@ class WorkerProtocol:
         codec: Codec = Codec.NONE,
         checksum: int = 0,
     ) -> PushHeader:
-        """The header of this step's push of a shard."""
+        """Build the header of this step's push of a shard."""
         clock = self.clocks[shard.part]
         if kind is Kind.GRADIENT:
             self._bases[shard.key, clock] = self._used[shard.key]

@@ -1,4 +1,4 @@
-"""State of scripts comes back as it was, without pickle."""
+"""Script state survives a round trip without pickle."""
 
 from __future__ import annotations
 

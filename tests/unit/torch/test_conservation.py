@@ -1,6 +1,6 @@
-"""200 random jobs: every sample of an epoch is used once, every push counts once, all ranks leave alike.
+"""200 random jobs: every sample of an epoch is used once, every push counts once, and all ranks end with equal values.
 
-Delays, lost and repeated frames come from the in-process channel's faults. A failure prints the seed of its job.
+The loopback channel injects delays, lost frames and duplicates. A failure prints the seed of its job.
 """
 
 from __future__ import annotations

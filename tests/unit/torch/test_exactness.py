@@ -1,9 +1,9 @@
-"""Sync training on uneven shares gives the parameters of one process that trains on the pooled batches.
+"""Sync training with uneven local batch sizes matches a single process that trains on the global batches.
 
-Why not bit for bit: workers sum a batch's gradient in parts, one process in one go, so float32 gradients differ by
-rounding. SGD carries that on as it is. Adam divides by the root of the second moment: where a gradient is near zero
-its rounding noise is divided by a number as small, so an update can differ by a part of the learning rate. Hence
-1e-5 for SGD and 1e-4 for the Adams in float32; in float64 the noise is 1e9 times smaller and both keep 1e-9.
+The match is not bitwise: workers sum a batch's gradient in parts, so float32 gradients differ by rounding. SGD passes
+that error on unchanged. Adam divides by the root of the second moment, which amplifies the rounding of a near-zero
+gradient up to a fraction of the learning rate. The tolerances are therefore 1e-5 for SGD and 1e-4 for Adam variants in
+float32. In float64 the noise is 1e9 times smaller, and both meet 1e-9.
 """
 
 from __future__ import annotations

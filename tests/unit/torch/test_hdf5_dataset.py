@@ -1,4 +1,4 @@
-"""Samples in an HDF5 file: the same tensors as from memory, however they are asked for, and errors before training."""
+"""HDF5Dataset returns the same tensors as an in-memory dataset, and rejects bad files before training."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def opened(path: Path) -> list[int]:
 def test_samples_are_those_of_a_tensor_dataset(
     tmp_path: Path, layout: str, held_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(samples, "_HELD_BYTES", held_bytes)
+    monkeypatch.setattr(samples, "_MAX_EXTRA_BYTES", held_bytes)
     dataset = hpcps.HDF5Dataset(written(tmp_path, **LAYOUTS[layout]), "train/images", "labels")
     memory = TensorDataset(torch.from_numpy(IMAGES), torch.from_numpy(LABELS))
     assert len(dataset) == SIZE
@@ -186,12 +186,12 @@ def test_workers_share_it_out_and_unlike_files_are_told(tmp_path: Path) -> None:
     ("keys", "said"),
     [
         ((), "no dataset is named; it has .*'labels'"),
-        (("label",), "cannot read dataset 'label' of .*: there is none; it has 'labels', "),
+        (("label",), "cannot read dataset 'label' of .*: it does not exist; it has 'labels', "),
         (("train",), "cannot read dataset 'train' of .*: it is a group; it has 'train/images', "),
         (("labels", "few"), "cannot pair 'labels' with 'few' of .*: they have 50 and 49 rows"),
-        (("one",), r"cannot make tensors of 'one' of .*: it has type int64 and shape \(\)"),
-        (("names",), "cannot make tensors of 'names' of .*: it has type object .* write texts as codes"),
-        (("records",), "cannot make tensors of 'records' of .* each field of a record as a dataset"),
+        (("one",), r"cannot convert 'one' of .* to tensors: it has type int64 and shape \(\)"),
+        (("names",), "cannot convert 'names' of .* to tensors: it has type object .* store text as integer codes"),
+        (("records",), "cannot convert 'records' of .* each record field as a dataset"),
     ],
 )
 def test_unfit_keys_are_told_at_once(tmp_path: Path, keys: tuple[str, ...], said: str) -> None:
@@ -206,8 +206,8 @@ def test_unfit_files_are_told_at_once(tmp_path: Path) -> None:
     for path, said in (
         (tmp_path / "none.h5", "cannot read .*/none.h5: No such file"),
         (tmp_path, "Is a directory"),
-        (text, "it is no HDF5 file"),
-        (cut, r"its writer has not closed it \(.*truncated file.*write the file anew"),
+        (text, "it is not an HDF5 file"),
+        (cut, r"its writer has not closed it \(.*truncated file.*write the file again"),
     ):
         with pytest.raises(StorageError, match=said):
             hpcps.HDF5Dataset(path, "labels")
@@ -229,5 +229,5 @@ def test_a_file_that_a_killed_writer_left_open_is_refused(tmp_path: Path) -> Non
         "import h5py, os, sys; file = h5py.File(sys.argv[1], 'w', libver='latest'); file['labels'] = [1]; os._exit(0)"
     )
     subprocess.run([sys.executable, "-c", code, str(path)], check=True, timeout=60)
-    with pytest.raises(StorageError, match=f"if the writer was killed run `h5clear -s {path}` or write the file anew"):
+    with pytest.raises(StorageError, match=f"if the writer was killed run `h5clear -s {path}` or write the file again"):
         hpcps.HDF5Dataset(path, "labels")

@@ -1,4 +1,4 @@
-"""Two optimizers make their steps of each batch: that is one step, in events, counts and measured times."""
+"""Two optimizers that step on the same batch count as one step in events, counters and timings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every elementwise optimizer of torch on cut pieces against the same optimizer on whole tensors."""
+"""Every elementwise torch optimizer gives the same result on shard pieces as on unsplit tensors."""
 
 from __future__ import annotations
 
@@ -188,7 +188,7 @@ def test_a_class_made_from_one_of_torch_runs_by_its_name() -> None:
         (lambda: Signed(make_params(), 0.5, keeps=True), "cannot run Signed on servers: it keeps reach outside"),
         (
             lambda: type("Inner", (torch.optim.SGD,), {"__qualname__": "f.<locals>.Inner"})(make_params(), lr=0.1),
-            "cannot run Inner on servers: a function defines it",
+            "cannot run Inner on servers: it is a local class",
         ),
         (lambda: torch.optim.Adam(make_params(), capturable=True), "parameter group 0 has capturable=True"),
         (lambda: torch.optim.SGD(make_params(), lr=0.1, differentiable=True), "group 0 has differentiable=True"),
@@ -209,12 +209,12 @@ def test_what_does_not_fit_the_shard_is_refused_without_effect() -> None:
         rule.step(gradient, present=[True], hyper=rows, step_frac=1.0)
     with pytest.raises(ProtocolError, match="cannot step: got 2 pieces and shape"):
         rule.step(gradient[:-1], present=[True, True], hyper=rows, step_frac=1.0)
-    with pytest.raises(ProtocolError, match="is not finite; look at the scheduler"):
+    with pytest.raises(ProtocolError, match="is not finite; check the scheduler"):
         rule.step(gradient, present=[True, True], hyper=[(math.nan, *rows[0][1:]), rows[1]], step_frac=1.0)
     assert rule.values.tolist() == [1.0] * 27
 
 
 def test_an_unknown_kind_from_the_wire_is_refused() -> None:
     spec = RuleSpec(kind="Nothing", option_names=("lr",), options=((0.1,),), flags=((),))
-    with pytest.raises(ProtocolError, match="cannot make a server optimizer 'Nothing'"):
+    with pytest.raises(ProtocolError, match="cannot create the server optimizer 'Nothing'"):
         make_rule(SHARDS[0], spec, TENSORS)

@@ -1,4 +1,4 @@
-"""Gradients that stay with their owners: the same training, and an error for whoever reads a part of one."""
+"""Sharded gradients train like replicated ones, and reading one raises an error."""
 
 from __future__ import annotations
 

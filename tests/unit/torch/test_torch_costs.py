@@ -1,4 +1,4 @@
-"""What each sample costs, from whatever the user gives."""
+"""Per-sample costs from every supported kind of input."""
 
 from __future__ import annotations
 
@@ -95,16 +95,21 @@ BAD = [
     ("without end", TUPLES, [float("inf"), 2, 3, 4], "the cost of sample 0: got inf"),
     ("too few", TUPLES, [1, 2, 3], r"got shape \(3,\), need 4 rows"),
     ("one for all", TUPLES, torch.tensor(1.0), r"got shape \(\), need 4 rows"),
-    ("two a sample", TUPLES, np.ones((4, 2)), "cannot use 2 costs a sample; need one"),
+    ("two a sample", TUPLES, np.ones((4, 2)), "cannot use 2 costs per sample; need one"),
     ("no columns", TUPLES, np.ones((4, 0)), r"got shape \(4, 0\), need 4 rows"),
     ("words", TUPLES, ["a", "b", "c", "d"], "cannot read the cost of each sample: could not convert"),
     ("ragged", TUPLES, [[1], [1, 2], [1], [1]], "cannot read the cost of each sample"),
     ("a key that is not there", DICTS, "size", "the cost of sample 0: a dict has no field 'size'"),
     ("a place that is not there", TUPLES, 2, "the cost of sample 0: a tuple has no field 2"),
-    ("a tensor that is not there", TENSORS, 2, "the dataset has 2 tensors, not number 2"),
+    ("a tensor that is not there", TENSORS, 2, "the dataset has 2 tensors, got index 2"),
     ("a sample without fields", Samples(lambda index: index), 0, "a int has no field 0"),
     ("bad features", TUPLES, ht.LearnedCost(features=[1, -1, 1, 1]), r"the feature of sample 1: got -1\.0"),
-    ("many features", TUPLES, ht.LearnedCost(features=np.ones((4, 5))), "costs from 5 features a sample; need 1 to 4"),
+    (
+        "many features",
+        TUPLES,
+        ht.LearnedCost(features=np.ones((4, 5))),
+        "costs from 5 features per sample; need 1 to 4",
+    ),
 ]
 
 

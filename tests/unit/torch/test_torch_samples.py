@@ -1,4 +1,4 @@
-"""The look at a few samples by which workers know that they hold the same ones."""
+"""The sample digest with which workers check that they hold the same data."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The user's sharding function: what it is asked, what it may say, and that training is the same with it."""
+"""The user's sharding function: its arguments, its valid results, and that it does not change training."""
 
 from __future__ import annotations
 

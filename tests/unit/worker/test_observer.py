@@ -1,4 +1,4 @@
-"""What a worker tells of itself: its link, its memory."""
+"""A worker's link and memory measurements."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Answers until the model takes them: the right values, none twice, and each letter given back once."""
+"""Pull responses deliver the right values once, and each message is released exactly once."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from hpcps.worker.state_machine import WorkerProtocol
 
 
 class Bench:
-    """Answers of one worker with two shards; an answer's values are its version."""
+    """The pull responses of a worker with two shards; a response's values equal its version."""
 
     def __init__(self) -> None:
         self.protocol = WorkerProtocol(3, num_keys=2)

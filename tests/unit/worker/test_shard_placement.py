@@ -1,4 +1,4 @@
-"""Where shards are, as a worker knows it: the facts that place them, and changes that fit the plan or are refused."""
+"""Shard placement on a worker: the initial route, and valid and invalid route changes."""
 
 from __future__ import annotations
 
@@ -64,7 +64,9 @@ def test_a_worker_has_memory_for_its_gradients_and_the_one_just_made() -> None:
     needed = sum(sizes) + max(sizes)
     check_memory(TENSORS, rank=3, free_bytes=needed)
     check_memory(TENSORS, rank=3, free_bytes=0)  # unknown
-    with pytest.raises(PlanError, match=r"cannot train at rank 3: gradients need .* beside the model, the host has"):
+    with pytest.raises(
+        PlanError, match=r"cannot train at rank 3: gradients need .* in addition to the model, the host has"
+    ):
         check_memory(TENSORS, rank=3, free_bytes=needed - 1)
 
 
@@ -98,7 +100,7 @@ WRONG = [
 @pytest.mark.parametrize(("keys", "servers"), WRONG)
 def test_a_change_that_does_not_fit_is_refused(keys: list[int], servers: list[int]) -> None:
     route = place_shards(TENSORS, config=CONFIG, roles=ROLES, facts=facts(1e9, 1e9, 1e9), num_moments=0)
-    with pytest.raises(ProtocolError, match="cannot follow a change of the route"):
+    with pytest.raises(ProtocolError, match="cannot apply a route change"):
         rerouted(route, RouteChange(epoch=1, keys=keys, servers=servers))
 
 
@@ -110,7 +112,7 @@ def test_without_moves_only_pinned_shards_may_lie_elsewhere() -> None:
     route = place_shards(specs, config=config, roles=ROLES, facts=facts(1e9, 1e9, 1e9), num_moments=0)
     assert [(len(route.of_server(server)), server) for server in range(3)] == [(2, 0), (2, 1), (2, 2)]
     check_servers([0, 1], route=route, routing=routing)
-    with pytest.raises(ConfigError, match="routing.move is off"):
+    with pytest.raises(ConfigError, match="routing.migrate is off"):
         check_servers([2], route=route, routing=routing)
 
 
@@ -119,7 +121,7 @@ def test_servers_that_hold_everything_already_are_fine_without_moves() -> None:
     config = dataclasses.replace(CONFIG, routing=routing)
     route = place_shards(TENSORS, config=config, roles=ROLES, facts=facts(1e9, 1e9, 1e9), num_moments=0)
     check_servers([0, 1, 2], route=route, routing=routing)
-    with pytest.raises(ConfigError, match="routing.move is off, so every shard stays where it is"):
+    with pytest.raises(ConfigError, match="routing.migrate is off, so no shard can move"):
         check_servers([0, 1], route=route, routing=routing)
 
 

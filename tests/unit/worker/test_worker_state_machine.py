@@ -54,7 +54,7 @@ def test_each_optimizer_has_a_clock() -> None:
 
 
 def test_an_answer_of_an_unknown_shard_is_refused() -> None:
-    with pytest.raises(ProtocolError, match="cannot accept an answer: key 2, need 0 to 1") as caught:
+    with pytest.raises(ProtocolError, match="cannot accept a pull response: key 2, need 0 to 1") as caught:
         WorkerProtocol(3, num_keys=2).on_response(answer(2, 0, 0))
     assert (caught.value.rank, caught.value.key) == (3, 2)
 

@@ -1,0 +1,89 @@
+"""Collectives among the workers, and the choice of how a group sums. This module knows nothing of shards."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import numpy as np
+
+from hpcps.comm.channel import Array, Bytes, Channel, RequestHandle
+from hpcps.core.config import RunConfig
+from hpcps.core.events import ExchangeEvent, OptimizerEvent, PathEvent, TopologyEvent
+from hpcps.core.plan import Group, Grouping, Roles
+from hpcps.protocol.control import Decided
+from hpcps.worker.control_client import ControlClient
+
+__all__ = ["WorkerCollectives"]
+
+
+class WorkerCollectives:
+    """One worker's group membership and collectives; the base of `WorkerClient`.
+
+    Attributes:
+        group: this worker's group in ``grouping``.
+        reductions: the chosen value of ``comm.reduce``, by where the optimizer runs (``path_trials.py``).
+        kept_reductions: the keys of ``reductions`` that were restored from a checkpoint.
+        is_exchange_one_sided: whether the two-hop exchange pushes into the servers' RMA windows.
+    """
+
+    def __init__(self, channel: Channel, config: RunConfig, *, roles: Roles, control: ControlClient) -> None:
+        self.channel = channel
+        self.config = config
+        self.roles = roles
+        self.control = control
+        self.rank = channel.rank
+        self.group = Group(index=0, workers=roles.workers)
+        self.grouping = Grouping(generation=0, groups=(self.group,))
+        self.reductions: dict[str, str] = {}
+        self.kept_reductions: set[str] = set()
+        self.is_exchange_one_sided = bool(channel.put_targets)
+
+    def spans_hosts(self, ranks: Iterable[int]) -> bool:
+        """Whether these ranks are on more than one host."""
+        return len(set(map(self.channel.transport.memory_of, ranks))) > 1
+
+    def sums_by_mpi(self, optimizer_on: str) -> bool:
+        """Whether this group sums by MPI collectives. With several groups, a single-host group does only if forced."""
+        forced = self.config.comm.reduce
+        if forced != "auto" or self.reductions.get(optimizer_on) != "mpi":
+            return forced == "mpi"
+        return len(self.grouping.groups) == 1 or self.spans_hosts(self.group.workers)
+
+    def allocate(self, num_bytes: int) -> Bytes:
+        """Allocate a zeroed send buffer."""
+        return self.channel.allocate(num_bytes)
+
+    def allreduce(self, buffer: Array, *, everyone: bool = False) -> RequestHandle:
+        """Start an in-place sum: of a small buffer over the group, or of any buffer over all workers."""
+        return self.channel.allreduce(buffer, everyone=everyone)
+
+    def gather(self, row: Sequence[float], what: str, *, everyone: bool = True) -> Array:
+        """All-gather one row per worker, or per group member. ``what`` names the wait in timeout errors."""
+        ranks = self.roles.workers if everyone else self.group.workers
+        rows = np.zeros((len(ranks), len(row)))
+        rows[ranks.index(self.rank)] = row
+        self.control.wait(what, handles=(self.allreduce(rows.reshape(-1), everyone=everyone),))
+        return rows
+
+    def meet(self, what: str) -> None:
+        """Wait for all workers, without involving the servers."""
+        self.gather([0.0], what)
+
+    def broadcast(self, buffer: Array, *, source: int = 0) -> None:
+        """Broadcast a buffer in place from the worker with index ``source``."""
+        handle = self.channel.broadcast(buffer, self.roles.workers[source])
+        self.control.wait("the first worker's values", handles=(handle,))
+
+    def broadcast_bytes(self, data: bytes, *, source: int = 0) -> bytes:
+        """Broadcast bytes from the worker with index ``source``; ``data`` is ignored on the others."""
+        size = np.array([len(data)], np.int64)
+        self.broadcast(size, source=source)
+        is_source = self.rank == self.roles.workers[source]
+        buffer = np.frombuffer(data, np.uint8).copy() if is_source else np.empty(int(size[0]), np.uint8)
+        self.broadcast(buffer, source=source)
+        return buffer.tobytes()
+
+    def report(self, event: OptimizerEvent | ExchangeEvent | PathEvent | TopologyEvent) -> None:
+        """Have the coordinator log a decision that all workers share. Only the first worker sends it."""
+        if self.rank == self.roles.workers[0]:
+            self.control.send_to_coordinator(Decided(rank=self.rank, event=event))

@@ -1,0 +1,65 @@
+"""Detects group members that disagree about a step: one applies or waits for a gradient that another has dropped."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from hpcps.errors import DataError
+from hpcps.protocol.control import StepDropped
+
+__all__ = ["StepAgreement"]
+
+_HISTORY_STEPS = 1000
+"""A `StepDropped` message is assumed to arrive within this many steps."""
+
+
+class StepAgreement:
+    """Compares this rank's steps with the `StepDropped` messages of its group, whichever comes first."""
+
+    def __init__(self, rank: int) -> None:
+        self._rank = rank
+        self._committed: deque[tuple[int, int]] = deque(maxlen=_HISTORY_STEPS)
+        """The generation and number of the recent gradients that this member stepped with."""
+        self._dropped: StepDropped | None = None
+        self._sums_after = -1.0
+        """The position of the batch after which this member sums gradients, or last did."""
+        self._skipped: dict[float, int] = {}
+        """The rank that skipped a batch while accumulating, by batch position."""
+
+    def commit(self, generation: int, number: int) -> None:
+        """Record a step with the group's gradient ``number``. Raises `DataError` if another member dropped it."""
+        self._committed.append((generation, number))
+        self._check_dropped()
+
+    def sum_after(self, place: float) -> None:
+        """Record a wait for the sum after the batch at ``place``. Raises `DataError` if another member skipped it."""
+        self._sums_after = place
+        self._skipped = {skipped: rank for skipped, rank in self._skipped.items() if skipped >= place}
+        self._check_skipped()
+
+    def on_dropped(self, message: StepDropped) -> None:
+        """Record that another member skipped a batch or dropped a gradient. Raises `DataError` if this one did not."""
+        if message.place:
+            self._skipped[message.place] = message.member
+            self._check_skipped()
+        else:
+            self._dropped = message
+            self._check_dropped()
+
+    def _check_skipped(self) -> None:
+        if self._sums_after in self._skipped:
+            raise DataError(
+                f"cannot step at rank {self._rank}: rank {self._skipped[self._sums_after]} skipped the last batch of"
+                " a gradient accumulation; skip it on all workers, using job.any(flag)",
+                rank=self._rank,
+            )
+
+    def _check_dropped(self) -> None:
+        dropped = self._dropped
+        if dropped is not None and (dropped.generation, dropped.number) in self._committed:
+            what = "adds another gradient to this one" if dropped.adds else "dropped it after backward"
+            raise DataError(
+                f"cannot make this step at rank {self._rank}: rank {dropped.member} {what}; all members of a group must"
+                " step together: decide by p.grad, which is the same on all of them, or by job.any(flag)",
+                rank=self._rank,
+            )
