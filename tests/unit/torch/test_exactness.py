@@ -38,7 +38,7 @@ UNEVEN = {
     )
     for count, prior in PRIORS.items()
 }
-"""Shares of 16 samples by the prior alone: 16; 12 and 4; 7, 5, 2 and 2. Shards of 1 KiB: each server has some."""
+"""Local batch sizes for 16 samples, from the prior: 16; 12 and 4; 7, 5, 2 and 2. Shards of 1 KiB cover all servers."""
 
 """torch has one random state for all threads."""
 
@@ -202,7 +202,9 @@ def test_fifty_steps_equal_one_process(num_workers: int, num_servers: int, name:
     first_sizes = [sizes[0] for _, sizes in outcome.results]
     assert sum(first_sizes) == BATCH
     if num_workers > 1:
-        assert max(first_sizes) >= 2 * min(first_sizes), "the shares must be uneven, or this test shows nothing"
+        assert max(first_sizes) >= 2 * min(first_sizes), (
+            "the local batch sizes must be uneven, or this test shows nothing"
+        )
     on_workers = outcome.of_event("optimizer")[0]["on"] == "workers"
     assert all((stats.num_pushes >= 50) != on_workers for stats in outcome.stats), "every server must hold a shard"
     assert all(stats.staleness_max == 0 and stats.num_refused == 0 for stats in outcome.stats)

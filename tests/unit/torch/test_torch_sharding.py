@@ -39,8 +39,8 @@ def test_what_is_no_server_is_refused(wrong: Any) -> None:
     with pytest.raises(ConfigError) as caught:
         choose_servers(SPECS, lambda name, numel, frequency: wrong, num_servers=2)
     assert str(caught.value) == (
-        f"cannot give parameter 'embedding.weight' a server: sharding returned {wrong!r}, need None or a whole number"
-        " from 0 to 1; correct the sharding function"
+        f"cannot assign parameter 'embedding.weight' to a server: sharding returned {wrong!r}, need None or an"
+        " integer from 0 to 1; correct the sharding function"
     )
 
 

@@ -42,7 +42,7 @@ def test_shards_follow_the_servers_rates(rates: tuple[float, ...], servers: tupl
     assert [len(route.of_server(server)) for server in range(3)] == counts
 
 
-# mode, numbers that the optimizer remembers of an element; what a shard takes, in its own bytes
+# mode, optimizer state values per element; memory per shard, in multiples of its size
 NEEDS = [("sync", 0, 2), ("sync", 2, 4), ("async", 0, 4), ("hybrid", 3, 7)]
 
 

@@ -18,7 +18,7 @@ def test_shards_are_spread_over_the_members() -> None:
     assert [owner_of(shard, Group(index=0, workers=(4,))) for shard in SHARDS] == [4, 4, 4]
 
 
-def answer(key: int, clock: int, version: int, kind: Kind = Kind.GRADIENT) -> ResponseHeader:
+def response(key: int, clock: int, version: int, kind: Kind = Kind.GRADIENT) -> ResponseHeader:
     return ResponseHeader(kind=kind, key=key, clock=clock, version=version)
 
 
@@ -26,16 +26,16 @@ def test_answers_may_come_late_and_out_of_order() -> None:
     worker = WorkerProtocol(3, num_keys=2)
     for key in (0, 1):
         assert not worker.has_responses((0, 1), Kind.INIT)
-        worker.on_response(answer(key, 0, 0, Kind.INIT))
+        worker.on_response(response(key, 0, 0, Kind.INIT))
     assert worker.has_responses((0, 1), Kind.INIT)
     worker.advance()
     worker.advance()
-    worker.on_response(answer(0, clock=2, version=2))
-    worker.on_response(answer(0, clock=1, version=1))
+    worker.on_response(response(0, clock=2, version=2))
+    worker.on_response(response(0, clock=1, version=1))
     assert [worker.answered(key, Kind.GRADIENT) for key in (0, 1)] == [2, 0]
     assert worker.has_responses([0])
     assert not worker.has_responses((0, 1))
-    worker.on_response(answer(1, clock=2, version=2))
+    worker.on_response(response(1, clock=2, version=2))
     assert worker.has_responses((0, 1))
     worker.advance()
     assert not worker.has_responses([0])
@@ -46,7 +46,7 @@ def test_each_optimizer_has_a_clock() -> None:
     worker = WorkerProtocol(3, num_keys=2, parts=(0, 1))
     assert [worker.advance(part) for part in (0, 1, 0)] == [1, 1, 2]
     assert (worker.clocks, worker.clock) == ([2, 1], 2)
-    worker.on_response(answer(1, clock=1, version=1))
+    worker.on_response(response(1, clock=1, version=1))
     assert (worker.has_responses([0]), worker.has_responses([1])) == (False, True)
     worker.on_regroup(5)
     assert worker.clocks == [5, 5]
@@ -55,7 +55,7 @@ def test_each_optimizer_has_a_clock() -> None:
 
 def test_an_answer_of_an_unknown_shard_is_refused() -> None:
     with pytest.raises(ProtocolError, match="cannot accept a pull response: key 2, need 0 to 1") as caught:
-        WorkerProtocol(3, num_keys=2).on_response(answer(2, 0, 0))
+        WorkerProtocol(3, num_keys=2).on_response(response(2, 0, 0))
     assert (caught.value.rank, caught.value.key) == (3, 2)
 
 
@@ -66,10 +66,10 @@ def test_staleness_is_what_others_did_between_parameters_and_update() -> None:
     for clock, version, staleness in ((1, 5, 0), (2, 9, 4)):
         worker.advance()
         push_header(worker, SHARDS[0], Kind.GRADIENT, generation=0)
-        worker.on_response(answer(0, clock, version))
+        worker.on_response(response(0, clock, version))
         assert worker.take_staleness() == staleness
         assert worker.take_staleness() == 0, "told once"
-    worker.on_response(answer(0, clock=3, version=90))
+    worker.on_response(response(0, clock=3, version=90))
     assert worker.take_staleness() == 0, "another member's push, whose parameters are not known here"
 
 
