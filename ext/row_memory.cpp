@@ -16,12 +16,12 @@ namespace hpcps {
 namespace {
 
 constexpr int64_t HUGE_PAGE = int64_t{1} << 21;
-constexpr int64_t MOST_BYTES = int64_t{1} << 44;  // of addresses, of which there are 2^47
+constexpr int64_t MAX_MAPPED_BYTES = int64_t{1} << 44;  // of the 2^47 bytes of address space
 constexpr int64_t TMPFS = 0x01021994;             // its f_type, see statfs(2)
-constexpr int64_t LEAST_SHARED_BYTES = 4096;      // so that a small table takes no huge page for its index
+constexpr int64_t MIN_SHARED_BYTES = 4096;  // keeps a small table's index off huge pages
 
-// So that what is far away costs one miss, and not those of the page tables too.
-void want_huge_pages([[maybe_unused]] void* memory, [[maybe_unused]] size_t num_bytes) {
+// With huge pages, a random access costs one cache miss and no additional page-table misses.
+void advise_huge_pages([[maybe_unused]] void* memory, [[maybe_unused]] size_t num_bytes) {
 #if defined(MADV_HUGEPAGE)
     madvise(memory, num_bytes, MADV_HUGEPAGE);
 #endif
@@ -32,32 +32,32 @@ void* allocate(int64_t num_bytes) {
     const size_t whole = static_cast<size_t>((num_bytes + unit - 1) / unit * unit);
     void* const memory = std::aligned_alloc(static_cast<size_t>(unit), whole);
     if (memory == nullptr) throw std::bad_alloc();
-    if (unit == HUGE_PAGE) want_huge_pages(memory, whole);
+    if (unit == HUGE_PAGE) advise_huge_pages(memory, whole);
     return memory;
 }
 
 }  // namespace
 
-RowMemory::RowMemory(const std::string& folder, int64_t num_bytes) : folder_(folder), num_bytes_(num_bytes) {
-    std::string path = folder + "/hpcps-rows-XXXXXX";
+RowMemory::RowMemory(const std::string& directory, int64_t num_bytes) : directory_(directory), num_bytes_(num_bytes) {
+    std::string path = directory + "/hpcps-rows-XXXXXX";
     file_ = mkostemp(path.data(), O_CLOEXEC);
-    if (file_ < 0) refuse(errno, "need a folder that this process can write to");
+    if (file_ < 0) refuse(errno, "need a directory that this process can write to");
     unlink(path.c_str());
     while (sysconf(_SC_PAGESIZE) >> page_bits_ > 1) ++page_bits_;
     struct statfs disk {};
     fstatfs(file_, &disk);
     const int64_t all = static_cast<int64_t>(disk.f_blocks) * static_cast<int64_t>(disk.f_bsize);
-    capacity_ = std::min(all, MOST_BYTES) / SLAB_BYTES * SLAB_BYTES;
+    capacity_ = std::min(all, MAX_MAPPED_BYTES) / SLAB_BYTES * SLAB_BYTES;
     void* const mapped = mmap(nullptr, static_cast<size_t>(capacity_), PROT_READ | PROT_WRITE, MAP_SHARED, file_, 0);
     const int error = disk.f_type == TMPFS ? EMEDIUMTYPE : mapped == MAP_FAILED ? errno : 0;
     if (mapped != MAP_FAILED) first_ = static_cast<char*>(mapped);
     if (error != 0) {
         close(file_);
         if (first_ != nullptr) munmap(first_, static_cast<size_t>(capacity_));
-        refuse(error, "need a folder on a disk");
+        refuse(error, "need a directory on a disk");
     }
     madvise(first_, static_cast<size_t>(capacity_), MADV_RANDOM);
-    // large, and only what is written takes memory
+    // Large, but only the pages that are written take memory.
     states_ = static_cast<std::atomic<uint8_t>*>(std::calloc(static_cast<size_t>(capacity_ >> page_bits_), 1));
 }
 
@@ -67,7 +67,7 @@ RowMemory::~RowMemory() {
     std::free(states_);
 }
 
-void* RowMemory::take_slab() {
+void* RowMemory::acquire_slab() {
     const std::lock_guard<std::mutex> lock(mutex_);
     if (!free_slabs_.empty()) {
         void* const slab = free_slabs_.back();
@@ -81,38 +81,38 @@ void* RowMemory::take_slab() {
     return first_ + end;
 }
 
-void RowMemory::give_slab(void* slab) {
+void RowMemory::release_slab(void* slab) {
     const int64_t begin = (static_cast<char*>(slab) - first_) >> page_bits_;
     for (int64_t page = begin; page < begin + (SLAB_BYTES >> page_bits_); ++page)
-        num_here_ -= states_[page].exchange(AWAY) != AWAY;
+        num_resident_ -= states_[page].exchange(EVICTED) != EVICTED;
     madvise(slab, SLAB_BYTES, MADV_DONTNEED);
     const std::lock_guard<std::mutex> lock(mutex_);
     free_slabs_.push_back(slab);
 }
 
-// Where others take more than three quarters, rows have the last one all the same. To read a page of a file would map
-// its neighbours too, to write it does not: and rows that are looked up are mostly stepped next.
-void RowMemory::bring(int64_t page) {
-    if (states_[page].exchange(USED) != AWAY) return;
-    ++num_here_;
-    while (num_here_ << page_bits_ > std::max(num_bytes_ - num_elsewhere_, num_bytes_ / 4)) move_hand();
-    const volatile uint32_t nothing = 0;  // which a compiler cannot know
-    reinterpret_cast<std::atomic<uint32_t>*>(first_ + (page << page_bits_))->fetch_or(nothing);
+// Rows always get at least a quarter of the budget, even if the index takes more than the rest. The page is faulted in
+// by a write, because a read fault would also map its neighbours, and rows that are looked up are usually updated next.
+void RowMemory::fault_in(int64_t page) {
+    if (states_[page].exchange(USED) != EVICTED) return;
+    ++num_resident_;
+    while (num_resident_ << page_bits_ > std::max(num_bytes_ - num_other_bytes_, num_bytes_ / 4)) advance_clock();
+    const volatile uint32_t zero = 0;  // volatile, so that the compiler cannot drop the write
+    reinterpret_cast<std::atomic<uint32_t>*>(first_ + (page << page_bits_))->fetch_or(zero);
 }
 
-// The clock algorithm: what was used since the last round stays for another one.
-void RowMemory::move_hand() {
+// Clock eviction: a page that was used since the last sweep stays for another one.
+void RowMemory::advance_clock() {
     const int64_t page = static_cast<int64_t>(hand_++ % static_cast<uint64_t>(num_pages_));
     uint8_t state = states_[page];
-    if (state == AWAY || !states_[page].compare_exchange_strong(state, state - 1) || state == USED) return;
+    if (state == EVICTED || !states_[page].compare_exchange_strong(state, state - 1) || state == USED) return;
     madvise(first_ + (page << page_bits_), size_t{1} << page_bits_, MADV_DONTNEED);
-    --num_here_;
+    --num_resident_;
 }
 
 void RowMemory::refuse(int error, const std::string& need) const {
-    const std::string got = error == EMEDIUMTYPE ? "it is in memory itself" : std::strerror(error);
-    throw DiskError("cannot keep rows of tables in " + folder_ + ": " + got + ", " + need +
-                    "; name another folder in tables.dir");
+    const std::string got = error == EMEDIUMTYPE ? "it is on a tmpfs" : std::strerror(error);
+    throw DiskError("cannot store embedding rows in " + directory_ + ": " + got + ", " + need +
+                    "; set tables.dir to another directory");
 }
 
 Slabs::Slabs(int64_t width, std::shared_ptr<RowMemory> memory) : width(width), memory(std::move(memory)) {
@@ -121,28 +121,29 @@ Slabs::Slabs(int64_t width, std::shared_ptr<RowMemory> memory) : width(width), m
 
 Slabs::~Slabs() {
     for (float* const slab : slabs_)
-        if (memory != nullptr) memory->give_slab(slab);
+        if (memory != nullptr) memory->release_slab(slab);
         else std::free(slab);
 }
 
-void Slabs::make_room(int64_t num_rows) {
+void Slabs::reserve(int64_t num_rows) {
     while (static_cast<int64_t>(slabs_.size()) << bits_ < num_rows) {
         slabs_.reserve(slabs_.size() + 1);
-        slabs_.push_back(static_cast<float*>(memory != nullptr ? memory->take_slab() : allocate(width * 4 << bits_)));
+        void* const slab = memory != nullptr ? memory->acquire_slab() : allocate(width * 4 << bits_);
+        slabs_.push_back(static_cast<float*>(slab));
     }
 }
 
 std::shared_ptr<void> SharedPages::take(int64_t num_bytes, bool shares) {
-    if (!shares || num_bytes < LEAST_SHARED_BYTES || num_bytes >= HUGE_PAGE)
+    if (!shares || num_bytes < MIN_SHARED_BYTES || num_bytes >= HUGE_PAGE)
         return {std::memset(allocate(num_bytes), 0, static_cast<size_t>(num_bytes)), std::free};
     std::shared_ptr<void> pages = newest_.lock();
-    if (!pages || end_ - next_ < num_bytes) {  // not from the heap, which may have small pages there already
+    if (!pages || end_ - next_ < num_bytes) {  // mmap, because the heap may already use small pages
         const size_t whole = static_cast<size_t>((8 * num_bytes / HUGE_PAGE + 2) * HUGE_PAGE);
         void* const mapped = mmap(nullptr, whole, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
         if (mapped == MAP_FAILED) throw std::bad_alloc();
-        pages.reset(mapped, [whole](void* its) { munmap(its, whole); });
+        pages.reset(mapped, [whole](void* address) { munmap(address, whole); });
         newest_ = pages;
-        want_huge_pages(mapped, whole);
+        advise_huge_pages(mapped, whole);
         next_ = static_cast<char*>(mapped) + -reinterpret_cast<uintptr_t>(mapped) % HUGE_PAGE;
         end_ = next_ + whole - HUGE_PAGE;
     }

@@ -22,20 +22,20 @@ void RowStore::count_index(int64_t num_bytes) {
     if (rows_.memory != nullptr) rows_.memory->count(num_bytes);
 }
 
-void RowStore::make_room(const std::vector<int64_t>& num_new) {
-    const int64_t most = std::accumulate(num_new.begin(), num_new.end(), num_used_.load());
-    if (most > UINT32_MAX)
-        throw std::length_error("cannot store rows: there may be " + std::to_string(most) + ", need at most " +
+void RowStore::reserve(const std::vector<int64_t>& num_new) {
+    const int64_t max_rows = std::accumulate(num_new.begin(), num_new.end(), num_used_.load());
+    if (max_rows > UINT32_MAX)
+        throw std::length_error("cannot store rows: got up to " + std::to_string(max_rows) + ", need at most " +
                                 std::to_string(UINT32_MAX) + "; use more servers");
-    rows_.make_room(most), ids_.make_room(most);
-    if (copy_ != nullptr) copy_->old.make_room(most - num_used_ + copy_->num_old);
+    rows_.reserve(max_rows), ids_.reserve(max_rows);
+    if (snapshot_ != nullptr) snapshot_->old.reserve(max_rows - num_used_ + snapshot_->num_old);
     for (size_t index = 0; index < NUM_PARTS; ++index) {
         Part& part = parts_[index];
         const uint64_t need = static_cast<uint64_t>(part.num_taken + num_new[index]), before = part.slots.capacity;
         if (num_new[index] == 0 || need * 3 < before * 2) continue;
         uint64_t capacity = part.memory ? before : 16 + index / 16;
         while (need * 3 >= capacity * 2) capacity *= 2;
-        const bool shares = rows_.memory == nullptr;  // a bound could not count what shared pages keep
+        const bool shares = rows_.memory == nullptr;  // shared pages cannot be counted against a bound
         const std::shared_ptr<void> memory = pages_.take(static_cast<int64_t>(capacity * sizeof(Slot)), shares);
         const Slots larger{static_cast<Slot*>(memory.get()), capacity};
         for (const Slot* slot = part.slots.first; slot < part.slots.first + before; ++slot)
@@ -61,7 +61,7 @@ float* RowStore::add(int64_t id) {
     return row_of(slot->number);
 }
 
-// What follows in the index moves up, unless it would come before its home.
+// Backward-shift deletion: later entries move up unless that would put them before their home slot.
 void RowStore::remove(int64_t id) {
     Part& part = parts_[part_of(id)];
     const Slots& slots = part.slots;
@@ -71,8 +71,8 @@ void RowStore::remove(int64_t id) {
     free_.resize(static_cast<size_t>(std::max<int64_t>(num_free_, 0)));
     free_.push_back(number);
     num_free_ = static_cast<int64_t>(free_.size());
-    if (copy_ != nullptr) copy_->old.make_room(int64_t{copy_->num_old} + 1);
-    keep_old(number);
+    if (snapshot_ != nullptr) snapshot_->old.reserve(int64_t{snapshot_->num_old} + 1);
+    save_for_snapshot(number);
     id_of(number) = -1;
     --part.num_taken;
     for (Slot* slot = hole;;) {
@@ -104,30 +104,30 @@ void RowStore::begin_copy() {
     const size_t num_used = static_cast<size_t>(num_used_);
     Block<uint32_t> number_of(static_cast<uint32_t*>(std::calloc(num_used + 1, sizeof(uint32_t))));
     if (number_of == nullptr) throw std::bad_alloc();
-    for (int64_t i = 0; i < num_free_; ++i) number_of[free_[static_cast<size_t>(i)] - 1] = NOTHING;
-    copy_.reset(new Copy{{width + 2, rows_.memory}, std::move(number_of), 0, static_cast<uint32_t>(num_used)});
+    for (int64_t i = 0; i < num_free_; ++i) number_of[free_[static_cast<size_t>(i)] - 1] = WAS_FREE;
+    snapshot_.reset(new Snapshot{{width + 2, rows_.memory}, std::move(number_of), 0, static_cast<uint32_t>(num_used)});
 }
 
-void RowStore::keep(uint32_t number) {
-    uint32_t& old = copy_->number_of[number - 1];
+void RowStore::save_row(uint32_t number) {
+    uint32_t& old = snapshot_->number_of[number - 1];
     if (old != 0) return;
-    old = ++copy_->num_old;
-    float* const kept = copy_->old.at(int64_t{old} - 1);
+    old = ++snapshot_->num_old;
+    float* const kept = snapshot_->old.at(int64_t{old} - 1);
     std::memcpy(kept, &id_of(number), sizeof(int64_t));
     std::copy_n(row_of(number), width, kept + 2);
 }
 
-std::pair<int64_t, const float*> RowStore::next_of_copy() {
-    while (copy_ != nullptr && copy_->num_given < copy_->num_used) {
-        const uint32_t number = ++copy_->num_given, old = copy_->number_of[number - 1];
-        if (old == NOTHING) continue;
+std::pair<int64_t, const float*> RowStore::next_in_snapshot() {
+    while (snapshot_ != nullptr && snapshot_->num_read < snapshot_->num_used) {
+        const uint32_t number = ++snapshot_->num_read, old = snapshot_->number_of[number - 1];
+        if (old == WAS_FREE) continue;
         if (old == 0) return {id_of(number), row_of(number)};
-        const float* const kept = copy_->old.at(int64_t{old} - 1);
+        const float* const kept = snapshot_->old.at(int64_t{old} - 1);
         int64_t id;
         std::memcpy(&id, kept, sizeof(int64_t));
         return {id, kept + 2};
     }
-    copy_.reset();
+    snapshot_.reset();
     return {-1, nullptr};
 }
 

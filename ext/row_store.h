@@ -1,9 +1,9 @@
-// Rows by their ids: an index, and the rows themselves, which never move. Threads may share it only where it says so.
+// A hash index from ids to rows, and the rows at stable addresses. Not thread-safe except where stated.
 //
-//   key of an id      40 bits: 8 choose a part of the index, 32 stand there beside the number of the row. No two ids
-//                     below 2^40 share one; where there are others, the id that stands beside each row decides
-//   parts             grow one by one, each at another size, so that no step waits for a whole index
-//   rows              in slabs, with numbers from 1
+//   key of an id  40 bits: 8 select a part of the index, 32 are stored in the slot next to the row number. Keys are
+//                 unique for ids below 2^40; in larger tables the id stored with each row resolves collisions
+//   parts         grow one at a time, each at a different size, so that no step waits for a full rehash
+//   rows          live in slabs and are numbered from 1
 #pragma once
 #include <algorithm>
 #include <atomic>
@@ -19,10 +19,10 @@
 namespace hpcps {
 
 constexpr int64_t NUM_PARTS = 256;
-constexpr int64_t AHEAD = 32;  // ids, a power of two: how early memory is asked for what is needed next
+constexpr int64_t AHEAD = 32;  // prefetch distance in ids, a power of two
 
 inline uint64_t key_of(int64_t id) {
-    constexpr uint64_t SPREAD = 0x9e3779b97f4a7c15, MASK = (uint64_t{1} << 40) - 1;  // odd: so it can be undone
+    constexpr uint64_t SPREAD = 0x9e3779b97f4a7c15, MASK = (uint64_t{1} << 40) - 1;  // odd, so invertible
     const uint64_t all = static_cast<uint64_t>(id), key = (all ^ all >> 40 << 13) * SPREAD & MASK;
     return (key ^ key >> 20) * SPREAD & MASK;
 }
@@ -44,14 +44,14 @@ struct Slot {
     uint32_t key, number;  // number 0: empty
 };
 
-// Open addressing in the order of the keys. There is always an empty slot.
+// Open addressing with linear probing, ordered by key. At least one slot is always empty.
 struct Slots {
     Slot* first;
     uint64_t capacity;
 
     Slot* home(uint32_t key) const { return first + (key * capacity >> 32); }
     template <typename Fits>
-    Slot* find(uint32_t key, const Fits& fits) const {  // the key's, if its number fits, or the empty one
+    Slot* find(uint32_t key, const Fits& fits) const {  // the matching slot, or else the next empty one
         Slot* slot = home(key);
         while (slot->number != 0 && !(slot->key == key && fits(slot->number)))
             if (++slot == first + capacity) slot = first;
@@ -64,8 +64,8 @@ public:
     RowStore(uint64_t num_ids, int64_t width, const std::shared_ptr<RowMemory>& memory);
     ~RowStore();
 
-    // Calls use(position, row, its number) for every id, with null and 0 where it is not stored. Before that, the slot
-    // of the id was asked of memory, and then, AHEAD ids later, the first num_floats of the row.
+    // Calls use(position, row, row number) for every id, with null and 0 for an id that is not stored. The id's slot is
+    // prefetched first and, AHEAD ids later, the first num_floats of its row.
     template <typename Use>
     void for_rows(int64_t num_threads, const int64_t* ids, int64_t num_ids, int64_t num_floats, const Use& use) const {
         for_parts(num_threads, num_ids, [&](int64_t, int64_t begin, int64_t end) {
@@ -100,9 +100,9 @@ public:
         });
     }
 
-    void make_room(const std::vector<int64_t>& num_new);  // for so many more in each part; throws before any effect
-    float* add(int64_t id);  // or the row that it has; there is room. Threads may do so for different parts
-    void remove(int64_t id);  // if it is stored; its row will be another's
+    void reserve(const std::vector<int64_t>& num_new);  // additional rows per part; throws before any effect
+    float* add(int64_t id);   // returns the new or existing row; reserve first. Thread-safe for different parts
+    void remove(int64_t id);  // no effect if the id is not stored; the row's memory is reused
     std::vector<int64_t> ids() const;
     std::vector<int64_t> ids_of(size_t part) const;
 
@@ -112,12 +112,12 @@ public:
     int64_t num_rows() const { return num_used_ - std::max<int64_t>(num_free_, 0); }
     int64_t num_bytes() const { return num_rows() * (width * 4 + 8) + num_index_bytes_; }
 
-    // A copy of all rows as they are now, one after the other: id and row, null at the end. Whoever changes a row
-    // meanwhile has it kept before; threads may do so for different rows.
+    // Copy-on-write snapshot. next_in_snapshot returns one id and row per call, and null at the end. A writer calls
+    // save_for_snapshot before it changes a row; that is thread-safe for different rows.
     void begin_copy();
-    std::pair<int64_t, const float*> next_of_copy();
-    void keep_old(uint32_t number) {
-        if (copy_ != nullptr && number > copy_->num_given && number <= copy_->num_used) keep(number);
+    std::pair<int64_t, const float*> next_in_snapshot();
+    void save_for_snapshot(uint32_t number) {
+        if (snapshot_ != nullptr && number > snapshot_->num_read && number <= snapshot_->num_used) save_row(number);
     }
 
     const int64_t width;
@@ -129,26 +129,26 @@ private:
         int64_t num_taken;
     };
 
-    struct Copy {
-        Slabs old;                  // ids and rows that have changed since, as they were
-        Block<uint32_t> number_of;  // in old, by number - 1; 0: it did not change; NOTHING: no row had it
-        uint32_t num_given, num_used;
+    struct Snapshot {
+        Slabs old;  // ids and previous contents of the rows changed since the snapshot began
+        Block<uint32_t> number_of;  // index in old, by row number - 1; 0: unchanged; WAS_FREE: number was free
+        uint32_t num_read, num_used;
         std::atomic<uint32_t> num_old{0};
     };
 
-    static constexpr uint32_t NOTHING = UINT32_MAX;
+    static constexpr uint32_t WAS_FREE = UINT32_MAX;
 
     Slot* find(int64_t id) const;
-    void keep(uint32_t number);
+    void save_row(uint32_t number);
     void count_index(int64_t num_bytes);
 
     const bool is_exact_;
     Slabs rows_, ids_;
     SharedPages pages_;
     std::vector<Part> parts_;
-    std::unique_ptr<Copy> copy_;
-    std::vector<uint32_t> free_;                      // numbers; those from num_free_ on are in use again
-    std::atomic<int64_t> num_used_{0}, num_free_{0};  // threads that add at once may bring the second below 0
+    std::unique_ptr<Snapshot> snapshot_;
+    std::vector<uint32_t> free_;  // free row numbers; entries from num_free_ on are in use again
+    std::atomic<int64_t> num_used_{0}, num_free_{0};  // concurrent adds may take num_free_ below 0
     int64_t num_index_bytes_ = 0;
 };
 

@@ -27,8 +27,8 @@ struct Term {
     const float* values;
 };
 
-// All gradients by rising id, those of one id in the order given. Ids that rise already, as a batch's do, cost least.
-std::vector<Term> by_id(const std::vector<RowGradients>& gradients, int64_t dim) {
+// Sorts all gradients by id, stably. Fastest for ids that are already sorted, as those of a batch are.
+std::vector<Term> sort_by_id(const std::vector<RowGradients>& gradients, int64_t dim) {
     const auto is_before = [](const Term& one, const Term& other) { return one.id < other.id; };
     std::vector<int64_t> ends{0};
     for (const RowGradients& each : gradients) ends.push_back(ends.back() + each.num_ids);
@@ -46,8 +46,8 @@ std::vector<Term> by_id(const std::vector<RowGradients>& gradients, int64_t dim)
     return terms;
 }
 
-// Zero, a term, and those of its id that follow.
-const float* add_up(const Term* first, const Term* end, int64_t dim, float* __restrict sum) {
+// Sums, starting from zero, a term and the following terms with the same id.
+const float* sum_terms(const Term* first, const Term* end, int64_t dim, float* __restrict sum) {
     for (int64_t column = 0; column < dim; ++column) sum[column] = 0.0f + first->values[column];
     for (const Term* term = first + 1; term < end && term->id == first->id; ++term)
         for (int64_t column = 0; column < dim; ++column) sum[column] += term->values[column];
@@ -56,19 +56,19 @@ const float* add_up(const Term* first, const Term* end, int64_t dim, float* __re
 
 }  // namespace
 
-RowTable::RowTable(uint64_t num_rows, int64_t dim, uint64_t seed, double scale, Rule rule,
+RowTable::RowTable(uint64_t num_rows, int64_t dim, uint64_t seed, double scale, Rule rule, int64_t extra_slots,
                    const std::shared_ptr<RowMemory>& memory)
     : num_rows(num_rows),
       dim(dim),
-      state_dim(dim * static_cast<int64_t>(rule)),
+      state_dim(dim * (static_cast<int64_t>(rule) + extra_slots)),
       rule(rule),
       seed_(seed),
       unit_(static_cast<float>(scale / std::sqrt((65536.0 * 65536.0 - 1) / 3))),
       rows_(num_rows, dim + state_dim, memory) {}
 
-// Two columns from each number of SplitMix64, started at a place of the row's own: with x and y the sums of two of its
-// 16-bit pieces, x + y less the mean and x - y. They are uncorrelated, and each a sum of four uniform pieces.
-void RowTable::write_first_values(int64_t id, float* values) const {
+// Each output of a per-row SplitMix64 stream yields two columns. With x and y each the sum of two of its 16-bit fields,
+// the columns are x + y - mean and x - y. They are uncorrelated, and each is a sum of four uniform variables.
+void RowTable::write_initial_values(int64_t id, float* values) const {
     using Bits = uint64_t __attribute__((vector_size(16)));
     using Ints = int32_t __attribute__((vector_size(16)));
     using Floats = float __attribute__((vector_size(16)));
@@ -90,70 +90,70 @@ void RowTable::look_up(const int64_t* ids, int64_t num_ids, float* out) const {
     const std::shared_lock<std::shared_mutex> lock(mutex_);
     rows_.for_rows(num_parts_of(num_ids * dim), ids, num_ids, dim, [&](int64_t i, const float* row, uint32_t) {
         if (row != nullptr) std::copy_n(row, dim, out + i * dim);
-        else write_first_values(ids[i], out + i * dim);
+        else write_initial_values(ids[i], out + i * dim);
     });
 }
 
 // The order of operations is torch's, for sparse gradients.
 void RowTable::apply(float* __restrict row, const float* __restrict gradient, float factor,
-                     const RuleNumbers& numbers) const {
-    const RuleNumbers its = numbers;  // a copy, which rows cannot overwrite
+                     const StepScalars& scalars) const {
+    const StepScalars local = scalars;  // a local copy cannot alias the rows
     float* const __restrict first = row + dim;
     float* const __restrict second = first + dim;
     if (rule == Rule::SGD) {
-        for (int64_t i = 0; i < dim; ++i) row[i] -= its.step_size * (gradient[i] * factor);
+        for (int64_t i = 0; i < dim; ++i) row[i] -= local.step_size * (gradient[i] * factor);
     } else if (rule == Rule::ADAGRAD) {
         for (int64_t i = 0; i < dim; ++i) {
             const float g = gradient[i] * factor;
             first[i] += g * g;
-            row[i] -= its.step_size * (g / (std::sqrt(first[i]) + its.eps));
+            row[i] -= local.step_size * (g / (std::sqrt(first[i]) + local.eps));
         }
     } else {
         for (int64_t i = 0; i < dim; ++i) {
             const float g = gradient[i] * factor;
-            first[i] += (g - first[i]) * its.mean_rate;
-            second[i] += (g * g - second[i]) * its.square_rate;
-            row[i] -= its.step_size * (first[i] / (std::sqrt(second[i]) + its.eps));
+            first[i] += (g - first[i]) * local.mean_rate;
+            second[i] += (g * g - second[i]) * local.square_rate;
+            row[i] -= local.step_size * (first[i] / (std::sqrt(second[i]) + local.eps));
         }
     }
 }
 
-// One thread has all rows of a part of the index. It goes through them by rising id, so gradients are read as they lie.
-void RowTable::step(const std::vector<RowGradients>& gradients, float factor, const RuleNumbers& numbers) {
-    const std::vector<Term> terms = by_id(gradients, dim);
-    struct Share {
+// One thread owns all rows of an index part. It visits them by ascending id, so gradients are read sequentially.
+void RowTable::step(const std::vector<RowGradients>& gradients, float factor, const StepScalars& scalars) {
+    const std::vector<Term> terms = sort_by_id(gradients, dim);
+    struct Task {
         std::vector<int64_t> ids;
         std::vector<const Term*> first_terms;
         std::vector<float> sum;
     };
-    std::vector<Share> shares(static_cast<size_t>(num_parts_of(static_cast<int64_t>(terms.size()) * dim)));
-    for (Share& share : shares) {
-        share.ids.reserve(terms.size() / shares.size()), share.first_terms.reserve(terms.size() / shares.size());
-        share.sum.resize(static_cast<size_t>(dim) + 16);  // a line of the cache away from that of another thread
+    std::vector<Task> tasks(static_cast<size_t>(num_parts_of(static_cast<int64_t>(terms.size()) * dim)));
+    for (Task& task : tasks) {
+        task.ids.reserve(terms.size() / tasks.size()), task.first_terms.reserve(terms.size() / tasks.size());
+        task.sum.resize(static_cast<size_t>(dim) + 16);  // padded by a cache line against false sharing
     }
     std::vector<int64_t> num_of(NUM_PARTS);
     const Term* const end = terms.data() + terms.size();
     for (const Term* term = terms.data(); term < end; ++term) {
         if (term > terms.data() && term[-1].id == term->id) continue;
         const size_t part = part_of(term->id);
-        Share& share = shares[part * shares.size() / NUM_PARTS];
-        share.ids.push_back(term->id), share.first_terms.push_back(term), ++num_of[part];
+        Task& task = tasks[part * tasks.size() / NUM_PARTS];
+        task.ids.push_back(term->id), task.first_terms.push_back(term), ++num_of[part];
     }
     const std::unique_lock<std::shared_mutex> lock(mutex_);
-    rows_.make_room(num_of);
-    run_parts(static_cast<int64_t>(shares.size()), [&](int64_t thread) {
-        Share& share = shares[static_cast<size_t>(thread)];
-        const int64_t num_ids = static_cast<int64_t>(share.ids.size());
-        rows_.for_rows(1, share.ids.data(), num_ids, rows_.width, [&](int64_t i, float* row, uint32_t number) {
-            if (i + 8 < num_ids) prefetch(share.first_terms[i + 8]->values, dim);
+    rows_.reserve(num_of);
+    run_parts(static_cast<int64_t>(tasks.size()), [&](int64_t thread) {
+        Task& task = tasks[static_cast<size_t>(thread)];
+        const int64_t num_ids = static_cast<int64_t>(task.ids.size());
+        rows_.for_rows(1, task.ids.data(), num_ids, rows_.width, [&](int64_t i, float* row, uint32_t number) {
+            if (i + 8 < num_ids) prefetch(task.first_terms[i + 8]->values, dim);
             if (row != nullptr) {
-                rows_.keep_old(number);
+                rows_.save_for_snapshot(number);
             } else {
-                row = rows_.add(share.ids[i]);
-                write_first_values(share.ids[i], row);
-                std::fill_n(row + dim, state_dim, numbers.first_state);
+                row = rows_.add(task.ids[i]);
+                write_initial_values(task.ids[i], row);
+                std::fill_n(row + dim, state_dim, scalars.first_state);
             }
-            apply(row, add_up(share.first_terms[i], end, dim, share.sum.data()), factor, numbers);
+            apply(row, sum_terms(task.first_terms[i], end, dim, task.sum.data()), factor, scalars);
         });
     });
 }
@@ -178,11 +178,11 @@ void RowTable::store(const int64_t* ids, int64_t num_ids, const float* values, c
     std::vector<int64_t> num_of(NUM_PARTS);
     for (int64_t i = 0; i < num_ids; ++i) ++num_of[part_of(ids[i])];
     const std::unique_lock<std::shared_mutex> lock(mutex_);
-    rows_.make_room(num_of);
+    rows_.reserve(num_of);
     rows_.for_rows(1, ids, num_ids, rows_.width, [&](int64_t i, float* row, uint32_t number) {
         const bool is_new = row == nullptr;
         if (is_new) row = rows_.add(ids[i]);
-        else rows_.keep_old(number);
+        else rows_.save_for_snapshot(number);
         std::copy_n(values + i * dim, dim, row);
         set_state(i, row + dim, is_new);
     });
@@ -217,16 +217,16 @@ void RowTable::begin_copy() {
     rows_.begin_copy();
 }
 
-int64_t RowTable::copy(int64_t most, int64_t* ids, float* values, float* state) {
+int64_t RowTable::copy(int64_t max_rows, int64_t* ids, float* values, float* state) {
     const std::unique_lock<std::shared_mutex> lock(mutex_);
-    for (int64_t i = 0; i < most; ++i) {
-        const auto [id, row] = rows_.next_of_copy();
+    for (int64_t i = 0; i < max_rows; ++i) {
+        const auto [id, row] = rows_.next_in_snapshot();
         if (row == nullptr) return i;
         ids[i] = id;
         std::copy_n(row, dim, values + i * dim);
         std::copy_n(row + dim, state_dim, state + i * state_dim);
     }
-    return most;
+    return max_rows;
 }
 
 int64_t RowTable::num_bytes() const {
@@ -234,8 +234,8 @@ int64_t RowTable::num_bytes() const {
     return rows_.num_bytes();
 }
 
-// Most ids of a batch come again: so they get numbers as they come, and only those that differ are sorted, by digits.
-int64_t unique_ids(const int64_t* ids, int64_t num_ids, int64_t* unique, int64_t* places) {
+// Most ids of a batch are repeats, so ids are first deduplicated by hashing and only the unique ones are radix-sorted.
+int64_t unique_ids(const int64_t* ids, int64_t num_ids, int64_t* unique, int64_t* indices) {
     constexpr uint64_t SIGN = uint64_t{1} << 63, DIGIT_BITS = 11, DIGITS = (1 << DIGIT_BITS) - 1;
     std::vector<uint32_t> slots(static_cast<size_t>(2 * num_ids));  // numbers from 1
     const auto home = [&](int64_t id) { return (mix(static_cast<uint64_t>(id)) >> 32) * slots.size() >> 32; };
@@ -246,7 +246,7 @@ int64_t unique_ids(const int64_t* ids, int64_t num_ids, int64_t* unique, int64_t
         while (slots[at] != 0 && unique[slots[at] - 1] != ids[i])
             if (++at == slots.size()) at = 0;
         if (slots[at] == 0) unique[num] = ids[i], slots[at] = ++num;
-        places[i] = slots[at] - 1;
+        indices[i] = slots[at] - 1;
     }
     const std::vector<uint64_t> keys(unique, unique + num);
     uint64_t differ = 0;
@@ -262,30 +262,30 @@ int64_t unique_ids(const int64_t* ids, int64_t num_ids, int64_t* unique, int64_t
         std::swap(order, other);
     }
     for (uint32_t i = 0; i < num; ++i) unique[i] = static_cast<int64_t>(keys[order[i]]), other[order[i]] = i;
-    for (int64_t i = 0; i < num_ids; ++i) places[i] = other[places[i]];
+    for (int64_t i = 0; i < num_ids; ++i) indices[i] = other[indices[i]];
     return num;
 }
 
-void find_ids(const int64_t* known, int64_t num_known, const int64_t* ids, int64_t num_ids, int64_t* places) {
-    constexpr int64_t NEAR = 8;  // known ids after the last one found: counted without a branch
+void find_ids(const int64_t* known, int64_t num_known, const int64_t* ids, int64_t num_ids, int64_t* indices) {
+    constexpr int64_t NEAR = 8;  // known ids after the last match that are scanned without a branch
     for (int64_t i = 0, at = 0; i < num_ids; ++i) {
         const int64_t id = ids[i];
         if (i > 0 && id >= ids[i - 1] && at + NEAR < num_known && id <= known[at + NEAR])
             for (int64_t from = at, near = 0; near < NEAR; ++near) at += known[from + near] < id;
         else at = std::lower_bound(known, known + num_known, id) - known;
-        places[i] = at < num_known ? at | -int64_t{known[at] != id} : -1;
+        indices[i] = at < num_known ? at | -int64_t{known[at] != id} : -1;
     }
 }
 
-void sum_rows(const int64_t* places, int64_t num_gradients, int64_t num_each, const float* gradients, int64_t dim,
+void sum_rows(const int64_t* indices, int64_t num_gradients, int64_t num_each, const float* gradients, int64_t dim,
               float* out, int64_t num_rows) {
     std::fill_n(out, num_rows * dim, 0.0f);
-    const int64_t num_places = num_gradients * num_each;
+    const int64_t num_indices = num_gradients * num_each;
     for (int64_t i = 0, row = 0; row < num_gradients; ++row) {
         const float* const __restrict term = gradients + row * dim;
         for (int64_t each = 0; each < num_each; ++each, ++i) {
-            if (i + AHEAD < num_places) prefetch(out + places[i + AHEAD] * dim, dim);
-            float* const __restrict sum = out + places[i] * dim;
+            if (i + AHEAD < num_indices) prefetch(out + indices[i + AHEAD] * dim, dim);
+            float* const __restrict sum = out + indices[i] * dim;
             for (int64_t column = 0; column < dim; ++column) sum[column] += term[column];
         }
     }

@@ -1,5 +1,5 @@
-// One server's rows of a big embedding table. Only rows that were stepped or restored take memory; the values of all
-// others are computed when they are asked for. Any thread may call: a lock admits many readers or one writer.
+// One server's rows of a large embedding table. Only updated or restored rows take memory; the initial values of all
+// other rows are computed on demand. Thread-safe: a lock admits many readers or one writer.
 #pragma once
 #include <cstdint>
 #include <memory>
@@ -10,12 +10,13 @@
 
 namespace hpcps {
 
-constexpr uint64_t MOST_ROWS = uint64_t{1} << 63;
+constexpr uint64_t MAX_ROWS = uint64_t{1} << 63;
+constexpr int64_t MAX_EXTRA_SLOTS = 16;
 
-enum class Rule { SGD, ADAGRAD, SPARSE_ADAM };  // its number: how many floats of state a value has
+enum class Rule { SGD, ADAGRAD, SPARSE_ADAM };  // the value is the rule's number of state slots
 
-// What torch's formulas make of lr and the like before rows come in.
-struct RuleNumbers {
+// The scalars of torch's update formulas, precomputed from the optimizer options.
+struct StepScalars {
     float step_size, eps, first_state;
     float mean_rate, square_rate;  // 1 - beta1, 1 - beta2
 };
@@ -28,28 +29,30 @@ struct RowGradients {
 
 class RowTable {
 public:
-    RowTable(uint64_t num_rows, int64_t dim, uint64_t seed, double scale, Rule rule,
+    // extra_slots: state slots after the rule's own, for an optimizer that the caller applies with read and restore.
+    RowTable(uint64_t num_rows, int64_t dim, uint64_t seed, double scale, Rule rule, int64_t extra_slots,
              const std::shared_ptr<RowMemory>& memory);
 
-    // Ids are from 0 to below num_rows everywhere; out has dim values an id.
+    // In all methods, ids are in [0, num_rows). out has dim values per id.
     void look_up(const int64_t* ids, int64_t num_ids, float* out) const;
 
-    // Adds up the gradients of equal ids in the order given, times factor, and applies the rule once to each row.
-    // Throws before any effect where there is no room.
-    void step(const std::vector<RowGradients>& gradients, float factor, const RuleNumbers& numbers);
+    // Sums the gradients of equal ids in the order given, scales them by factor, and updates each row once.
+    // Throws before any effect if allocation fails.
+    void step(const std::vector<RowGradients>& gradients, float factor, const StepScalars& scalars);
 
-    // Returns the position of the first id that is not stored, without effect; else -1.
+    // Returns -1, or the position of the first id that is not stored; in that case nothing is written.
     int64_t read(const int64_t* ids, int64_t num_ids, float* values, float* state) const;
     void restore(const int64_t* ids, int64_t num_ids, const float* values, const float* state);
-    // Rows that are stored keep their state, that of the others begins with first_state.
+    // Stored rows keep their optimizer state; the state of new rows is filled with first_state.
     void write(const int64_t* ids, int64_t num_ids, const float* values, float first_state);
 
-    void forget(const int64_t* ids, int64_t num_ids);    // they have their first values again
-    std::vector<int64_t> touched(int part = -1) const;  // ascending; of one of NUM_PARTS, or all
+    void forget(const int64_t* ids, int64_t num_ids);   // resets rows to their initial values
+    std::vector<int64_t> touched(int part = -1) const;  // stored ids, ascending; of one index part, or -1 for all
 
-    // All stored rows as they are now, in no order, while steps go on: each call gives the next ones, 0 is the end.
+    // Takes a snapshot while updates continue. Each copy call writes the next rows, unordered, and returns their count,
+    // which is 0 at the end.
     void begin_copy();
-    int64_t copy(int64_t most, int64_t* ids, float* values, float* state);
+    int64_t copy(int64_t max_rows, int64_t* ids, float* values, float* state);
 
     int64_t num_touched() const { return rows_.num_rows(); }
     int64_t num_bytes() const;
@@ -61,23 +64,23 @@ public:
 private:
     template <typename SetState>
     void store(const int64_t* ids, int64_t num_ids, const float* values, const SetState& set_state);
-    void write_first_values(int64_t id, float* values) const;
-    void apply(float* row, const float* gradient, float factor, const RuleNumbers& numbers) const;
+    void write_initial_values(int64_t id, float* values) const;
+    void apply(float* row, const float* gradient, float factor, const StepScalars& scalars) const;
     const uint64_t seed_;
     const float unit_;
-    RowStore rows_;  // dim values, and then the state of the rule
+    RowStore rows_;  // per row: dim values, then the optimizer state
     mutable std::shared_mutex mutex_;
 };
 
-// Writes each id once, rising, and the place of each among them; returns how many differ. num_ids is below 2^31.
-int64_t unique_ids(const int64_t* ids, int64_t num_ids, int64_t* unique, int64_t* places);
+// Writes the sorted unique ids and the inverse indices; returns the number of unique ids. num_ids is below 2^31.
+int64_t unique_ids(const int64_t* ids, int64_t num_ids, int64_t* unique, int64_t* indices);
 
-// Writes where each id stands among the known ones, which rise; -1 where it does not. Quickest where ids rise too.
-void find_ids(const int64_t* known, int64_t num_known, const int64_t* ids, int64_t num_ids, int64_t* places);
+// Writes the index of each id in the sorted array known, or -1 if it is absent. Fastest if ids are sorted too.
+void find_ids(const int64_t* known, int64_t num_known, const int64_t* ids, int64_t num_ids, int64_t* indices);
 
-// Adds each row of gradients to the places of its ids, which follow each other, num_each a row: what the rows of a batch
-// get from it. Places are from 0 to below num_rows; out has as many rows, whatever they held.
-void sum_rows(const int64_t* places, int64_t num_gradients, int64_t num_each, const float* gradients, int64_t dim,
+// Backward pass of a lookup: adds each gradient row to the rows of out at its num_each consecutive indices. Indices are
+// in [0, num_rows). out has num_rows rows and is overwritten.
+void sum_rows(const int64_t* indices, int64_t num_gradients, int64_t num_each, const float* gradients, int64_t dim,
               float* out, int64_t num_rows);
 
 }  // namespace hpcps

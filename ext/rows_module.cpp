@@ -1,4 +1,4 @@
-// Binds RowTable: checks numbers, arrays and every id before any effect, then releases the GIL.
+// Binds RowTable: validates options, arrays and every id before any effect, then releases the GIL.
 #include "rows_module.h"
 
 #include <nanobind/ndarray.h>
@@ -23,7 +23,7 @@ namespace {
 using nb::literals::operator""_a;
 
 const std::vector<std::string> RULES = {"sgd", "adagrad", "sparse_adam"};
-const std::vector<std::string> NUMBERS_OF[] = {{"lr"},
+const std::vector<std::string> OPTIONS_OF[] = {{"lr"},
                                                {"lr", "lr_decay", "eps", "initial_accumulator_value", "step"},
                                                {"lr", "beta1", "beta2", "eps", "step"}};
 
@@ -32,59 +32,61 @@ const std::vector<std::string> NUMBERS_OF[] = {{"lr"},
 }
 
 void make_table(RowTable* self, uint64_t num_rows, int64_t dim, int64_t seed, double scale, const std::string& rule,
-                const std::shared_ptr<RowMemory>& memory) {
+                const std::shared_ptr<RowMemory>& memory, int64_t extra_slots) {
     const auto found = std::find(RULES.begin(), RULES.end(), rule);
-    if (num_rows < 1 || num_rows > MOST_ROWS || dim < 1 || dim > 65536 || !(scale >= 0 && scale < INFINITY) ||
+    if (num_rows < 1 || num_rows > MAX_ROWS || dim < 1 || dim > 65536 || !(scale >= 0 && scale < INFINITY) ||
         found == RULES.end())
         refuse("make a RowTable", "num_rows " + std::to_string(num_rows) + ", dim " + std::to_string(dim) + ", scale " +
                                       nb::str(nb::float_(scale)).c_str() + ", rule " + rule +
                                       "; need at most 2^63 rows, a dim of at most 65536, a finite scale of at least 0"
                                       " and sgd, adagrad or sparse_adam");
+    if (extra_slots < 0 || extra_slots > MAX_EXTRA_SLOTS)
+        refuse("make a RowTable", "extra_slots " + std::to_string(extra_slots) + ", need 0 to 16");
     new (self) RowTable(num_rows, dim, static_cast<uint64_t>(seed), scale, static_cast<Rule>(found - RULES.begin()),
-                        memory);
+                        extra_slots, memory);
 }
 
-void make_memory(RowMemory* self, const std::string& folder, int64_t num_bytes) {
+void make_memory(RowMemory* self, const std::string& directory, int64_t num_bytes) {
     if (num_bytes < 1 << 24) refuse("make a RowMemory", std::to_string(num_bytes) + " bytes, need at least 16 MiB");
-    new (self) RowMemory(folder, num_bytes);
+    new (self) RowMemory(directory, num_bytes);
 }
 
-View look_ids(const RowTable& table, const Input& ids, const std::string& what) {
+View check_ids(const RowTable& table, const Input& ids, const std::string& what) {
     const View view = look_typed<int64_t>(ids, what);
     const int64_t* const id = readable<int64_t>(view);
     for (int64_t i = 0; i < view.numel; ++i)
-        if (static_cast<uint64_t>(id[i]) >= table.num_rows)  // also one below 0
+        if (static_cast<uint64_t>(id[i]) >= table.num_rows)  // also catches negative ids
             refuse(what + "[" + std::to_string(i) + "]", "row " + std::to_string(id[i]) + ", need 0 to " +
                                                              std::to_string(table.num_rows - 1) + "; correct the id");
     return view;
 }
 
 template <typename Array>
-View look_rows(const Array& array, const std::string& what, const View& ids, int64_t dim) {
+View check_rows(const Array& array, const std::string& what, const View& ids, int64_t dim) {
     View view = look_typed<float>(array, what);
     if (view.numel != ids.numel * dim)
         refuse_value(view, std::to_string(view.numel) + " elements, need " + std::to_string(ids.numel * dim) +
-                               " for " + std::to_string(ids.numel) + " ids; pass " + std::to_string(dim) + " an id");
+                               " for " + std::to_string(ids.numel) + " ids; pass " + std::to_string(dim) + " per id");
     return view;
 }
 
 void look_up(const RowTable& self, const Input& ids, const Output& out) {
-    const View from = look_ids(self, ids, "look_up ids");
-    const View to = look_rows(out, "look_up out", from, self.dim);
+    const View from = check_ids(self, ids, "look_up ids");
+    const View to = check_rows(out, "look_up out", from, self.dim);
     refuse_overlap(to, from, "ids");
     nb::gil_scoped_release released;
     self.look_up(readable<int64_t>(from), from.numel, writable<float>(to));
 }
 
-RuleNumbers look_numbers(Rule rule, const nb::dict& numbers) {
-    const std::vector<std::string>& names = NUMBERS_OF[static_cast<size_t>(rule)];
+StepScalars check_options(Rule rule, const nb::dict& options) {
+    const std::vector<std::string>& names = OPTIONS_OF[static_cast<size_t>(rule)];
     double values[5] = {};
-    bool fit = numbers.size() == names.size();
+    bool fit = options.size() == names.size();
     for (size_t i = 0; fit && i < names.size(); ++i)
-        fit = numbers.contains(names[i].c_str()) && nb::try_cast(numbers[names[i].c_str()], values[i]) &&
+        fit = options.contains(names[i].c_str()) && nb::try_cast(options[names[i].c_str()], values[i]) &&
               values[i] >= (names[i] == "step" ? 1 : 0) && values[i] < (names[i].rfind("beta", 0) == 0 ? 1 : INFINITY);
     if (!fit)
-        refuse("step numbers", std::string(nb::repr(numbers).c_str()) + ", " + RULES[static_cast<size_t>(rule)] +
+        refuse("step with options", std::string(nb::repr(options).c_str()) + ", " + RULES[static_cast<size_t>(rule)] +
                                    " needs " + nb::repr(nb::cast(names)).c_str() +
                                    "; pass these, finite and at least 0, step at least 1, betas below 1");
     const double lr = values[0], step = values[4];
@@ -96,30 +98,30 @@ RuleNumbers look_numbers(Rule rule, const nb::dict& numbers) {
             real(1 - beta1), real(1 - beta2)};
 }
 
-void step(RowTable& self, const nb::list& ids, const nb::list& grads, double factor, const nb::dict& numbers) {
+void step(RowTable& self, const nb::list& ids, const nb::list& grads, double factor, const nb::dict& options) {
     if (ids.size() != grads.size())
         refuse("step grads", std::to_string(grads.size()) + " arrays, ids has " + std::to_string(ids.size()) +
                                  "; pass one for each");
-    if (!std::isfinite(factor)) refuse("step rows", "the factor is not finite; look at what it is made of");
-    const RuleNumbers its = look_numbers(self.rule, numbers);
-    std::vector<std::pair<Input, Input>> arrays(ids.size());  // holds them while the GIL is released
+    if (!std::isfinite(factor)) refuse("step rows", "the factor is not finite; pass a finite one");
+    const StepScalars scalars = check_options(self.rule, options);
+    std::vector<std::pair<Input, Input>> arrays(ids.size());  // keeps the arrays alive while the GIL is released
     std::vector<RowGradients> gradients;
     for (size_t i = 0; i < ids.size(); ++i) {
         const std::string at = "[" + std::to_string(i) + "]";
         if (!nb::try_cast(ids[i], arrays[i].first, false) || !nb::try_cast(grads[i], arrays[i].second, false))
-            throw nb::type_error(("cannot step ids" + at + ": it or its gradients are no array; pass arrays").c_str());
-        const View rows = look_ids(self, arrays[i].first, "step ids" + at);
-        const View values = look_rows(arrays[i].second, "step grads" + at, rows, self.dim);
+            throw nb::type_error(("cannot step ids" + at + ": ids or gradients are not arrays; pass arrays").c_str());
+        const View rows = check_ids(self, arrays[i].first, "step ids" + at);
+        const View values = check_rows(arrays[i].second, "step grads" + at, rows, self.dim);
         gradients.push_back({readable<int64_t>(rows), readable<float>(values), rows.numel});
     }
     nb::gil_scoped_release released;
-    self.step(gradients, static_cast<float>(factor), its);
+    self.step(gradients, static_cast<float>(factor), scalars);
 }
 
 void read(const RowTable& self, const Input& ids, const Output& values, const Output& state) {
-    const View rows = look_ids(self, ids, "read ids");
-    const View first = look_rows(values, "read values", rows, self.dim);
-    const View second = look_rows(state, "read state", rows, self.state_dim);
+    const View rows = check_ids(self, ids, "read ids");
+    const View first = check_rows(values, "read values", rows, self.dim);
+    const View second = check_rows(state, "read state", rows, self.state_dim);
     refuse_overlap(first, rows, "ids"), refuse_overlap(second, rows, "ids"), refuse_overlap(second, first, "values");
     const int64_t* const id = readable<int64_t>(rows);
     int64_t missing;
@@ -129,43 +131,43 @@ void read(const RowTable& self, const Input& ids, const Output& values, const Ou
     }
     if (missing >= 0)
         refuse("read ids[" + std::to_string(missing) + "]",
-               "row " + std::to_string(id[missing]) + " is not stored; ask for those of touched()");
+               "row " + std::to_string(id[missing]) + " is not stored; pass ids from touched()");
 }
 
 void restore(RowTable& self, const Input& ids, const Input& values, const Input& state) {
-    const View rows = look_ids(self, ids, "restore ids");
-    const View first = look_rows(values, "restore values", rows, self.dim);
-    const View second = look_rows(state, "restore state", rows, self.state_dim);
+    const View rows = check_ids(self, ids, "restore ids");
+    const View first = check_rows(values, "restore values", rows, self.dim);
+    const View second = check_rows(state, "restore state", rows, self.state_dim);
     nb::gil_scoped_release released;
     self.restore(readable<int64_t>(rows), rows.numel, readable<float>(first), readable<float>(second));
 }
 
 void write(RowTable& self, const Input& ids, const Input& values, float first_state) {
-    const View rows = look_ids(self, ids, "write ids");
-    const View given = look_rows(values, "write values", rows, self.dim);
+    const View rows = check_ids(self, ids, "write ids");
+    const View given = check_rows(values, "write values", rows, self.dim);
     nb::gil_scoped_release released;
     self.write(readable<int64_t>(rows), rows.numel, readable<float>(given), first_state);
 }
 
 int64_t copy(RowTable& self, const Output& ids, const Output& values, const Output& state) {
     const View rows = look_typed<int64_t>(ids, "copy ids");
-    const View first = look_rows(values, "copy values", rows, self.dim);
-    const View second = look_rows(state, "copy state", rows, self.state_dim);
+    const View first = check_rows(values, "copy values", rows, self.dim);
+    const View second = check_rows(state, "copy state", rows, self.state_dim);
     refuse_overlap(first, rows, "ids"), refuse_overlap(second, rows, "ids"), refuse_overlap(second, first, "values");
     nb::gil_scoped_release released;
     return self.copy(rows.numel, writable<int64_t>(rows), writable<float>(first), writable<float>(second));
 }
 
 void forget(RowTable& self, const Input& ids) {
-    const View rows = look_ids(self, ids, "forget ids");
+    const View rows = check_ids(self, ids, "forget ids");
     nb::gil_scoped_release released;
     self.forget(readable<int64_t>(rows), rows.numel);
 }
 
 nb::ndarray<nb::numpy, int64_t, nb::ndim<1>> touched(const RowTable& self, int part) {
-    if (part < -1 || part >= NUM_PARTS) refuse("tell touched rows", "part " + std::to_string(part) + ", need 0 to 255");
+    if (part < -1 || part >= NUM_PARTS) refuse("list stored rows", "part " + std::to_string(part) + ", need 0 to 255");
     auto* const ids = new std::vector<int64_t>;
-    const nb::capsule owner(ids, [](void* its) noexcept { delete static_cast<std::vector<int64_t>*>(its); });
+    const nb::capsule owner(ids, [](void* data) noexcept { delete static_cast<std::vector<int64_t>*>(data); });
     {
         nb::gil_scoped_release released;
         *ids = self.touched(part);
@@ -191,7 +193,7 @@ void find_places(const Input& known, const Input& ids, const Output& places) {
     const View at = look_typed<int64_t>(places, "find_ids places");
     if (at.numel != from.numel)
         refuse("find_ids",
-               std::to_string(at.numel) + " places for " + std::to_string(from.numel) + " ids; pass as many");
+               std::to_string(at.numel) + " indices for " + std::to_string(from.numel) + " ids; pass one per id");
     refuse_overlap(at, among, "known"), refuse_overlap(at, from, "ids");
     nb::gil_scoped_release released;
     find_ids(readable<int64_t>(among), among.numel, readable<int64_t>(from), from.numel, writable<int64_t>(at));
@@ -204,9 +206,9 @@ void sum_gradients(const Input& places, const Input& gradients, const Output& ou
     const int64_t num_gradients = dim > 0 ? from.numel / dim : 0, num_rows = dim > 0 ? to.numel / dim : 0;
     if (num_gradients * dim != from.numel || num_rows * dim != to.numel ||
         (num_gradients > 0 ? at.numel % num_gradients : at.numel) != 0)
-        refuse("sum_rows", std::to_string(at.numel) + " places, " + std::to_string(from.numel) + " gradients and " +
+        refuse("sum_rows", std::to_string(at.numel) + " indices, " + std::to_string(from.numel) + " gradients and " +
                                std::to_string(to.numel) + " sums for rows of " + std::to_string(dim) +
-                               "; pass whole rows, and as many places for each");
+                               "; pass whole rows, and the same number of indices for each");
     const int64_t* const place = readable<int64_t>(at);
     for (int64_t i = 0; i < at.numel; ++i)
         if (place[i] < 0 || place[i] >= num_rows)
@@ -236,7 +238,7 @@ void add_row_table(nb::module_& module) {
                "dim"_a);
     nb::class_<RowTable>(module, "RowTable", "See hpcps.kernels.reference.rows")
         .def("__init__", &make_table, "num_rows"_a, "dim"_a, nb::kw_only(), "seed"_a, "scale"_a, "rule"_a,
-             "memory"_a.none() = nb::none())
+             "memory"_a.none() = nb::none(), "extra_slots"_a = 0)
         .def("look_up", &look_up, "ids"_a.noconvert(), "out"_a.noconvert())
         .def("step", &step, "ids"_a, "grads"_a, "factor"_a, "numbers"_a)
         .def("read", &read, "ids"_a.noconvert(), "values"_a.noconvert(), "state"_a.noconvert())

@@ -1,4 +1,4 @@
-// The class RowTable of the Python module.
+// Python bindings of RowTable and the other embedding kernels.
 #pragma once
 #include <nanobind/nanobind.h>
 

@@ -1,4 +1,4 @@
-"""The rows of embeddings: first values, steps beside torch's, what is stored, and what is refused."""
+"""The embedding kernels: initial values, updates compared with torch, storage, and rejected input."""
 
 from __future__ import annotations
 
@@ -283,10 +283,10 @@ def test_memory_that_cannot_be_is_refused(codecs, tmp_path):
 @needs_built
 @pytest.mark.parametrize(
     ("folder", "why"),
-    [("/proc", "No such file or directory, need a folder that"), ("/dev/shm", "it is in memory itself, need a folder")],
+    [("/proc", "No such file or directory, need a directory that"), ("/dev/shm", "it is on a tmpfs, need a directory")],
 )
 def test_a_folder_that_cannot_have_rows_is_refused(folder, why):
-    with pytest.raises(OSError, match=f"^cannot keep rows of tables in {folder}: {why} .*; name another folder in tab"):
+    with pytest.raises(OSError, match=f"^cannot store embedding rows in {folder}: {why} .*; set tables.dir to"):
         native.RowMemory(folder, 1 << 30)
 
 
@@ -297,7 +297,9 @@ def test_a_full_disk_is_an_error_before_any_effect(tmp_path):
     before, limits = read(table, "sgd", 64), resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (40 << 20, limits[1]))
     try:
-        with pytest.raises(OSError, match=r"File too large, \d+ MiB are in use, need 32 more; name another folder in"):
+        with pytest.raises(
+            OSError, match=r"File too large, \d+ MiB are in use, need 32 more; set tables.dir to another"
+        ):
             table.step([np.arange(1 << 18)], [np.ones(64 << 18, np.float32)], 1.0, {"lr": 1.0})
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
@@ -312,7 +314,7 @@ REFUSED = {
     "a negative id": ("restore", (np.array([-1, 5]), ROWS, ROWS), ValueError, "restore ids[0]: row -1, need 0 to 49"),
     "small ids": ("look_up", (IDS.astype("i4"), ROWS), TypeError, "look_up ids: dtype int32, need int64; convert it"),
     "ids in 2d": ("look_up", (IDS[None], ROWS), TypeError, "look_up ids: 2 dimensions, need 1; flatten it first"),
-    "short out": ("look_up", (IDS, ROWS[1:]), ValueError, "look_up out: 5 elements, need 6 for 2 ids; pass 3 an id"),
+    "short out": ("look_up", (IDS, ROWS[1:]), ValueError, "look_up out: 5 elements, need 6 for 2 ids; pass 3 per id"),
     "double out": ("look_up", (IDS, ROWS.astype("f8")), TypeError, "look_up out: dtype float64, need float32; conv"),
     "shared out": (
         "look_up",
@@ -328,18 +330,33 @@ REFUSED = {
     ),
     "short gradients": ("step", ([IDS], [ROWS[1:]], 1.0, ADAGRAD), ValueError, "step grads[0]: 5 elements, need 6"),
     "no gradients": ("step", ([IDS], [], 1.0, ADAGRAD), ValueError, "step grads: 0 arrays, ids has 1; pass one for"),
-    "a list of lists": ("step", ([[4]], [ROWS], 1.0, ADAGRAD), TypeError, "step ids[0]: it or its gradients are"),
+    "a list of lists": ("step", ([[4]], [ROWS], 1.0, ADAGRAD), TypeError, "step ids[0]: ids or gradients are not"),
     "a factor": ("step", ([IDS], [ROWS], np.nan, ADAGRAD), ValueError, "step rows: the factor is not finite"),
     "other numbers": (
         "step",
         ([IDS], [ROWS], 1.0, {"lr": 0.1}),
         ValueError,
-        "step numbers: {'lr': 0.1}, adagrad needs ['lr', 'lr_decay', 'eps', 'initial_accumulator_value', 'step']; pass"
-        " these, finite and at least 0, step at least 1, betas below 1",
+        "step with options: {'lr': 0.1}, adagrad needs ['lr', 'lr_decay', 'eps', 'initial_accumulator_value', 'step'];"
+        " pass these, finite and at least 0, step at least 1, betas below 1",
     ),
-    "a rate": ("step", ([IDS], [ROWS], 1.0, ADAGRAD | {"lr": -0.5}), ValueError, "step numbers: {'lr': -0.5, 'lr_dec"),
-    "step 0": ("step", ([IDS], [ROWS], 1.0, ADAGRAD | {"step": 0}), ValueError, "step numbers: {'lr': 0.1, 'lr_decay"),
-    "not stored": ("read", (IDS, ROWS, ROWS + 1), ValueError, "read ids[1]: row 5 is not stored; ask for those of tou"),
+    "a rate": (
+        "step",
+        ([IDS], [ROWS], 1.0, ADAGRAD | {"lr": -0.5}),
+        ValueError,
+        "step with options: {'lr': -0.5, 'lr_dec",
+    ),
+    "step 0": (
+        "step",
+        ([IDS], [ROWS], 1.0, ADAGRAD | {"step": 0}),
+        ValueError,
+        "step with options: {'lr': 0.1, 'lr_decay",
+    ),
+    "not stored": (
+        "read",
+        (IDS, ROWS, ROWS + 1),
+        ValueError,
+        "read ids[1]: row 5 is not stored; pass ids from touched",
+    ),
     "one array": ("read", (IDS, ROWS, ROWS), ValueError, "read state: it shares memory with values; pass separate"),
     "no state": ("restore", (IDS, ROWS, ROWS[:0]), ValueError, "restore state: 0 elements, need 6 for 2 ids; pass 3"),
 }
@@ -385,8 +402,8 @@ def test_rows_of_a_batch_get_the_sum_of_their_gradients(codecs, num_gradients: i
 @pytest.mark.parametrize(
     ("places", "num_gradients", "dim", "message"),
     [
-        ([0, 1, 2], 2, DIM, "^cannot sum_rows: 3 places, 6 gradients and 12 sums for rows of 3; pass whole rows"),
-        ([0, 1], 2, 0, "^cannot sum_rows: 2 places, 0 gradients and 12 sums for rows of 0; pass whole rows"),
+        ([0, 1, 2], 2, DIM, "^cannot sum_rows: 3 indices, 6 gradients and 12 sums for rows of 3; pass whole rows"),
+        ([0, 1], 2, 0, "^cannot sum_rows: 2 indices, 0 gradients and 12 sums for rows of 0; pass whole rows"),
         ([0, 4], 2, DIM, r"^cannot sum_rows places\[1\]: row 4, need 0 to 3$"),
         ([-1, 0], 1, DIM, r"^cannot sum_rows places\[0\]: row -1, need 0 to 3$"),
     ],
@@ -424,7 +441,7 @@ def test_ids_are_found_among_others(codecs, num_known: int) -> None:
     places, place_of = np.empty_like(ids), {each: place for place, each in enumerate(known)}
     codecs.find_ids(known, ids, places)
     assert places.tolist() == [place_of.get(each, -1) for each in ids]
-    with pytest.raises(ValueError, match="2 places for 60 ids"):
+    with pytest.raises(ValueError, match="2 indices for 60 ids"):
         codecs.find_ids(known, some, places[:2])
 
 
@@ -445,3 +462,14 @@ def test_rows_that_are_written_keep_their_state(kernels):
     table.write(np.array([7, 4]), np.float32([5, 6]), 0.5)
     table.read(np.array([4, 7]), values := np.empty(2, np.float32), state := np.empty(4, np.float32))
     assert (values.tolist(), state.tolist()) == ([6, 5], [2, 3, 0.5, 0.5])
+
+
+def test_extra_slots_are_stored_but_not_updated(codecs):
+    table = codecs.RowTable(9, 1, seed=1, scale=1, rule="sgd", extra_slots=3)
+    table.restore(ids := np.array([4]), np.float32([1]), np.float32([2, 3, 4]))
+    table.step([ids], [np.float32([1])], 1.0, {"lr": 0.5})
+    table.read(ids, values := np.empty(1, np.float32), state := np.empty(3, np.float32))
+    assert (values.tolist(), state.tolist()) == ([0.5], [2, 3, 4])
+    for wrong in (-1, 17):
+        with pytest.raises(ValueError, match=f"^cannot make a RowTable: extra_slots {wrong}, need 0 to 16$"):
+            codecs.RowTable(9, 1, seed=1, scale=1, rule="sgd", extra_slots=wrong)

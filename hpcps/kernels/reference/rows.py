@@ -1,4 +1,4 @@
-"""The rows of embeddings in numpy; ``ext/rows.cpp`` computes the same bits, on several threads."""
+"""The embedding kernels in numpy; ``ext/rows.cpp`` computes the same bits on several threads."""
 
 from __future__ import annotations
 
@@ -14,25 +14,26 @@ __all__ = ["Ids", "RowMemory", "RowTable", "find_ids", "sum_rows", "unique_ids"]
 
 Ids: TypeAlias = npt.NDArray[np.int64]
 
-_NUMBERS_OF = {
+_OPTIONS_OF = {
     "sgd": ["lr"],
     "adagrad": ["lr", "lr_decay", "eps", "initial_accumulator_value", "step"],
     "sparse_adam": ["lr", "beta1", "beta2", "eps", "step"],
 }
-_STEP = 0x9E3779B97F4A7C15  # of SplitMix64
+_MAX_EXTRA_SLOTS = 16
+_STEP = 0x9E3779B97F4A7C15  # the increment of SplitMix64
 
 
 class RowMemory:
-    """Memory for the rows of several tables, their state and their index, of which only so many bytes are in use.
+    """A memory budget that several tables share for their rows, optimizer state and index.
 
-    What was not used for a while lies in a file without a name. In numpy everything stays in memory.
+    Rows that were not used recently are evicted to an unlinked file. The numpy version keeps everything in memory.
 
     Args:
-        folder: on a disk; the file takes 32 MiB there at a time.
-        num_bytes: at least 16 MiB. Where an index takes more than three quarters, it is exceeded.
+        folder: directory on a disk; the file grows by 32 MiB at a time.
+        num_bytes: the budget, at least 16 MiB. It is exceeded if the indexes take more than three quarters of it.
 
     Raises:
-        OSError: there is no room on the disk, or it is none. In a step nothing is changed.
+        OSError: the disk is full, or the directory is not on a disk. A step that fails this way changes nothing.
     """
 
     def __init__(self, folder: str, num_bytes: int) -> None:
@@ -41,71 +42,81 @@ class RowMemory:
 
 
 class RowTable:
-    """One server's rows of a big embedding table, in float32, with the state of its optimizer.
+    """One server's rows of a large float32 embedding table, with their optimizer state.
 
-    Only rows that were stepped or restored take memory (the first one 2 MiB, where there are huge pages). The first
-    values of all others are computed when they are asked for, from the seed, the id and the column alone: near-normal
-    (a sum of four uniform pieces of a hash), with mean 0. Any number of threads may use a table; a step waits for
-    those that read.
+    Only updated or restored rows take memory (2 MiB for the first one, with huge pages). The initial values of all
+    other rows are computed on demand from the seed, the id and the column. They are near-normal (a sum of four uniform
+    fields of a hash) with mean 0. The table is thread-safe; a step waits for readers.
 
     Args:
-        num_rows: ids are from 0 to below it, at most 2^63; up to 2^32 - 1 of them can be stored.
-        dim: values a row, at most 65536.
+        num_rows: ids are in [0, num_rows), at most 2^63; up to 2^32 - 1 rows can be stored.
+        dim: values per row, at most 65536.
         seed: any int64.
-        scale: standard deviation of the first values.
-        rule: sgd, adagrad or sparse_adam; with 0, 1 and 2 numbers of state a value.
-        memory: that it shares with other tables; None: all rows stay in memory.
+        scale: standard deviation of the initial values.
+        rule: sgd, adagrad or sparse_adam, which have 0, 1 and 2 state slots of ``dim`` values per row.
+        memory: budget shared with other tables; None keeps all rows in memory.
+        extra_slots: up to 16 more state slots, for an optimizer that the caller applies with ``read`` and ``restore``.
 
     Raises:
-        TypeError: an array of another kind.
-        ValueError: a wrong size, id or number, or shared memory. Nothing is changed.
+        TypeError: an array has the wrong type.
+        ValueError: a size, id or option is invalid, or arrays overlap. Nothing is changed.
     """
 
     def __init__(
-        self, num_rows: int, dim: int, *, seed: int, scale: float, rule: str, memory: RowMemory | None = None
+        self,
+        num_rows: int,
+        dim: int,
+        *,
+        seed: int,
+        scale: float,
+        rule: str,
+        memory: RowMemory | None = None,
+        extra_slots: int = 0,
     ) -> None:
-        if not (1 <= num_rows <= 1 << 63 and 1 <= dim <= 65536 and 0 <= scale < math.inf and rule in _NUMBERS_OF):
+        if not (1 <= num_rows <= 1 << 63 and 1 <= dim <= 65536 and 0 <= scale < math.inf and rule in _OPTIONS_OF):
             raise ValueError(
                 f"cannot make a RowTable: num_rows {num_rows}, dim {dim}, scale {float(scale)}, rule {rule}; need at"
                 " most 2^63 rows, a dim of at most 65536, a finite scale of at least 0 and sgd, adagrad or sparse_adam"
             )
+        if not 0 <= extra_slots <= _MAX_EXTRA_SLOTS:
+            raise ValueError(f"cannot make a RowTable: extra_slots {extra_slots}, need 0 to {_MAX_EXTRA_SLOTS}")
         self._num_rows, self._dim, self._rule = num_rows, dim, rule
-        self._state_dim = dim * list(_NUMBERS_OF).index(rule)
+        self._state_dim = dim * (list(_OPTIONS_OF).index(rule) + extra_slots)
         self._seed, self._unit = np.uint64(seed % 2**64), np.float32(scale / math.sqrt((65536.0 * 65536.0 - 1) / 3))
         self._rows: dict[int, Floats] = {}
-        self._copy: list[tuple[int, Floats]] = []
+        self._snapshot: list[tuple[int, Floats]] = []
 
     def look_up(self, ids: Ids, out: Floats) -> None:
-        """Write the present values of rows, ``dim`` an id, to out; any id as often as you like."""
+        """Write the current rows to ``out``, ``dim`` values per id. Ids may repeat."""
         self._check_ids(ids, "look_up ids")
         self._check_rows(out, "look_up out", ids, self._dim)
         check_writable(out, "look_up out")
         check_apart(out, "look_up out", ids, "ids")
         rows = out.reshape(-1, self._dim)
-        rows[:] = self._first_values(ids)
+        rows[:] = self._initial_values(ids)
         for row, each in zip(rows, ids.tolist(), strict=True):
             if each in self._rows:
                 row[:] = self._rows[each][: self._dim]
 
     def step(self, ids: list[Ids], grads: list[Floats], factor: float, numbers: dict[str, float]) -> None:
-        """Add up the gradients of equal ids, in the order given, and step each row once, as torch does for sparse ones.
+        """Sum the gradients of equal ids in the order given and update each row once, like torch's sparse optimizers.
 
         Args:
-            ids: an array a worker, each with any ids.
-            grads: for each array of ids its gradients, ``dim`` an id.
-            factor: of the sums, for example 1 / number of workers.
-            numbers: by torch's names, exactly those of the rule. sgd: lr. adagrad: lr, lr_decay, eps,
+            ids: one array per worker; ids may repeat and need not be sorted.
+            grads: the gradients for each array of ids, ``dim`` values per id.
+            factor: scales the sums, for example 1 / number of workers.
+            numbers: exactly the options of the rule, under torch's names. sgd: lr. adagrad: lr, lr_decay, eps,
                 initial_accumulator_value and step. sparse_adam: lr, beta1, beta2, eps and step. ``step`` counts the
                 steps of the whole table, from 1.
         """
         if len(ids) != len(grads):
             raise ValueError(f"cannot step grads: {len(grads)} arrays, ids has {len(ids)}; pass one for each")
         if not math.isfinite(factor):
-            raise ValueError("cannot step rows: the factor is not finite; look at what it is made of")
-        self._check_numbers(numbers)
+            raise ValueError("cannot step rows: the factor is not finite; pass a finite one")
+        self._check_options(numbers)
         for at, (some, values) in enumerate(zip(ids, grads, strict=True)):
             if not isinstance(some, np.ndarray) or not isinstance(values, np.ndarray):
-                raise TypeError(f"cannot step ids[{at}]: it or its gradients are no array; pass arrays")
+                raise TypeError(f"cannot step ids[{at}]: ids or gradients are not arrays; pass arrays")
             self._check_ids(some, f"step ids[{at}]")
             self._check_rows(values, f"step grads[{at}]", some, self._dim)
         if not ids:
@@ -114,27 +125,27 @@ class RowTable:
         sums = np.zeros((touched.size, self._dim), np.float32)
         np.add.at(sums, index, np.concatenate(grads).reshape(-1, self._dim))
         rows = np.full((touched.size, self._dim + self._state_dim), numbers.get("initial_accumulator_value", 0), "f4")
-        rows[:, : self._dim] = self._first_values(touched)
+        rows[:, : self._dim] = self._initial_values(touched)
         for row, each in zip(rows, touched.tolist(), strict=True):
             row[:] = self._rows.get(each, row)
         self._apply(rows, sums * np.float32(factor), numbers)
         self._rows.update(zip(touched.tolist(), rows.copy(), strict=True))
 
     def forget(self, ids: Ids) -> None:
-        """Give rows their first values again, and their memory to others."""
+        """Reset rows to their initial values and free their memory."""
         self._check_ids(ids, "forget ids")
         for each in ids.tolist():
             self._rows.pop(each, None)
 
     def touched(self, part: int = -1) -> Ids:
-        """The ids of all stored rows, ascending; or those of one of 256 parts, which an id alone decides."""
+        """The sorted ids of all stored rows, or of those in one of the 256 parts that ids hash to."""
         if not -1 <= part < 256:
-            raise ValueError(f"cannot tell touched rows: part {part}, need 0 to 255")
+            raise ValueError(f"cannot list stored rows: part {part}, need 0 to 255")
         ids = np.array(sorted(self._rows), np.int64)
         return ids if part < 0 else ids[_part_of(ids) == part]
 
     def read(self, ids: Ids, values: Floats, state: Floats) -> None:
-        """Write stored rows to values, ``dim`` an id, and their state to state; one that is not stored is an error."""
+        """Write stored rows to ``values`` and their optimizer state to ``state``. All ids must be stored."""
         self._check_ids(ids, "read ids")
         self._check_rows(values, "read values", ids, self._dim)
         self._check_rows(state, "read state", ids, self._state_dim)
@@ -145,13 +156,13 @@ class RowTable:
         check_apart(state, "read state", values, "values")
         for at, each in enumerate(ids.tolist()):
             if each not in self._rows:
-                raise ValueError(f"cannot read ids[{at}]: row {each} is not stored; ask for those of touched()")
+                raise ValueError(f"cannot read ids[{at}]: row {each} is not stored; pass ids from touched()")
         for at, each in enumerate(ids.tolist()):
             values[at * self._dim : (at + 1) * self._dim] = self._rows[each][: self._dim]
             state[at * self._state_dim : (at + 1) * self._state_dim] = self._rows[each][self._dim :]
 
     def restore(self, ids: Ids, values: Floats, state: Floats) -> None:
-        """Store rows as ``read`` gave them, whatever they were before."""
+        """Store rows and their optimizer state, in the layout of ``read``."""
         self._check_ids(ids, "restore ids")
         self._check_rows(values, "restore values", ids, self._dim)
         self._check_rows(state, "restore state", ids, self._state_dim)
@@ -159,7 +170,7 @@ class RowTable:
         self._rows.update(zip(ids.tolist(), rows, strict=True))
 
     def write(self, ids: Ids, values: Floats, first_state: float) -> None:
-        """Give rows other values. Those that are stored keep their state, that of the others begins so."""
+        """Overwrite rows. Stored rows keep their optimizer state; that of new rows is filled with ``first_state``."""
         self._check_ids(ids, "write ids")
         self._check_rows(values, "write values", ids, self._dim)
         for each, row in zip(ids.tolist(), values.reshape(-1, self._dim), strict=True):
@@ -167,35 +178,35 @@ class RowTable:
             self._rows.setdefault(each, new)[: self._dim] = row
 
     def begin_copy(self) -> None:
-        """Begin a copy of all stored rows as they are now; see ``copy``."""
-        self._copy = [(each, row.copy()) for each, row in self._rows.items()]
+        """Start a snapshot of all stored rows; see ``copy``."""
+        self._snapshot = [(each, row.copy()) for each, row in self._rows.items()]
 
     def copy(self, ids: Ids, values: Floats, state: Floats) -> int:
-        """Write the next rows of the copy, in no order, at most as many as ids has; returns how many, 0 at its end.
+        """Write the snapshot's next rows, unordered and at most ``ids.size``. Returns their count, 0 at the end.
 
-        Between two calls rows may change; the copy has them as they were when it began.
+        Rows may change between calls; the snapshot has their values at the time of ``begin_copy``.
         """
         check_typed(ids, "copy ids", np.int64)
         self._check_rows(values, "copy values", ids, self._dim)
         self._check_rows(state, "copy state", ids, self._state_dim)
-        next_ones, self._copy = self._copy[: ids.size], self._copy[ids.size :]
-        for at, (each, row) in enumerate(next_ones):
+        next_rows, self._snapshot = self._snapshot[: ids.size], self._snapshot[ids.size :]
+        for at, (each, row) in enumerate(next_rows):
             ids[at] = each
             values[at * self._dim : (at + 1) * self._dim] = row[: self._dim]
             state[at * self._state_dim : (at + 1) * self._state_dim] = row[self._dim :]
-        return len(next_ones)
+        return len(next_rows)
 
     @property
     def num_touched(self) -> int:
-        """How many rows are stored."""
+        """The number of stored rows."""
         return len(self._rows)
 
     @property
     def num_bytes(self) -> int:
-        """Memory of the stored rows, their state and the index."""
+        """Memory taken by the stored rows, their optimizer state and the index."""
         return len(self._rows) * (self._dim + self._state_dim + 6) * 4
 
-    def _first_values(self, ids: Ids) -> Floats:
+    def _initial_values(self, ids: Ids) -> Floats:
         start = _mix(self._seed + _mix(ids.astype(np.uint64)))
         bits = _mix(start[:, None] + np.arange(1, self._dim // 2 + 2, dtype=np.uint64) * np.uint64(_STEP))
         piece = [(bits >> np.uint64(shift) & np.uint64(0xFFFF)).astype(np.int32) for shift in (0, 16, 32, 48)]
@@ -227,21 +238,21 @@ class RowTable:
             at = outside[0]
             raise ValueError(f"cannot {what}[{at}]: row {ids[at]}, need 0 to {self._num_rows - 1}; correct the id")
 
-    def _check_numbers(self, numbers: dict[str, float]) -> None:
-        names = _NUMBERS_OF[self._rule]
+    def _check_options(self, numbers: dict[str, float]) -> None:
+        names = _OPTIONS_OF[self._rule]
         if set(numbers) != set(names) or not all(
             int(name == "step") <= numbers[name] < (1 if name.startswith("beta") else math.inf) for name in names
         ):
             raise ValueError(
-                f"cannot step numbers: {numbers}, {self._rule} needs {names}; pass these, finite and at least 0, step"
-                " at least 1, betas below 1"
+                f"cannot step with options: {numbers}, {self._rule} needs {names}; pass these, finite and at least 0,"
+                " step at least 1, betas below 1"
             )
 
     @staticmethod
     def _check_rows(array: Floats, what: str, ids: Ids, dim: int) -> None:
         check_typed(array, what, np.float32)
         if array.size != ids.size * dim:
-            need = f"need {ids.size * dim} for {ids.size} ids; pass {dim} an id"
+            need = f"need {ids.size * dim} for {ids.size} ids; pass {dim} per id"
             raise ValueError(f"cannot {what}: {array.size} elements, {need}")
 
 
@@ -268,7 +279,7 @@ def find_ids(known: Ids, ids: Ids, places: Ids) -> None:
     for name, array in (("known", known), ("ids", ids), ("places", places)):
         check_typed(array, f"find_ids {name}", np.int64)
     if places.size != ids.size:
-        raise ValueError(f"cannot find_ids: {places.size} places for {ids.size} ids; pass as many")
+        raise ValueError(f"cannot find_ids: {places.size} indices for {ids.size} ids; pass one per id")
     check_writable(places, "find_ids places")
     check_apart(places, "find_ids places", known, "known")
     check_apart(places, "find_ids places", ids, "ids")
@@ -285,8 +296,8 @@ def sum_rows(places: Ids, gradients: Floats, out: Floats, dim: int) -> None:
     wrong = places.size % num_gradients if num_gradients > 0 else places.size
     if num_gradients * dim != gradients.size or num_rows * dim != out.size or wrong:
         raise ValueError(
-            f"cannot sum_rows: {places.size} places, {gradients.size} gradients and {out.size} sums for rows of {dim};"
-            " pass whole rows, and as many places for each"
+            f"cannot sum_rows: {places.size} indices, {gradients.size} gradients and {out.size} sums for rows of {dim};"
+            " pass whole rows, and the same number of indices for each"
         )
     outside = np.flatnonzero((places < 0) | (places >= num_rows))
     if outside.size:
