@@ -1,7 +1,8 @@
-"""When the ids of a table were there: who is not trained yet, and who is forgotten.
+"""Admission and expiry of ids: which ids are not trained yet, and which rows are evicted.
 
-All of it follows from the steps of the table alone, so servers and threads change no result. What is known of an id is
-a row of a table of its own: how many steps had it, and which was the last. So it goes wherever rows go.
+Both depend only on the steps of the table, so the number of servers or threads does not change results. An access
+table has one row per id, with the number of steps in which the id occurred and the last of them. It is migrated and
+saved like any other table.
 """
 
 from __future__ import annotations
@@ -17,60 +18,60 @@ from hpcps.compression.spec import Codec
 from hpcps.embedding.protocol import NUM_PARTS
 from hpcps.embedding.table_spec import TableSpec
 
-__all__ = ["Admission", "visits_spec"]
+__all__ = ["Admission", "access_spec"]
 
 
-def visits_spec(spec: TableSpec) -> TableSpec:
-    """The table that says when ids of another one were there: at first never."""
+def access_spec(spec: TableSpec) -> TableSpec:
+    """The spec of a table's access table, whose rows start at zero."""
     return dataclasses.replace(spec, dim=2, scale=0.0, rule="sgd", codec=Codec.NONE, admit_after=1, expire_after=0)
 
 
 class Admission:
-    """A step of a table.
+    """Admission and expiry for one step of a table.
 
     Args:
-        spec: of the table.
-        visits: what is known of its ids.
+        spec: describes the table.
+        accesses: its access table.
         step: number of the step, from 1.
     """
 
-    def __init__(self, spec: TableSpec, visits: kernels.RowTable, step: int) -> None:
+    def __init__(self, spec: TableSpec, accesses: kernels.RowTable, step: int) -> None:
         self._spec = spec
-        self._visits = visits
+        self._accesses = accesses
         self._step = step
 
     def admit(self, ids: Sequence[Array], gradients: Sequence[Array]) -> tuple[list[Array], list[Array]]:
-        """Note that the step has these ids; returns those that have come often enough, and their gradients."""
-        some = np.unique(np.concatenate(ids))
-        found = self._look_up(some)
+        """Record that these ids occur in the step. Returns those that occurred often enough, and their gradients."""
+        unique = np.unique(np.concatenate(ids))
+        found = self._look_up(unique)
         found[:, 0] += 1
         found[:, 1] = self._step
-        self._visits.restore(some, found.reshape(-1), np.empty(0, np.float32))
-        is_in = found[:, 0] >= self._spec.admit_after
-        if is_in.all():
+        self._accesses.restore(unique, found.reshape(-1), np.empty(0, np.float32))
+        is_admitted = found[:, 0] >= self._spec.admit_after
+        if is_admitted.all():
             return list(ids), list(gradients)
-        places = [is_in[np.searchsorted(some, own)] for own in ids]
-        rows = [each.reshape(own.size, self._spec.dim) for each, own in zip(gradients, ids, strict=True)]
+        masks = [is_admitted[np.searchsorted(unique, worker_ids)] for worker_ids in ids]
+        rows = [each.reshape(worker_ids.size, self._spec.dim) for each, worker_ids in zip(gradients, ids, strict=True)]
         return (
-            [own[there] for own, there in zip(ids, places, strict=True)],
-            [each[there].reshape(-1) for each, there in zip(rows, places, strict=True)],
+            [worker_ids[mask] for worker_ids, mask in zip(ids, masks, strict=True)],
+            [each[mask].reshape(-1) for each, mask in zip(rows, masks, strict=True)],
         )
 
-    def forget(self, table: kernels.RowTable) -> Array:
-        """Forget rows of a part of the table that were not there for long; returns their ids.
+    def evict(self, table: kernels.RowTable) -> Array:
+        """Evict the expired rows in one part of the table, and return their ids.
 
-        The parts take turns, so that all are looked through within a quarter of that time, or 256 steps.
+        Parts are scanned round-robin. A full sweep takes a quarter of ``expire_after``, but at least 256 steps.
         """
-        pause = max(1, self._spec.expire_after // (4 * NUM_PARTS))
-        if not self._spec.expire_after or self._step % pause:
+        period = max(1, self._spec.expire_after // (4 * NUM_PARTS))
+        if not self._spec.expire_after or self._step % period:
             return np.empty(0, np.int64)
-        ids = self._visits.touched(self._step // pause % NUM_PARTS)
-        old = ids[self._step - self._look_up(ids)[:, 1] >= self._spec.expire_after]
-        table.forget(old)
-        self._visits.forget(old)
-        return old
+        ids = self._accesses.touched(self._step // period % NUM_PARTS)
+        expired = ids[self._step - self._look_up(ids)[:, 1] >= self._spec.expire_after]
+        table.forget(expired)
+        self._accesses.forget(expired)
+        return expired
 
     def _look_up(self, ids: Array) -> Array:
         found = np.empty((ids.size, 2), np.float32)
-        self._visits.look_up(ids, found.reshape(-1))
+        self._accesses.look_up(ids, found.reshape(-1))
         return found

@@ -1,7 +1,7 @@
-"""Rows that a worker keeps because it looks them up often, so that they need not cross the network each time.
+"""A worker's cache of frequently used rows, which saves network traffic.
 
-A row that is trained changes with every step that has it. So in one group, where steps see all that was before, only
-frozen tables keep rows; several groups may use one as old as their other parameters may be.
+A trained row changes with every step that touches it. With a single group, lookups must see all earlier steps, so only
+frozen tables are cached. With several groups, a cached row may be as stale as the dense parameters may be.
 """
 
 from __future__ import annotations
@@ -18,131 +18,131 @@ from hpcps.worker.client import WorkerClient
 
 __all__ = ["HotRows", "CachedRows"]
 
-_PART = 100
-"""One of so many rows of a table is kept."""
-_MOST_BYTES = 1 << 28
-"""Of one table."""
-_MOST_COUNTS = 1 << 24
-_OLD_STEPS = 1000
-"""What was looked up so long ago counts half."""
+_ROWS_PER_ENTRY = 100
+"""The cache holds one in this many rows of a table."""
+_MAX_BYTES = 1 << 28
+"""Cache size limit per table."""
+_MAX_COUNTERS = 1 << 24
+_DECAY_STEPS = 1000
+"""Lookup counts are halved after this many steps."""
 
 
 class HotRows:
-    """The most frequent rows of one table.
+    """The most frequently used rows of one table.
 
     Args:
-        num_rows: of the table.
-        capacity: rows that are kept, at least 1.
-        dim: numbers of a row.
+        num_rows: size of the table.
+        capacity: rows to cache, at least 1.
+        dim: values per row.
     """
 
     def __init__(self, num_rows: int, capacity: int, dim: int) -> None:
         self._capacity = capacity
-        self._counts = np.zeros(min(num_rows, _MOST_COUNTS), np.float32)
-        """How often each id was looked up; in large tables some share a count."""
+        self._counts = np.zeros(min(num_rows, _MAX_COUNTERS), np.float32)
+        """Lookups per id; in large tables several ids share a counter."""
         self._ids = np.empty(0, np.int64)
-        """Rising."""
+        """Sorted."""
         self._rows = np.empty((0, dim), np.float32)
         self._steps = np.empty(0, np.int64)
-        """When each row came."""
-        self._new: list[tuple[Ids, Array, npt.NDArray[np.int64]]] = []
-        """Rows that may be worth a place."""
-        self._least = -1.0
-        """Whoever was looked up more often gets a place."""
-        self._aged_step = 0
+        """The step at which each row was fetched."""
+        self._candidates: list[tuple[Ids, Array, npt.NDArray[np.int64]]] = []
+        """Fetched rows that may enter the cache."""
+        self._min_count = -1.0
+        """A row needs a higher count than this to become a candidate."""
+        self._decay_step = 0
 
     def find(self, ids: Ids, since: int) -> tuple[npt.NDArray[np.bool_], Array]:
-        """Which of some rows are here and came since a step, and their values."""
+        """The mask of the ids that are cached and were fetched at step ``since`` or later, and their rows."""
         self._counts[ids % self._counts.size] += 1
-        places, found = self._places(ids)
-        found &= self._steps[places] >= since if self._ids.size else False
-        return found, self._rows[places[found]]
+        indices, found = self._indices(ids)
+        found &= self._steps[indices] >= since if self._ids.size else False
+        return found, self._rows[indices[found]]
 
     def keep(self, ids: Ids, rows: Array, step: int) -> None:
-        """Rows came from the servers at a step."""
-        places, known = self._places(ids)
-        self._rows[places[known]], self._steps[places[known]] = rows[known], step
-        better = np.flatnonzero(~known & (self._counts[ids % self._counts.size] > self._least))
-        self._new.append((ids[better], rows[better], np.full(better.size, step)))
-        if 8 * sum(some.size for some, _, _ in self._new) >= self._capacity:
-            self._choose()
-        if step >= self._aged_step + _OLD_STEPS:
+        """Offer rows that were fetched from the servers at ``step``."""
+        indices, known = self._indices(ids)
+        self._rows[indices[known]], self._steps[indices[known]] = rows[known], step
+        better = np.flatnonzero(~known & (self._counts[ids % self._counts.size] > self._min_count))
+        self._candidates.append((ids[better], rows[better], np.full(better.size, step)))
+        if 8 * sum(some.size for some, _, _ in self._candidates) >= self._capacity:
+            self._select()
+        if step >= self._decay_step + _DECAY_STEPS:
             self._counts *= 0.5
-            self._least *= 0.5
-            self._aged_step = step
+            self._min_count *= 0.5
+            self._decay_step = step
 
-    def _choose(self) -> None:
-        """Keep the most frequent rows of all that are known."""
-        known = [(self._ids, self._rows, self._steps), *reversed(self._new)]  # of two that came the newer one counts
+    def _select(self) -> None:
+        """Keep the most frequent of the cached rows and the candidates."""
+        known = [(self._ids, self._rows, self._steps), *reversed(self._candidates)]  # the newer of two candidates wins
         ids, rows, steps = (np.concatenate(arrays) for arrays in zip(*known, strict=True))
-        self._new = []
+        self._candidates = []
         ids, first = np.unique(ids, return_index=True)
         counts = self._counts[ids % self._counts.size]
         if ids.size > self._capacity:
             best = np.sort(np.argpartition(-counts, self._capacity)[: self._capacity])
-            ids, first, self._least = ids[best], first[best], float(counts[best].min())
+            ids, first, self._min_count = ids[best], first[best], float(counts[best].min())
         self._ids, self._rows, self._steps = ids, rows[first], steps[first]
 
-    def _places(self, ids: Ids) -> tuple[npt.NDArray[np.intp], npt.NDArray[np.bool_]]:
-        """Where each row would stand, and whether it does."""
+    def _indices(self, ids: Ids) -> tuple[npt.NDArray[np.intp], npt.NDArray[np.bool_]]:
+        """The index at which each id would be cached, and whether it is."""
         if not self._ids.size:
             return np.zeros(ids.size, np.intp), np.zeros(ids.size, np.bool_)
-        places = np.minimum(np.searchsorted(self._ids, ids), self._ids.size - 1)
-        return places, self._ids[places] == ids
+        indices = np.minimum(np.searchsorted(self._ids, ids), self._ids.size - 1)
+        return indices, self._ids[indices] == ids
 
 
 class CachedRows(Rows):
-    """Embedding tables as one worker sees them, some rows of which it keeps.
+    """A worker's client of the embedding tables, with a cache of frequent rows.
 
     Args:
-        client: this worker's end.
+        client: the worker's client.
         tables: all tables of the job.
-        frozen: those that are not trained.
+        frozen: numbers of the tables that are not trained.
     """
 
     def __init__(self, client: WorkerClient, tables: Sequence[TableSpec], frozen: Collection[int]) -> None:
         super().__init__(client, tables)
         self._frozen = frozen
         self._num_hits = 0
-        self._kept: dict[int, tuple[Mapping[int, Ids], dict[int, tuple[npt.NDArray[np.bool_], Array]]]] = {}
-        """By request: ids that the servers were asked for; which rows of a table were here, and their values."""
+        self._cached_requests: dict[int, tuple[Mapping[int, Ids], dict[int, tuple[npt.NDArray[np.bool_], Array]]]] = {}
+        """By request: the ids requested from the servers, and per table the hit mask and the cached rows."""
         self.forget()
 
     def forget(self) -> None:
-        """Rows may be others now."""
-        self._hot: dict[int, HotRows] = {}
-        self._of_generation = self._client.grouping.generation
+        """Invalidate the cache."""
+        self._caches: dict[int, HotRows] = {}
+        self._cache_generation = self._client.grouping.generation
 
     def ask(self, ids: Mapping[int, Ids], *, early: bool = False, exact: bool = False) -> int:
-        """Ask for the rows that are not here."""
-        if self._of_generation != self._client.grouping.generation:
+        """Request the rows that are not cached."""
+        if self._cache_generation != self._client.grouping.generation:
             self.forget()
-        here = {}
+        cached = {}
         for table, wanted in ids.items() if not exact else ():
-            if self._may_keep(table):
+            if self._may_cache(table):
                 since = 0 if table in self._frozen else self._step + early - self._client.config.staleness.bound
-                here[table] = self._hot_of(table).find(wanted, since)
-        self._num_hits += sum(len(rows) for _, rows in here.values())
-        missing = {table: wanted[~here[table][0]] if table in here else wanted for table, wanted in ids.items()}
+                cached[table] = self._cache_of(table).find(wanted, since)
+        self._num_hits += sum(len(rows) for _, rows in cached.values())
+        missing = {table: wanted[~cached[table][0]] if table in cached else wanted for table, wanted in ids.items()}
         number = super().ask(missing, early=early, exact=exact)
-        self._kept[number] = missing, here
+        self._cached_requests[number] = missing, cached
         return number
 
     def take(self, number: int) -> dict[int, Array]:
-        """The rows of a request."""
-        missing, here = self._kept.pop(number)
+        """Wait for a request and merge its rows with the cached ones."""
+        missing, cached = self._cached_requests.pop(number)
         found = super().take(number)
-        for table, (hits, rows) in here.items():
-            whole = np.empty((hits.size, self._tables[table].dim), np.float32)
-            whole[hits] = rows
+        for table, (hits, rows) in cached.items():
+            merged = np.empty((hits.size, self._tables[table].dim), np.float32)
+            merged[hits] = rows
             if table in found:
-                whole[~hits] = found[table]
-                self._hot_of(table).keep(missing[table], found[table], self._step)
-            found[table] = whole
+                merged[~hits] = found[table]
+                self._cache_of(table).keep(missing[table], found[table], self._step)
+            found[table] = merged
         return found
 
     def take_hits(self) -> int:
-        """Rows that were here since the last call."""
+        """The number of cache hits since the last call."""
         hits, self._num_hits = self._num_hits, 0
         return hits
 
@@ -150,13 +150,13 @@ class CachedRows(Rows):
     def _step(self) -> int:
         return self._num_steps
 
-    def _may_keep(self, table: int) -> bool:
-        crosses = self._client.channel.slowest_link_bytes_per_s > 0
-        return crosses and (table in self._frozen or len(self._client.grouping.groups) > 1)
+    def _may_cache(self, table: int) -> bool:
+        uses_network = self._client.channel.slowest_link_bytes_per_s > 0
+        return uses_network and (table in self._frozen or len(self._client.grouping.groups) > 1)
 
-    def _hot_of(self, table: int) -> HotRows:
-        if table not in self._hot:
+    def _cache_of(self, table: int) -> HotRows:
+        if table not in self._caches:
             spec = self._tables[table]
-            capacity = min(-(-spec.num_rows // _PART), _MOST_BYTES // (4 * spec.dim))
-            self._hot[table] = HotRows(spec.num_rows, capacity, spec.dim)
-        return self._hot[table]
+            capacity = min(-(-spec.num_rows // _ROWS_PER_ENTRY), _MAX_BYTES // (4 * spec.dim))
+            self._caches[table] = HotRows(spec.num_rows, capacity, spec.dim)
+        return self._caches[table]

@@ -12,13 +12,11 @@ __all__ = ["TablesConfig"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TablesConfig:
-    """Where servers keep the rows of embedding tables."""
+    """Where servers store the rows of embedding tables."""
 
-    memory_bytes: int = setting(
-        0, "memory that a server's rows may take, such as 64GB, the rest lies on its disk; 0: no bound"
-    )
-    dir: str = setting("", "folder on that disk; empty: the system's own for temporary files")
-    state_dict_bytes: int = setting(4096 * MiB, "largest table whose rows state_dict has, in a temporary file")
+    memory_bytes: int = setting(0, "memory for a server's rows, such as 64GB; the rest spills to disk; 0: unbounded")
+    dir: str = setting("", "directory for spilled rows; empty: the system's temporary directory")
+    state_dict_bytes: int = setting(4096 * MiB, "largest table that state_dict includes, backed by a temporary file")
 
     def __post_init__(self) -> None:
         require(self.state_dict_bytes >= 0, "tables.state_dict_bytes", self.state_dict_bytes, "0 or more", "raise it")

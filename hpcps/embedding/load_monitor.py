@@ -1,4 +1,4 @@
-"""What servers say of their work on rows of embedding tables, until it tells that another cut pays."""
+"""Samples the servers' embedding load from their responses, and proposes a new row partition when it pays off."""
 
 from __future__ import annotations
 
@@ -13,45 +13,45 @@ __all__ = ["RowLoadMonitor"]
 
 
 class RowLoadMonitor:
-    """The first worker's view of the servers.
+    """Runs on the first worker.
 
     Args:
-        config: how often to look, and how much a move must gain.
+        config: the sampling interval, and the gain that a migration must bring.
         num_servers: servers of the job.
-        clock: seconds, rising.
+        clock: monotonic time in seconds.
     """
 
     def __init__(self, config: RoutingConfig, num_servers: int, *, clock: Callable[[], float] = time.monotonic) -> None:
         self._interval_steps = config.interval_steps
         self._policy = PartitionRows(config)
         self._clock = clock
-        self._said = [RowResponse(number=0, changed=[])] * num_servers
-        self.begin()
+        self._responses = [RowResponse(number=0, changed=[])] * num_servers
+        self.reset()
 
-    def begin(self) -> None:
-        """The rows are cut anew."""
-        self._looks: list[RowLoadSample] = []
-        self._begin_look()
+    def reset(self) -> None:
+        """Discard all samples; called when the partition changes."""
+        self._samples: list[RowLoadSample] = []
+        self._start_sample()
 
-    def _begin_look(self) -> None:
-        self._before, self._began_s, self._num_steps = list(self._said), self._clock(), 0
+    def _start_sample(self) -> None:
+        self._before, self._began_s, self._num_steps = list(self._responses), self._clock(), 0
 
-    def hear(self, server: int, answer: RowResponse) -> None:
-        """A server answers, and tells what it has done so far."""
-        self._said[server] = answer
+    def on_response(self, server: int, response: RowResponse) -> None:
+        """Record the load counters in a server's response."""
+        self._responses[server] = response
 
     @property
     def num_stored(self) -> int:
-        """Rows that all servers store."""
-        return sum(answer.num_stored for answer in self._said)
+        """Rows stored on all servers together."""
+        return sum(response.num_stored for response in self._responses)
 
-    def end_step(self, cut: RowPartition) -> tuple[RowPartition | None, str]:
-        """Another step is pushed. Returns a cut that is better than the present one, None: there is none; and why."""
+    def end_step(self, partition: RowPartition) -> tuple[RowPartition | None, str]:
+        """Count a pushed step. Returns a better partition than the current one or None, and the reason."""
         self._num_steps += 1
         if self._num_steps < self._interval_steps:
             return None, ""
-        pairs, steps = list(zip(self._before, self._said, strict=True)), self._num_steps
-        self._looks.append(
+        pairs, steps = list(zip(self._before, self._responses, strict=True)), self._num_steps
+        self._samples.append(
             RowLoadSample(
                 step_s=(self._clock() - self._began_s) / steps,
                 busy_s=tuple((after.busy_s - before.busy_s) / steps for before, after in pairs),
@@ -59,6 +59,6 @@ class RowLoadMonitor:
                 num_stored=self.num_stored,
             )
         )
-        self._looks = self._looks[-PartitionRows.num_looks :]
-        self._begin_look()
-        return self._policy.decide(cut, self._looks)
+        self._samples = self._samples[-PartitionRows.num_samples :]
+        self._start_sample()
+        return self._policy.decide(partition, self._samples)

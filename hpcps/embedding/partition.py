@@ -1,7 +1,7 @@
-"""Which server has which rows of embedding tables: as many as it can serve while the others serve theirs.
+"""Partitions embedding rows over the servers in proportion to their throughput.
 
-Ids are scattered over a line, of which each server has a piece. So every piece is asked for as often as it is long,
-whichever ids are frequent.
+Ids are hashed into a fixed space, of which each server owns a contiguous range. A server's load is therefore
+proportional to the length of its range, whichever ids are frequent.
 """
 
 from __future__ import annotations
@@ -18,25 +18,25 @@ import numpy.typing as npt
 from hpcps.core.units import format_seconds
 from hpcps.policy.config import RoutingConfig
 
-__all__ = ["PartitionRows", "RowPartition", "RowLoadSample", "first_cut"]
+__all__ = ["PartitionRows", "RowPartition", "RowLoadSample", "initial_partition"]
 
-_PLACES = 1 << 16
-_SCATTER, _SHIFT = np.uint64(0x9E3779B97F4A7C15), np.uint64(48)
-_ALIKE = 1.25
-"""Servers whose rates differ by less have pieces of one length: one short measurement says no more."""
-_LOOKS = 3
-"""That all have to say that a cut is too uneven."""
+_HASH_SIZE = 1 << 16
+_HASH_MULTIPLIER, _SHIFT = np.uint64(0x9E3779B97F4A7C15), np.uint64(48)
+_SIMILAR_RATIO = 1.25
+"""Servers whose rates differ by less than this ratio get equal ranges: one short measurement is no more precise."""
+_NUM_SAMPLES = 3
+"""Consecutive load samples that must all show an imbalance."""
 _BUSY_FRAC = 0.05
-"""Rows that take a smaller part of a step hold nobody up."""
-_SURE_GAIN = 0.2
+"""A server that spends less than this fraction of a step on rows is no bottleneck."""
+_MIN_GAIN_FRAC = 0.2
 _MOVE_COST = 16
 
 
 class RowPartition:
-    """A cut of the line.
+    """A split of the hash space into one range per server.
 
     Args:
-        ends: where each server's piece ends; the last is that of the line.
+        ends: the end of each server's range; the last one is the size of the hash space.
     """
 
     def __init__(self, ends: Sequence[int]) -> None:
@@ -44,26 +44,26 @@ class RowPartition:
         self._owners = np.repeat(np.arange(len(ends)), np.diff((0, *ends)))
 
     def owners(self, ids: npt.NDArray[np.int64]) -> npt.NDArray[np.intp]:
-        """The server of each id."""
-        places = ids.astype(np.uint64) * _SCATTER >> _SHIFT
-        owners: npt.NDArray[np.intp] = self._owners[places.astype(np.intp)]
+        """The index of the server that owns each id."""
+        hashes = ids.astype(np.uint64) * _HASH_MULTIPLIER >> _SHIFT
+        owners: npt.NDArray[np.intp] = self._owners[hashes.astype(np.intp)]
         return owners
 
     @property
-    def parts(self) -> list[float]:
-        """Length of each piece, of a line of length 1."""
-        return [(end - begin) / _PLACES for begin, end in itertools.pairwise((0, *self.ends))]
+    def fractions(self) -> list[float]:
+        """Each server's fraction of the hash space."""
+        return [(end - begin) / _HASH_SIZE for begin, end in itertools.pairwise((0, *self.ends))]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RowLoadSample:
-    """What servers did for the rows of some steps.
+    """The servers' embedding load over several steps.
 
     Args:
-        step_s: seconds of a step.
-        busy_s: seconds a step that each server worked on rows.
-        num_rows: rows a step that it looked up or stepped.
-        num_stored: rows that all of them store.
+        step_s: seconds per step.
+        busy_s: seconds per step that each server spent on rows.
+        num_rows: rows per step that each server looked up or updated.
+        num_stored: rows stored on all servers together.
     """
 
     step_s: float
@@ -73,75 +73,86 @@ class RowLoadSample:
 
 
 class PartitionRows:
-    """Find a better cut, once it is sure to pay.
+    """Proposes a new partition once the migration is certain to pay off.
 
-    A server's piece shall be as long as what it serves in a second. The last three looks must each say so: the server
-    that takes longest takes a twentieth of a step or more, and would take less by ``min_gain_frac``, and by more than a
-    fifth, for looks are noisy. Over ``horizon_steps`` that must save more than the rows that move cost: 16 times
-    what it takes to serve them.
+    Ranges should be proportional to the servers' throughput. In each of the last three load samples, the slowest server
+    must be busy for at least 5% of a step, and the new partition must cut that time by ``min_gain_frac`` and by at
+    least 20%, because samples are noisy. The saving over ``horizon_steps`` must exceed the cost of the migration,
+    which is estimated at 16 times the time to serve the migrating rows.
 
     Args:
-        config: how much a move must gain.
+        config: the gain that a migration must bring.
     """
 
-    num_looks = _LOOKS
-    """That a decision rests on."""
+    num_samples = _NUM_SAMPLES
+    """Load samples that a decision needs."""
 
     def __init__(self, config: RoutingConfig) -> None:
         self._config = config
 
-    def decide(self, cut: RowPartition, looks: Sequence[RowLoadSample]) -> tuple[RowPartition | None, str]:
-        """The cut from now on, None: as it is; and why.
+    def decide(self, partition: RowPartition, samples: Sequence[RowLoadSample]) -> tuple[RowPartition | None, str]:
+        """Return the new partition, or None to keep the current one, and the reason.
 
         Args:
-            cut: the present one.
-            looks: at what servers did with it, the newest last.
+            partition: the current partition.
+            samples: the load under that partition, oldest first.
         """
-        newest = looks[-_LOOKS:]
-        if not self._config.move or len(newest) < _LOOKS or not all(min(look.num_rows) > 0 for look in newest):
-            return None, "too little is known"
+        newest = samples[-_NUM_SAMPLES:]
+        if (
+            not self._config.move
+            or len(newest) < _NUM_SAMPLES
+            or not all(min(sample.num_rows) > 0 for sample in newest)
+        ):
+            return None, "too few load samples"
         rates = [
-            statistics.median(part / look.busy_s[server] for look in newest) for server, part in enumerate(cut.parts)
+            statistics.median(frac / sample.busy_s[server] for sample in newest)
+            for server, frac in enumerate(partition.fractions)
         ]
-        better = _cut(rates)
-        longest = [max(look.busy_s) for look in newest]
-        growth = [after / before for before, after in zip(cut.parts, better.parts, strict=True)]
+        better = _proportional(rates)
+        longest = [max(sample.busy_s) for sample in newest]
+        growth = [after / before for before, after in zip(partition.fractions, better.fractions, strict=True)]
         gains = [
-            longest_s - max(busy_s * times for busy_s, times in zip(look.busy_s, growth, strict=True))
-            for longest_s, look in zip(longest, newest, strict=True)
+            longest_s - max(busy_s * times for busy_s, times in zip(sample.busy_s, growth, strict=True))
+            for longest_s, sample in zip(longest, newest, strict=True)
         ]
-        least = max(self._config.min_gain_frac, _SURE_GAIN)
-        told = f"servers took {', '.join(format_seconds(busy_s) for busy_s in newest[-1].busy_s)} of a step for rows"
-        if any(longest_s < _BUSY_FRAC * look.step_s for longest_s, look in zip(longest, newest, strict=True)):
-            return None, f"{told} and hold nobody up"
-        if any(gain_s < least * longest_s for gain_s, longest_s in zip(gains, longest, strict=True)):
-            return None, f"{told}, which is even enough"
-        cost_s = _MOVE_COST * _moved(cut, better) * newest[-1].num_stored * longest[-1] / min(newest[-1].num_rows)
+        min_gain_frac = max(self._config.min_gain_frac, _MIN_GAIN_FRAC)
+        summary = f"servers spent {', '.join(format_seconds(busy_s) for busy_s in newest[-1].busy_s)} per step on rows"
+        if any(longest_s < _BUSY_FRAC * sample.step_s for longest_s, sample in zip(longest, newest, strict=True)):
+            return None, f"{summary}, which is no bottleneck"
+        if any(gain_s < min_gain_frac * longest_s for gain_s, longest_s in zip(gains, longest, strict=True)):
+            return None, f"{summary}, which is balanced enough"
+        cost_s = (
+            _MOVE_COST
+            * _migrated_frac(partition, better)
+            * newest[-1].num_stored
+            * longest[-1]
+            / min(newest[-1].num_rows)
+        )
         if statistics.median(gains) * self._config.horizon_steps < cost_s:
-            return None, f"{told}; to move rows costs {format_seconds(cost_s)}, more than it would save"
-        return better, f"{told}; from now on they have {', '.join(f'{part:.0%}' for part in better.parts)} of them"
+            return None, f"{summary}; migrating rows costs {format_seconds(cost_s)}, more than it would save"
+        return better, f"{summary}; the new split is {', '.join(f'{frac:.0%}' for frac in better.fractions)}"
 
 
-def _moved(before: RowPartition, after: RowPartition) -> float:
-    """Part of the line that goes to another server."""
+def _migrated_frac(before: RowPartition, after: RowPartition) -> float:
+    """The fraction of the hash space that changes its owner."""
     stays = sum(
         max(0, min(end, new_end) - max(begin, new_begin))
         for (begin, end), (new_begin, new_end) in zip(
             itertools.pairwise((0, *before.ends)), itertools.pairwise((0, *after.ends)), strict=True
         )
     )
-    return 1 - stays / _PLACES
+    return 1 - stays / _HASH_SIZE
 
 
-def first_cut(rates: Sequence[float]) -> RowPartition:
-    """The cut before any row was served.
+def initial_partition(rates: Sequence[float]) -> RowPartition:
+    """The partition to use before any load is measured.
 
     Args:
-        rates: of each server, in any unit, above 0.
+        rates: the throughput of each server, positive, in any unit.
     """
-    return _cut(rates if max(rates) > _ALIKE * min(rates) else [1.0] * len(rates))
+    return _proportional(rates if max(rates) > _SIMILAR_RATIO * min(rates) else [1.0] * len(rates))
 
 
-def _cut(rates: Sequence[float]) -> RowPartition:
+def _proportional(rates: Sequence[float]) -> RowPartition:
     total = math.fsum(rates)
-    return RowPartition([round(_PLACES * so_far / total) for so_far in itertools.accumulate(rates)])
+    return RowPartition([round(_HASH_SIZE * so_far / total) for so_far in itertools.accumulate(rates)])

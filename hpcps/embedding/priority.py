@@ -1,10 +1,10 @@
-"""Over a network, rows that the next batch wants are stepped first, so that it need not wait for all others.
+"""Over a network, pushes the gradients of rows that the next batch needs first, so that it does not wait for the rest.
 
-    turn 1 .. n    gradients of wanted rows ──▶ servers ──▶ those rows again, while the next turn leaves
-    the last       all other gradients, while the next batch is computed
+    rounds 1 .. n   gradients of needed rows; the servers send the updated rows back while the next round is sent
+    last round      all other gradients, while the next batch is computed
 
-A row is stepped once, so all members of a group give it the same turn. They mark what they want in one field of bits; a
-row that only shares its bit with a wanted one goes early too, which costs time and changes nothing.
+A row is updated only once per step, so all members of a group must send it in the same round. They mark the ids that
+they need in a shared bitmap. A row whose bit collides with a needed one is sent early too, which only costs time.
 """
 
 from __future__ import annotations
@@ -18,119 +18,121 @@ import numpy.typing as npt
 
 from hpcps import kernels
 from hpcps.comm.channel import RequestHandle
-from hpcps.embedding.row_codec import codec_of_gradients, rows_bytes
+from hpcps.embedding.row_codec import gradient_codec, rows_bytes
 from hpcps.embedding.table_spec import TableSpec
 from hpcps.worker.client import WorkerClient
 
-__all__ = ["Ids", "RowTurns", "Turns"]
+__all__ = ["Ids", "PushScheduler", "PushRounds"]
 
 Ids: TypeAlias = npt.NDArray[np.int64]
-_Early: TypeAlias = Mapping[int, Mapping[int, Ids]]
-"""By request and table: ids, rising, whose rows are needed after this step."""
+_Prefetches: TypeAlias = Mapping[int, Mapping[int, Ids]]
+"""By prefetch request and table: the sorted ids whose rows are needed after this step."""
 
-_TURN_S, _MOST_TURNS = 0.004, 4
-"""A turn has to take the link so long to be worth its messages; measured by `make bench-embeddings`."""
-_WANTED_FRAC = 0.4
-"""Of a member's rows, about, where ids follow Zipf's law."""
-_MARKS_FRAC = 1 / 8
-"""Of the bytes of a member's gradients: marks of more than that, as in a large group, do not pay."""
-_SCATTER, _HALF = np.uint64(0xD6E8FEB86659FD93), np.uint64(32)
+_TURN_S, _MAX_ROUNDS = 0.004, 4
+"""A round must occupy the link this long to be worth its messages; measured by `make bench-embeddings`."""
+_NEEDED_FRAC = 0.4
+"""The approximate fraction of a member's rows that the next batch needs, for Zipf-distributed ids."""
+_BITMAP_FRAC = 1 / 8
+"""A bitmap larger than this fraction of a member's gradient bytes, as in a large group, does not pay off."""
+_HASH_MULTIPLIER, _HALF = np.uint64(0xD6E8FEB86659FD93), np.uint64(32)
 
 
 @dataclass(frozen=True, slots=True)
-class Turns:
-    """Those of a step.
+class PushRounds:
+    """The rounds in which the gradients of a step are pushed.
 
     Args:
-        num_wanted: turns of wanted rows, after which there is one more.
-        of_ids: by table, the turn of each id.
-        requests: none of whose rows are in the last turn.
+        num_priority: rounds of needed rows; one more round follows them.
+        of_ids: by table, the round of each id.
+        requests: the prefetch requests that have no row in the last round.
     """
 
-    num_wanted: int
+    num_priority: int
     of_ids: dict[int, Ids]
     requests: Collection[int]
 
 
-class RowTurns:
-    """A member's view of what its group wants next.
+class PushScheduler:
+    """Splits a member's push into rounds, according to the rows that its group needs next.
 
     Args:
-        client: this worker's end.
+        client: the worker's client.
         tables: all tables of the job.
     """
 
     def __init__(self, client: WorkerClient, tables: Sequence[TableSpec]) -> None:
         self._client = client
         self._tables = tables
-        self._turn_bytes = _TURN_S * client.channel.slowest_link_bytes_per_s
-        forgets = any(spec.comes_and_goes for spec in tables)  # then any step may change any row
-        self._cuts = self._turn_bytes > 0 and not forgets
+        self._round_bytes = _TURN_S * client.channel.slowest_link_bytes_per_s
+        tracks_accesses = any(spec.tracks_accesses for spec in tables)  # then any step may change any row
+        self._is_enabled = self._round_bytes > 0 and not tracks_accesses
         self._generation = -1
         self._sizes = np.zeros((1, 2), np.int64)
-        """By member: ids that it wants, and bytes of their gradients."""
-        self._marks = np.zeros(0, np.uint8)
+        """By member: the number of ids that it needs, and the bytes of their gradients."""
+        self._bitmap = np.zeros(0, np.uint8)
         self._marked: Collection[int] = ()
-        """This member's requests."""
+        """This member's requests that the bitmap covers."""
 
-    def tell(self, early: _Early) -> list[RequestHandle]:
-        """Begin to join the marks of all members. Collective over the group, with each gradient that it sums."""
+    def share_needed(self, prefetches: _Prefetches) -> list[RequestHandle]:
+        """Start the all-reduce of the members' bitmaps. Collective over the group, with every gradient reduction."""
         members = self._client.group.workers
-        if not self._cuts or len(members) == 1:
+        if not self._is_enabled or len(members) == 1:
             return []
-        num_marks = self._marks_bytes() if self._generation == self._client.grouping.generation else 0
-        sizes, is_wanted = np.zeros((len(members), 2), np.int64), np.zeros(8 * num_marks, np.bool_)
-        for table, ids in (pair for request in early.values() for pair in request.items()):
+        bitmap_bytes = self._bitmap_bytes() if self._generation == self._client.grouping.generation else 0
+        sizes, is_needed = np.zeros((len(members), 2), np.int64), np.zeros(8 * bitmap_bytes, np.bool_)
+        for table, ids in (pair for request in prefetches.values() for pair in request.items()):
             sizes[members.index(self._client.rank)] += ids.size, self._bytes(table, ids.size)
-            if num_marks:
-                is_wanted[_scatter(table, ids, is_wanted.size)] = True
-        told = np.concatenate([sizes.reshape(-1).view(np.uint8), np.packbits(is_wanted)])
-        self._sizes, self._marks = told[: sizes.nbytes].view(np.int64).reshape(-1, 2), told[sizes.nbytes :]
-        self._generation, self._marked = self._client.grouping.generation, set(early)
-        return [self._client.allreduce(told)]
+            if bitmap_bytes:
+                is_needed[_hash(table, ids, is_needed.size)] = True
+        buffer = np.concatenate([sizes.reshape(-1).view(np.uint8), np.packbits(is_needed)])
+        self._sizes, self._bitmap = buffer[: sizes.nbytes].view(np.int64).reshape(-1, 2), buffer[sizes.nbytes :]
+        self._generation, self._marked = self._client.grouping.generation, set(prefetches)
+        return [self._client.allreduce(buffer)]
 
-    def cut(self, ids: Mapping[int, Ids], early: _Early) -> Turns | None:
-        """The turns of a step with these ids, by table; None: it goes at once."""
+    def schedule(self, ids: Mapping[int, Ids], prefetches: _Prefetches) -> PushRounds | None:
+        """The rounds for a step with these ids, by table; None: push everything at once."""
         if len(self._client.group.workers) == 1:
-            return self._cut_alone(ids, early) if self._cuts and early else None
-        if self._generation != self._client.grouping.generation or not self._marks.any():
+            return self._schedule_alone(ids, prefetches) if self._is_enabled and prefetches else None
+        if self._generation != self._client.grouping.generation or not self._bitmap.any():
             return None
-        marks = np.unpackbits(self._marks).view(np.bool_)
-        is_wanted = {table: marks[_scatter(table, own, marks.size)] for table, own in ids.items()}
-        return self._turns(ids, is_wanted, _WANTED_FRAC * self._sizes[:, 1].max(), self._marked)
+        bits = np.unpackbits(self._bitmap).view(np.bool_)
+        is_needed = {table: bits[_hash(table, table_ids, bits.size)] for table, table_ids in ids.items()}
+        return self._rounds(ids, is_needed, _NEEDED_FRAC * self._sizes[:, 1].max(), self._marked)
 
-    def _cut_alone(self, ids: Mapping[int, Ids], early: _Early) -> Turns:
-        is_wanted, num_bytes = {}, 0
-        for table, own in ids.items():
-            is_wanted[table], places = np.zeros(own.size, np.bool_), np.empty_like(own)
-            for request in early.values():
-                kernels.find_ids(request.get(table, own[:0]), own, places)
-                is_wanted[table] |= places >= 0
-            num_bytes += self._bytes(table, int(np.count_nonzero(is_wanted[table])))
-        return self._turns(ids, is_wanted, num_bytes, early.keys())
+    def _schedule_alone(self, ids: Mapping[int, Ids], prefetches: _Prefetches) -> PushRounds:
+        is_needed, num_bytes = {}, 0
+        for table, table_ids in ids.items():
+            is_needed[table], indices = np.zeros(table_ids.size, np.bool_), np.empty_like(table_ids)
+            for request in prefetches.values():
+                kernels.find_ids(request.get(table, table_ids[:0]), table_ids, indices)
+                is_needed[table] |= indices >= 0
+            num_bytes += self._bytes(table, int(np.count_nonzero(is_needed[table])))
+        return self._rounds(ids, is_needed, num_bytes, prefetches.keys())
 
-    def _turns(
+    def _rounds(
         self,
         ids: Mapping[int, Ids],
-        is_wanted: Mapping[int, npt.NDArray[np.bool_]],
+        is_needed: Mapping[int, npt.NDArray[np.bool_]],
         num_bytes: float,
         requests: Collection[int],
-    ) -> Turns:
-        num = min(max(int(num_bytes / self._turn_bytes), 1), _MOST_TURNS)
-        of_ids = {table: np.where(is_wanted[table], _scatter(table, own, num), num) for table, own in ids.items()}
-        return Turns(num, of_ids, requests)
+    ) -> PushRounds:
+        num = min(max(int(num_bytes / self._round_bytes), 1), _MAX_ROUNDS)
+        of_ids = {
+            table: np.where(is_needed[table], _hash(table, table_ids, num), num) for table, table_ids in ids.items()
+        }
+        return PushRounds(num, of_ids, requests)
 
-    def _marks_bytes(self) -> int:
-        """Two bytes for each id that was wanted last time, which all members know; none where that does not pay."""
+    def _bitmap_bytes(self) -> int:
+        """Two bytes per id needed in the previous step, which all members know; 0 if a bitmap does not pay off."""
         size, num_bytes = 2 * int(self._sizes[:, 0].sum()), self._sizes[:, 1].max()
-        return size if num_bytes >= self._turn_bytes and size <= _MARKS_FRAC * num_bytes else 0
+        return size if num_bytes >= self._round_bytes and size <= _BITMAP_FRAC * num_bytes else 0
 
     def _bytes(self, table: int, num_rows: int) -> int:
-        return rows_bytes(codec_of_gradients(self._tables[table].codec), num_rows, self._tables[table].dim)
+        return rows_bytes(gradient_codec(self._tables[table].codec), num_rows, self._tables[table].dim)
 
 
-def _scatter(table: int, ids: Ids, size: int) -> Ids:
-    """A number below a size for each id of a table, evenly whatever the ids have in common."""
-    mixed = (ids.view(np.uint64) + np.uint64(table << 40)) * _SCATTER >> _HALF
-    places: Ids = (mixed * np.uint64(size) >> _HALF).view(np.int64)
-    return places
+def _hash(table: int, ids: Ids, size: int) -> Ids:
+    """Hash the ids of a table uniformly to [0, size), whatever their pattern."""
+    mixed = (ids.view(np.uint64) + np.uint64(table << 40)) * _HASH_MULTIPLIER >> _HALF
+    indices: Ids = (mixed * np.uint64(size) >> _HALF).view(np.int64)
+    return indices

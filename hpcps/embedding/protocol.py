@@ -1,10 +1,10 @@
-"""Rows of embedding tables: who may see which step, and what is said about them. Knows no ids and no numbers.
+"""The messages about embedding rows, and the order in which a server handles them. Holds no ids or values.
 
-    a step     counts once the parts of all members of a group are here, in the order of the group's clock
-    rows       are those after all steps that who asks has made: so one group trains as one process does. Who knows
-               the next ids gets their rows early, and then those again that a step has changed meanwhile
+    a step     is applied once the gradients of all members of a group have arrived, in the order of the group's clock
+    a lookup   sees all steps that the requesting worker has made, so one group trains like a single process. A worker
+               that knows its next ids prefetches their rows, and later refreshes those that a step has changed
 
-Steps of different groups count in the order in which they come.
+Steps of different groups are applied in order of arrival.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from hpcps.protocol.messages import BulkKind
 
 __all__ = [
     "NUM_PARTS",
-    "NewCut",
+    "Repartition",
     "RowResponse",
     "RowGradients",
     "RowProtocol",
@@ -32,25 +32,25 @@ __all__ = [
 ]
 
 NUM_PARTS = 256
-"""Of a table on a server; an id alone decides which has its row."""
+"""Parts of a table on a server. The id alone determines which part holds a row."""
 
 Token: TypeAlias = Any
-"""The runtime's own handle of what came."""
+"""The runtime's opaque handle of a received message."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RowRequest:
-    """Worker to server: the rows of these ids, please.
+    """Worker to server: look up rows.
 
     Args:
-        number: of the request, for its answer.
+        number: identifies the request in its response.
         generation: generation of the worker's grouping.
-        group: its group.
+        group: the worker's group.
         clock: steps of the group that the worker has made in this generation.
-        counts: ids of each table, which follow one table after the other.
-        early: they are needed after steps that are still to come; what those change is asked for then.
-        again: it was asked early before, by the same number: only its rows that have changed, please; no ids follow.
-        exact: the rows are to come as they are, whatever the table's codec.
+        counts: number of ids per table; the ids follow, table by table.
+        prefetch: the rows are needed after future steps; those that change until then will be refreshed.
+        refresh: send only the rows that changed since the prefetch with the same number; no ids follow.
+        exact: bypass the table's codec.
     """
 
     number: int
@@ -58,20 +58,20 @@ class RowRequest:
     group: int
     clock: int
     counts: list[int]
-    early: bool = False
-    again: bool = False
+    prefetch: bool = False
+    refresh: bool = False
     exact: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RowResponse:
-    """Server to worker: rows, of one table after the other.
+    """Server to worker: the requested rows, table by table.
 
     Args:
-        number: of the request.
-        changed: where that was asked again: rows of each table, whose places among its ids come first; else empty.
-        busy_s: seconds that the server has worked on rows since the job began.
-        num_rows: rows that it looked up and stepped meanwhile.
+        number: number of the request.
+        changed: for a refresh, the number of rows per table, whose indices in the request precede the rows; else empty.
+        busy_s: seconds that the server has spent on rows since the job began.
+        num_rows: rows that it has looked up or updated in that time.
         num_stored: rows that it stores.
     """
 
@@ -84,19 +84,19 @@ class RowResponse:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RowGradients:
-    """Worker to server: its part of a step.
+    """Worker to server: the worker's contribution to a step.
 
     Args:
         generation: generation of the worker's grouping.
-        group: its group.
+        group: the worker's group.
         clock: the step, from 1 in each generation.
-        num_members: members of the group, each of which sends a part.
-        share_frac: the group's part of a full global batch.
-        counts: ids of each table; ids and then gradients follow, one table after the other.
-        touched: of each table, whether this member has gradients of any row, also on other servers.
-        num_steps: that the member's script made: of all, the options of the one with the most count.
-        options: the optimizer's numbers for each table, by name.
-        goes_on: it has more rows of the step before, whose first ones the worker needed soon.
+        num_members: size of the group; every member sends one message.
+        share_frac: the group's fraction of a full global batch.
+        counts: number of ids per table; the ids and then the gradients follow, table by table.
+        touched: per table, whether this member has any gradients, on this or another server.
+        num_steps: steps that the member's script has made; the server uses the options of the member with the most.
+        options: the numeric optimizer options of each table, by name.
+        is_continuation: these are more rows of the previous step, whose urgent rows were sent first.
     """
 
     generation: int
@@ -108,30 +108,32 @@ class RowGradients:
     touched: list[bool]
     num_steps: int
     options: list[dict[str, float]]
-    goes_on: bool = False
+    is_continuation: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RowValues:
-    """Values of some rows: those that a script gives, or those that go from one server to another.
+    """Row values, either set by a script or migrating from one server to another.
 
     Args:
-        counts: ids of each table; ids and then values follow, one table after the other.
-        moved: the rows are trained: after a table's values comes what its optimizer remembers of them.
+        counts: number of ids per table; the ids and then the values follow, table by table.
+        is_migration: the rows migrate, so each table's values are followed by their optimizer state.
     """
 
     counts: list[int]
-    moved: bool = False
+    is_migration: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NewCut:
-    """First worker to server, while nobody else uses rows: who has which from now on; answer once yours are here.
+class Repartition:
+    """First worker to server, while no worker uses rows: switch to a new partition.
+
+    The server responds once it has received its new rows.
 
     Args:
-        number: of the request, for its answer.
-        ends: where the piece of each server ends, see `hpcps.embedding.partition.RowCut`.
-        parts: of each table, whose rows go now; the others follow by more requests.
+        number: identifies the request in its response.
+        ends: the end of each server's range, see `hpcps.embedding.partition.RowPartition`.
+        parts: the parts of each table that migrate now; further requests cover the others.
     """
 
     number: int
@@ -144,51 +146,51 @@ _KINDS = {
     BulkKind.ROW_GRADIENTS: RowGradients,
     BulkKind.ROW_VALUES: RowValues,
     BulkKind.ROWS: RowResponse,
-    BulkKind.ROW_CUT: NewCut,
+    BulkKind.ROW_CUT: Repartition,
 }
 _ENCODER = msgspec.msgpack.Encoder()
 _DECODERS: dict[BulkKind, msgspec.msgpack.Decoder[Any]] = {
-    kind: msgspec.msgpack.Decoder(said) for kind, said in _KINDS.items()
+    kind: msgspec.msgpack.Decoder(header) for kind, header in _KINDS.items()
 }
-_KIND_OF = {said: kind for kind, said in _KINDS.items()}
+_KIND_OF = {header: kind for kind, header in _KINDS.items()}
 
 
 def is_about_rows(kind: BulkKind) -> bool:
-    """True for parcels to servers about rows."""
+    """True for the bulk messages about rows that a server receives."""
     return kind in _KINDS and kind is not BulkKind.ROWS
 
 
-def pack_rows(said: RowRequest | RowGradients | RowValues | RowResponse | NewCut) -> bytes:
-    """The head of a parcel."""
-    return bytes([_KIND_OF[type(said)]]) + _ENCODER.encode(said)
+def pack_rows(header: RowRequest | RowGradients | RowValues | RowResponse | Repartition) -> bytes:
+    """Encode the head of a bulk message."""
+    return bytes([_KIND_OF[type(header)]]) + _ENCODER.encode(header)
 
 
 def unpack_rows(head: bytes) -> Any:
-    """Read what `pack_rows` wrote.
+    """Decode what `pack_rows` wrote.
 
     Raises:
-        ProtocolError: something is missing or of the wrong type.
+        ProtocolError: a field is missing or has the wrong type.
     """
     try:
         return _DECODERS[BulkKind(head[0])].decode(head[1:])
     except (ValueError, KeyError, IndexError) as error:
         raise ProtocolError(
-            f"cannot read what a rank says of embedding tables: {error!r}; run the same hpcps on every rank", op="rows"
+            f"cannot decode an embedding message: {error!r}; run the same hpcps on every rank", op="rows"
         ) from error
 
 
 class RowProtocol:
-    """The order of steps and requests on one server."""
+    """Orders the steps and lookups on one server."""
 
     def __init__(self) -> None:
         self._clocks: dict[tuple[int, int], int] = {}
-        """By generation and group: steps that count."""
+        """The number of applied steps, by generation and group."""
         self._parts: dict[tuple[int, int, int], dict[int, Token]] = {}
-        """By generation, group and clock: what members sent, by rank."""
+        """The members' pending gradients, by (generation, group, clock) and rank."""
         self._requests: list[tuple[RowRequest, Token]] = []
 
     def on_gradients(self, part: RowGradients, rank: int, token: Token) -> Iterator[list[Token]]:
-        """A member's part of a step is here. Gives the parts of each step that counts now, in the order of ranks."""
+        """Add a member's gradients. Yields the tokens of each step that is now complete, in rank order."""
         group = part.generation, part.group
         self._parts.setdefault((*group, part.clock), {})[rank] = token
         while len(parts := self._parts.get((*group, self._clocks.get(group, 0) + 1), {})) == part.num_members:
@@ -197,19 +199,19 @@ class RowProtocol:
             yield [parts[member] for member in sorted(parts)]
 
     def on_request(self, request: RowRequest, token: Token) -> None:
-        """A worker wants rows; see ``take_ready``."""
+        """Queue a lookup; see `take_ready`."""
         self._requests.append((request, token))
 
     def take_ready(self) -> list[Token]:
-        """Requests that can be answered by now, oldest first."""
-        ready = [token for request, token in self._requests if self._sees_all(request)]
-        self._requests = [pair for pair in self._requests if not self._sees_all(pair[0])]
+        """Remove and return the lookups that can be served now, oldest first."""
+        ready = [token for request, token in self._requests if self._is_ready(request)]
+        self._requests = [pair for pair in self._requests if not self._is_ready(pair[0])]
         return ready
 
     def waiting(self) -> list[Token]:
-        """All that still waits for others."""
+        """The tokens of all pending gradients and lookups."""
         parts = [token for parts in self._parts.values() for token in parts.values()]
         return parts + [token for _, token in self._requests]
 
-    def _sees_all(self, request: RowRequest) -> bool:
+    def _is_ready(self, request: RowRequest) -> bool:
         return self._clocks.get((request.generation, request.group), 0) >= request.clock

@@ -1,4 +1,4 @@
-"""A server's rows of embedding tables: looked up for whoever asks, stepped with what the workers push."""
+"""The server side of embedding tables: serves row lookups, applies pushed gradients, migrates and saves rows."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ from hpcps.checkpoint.reader import Saved
 from hpcps.comm.channel import Array, BulkMessage, Bytes, Channel
 from hpcps.compression.spec import Codec
 from hpcps.core.emulation import EmulatedDevice, Pace
-from hpcps.embedding.admission import Admission, visits_spec
-from hpcps.embedding.partition import RowPartition, first_cut
+from hpcps.embedding.admission import Admission, access_spec
+from hpcps.embedding.optimizers import make_table, state_dim, update_rows
+from hpcps.embedding.partition import RowPartition, initial_partition
 from hpcps.embedding.protocol import (
-    NewCut,
+    Repartition,
     RowGradients,
     RowProtocol,
     RowRequest,
@@ -28,11 +29,11 @@ from hpcps.embedding.protocol import (
     unpack_rows,
 )
 from hpcps.embedding.row_codec import (
-    codec_of_gradients,
     decode_ids,
     decode_rows,
     encode_ids,
     encode_rows,
+    gradient_codec,
     ids_bytes,
     rows_bytes,
 )
@@ -42,63 +43,55 @@ from hpcps.errors import ProtocolError
 
 __all__ = ["Rows"]
 
-_NUMBERS = {
-    "sgd": ("lr",),
-    "adagrad": ("lr", "lr_decay", "eps", "initial_accumulator_value"),
-    "sparse_adam": ("lr", "beta1", "beta2", "eps"),
-}
-"""Numbers of the optimizer that a rule takes."""
-_NUM_STATES = {"sgd": 0, "adagrad": 1, "sparse_adam": 2}
-"""What it remembers of each number of a row."""
-_PIECE_ROWS = 1 << 16
-"""That are read from a file at a time: a table may be larger than memory."""
+_CHUNK_ROWS = 1 << 16
+"""Rows read from a checkpoint at a time, because a table may be larger than memory."""
 _SAVED = ("ids", "values", "state", "steps", "seed", "scale")
 
 
 @dataclass(frozen=True, slots=True)
-class _Came:
-    """What a rank says of rows: their ids by table, and what it has of them."""
+class _Parsed:
+    """A parsed message: its header, and the ids and the payload for each table."""
 
     bulk: BulkMessage
-    said: Any
+    header: Any
     ids: list[Array]
     payloads: list[Bytes]
 
 
-class _Early:
-    """An early request, and what has changed since it was answered.
+class _Prefetch:
+    """A prefetch request, with the rows that have changed since its last response.
 
     Args:
-        ids: by table; they rise.
+        ids: the sorted ids of each table.
     """
 
     def __init__(self, ids: list[Array]) -> None:
         self.ids = ids
-        self._changed = [np.zeros(own.size, bool) for own in ids]
+        self._changed = [np.zeros(table_ids.size, bool) for table_ids in ids]
 
-    def note(self, touched: list[Array]) -> None:
-        """A step changed these rows, by table."""
-        for own, changed, some in zip(self.ids, self._changed, touched, strict=True):
-            places = np.empty_like(some)
-            kernels.find_ids(own, some, places)
-            changed[places.compress(places >= 0)] = True
+    def mark_changed(self, touched: list[Array]) -> None:
+        """Mark the ids, per table, that a step has changed."""
+        for table_ids, changed, selected in zip(self.ids, self._changed, touched, strict=True):
+            indices = np.empty_like(selected)
+            kernels.find_ids(table_ids, selected, indices)
+            changed[indices.compress(indices >= 0)] = True
 
-    def places(self) -> list[Array]:
-        """Where the changed ones stand, by table."""
+    def indices(self) -> list[Array]:
+        """The indices of the changed ids, per table."""
         return [np.flatnonzero(changed) for changed in self._changed]
 
 
 class Rows:
-    """The rows of one server.
+    """The embedding rows stored on one server.
 
     Args:
         channel: the server's channel.
         server: index of this server.
         tables: all tables of the job.
-        memory: that rows share; None: it has no bound.
-        folder: on the disk that has what is beyond it.
-        device: an emulated one, whose unit of work is a byte; None: the real one.
-        clock: seconds, rising.
+        memory: the memory budget of all tables; None: unbounded.
+        folder: directory for snapshots that exceed the budget; empty: snapshots stay in memory.
+        device: an emulated device, whose unit of work is a byte; None: no emulation.
+        clock: monotonic time in seconds.
     """
 
     def __init__(
@@ -114,234 +107,232 @@ class Rows:
     ) -> None:
         self._channel = channel
         self._server = server
-        watched = tables if any(spec.comes_and_goes for spec in tables) else ()
-        self._specs = [*tables, *map(visits_spec, watched)]
-        """Tables of the job, and then one for each that says when its ids were there."""
-        self._memory, self._folder = memory, folder
-        self._tables = [_make(spec, memory) for spec in self._specs]
+        tracked = tables if any(spec.tracks_accesses for spec in tables) else ()
+        self._specs = [*tables, *map(access_spec, tracked)]
+        """The job's tables, followed by an access table for each if any of them uses admission or expiry."""
+        self._memory, self._directory = memory, folder
+        self._tables = [make_table(spec, memory) for spec in self._specs]
         self._num_steps = [0] * len(self._specs)
         self._protocol = RowProtocol()
-        self._early: dict[tuple[int, int], _Early] = {}
-        """By worker and number of the request."""
-        self._read: list[dict[str, Array]] = []
-        self._cut = first_cut([1.0] * len(channel.servers))
-        self._asked_cut: tuple[int, int] | None = None
-        """Worker and number of the request for a cut that other servers still have rows for."""
-        self._num_givers = 0
-        """Servers whose rows for the newest cut are here."""
+        self._prefetches: dict[tuple[int, int], _Prefetch] = {}
+        """By worker rank and request number."""
+        self._saved: list[dict[str, Array]] = []
+        self._partition = initial_partition([1.0] * len(channel.servers))
+        self._repartition: tuple[int, int] | None = None
+        """Worker rank and request number of a repartition that still waits for rows from other servers."""
+        self._num_senders = 0
+        """Servers whose rows for the newest partition have arrived."""
         self._device, self._pace, self._clock = device, Pace(clock=clock), clock
         self._busy_s, self._num_rows = 0.0, 0
 
     def take(self, bulk: BulkMessage) -> None:
-        """A worker wants rows, or has gradients or first values of some; or another server gives rows away."""
+        """Handle a row message: a lookup, gradients, initial values, a repartition, or another server's rows."""
         began_s, num_bytes = self._clock(), bulk.body.size
-        said = unpack_rows(bulk.head)
-        if isinstance(said, NewCut):
-            self._asked_cut = bulk.source, said.number
-            self._give(RowPartition(said.ends), said.parts)
+        header = unpack_rows(bulk.head)
+        if isinstance(header, Repartition):
+            self._repartition = bulk.source, header.number
+            self._migrate(RowPartition(header.ends), header.parts)
             bulk.release()
         else:
-            self._take(said, bulk)
-        if self._asked_cut is not None and self._num_givers == len(self._channel.servers) - 1:
-            (worker, number), self._asked_cut, self._num_givers = self._asked_cut, None, 0
+            self._dispatch(header, bulk)
+        if self._repartition is not None and self._num_senders == len(self._channel.servers) - 1:
+            (worker, number), self._repartition, self._num_senders = self._repartition, None, 0
             self._send(worker, RowResponse(number=number, changed=[]), [])
         if self._device is not None:
             self._pace.fill(began_s, self._device.seconds(max(self._num_steps), num_bytes))
         self._busy_s += self._clock() - began_s
 
-    def _take(self, said: Any, bulk: BulkMessage) -> None:
+    def _dispatch(self, header: Any, bulk: BulkMessage) -> None:
         try:
-            came = self._open(said, bulk)
+            message = self._parse(header, bulk)
         except ValueError as error:
             raise ProtocolError(
-                f"cannot take what rank {bulk.source} says of embedding tables: {error}; run the same hpcps on every"
-                " rank",
+                f"cannot parse an embedding message from rank {bulk.source}: {error}; run the same hpcps on every rank",
                 rank=self._channel.rank,
                 op="rows",
             ) from error
-        if isinstance(said, RowValues):
-            self._load(came)
-        elif isinstance(said, RowRequest):
-            self._protocol.on_request(said, came)
+        if isinstance(header, RowValues):
+            self._load(message)
+        elif isinstance(header, RowRequest):
+            self._protocol.on_request(header, message)
         else:
-            for parts in self._protocol.on_gradients(said, bulk.source, came):
+            for parts in self._protocol.on_gradients(header, bulk.source, message):
                 self._step(parts)
         for request in self._protocol.take_ready():
-            self._answer(request)
+            self._respond(request)
 
-    def _open(self, said: Any, bulk: BulkMessage) -> _Came:
-        """Cut up a body: every length is checked before."""
-        counts: list[int] = said.counts + [0] * (len(self._specs) - len(said.counts))
-        sizes = [_size(said, spec, count) for spec, count in zip(self._specs, counts, strict=True)]
+    def _parse(self, header: Any, bulk: BulkMessage) -> _Parsed:
+        """Check the size of a message body, then split it into ids and payloads."""
+        counts: list[int] = header.counts + [0] * (len(self._specs) - len(header.counts))
+        sizes = [_payload_bytes(header, spec, count) for spec, count in zip(self._specs, counts, strict=True)]
         sizes = [ids_bytes(count, spec.num_rows) for spec, count in zip(self._specs, counts, strict=True)] + sizes
         if min(counts, default=0) < 0 or bulk.body.size != sum(sizes):
             raise ValueError(f"got {bulk.body.size} bytes for {counts} ids, need {sum(sizes)}")
         parts = np.split(bulk.body, np.cumsum(sizes)[:-1])
         ids = [decode_ids(part, spec.num_rows) for part, spec in zip(parts, self._specs, strict=False)]
-        return _Came(bulk, said, ids, parts[len(ids) :])
+        return _Parsed(bulk, header, ids, parts[len(ids) :])
 
-    def _step(self, parts: Sequence[_Came]) -> None:
-        """All parts of a group's step are here."""
-        said: RowGradients = max((part.said for part in parts), key=lambda said: said.num_steps)
+    def _step(self, parts: Sequence[_Parsed]) -> None:
+        """Apply one step of a group, given the gradients of all its members."""
+        header: RowGradients = max((part.header for part in parts), key=lambda header: header.num_steps)
         touched = [list(part.ids) for part in parts]
-        for index, has_some in enumerate(zip(*(part.said.touched for part in parts), strict=True)):
+        for index, has_gradients in enumerate(zip(*(part.header.touched for part in parts), strict=True)):
             table, spec = self._tables[index], self._specs[index]
-            if not any(has_some):
+            if not any(has_gradients):
                 continue
-            self._num_steps[index] += not said.goes_on
-            numbers = {name: said.options[index][name] for name in _NUMBERS[spec.rule]}
-            factor = said.share_frac
-            if spec.rule != "sgd":  # the size of its steps does not follow that of the gradient
-                numbers |= {"lr": factor * numbers["lr"], "step": self._num_steps[index]}
-                factor = 1.0
+            self._num_steps[index] += not header.is_continuation
             ids = [part.ids[index] for part in parts]
-            codec = codec_of_gradients(spec.codec)
+            codec = gradient_codec(spec.codec)
             payloads = zip((part.payloads[index] for part in parts), ids, strict=True)
-            gradients = [decode_rows(codec, payload, own.size, spec.dim) for payload, own in payloads]
-            if spec.comes_and_goes:
-                visits = Admission(spec, self._tables[index + len(said.touched)], self._num_steps[index])
-                ids, gradients = visits.admit(ids, gradients)
-                touched[0][index] = np.concatenate([touched[0][index], visits.forget(table)])
-            table.step(ids, gradients, factor, numbers)
-            self._num_rows += sum(own.size for own in ids)
-        for part, of_tables in zip(parts, touched, strict=True):
-            for early in self._early.values():
-                early.note(of_tables)
+            gradients = [decode_rows(codec, payload, table_ids.size, spec.dim) for payload, table_ids in payloads]
+            if spec.tracks_accesses:
+                admission = Admission(spec, self._tables[index + len(header.touched)], self._num_steps[index])
+                ids, gradients = admission.admit(ids, gradients)
+                touched[0][index] = np.concatenate([touched[0][index], admission.evict(table)])
+            update_rows(
+                table,
+                spec,
+                ids=ids,
+                gradients=gradients,
+                options=header.options[index],
+                batch_frac=header.share_frac,
+                step=self._num_steps[index],
+            )
+            self._num_rows += sum(table_ids.size for table_ids in ids)
+        for part, per_table in zip(parts, touched, strict=True):
+            for prefetch in self._prefetches.values():
+                prefetch.mark_changed(per_table)
             part.bulk.release()
 
-    def _load(self, came: _Came) -> None:
-        for table, spec, ids, payload in zip(self._tables, self._specs, came.ids, came.payloads, strict=True):
+    def _load(self, message: _Parsed) -> None:
+        for table, spec, ids, payload in zip(self._tables, self._specs, message.ids, message.payloads, strict=True):
             values, state = np.split(payload.view(np.float32), [ids.size * spec.dim])
-            if came.said.moved:
+            if message.header.is_migration:
                 table.restore(ids, values, state)
             else:
                 table.write(ids, values, spec.first_state)
-        self._num_givers += came.said.moved
-        came.bulk.release()
+        self._num_senders += message.header.is_migration
+        message.bulk.release()
 
-    def _give(self, cut: RowPartition, parts: Sequence[int]) -> None:
-        """Give the other servers what is theirs by another cut, of some parts of each table."""
-        self._cut = cut
+    def _migrate(self, partition: RowPartition, parts: Sequence[int]) -> None:
+        """Switch to a new partition, and send the rows in some parts of each table to their new owners."""
+        self._partition = partition
         all_ids = [np.concatenate([table.touched(part) for part in parts]) for table in self._tables]
-        owners = [cut.owners(ids) for ids in all_ids]
+        owners = [partition.owners(ids) for ids in all_ids]
         for server, rank in enumerate(self._channel.servers):
             if server == self._server:
                 continue
-            leaving = [ids[own == server] for ids, own in zip(all_ids, owners, strict=True)]
+            leaving = [ids[owner == server] for ids, owner in zip(all_ids, owners, strict=True)]
             sent = [encode_ids(ids, spec.num_rows) for ids, spec in zip(leaving, self._specs, strict=True)]
             for table, spec, ids in zip(self._tables, self._specs, leaving, strict=True):
-                sent += _read(table, spec, ids)
+                sent += _read_rows(table, spec, ids)
                 table.forget(ids)
-            self._send(rank, RowValues(counts=[ids.size for ids in leaving], moved=True), sent)
+            self._send(rank, RowValues(counts=[ids.size for ids in leaving], is_migration=True), sent)
 
     def close(self) -> None:
-        """The job is over: give back what lies in the workers' memory."""
-        for came in self._protocol.waiting():
-            came.bulk.release()
+        """Release the pending messages, whose buffers are in the workers' memory."""
+        for message in self._protocol.waiting():
+            message.bulk.release()
 
     # --- checkpoints -------------------------------------------------------------------------------
 
     def copy(self) -> RowSnapshot:
-        """Begin a copy of all rows that have changed, and of how often tables were stepped.
+        """Start a snapshot of all stored rows and of the step count of each table.
 
         Raises:
-            OSError: there is no room for it.
+            OSError: there is not enough disk space for it.
         """
-        about = {}
+        metadata = {}
         for index, spec in enumerate(self._specs):
-            about[f"tables/{index}/steps"] = np.array([self._num_steps[index]])
-            about[f"tables/{index}/seed"] = np.array([spec.seed])
-            about[f"tables/{index}/scale"] = np.array([spec.scale])
-        sizes = [(spec.dim, spec.dim * _NUM_STATES[spec.rule]) for spec in self._specs]
-        tables = [(table, *widths) for table, widths in zip(self._tables, sizes, strict=True)]
-        return RowSnapshot(tables, about, self._folder)
+            metadata[f"tables/{index}/steps"] = np.array([self._num_steps[index]])
+            metadata[f"tables/{index}/seed"] = np.array([spec.seed])
+            metadata[f"tables/{index}/scale"] = np.array([spec.scale])
+        tables = [(table, spec.dim, state_dim(spec)) for table, spec in zip(self._tables, self._specs, strict=True)]
+        return RowSnapshot(tables, metadata, self._directory)
 
     def read(self, saved: Saved) -> None:
-        """Read this server's rows from a checkpoint, of however many servers.
+        """Open the tables in a checkpoint, which may have been saved by any number of servers.
 
         Raises:
             StorageError: a file is damaged.
         """
-        self._read = saved.tables() if self._tables else []
+        self._saved = saved.tables() if self._tables else []
 
     def resume_from(self) -> None:
-        """Go on from what was read."""
-        of_servers, self._read = self._read, []
-        for index, spec in enumerate(self._specs if of_servers else ()):
-            if f"{index}/seed" not in of_servers[0]:
-                break  # nobody noted when ids were there
-            seed, scale = (of_servers[0][f"{index}/{word}"][0] for word in ("seed", "scale"))
+        """Restore this server's rows from the checkpoint passed to `read`."""
+        per_server, self._saved = self._saved, []
+        for index, spec in enumerate(self._specs if per_server else ()):
+            if f"{index}/seed" not in per_server[0]:
+                break  # the checkpoint has no access tables
+            seed, scale = (per_server[0][f"{index}/{key}"][0] for key in ("seed", "scale"))
             self._specs[index] = dataclasses.replace(spec, seed=int(seed), scale=float(scale))
-            table = self._tables[index] = _make(self._specs[index], self._memory)
-            for arrays in of_servers:
+            table = self._tables[index] = make_table(self._specs[index], self._memory)
+            for arrays in per_server:
                 ids, values, state, steps, *_ = (arrays[f"{index}/{name}"] for name in _SAVED)
-                own = np.flatnonzero(self._cut.owners(ids) == self._server)
-                for some in np.array_split(own, own.size // _PIECE_ROWS + 1):
-                    table.restore(ids[some], _rows(values, ids.size, some), _rows(state, ids.size, some))
+                owned = np.flatnonzero(self._partition.owners(ids) == self._server)
+                for rows in np.array_split(owned, owned.size // _CHUNK_ROWS + 1):
+                    table.restore(ids[rows], _select_rows(values, ids.size, rows), _select_rows(state, ids.size, rows))
                 self._num_steps[index] = int(steps[0])
 
-    # --- inside ------------------------------------------------------------------------------------
+    # --- responses ---------------------------------------------------------------------------------
 
-    def _answer(self, request: _Came) -> None:
-        said: RowRequest = request.said
-        ids, places = request.ids, [np.empty(0, np.int64)]
-        if said.again:
-            early = self._early.pop((request.bulk.source, said.number))
-            places = early.places()
-            ids = [own[there] for own, there in zip(early.ids, places, strict=True)]
-        if said.early:
-            self._early[request.bulk.source, said.number] = _Early(early.ids if said.again else ids)
-        wanted = [
-            (table, own, spec.dim, Codec.NONE if said.exact else spec.codec)
-            for table, own, spec in zip(self._tables, ids, self._specs, strict=True)
+    def _respond(self, request: _Parsed) -> None:
+        header: RowRequest = request.header
+        ids, indices = request.ids, [np.empty(0, np.int64)]
+        if header.refresh:
+            prefetch = self._prefetches.pop((request.bulk.source, header.number))
+            indices = prefetch.indices()
+            ids = [table_ids[positions] for table_ids, positions in zip(prefetch.ids, indices, strict=True)]
+        if header.prefetch:
+            self._prefetches[request.bulk.source, header.number] = _Prefetch(prefetch.ids if header.refresh else ids)
+        lookups = [
+            (table, table_ids, spec.dim, Codec.NONE if header.exact else spec.codec)
+            for table, table_ids, spec in zip(self._tables, ids, self._specs, strict=True)
         ]
-        sizes = [4 * some.size for some in places] + [rows_bytes(codec, own.size, dim) for _, own, dim, codec in wanted]
+        sizes = [4 * selected.size for selected in indices]
+        sizes += [rows_bytes(codec, table_ids.size, dim) for _, table_ids, dim, codec in lookups]
         body, then = self._channel.borrow(request.bulk.source, sum(sizes))
         parts = iter(np.split(body, np.cumsum(sizes)[:-1]))
-        for some, part in zip(places, parts, strict=False):
-            part.view(np.uint32)[:] = some
-        for (table, own, dim, codec), part in zip(wanted, parts, strict=True):
-            rows = part.view(np.float32) if codec is Codec.NONE else np.empty(own.size * dim, np.float32)
-            table.look_up(own, rows)
+        for selected, part in zip(indices, parts, strict=False):
+            part.view(np.uint32)[:] = selected
+        for (table, table_ids, dim, codec), part in zip(lookups, parts, strict=True):
+            rows = part.view(np.float32) if codec is Codec.NONE else np.empty(table_ids.size * dim, np.float32)
+            table.look_up(table_ids, rows)
             if codec is not Codec.NONE:
                 part[:] = encode_rows(codec, rows, dim)
-        self._num_rows += sum(own.size for own in ids)
+        self._num_rows += sum(table_ids.size for table_ids in ids)
         request.bulk.release()
-        answer = RowResponse(
-            number=said.number,
-            changed=[own.size for own in ids[: len(said.counts)]] if said.again else [],
+        response = RowResponse(
+            number=header.number,
+            changed=[table_ids.size for table_ids in ids[: len(header.counts)]] if header.refresh else [],
             busy_s=self._busy_s,
             num_rows=self._num_rows,
             num_stored=sum(table.num_touched for table in self._tables),
         )
-        self._channel.bulk(request.bulk.source, pack_rows(answer), body, then=then)
+        self._channel.bulk(request.bulk.source, pack_rows(response), body, then=then)
 
-    def _send(self, rank: int, said: RowResponse | RowValues, arrays: Sequence[Array]) -> None:
-        self._channel.bulk_parts(rank, pack_rows(said), arrays)
+    def _send(self, rank: int, header: RowResponse | RowValues, arrays: Sequence[Array]) -> None:
+        self._channel.bulk_parts(rank, pack_rows(header), arrays)
 
 
-def _size(said: RowRequest | RowGradients | RowValues, spec: TableSpec, count: int) -> int:
-    """Bytes that come for so many ids of a table, besides them."""
-    if isinstance(said, RowRequest):
+def _payload_bytes(header: RowRequest | RowGradients | RowValues, spec: TableSpec, count: int) -> int:
+    """The payload bytes that follow ``count`` ids of a table in a message."""
+    if isinstance(header, RowRequest):
         return 0
-    if isinstance(said, RowGradients):
-        return rows_bytes(codec_of_gradients(spec.codec), count, spec.dim)
-    return 4 * count * spec.dim * (1 + said.moved * _NUM_STATES[spec.rule])
+    if isinstance(header, RowGradients):
+        return rows_bytes(gradient_codec(spec.codec), count, spec.dim)
+    return 4 * count * (spec.dim + header.is_migration * state_dim(spec))
 
 
-def _read(table: kernels.RowTable, spec: TableSpec, ids: Array) -> tuple[Array, Array]:
-    """Values of stored rows, and what the optimizer remembers of them."""
+def _read_rows(table: kernels.RowTable, spec: TableSpec, ids: Array) -> tuple[Array, Array]:
+    """The values and the optimizer state of stored rows."""
     values = np.empty(ids.size * spec.dim, np.float32)
-    state = np.empty(_NUM_STATES[spec.rule] * values.size, np.float32)
+    state = np.empty(ids.size * state_dim(spec), np.float32)
     table.read(ids, values, state)
     return values, state
 
 
-def _make(spec: TableSpec, memory: kernels.RowMemory | None) -> kernels.RowTable:
-    return kernels.RowTable(spec.num_rows, spec.dim, seed=spec.seed, scale=spec.scale, rule=spec.rule, memory=memory)
-
-
-def _rows(flat: Array, num_rows: int, some: Array) -> Array:
-    """Some rows of a flat matrix, flat."""
-    rows: Array = flat.reshape(num_rows, -1)[some].reshape(-1) if flat.size else flat
+def _select_rows(flat: Array, num_rows: int, selected: Array) -> Array:
+    """Select rows of a flattened matrix; the result is flat too."""
+    rows: Array = flat.reshape(num_rows, -1)[selected].reshape(-1) if flat.size else flat
     return rows

@@ -1,4 +1,4 @@
-"""All rows that a server has at one moment, copied piece by piece while steps go on."""
+"""A point-in-time snapshot of a server's embedding rows, copied in chunks while training continues."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from hpcps.core.units import MiB
 
 __all__ = ["RowSnapshot"]
 
-_PIECE_BYTES = 4 * MiB
-"""Whoever asks for rows may have to wait for one piece, 2 to 4 ms."""
+_CHUNK_BYTES = 4 * MiB
+"""A lookup may have to wait for one chunk, which takes 2 to 4 ms."""
 
 
 @dataclass(slots=True)
 class _Table:
-    """Arrays are ids, values and state, of which each row has as many numbers as widths say."""
+    """The copy of one table. ``arrays`` are ids, values and optimizer state; ``widths`` their elements per row."""
 
     table: kernels.RowTable
     widths: tuple[int, ...]
@@ -31,59 +31,59 @@ class _Table:
 
 
 class RowSnapshot:
-    """Its making is the moment.
+    """The rows as they are when this object is created.
 
     Args:
-        tables: each with the numbers of a row, and of what the optimizer remembers of it.
-        about: what else a file has of them, by name.
-        folder: where the copy lies, on a disk; empty: in memory.
+        tables: each table with its number of values and of optimizer state values per row.
+        metadata: further arrays for the checkpoint file, by name.
+        directory: where the copy is kept on disk; empty: in memory.
 
     Raises:
-        OSError: there is no room.
+        OSError: there is not enough disk space.
     """
 
     def __init__(
-        self, tables: Sequence[tuple[kernels.RowTable, int, int]], about: Mapping[str, Array], folder: str
+        self, tables: Sequence[tuple[kernels.RowTable, int, int]], metadata: Mapping[str, Array], directory: str
     ) -> None:
-        self._about = about
-        self._folder = folder
+        self._metadata = metadata
+        self._directory = directory
         self._files: list[mmap.mmap] = []
         self._tables = []
         for table, dim, state_dim in tables:
             sizes = [table.num_touched * width for width in (1, dim, state_dim)]
-            arrays = [self._room(size, kind) for size, kind in zip(sizes, ("i8", "f4", "f4"), strict=True)]
+            arrays = [self._allocate(size, dtype) for size, dtype in zip(sizes, ("i8", "f4", "f4"), strict=True)]
             self._tables.append(_Table(table, (1, dim, state_dim), arrays))
         for table, *_ in tables:
             table.begin_copy()
 
     @property
     def under_way(self) -> bool:
-        """True until all are copied."""
+        """True until all rows are copied."""
         return any(each.num_copied < each.arrays[0].size for each in self._tables)
 
     def resume_from(self) -> None:
-        """Copy another piece."""
+        """Copy the next chunk."""
         each = next(each for each in self._tables if each.num_copied < each.arrays[0].size)
-        begin, end = each.num_copied, each.num_copied + _PIECE_BYTES // (4 * sum(each.widths))
+        begin, end = each.num_copied, each.num_copied + _CHUNK_BYTES // (4 * sum(each.widths))
         widths = zip(each.arrays, each.widths, strict=True)
         each.num_copied += each.table.copy(*(array[begin * width : end * width] for array, width in widths))
         for file in self._files:
-            file.madvise(mmap.MADV_DONTNEED)  # what was written is in the file
+            file.madvise(mmap.MADV_DONTNEED)  # the written pages stay in the file
 
     def arrays(self) -> dict[str, Array]:
-        """The copy under names of a file; ids are in no order."""
+        """The copy, keyed by the dataset names of the checkpoint file. Ids are unordered."""
         names = "ids", "values", "state"
-        return dict(self._about) | {
+        return dict(self._metadata) | {
             f"tables/{index}/{name}": array
             for index, each in enumerate(self._tables)
             for name, array in zip(names, each.arrays, strict=True)
         }
 
-    def _room(self, size: int, kind: str) -> Array:
-        if not self._folder or not size:
-            return np.empty(size, kind)
-        num_bytes = size * np.dtype(kind).itemsize
-        with tempfile.TemporaryFile(dir=self._folder) as file:
+    def _allocate(self, size: int, dtype: str) -> Array:
+        if not self._directory or not size:
+            return np.empty(size, dtype)
+        num_bytes = size * np.dtype(dtype).itemsize
+        with tempfile.TemporaryFile(dir=self._directory) as file:
             os.posix_fallocate(file.fileno(), 0, num_bytes)
             self._files.append(mmap.mmap(file.fileno(), num_bytes))
-        return np.frombuffer(self._files[-1], kind)
+        return np.frombuffer(self._files[-1], dtype)

@@ -1,7 +1,8 @@
-"""The embedding tables of a model as servers are to train them; refuses what they cannot."""
+"""Finds the embedding tables of a model and describes them for the servers; rejects what servers cannot train."""
 
 from __future__ import annotations
 
+import inspect
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -10,22 +11,24 @@ from typing import Any
 import torch
 
 from hpcps.compression.spec import Codec
-from hpcps.embedding.modules import ServerTable
+from hpcps.embedding.base import ServerTable
+from hpcps.embedding.optimizers import ROW_OPTIMIZERS
 from hpcps.embedding.table_spec import TableSpec
 from hpcps.errors import ConfigError
 
 __all__ = ["TrainedTable", "check_settings", "find_tables", "refuse_optimizer_state", "take_weights"]
 
-_ZERO = ("dampening", "momentum", "nesterov", "maximize", "weight_decay")
-"""Settings that would change rows that a batch does not touch, or that tables do not know."""
-_RULES = {"SGD": "sgd", "Adagrad": "adagrad", "SparseAdam": "sparse_adam"}
+_DENSE_OPTIONS = ("dampening", "momentum", "nesterov", "maximize", "weight_decay")
+"""Options that must be off unless a row optimizer lists them; most would change rows that a batch does not touch."""
+_IMPLEMENTATION_FLAGS = ("capturable", "differentiable", "foreach", "fused")
+"""Options that do not change the formula of an update."""
 
 
 @dataclass(frozen=True, slots=True)
 class TrainedTable:
-    """A table, what servers need to know of it, its optimizer, and the parameter group whose numbers are its own.
+    """A table with its spec, its optimizer index (``part``) and the parameter group that holds its weight.
 
-    Its rows stay as they are unless it ``is_trained``: it was frozen, or no optimizer has its weight.
+    ``is_trained`` is False if the table is frozen or no optimizer has its weight; its rows then never change.
     """
 
     module: ServerTable
@@ -41,15 +44,15 @@ def find_tables(
     *,
     codecs: Mapping[int, Codec],
 ) -> list[TrainedTable]:
-    """The tables of a job.
+    """Find the tables of a job.
 
     Args:
-        models: all that is trained.
-        optimizers: class and parameter groups of each.
-        codecs: how rows travel whose weight is a trained parameter, by its id.
+        models: all trained models.
+        optimizers: the class name and parameter groups of each optimizer.
+        codecs: the codec for the rows of each trained table, by the ``id`` of its weight.
 
     Raises:
-        ConfigError: servers cannot train one of them so.
+        ConfigError: servers cannot train a table with its optimizer.
     """
     modules = {module: name for model in models for name, module in model.named_modules()}
     tables = {module: name for module, name in modules.items() if isinstance(module, ServerTable)}
@@ -62,7 +65,7 @@ def find_tables(
     found = []
     for table, name in tables.items():
         if id(table.weight) not in owners and table.weight.requires_grad:
-            continue  # an optimizer that is still to come may have it
+            continue  # an optimizer that is created later may have it
         part, kind, group = owners.get(id(table.weight), (0, "", {}))
         codec = codecs.get(id(table.weight), Codec.NONE)
         found.append(
@@ -78,10 +81,10 @@ def find_tables(
 
 
 def take_weights(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    """A model is about to be trained: what the script did to the weights of its tables counts, or is refused.
+    """Before a model is trained, apply or reject the script's changes to the weights of its tables.
 
     Raises:
-        ConfigError: servers cannot have one of them so.
+        ConfigError: servers cannot reproduce a change.
     """
     refuse_optimizer_state(model, optimizer.state)
     num_owners = Counter(id(param) for module in model.modules() for param in module.parameters(recurse=False))
@@ -91,70 +94,72 @@ def take_weights(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> No
         if num_owners[id(table.weight)] > 1:
             raise ConfigError(
                 f"cannot share the weight of table {name!r} with another module: its rows are on the servers; use the"
-                " same table in both places, or torch.nn.Embedding where a step needs all rows"
+                " same table in both places, or torch.nn.Embedding if a step needs all rows"
             )
         table.take_weight(name)
         optimizer.state.pop(table.weight, None)
 
 
 def refuse_optimizer_state(model: torch.nn.Module, state: Mapping[torch.Tensor, Mapping[str, Any]]) -> None:
-    """Check what an optimizer is to go on from, by parameter.
+    """Check the per-parameter state that an optimizer is about to resume from.
 
     Raises:
-        ConfigError: some of it is about the rows of a table.
+        ConfigError: it has state for the rows of a table.
     """
     for name, table in model.named_modules():
         if isinstance(table, ServerTable) and state.get(table.weight, {}).get("step"):
             raise ConfigError(
-                f"cannot give table {name!r} what its optimizer remembers: servers take that from checkpoints alone;"
-                " go on by --checkpoint-dir, or with a new optimizer"
+                f"cannot load optimizer state for table {name!r}: servers restore it only from checkpoints; resume"
+                " with --checkpoint-dir, or use a new optimizer"
             )
 
 
-def check_settings(name: str, table: ServerTable, group: Mapping[str, Any]) -> None:
-    """Check the parameter group of a table, whose numbers may change while it is trained.
+def check_settings(name: str, table: ServerTable, group: Mapping[str, Any], *, rule: str = "sgd") -> None:
+    """Check a table's parameter group. Called at every step, because schedulers change it.
 
     Raises:
-        ConfigError: servers cannot step rows so.
+        ConfigError: it enables an option that the row optimizer ``rule`` does not support.
     """
-    wrong = [setting for setting in _ZERO if group.get(setting)] if table.weight.requires_grad else []
-    if wrong:
+    for option in _DENSE_OPTIONS if table.weight.requires_grad else ():
+        if group.get(option) and option not in ROW_OPTIMIZERS[rule].options:
+            raise ConfigError(
+                f"cannot train table {name!r} with {option}={group[option]}, which updates rows that a batch does not"
+                " touch; remove it (for OneCycleLR, pass cycle_momentum=False)"
+            )
+
+
+def _choose_rule(name: str, table: ServerTable, kind: str, group: Mapping[str, Any]) -> str:
+    """The row optimizer for the torch class ``kind``, if it supports all options that ``group`` enables."""
+    rules = {optimizer.torch_class: rule for rule, optimizer in ROW_OPTIMIZERS.items()}
+    if kind not in rules:
         raise ConfigError(
-            f"cannot train table {name!r} with {wrong[0]}={group[wrong[0]]}, which moves rows that a batch does not"
-            " touch; leave it out; OneCycleLR sets none with cycle_momentum=False"
+            f"cannot train table {name!r} with {kind}, which updates rows that a batch does not touch; use one of"
+            f" {', '.join(rules)} (SparseAdam needs a separate DistributedOptimizer for the table's weight)"
         )
+    check_settings(name, table, group, rule=rules[kind])
+    supported = ROW_OPTIMIZERS[rules[kind]].options
+    for option, parameter in inspect.signature(getattr(torch.optim, kind)).parameters.items():
+        if option in ("params", *_IMPLEMENTATION_FLAGS, *supported) or f"{option.removesuffix('s')}1" in supported:
+            continue
+        if group.get(option) and group[option] != parameter.default:
+            raise ConfigError(
+                f"cannot train table {name!r} with {option}={group[option]}: for tables, {kind} supports only"
+                f" {', '.join(supported)}; remove it"
+            )
+    return rules[kind]
 
 
-def _describe(
-    name: str, table: ServerTable, kind: str, group: Mapping[str, Any], *, codec: Codec = Codec.NONE
-) -> TableSpec:
-    """A table as the servers need it.
-
-    Args:
-        name: of the module.
-        table: itself.
-        kind: class of the optimizer.
-        group: the parameter group that its weight is in.
-        codec: how its rows travel.
-
-    Raises:
-        ConfigError: servers cannot step rows so.
-    """
-    moves = table.weight.requires_grad
-    if moves and kind not in _RULES:
-        raise ConfigError(
-            f"cannot train table {name!r} by {kind}, which moves rows that a batch does not touch; use SGD or Adagrad,"
-            " or give the table's weight to a DistributedOptimizer of its own, around SparseAdam"
-        )
-    check_settings(name, table, group)
+def _describe(name: str, table: ServerTable, kind: str, group: Mapping[str, Any], *, codec: Codec) -> TableSpec:
+    """The spec of a table whose weight is in parameter group ``group`` of an optimizer of class ``kind``."""
+    rule = _choose_rule(name, table, kind, group) if table.weight.requires_grad else "sgd"
     return TableSpec(
         name=name,
         num_rows=table.num_embeddings,
         dim=table.embedding_dim,
         seed=table.seed,
         scale=1.0 if table.std is None else table.std,
-        rule=_RULES[kind] if moves else "sgd",
-        first_state=float(group.get("initial_accumulator_value", 0.0)),
+        rule=rule,
+        first_state=float(group.get(ROW_OPTIMIZERS[rule].initial_state, 0.0)),
         codec=codec,
         admit_after=table.admit_after,
         expire_after=table.expire_after,

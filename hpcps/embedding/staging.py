@@ -1,6 +1,6 @@
-"""Rows of embedding tables on their way between the host and the device of a model.
+"""Host-device staging of embedding rows and their gradients.
 
-They cross through locked memory, gradients on a stream of their own. Nobody waits but who needs what has crossed.
+Copies are asynchronous and use pinned memory; gradients use their own stream. Only the consumer of a copy waits for it.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ __all__ = ["RowStaging", "RowGradient"]
 
 
 class RowGradient:
-    """The gradient of some rows of a table; it may still be on its way.
+    """The gradient of some rows of a table, which may still be in transfer to the host.
 
     Args:
         table: number of the table.
-        ids: of the rows.
-        fetch: gives it, once it is there.
-        scale: factor of it.
+        ids: the ids of the rows.
+        fetch: waits for the gradient and returns it.
+        scale: factor to apply to it.
     """
 
     def __init__(self, table: int, ids: Ids, fetch: Callable[[], Array], scale: float) -> None:
@@ -36,37 +36,37 @@ class RowGradient:
 
     @cached_property
     def values(self) -> Array:
-        """The gradient, a row for each id."""
-        if self._scale == 1 and not isinstance(self._fetch, _Crossing):  # whose memory is used again
+        """The scaled gradient, one row per id."""
+        if self._scale == 1 and not isinstance(self._fetch, _HostCopy):  # a staging buffer is reused, so copy it
             return self._fetch()
         found: Array = self._fetch() * self._scale
         return found
 
 
-class _Crossing:
-    """A gradient on its way to the host. A call waits for it, and gives it."""
+class _HostCopy:
+    """A gradient in transfer to the host. Calling it waits for the copy and returns the result."""
 
-    def __init__(self, there: torch.Tensor, event: Any) -> None:
-        self._there, self._event = there, event
+    def __init__(self, staged: torch.Tensor, event: Any) -> None:
+        self._staged, self._event = staged, event
 
     def __call__(self) -> Array:
         self._event.synchronize()
-        found: Array = self._there.numpy()
+        found: Array = self._staged.numpy()
         return found
 
 
 class _Slot:
-    """Locked memory, which is free once its last user has gone and all that was queued with it is done."""
+    """A pinned buffer. It is free once its last user is gone and all copies queued on it are done."""
 
     def __init__(self, memory: torch.Tensor) -> None:
         self.memory = memory
         self.event: Any = None
         self.source: torch.Tensor | None = None
-        """What is copied from: its memory is not anyone else's before."""
-        self.user: Callable[[], _Crossing | None] = lambda: None
+        """The source of the copy, kept alive so that its memory is not reused early."""
+        self.user: Callable[[], _HostCopy | None] = lambda: None
 
     def is_free(self) -> bool:
-        """True if it can be used again."""
+        """True if the buffer can be reused."""
         if self.user() is not None or not self.event.query():
             return False
         self.source = None
@@ -74,10 +74,10 @@ class _Slot:
 
 
 class RowStaging:
-    """To one device and back.
+    """Copies between the host and one device.
 
     Args:
-        device: where the model is.
+        device: the model's device.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -87,37 +87,40 @@ class RowStaging:
         self._slots: list[_Slot] = []
 
     def bring(self, tensor: torch.Tensor) -> torch.Tensor:
-        """The same on the device."""
+        """Copy a tensor to the device."""
         slot = self._slot(tensor.nbytes)
-        here = slot.memory[: tensor.nbytes].view(tensor.dtype).view(tensor.shape).copy_(tensor)
-        brought = here.to(self._device, non_blocking=True)
-        slot.event = self._mark(self._module.current_stream(self._device))
-        return brought
+        pinned = slot.memory[: tensor.nbytes].view(tensor.dtype).view(tensor.shape).copy_(tensor)
+        on_device = pinned.to(self._device, non_blocking=True)
+        slot.event = self._record_event(self._module.current_stream(self._device))
+        return on_device
 
     def fetch(self, gradient: torch.Tensor) -> Callable[[], Array]:
-        """Let a gradient cross. Returns what waits for it, and gives it as long as it lives."""
+        """Start copying a gradient to the host.
+
+        Returns a callable that waits for the copy; its result is valid as long as the callable is alive.
+        """
         slot = self._slot(gradient.nbytes)
-        there = slot.memory[: gradient.nbytes].view(gradient.dtype).view(gradient.shape)
+        staged = slot.memory[: gradient.nbytes].view(gradient.dtype).view(gradient.shape)
         self._stream.wait_stream(self._module.current_stream(self._device))
         with self._module.stream(self._stream):
-            there.copy_(gradient, non_blocking=True)
-        slot.event, slot.source = self._mark(self._stream), gradient
-        crossing = _Crossing(there, slot.event)
-        slot.user = weakref.ref(crossing)
-        return crossing
+            staged.copy_(gradient, non_blocking=True)
+        slot.event, slot.source = self._record_event(self._stream), gradient
+        host_copy = _HostCopy(staged, slot.event)
+        slot.user = weakref.ref(host_copy)
+        return host_copy
 
-    def _mark(self, stream: Any) -> Any:
+    def _record_event(self, stream: Any) -> Any:
         event = self._module.Event()
         event.record(stream)
         return event
 
     def _slot(self, num_bytes: int) -> _Slot:
-        """Memory that nobody uses."""
+        """A free buffer of at least ``num_bytes``."""
         free = [slot for slot in self._slots if slot.is_free()]
         for slot in free:
             if slot.memory.nbytes >= num_bytes:
                 return slot
-        self._slots = [slot for slot in self._slots if slot not in free]  # they are too small
+        self._slots = [slot for slot in self._slots if slot not in free]  # the free ones are too small
         memory = torch.empty(num_bytes * 5 // 4, dtype=torch.uint8, device="cpu")
         pin(memory, self._device)
         self._slots.append(_Slot(memory))

@@ -11,19 +11,19 @@ __all__ = ["TableSpec"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TableSpec:
-    """An embedding table, whose rows lie on the servers.
+    """An embedding table whose rows are stored on the servers.
 
     Args:
-        name: of the module.
-        num_rows: ids go from 0 to below this.
-        dim: numbers of a row.
-        seed: of the first values, which depend on it and the id alone.
-        scale: their standard deviation.
-        rule: how a row is stepped: sgd, adagrad or sparse_adam.
-        first_state: what the rule remembers of a row before its first step.
-        codec: how rows and their gradients travel.
-        admit_after: an id is trained from that one of its steps on.
-        expire_after: steps of the table after which a row that none of them had is forgotten; 0: never.
+        name: name of the module.
+        num_rows: ids are in [0, num_rows).
+        dim: values per row.
+        seed: the initial values of a row depend only on this and the row's id.
+        scale: standard deviation of the initial values.
+        rule: the row optimizer, a key of `hpcps.embedding.optimizers.ROW_OPTIMIZERS`.
+        first_state: the optimizer state of a row before its first update.
+        codec: compresses rows and their gradients on the wire.
+        admit_after: an id is trained once it has occurred in this many steps.
+        expire_after: a row is evicted after this many steps of the table without its id; 0: never.
     """
 
     name: str
@@ -38,6 +38,6 @@ class TableSpec:
     expire_after: int = 0
 
     @property
-    def comes_and_goes(self) -> bool:
-        """Servers have to know when each id was there."""
+    def tracks_accesses(self) -> bool:
+        """True if the table uses admission or expiry, so that servers must record when each id occurs."""
         return self.admit_after > 1 or self.expire_after > 0

@@ -1,4 +1,4 @@
-"""The ``weight`` of a table on the servers. It has no elements, so what a script does to it is honoured or refused."""
+"""The empty placeholder ``weight`` of a server-side table, and chunked access to matrices that stand in for it."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from hpcps.worker.client import Array
 __all__ = ["PIECE_ROWS", "TableWeight", "join_pieces", "pieces_of", "refuse_gradients"]
 
 PIECE_ROWS = 1 << 16
-"""That are read or written at a time, so that no worker holds a table."""
+"""Rows read or written at a time, so that no worker holds a whole table in memory."""
 
 
 class TableWeight(torch.nn.Parameter):
-    """A parameter whose version counts changes by way of ``data`` too, which torch hides."""
+    """A parameter whose version counter also sees in-place changes through ``data``, which torch normally hides."""
 
     @property
     def data(self) -> torch.Tensor:
-        """The same elements, without gradients."""
+        """The same storage, detached."""
         return self.detach()
 
     @data.setter
@@ -33,12 +33,12 @@ class TableWeight(torch.nn.Parameter):
 
 
 def refuse_gradients(weight: torch.Tensor, name: str) -> None:
-    """Let a backward fail whose loss was computed from a table's weight, and so from no rows at all."""
+    """Make backward fail if the loss uses a table's weight directly, because the weight contains no rows."""
 
     def refuse(gradient: torch.Tensor) -> NoReturn:
         raise ConfigError(
-            f"cannot make the gradient of the weight of table {name!r}: the loss uses it, but its rows are on the"
-            " servers; use the rows that the table looks up, or torch.nn.Embedding where a step needs all of them"
+            f"cannot compute the gradient of the weight of table {name!r}: the loss uses it, but its rows are on the"
+            " servers; use the rows that the table returns, or torch.nn.Embedding if a step needs all of them"
         )
 
     if weight.requires_grad:
@@ -46,14 +46,14 @@ def refuse_gradients(weight: torch.Tensor, name: str) -> None:
 
 
 def pieces_of(matrix: Any) -> Iterator[Array]:
-    """The rows of whatever has a shape and can be cut into slices."""
+    """Yield float32 chunks of rows from any object that has a shape and supports slicing."""
     for begin in range(0, matrix.shape[0], PIECE_ROWS):
         piece = matrix[begin : begin + PIECE_ROWS]
         yield np.ascontiguousarray(piece.detach().float().cpu() if isinstance(piece, torch.Tensor) else piece, "f4")
 
 
 def join_pieces(pieces: Iterator[Array], shape: tuple[int, int]) -> torch.Tensor:
-    """A matrix of its own. The memory of several pieces is a temporary file, which goes with it."""
+    """Copy chunks into a new matrix. Several chunks are backed by a temporary file that is freed with the matrix."""
     if shape[0] <= PIECE_ROWS:
         return torch.tensor(next(pieces))
     with tempfile.TemporaryFile() as file:

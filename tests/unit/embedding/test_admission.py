@@ -1,4 +1,4 @@
-"""Ids that come and go: who is trained, and who is forgotten."""
+"""Admission and expiry: which ids are trained, and which rows are evicted."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from hpcps import kernels
-from hpcps.embedding.admission import Admission, visits_spec
+from hpcps.embedding.admission import Admission, access_spec
 from hpcps.embedding.table_spec import TableSpec
 
 NUM_IDS = 300
@@ -27,7 +27,7 @@ def test_ids_are_trained_once_they_came_often_and_forgotten_when_they_stay_away(
     spec = TableSpec(
         name="", num_rows=2**63, dim=1, seed=0, scale=0, rule="sgd", admit_after=admit_after, expire_after=expire_after
     )
-    table, seen = make(spec), make(visits_spec(spec))
+    table, seen = make(spec), make(access_spec(spec))
     rng, most = np.random.default_rng(0), expire_after + max(256, expire_after // 4 + 256)
     num_there, num_trained, last = np.zeros((3, NUM_IDS), int)
     num_forgotten = 0
@@ -36,7 +36,7 @@ def test_ids_are_trained_once_they_came_often_and_forgotten_when_they_stay_away(
         ids = [np.unique(rare % NUM_IDS), np.unique(np.append(rare[:2], 0) % NUM_IDS), rare[:0]]
         visits = Admission(spec, seen, step)
         own, gradients = visits.admit(ids, [np.full(each.size, -0.5, np.float32) for each in ids])
-        for id in visits.forget(table).tolist():
+        for id in visits.evict(table).tolist():
             assert step - last[id] >= expire_after > 0
             num_forgotten += 1
             num_there[id] = num_trained[id] = last[id] = 0

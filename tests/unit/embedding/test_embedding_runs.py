@@ -1,4 +1,4 @@
-"""Embedding tables on servers train as torch's sparse ones do in one process on the pooled batch."""
+"""Server-side embedding tables train like torch's sparse ones do in one process on the pooled batch."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from hpcps.checkpoint.config import CheckpointConfig
 from hpcps.comm.loopback import Faults, LoopbackChannel
 from hpcps.compression.config import CompressionConfig
 from hpcps.core.config import EmulateConfig, RunConfig
-from hpcps.embedding import snapshot as row_copy
+from hpcps.embedding import snapshot
 from hpcps.embedding.config import TablesConfig
 from hpcps.embedding.modules import ServerTable
 from hpcps.errors import ConfigError, DataError
@@ -214,7 +214,7 @@ def test_rows_travel_as_a_rule_says(codec: str, error: float) -> None:
 @pytest.mark.parametrize(("mode", "memory_bytes"), [("sync", 0), ("sync", 16 << 20), ("async", 0)])
 def test_rows_leave_a_server_that_becomes_slow(monkeypatch: pytest.MonkeyPatch, mode: str, memory_bytes: int) -> None:
     """From its 20th step on it takes 30 ms a KB. In one group the model learns the same as without."""
-    monkeypatch.setattr("hpcps.embedding.client._MOVING_FRAC", 1e-5)  # five turns
+    monkeypatch.setattr("hpcps.embedding.client._MIGRATION_FRAC", 1e-5)  # five rounds
 
     def worker(job: Job) -> list[torch.Tensor]:
         model = Net(ht.ServerEmbedding(NUM_ROWS, DIM, seed=5))
@@ -239,7 +239,7 @@ def test_rows_leave_a_server_that_becomes_slow(monkeypatch: pytest.MonkeyPatch, 
     outcome = run("20:s1=3e4")
     reasons = [fields["reason"] for fields in outcome.of_event("rows")]
     assert len(reasons) >= 1
-    assert all(re.search("from now on they have [5-9][0-9]%, [0-4]?[0-9]% of them", reason) for reason in reasons[:1])
+    assert all(re.search("the new split is [5-9][0-9]%, [0-4]?[0-9]%$", reason) for reason in reasons[:1])
     if mode == "sync":
         torch.testing.assert_close(outcome.results[0], run().results[0], rtol=0, atol=0)
 
@@ -330,9 +330,9 @@ def test_rows_that_come_and_go_are_the_same_on_any_servers() -> None:
 
 
 def test_rows_that_cannot_come_and_go_are_refused() -> None:
-    with pytest.raises(ConfigError, match="^cannot make a table with admit_after=0 and expire_after=0; need"):
+    with pytest.raises(ConfigError, match="^cannot create a table with admit_after=0 and expire_after=0; need"):
         ht.ServerEmbedding(9, 3, admit_after=0)
-    with pytest.raises(ConfigError, match="^cannot forget rows of a matrix: they would come back as others; leave out"):
+    with pytest.raises(ConfigError, match="^cannot initialize a table with expire_after from a matrix: evicted rows"):
         ht.ServerEmbedding.from_pretrained(torch.zeros(9, 3), expire_after=5)
 
 
@@ -381,9 +381,9 @@ def test_an_id_out_of_range_is_named(ids: list[list[int]], message: str) -> None
     [
         (
             lambda params: torch.optim.Adam(params),
-            "by Adam, which moves rows that a batch does not touch",
+            "with Adam, which updates rows that a batch does not touch",
         ),
-        (lambda params: torch.optim.SGD(params, lr=0.1, momentum=0.9), r"with momentum=0\.9, which moves"),
+        (lambda params: torch.optim.SGD(params, lr=0.1, momentum=0.9), r"with momentum=0\.9, which updates"),
     ],
     ids=["Adam", "momentum"],
 )
@@ -428,7 +428,7 @@ def resume_from(job: Job, *, num_epochs: int = 2, dies_at: int = -1) -> list[tor
 
 def test_a_job_goes_on_with_its_tables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With too little memory, on another number of servers, to the bit. Steps go on between two rows of a copy."""
-    monkeypatch.setattr(row_copy, "_PIECE_BYTES", 80)
+    monkeypatch.setattr(snapshot, "_CHUNK_BYTES", 80)
     config = RunConfig(checkpoint=CheckpointConfig(dir=str(tmp_path), every="4", keep=100))
     whole = run_ranks(resume_from, num_workers=2, num_servers=2, config=config).results[0]
     for path in sorted(tmp_path.iterdir())[1:]:
@@ -740,7 +740,7 @@ def test_rows_move_while_gradients_are_accumulated() -> None:
 
 
 def test_what_servers_do_not_know_is_refused() -> None:
-    with pytest.raises(ConfigError, match=r"^cannot make a table with max_norm=1.0: servers do not know it; leave it"):
+    with pytest.raises(ConfigError, match=r"^cannot create a table with max_norm=1.0: it is unsupported; remove it"):
         ht.ServerEmbeddingBag(9, 2, max_norm=1.0)
     ht.ServerEmbedding(9, 2, max_norm=None, scale_grad_by_freq=False)
 

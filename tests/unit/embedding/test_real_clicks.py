@@ -1,4 +1,4 @@
-"""Tables on servers learn from real data what plain PyTorch learns in one process, and more than a linear model."""
+"""On real data, server-side tables learn as well as plain PyTorch in one process, and better than a linear model."""
 
 from __future__ import annotations
 

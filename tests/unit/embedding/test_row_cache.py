@@ -1,4 +1,4 @@
-"""Rows that a worker keeps: the frequent ones, not older than they may be."""
+"""The worker's row cache holds the frequent rows and respects the staleness bound."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rows as they travel: each by itself, to the digits of its codec."""
+"""The wire format of rows: each row is encoded independently, to the precision of its codec."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ import pytest
 
 from hpcps.compression.spec import Codec
 from hpcps.embedding.row_codec import (
-    codec_of_gradients,
     decode_ids,
     decode_rows,
     encode_ids,
     encode_rows,
+    gradient_codec,
     ids_bytes,
     rows_bytes,
 )
@@ -51,5 +51,5 @@ def test_ids_take_the_bytes_that_they_need(num_rows: int, size: int) -> None:
 def test_gradients_of_a_large_batch_are_not_lost() -> None:
     """They are below the range of fp16."""
     gradient = np.full(8, 3e-9, np.float32)
-    codec = codec_of_gradients(Codec.FP16)
+    codec = gradient_codec(Codec.FP16)
     assert decode_rows(codec, encode_rows(codec, gradient, 4), 2, 4) == pytest.approx(gradient, rel=2**-8)

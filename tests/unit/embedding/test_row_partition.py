@@ -1,26 +1,26 @@
-"""Pieces of a line of rows: as long as what each server can do, and another cut only where it pays."""
+"""Row partitions are proportional to server throughput, and change only when that pays off."""
 
 from __future__ import annotations
 
 import numpy as np
 import pytest
 
-from hpcps.embedding.partition import PartitionRows, RowLoadSample, RowPartition, first_cut
+from hpcps.embedding.partition import PartitionRows, RowLoadSample, RowPartition, initial_partition
 from hpcps.policy.config import RoutingConfig
 
-EVEN = first_cut([1.0, 1.0])
+EVEN = initial_partition([1.0, 1.0])
 
 
-def look(*busy_s: float, step_s: float = 0.1, num_stored: int = 1000) -> RowLoadSample:
+def sample(*busy_s: float, step_s: float = 0.1, num_stored: int = 1000) -> RowLoadSample:
     return RowLoadSample(step_s=step_s, busy_s=busy_s, num_rows=(500.0,) * len(busy_s), num_stored=num_stored)
 
 
 @pytest.mark.parametrize(
-    ("rates", "parts"),
+    ("rates", "fractions"),
     [([5.0], [1]), ([1.0, 1.2], [0.5, 0.5]), ([3.0, 1.0], [0.75, 0.25]), ([1e9, 1e9, 2e9], [0.25, 0.25, 0.5])],
 )
-def test_the_first_cut_follows_rates_that_differ(rates: list[float], parts: list[float]) -> None:
-    assert first_cut(rates).parts == pytest.approx(parts, abs=1e-4)
+def test_the_first_cut_follows_rates_that_differ(rates: list[float], fractions: list[float]) -> None:
+    assert initial_partition(rates).fractions == pytest.approx(fractions, abs=1e-4)
 
 
 @pytest.mark.parametrize("step", [1, 2, 256, 65536, 1_000_003])
@@ -31,28 +31,28 @@ def test_ids_of_any_pattern_are_spread_by_the_length_of_the_pieces(step: int) ->
 
 
 def test_a_slow_server_gets_fewer_rows() -> None:
-    found, why = PartitionRows(RoutingConfig()).decide(EVEN, [look(0.03, 0.01)] * 3)
+    found, why = PartitionRows(RoutingConfig()).decide(EVEN, [sample(0.03, 0.01)] * 3)
     assert found is not None
-    assert found.parts == pytest.approx([0.25, 0.75], abs=1e-4)
-    assert why == "servers took 30.0 ms, 10.0 ms of a step for rows; from now on they have 25%, 75% of them"
+    assert found.fractions == pytest.approx([0.25, 0.75], abs=1e-4)
+    assert why == "servers spent 30.0 ms, 10.0 ms per step on rows; the new split is 25%, 75%"
 
 
 @pytest.mark.parametrize(
-    ("looks", "why"),
+    ("samples", "why"),
     [
-        ([look(0.03, 0.01)] * 2, "too little is known"),
-        ([look(0.03, 0.01), look(0.02, 0.02), look(0.03, 0.01)], "even enough"),
-        ([look(0.011, 0.01)] * 3, "even enough"),
-        ([look(0.03, 0.01, step_s=1.0)] * 3, "hold nobody up"),
-        ([look(0.03, 0.01, num_stored=10**9)] * 3, "more than it would save"),
-        ([RowLoadSample(step_s=0.1, busy_s=(0.0, 0.0), num_rows=(0.0, 0.0), num_stored=0)] * 3, "too little is known"),
+        ([sample(0.03, 0.01)] * 2, "too few load samples"),
+        ([sample(0.03, 0.01), sample(0.02, 0.02), sample(0.03, 0.01)], "balanced enough"),
+        ([sample(0.011, 0.01)] * 3, "balanced enough"),
+        ([sample(0.03, 0.01, step_s=1.0)] * 3, "no bottleneck"),
+        ([sample(0.03, 0.01, num_stored=10**9)] * 3, "more than it would save"),
+        ([RowLoadSample(step_s=0.1, busy_s=(0.0, 0.0), num_rows=(0.0, 0.0), num_stored=0)] * 3, "too few load samples"),
     ],
 )
-def test_else_rows_stay_where_they_are(looks: list[RowLoadSample], why: str) -> None:
-    found, told = PartitionRows(RoutingConfig()).decide(EVEN, looks)
+def test_else_rows_stay_where_they_are(samples: list[RowLoadSample], why: str) -> None:
+    found, reason = PartitionRows(RoutingConfig()).decide(EVEN, samples)
     assert found is None
-    assert why in told
+    assert why in reason
 
 
 def test_rows_stay_where_nothing_may_move() -> None:
-    assert PartitionRows(RoutingConfig(move=False)).decide(EVEN, [look(0.03, 0.01)] * 3)[0] is None
+    assert PartitionRows(RoutingConfig(move=False)).decide(EVEN, [sample(0.03, 0.01)] * 3)[0] is None

@@ -1,11 +1,11 @@
-"""Rows of embedding tables: a step counts when all members' parts are here, and who asks sees all that it made."""
+"""The row protocol: a step waits for all members' gradients, and a lookup sees all of its worker's steps."""
 
 from __future__ import annotations
 
 import pytest
 
 from hpcps.embedding.protocol import (
-    NewCut,
+    Repartition,
     RowGradients,
     RowProtocol,
     RowRequest,
@@ -34,7 +34,7 @@ def part(clock: int, *, generation: int = 0, group: int = 0, num_members: int = 
 
 
 def request(clock: int, *, group: int = 0, early: bool = False) -> RowRequest:
-    return RowRequest(number=1, generation=0, group=group, clock=clock, counts=[1, 1], early=early)
+    return RowRequest(number=1, generation=0, group=group, clock=clock, counts=[1, 1], prefetch=early)
 
 
 def test_a_step_waits_for_all_members_and_for_the_one_before() -> None:
@@ -69,27 +69,29 @@ def test_who_asks_sees_its_own_steps() -> None:
 
 
 @pytest.mark.parametrize(
-    "said",
+    "header",
     [
         request(3),
         part(3),
         RowValues(counts=[4]),
         RowResponse(number=7, changed=[1, 2]),
-        NewCut(number=1, ends=[9], parts=[0]),
+        Repartition(number=1, ends=[9], parts=[0]),
     ],
-    ids=lambda said: type(said).__name__,
+    ids=lambda header: type(header).__name__,
 )
-def test_what_is_said_comes_as_it_was(said: RowRequest | RowGradients | RowValues | RowResponse | NewCut) -> None:
-    assert unpack_rows(pack_rows(said)) == said
+def test_what_is_said_comes_as_it_was(
+    header: RowRequest | RowGradients | RowValues | RowResponse | Repartition,
+) -> None:
+    assert unpack_rows(pack_rows(header)) == header
 
 
 @pytest.mark.parametrize("head", [b"", b"\xff", bytes([BulkKind.SHARD]), bytes([BulkKind.ROWS]) + b"\xc1"])
 def test_anything_else_is_refused(head: bytes) -> None:
-    with pytest.raises(ProtocolError, match="^cannot read what a rank says of embedding tables: "):
+    with pytest.raises(ProtocolError, match="^cannot decode an embedding message: "):
         unpack_rows(head)
 
 
-def test_servers_know_which_parcels_are_for_their_rows() -> None:
+def test_servers_know_which_bulk_messages_are_for_their_rows() -> None:
     assert [kind.name for kind in BulkKind if is_about_rows(kind)] == [
         "ROW_REQUEST",
         "ROW_GRADIENTS",

@@ -1,9 +1,10 @@
-"""What scripts do to the weight of a table, and to the state of its model, is as in plain PyTorch, or they are told."""
+"""Changes to a table's weight or state dict behave as in plain PyTorch, or produce an error or a warning."""
 
 from __future__ import annotations
 
 import copy
 import pickle
+import textwrap
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -164,7 +165,7 @@ def test_a_state_that_lacks_something_says_so_once(warnings: list[str]) -> None:
         "takes any id",
         "expire",
         "is loaded lacks",
-        "it looks up those",
+        "shares its embedding tables",
         "a copy",
         "the job is over",
     ]
@@ -217,7 +218,7 @@ def test_a_second_job_needs_the_state_of_the_first() -> None:
     plain.load_state_dict(ht.run(lambda job: script(job, ours)))
     for is_trained in (False, True):
         ours.requires_grad_(is_trained)
-        with pytest.raises(ConfigError, match="have gone with the servers"):
+        with pytest.raises(ConfigError, match="were lost when the previous job ended"):
             ht.run(lambda job: script(job, ours))
     ours.load_state_dict(plain.state_dict())
     expected = script(None, plain)
@@ -228,11 +229,11 @@ def test_what_comes_too_late_is_refused() -> None:
     ours, plain = (model_of(kind(NUM_ROWS, DIM)) for kind in (ht.ServerEmbedding, nn.Embedding))
     train(plain, optimizer := optimizer_of(plain, None), None)
     with ht.init() as job:
-        with pytest.raises(ConfigError, match="what its optimizer remembers"):
+        with pytest.raises(ConfigError, match="cannot load optimizer state for table"):
             optimizer_of(ours, job).load_state_dict(optimizer.state_dict())
         GIVES["parameter"](ours)
         for use in (ours.state_dict, lambda: ours.table(BATCHES)):
-            with pytest.raises(ConfigError, match="joined a job by now"):
+            with pytest.raises(ConfigError, match="already joined a job"):
                 use()
 
 
@@ -246,3 +247,18 @@ def test_rows_that_are_loaded_between_two_optimizers_stay() -> None:
         assert torch.equal(model.state_dict()["table.weight"], FIRST)
 
     run_ranks(worker, num_workers=2)
+
+
+@pytest.mark.parametrize("method", ["initialize_from", "begin_with"])
+def test_a_table_is_initialized_from_a_copy_of_a_matrix(method: str) -> None:
+    model = model_of(ht.ServerEmbedding(NUM_ROWS, DIM))
+    getattr(model.table, method)(given := FIRST.clone())
+    given.zero_()
+    with ht.init() as job:
+        optimizer_of(model, job)
+        assert torch.equal(model.table.rows(torch.arange(NUM_ROWS)), FIRST)
+
+
+@pytest.mark.parametrize("kind", [ht.ServerEmbedding, ht.ServerEmbeddingBag])
+def test_the_example_in_the_docstring_runs(kind: type) -> None:
+    exec(textwrap.dedent(kind.__doc__.partition("::\n")[2]), {"ht": ht, "torch": torch})

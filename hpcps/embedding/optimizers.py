@@ -1,0 +1,134 @@
+"""The registry of optimizers that servers can apply to the rows of an embedding table.
+
+Updates are lazy: a step changes only the rows that have a gradient, and their optimizer state. To add an optimizer,
+write its update in numpy and add an entry to `ROW_OPTIMIZERS`. Checkpoints, migration and bounded memory need no
+further code::
+
+    def _rmsprop(weight, grad, state, options):
+        state["square_avg"] *= options["alpha"]
+        state["square_avg"] += (1 - options["alpha"]) * grad * grad
+        weight -= options["lr"] * grad / (np.sqrt(state["square_avg"]) + options["eps"])
+
+    "rmsprop": RowOptimizer(
+        torch_class="RMSprop", options=("lr", "alpha", "eps"), state=("square_avg",), is_adaptive=True, step=_rmsprop
+    ),
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import TypeAlias
+
+import numpy as np
+
+from hpcps import kernels
+from hpcps.embedding.table_spec import TableSpec
+from hpcps.kernels.reference.arrays import Floats
+from hpcps.kernels.reference.rows import Ids
+
+__all__ = ["ROW_OPTIMIZERS", "RowOptimizer", "StepFunction", "make_table", "state_dim", "update_rows"]
+
+StepFunction: TypeAlias = Callable[[Floats, Floats, dict[str, Floats], Mapping[str, float]], None]
+"""``step(weight, grad, state, options)`` updates ``weight`` and the arrays in ``state`` in place.
+
+All arrays are float32 of shape [rows with a gradient, dim]. ``options`` also has ``step``, the number of steps of the
+whole table, from 1.
+"""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RowOptimizer:
+    """How servers apply one torch optimizer to embedding rows.
+
+    Args:
+        torch_class: name of the class in ``torch.optim``.
+        options: the numeric options that the update reads at each step, including ``lr``; ``betas`` arrives as
+            ``beta1`` and ``beta2``. Workers reject an optimizer that enables any other option.
+        state: names of the state slots, at most 16, each with one float32 per weight. Checkpoints keep their order.
+        initial_state: the option that gives the state of a new row; empty: it starts at 0.
+        is_adaptive: the size of an update does not depend on the scale of the gradient. A group's fraction of the
+            global batch then scales ``lr`` instead of the gradient.
+        step: the update in numpy; None: ``kernels.RowTable`` has a rule with the entry's name.
+    """
+
+    torch_class: str
+    options: tuple[str, ...]
+    state: tuple[str, ...] = ()
+    initial_state: str = ""
+    is_adaptive: bool
+    step: StepFunction | None = None
+
+
+ROW_OPTIMIZERS = {
+    "sgd": RowOptimizer(torch_class="SGD", options=("lr",), is_adaptive=False),
+    "adagrad": RowOptimizer(
+        torch_class="Adagrad",
+        options=("lr", "lr_decay", "eps", "initial_accumulator_value"),
+        state=("sum",),
+        initial_state="initial_accumulator_value",
+        is_adaptive=True,
+    ),
+    "sparse_adam": RowOptimizer(
+        torch_class="SparseAdam",
+        options=("lr", "beta1", "beta2", "eps"),
+        state=("exp_avg", "exp_avg_sq"),
+        is_adaptive=True,
+    ),
+}
+"""Keyed by `TableSpec.rule`."""
+
+
+def state_dim(spec: TableSpec) -> int:
+    """The number of optimizer state values per row of a table."""
+    return spec.dim * len(ROW_OPTIMIZERS[spec.rule].state)
+
+
+def make_table(spec: TableSpec, memory: kernels.RowMemory | None) -> kernels.RowTable:
+    """Allocate a server's store for the rows of a table and their optimizer state."""
+    optimizer = ROW_OPTIMIZERS[spec.rule]
+    num_rows, dim, seed, scale = spec.num_rows, spec.dim, spec.seed, spec.scale
+    if optimizer.step is None:
+        return kernels.RowTable(num_rows, dim, seed=seed, scale=scale, rule=spec.rule, memory=memory)
+    num_slots = len(optimizer.state)  # the sgd rule has none of its own
+    return kernels.RowTable(num_rows, dim, seed=seed, scale=scale, rule="sgd", memory=memory, extra_slots=num_slots)
+
+
+def update_rows(
+    table: kernels.RowTable,
+    spec: TableSpec,
+    *,
+    ids: list[Ids],
+    gradients: list[Floats],
+    options: Mapping[str, float],
+    batch_frac: float,
+    step: int,
+) -> None:
+    """Sum the gradients of equal ids in the order given, and update each row once.
+
+    Args:
+        table: from `make_table`.
+        spec: describes the table.
+        ids: one array per worker.
+        gradients: one flat array per worker, ``spec.dim`` values per id.
+        options: the current numeric options of the table's parameter group.
+        batch_frac: the group's fraction of a full global batch.
+        step: number of this step of the table, from 1.
+    """
+    optimizer = ROW_OPTIMIZERS[spec.rule]
+    used, factor = {name: options[name] for name in optimizer.options}, batch_frac
+    if optimizer.is_adaptive:
+        used["lr"], factor = batch_frac * used["lr"], 1.0
+    if optimizer.step is None:
+        table.step(ids, gradients, factor, used | {"step": step} if optimizer.state else used)
+        return
+    unique, inverse = np.unique(np.concatenate(ids), return_inverse=True)
+    weight, grad = np.empty((2, unique.size, spec.dim), np.float32)
+    state = np.empty((unique.size, len(optimizer.state), spec.dim), np.float32)
+    kernels.sum_rows(inverse, np.concatenate(gradients), grad.reshape(-1), spec.dim)
+    table.look_up(unique, weight.reshape(-1))
+    table.write(unique, weight.reshape(-1), spec.first_state)  # stores the new rows, with their initial state
+    table.read(unique, weight.reshape(-1), state.reshape(-1))
+    slots = {name: state[:, index] for index, name in enumerate(optimizer.state)}
+    optimizer.step(weight, grad * np.float32(factor), slots, used | {"step": step})
+    table.restore(unique, weight.reshape(-1), state.reshape(-1))
