@@ -1,6 +1,6 @@
-"""How many samples of a batch each worker gets: by what it can do now, and never more than it holds.
+"""Chooses each worker's local batch size from its current speed, within its memory limit.
 
-The coordinator asks when a speed is another one, when groups change, and when a worker has fallen behind the others.
+The coordinator rebalances when a speed changes, when the groups change, and when a worker falls behind the others.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from hpcps.protocol.control import AssignmentRequest, Done, LoaderOpen
 
 __all__ = ["Progress", "BatchSizer"]
 
-TOLD_S_STAR_FRAC = 0.01
-"""A change of S* that is worth an event where the shares stay."""
+_S_STAR_CHANGE_FRAC = 0.01
+"""Relative change of the predicted speedup S* that is reported even if the local batch sizes stay the same."""
 
 CATCH_UP_STEPS = 64
-"""Steps in which a worker that is behind the first one shall have caught up, by smaller parts of new batches."""
+"""A straggler gets smaller local batches, so that it catches up with the leading worker within this many steps."""
 
-LOOK_BATCHES = 4
-"""A worker that is so many batches further behind, or less, than at the last sharing out is worth another one."""
+_LAG_CHANGE_BATCHES = 4
+"""A change of this many batches in a worker's lag since the last rebalancing triggers another one."""
 
 
 @dataclass(slots=True, kw_only=True)
 class Progress:
-    """What the progress line is made of; counts since the start."""
+    """The data for the progress line; counts are cumulative."""
 
     num_samples: int = 0
     epoch: int = 0
@@ -44,27 +44,27 @@ class Progress:
     s_star: float = 1.0
     staleness: int = 0
 
-    def add(self, told: AssignmentRequest | Done) -> None:
-        """Count what a worker has trained on and logged."""
-        self.num_samples += told.num_samples
-        for name, total, weight in zip(told.logged, told.sums, told.weights, strict=True):
+    def add(self, report: AssignmentRequest | Done) -> None:
+        """Add the samples and logged metrics that a worker reports."""
+        self.num_samples += report.num_samples
+        for name, total, weight in zip(report.logged, report.sums, report.weights, strict=True):
             self.sums[name] = self.sums.get(name, 0.0) + total
             self.weights[name] = self.weights.get(name, 0.0) + weight
 
 
 class BatchSizer:
-    """Shares of the workers.
+    """The local batch sizes of the workers.
 
     Args:
         config: the run's settings.
         workers: world ranks of the workers, ascending.
-        speeds: what each can do.
-        partition: chooses the shares.
-        progress: told of what the shares gain.
-        report: told of new shares.
+        speeds: their speed estimates.
+        partition: the policy that splits a global batch.
+        progress: receives the predicted speedup.
+        report: receives an event for new local batch sizes.
 
     Attributes:
-        least: samples that a worker has at least, if it has any.
+        least: the minimum local batch size of a worker that gets any samples.
     """
 
     def __init__(
@@ -85,21 +85,21 @@ class BatchSizer:
         self._report = report
         self.least = config.partition.min_share
         self._behind = dict.fromkeys(workers, 0)
-        """Batches that each was behind when the shares were last made."""
-        self._told_s_star = 1.0
-        self._began: int | None = None
-        """Global batches when all speeds were known first: a job that goes on from a checkpoint has made some."""
+        """Each worker's lag in batches at the last rebalancing."""
+        self._reported_s_star = 1.0
+        self._first_step: int | None = None
+        """The global step at which all speeds were first known; a resumed job does not start at 0."""
 
     def share_out(self, loader: Loader, grouping: Grouping, *, step: int) -> None:
-        """Share out a loader's batch anew, once every worker's speed is known.
+        """Recompute a loader's local batch sizes, once every worker's speed is known.
 
-        With several groups each waits for its own exchange, so the seconds of link that a group has more than the
-        others count among its members' fixed ones. In one group of all, every member waits for the slowest link
-        whatever its share, so they do not; nor where the exchange runs beside the next step.
+        With several groups, each waits only for its own exchange, so a group's extra link time is added to its members'
+        fixed cost. It is not added with a single group, where all wait for the slowest link whatever their batch size,
+        or if the exchange overlaps the next step.
 
         Args:
-            loader: its shares change.
-            grouping: the groups at hand.
+            loader: receives the new sizes.
+            grouping: the current groups.
             step: global batches so far.
         """
         if not loader.trains or not self._speeds.known:
@@ -117,9 +117,14 @@ class BatchSizer:
         )
         shares = decide(fits)
         capacity = self._config.capacity
-        self._began = step if self._began is None else self._began
-        if shares.is_open and not loader.shares and capacity.follow and step - self._began < capacity.history_steps:
-            return  # the warm-up goes on: equal shares would never show what a sample costs
+        self._first_step = step if self._first_step is None else self._first_step
+        if (
+            shares.is_open
+            and not loader.shares
+            and capacity.follow
+            and step - self._first_step < capacity.history_steps
+        ):
+            return  # continue the warm-up: equal sizes would never reveal the cost per sample
         progress.s_star = shares.speedup
         if any(self._behind.values()):
             step_s = max(fit.seconds(n) for fit, n in zip(fits, shares.counts, strict=True))
@@ -127,21 +132,21 @@ class BatchSizer:
             fits = [dataclasses.replace(fit, fixed_s=fit.fixed_s + s) for fit, s in zip(fits, late_s, strict=True)]
             shares = decide(fits)
         changed = shares.counts != loader.shares
-        if changed or abs(progress.s_star / self._told_s_star - 1) >= TOLD_S_STAR_FRAC:
-            self._told_s_star = progress.s_star
+        if changed or abs(progress.s_star / self._reported_s_star - 1) >= _S_STAR_CHANGE_FRAC:
+            self._reported_s_star = progress.s_star
             self._report(self._speeds.described(caps=tuple(caps), s_star=progress.s_star))
         if changed:
             loader.shares = shares.counts
-            told = SharesEvent(step=step, workers=tuple(self._workers), counts=shares.counts, reason=shares.reason)
-            self._report(told)
+            event = SharesEvent(step=step, workers=tuple(self._workers), counts=shares.counts, reason=shares.reason)
+            self._report(event)
 
     def current(self, loader: Loader, grouping: Grouping, *, index: int, step: int) -> tuple[int, ...]:
-        """Each worker's part of a full batch, in rank order.
+        """Each worker's local batch size for a full global batch, in rank order.
 
         Args:
-            loader: of the batch.
-            grouping: the groups at hand.
-            index: number of the batch in its epoch.
+            loader: the batch's loader.
+            grouping: the current groups.
+            index: index of the batch in its epoch.
             step: global batches so far.
         """
         num_workers = len(self._workers)
@@ -151,57 +156,57 @@ class BatchSizer:
             self.share_out(loader, grouping, step=step)
         if loader.shares:
             return loader.shares
-        most, caps = self._config.partition.max_share, self.caps(loader.global_batch)
-        return warmup_shares(loader.global_batch, num_workers, index, max_share=most, caps=caps)
+        max_size, caps = self._config.partition.max_share, self.caps(loader.global_batch)
+        return warmup_shares(loader.global_batch, num_workers, index, max_share=max_size, caps=caps)
 
     def follow(self, behind: Mapping[int, int]) -> bool:
-        """True if shares are to be made anew, because a worker has fallen behind the first, or has caught up.
+        """True if a worker has fallen behind the leading one, or has caught up, by enough to rebalance.
 
         Args:
-            behind: by worker, the batches that it is behind.
+            behind: each worker's lag in batches.
         """
-        news = self._config.heterogeneous and any(
-            abs(batches - self._behind[rank]) >= LOOK_BATCHES for rank, batches in behind.items()
+        changed = self._config.heterogeneous and any(
+            abs(batches - self._behind[rank]) >= _LAG_CHANGE_BATCHES for rank, batches in behind.items()
         )
-        if news:
+        if changed:
             self._behind |= behind
-        return news
+        return changed
 
     def caps(self, total: int) -> list[int]:
-        """Samples that each worker may have, 0: no cap of its own; the smallest rule holds.
+        """Each worker's maximum local batch size, the smaller of the configured and the measured one; 0: no cap.
 
-        Measured memory must not end a run that goes well: where it holds too few, only the given caps count.
+        A memory estimate must not end a healthy run: if the measured caps do not hold the batch, they are ignored.
         """
         measured = self._speeds.max_samples
         given = self._config.partition.caps or (0,) * len(self._workers)
-        most = self._config.partition.max_share or total
+        max_size = self._config.partition.max_share or total
         caps = [least_cap(own, measured.get(rank, 0)) for rank, own in zip(self._workers, given, strict=True)]
-        return caps if sum(min(cap or most, most) for cap in caps) >= total else list(given)
+        return caps if sum(min(cap or max_size, max_size) for cap in caps) >= total else list(given)
 
     def check(self, message: LoaderOpen) -> None:
-        """Refuse a batch that the given caps do not hold."""
+        """Raise `PlanError` if the configured caps cannot hold a loader's global batch."""
         partition, num_workers = self._config.partition, len(self._workers)
-        name, batch = f"cannot share out loader {message.loader}", message.global_batch
+        name, batch = f"cannot split the batches of loader {message.loader}", message.global_batch
         if partition.caps and len(partition.caps) != num_workers:
             raise PlanError(
-                f"{name}: got {len(partition.caps)} numbers in partition.caps, need {num_workers} (one a worker); give"
-                " one for each worker in rank order, 0 where it has no cap of its own",
+                f"{name}: got {len(partition.caps)} values in partition.caps, need {num_workers} (one per worker); list"
+                " them in rank order, with 0 for a worker without a cap",
                 rank=message.rank,
             )
         own = partition.caps or (0,) * num_workers
         high = [least_cap(partition.max_share, each) or batch for each in own]
         if sum(high) < batch:
-            most = f"{high[0]}" if len(set(high)) == 1 else ", ".join(map(str, high))
+            max_size = f"{high[0]}" if len(set(high)) == 1 else ", ".join(map(str, high))
             raise PlanError(
-                f"{name}: {num_workers} workers of at most {most} samples hold {sum(high)}, the global batch is"
-                f" {batch}; raise partition.max_share or partition.caps, or lower global_batch",
+                f"{name}: {num_workers} workers of at most {max_size} samples hold {sum(high)}, the global batch is"
+                f" {batch}; raise partition.max_batch_size or partition.caps, or lower global_batch",
                 rank=message.rank,
             )
         equal = equal_shares(batch, num_workers)
-        over = [rank for rank, n, most in zip(self._workers, equal, high, strict=True) if n > most]
+        over = [rank for rank, n, max_size in zip(self._workers, equal, high, strict=True) if n > max_size]
         if over and not self._config.heterogeneous:
             raise PlanError(
-                f"{name}: equal shares of {equal[0]} samples are more than partition.caps allow rank {over[0]}; run"
-                " with --heterogeneous, raise its cap or lower global_batch",
+                f"{name}: equal local batches of {equal[0]} samples exceed partition.caps for rank {over[0]}; run with"
+                " --heterogeneous, raise its cap or lower global_batch",
                 rank=message.rank,
             )

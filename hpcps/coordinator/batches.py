@@ -1,9 +1,9 @@
-"""Global batches of a loader: every worker has a part in each one, whoever is fast. Decides no share and no grouping.
+"""The global batches of a loader. Every worker takes part in every batch; sizes and groups are decided elsewhere.
 
-A pass is one epoch of one loader. The first worker that comes to a batch makes it: the next samples of the epoch,
-shared out as the shares are at that moment. All others get their parts of the same one when they come there, which may
-be much later where groups do not wait for each other. So all scripts count the same steps: schedules and limits end
-together.
+A pass is one epoch of one loader. The first worker to reach a batch creates it from the next samples of the epoch, with
+the local batch sizes of that moment. The others get their parts of the same batch when they reach it, which may be much
+later if groups do not wait for each other. All scripts therefore count the same steps, and their schedules and step
+limits end together.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ class Part:
     """One group's part of a batch.
 
     Args:
-        starts: first sample of each member; one without samples has a place too.
-        counts: samples of each member.
-        share_frac: the group's part of a full global batch.
-        terms: where samples have costs, by what the members find their own among the group's.
+        starts: first sample of each member, including members without samples.
+        counts: local batch size of each member.
+        share_frac: the group's fraction of a full global batch.
+        terms: if samples have costs, what the members need to divide the group's samples among themselves.
     """
 
     starts: dict[int, int]
@@ -46,10 +46,10 @@ class Batch:
     """A global batch.
 
     Args:
-        grouping: the groups that step through it.
+        grouping: the groups that process it.
         start: its first sample.
-        parts: theirs, in order of the groups.
-        num_waiting: workers that are not through with it.
+        parts: one per group, in group order.
+        num_waiting: workers that have not finished it.
     """
 
     grouping: Grouping
@@ -57,9 +57,9 @@ class Batch:
     parts: list[Part]
     num_waiting: int
     save: str = ""
-    """Folder that all is saved to before it."""
+    """Directory to which a checkpoint is saved before this batch; empty: none."""
     ends: bool = False
-    """And then the job ends."""
+    """The job ends after that checkpoint."""
 
     def part_of(self, rank: int) -> Part:
         """The part of a worker's group."""
@@ -68,62 +68,61 @@ class Batch:
 
 @dataclass(slots=True)
 class Pass:
-    """One epoch of one loader; batches that all workers have are forgotten."""
+    """One epoch of one loader. Batches that all workers have finished are dropped."""
 
     num_samples: int
     offset: int = 0
-    """Batches to train on that were made in passes before it."""
+    """Training batches created in earlier passes."""
     cursor: int = 0
-    """Samples handed out."""
+    """Samples assigned so far."""
     batches: deque[Batch] = field(default_factory=deque)
     first: int = 0
-    """Number of the first of them."""
+    """Index of the first batch in ``batches``."""
     grouping: Grouping | None = None
-    """That of the newest batch."""
+    """The grouping of the newest batch."""
     given: dict[int, int] = field(default_factory=dict)
-    """Batches that each worker got."""
+    """Batches assigned to each worker."""
     done: dict[int, int] = field(default_factory=dict)
-    """Batches that each worker is through with."""
+    """Batches that each worker has finished."""
     wanted: dict[int, int] = field(default_factory=dict)
-    """Batches that each worker's script has asked for."""
+    """Batches that each worker's script has requested."""
     over: set[int] = field(default_factory=set)
-    """Workers that know its end."""
+    """Workers that have been notified of the end of the pass."""
     left: dict[int, int] = field(default_factory=dict)
-    """Workers whose script left the pass before its end, and the batches that it had by then; their later parts are
-    left out."""
+    """Workers whose script left the pass early, with their batch count at that time. Their later parts are skipped."""
 
     @property
     def num_made(self) -> int:
-        """Batches so far."""
+        """Batches created so far."""
         return self.first + len(self.batches)
 
     @property
     def exhausted(self) -> bool:
-        """True once every sample is handed out."""
+        """True once every sample is assigned."""
         return self.cursor >= self.num_samples
 
     def grouping_at(self, index: int, newest: Grouping) -> Grouping:
-        """The groups that step through a batch; the newest if it is yet to be made."""
+        """The grouping of a batch, or ``newest`` if the batch does not exist yet."""
         return self.batches[index - self.first].grouping if index < self.num_made else newest
 
     def give(self, rank: int, index: int) -> Batch:
-        """A batch for a worker that comes to it.
+        """Assign a batch to a worker that has reached it.
 
         Raises:
-            ProtocolError: it is not its next one.
+            ProtocolError: it is not the worker's next batch.
         """
         due = self.given.get(rank, 0)
         if index != due:
             raise ProtocolError(
-                f"cannot give rank {rank} batch {index}: it is out of turn, need {due}; run the same hpcps on every"
-                " rank",
+                f"cannot give rank {rank} batch {index}: it is out of turn, need {due}; run the same hpcps on"
+                " every rank",
                 rank=rank,
             )
         self.given[rank] = index + 1
         return self.batches[index - self.first]
 
     def come(self, rank: int, done: int) -> None:
-        """A worker is through with so many batches: what all are through with is forgotten."""
+        """Record that a worker has finished ``done`` batches, and drop the batches that all workers have finished."""
         for index in range(self.done.get(rank, 0), min(done, self.num_made)):
             self.batches[index - self.first].num_waiting -= 1
             self.done[rank] = index + 1
@@ -132,37 +131,37 @@ class Pass:
             self.first += 1
 
     def leave(self, rank: int, after: int) -> None:
-        """A worker takes no further batch."""
+        """Record that a worker takes no more batches."""
         self.come(rank, self.num_made)
         self.left[rank] = after
 
 
 @dataclass(slots=True)
 class Loader:
-    """One loader of all workers."""
+    """The state of one loader, shared by all workers."""
 
     num_samples: int
     global_batch: int
     trains: bool
     costs: str = ""
-    """Digest of the samples' costs or features; empty: all cost the same."""
+    """Digest of the samples' costs or features; empty: all samples cost the same."""
     samples: str = ""
-    """Digest of the samples; empty: nobody looked."""
+    """Digest of the samples; empty: not computed."""
     shares: tuple[int, ...] = ()
-    """Each worker's part of a full batch; empty until the speeds are known."""
+    """Each worker's local batch size for a full global batch; empty until the speeds are known."""
     passes: dict[int, Pass] = field(default_factory=dict)
     """By epoch."""
     newest: dict[int, int] = field(default_factory=dict)
-    """Newest epoch that each worker asked for."""
+    """The newest epoch that each worker has requested."""
     opened: int = -1
-    """Its epoch that was the next one when the script began its own; -1: the script does not say."""
+    """The loader's next epoch at the start of the script's current epoch; -1: the script does not mark its epochs."""
     begin: tuple[int, int] = (0, 0)
-    """Where the job goes on in it: an epoch, and the samples of it that an earlier life of the job trained on."""
+    """The resume position: an epoch, and the number of its samples that an earlier attempt trained on."""
     num_again: int = 0
-    """Epochs before that one that the script is about to begin again."""
+    """Loader epochs before the resume position that the script is about to start again."""
 
     def enter(self, rank: int, epoch: int, *, num_workers: int, offset: int) -> Pass:
-        """A worker asks for an epoch; those that are over for all are forgotten."""
+        """Return the pass of an epoch that a worker requests, and drop the passes that all workers have finished."""
         if self.newest.get(rank, -1) >= epoch:
             return self.pass_of(epoch)
         self.newest[rank] = epoch
@@ -178,17 +177,17 @@ class Loader:
         return max(self.newest.values(), default=self.begin[0] - 1) + 1
 
     def open(self) -> None:
-        """The script begins an epoch of its own."""
+        """Record the start of an epoch of the script, which may span several epochs of the loader."""
         self.opened, self.num_again = self.next_epoch - self.num_again, 0
 
     def num_over(self, epoch: int) -> int:
-        """Epochs to train on before this one that the script would begin again, if it began its own anew."""
+        """Training epochs of the loader before ``epoch`` that the script would repeat if it restarted its own epoch."""
         return epoch - self.opened if self.trains and self.opened >= 0 else 0
 
     def take_back(self, rank: int, epoch: int) -> int:
-        """A worker only looked at the first batches of an epoch: they wait for it, or nobody has any.
+        """Undo a worker's peek at the first batches of an epoch. They are kept for it if another worker has any.
 
-        Returns: batches that are to be made anew.
+        Returns: the number of discarded batches, which must be created again.
         """
         pass_ = self.passes[epoch]
         pass_.given.pop(rank, None)
@@ -200,22 +199,22 @@ class Loader:
         return pass_.num_made
 
     def pass_of(self, epoch: int) -> Pass:
-        """An epoch that a worker has asked for; who asks ahead in a forgotten one learns its end."""
+        """The pass of a requested epoch. A dropped one is empty, so a prefetching worker learns of its end."""
         return self.passes.get(epoch) or Pass(0)
 
     def make(self, pass_: Pass, grouping: Grouping, wanted: Mapping[int, int], *, least: int) -> Batch:
-        """The next batch of a pass, of samples that nobody has; the tail is shared out like a full batch.
+        """Create the next batch of a pass. A final short batch is split in the same proportions as a full one.
 
         Args:
-            pass_: the pass; it has samples left.
+            pass_: a pass with samples left.
             grouping: the groups.
-            wanted: samples of each worker in a full batch.
-            least: least share of a worker; from 2 on, a tail too small for it joins the batch before.
+            wanted: each worker's local batch size for a full batch.
+            least: the minimum local batch size; if it is 2 or more, a tail too small for it joins the previous batch.
         """
         left = pass_.num_samples - pass_.cursor
         shares, total = list(wanted.values()), sum(wanted.values())
         if total > left or (least > 1 and 0 < left - total < least * len(wanted)):
-            shares = _share_tail(shares, left, least=least)
+            shares = _split_tail(shares, left, least=least)
         counts, start = dict(zip(wanted, shares, strict=True)), pass_.cursor
         parts = []
         for group in grouping.groups:
@@ -233,19 +232,19 @@ class Loader:
         return batch
 
 
-def _share_tail(wanted: Sequence[int], total: int, *, least: int) -> list[int]:
-    """Another number of samples in the same proportion, with the least share for all where there is enough."""
+def _split_tail(wanted: Sequence[int], total: int, *, least: int) -> list[int]:
+    """Split ``total`` in the proportions of ``wanted``; every worker gets ``least`` if there are enough samples."""
     floor = least if total >= least * len(wanted) else 0
     spare = [max(0, count - floor) for count in wanted]
     if sum(spare) == 0:
         spare = [1] * len(wanted)
-    return [floor + extra for extra in _shrink(spare, total - floor * len(wanted))]
+    return [floor + extra for extra in _apportion(spare, total - floor * len(wanted))]
 
 
-def _shrink(wanted: Sequence[int], total: int) -> list[int]:
-    """So many samples in the same proportion: whole numbers by largest remainder, ties to the first."""
-    whole = sum(wanted)
-    exact = [n * total / whole for n in wanted]
+def _apportion(wanted: Sequence[int], total: int) -> list[int]:
+    """Split ``total`` in the proportions of ``wanted`` by the largest remainder method; ties go to the first."""
+    wanted_total = sum(wanted)
+    exact = [n * total / wanted_total for n in wanted]
     counts = [int(x) for x in exact]
     order = sorted(range(len(wanted)), key=lambda i: (counts[i] - exact[i], i))
     for i in order[: total - sum(counts)]:

@@ -1,4 +1,4 @@
-"""What the coordinator knows of links, servers and the model's size, gathered for the cost model."""
+"""Collects the coordinator's data on links, servers and model size for the cost model."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["with_event", "with_route"]
 
 
 def with_event(facts: ClusterFacts, event: Event) -> ClusterFacts:
-    """The facts after what the first worker has measured or decided."""
+    """Update the facts with a measurement or decision of the first worker."""
     if isinstance(event, OptimizerEvent) and event.on == "workers":
         return dataclasses.replace(facts, is_on_workers=True)
     if not isinstance(event, TopologyEvent):
@@ -34,17 +34,17 @@ def with_event(facts: ClusterFacts, event: Event) -> ClusterFacts:
 def with_route(
     facts: ClusterFacts, route: Route, config: RunConfig, *, servers: Sequence[int], rates: Sequence[float]
 ) -> ClusterFacts:
-    """The facts once the shards are placed.
+    """Update the facts once the shards are placed.
 
     Args:
-        facts: so far.
-        route: of the shards.
+        facts: the facts so far.
+        route: the placement of the shards.
         config: the run's settings.
         servers: world ranks of all servers.
-        rates: bytes a second that each applies; empty: unknown.
+        rates: each server's update throughput in bytes per second; empty: unknown.
     """
     used = sorted({shard.server for shard in route.shards})
-    pushes = [_usual_codec(shard) for shard in route.shards]
+    pushes = [_expected_codec(shard) for shard in route.shards]
     replies = [
         CodecSpec(codec=Codec.NONE if config.compression.replies == "off" else codec_of_replies(each.codec))
         for each in pushes
@@ -64,8 +64,8 @@ def with_route(
     )
 
 
-def _usual_codec(shard: Shard) -> CodecSpec:
-    """``auto`` compresses wherever the links are slow enough to matter here."""
+def _expected_codec(shard: Shard) -> CodecSpec:
+    """A shard's expected codec. ``auto`` compresses whenever the links are slow enough to matter to the cost model."""
     if shard.codec != AUTO:
         return CodecSpec.parse(shard.codec)
     return CodecSpec(codec=Codec.INT8 if shard.dtype == "float32" else Codec.NONE)

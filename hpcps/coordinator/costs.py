@@ -1,6 +1,7 @@
-"""Costs of samples as the coordinator knows them: what members are told of a batch, and what is learned of features.
+"""Per-sample costs at the coordinator: the cost terms sent with a batch, and cost weights learned from features.
 
-Knows no sample's cost: workers do, and agree on them by a digest. Keeps the timed steps that costs are learned from.
+Only workers know the cost of each sample; they agree on it by a digest. The coordinator keeps the timed steps from
+which the weights are learned.
 """
 
 from __future__ import annotations
@@ -23,60 +24,60 @@ __all__ = ["CostTerms", "Costs", "KnownTerms"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CostTerms:
-    """What every member of a group has to know to find its own samples; see ``BatchAssignment``."""
+    """What every member of a group needs to select its own samples; see ``BatchAssignment``."""
 
     fixed_s: list[float]
     unit_s: list[float]
     caps: list[int]
     weights: list[float]
 
-    def told(self, order: BatchAssignment, *, start: int, member: int, again: bool) -> BatchAssignment:
-        """The order that tells one member, in place of its own samples, where the group's samples begin.
+    def told(self, assignment: BatchAssignment, *, start: int, member: int, again: bool) -> BatchAssignment:
+        """Turn an assignment into one that gives a member the group's first sample and these terms.
 
         Args:
-            order: the rest of it.
+            assignment: the remaining fields.
             start: first sample of the group.
-            member: place of the worker in its group.
-            again: the worker's last order of this loader had these terms: they need not be sent again.
+            member: index of the worker in its group.
+            again: the worker's previous assignment for this loader had the same terms, so they are omitted.
         """
-        order = dataclasses.replace(order, start=start, member=member)
+        assignment = dataclasses.replace(assignment, start=start, member=member)
         if again:
-            return order
+            return assignment
         return dataclasses.replace(
-            order, fixed_s=self.fixed_s, unit_s=self.unit_s, caps=self.caps, cost_weights=self.weights
+            assignment, fixed_s=self.fixed_s, unit_s=self.unit_s, caps=self.caps, cost_weights=self.weights
         )
 
 
 class KnownTerms:
-    """A worker's memory of the terms that it was told last, for orders that leave them out."""
+    """A worker's cache of the last cost terms that it received, for assignments that omit them."""
 
     def __init__(self) -> None:
-        self._told: dict[int, BatchAssignment] = {}
-        """By loader: the last order that had terms."""
+        self._last: dict[int, BatchAssignment] = {}
+        """By loader: the last assignment that had terms."""
 
-    def fill(self, order: BatchAssignment) -> BatchAssignment:
-        """An order with the terms that hold for it."""
-        if order.fixed_s:
-            self._told[order.loader] = order
-        told = self._told.get(order.loader)
-        if told is None or order.end:
-            return order
+    def fill(self, assignment: BatchAssignment) -> BatchAssignment:
+        """Return the assignment with the terms that apply to it."""
+        if assignment.fixed_s:
+            self._last[assignment.loader] = assignment
+        last = self._last.get(assignment.loader)
+        if last is None or assignment.end:
+            return assignment
         return dataclasses.replace(
-            order, fixed_s=told.fixed_s, unit_s=told.unit_s, caps=told.caps, cost_weights=told.cost_weights
+            assignment, fixed_s=last.fixed_s, unit_s=last.unit_s, caps=last.caps, cost_weights=last.cost_weights
         )
 
 
 class Costs:
-    """What is known of the costs of samples, for all loaders of a job.
+    """The sample costs of all loaders of a job.
 
-    Costs are learned for one dataset at most. Its timed steps are told in the unit of work now in force: work is
-    computed here from the features, not taken from the worker, whose orders may be older than the weights.
+    Costs are learned for at most one dataset. The work of its timed steps is computed here from the features and the
+    current weights, because a worker's assignments may predate those weights.
 
     Args:
-        config: how many steps learning takes, and how often it looks again.
+        config: the number of steps before the first fit, and between later ones.
         workers: world ranks of the workers, ascending.
-        learn: finds the weights.
-        report: told of new weights.
+        learn: the policy that fits the weights.
+        report: receives an event for new weights.
     """
 
     def __init__(self, config: CapacityConfig, workers: Sequence[int], *, learn: LearnCost, report: Report) -> None:
@@ -86,7 +87,7 @@ class Costs:
         kept = max(config.history_steps, config.warmup_steps)
         self._rows: dict[int, deque[CostRow]] = {rank: deque(maxlen=kept) for rank in workers}
         self._num_steps = dict.fromkeys(workers, 0)
-        self._since = 0
+        self._num_since_fit = 0
         self._due = config.warmup_steps * len(self._rows)
         self._learned = ""
         self._weights: tuple[float, ...] = ()
@@ -94,24 +95,24 @@ class Costs:
 
     @property
     def weights(self) -> tuple[float, ...]:
-        """Learned cost of each feature; empty: nothing is learned yet, all samples cost the same."""
+        """The learned cost of each feature; empty: nothing is learned yet, and all samples cost the same."""
         return self._weights if self._known else ()
 
     def on_loader(self, message: LoaderOpen, costs: str) -> None:
-        """A worker opened a loader.
+        """Check the costs of a loader that a worker has opened.
 
         Args:
-            message: what it says.
-            costs: digest of the costs that the first worker to open this loader has.
+            message: the worker's message.
+            costs: the cost digest of the first worker that opened this loader.
 
         Raises:
-            DataError: workers disagree on the costs, or costs of two datasets are to be learned.
+            DataError: workers disagree on the costs, or the costs of two datasets would have to be learned.
         """
         if costs != message.costs:
             raise DataError(
-                f"cannot share out loader {message.loader} by cost: rank {message.rank} has costs"
-                f" {message.costs or 'none'}, others {costs or 'none'}; give the same cost= on every worker, from the"
-                " same numbers",
+                f"cannot balance loader {message.loader} by cost: rank {message.rank} has costs"
+                f" {message.costs or 'none'}, others {costs or 'none'}; give the same cost= on every worker, with"
+                " identical values",
                 rank=message.rank,
             )
         if message.num_features == 0:
@@ -119,7 +120,7 @@ class Costs:
         if self._learned not in ("", message.costs):
             raise DataError(
                 f"cannot learn the costs of loader {message.loader} too: its features are {message.costs}, those of"
-                f" another are {self._learned}; use LearnedCost for one dataset of a job, and give costs for others",
+                f" another loader are {self._learned}; use LearnedCost for one dataset, and explicit costs for others",
                 rank=message.rank,
             )
         if not self._learned:
@@ -129,13 +130,13 @@ class Costs:
     def terms(
         self, costs: str, counts: Sequence[int], *, fits: Sequence[CapacityFit], caps: Sequence[int]
     ) -> CostTerms | None:
-        """What the members of a group are told of a batch; None where all samples cost the same.
+        """The cost terms of a group for one batch; None if all samples cost the same.
 
         Args:
             costs: digest of the loader's costs.
-            counts: samples that each member would get if all cost the same.
-            fits: curve of each member; empty while some are unknown: members then differ as their counts do.
-            caps: samples that each member may have at most, 0: no cap. Raised to its count, so that the batch fits.
+            counts: each member's local batch size if all samples cost the same.
+            fits: each member's step-time model; empty while any is unknown, and speeds then follow ``counts``.
+            caps: each member's maximum local batch size, 0: no cap. Raised to its count, so that the batch fits.
         """
         if not costs:
             return None
@@ -148,10 +149,10 @@ class Costs:
         )
 
     def take(self, request: AssignmentRequest) -> tuple[list[TimedStep], bool]:
-        """A worker's finished steps, and whether there are new weights, with which past steps are other work.
+        """Return a worker's finished steps, and whether new weights have changed the work of past steps.
 
         Raises:
-            ProtocolError: not one sum for each feature and step.
+            ProtocolError: the request does not have one sum per feature and step.
         """
         timed = list(zip(request.timed[::2], request.timed[1::2], strict=True))
         width = len(self._weights)
@@ -159,8 +160,8 @@ class Costs:
             return [TimedStep(work=work, seconds=time_s) for work, time_s in timed if work > 0], False
         if len(request.features) != width * len(timed):
             raise ProtocolError(
-                f"cannot learn costs from rank {request.rank}: got {len(request.features)} sums of features for"
-                f" {len(timed)} steps, need {width} a step; run the same hpcps on every rank",
+                f"cannot learn costs from rank {request.rank}: got {len(request.features)} feature sums for"
+                f" {len(timed)} steps, need {width} per step; run the same hpcps on every rank",
                 rank=request.rank,
             )
         steps: list[TimedStep] = []
@@ -169,26 +170,26 @@ class Costs:
             if row.features[0] > 0:
                 self._keep(request.rank, row)
                 steps.append(self._step(row))
-            elif work > 0:  # a step on other data
+            elif work > 0:  # a step on another dataset
                 steps.append(TimedStep(work=work, seconds=time_s))
-        return steps, self._since >= self._due and self._learn()
+        return steps, self._num_since_fit >= self._due and self._learn()
 
     def steps(self) -> Mapping[int, Sequence[TimedStep]]:
-        """The last steps of each worker on the data whose costs are learned, oldest first, in the present unit."""
+        """Each worker's recent steps on the dataset with learned costs, oldest first, under the current weights."""
         return {rank: [self._step(row) for row in rows] for rank, rows in self._rows.items()}
 
     def _keep(self, rank: int, row: CostRow) -> None:
         self._num_steps[rank] += 1
         if self._num_steps[rank] > self._config.drop_steps:
             self._rows[rank].append(row)
-            self._since += 1
+            self._num_since_fit += 1
 
     def _step(self, row: CostRow) -> TimedStep:
         work = sum(weight * total for weight, total in zip(self._weights, row.features, strict=True))
-        return TimedStep(work=max(work, _LEAST_WORK), seconds=row.seconds)
+        return TimedStep(work=max(work, _MIN_WORK), seconds=row.seconds)
 
     def _learn(self) -> bool:
-        self._since = 0
+        self._num_since_fit = 0
         found = self._policy.decide([list(rows) for rows in self._rows.values()], current=self._weights)
         if found is None:
             return False
@@ -200,5 +201,5 @@ class Costs:
         return True
 
 
-_LEAST_WORK = 1e-3
-"""Mean samples: a step of samples that should cost nothing is still some work."""
+_MIN_WORK = 1e-3
+"""Lower bound on the work of a step, in average samples; it applies even if the samples are predicted to be free."""

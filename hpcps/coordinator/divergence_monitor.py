@@ -1,15 +1,15 @@
-"""The guard rail of a job: gathers what the workers log and the servers measure, and says at which level it runs.
+"""The divergence monitor: collects the workers' loss and the servers' measurements, and tracks the sync level.
 
-Runs on the first server, beside the coordinator. What a level means is carried out by others:
+Runs on the first server, next to the coordinator. Other components enforce the level:
 
-    level   servers (policy.window)                       coordinator
-    0       windows close at their deadline               as configured
-    1       wait for all, a little over a slowest step    as configured
-    2       wait for all                                  a group is at most two steps ahead of the slowest
-    3       wait for all                                  all workers are one group, as in sync mode
+    level   servers (policy.window)                               coordinator
+    0       windows close at their deadline                       as configured
+    1       wait for all, slightly longer than the slowest step   as configured
+    2       wait for all                                          a group is at most two steps ahead of the slowest
+    3       wait for all                                          all workers form one group, as in sync mode
 
-The one group is formed at the next safe point (``protocol.regrouping``); a script that has none stays at what level 2
-does. Without a logged loss only the agreement of gradients counts. Reads no clock, and decides nothing itself.
+The single group is formed at the next safe point (`hpcps.coordinator.regrouping`); a script without one behaves as at
+level 2. If no loss is logged, only gradient agreement counts. This module reads no clock; the policy decides.
 """
 
 from __future__ import annotations
@@ -24,79 +24,81 @@ from hpcps.core.events import GuardEvent, StaleEvent
 from hpcps.policy.divergence import TOP_LEVEL, DivergenceFacts, DivergencePolicy, DivergenceState
 from hpcps.protocol.control import AssignmentRequest, ServerLoad
 
-__all__ = ["LOOK_STEPS", "DivergenceMonitor", "is_together", "ssp_bound"]
+__all__ = ["CHECK_STEPS", "DivergenceMonitor", "is_together", "ssp_bound"]
 
-LOOK_STEPS = 10
-"""Steps of the middle worker between two looks."""
+CHECK_STEPS = 10
+"""Steps of the median worker between two checks."""
 
 STALE_STEPS = 3
-"""Mean staleness in steps, that is in versions over the number of groups, that is worth a word: the default bound on
-own steps under way is 2, and windows hold several groups."""
+"""Mean staleness in steps (versions divided by the number of groups) above which a hint is reported.
+
+The default bound on a worker's in-flight steps is 2, and a window holds several groups.
+"""
 
 SSP_LEVEL, SSP_STEPS = 2, 2
-"""From this level on no group is more steps than these ahead of the slowest one."""
+"""From this level on, no group may be more than this many steps ahead of the slowest one."""
 
 
 class DivergenceMonitor:
-    """Level of a job.
+    """The sync level of a job.
 
     Args:
         config: the run's settings.
         workers: world ranks of the workers.
-        rail: chooses the level.
-        report: told of every change (``guard``), and once if gradients are very stale (``stale``).
+        rail: the policy that chooses the level.
+        report: receives an event for every change of level (``guard``), and one for very stale gradients (``stale``).
     """
 
     def __init__(self, config: RunConfig, workers: Sequence[int], *, rail: DivergencePolicy, report: Report) -> None:
         self._config = config
         self._report = report
         self._policy = rail
-        self._memory = DivergenceState()
+        self._state = DivergenceState()
         self._steps = dict.fromkeys(workers, 0)
-        self._next_look = LOOK_STEPS
+        self._next_check = CHECK_STEPS
         self._loads: dict[int, ServerLoad] = {}
         self._loss_sum = self._loss_weight = 0.0
-        self._said_stale = False
+        self._has_reported_stale = False
 
     @property
     def level(self) -> int:
-        """The level in force."""
-        return self._memory.level
+        """The current level."""
+        return self._state.level
 
     def on_load(self, load: ServerLoad) -> None:
-        """A server tells what it measured."""
+        """Record a server's measurements."""
         self._loads[load.server] = load
 
     def on_request(self, request: AssignmentRequest, *, trains: bool, num_groups: int) -> int | None:
-        """A worker reports its finished steps.
+        """Record a worker's finished steps.
 
         Args:
-            request: with what the worker logged since its last one.
-            trains: it asks for a batch to train on.
-            num_groups: groups of the grouping in force.
+            request: has the metrics that the worker logged since its previous request.
+            trains: the request is for a training batch.
+            num_groups: number of groups in the current grouping.
 
         Returns:
-            The new level where it changes, else None.
+            The new level if it changes, else None.
         """
-        self._steps[request.rank] += trains  # without samples too: who has none holds no look up
+        self._steps[request.rank] += trains  # empty batches count too, so an idle worker delays no check
         for name, total, weight in zip(request.logged, request.sums, request.weights, strict=True):
             if name == self._config.guard.loss_name:
                 self._loss_sum += total
                 self._loss_weight += weight
-        if self._steps[request.rank] < self._next_look:
+        if self._steps[request.rank] < self._next_check:
             return None
         step = statistics.median_low(self._steps.values())
-        if step < self._next_look:
+        if step < self._next_check:
             return None
-        self._next_look = step + LOOK_STEPS
-        return self._look(step, num_groups)
+        self._next_check = step + CHECK_STEPS
+        return self._check(step, num_groups)
 
-    def _look(self, step: int, num_groups: int) -> int | None:
-        before = self._memory.level
+    def _check(self, step: int, num_groups: int) -> int | None:
+        before = self._state.level
         facts = self._facts(step, num_groups)
-        self._say_stale(facts)
-        decision = self._policy.decide(facts, self._memory)
-        self._memory = memory = decision.memory
+        self._report_stale(facts)
+        decision = self._policy.decide(facts, self._state)
+        self._state = state = decision.memory
         if decision.level == before:
             return None
         self._report(
@@ -104,8 +106,8 @@ class DivergenceMonitor:
                 step=step,
                 level=decision.level,
                 before=before,
-                loss=_finite(memory.smooth if memory.losses else math.nan),
-                best=_finite(memory.best),
+                loss=_finite(state.smooth if state.losses else math.nan),
+                best=_finite(state.best),
                 agreement=_finite(facts.agreement),
                 staleness=facts.staleness,
                 late_frac=facts.late_frac,
@@ -114,10 +116,10 @@ class DivergenceMonitor:
         )
         return decision.level
 
-    def _say_stale(self, facts: DivergenceFacts) -> None:
-        """A hint that a learning rate that is fine in sync may be too large here; once a job."""
-        if facts.staleness > STALE_STEPS * facts.num_groups and not self._said_stale:
-            self._said_stale = True
+    def _report_stale(self, facts: DivergenceFacts) -> None:
+        """Hint, once per job, that a learning rate that works in sync mode may be too large at this staleness."""
+        if facts.staleness > STALE_STEPS * facts.num_groups and not self._has_reported_stale:
+            self._has_reported_stale = True
             hint = "lower staleness.bound, set staleness.ssp, or use a smaller learning rate or momentum than in sync"
             reason = f"gradients are {facts.staleness:.1f} versions old; {hint}"
             self._report(
@@ -125,7 +127,7 @@ class DivergenceMonitor:
             )
 
     def _facts(self, step: int, num_groups: int) -> DivergenceFacts:
-        """What came since the last look; it is forgotten here."""
+        """Summarize and reset the data collected since the last check."""
         loads, self._loads = list(self._loads.values()), {}
         loss = self._loss_sum / self._loss_weight if self._loss_weight > 0 else None
         self._loss_sum = self._loss_weight = 0.0
@@ -143,17 +145,17 @@ class DivergenceMonitor:
 
 
 def ssp_bound(configured: int, level: int) -> int:
-    """Steps that a group may be ahead of the slowest one at a level; 0: no bound."""
+    """The steps that a group may be ahead of the slowest one at a level; 0: unbounded."""
     if level < SSP_LEVEL:
         return configured
     return min(configured, SSP_STEPS) if configured else SSP_STEPS
 
 
 def is_together(level: int) -> bool:
-    """True where all workers are one group."""
+    """True if all workers form one group at this level."""
     return level >= TOP_LEVEL
 
 
 def _finite(value: float | None) -> float | None:
-    """A number as an event may hold it."""
+    """Replace a non-finite value, which an event cannot hold, with None."""
     return value if value is not None and math.isfinite(value) else None

@@ -1,7 +1,7 @@
-"""How far each worker is, in global batches to train on since the job began: who is too far ahead has to wait.
+"""Tracks each worker's progress in global training batches, so that a worker that is too far ahead can be held back.
 
-Only workers inside a pass are compared. Who comes late to one, or was waited for at a barrier, counts as far as the
-others.
+Only workers inside a pass are compared. A worker that enters a pass late, or that the others waited for at a barrier,
+is credited with the progress of the others.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ __all__ = ["LeadTracker"]
 
 
 class LeadTracker:
-    """Places of the workers.
+    """The progress of the workers.
 
     Args:
         workers: world ranks of the workers.
@@ -20,15 +20,15 @@ class LeadTracker:
 
     def __init__(self, workers: Sequence[int]) -> None:
         self._done = dict.fromkeys(workers, 0)
-        """Batches that each is through with."""
+        """Batches that each worker has finished."""
         self._given = dict.fromkeys(workers, 0)
-        """Batches that each got."""
+        """Batches assigned to each worker."""
         self._credit = dict.fromkeys(workers, 0)
-        """Batches that count as done before."""
+        """Extra batches that count as finished."""
         self._inside: set[int] = set()
 
     def come(self, rank: int, done: int) -> None:
-        """A worker inside a pass is through with so many batches."""
+        """Record that a worker inside a pass has finished ``done`` batches."""
         if rank not in self._inside:
             others = [self._done[each] + self._credit[each] for each in self._inside]
             self._credit[rank] = max(0, min(others, default=0) - done)
@@ -36,32 +36,32 @@ class LeadTracker:
         self._done[rank] = done
 
     def give(self, rank: int, number: int) -> None:
-        """A worker gets the batch of this number."""
+        """Record that batch ``number`` is assigned to a worker."""
         self._given[rank] = number + 1
 
     def leave(self, rank: int) -> None:
-        """A worker's pass is over."""
+        """Record that a worker's pass has ended."""
         self._inside.discard(rank)
 
     def may_take(self, number: int, *, ahead: int, beside: Collection[int]) -> bool:
-        """True unless a batch is more than some ahead of the slowest other worker, so always for the slowest itself.
+        """True unless a batch is too far ahead of the slowest other worker; always true for the slowest worker itself.
 
         Args:
-            number: of the batch.
-            ahead: batches.
-            beside: workers that do not count: the group's own, and who waits at a barrier.
+            number: number of the batch.
+            ahead: the allowed lead in batches.
+            beside: workers to ignore: the group's own members, and those that wait at a barrier.
         """
         others = [self._done[each] + self._credit[each] for each in self._inside if each not in beside]
         return not others or number <= min(others) + ahead
 
     def even_out(self) -> None:
-        """Count every worker as far as the furthest: a bound that begins now holds nobody up for what lies behind."""
+        """Credit every worker with the leader's progress, so that a bound that starts now ignores earlier leads."""
         most = max(given + self._credit[rank] for rank, given in self._given.items())
         for rank, given in self._given.items():
             self._credit[rank] = most - given
 
     @property
     def behind(self) -> dict[int, int]:
-        """Batches by which each worker inside a pass is behind the first."""
+        """The lag behind the leader, in batches, of each worker inside a pass."""
         first = max((self._given[rank] for rank in self._inside), default=0)
         return {rank: first - self._given[rank] for rank in self._inside}

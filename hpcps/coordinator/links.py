@@ -1,4 +1,4 @@
-"""The links between workers and servers, as workers measure them while they train: what is told of them, and when."""
+"""Turns the workers' measurements of their links to the servers into events when they change."""
 
 from __future__ import annotations
 
@@ -10,46 +10,46 @@ from hpcps.errors import ProtocolError
 
 __all__ = ["Links"]
 
-NUMBERS = ("push_latency_s", "push_bytes_per_s", "pull_latency_s", "pull_bytes_per_s")
-"""What a worker tells of its link to one server, in this order; 0: unknown."""
+FIELDS = ("push_latency_s", "push_bytes_per_s", "pull_latency_s", "pull_bytes_per_s")
+"""The values that a worker reports per server, in this order; 0: unknown."""
 
-MOVED = 1.5
-"""A rate so many times the one told last, or its inverse, is worth an event."""
+CHANGE_RATIO = 1.5
+"""A bandwidth that differs from the last reported one by this factor, in either direction, triggers an event."""
 
 
 class Links:
-    """Links of a job.
+    """The worker-server links of a job.
 
     Args:
-        report: told of a worker's links when they are known, and when a rate is another one (``links``).
+        report: receives a ``links`` event when a worker's links are first known, and when a bandwidth changes.
     """
 
     def __init__(self, *, report: Report) -> None:
         self._report = report
-        self._told: dict[int, Sequence[float]] = {}
-        """By world rank: the rates that the last event had."""
+        self._reported: dict[int, Sequence[float]] = {}
+        """By world rank: the bandwidths in the last event."""
 
     def take(self, rank: int, numbers: Sequence[float]) -> None:
-        """Take in what a worker tells.
+        """Record a worker's measurements.
 
         Args:
             rank: world rank of the worker.
-            numbers: four for each server, as ``NUMBERS`` says; none: nothing new.
+            numbers: the four ``FIELDS`` for each server; empty: nothing new.
 
         Raises:
-            ProtocolError: another count of numbers.
+            ProtocolError: their count is not a multiple of four.
         """
-        if len(numbers) % len(NUMBERS):
+        if len(numbers) % len(FIELDS):
             raise ProtocolError(
-                f"cannot take in the links of rank {rank}: got {len(numbers)} numbers, need {len(NUMBERS)} a server;"
-                " run the same hpcps on every rank",
+                f"cannot read the link measurements of rank {rank}: got {len(numbers)} values, need {len(FIELDS)} per"
+                " server; run the same hpcps on every rank",
                 rank=rank,
             )
         rates = numbers[1::2]
-        told = self._told.get(rank, [0.0] * len(rates))
-        if rates and any(_moved(before, now) for before, now in zip(told, rates, strict=True)):
-            self._told[rank] = rates
-            push_s, push_rates, pull_s, pull_rates = (tuple(numbers[at :: len(NUMBERS)]) for at in range(len(NUMBERS)))
+        reported = self._reported.get(rank, [0.0] * len(rates))
+        if rates and any(_has_changed(before, now) for before, now in zip(reported, rates, strict=True)):
+            self._reported[rank] = rates
+            push_s, push_rates, pull_s, pull_rates = (tuple(numbers[at :: len(FIELDS)]) for at in range(len(FIELDS)))
             self._report(
                 LinksEvent(
                     worker=rank,
@@ -61,5 +61,5 @@ class Links:
             )
 
 
-def _moved(before: float, now: float) -> bool:
-    return now > 0 and not before / MOVED < now < before * MOVED
+def _has_changed(before: float, now: float) -> bool:
+    return now > 0 and not before / CHANGE_RATIO < now < before * CHANGE_RATIO

@@ -1,10 +1,10 @@
-"""The groupings of a job one after the other: when a new one may begin.
+"""Decides when a new grouping of the workers may start.
 
-A new grouping begins with a batch that nobody has yet, for all workers together: each steps through the batches before
-it, then waits for the others. All come to that batch, because all have a part in each. Only a script that leaves a pass
-early, or reads two loaders in turns, could pass it by: then the groups stay as they are.
+A new grouping starts for all workers at the same batch, one that is not assigned yet. Each worker finishes the earlier
+batches and then waits for the others. All reach that batch, because all take part in every batch. Only a script that
+leaves a pass early or alternates between two loaders could skip it; in that case the groups stay as they are.
 
-Keeps the decisions and their memory; how groups are chosen is up to ``policy.regroup`` and ``policy.group_count``.
+This module holds the decisions and their state; ``policy.regroup`` and ``policy.group_count`` choose the groups.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ Facts = Mapping[int, WorkerFacts]
 
 
 class Regrouping:
-    """Groupings of the workers.
+    """The successive groupings of the workers.
 
     Args:
         config: the run's settings.
         workers: world ranks of the workers, ascending.
         group: chooses the first groups.
-        regroup: chooses later ones.
-        count: decides whether other groups than those of like speed pay; None: they never do.
-        report: told of every new grouping (``grouping``), when the same groups begin anew for rows of embedding tables
-            (``rows``), and when there will be no other (``grouping_fixed``).
+        regroup: chooses later groups.
+        count: decides whether other groups than those by speed pay off; None: always group by speed.
+        report: receives an event for every new grouping (``grouping``), when the same groups restart to migrate
+            embedding rows (``rows``), and when the groups become final (``grouping_fixed``).
 
     Attributes:
-        cluster: what is known of links, servers and the model.
-        stalls: of the workers.
+        cluster: the known links, servers and model size.
+        stalls: the workers' recent stalls.
     """
 
     def __init__(
@@ -61,70 +61,70 @@ class Regrouping:
         self.stalls = Stalls(workers)
         self._count = count
         self._by_speed: GroupingDecision | None = None
-        """The groups of like speed, while others are in force."""
-        self._has_told = False
-        self._next_look = 0
-        """Steps of this grouping at which the cost model is asked again."""
+        """The grouping by speed, while the cost model has chosen another one."""
+        self._has_reported = False
+        self._next_check = 0
+        """The step of this grouping at which the cost model is next consulted."""
         self._config = config
         self._report = report
         self._groups = group
         self._together = GroupWorkers("sync", 0)
         self._policy = regroup
         self._decision = self._together.decide(dict.fromkeys(workers, 1.0), generation=0)
-        self._found = config.sync_mode == "sync"
+        self._is_formed = config.sync_mode == "sync"
         self._want_together = self._are_together = False
-        self._why_anew = ""
-        """Why the groups shall begin anew although they stay as they are; empty: they need not."""
+        self._restart_reason = ""
+        """The reason for starting a new generation of the same groups; empty: none is requested."""
         self._speeds_changed = self._fixed = False
         self._inside: dict[int, tuple[int, int]] = {}
-        """By worker in the middle of a pass: loader and epoch."""
+        """The loader and epoch of each worker that is inside a pass."""
         self._given = dict.fromkeys(workers, 0)
-        """Batches that each worker got of the newest grouping."""
-        self._told = dict.fromkeys(workers, 0)
-        """Generation that each worker knows."""
+        """Batches assigned to each worker under the newest grouping."""
+        self._known_generation = dict.fromkeys(workers, 0)
+        """The generation that each worker knows."""
         self._batches_per_step = 1
 
     @property
     def batches_per_step(self) -> int:
-        """Most batches that a script made one step of."""
+        """The largest number of batches that a script has accumulated into one step."""
         return self._batches_per_step
 
     @property
     def grouping(self) -> Grouping:
-        """The newest grouping; some workers may still have to finish batches of the one before."""
+        """The newest grouping; some workers may still be finishing batches of the previous one."""
         return self._decision.grouping
 
-    # --- what happens -------------------------------------------------------------------------------
+    # --- events -------------------------------------------------------------------------------------
 
     def begin(self, facts: Callable[[], Facts], *, known: bool) -> None:
-        """A first loader to train on is there: where groups need no measuring, they come before the first batch.
+        """Called when the first training loader opens: form groups before the first batch if they need no measurement.
 
         Args:
-            facts: of each worker.
-            known: speeds are known, or do not matter.
+            facts: returns the facts of each worker.
+            known: the speeds are known or irrelevant.
         """
-        if not self._found and not any(self._given.values()) and (known or self._config.sync_mode == "async"):
-            # what is predicted from speeds that nobody measured is no rate
-            self._take(dataclasses.replace(self._first(facts()), samples_per_s=0.0, before_samples_per_s=0.0))
+        if not self._is_formed and not any(self._given.values()) and (known or self._config.sync_mode == "async"):
+            # Unmeasured speeds predict no meaningful throughput.
+            self._adopt(dataclasses.replace(self._initial_groups(facts()), samples_per_s=0.0, before_samples_per_s=0.0))
 
     def enter(self, rank: int, loader: int, epoch: int, *, batches_per_step: int = 1) -> None:
-        """A worker asks for a batch.
+        """Record that a worker requests a batch.
 
         Args:
             rank: the worker.
-            loader: of the batch.
-            epoch: of the batch.
-            batches_per_step: most batches that its script made one step of.
+            loader: the batch's loader.
+            epoch: the batch's epoch.
+            batches_per_step: the largest number of batches that its script has accumulated into one step.
 
         Raises:
-            DataError: it reads two loaders at once while groups are still to be found.
+            DataError: the worker reads two loaders at once before the groups are formed.
         """
         self._batches_per_step = max(self._batches_per_step, batches_per_step)
         if self._inside.setdefault(rank, (loader, epoch)) != (loader, epoch) and not self._fixed:
-            if not self._found:
+            if not self._is_formed:
                 raise DataError(
                     f"cannot train on two loaders at once at rank {rank}: speeds are still being measured to form"
-                    " groups; run one to its end before the other, or give capacity.prior",
+                    " groups; finish one loader before starting the other, or set capacity.prior",
                     rank=rank,
                 )
             self._fixed = True
@@ -133,59 +133,59 @@ class Regrouping:
                 self._report(GroupingFixedEvent(generation=self.grouping.generation, reason=reason))
 
     def give(self, rank: int, generation: int) -> bool:
-        """A worker gets a batch; True if it has to be told the groups."""
+        """Record that a worker is assigned a batch; True if the groups must be sent with it."""
         self._given[rank] += generation == self.grouping.generation
         return self.tell(rank, generation)
 
     def tell(self, rank: int, generation: int) -> bool:
-        """A worker is told of a grouping; True if it does not know the groups yet."""
-        known, self._told[rank] = self._told[rank], generation
+        """Record that a generation is announced to a worker; True if the worker does not know its groups yet."""
+        known, self._known_generation[rank] = self._known_generation[rank], generation
         return known != generation
 
     def forget(self, rank: int) -> None:
-        """A worker may not have heard what it was told."""
-        self._told[rank] = -1
+        """Send the groups to a worker again, because it may have missed them."""
+        self._known_generation[rank] = -1
 
     def is_beside(self, rank: int, loader: int, epoch: int) -> bool:
-        """True if a worker is in the middle of another pass, and so perhaps only looks into this one."""
+        """True if a worker is inside another pass, and so may only be peeking at this one."""
         return self._inside.get(rank, (loader, epoch)) != (loader, epoch)
 
     def leave(self, rank: int, loader: int, epoch: int) -> None:
-        """A worker's pass is over."""
+        """Record that a worker's pass has ended."""
         if self._inside.get(rank) == (loader, epoch):
             del self._inside[rank]
 
     def on_speeds(self) -> None:
-        """Some worker's speed is another now."""
+        """Record that a worker's speed has changed."""
         self._speeds_changed = True
 
     def want_together(self, together: bool) -> None:
-        """All workers shall be one group from the next safe point on, or again as the mode says."""
+        """Request a single group of all workers from the next safe point on, or return to the configured mode."""
         self._want_together = together
 
     def renew(self, reason: str) -> None:
-        """Let the groups begin anew at the next safe point: something is to change that all use."""
-        self._why_anew = reason
+        """Request a new generation at the next safe point, to change something that all workers use."""
+        self._restart_reason = reason
 
     # --- a new grouping -----------------------------------------------------------------------------
 
     def consider(self, facts: Callable[[], Facts], *, measured: bool, index: int) -> bool:
-        """Begin a new grouping with the batch that is about to be made, if it is time; True if one began.
+        """Start a new grouping with the next batch to be created, if one is due; True if one started.
 
         Args:
-            facts: of each worker.
-            measured: every worker's speed was measured.
-            index: number of the batch in its pass.
+            facts: returns the facts of each worker.
+            measured: every worker's speed has been measured.
+            index: index of the batch in its pass.
         """
         num_steps, before = min(self._given.values()), self.grouping
         if self._fixed or num_steps == 0 or index % self._batches_per_step:
             return False
         if self._due(num_steps, measured):
-            self._next_look = num_steps + STAND_STEPS
-            self._take(self._decide(facts(), num_steps, measured=measured))
-        if self._why_anew and self.grouping is before:
-            self._begin_anew()
-        self._why_anew = ""
+            self._next_check = num_steps + STAND_STEPS
+            self._adopt(self._decide(facts(), num_steps, measured=measured))
+        if self._restart_reason and self.grouping is before:
+            self._restart()
+        self._restart_reason = ""
         return self.grouping is not before
 
     def _due(self, num_steps: int, measured: bool) -> bool:
@@ -195,10 +195,10 @@ class Regrouping:
             return False
         ask_step = self._decision.ask_step
         again = self._speeds_changed or (ask_step is not None and num_steps >= ask_step)
-        if not again and num_steps >= self._next_look:
-            self._next_look = num_steps + STAND_STEPS
+        if not again and num_steps >= self._next_check:
+            self._next_check = num_steps + STAND_STEPS
             again = bool(self._by_speed or self.cluster.hosts or self.stalls.recent())
-        return not self._found or (self._config.grouping.regroup and again)
+        return not self._is_formed or (self._config.grouping.regroup and again)
 
     def _decide(self, facts: Facts, num_steps: int, *, measured: bool) -> GroupingDecision:
         if self._want_together and not self._are_together:
@@ -206,10 +206,11 @@ class Regrouping:
             speeds = {rank: worker.speed for rank, worker in facts.items()}
             decision = self._together.decide(speeds, generation=self.grouping.generation + 1, workers=facts)
             rate = self._decision.samples_per_s
-            return dataclasses.replace(decision, reason="guard: one group of all workers", before_samples_per_s=rate)
-        is_first = self._are_together or not self._found
+            reason = "divergence monitor: one group of all workers"
+            return dataclasses.replace(decision, reason=reason, before_samples_per_s=rate)
+        is_first = self._are_together or not self._is_formed
         if is_first:
-            by_speed = self._first(facts)
+            by_speed = self._initial_groups(facts)
         else:
             present = self._by_speed or self._decision
             by_speed = self._policy.decide(RegroupFacts(present=present, workers=facts, num_steps=num_steps))
@@ -224,30 +225,30 @@ class Regrouping:
         grouping = dataclasses.replace(decision.grouping, generation=self.grouping.generation + 1)
         return dataclasses.replace(decision, grouping=grouping)
 
-    def _first(self, facts: Facts) -> GroupingDecision:
-        """Groups as if there had been none."""
+    def _initial_groups(self, facts: Facts) -> GroupingDecision:
+        """Choose groups without regard to the current ones."""
         speeds = {rank: worker.speed for rank, worker in facts.items()}
-        self._found = True
+        self._is_formed = True
         return self._groups.decide(speeds, generation=self.grouping.generation + 1, workers=facts)
 
-    def _begin_anew(self) -> None:
-        """The same groups, with all clocks at one step."""
+    def _restart(self) -> None:
+        """Start a new generation of the same groups, with all clocks at the same step."""
         grouping = dataclasses.replace(self.grouping, generation=self.grouping.generation + 1)
         self._decision = dataclasses.replace(self._decision, grouping=grouping)
         self._given = dict.fromkeys(self._given, 0)
-        self._report(RowsEvent(generation=grouping.generation, reason=self._why_anew))
+        self._report(RowsEvent(generation=grouping.generation, reason=self._restart_reason))
 
-    def _take(self, decision: GroupingDecision) -> None:
+    def _adopt(self, decision: GroupingDecision) -> None:
         self._are_together = self._want_together
         self._speeds_changed = False
         if {group.workers for group in decision.grouping.groups} == {group.workers for group in self.grouping.groups}:
-            if self._by_speed is not None and not self._has_told:
+            if self._by_speed is not None and not self._has_reported:
                 self._report(GroupingKeptEvent(generation=self.grouping.generation, reason=decision.reason))
-            self._has_told = self._by_speed is not None
+            self._has_reported = self._by_speed is not None
             self._decision = dataclasses.replace(decision, grouping=self.grouping)
             return
-        self._has_told = self._by_speed is not None
-        self._decision, self._next_look = decision, 0
+        self._has_reported = self._by_speed is not None
+        self._decision, self._next_check = decision, 0
         self._given = dict.fromkeys(self._given, 0)
         self._report(
             GroupingEvent(

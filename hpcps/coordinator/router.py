@@ -1,8 +1,8 @@
-"""The route while it runs: where every shard is, which are on their way, and when to look whether they should move.
+"""Tracks the route at run time: where each shard is, which shards are migrating, and when to consider rebalancing.
 
-Runs on the first server; loads and news of moves go in, messages to servers and workers come out. Reads no clock and
-decides nothing itself: `hpcps.policy.rebalance` does. A move: `Move` to the server that has the shard, `Moved` from the
-one that got it, `RouteChange` to all workers.
+Runs on the first server. It takes load reports and completed migrations, and returns messages for servers and workers.
+It reads no clock, and `hpcps.policy.rebalance` makes the decisions. A migration consists of `Move` to the source
+server, `Moved` from the target server, and `RouteChange` to all workers.
 """
 
 from __future__ import annotations
@@ -32,30 +32,32 @@ from hpcps.protocol.control import DrainTo, Move, Moved, RouteChange, ServerFact
 __all__ = ["Router"]
 
 MOST_UNDER_WAY = 2
-"""Shards on their way at once: one is packed while the other is unpacked, and nobody waits for more than two. All that
-is moved then slows training down by what it costs, but never halts it for longer than that."""
+"""Concurrent migrations: one shard is packed while the other is unpacked, and no rank waits for more than two.
+
+Migrations therefore slow training down by their total cost, but never pause it for longer than two of them take.
+"""
 
 _MIN_PUSHES = 8
-"""A server that took fewer in an interval says nothing about its rate."""
+"""An interval with fewer pushes gives no estimate of a server's throughput."""
 
-_FOLLOW_LOOKS = 3
-"""So many looks long two servers count as known to be unequal: the first may fall into the middle of a change."""
+_UNEQUAL_POLLS = 3
+"""Polls for which two servers count as unequal after a migration; the first sample may have straddled a change."""
 
 _NEVER = 1 << 30
 
 
 class Router:
-    """Route and moves of a job.
+    """The route and the migrations of a job.
 
     Args:
         config: the run's settings.
-        route: the route at the start.
-        facts: what every server can do, in any order.
-        rebalance: chooses the moves.
-        report: told of every decision (``route``) and every finished move (``moved``).
+        route: the initial route.
+        facts: each server's throughput and memory, in any order.
+        rebalance: the policy that chooses migrations.
+        report: receives an event for every decision (``route``) and every completed migration (``moved``).
 
     Raises:
-        ProtocolError: facts are missing or senseless.
+        ProtocolError: facts are missing or invalid.
     """
 
     def __init__(
@@ -73,8 +75,8 @@ class Router:
         self._estimate, self._with_more = EstimateRate(), RateWithMore()
         by_server = sorted(facts, key=lambda fact: fact.server)
         numbers = list(range(route.num_servers))
-        sane = all(0 < fact.bytes_per_s < math.inf for fact in by_server)
-        if [fact.server for fact in by_server] != numbers or not sane:
+        is_valid = all(0 < fact.bytes_per_s < math.inf for fact in by_server)
+        if [fact.server for fact in by_server] != numbers or not is_valid:
             raise ProtocolError(
                 f"cannot route {route.num_servers} servers: got facts of {[fact.server for fact in by_server]} with"
                 f" rates {[fact.bytes_per_s for fact in by_server]}; run the same hpcps on every rank"
@@ -84,55 +86,55 @@ class Router:
         self._epoch = route.epoch
         self._allowed = set(config.routing.servers) or set(numbers)
         self._waiting: deque[ShardMove] = deque()
-        self._under_way: dict[int, tuple[ShardMove, int]] = {}
-        """By key, with the epoch."""
-        self._looks: list[deque[LoadSample]] = [deque(maxlen=NUM_LOOKS) for _ in numbers]
+        self._in_flight: dict[int, tuple[ShardMove, int]] = {}
+        """By shard key, with the route epoch."""
+        self._samples: list[deque[LoadSample]] = [deque(maxlen=NUM_LOOKS) for _ in numbers]
         self._pushes_per_step = [1.0] * len(route.shards)
         self._steps_s: dict[int, float] = {}
         self._fresh: set[int] = set()
         self._disturbed: list[set[int]] = [set() for _ in numbers]
-        """By server: shards that came or went since its last report, which counts only part of their pushes."""
-        self._num_looks = 0
+        """By server: shards that arrived or left since its last report, which counts only some of their pushes."""
+        self._num_polls = 0
         self._moved_at: dict[int, int] = {}
-        """Look before the last move of each shard that moved."""
+        """For each migrated shard, the poll before its last migration."""
         self._unequal_at: dict[tuple[int, int], int] = {}
-        """Look at which shards last moved from one server to another."""
+        """By source and target server: the poll at which shards last migrated between them."""
         self._stuck: tuple[int, ...] = ()
 
     @property
     def at_rest(self) -> bool:
-        """True while no move is under way or waits."""
-        return not self._under_way and not self._waiting
+        """True while no migration is in flight or queued."""
+        return not self._in_flight and not self._waiting
 
     # --- events --------------------------------------------------------------------------------------
 
     def on_load(self, load: ServerLoad) -> list[tuple[int, Move]]:
-        """A server's load. Once all that hold shards have told theirs, it is time for a look.
+        """Record a server's load. Rebalancing is considered once every server that holds shards has reported.
 
-        Returns: messages, each with the index of the server that gets it.
+        Returns: the messages to send, each with the index of its server.
 
         Raises:
-            ProtocolError: the server, or a shard of it, does not exist.
+            ProtocolError: the server or one of its shards does not exist.
         """
         self._check_servers([load.server], "a load")
         if len(load.keys) != len(load.pushes) or not all(0 <= key < len(self.route.shards) for key in load.keys):
             raise ProtocolError(
-                f"cannot accept a load of server {load.server}: {len(load.pushes)} counts of pushes for shards"
+                f"cannot accept a load of server {load.server}: {len(load.pushes)} push counts for shards"
                 f" {load.keys}, need one each of 0 to {len(self.route.shards) - 1}; run the same hpcps on every rank"
             )
-        self._take(load)
+        self._record_load(load)
         self._fresh.add(load.server)
         if not {shard.server for shard in self.route.shards} <= self._fresh:
             return []
         self._fresh.clear()
-        self._num_looks += 1
-        return self._act(self._policy.decide(self._facts())) if self.at_rest else []
+        self._num_polls += 1
+        return self._apply(self._policy.decide(self._facts())) if self.at_rest else []
 
     def on_drain(self, message: DrainTo) -> list[tuple[int, Move]]:
-        """From now on only these servers shall hold shards. Moves that have not begun are decided anew.
+        """Restrict the shards to the given servers. Migrations that have not started are planned again.
 
         Raises:
-            ProtocolError: no server, or one that does not exist.
+            ProtocolError: no server is given, or one that does not exist.
         """
         self._check_servers(message.servers, "a choice of servers")
         if not message.servers:
@@ -141,28 +143,28 @@ class Router:
             )
         self._allowed = set(message.servers)
         self._waiting.clear()
-        return self._act(self._policy.decide(self._facts())) if self.at_rest else []
+        return self._apply(self._policy.decide(self._facts())) if self.at_rest else []
 
     def on_moved(self, message: Moved) -> tuple[list[RouteChange], list[tuple[int, Move]]]:
-        """A shard is at its new server.
+        """Record that a shard has arrived at its new server.
 
-        Returns: what all workers must be told, and further moves.
+        Returns: the route changes for all workers, and further migrations.
 
         Raises:
-            ProtocolError: no such move is under way.
+            ProtocolError: no such migration is in flight.
         """
-        planned, epoch = self._under_way.get(message.key, (None, 0))
+        planned, epoch = self._in_flight.get(message.key, (None, 0))
         if planned is None or (epoch, planned.target) != (message.epoch, message.server):
             raise ProtocolError(
                 f"cannot accept that shard {message.key} moved to server {message.server} in epoch {message.epoch}:"
-                f" under way are {sorted(self._under_way)}; run the same hpcps on every rank",
+                f" in flight are {sorted(self._in_flight)}; run the same hpcps on every rank",
                 key=message.key,
                 op="move",
             )
-        del self._under_way[message.key]
+        del self._in_flight[message.key]
         self._count_memory(planned)
         self.route = self.route.moved(planned.key, server=planned.target, epoch=epoch)
-        self._moved_at[planned.key] = self._num_looks
+        self._moved_at[planned.key] = self._num_polls
         for server in (planned.source, planned.target):
             self._disturbed[server].add(planned.key)
         self._report(
@@ -176,14 +178,14 @@ class Router:
         )
         change = RouteChange(epoch=epoch, keys=[planned.key], servers=[planned.target])
         if not self.at_rest:
-            return [change], self._send()
-        # the drained servers may hold shards that were on their way there
-        return [change], self._act(self._policy.decide(self._facts(timed=False)))
+            return [change], self._start_moves()
+        # Drained servers may hold shards that were in flight to them.
+        return [change], self._apply(self._policy.decide(self._facts(timed=False)))
 
-    # --- inside --------------------------------------------------------------------------------------
+    # --- internals -----------------------------------------------------------------------------------
 
     def _count_memory(self, move: ShardMove) -> None:
-        """What servers told of their memory is older than this move."""
+        """Adjust the servers' free memory, which they reported before this migration."""
         num_bytes = HELD_COPIES * self.route.shards[move.key].num_bytes
         for server, more in ((move.source, num_bytes), (move.target, -num_bytes)):
             if self._memory[server] > 0:  # 0: unknown
@@ -196,10 +198,10 @@ class Router:
                 " same hpcps on every rank"
             )
 
-    def _take(self, load: ServerLoad) -> None:
-        """Learn a server's rate, and how often its shards are pushed.
+    def _record_load(self, load: ServerLoad) -> None:
+        """Update a server's throughput samples and the push frequency of its shards.
 
-        Every group pushes every shard once a step, so the most pushes of any shard are the steps of the interval.
+        Every group pushes every shard once per step, so the largest push count is the number of steps in the interval.
         """
         server = load.server
         self._memory[server] = load.memory_bytes or self._memory[server]
@@ -207,25 +209,25 @@ class Router:
         num_steps = max(load.pushes, default=0)
         if sum(load.pushes) < _MIN_PUSHES or load.raw_bytes <= 0 or load.busy_s <= 0:
             return
-        self._looks[server].append(LoadSample(byte_s=load.busy_s / load.raw_bytes, load=load.raw_bytes / num_steps))
+        self._samples[server].append(LoadSample(byte_s=load.busy_s / load.raw_bytes, load=load.raw_bytes / num_steps))
         self._steps_s[server] = load.seconds / num_steps
         for key, pushes in zip(load.keys, load.pushes, strict=True):
             if self.route.shards[key].server == server and key not in disturbed:
                 self._pushes_per_step[key] = pushes / num_steps
 
     def _rates_now(self) -> list[RateEstimate]:
-        """Rate of each server; one that was never measured is as much off what it said of itself as the others are."""
+        """Each server's throughput. An unmeasured server is assumed to deviate from its benchmark like the others."""
         measured = {
-            server: self._estimate.decide([look.byte_s for look in looks])
-            for server, looks in enumerate(self._looks)
-            if looks
+            server: self._estimate.decide([sample.byte_s for sample in samples])
+            for server, samples in enumerate(self._samples)
+            if samples
         }
         ratios = [estimate.byte_s * self._rates[server] for server, estimate in measured.items()]
         ratio = statistics.median(ratios) if ratios else 1.0
         return [measured.get(server) or _unmeasured(ratio / rate) for server, rate in enumerate(self._rates)]
 
     def _facts(self, *, timed: bool = True) -> RoutingFacts:
-        """What is known now; without the time of a step where nothing but emptying servers is asked for."""
+        """The current inputs of the policy. Unless ``timed``, the step time is omitted, so the policy only drains."""
         servers = tuple(
             ServerSpeed(
                 byte_s=rate.byte_s,
@@ -234,9 +236,9 @@ class Router:
                 high_s=rate.high_s,
                 memory_bytes=self._memory[server],
                 allowed=server in self._allowed,
-                more_byte_s=self._with_more.decide(list(looks)),
+                more_byte_s=self._with_more.decide(list(samples)),
             )
-            for server, (rate, looks) in enumerate(zip(self._rates_now(), self._looks, strict=True))
+            for server, (rate, samples) in enumerate(zip(self._rates_now(), self._samples, strict=True))
         )
         shards = tuple(
             ShardLoad(
@@ -245,23 +247,23 @@ class Router:
                 pushes_per_step=self._pushes_per_step[shard.key],
                 server=shard.server,
                 pinned=shard.pinned,
-                looks_since_move=self._num_looks - self._moved_at.get(shard.key, -_NEVER),
+                looks_since_move=self._num_polls - self._moved_at.get(shard.key, -_NEVER),
             )
             for shard in self.route.shards
         )
         step_s = statistics.median(self._steps_s.values()) if timed and self._steps_s else 0.0
-        known = [pair for pair, look in self._unequal_at.items() if self._num_looks - look <= _FOLLOW_LOOKS]
+        known = [pair for pair, poll in self._unequal_at.items() if self._num_polls - poll <= _UNEQUAL_POLLS]
         return RoutingFacts(servers=servers, shards=shards, step_s=step_s, unequal=tuple(sorted(known)))
 
-    def _act(self, decision: RebalanceDecision) -> list[tuple[int, Move]]:
-        """Queue all moves and send the first."""
+    def _apply(self, decision: RebalanceDecision) -> list[tuple[int, Move]]:
+        """Queue the migrations of a decision and start the first ones."""
         self._waiting += decision.moves
         for move in decision.moves:
-            self._unequal_at[move.source, move.target] = self._num_looks
+            self._unequal_at[move.source, move.target] = self._num_polls
         if decision.moves or decision.stuck != self._stuck:
             self._report(
                 RouteEvent(
-                    look=self._num_looks,
+                    look=self._num_polls,
                     keys=tuple(move.key for move in decision.moves),
                     sources=tuple(move.source for move in decision.moves),
                     servers=tuple(move.target for move in decision.moves),
@@ -271,21 +273,21 @@ class Router:
                 )
             )
         self._stuck = decision.stuck
-        return self._send()
+        return self._start_moves()
 
-    def _send(self) -> list[tuple[int, Move]]:
-        """Begin moves that wait, as many as may be under way."""
+    def _start_moves(self) -> list[tuple[int, Move]]:
+        """Start queued migrations, up to the in-flight limit."""
         messages = []
-        while self._waiting and len(self._under_way) < MOST_UNDER_WAY:
+        while self._waiting and len(self._in_flight) < MOST_UNDER_WAY:
             planned = self._waiting.popleft()
             self._epoch += 1
-            self._under_way[planned.key] = (planned, self._epoch)
+            self._in_flight[planned.key] = (planned, self._epoch)
             move = Move(key=planned.key, epoch=self._epoch, target=planned.target)
             messages.append((planned.source, move))
         return messages
 
 
 def _unmeasured(byte_s: float) -> RateEstimate:
-    """A server that has not worked yet: nothing is certain about it."""
-    reason = "from what it did at the start"
+    """The estimate for a server that has done no work yet, with unbounded uncertainty."""
+    reason = "from its start-up benchmark"
     return RateEstimate(byte_s=byte_s, error_frac=1.0, low_s=0.0, high_s=math.inf, num_looks=0, reason=reason)

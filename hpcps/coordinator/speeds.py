@@ -1,8 +1,8 @@
-"""How fast each worker is: the line of its timed steps times the level of late, its link, its memory.
+"""Estimates each worker's speed: a linear fit of step time over work, scaled by a level that tracks recent steps.
 
-The facts stand apart: computing is the fit, the link and the memory are told beside it. Every report of every worker
-comes through here, so a step costs a handful of floating-point operations; a line is fitted every
-``capacity.interval_steps`` steps only, sooner after a change. Shares out nothing and reads no clock.
+The fit covers compute only; link time and memory capacity are tracked separately. Every report of every worker passes
+through here, so a step costs only a few floating-point operations. The line is refitted every
+``capacity.interval_steps`` steps, and sooner after a change. This module chooses no batch sizes and reads no clock.
 """
 
 from __future__ import annotations
@@ -23,37 +23,37 @@ from hpcps.policy.config import CapacityConfig
 __all__ = ["Report", "Speeds"]
 
 Report = Callable[[Event], None]
-"""Called with every decision, for the log and the event file."""
+"""Receives every decision, for the log and the event file."""
 
 KEPT_LINKS = 15
-"""Steps whose median is the link's busy time: a codec's trial or a stall in seven of them does not show."""
+"""The link's busy time is the median of this many steps, so a codec trial or a stall in up to seven does not show."""
 
 SETTLED_STEPS = 8
-"""Steps without an alarm after which the line is taken to hold at the size of the latest."""
+"""After this many steps without an alarm, the fit counts as validated at the work of the latest step."""
 
 RECENT = 5
-"""Steps before an alarm that say what a step took then."""
+"""The step time before an alarm is the median of this many steps."""
 
 
 @dataclass(slots=True)
 class _Worker:
-    """What is known of one worker."""
+    """The speed estimate of one worker."""
 
     history: deque[TimedStep]
     """Timed steps since the last change, oldest first."""
     due: int
-    """Steps from the last fit to the next one."""
+    """Steps between the last fit and the next one."""
     fit: CapacityFit | None = None
-    """The line; its own error is that of a single step."""
+    """The linear fit; its error is that of a single step."""
     level: LevelMemory = field(default_factory=LevelMemory)
-    told: float = 0.0
-    """Logarithm of the level that the shares were last made from."""
-    least: float = math.inf
-    """Smallest work at which the line was seen to hold."""
-    most: float = 0.0
-    """Largest likewise."""
-    known: float = 0.0
-    """The latest work at which it was."""
+    reported_level: float = 0.0
+    """Logarithm of the level at the last rebalancing."""
+    min_work: float = math.inf
+    """The smallest work at which the fit was validated."""
+    max_work: float = 0.0
+    """The largest such work."""
+    last_work: float = 0.0
+    """The most recent such work."""
     num_steps: int = 0
     since_fit: int = 0
     link_s: deque[float] = field(default_factory=lambda: deque(maxlen=KEPT_LINKS))
@@ -65,17 +65,17 @@ class _Worker:
 
 
 class Speeds:
-    """Curves of all workers.
+    """The step-time models of all workers.
 
     Args:
         config: how speed is measured.
         workers: world ranks of the workers, ascending.
-        fit: finds a line.
-        detect: finds changes.
-        report: told of every change point.
+        fit: the policy that fits a line.
+        detect: the change-point detector.
+        report: receives an event for every change point.
 
     Raises:
-        DataError: priors are given, but not one a worker.
+        DataError: priors are given, but not one per worker.
     """
 
     def __init__(
@@ -93,30 +93,30 @@ class Speeds:
 
     @property
     def known(self) -> bool:
-        """True once there is a curve of every worker, given or measured."""
+        """True once every worker has a model, from a prior or from measurement."""
         return bool(self._config.prior) or self.measured
 
     @property
     def measured(self) -> bool:
-        """True once every worker's curve was measured."""
+        """True once every worker's model comes from measurement."""
         return not self._unmeasured
 
     @property
     def fits(self) -> list[CapacityFit]:
-        """The curves in rank order, times the present level; of known workers only.
+        """The fits in rank order, scaled by the current level; workers without a fit are left out.
 
-        ``error_frac`` is what the level may be off by. A speed given by hand counts until it is measured; where others
-        are measured, it is taken in their units.
+        ``error_frac`` is the uncertainty of the level. A prior applies until its worker is measured; if other workers
+        are already measured, it is converted to their units.
         """
         unit = self._prior_unit()
-        return [_present(worker, unit) for worker in self._workers.values() if worker.fit is not None]
+        return [_current_fit(worker, unit) for worker in self._workers.values() if worker.fit is not None]
 
     def fits_in(self, groups: Sequence[Sequence[int]]) -> list[CapacityFit]:
-        """The curves, with the exchange that a group waits for, and others do not, among its members' fixed seconds.
+        """The fits, with each group's link time beyond that of the fastest group added to its members' fixed cost.
 
         Args:
-            groups: world ranks of the members of each group; with less than two, or while a link is unknown, the
-                curves are of computing alone.
+            groups: world ranks of the members of each group. With fewer than two groups, or while any link is
+                unknown, the fits cover compute only.
         """
         links, fits = self.link_s, self.fits
         if len(groups) < 2 or len(links) < len(self._workers):
@@ -129,7 +129,7 @@ class Speeds:
         ]
 
     def described(self, *, caps: tuple[int, ...], s_star: float) -> CapacityEvent:
-        """Curves of computing, what they may be off by, and each link, for the log."""
+        """The event that reports the compute fits, their uncertainty and the link times."""
         fits, links = self.fits, self.link_s
         return CapacityEvent(
             workers=tuple(self._workers),
@@ -138,7 +138,7 @@ class Speeds:
             error_frac=tuple(fit.error_frac for fit in fits),
             per_sample_error_s=tuple(fit.slope_error_s for fit in fits),
             known_samples=tuple(fit.known for fit in fits),
-            most_samples=tuple(worker.most for worker in self._workers.values()),
+            most_samples=tuple(worker.max_work for worker in self._workers.values()),
             link_s=tuple(links.get(rank, 0.0) for rank in self._workers),
             caps=caps,
             s_star=s_star,
@@ -146,22 +146,22 @@ class Speeds:
 
     @property
     def noise_frac(self) -> float:
-        """How far measured curves may be off: smaller gains than this are not to be believed.
+        """The uncertainty of the measured speeds; a smaller predicted gain is not significant.
 
-        The slowest of n equal workers looks slower by about sqrt(2 ln n) standard errors, whatever its speed. The error
-        falls with the steps behind a level.
+        The slowest of n equal workers appears slower by about sqrt(2 ln n) standard errors. The error falls with the
+        number of steps behind a level.
         """
         worst = max((worker.level.error_frac for worker in self._workers.values() if worker.measured), default=0.0)
         return worst * self._spread
 
     @property
     def link_s(self) -> dict[int, float]:
-        """Seconds of a step for which each worker's own link is busy, a running median; of known links only."""
+        """The running median of each worker's link busy time per step, for the links that are known."""
         return {rank: statistics.median(worker.link_s) for rank, worker in self._workers.items() if worker.link_s}
 
     @property
     def max_samples(self) -> dict[int, int]:
-        """Samples that each worker's memory was found to hold; of known ones only."""
+        """The number of samples that fit in each worker's memory, where known."""
         return {rank: worker.max_samples for rank, worker in self._workers.items() if worker.max_samples}
 
     def take(
@@ -172,18 +172,18 @@ class Speeds:
         link_s: Sequence[float] = (),
         max_samples: int = 0,
     ) -> bool:
-        """Take in what a worker reports.
+        """Record a worker's report.
 
         Args:
             rank: world rank of the worker.
             steps: its finished steps.
-            link_s: seconds for which its own link was busy in each, empty: unknown.
-            max_samples: samples that its memory holds, 0: unknown.
+            link_s: the busy time of its link in each step; empty: unknown.
+            max_samples: the number of samples that fit in its memory; 0: unknown.
 
         Returns:
-            True if the shares are to be looked at again: a new line, a change, a level that moved since the last time
-            by more than half the dead band and more than its noise explains, one that is known better where noise hid
-            gains, or another cap. Nothing else is worth a partition.
+            True if the local batch sizes should be recomputed. That is the case after a new fit, a change point or a
+            new memory cap, if the level drifted by more than half the dead band and more than its noise explains, or if
+            a level whose noise could hide gains has become more precise.
         """
         worker = self._workers[rank]
         worker.link_s.extend(link_s)
@@ -195,17 +195,17 @@ class Speeds:
                 moved |= self._step(rank, worker, step)
         if moved:
             for each in self._workers.values():
-                each.told = each.level.level
+                each.reported_level = each.level.level
         return moved
 
     def restart_units(self, steps: Mapping[int, Sequence[TimedStep]]) -> None:
-        """The unit of work is another now: put the same steps in their new unit in place of those known so far.
+        """Replace the step history after the unit of work has changed, and refit.
 
-        A mean sample is one unit before and after, so a line that cannot be fitted anew stays nearly right; so does one
-        that is to stay.
+        An average sample is one unit before and after, so a line that cannot or must not be refitted stays nearly
+        correct.
 
         Args:
-            steps: the last steps of each worker, oldest first; those since its last change count.
+            steps: each worker's recent steps in the new unit, oldest first; only those since its last change are used.
         """
         for rank, worker in self._workers.items():
             if not self._config.follow and rank not in self._unmeasured:
@@ -220,12 +220,12 @@ class Speeds:
                 self._adopt(worker, line, due=self._config.warmup_steps)
 
     def _step(self, rank: int, worker: _Worker, step: TimedStep) -> bool:
-        """Take in one step; True if its curve is another now."""
+        """Record one step; True if the worker's model has changed."""
         worker.history.append(step)
         worker.since_fit += 1
         fit = worker.fit
         if fit is None or fit.num_steps == 0:
-            return self._first(rank, worker)
+            return self._first_fit(rank, worker)
         before = worker.level
         decision = self._detect.decide(
             step.seconds / fit.seconds(step.work), worker.level, seconds=max(step.seconds, fit.seconds(step.work))
@@ -236,21 +236,21 @@ class Speeds:
             return True
         if not worker.level.doubtful:
             if worker.level.num_steps >= SETTLED_STEPS:
-                worker.least, worker.most = min(worker.least, step.work), max(worker.most, step.work)
-                worker.known = step.work
+                worker.min_work, worker.max_work = min(worker.min_work, step.work), max(worker.max_work, step.work)
+                worker.last_work = step.work
             if worker.since_fit >= worker.due and self._refit(worker, fit):
                 return True
         if worker.level.num_steps.bit_length() > before.num_steps.bit_length() and self._hides_gains(before):
             return True
-        moved = abs(worker.level.level - worker.told)
+        moved = abs(worker.level.level - worker.reported_level)
         return moved > max(self._config.dead_band_frac / 2, worker.level.error_frac * self._spread)
 
     def _hides_gains(self, level: LevelMemory) -> bool:
-        """True where a level was known so badly that gains above the dead band had to be passed over."""
+        """True if a level was so uncertain that gains above the dead band had to be ignored."""
         return level.error_frac * self._spread > self._config.dead_band_frac
 
     def _refit(self, worker: _Worker, fit: CapacityFit) -> bool:
-        """A new line through the steps since the last change, if they are enough; the next one is due later."""
+        """Refit to the steps since the last change, if there are enough, and double the interval to the next fit."""
         line = self._fit.decide(list(worker.history), prior=fit)
         if line is None:
             return False
@@ -262,10 +262,10 @@ class Speeds:
         return True
 
     def _change(self, rank: int, worker: _Worker, decision: ChangeDecision) -> None:
-        """The steps since the change are all that counts; where only the size of steps changed, the line was wrong."""
+        """Drop the steps before a change point, unless the alarm only shows a wrong fit at a new batch size."""
         steps = list(worker.history)
         begin = max(0, len(steps) - decision.num_steps)
-        if self._was_wrong(worker, steps, begin):
+        if self._refit_across_sizes(worker, steps, begin):
             return
         if decision.notable:
             self._report(
@@ -275,19 +275,19 @@ class Speeds:
         worker.history.extend(steps[begin:])
         worker.since_fit = 0
         if decision.notable:
-            worker.least = worker.most = worker.known = steps[-1].work
+            worker.min_work = worker.max_work = worker.last_work = steps[-1].work
         worker.due = min(self._config.warmup_steps, self._config.interval_steps)
 
-    def _was_wrong(self, worker: _Worker, steps: list[TimedStep], begin: int) -> bool:
-        """Where an alarm came with another size of steps, take the line through both sizes, if there is one.
+    def _refit_across_sizes(self, worker: _Worker, steps: list[TimedStep], begin: int) -> bool:
+        """If an alarm coincides with a new batch size, try to adopt the line through both sizes; True if adopted.
 
-        At a size that the line was seen to hold at, the pace changed; but then that is doubted from now on, so that a
-        wrong line cannot send a worker to and fro between two sizes.
+        An alarm at a size at which the fit was validated is a real change of speed. The validated range is reset in
+        either case, so that a wrong fit cannot make a worker oscillate between two sizes.
 
         Args:
-            worker: whose steps they are.
-            steps: the steps that are kept.
-            begin: the first of them since the alarm's change.
+            worker: the worker.
+            steps: its step history.
+            begin: index of the first step after the change point.
         """
         if begin == 0:
             return False
@@ -298,8 +298,8 @@ class Speeds:
         line = self._fit.bridge(known, new, prior=fit, tolerance_frac=2 * worker.level.sigma)
         if line is None:
             return False
-        held = worker.least * (1 - RESHAPE_GAP_FRAC) < new.work < worker.most / (1 - RESHAPE_GAP_FRAC)
-        worker.least = worker.most = worker.known = new.work
+        held = worker.min_work * (1 - RESHAPE_GAP_FRAC) < new.work < worker.max_work / (1 - RESHAPE_GAP_FRAC)
+        worker.min_work = worker.max_work = worker.last_work = new.work
         if held:
             return False
         last = steps[-1]
@@ -309,8 +309,8 @@ class Speeds:
         self._adopt(worker, line, due=self._config.warmup_steps)
         return True
 
-    def _first(self, rank: int, worker: _Worker) -> bool:
-        """The first line of a worker, once there are steps enough; True if there is one."""
+    def _first_fit(self, rank: int, worker: _Worker) -> bool:
+        """Fit a worker's first line if there are enough steps; True on success."""
         steps = list(worker.history)
         line = self._fit.decide(steps)
         if line is None:
@@ -323,13 +323,13 @@ class Speeds:
     def _adopt(self, worker: _Worker, fit: CapacityFit, *, due: int) -> None:
         if not worker.measured:
             sizes = [step.work for step in worker.history]
-            worker.least, worker.most, worker.known = min(sizes), max(sizes), statistics.fmean(sizes)
+            worker.min_work, worker.max_work, worker.last_work = min(sizes), max(sizes), statistics.fmean(sizes)
         worker.fit = fit
         worker.since_fit = 0
         worker.due = min(due, self._config.interval_steps)
 
     def _prior_unit(self) -> float:
-        """Seconds of a sample for a worker whose given speed is 1: the median over those that are measured, or 1."""
+        """Seconds per sample at a prior speed of 1: the median over the measured workers, or 1 if there are none."""
         speeds = dict(zip(self._workers, self._config.prior, strict=False))
         costs = [
             worker.fit.per_sample_s * math.exp(worker.level.level) * speeds[rank]
@@ -342,7 +342,7 @@ class Speeds:
         prior = self._config.prior
         if prior and len(prior) != len(self._workers):
             raise DataError(
-                f"cannot use capacity.prior: got {len(prior)} speeds, need {len(self._workers)} (one a worker);"
+                f"cannot use capacity.prior: got {len(prior)} speeds, need {len(self._workers)} (one per worker);"
                 " give one speed for each worker in rank order"
             )
         for worker, speed in zip(self._workers.values(), prior, strict=False):
@@ -351,20 +351,20 @@ class Speeds:
             )
 
 
-def _present(worker: _Worker, unit: float) -> CapacityFit:
-    """A worker's line times its level; a speed given by hand in the unit of those that are measured."""
+def _current_fit(worker: _Worker, unit: float) -> CapacityFit:
+    """A worker's fit scaled by its level, or its prior converted to the unit of the measured workers."""
     fit = worker.fit
     assert fit is not None
     if fit.num_steps == 0:
         return fit.scaled(unit, error_frac=fit.error_frac, reason=fit.reason)
     ratio = math.exp(worker.level.level)
-    reason = f"{fit.reason}; now {ratio:.3f} times that, by {worker.level.num_steps} steps"
+    reason = f"{fit.reason}; now {ratio:.3f} times that, over {worker.level.num_steps} steps"
     now = fit.scaled(ratio, error_frac=worker.level.error_frac, reason=reason)
-    return dataclasses.replace(now, known=worker.known)
+    return dataclasses.replace(now, known=worker.last_work)
 
 
 def _median_step(steps: Sequence[TimedStep]) -> TimedStep:
-    """A step of median work and median seconds."""
+    """A step with the median work and the median duration."""
     return TimedStep(
         work=statistics.median(step.work for step in steps), seconds=statistics.median(step.seconds for step in steps)
     )

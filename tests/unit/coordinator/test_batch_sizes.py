@@ -1,4 +1,4 @@
-"""Shares as the coordinator makes them from speeds, caps, links and neighbours, through its messages."""
+"""Local batch sizes that the coordinator derives from speeds, caps, links and neighbours, tested through messages."""
 
 from __future__ import annotations
 
@@ -162,8 +162,12 @@ def test_measured_memory_caps_a_share_but_ends_no_run() -> None:
 
 # caps, for all; the complaint
 REFUSED = [
-    ((8, 0, 0), 0, r"got 3 numbers in partition.caps, need 4 \(one a worker\); give one for each worker"),
-    ((8, 8, 8, 8), 0, r"4 workers of at most 8 samples hold 32, the global batch is 128; raise partition.max_share"),
+    ((8, 0, 0), 0, r"got 3 values in partition.caps, need 4 \(one per worker\); list them in rank order"),
+    (
+        (8, 8, 8, 8),
+        0,
+        r"4 workers of at most 8 samples hold 32, the global batch is 128; raise partition.max_batch_size",
+    ),
     ((8, 0, 8, 8), 40, r"4 workers of at most 8, 40, 8, 8 samples hold 64, the global batch is 128"),
     ((), 8, r"4 workers of at most 8 samples hold 32, the global batch is 128"),
 ]
@@ -171,15 +175,13 @@ REFUSED = [
 
 @pytest.mark.parametrize(("caps", "most", "complaint"), REFUSED)
 def test_caps_that_cannot_hold_are_refused(caps: tuple[int, ...], most: int, complaint: str) -> None:
-    with pytest.raises(PlanError, match=f"cannot share out loader 0: {complaint}"):
+    with pytest.raises(PlanError, match=f"cannot split the batches of loader 0: {complaint}"):
         Job(config(partition=PartitionConfig(max_share=most, caps=caps)))
 
 
 def test_equal_shares_above_a_cap_are_refused() -> None:
     made = RunConfig(partition=PartitionConfig(caps=(0, 0, 8, 0)))
-    with pytest.raises(
-        PlanError, match="equal shares of 32 samples are more than partition.caps allow rank 3; run with"
-    ):
+    with pytest.raises(PlanError, match="equal local batches of 32 samples exceed partition.caps for rank 3; run with"):
         Job(made)
     Job(RunConfig(partition=PartitionConfig(caps=(0, 0, 32, 0))))
 

@@ -1,4 +1,4 @@
-"""Costs at the coordinator: what members are told, who may disagree, and what is learned of timed steps."""
+"""Sample costs at the coordinator: the terms sent to members, mismatched costs, and weights learned from steps."""
 
 from __future__ import annotations
 
@@ -221,7 +221,7 @@ def test_steps_before_a_worker_opened_its_loader_and_on_other_data_count_as_repo
 def test_sums_that_do_not_fit_the_steps_are_refused() -> None:
     made = costs_of(7)
     made.on_loader(opened(7, costs="abc", num_features=3), "abc")
-    with pytest.raises(ProtocolError, match="from rank 7: got 4 sums of features for 1 steps, need 3 a step"):
+    with pytest.raises(ProtocolError, match="from rank 7: got 4 feature sums for 1 steps, need 3 per step"):
         made.take(request(7, timed=(1.0, 1.0), features=(1.0, 2.0, 3.0, 4.0)))
 
 

@@ -1,4 +1,4 @@
-"""Whole jobs whose samples cost unlike: the update is that of the pooled batch; no sample is lost or counts less."""
+"""Whole jobs with heterogeneous sample costs: updates equal the pooled batch's; no sample is lost or down-weighted."""
 
 from __future__ import annotations
 
@@ -168,7 +168,7 @@ def test_members_end_together_by_cost_not_by_count() -> None:
 
 
 def test_a_member_without_samples_takes_part_in_the_step() -> None:
-    """One worker is so quick that with no least share the others have none, but where it takes their turn in a tail."""
+    """One worker is so fast that, without a minimum batch size, the others get no samples except in a tail."""
     costs = [1.0 + number % 2 for number in range(NUM_SAMPLES)]
     config = config_of(4, partition=PartitionConfig(min_share=0))
     config = dataclasses.replace(config, capacity=dataclasses.replace(config.capacity, prior=(50.0, 1.0, 1.0, 1.0)))

@@ -1,4 +1,4 @@
-"""Windows under load and at guard levels, as scripts; and the guard rail's ear on requests and loads."""
+"""Aggregation windows under load and at each sync level; the divergence monitor's handling of requests and loads."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import math
 import pytest
 from ranks import as_read
 
-from hpcps.coordinator.divergence_monitor import LOOK_STEPS, DivergenceMonitor, is_together, ssp_bound
+from hpcps.coordinator.divergence_monitor import CHECK_STEPS, DivergenceMonitor, is_together, ssp_bound
 from hpcps.core.config import RunConfig
 from hpcps.core.events import Event, GuardEvent, StaleEvent
 from hpcps.core.plan import Shard
@@ -239,7 +239,7 @@ def test_the_pace_of_groups() -> None:
     assert paces.of([0, 1]) == (0.75, 1.0), "the last nine steps count"
 
 
-# --- the guard rail of a job ----------------------------------------------------------------------------
+# --- the divergence monitor of a job --------------------------------------------------------------------
 
 
 def request(rank: int, *, loss: float | None = None, weight: float = 4.0, samples: int = 4) -> AssignmentRequest:
@@ -292,10 +292,10 @@ class Job:
         (self.events if isinstance(event, GuardEvent) else self.hints).append(as_read(event)[1])
 
     def look(self, loss: float | None = None, *, num_groups: int = 4) -> list[int]:
-        """All workers make the steps of one look; the levels that came of it."""
+        """All workers make the steps between two checks; returns the resulting levels."""
         levels = [
             self.guard.on_request(request(rank, loss=loss), trains=True, num_groups=num_groups)
-            for _ in range(LOOK_STEPS)
+            for _ in range(CHECK_STEPS)
             for rank in WORKERS
         ]
         return [level for level in levels if level is not None]
@@ -311,7 +311,7 @@ def test_a_loss_that_explodes_is_told_with_its_numbers() -> None:
     assert job.look(200.0) == [3]
     assert job.guard.level == 3
     fields = job.events[0]
-    # a look ends with the middle worker's step: one step of the last worker, at a loss of 20, counts in the next one
+    # The median worker's step triggers the check, so one step of the last worker, at loss 20, counts in the next.
     assert str(fields.pop("reason")).startswith("loss 195.5 of the last look, best 2; staleness 0.0, late 0%")
     assert fields == {
         "step": 120,
@@ -329,7 +329,7 @@ def test_losses_are_weighed_by_samples_and_found_by_name() -> None:
     """Workers with few samples and a wild loss change little; other names do not count."""
     job = Job(guard=GuardConfig(loss_name="loss"))
     for _ in range(12):
-        for _ in range(LOOK_STEPS):
+        for _ in range(CHECK_STEPS):
             for rank in WORKERS:
                 wild = rank == 1
                 made = request(rank, loss=50.0 if wild else 1.0, weight=0.001 if wild else 4.0)
@@ -364,11 +364,11 @@ def test_a_loss_that_is_not_finite_makes_an_event_that_can_be_read() -> None:
 
 
 def test_looks_follow_the_middle_worker() -> None:
-    """One worker is far ahead, one has not begun: looks come when the second has made ten steps."""
+    """One worker is far ahead and one has not started: checks happen when the median worker has made ten steps."""
     job = Job()
     for _ in range(100):
         assert job.guard.on_request(request(1, loss=math.nan), trains=True, num_groups=4) is None
-    for _ in range(LOOK_STEPS - 1):
+    for _ in range(CHECK_STEPS - 1):
         for rank in (2, 3):
             assert job.guard.on_request(request(rank), trains=True, num_groups=4) is None
     assert job.guard.on_request(request(2), trains=True, num_groups=4) is None
@@ -379,7 +379,7 @@ def test_one_of_two_workers_without_samples_holds_no_look_up() -> None:
     run = RunConfig(sync_mode="async")
     guard = DivergenceMonitor(run, (1, 2), rail=DivergencePolicy(run.guard), report=lambda event: None)
     levels = []
-    for _ in range(LOOK_STEPS):
+    for _ in range(CHECK_STEPS):
         levels += [
             guard.on_request(request(rank, samples=samples, loss=math.nan), trains=True, num_groups=2)
             for rank, samples in ((1, 8), (2, 0))
@@ -389,7 +389,7 @@ def test_one_of_two_workers_without_samples_holds_no_look_up() -> None:
 
 def test_batches_of_an_evaluation_are_no_steps() -> None:
     job = Job()
-    for _ in range(20 * LOOK_STEPS):
+    for _ in range(20 * CHECK_STEPS):
         for rank in WORKERS:
             assert job.guard.on_request(request(rank, loss=math.nan), trains=False, num_groups=4) is None
     assert job.look(math.nan) == [3]

@@ -1,4 +1,4 @@
-"""Whole jobs whose groups slide towards sync: a divergence that is caught, levels that change at any moment, caps."""
+"""Whole jobs under the divergence monitor: a caught divergence, level changes at any moment, and caps."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def test_a_diverging_async_run_is_caught_and_goes_back_when_calm() -> None:
         assert after["before"] == before["level"]
         assert after["step"] - before["step"] >= 20 or after["level"] == 3
     reasons = [event["reason"] for event in outcome.of_event("grouping")]
-    assert reasons[1] == "guard: one group of all workers"
+    assert reasons[1] == "divergence monitor: one group of all workers"
     assert outcome.applied_weight == 32 * len(POINTS)
 
 
@@ -190,7 +190,7 @@ def check(outcome: Outcome, *, num_samples: int, config: RunConfig) -> None:
 @pytest.mark.parametrize("mode", ["async", "hybrid"])
 @pytest.mark.parametrize("level", [1, 2, 3])
 def test_jobs_run_to_their_end_at_every_level(mode: str, level: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Uneven data: 203 samples in batches of 8, workers of unlike speed, two servers, delays, losses and repeats."""
+    """Uneven data: 203 samples in batches of 8, heterogeneous workers, two servers, delays, losses and repeats."""
     follow(lambda step: level, monkeypatch)
     config = RunConfig(
         sync_mode=mode,
@@ -210,7 +210,7 @@ def test_jobs_run_to_their_end_at_every_level(mode: str, level: int, monkeypatch
 
 @pytest.mark.parametrize("seeds", [range(begin, begin + 6) for begin in range(0, 18, 6)])
 def test_levels_may_change_at_any_moment(seeds: range, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Random jobs whose level changes at nearly every look; nothing is lost, repeated or waited for in vain."""
+    """Random jobs whose level changes at nearly every check; nothing is lost, repeated or waited for in vain."""
     for seed in seeds:
         rng = random.Random(seed)
         levels = [rng.randint(0, 3) for _ in range(40)]

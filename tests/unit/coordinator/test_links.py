@@ -1,4 +1,4 @@
-"""When links are told of: once they are known, and when a rate is another one."""
+"""Link events: reported when the links are first known, and when a bandwidth changes."""
 
 from __future__ import annotations
 
@@ -38,5 +38,5 @@ def test_links_are_told_when_they_are_others() -> None:
 
 
 def test_four_numbers_a_server() -> None:
-    with pytest.raises(ProtocolError, match="cannot take in the links of rank 3: got 5 numbers, need 4 a server"):
+    with pytest.raises(ProtocolError, match="link measurements of rank 3: got 5 values, need 4 per server"):
         Links(report=lambda event: None).take(3, [0.0] * 5)

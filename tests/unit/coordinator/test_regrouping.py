@@ -1,4 +1,4 @@
-"""When the coordinator changes groups, and whom it keeps waiting: short stories."""
+"""When the coordinator changes groups, and which workers it holds back."""
 
 from __future__ import annotations
 
@@ -437,7 +437,7 @@ def test_one_group_on_demand_and_back(mode: str) -> None:
             story.ask(rank, index)
     assert story.groups == before
     reasons = [fields["reason"] for name, fields in story.events if name == "grouping"]
-    assert ("guard: one group of all workers" in reasons) == (mode != "sync")
+    assert ("divergence monitor: one group of all workers" in reasons) == (mode != "sync")
 
 
 def test_evaluation_has_no_part_in_it() -> None:
@@ -448,7 +448,7 @@ def test_evaluation_has_no_part_in_it() -> None:
         ((_, order),) = made.on_request(request(rank, 0, loader=1))
         assert isinstance(order, BatchAssignment)
         assert (order.generation, order.groups, order.count) == (0, [], 1)
-    assert made._regrouping._told == dict.fromkeys(range(1, 5), 0)
+    assert made._regrouping._known_generation == dict.fromkeys(range(1, 5), 0)
 
 
 # --- who is ahead --------------------------------------------------------------------------------------

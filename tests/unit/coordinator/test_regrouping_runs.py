@@ -1,6 +1,6 @@
-"""Jobs whose workers change groups again and again: nothing is lost, nothing counts twice, all end alike.
+"""Jobs that regroup repeatedly: no update is lost or applied twice, and all workers end with the same parameters.
 
-Groups follow a script in place of the policy, so that a change comes every few steps.
+A script replaces the policy, so that the groups change every few steps.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def script(monkeypatch: pytest.MonkeyPatch) -> Script:
 
 
 def config(**changes: object) -> RunConfig:
-    """Shares are two samples each, so the groups' batches are full whatever the speeds."""
+    """Local batches have two samples each, so the groups' batches are full whatever the speeds."""
     known: dict[str, object] = {
         "sync_mode": "hybrid",
         "heterogeneous": True,
@@ -69,7 +69,7 @@ def inputs(seed: int, num_samples: int) -> torch.Tensor:
 def train(
     job: Job, x: torch.Tensor, *, epochs: int, optimizer: type[torch.optim.Optimizer] = torch.optim.SGD
 ) -> object:
-    """A loss linear in the parameters; returns ids by epoch, the parameters, and what is owed at the end."""
+    """A loss linear in the parameters; returns ids by epoch, the parameters, and the final error-feedback residual."""
     model = torch.nn.Linear(x.shape[1], WIDTH, bias=False, dtype=x.dtype)
     torch.nn.init.zeros_(model.weight)
     dist = ht.DistributedOptimizer(optimizer(model.parameters(), lr=RATE), model, job)  # type: ignore[call-arg]
@@ -352,7 +352,7 @@ def test_one_group_whenever_the_guard_asks_for_it(script: Script, monkeypatch: p
     x = inputs(7, 800)
 
     class Asking(regrouping.Regrouping):
-        """Asks as the guard rail does, every ten steps of all workers."""
+        """Requests a level as the divergence monitor does, every ten steps of all workers."""
 
         def consider(self, facts: Callable[[], regrouping.Facts], *, measured: bool, index: int) -> bool:
             if self._found and min(self._given.values()) >= 10:

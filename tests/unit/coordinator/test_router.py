@@ -1,4 +1,4 @@
-"""The router by tables: loads and news of moves in, messages out."""
+"""The router, table-driven: load reports and completed migrations in, messages out."""
 
 from __future__ import annotations
 
@@ -314,9 +314,7 @@ def test_messages_that_make_no_sense_are_refused() -> None:
     cluster = Cluster(make_route(2, 8))
     with pytest.raises(ProtocolError, match=r"cannot accept a load: got servers \[2\], need 0 to 1"):
         cluster.load(0, 1, server=2)
-    with pytest.raises(
-        ProtocolError, match=r"cannot accept a load of server 0: 1 counts of pushes for shards \[0, 8\]"
-    ):
+    with pytest.raises(ProtocolError, match=r"cannot accept a load of server 0: 1 push counts for shards \[0, 8\]"):
         cluster.load(0, 1, keys=[0, 8], pushes=[1])
     with pytest.raises(ProtocolError, match=r"for shards \[-1\], need one each of 0 to 7"):
         cluster.load(0, 1, keys=[-1], pushes=[1])
@@ -325,11 +323,11 @@ def test_messages_that_make_no_sense_are_refused() -> None:
     with pytest.raises(ProtocolError, match="cannot accept a choice of servers: got none"):
         cluster.router.on_drain(DrainTo(rank=3, servers=[]))
     move = Move(key=1, epoch=1, target=0)
-    with pytest.raises(ProtocolError, match=r"shard 1 moved to server 0 in epoch 1: under way are \[\]") as caught:
+    with pytest.raises(ProtocolError, match=r"shard 1 moved to server 0 in epoch 1: in flight are \[\]") as caught:
         cluster.finish(move)
     assert caught.value.key == 1
     cluster.look(1, 4)
     messages = cluster.look(1, 4)
     for wrong in (replace(messages[0][1], epoch=9), replace(messages[0][1], target=1)):
-        with pytest.raises(ProtocolError, match=r"under way are \[1, 3\]"):
+        with pytest.raises(ProtocolError, match=r"in flight are \[1, 3\]"):
             cluster.finish(wrong)

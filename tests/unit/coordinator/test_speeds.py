@@ -1,4 +1,4 @@
-"""What is known of workers while they run: short stories of steps, levels, lines and neighbours."""
+"""Worker speed estimation at run time: fits, levels, change points and noisy neighbours."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_a_slow_down_is_found_and_told_with_its_reason() -> None:
     assert (change["worker"], change["steps"]) == (1, 3)
     assert change["ratio"] == pytest.approx(2.0)
     assert known.fits[0].seconds(32) == pytest.approx(0.064)
-    assert "now 2.000 times that, by 3 steps" in known.fits[0].reason
+    assert "now 2.000 times that, over 3 steps" in known.fits[0].reason
 
 
 def test_a_small_jump_changes_the_curve_but_is_no_event() -> None:
@@ -171,7 +171,7 @@ def test_a_level_that_moved_half_the_dead_band_is_worth_a_look() -> None:
 
 
 def test_noise_that_hid_gains_is_looked_at_again_when_it_is_less() -> None:
-    """Of ten workers one is slower: three steps say too little, so there are more looks until the level is known."""
+    """One of ten workers is slower: three steps are too few, so rebalancing repeats until the level is known."""
     known = speeds(*range(10))
     for rank in range(10):
         warm_up(known, rank)
@@ -282,5 +282,5 @@ def test_a_change_that_took_longer_to_find_than_steps_are_kept() -> None:
 
 
 def test_given_speeds_are_one_a_worker() -> None:
-    with pytest.raises(DataError, match=r"cannot use capacity.prior: got 3 speeds, need 2 \(one a worker\)"):
+    with pytest.raises(DataError, match=r"cannot use capacity.prior: got 3 speeds, need 2 \(one per worker\)"):
         speeds(1, 2, config=CapacityConfig(prior=(1.0, 2.0, 3.0)))
