@@ -93,6 +93,8 @@ class ServerTable(torch.nn.Module):
         """An empty placeholder for the optimizer; the options of its parameter group apply to the rows."""
         self._unchanged = self.weight._version
         """A higher version counter of the weight means that the script has changed it in place."""
+        self.rule = "sgd"
+        """The key of the row optimizer that trains the table; set when a job finds the table."""
         self._source: RowSource | None = None
         self._number, self._name = 0, ""
         self._has_moved = False

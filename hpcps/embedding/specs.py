@@ -114,21 +114,21 @@ def refuse_optimizer_state(model: torch.nn.Module, state: Mapping[torch.Tensor, 
             )
 
 
-def check_settings(name: str, table: ServerTable, group: Mapping[str, Any], *, rule: str = "sgd") -> None:
+def check_settings(name: str, table: ServerTable, group: Mapping[str, Any]) -> None:
     """Check a table's parameter group. Called at every step, because schedulers change it.
 
     Raises:
-        ConfigError: it enables an option that the row optimizer ``rule`` does not support.
+        ConfigError: it enables an option that the table's row optimizer does not support.
     """
     for option in _DENSE_OPTIONS if table.weight.requires_grad else ():
-        if group.get(option) and option not in ROW_OPTIMIZERS[rule].options:
+        if group.get(option) and option not in ROW_OPTIMIZERS[table.rule].options:
             raise ConfigError(
                 f"cannot train table {name!r} with {option}={group[option]}, which updates rows that a batch does not"
                 " touch; remove it (for OneCycleLR, pass cycle_momentum=False)"
             )
 
 
-def _choose_rule(name: str, table: ServerTable, kind: str, group: Mapping[str, Any]) -> str:
+def _choose_rule(name: str, kind: str, group: Mapping[str, Any]) -> str:
     """The row optimizer for the torch class ``kind``, if it supports all options that ``group`` enables."""
     rules = {optimizer.torch_class: rule for rule, optimizer in ROW_OPTIMIZERS.items()}
     if kind not in rules:
@@ -136,12 +136,12 @@ def _choose_rule(name: str, table: ServerTable, kind: str, group: Mapping[str, A
             f"cannot train table {name!r} with {kind}, which updates rows that a batch does not touch; use one of"
             f" {', '.join(rules)} (SparseAdam needs a separate DistributedOptimizer for the table's weight)"
         )
-    check_settings(name, table, group, rule=rules[kind])
     supported = ROW_OPTIMIZERS[rules[kind]].options
     for option, parameter in inspect.signature(getattr(torch.optim, kind)).parameters.items():
-        if option in ("params", *_IMPLEMENTATION_FLAGS, *supported) or f"{option.removesuffix('s')}1" in supported:
+        if option in ("params", *_DENSE_OPTIONS, *_IMPLEMENTATION_FLAGS):  # check_settings covers the dense options
             continue
-        if group.get(option) and group[option] != parameter.default:
+        is_supported = option in supported or f"{option.removesuffix('s')}1" in supported
+        if not is_supported and group.get(option) and group[option] != parameter.default:
             raise ConfigError(
                 f"cannot train table {name!r} with {option}={group[option]}: for tables, {kind} supports only"
                 f" {', '.join(supported)}; remove it"
@@ -151,7 +151,8 @@ def _choose_rule(name: str, table: ServerTable, kind: str, group: Mapping[str, A
 
 def _describe(name: str, table: ServerTable, kind: str, group: Mapping[str, Any], *, codec: Codec) -> TableSpec:
     """The spec of a table whose weight is in parameter group ``group`` of an optimizer of class ``kind``."""
-    rule = _choose_rule(name, table, kind, group) if table.weight.requires_grad else "sgd"
+    table.rule = rule = _choose_rule(name, kind, group) if table.weight.requires_grad else "sgd"
+    check_settings(name, table, group)
     return TableSpec(
         name=name,
         num_rows=table.num_embeddings,

@@ -355,7 +355,7 @@ def test_one_group_whenever_the_guard_asks_for_it(script: Script, monkeypatch: p
         """Requests a level as the divergence monitor does, every ten steps of all workers."""
 
         def consider(self, facts: Callable[[], regrouping.Facts], *, measured: bool, index: int) -> bool:
-            if self._found and min(self._given.values()) >= 10:
+            if self._is_formed and min(self._given.values()) >= 10:
                 self.want_together(len(self.grouping.groups) > 1)
             return super().consider(facts, measured=measured, index=index)
 
