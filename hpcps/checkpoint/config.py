@@ -1,4 +1,4 @@
-"""Settings of checkpoints."""
+"""Checkpoint settings."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ __all__ = ["CheckpointConfig", "REQUEUE"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckpointConfig:
-    """What outlives the job."""
+    """Where and how often a job saves checkpoints."""
 
-    dir: str = setting("", "folder of checkpoints: a job goes on from the newest and writes others; empty: none")
-    every: str = setting("10min", "time between two, such as 90s, 10min or 2h, or global batches, such as 500")
-    keep: int = setting(3, "newest checkpoints that are kept, at least 1")
-    replicas: int = setting(0, "other hosts that keep a server's newest state in memory; a restart takes the newest")
-    time_limit: str = setting("", "time by which the job saves itself and ends, such as 2h; empty: Slurm's own")
+    dir: str = setting("", "checkpoint directory: the job resumes from the newest and saves new ones; empty: none")
+    every: str = setting("10min", "interval: a time such as 90s, 10min or 2h, or global batches such as 500")
+    keep: int = setting(3, "number of checkpoints to keep, at least 1")
+    replicas: int = setting(0, "other hosts that hold each server's in-memory checkpoint; a resume uses the newest")
+    time_limit: str = setting("", "run time by which the job saves and exits, such as 2h; empty: Slurm's time limit")
 
     def __post_init__(self) -> None:
         known = not self.time_limit or self.time_limit_s > 0
@@ -30,27 +30,27 @@ class CheckpointConfig:
 
     @property
     def every_steps(self) -> int:
-        """Global batches between two; 0: time counts."""
+        """Global batches between two checkpoints; 0: the interval is a time."""
         return int(self.every) if self.every.isdecimal() else 0
 
     @property
     def every_s(self) -> float:
-        """Seconds between two; 0: batches count."""
+        """Time between two checkpoints; 0: the interval is a number of batches."""
         return _seconds(self.every)
 
     @property
     def time_limit_s(self) -> float:
-        """Seconds that the job may take; 0: no limit is known."""
+        """Time that the job may run; 0: no limit is known."""
         return _seconds(self.time_limit)
 
 
 REQUEUE = 85
-"""Exit code of a job that was saved to go on later."""
+"""Exit code of a job that saved a checkpoint in order to resume later."""
 _UNITS = {"s": 1.0, "min": 60.0, "h": 3600.0}
 _TIME = re.compile(r"(\d+(?:\.\d+)?)\s*(s|min|h)", re.ASCII)
 
 
 def _seconds(text: str) -> float:
-    """Of a time such as 90s, 10min or 2h; 0 for anything else."""
+    """Parse a time such as 90s, 10min or 2h; 0 for any other text."""
     match = _TIME.fullmatch(text)
     return float(match[1]) * _UNITS[match[2]] if match is not None else 0.0

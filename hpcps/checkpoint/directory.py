@@ -1,16 +1,15 @@
-"""Checkpoints in a folder: each a folder of its own, which is whole or has another name.
+"""The checkpoint directory: one subdirectory per checkpoint, which gets its final name only when it is complete.
 
-    step-00001200/              a server's shards each, and what they belong to:
-        server-0.h5 ...
-        index.json              sizes and checksums of the files, its own checksum, and all that is no array
-    step-00001300-1797.partial/ being written, under a number of its own; what a killed one leaves goes at the next one
-    step-00001400.hpcps/        a checkpoint whose usual name was taken by something of the user's
+    step-00001200/              a complete checkpoint
+        server-0.h5 ...         one file per server
+        index.json              sizes and checksums of the files, its own checksum, and all metadata
+    step-00001300-1797.partial/ in progress, with a unique number; the next commit removes those of killed jobs
+    step-00001400.hpcps/        a checkpoint whose usual name was taken by a user's file
 
-The name is taken last, so a checkpoint that has it was written to its end. Bytes may change even so: they are checked
-when it is read, and who finds a damaged one takes the one before.
+Files can be corrupted after the rename, so readers verify checksums and fall back to the previous checkpoint.
 
-Users keep their own files here too, even inside a checkpoint. So a checkpoint is recognized by its content, and files
-are removed one by one, by the names that hpcps gives them; a folder goes only once it is empty.
+Users keep their own files here too, even inside a checkpoint. Therefore a checkpoint is recognized by its content,
+files are deleted one by one by the names that hpcps gives them, and a directory is deleted only once it is empty.
 """
 
 from __future__ import annotations
@@ -29,6 +28,7 @@ from hashlib import blake2s
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import numpy as np
 
 from hpcps.checkpoint.hdf5_file import FileFacts, read_file
@@ -41,7 +41,7 @@ __all__ = [
     "Checkpoints",
     "find_checkpoints",
     "find_faults",
-    "index_of",
+    "encode_index",
     "mark_damaged",
     "read_checkpoint",
     "write_index",
@@ -54,18 +54,36 @@ _DAMAGED = ".damaged"
 _NAME = re.compile(r"step-(\d+)(\.hpcps\d*)?(-\d+\.partial|\.damaged)?")
 _DIGITS = 8
 _OWN_FILE = re.compile(r"(index\.json|server-\d+\.h5)(\.\d+)?")
-"""The ending is that of a file which a server is copying from its host's memory."""
+"""A numeric suffix marks a file that a server is copying from its host's memory."""
 _INDEX_HEAD = re.compile(rb'\{"format": \d+, "checksum": \d+, "text": ')
+
+
+class _Version(msgspec.Struct):
+    """The only field that the index files of all formats share."""
+
+    format: Any
+
+
+class _Envelope(msgspec.Struct):
+    """The index file; ``text`` is an `_Index` as JSON."""
+
+    checksum: int
+    text: str
+
+
+class _Index(msgspec.Struct):
+    files: list[dict[str, Any]]
+    about: dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Checkpoint:
-    """One that was written to its end.
+    """A complete checkpoint.
 
     Args:
-        path: its folder.
-        files: those in it.
-        about: what its writer said of it, as JSON has it.
+        path: its directory.
+        files: its files.
+        about: its metadata as JSON values; see `checkpoint.index`.
     """
 
     path: Path
@@ -74,32 +92,32 @@ class Checkpoint:
 
 
 class Checkpoints:
-    """The checkpoints of a job.
+    """The checkpoint directory of a job.
 
     Args:
-        folder: theirs; it is made when something is written.
-        keep: newest ones that are kept, at least 1.
+        folder: its path; created on the first write.
+        keep: number of checkpoints to keep, at least 1.
     """
 
     def __init__(self, folder: Path, *, keep: int = 3) -> None:
         self.folder = folder
         self._keep = keep
-        self._place = int(time.time())
+        self._serial = int(time.time())
         self._lock: FolderLock | None = None
 
     def lock(self) -> None:
-        """Make the folder, and keep other jobs out of it until ``unlock``.
+        """Create the directory, and keep other jobs out of it until `unlock`.
 
         Raises:
-            OSError: it cannot be made.
-            ConfigError: another live job uses it.
+            OSError: it cannot be created.
+            ConfigError: another running job uses it.
         """
         self.folder.mkdir(parents=True, exist_ok=True)
         self._lock = FolderLock(self.folder)
         self._lock.acquire()
 
     def unlock(self) -> None:
-        """Let other jobs use the folder; this one writes no more."""
+        """Let other jobs use the directory; this job must not write to it any more."""
         if self._lock is not None:
             self._lock.release()
 
@@ -107,43 +125,43 @@ class Checkpoints:
         if self._lock is not None:
             self._lock.confirm()
 
-    def name(self, number: int) -> str:
-        """The folder to write one to; none before had its name, so that no news of another is taken for its."""
-        self._place += 1
-        return f"step-{number:0{_DIGITS}d}-{self._place}{_PARTIAL}"
+    def partial_name(self, number: int) -> str:
+        """A unique name for a new checkpoint, so that late messages about an earlier one cannot be mistaken for it."""
+        self._serial += 1
+        return f"step-{number:0{_DIGITS}d}-{self._serial}{_PARTIAL}"
 
     def place(self, number: int) -> Path:
-        """Make that folder.
+        """Create the directory of a new checkpoint.
 
         Raises:
-            OSError: it cannot be made, or another job has taken the folder over.
+            OSError: it cannot be created, or another job has taken over the lock.
         """
         self.folder.mkdir(parents=True, exist_ok=True)
         self._confirm_lock()
-        path = self.folder / self.name(number)
+        path = self.folder / self.partial_name(number)
         path.mkdir(exist_ok=True)
         return path
 
     def finish(self, place: Path, number: int, files: Sequence[FileFacts], about: dict[str, Any]) -> Path:
-        """All files are written: from now on this is the newest checkpoint. Returns its folder.
+        """Commit a checkpoint whose files are all written, and prune old ones. Returns its final path.
 
         Args:
-            place: where they are.
-            number: its place in the row; a later one has a higher number.
-            files: all of them.
-            about: whatever else belongs to it.
+            place: the directory that holds the files.
+            number: its sequence number; later checkpoints have higher numbers.
+            files: all its files.
+            about: its metadata.
 
         Raises:
-            OSError: it cannot be written; the others are as before.
-            StorageError: a file is not in the folder.
+            OSError: it cannot be written; the other checkpoints are unchanged.
+            StorageError: one of the files is missing.
         """
         self._confirm_lock()
         for facts in files:
             if not (place / facts.name).exists():
                 raise StorageError(
-                    f"cannot finish checkpoint {place}: {facts.name} is not there; use a folder that all servers share"
+                    f"cannot commit checkpoint {place}: {facts.name} is missing; use a directory that all servers share"
                 )
-        write_index(place, index_of(files, about))
+        write_index(place, encode_index(files, about))
         for same in filter(_is_own, self.newest_first()):
             if _number(same) == number:
                 _remove(same)
@@ -152,64 +170,64 @@ class Checkpoints:
         _sync(self.folder)
         for old in list(filter(_is_own, self.newest_first()))[self._keep :]:
             _remove(old)
-        self.clear()
+        self.remove_partial()
         return path
 
-    def home(self) -> str:
-        """What the folder for copies is called in the memory of hosts; another name once this folder was made anew."""
+    def memory_dir(self) -> str:
+        """The name of the job's directory in shared memory. It changes if the checkpoint directory is recreated."""
         mark = self.folder / "copies"
         if not mark.exists():
             mark.write_text(uuid.uuid4().hex)
-        words = os.fsencode(self.folder), mark.read_bytes()
-        where, when = (blake2s(word, digest_size=8).hexdigest() for word in words)
+        keys = os.fsencode(self.folder), mark.read_bytes()
+        where, when = (blake2s(key, digest_size=8).hexdigest() for key in keys)
         return f"hpcps-{os.getuid()}-{where}-{when}"
 
-    def clear(self) -> None:
-        """Remove what was not written to its end; nothing is being written."""
-        for debris in self._partial():
-            _remove(debris)
+    def remove_partial(self) -> None:
+        """Delete incomplete checkpoints. None may be in progress."""
+        for path in self._partial():
+            _remove(path)
 
     def _partial(self) -> list[Path]:
         return [path for path in _listing(self.folder) if path.suffix == _PARTIAL and _is_own(path)]
 
-    def take_in(self) -> None:
-        """Servers brought copies here: the newest whole one that is newer than all checkpoints becomes one."""
+    def adopt_replicas(self) -> None:
+        """Promote the newest complete gathered in-memory checkpoint, if it is newer than all checkpoints on disk."""
         newest = max((_number(path) for path in self.newest_first()), default=-1)
         for place in self._partial():
             if _number(place) > newest and (place / _INDEX).exists() and not find_faults(place, reads=False):
                 place.rename(_free_name(self.folder, _number(place)))
                 break
-        self.clear()
+        self.remove_partial()
 
-    def give_up(self, place: Path) -> None:
-        """Remove what was written of a checkpoint."""
+    def discard(self, place: Path) -> None:
+        """Delete an incomplete checkpoint."""
         _remove(place)
 
     def newest_first(self) -> list[Path]:
-        """Folders of the checkpoints that were written to their end."""
+        """The paths of the complete checkpoints."""
         return [path for path in _listing(self.folder) if path.suffix not in (_PARTIAL, _DAMAGED)]
 
 
 def mark_damaged(path: Path) -> None:
-    """Move the files of a checkpoint to a folder that no job resumes from; a user's link or renamed copy stays."""
+    """Move a checkpoint's files to a directory that no job resumes from. A user's link or renamed copy stays."""
     if not _is_own(path):
         return
     with contextlib.suppress(OSError):
-        goal = _free_name(path.parent, _number(path), _DAMAGED)
-        goal.mkdir()
+        target = _free_name(path.parent, _number(path), _DAMAGED)
+        target.mkdir()
         for file in _own_files(path):
-            file.rename(goal / file.name)
+            file.rename(target / file.name)
         path.rmdir()
 
 
-def index_of(files: Sequence[FileFacts], about: dict[str, Any]) -> str:
-    """The index of a checkpoint, which finds damage of its own too."""
+def encode_index(files: Sequence[FileFacts], about: dict[str, Any]) -> str:
+    """The content of a checkpoint's index file, including a checksum of its own."""
     text = json.dumps({"files": [dataclasses.asdict(facts) for facts in files], "about": about})
-    return json.dumps({"format": _FORMAT, "checksum": _sum(text), "text": text})
+    return json.dumps({"format": _FORMAT, "checksum": _checksum(text), "text": text})
 
 
 def write_index(place: Path, index: str) -> None:
-    """Write it to the folder of its files, and through to the disk."""
+    """Write an index file and flush it to disk."""
     with open(place / _INDEX, "w") as file:
         file.write(index)
         file.flush()
@@ -221,27 +239,28 @@ def read_checkpoint(path: Path) -> Checkpoint:
 
     Raises:
         StorageError: it is damaged.
-        ConfigError: it is of another version of hpcps.
+        ConfigError: it has the format of another hpcps version.
     """
     try:
-        found = json.loads((path / _INDEX).read_bytes())
-        if found["format"] != _FORMAT:
+        data = (path / _INDEX).read_bytes()
+        version = msgspec.json.decode(data, type=_Version).format
+        if version != _FORMAT:
             raise ConfigError(
-                f"cannot use {path}: it has format {found['format']}, need {_FORMAT}; use the hpcps that wrote it"
+                f"cannot use {path}: it has format {version}, need {_FORMAT}; use the hpcps that wrote it"
             )
-        if _sum(found["text"]) != found["checksum"]:
-            raise StorageError(f"cannot use {path}: the bytes of its index are not those that were written")
-        text = json.loads(found["text"])
-        files = tuple(FileFacts(**facts) for facts in text["files"])
-        return Checkpoint(path=path, files=files, about=text["about"])
+        envelope = msgspec.json.decode(data, type=_Envelope)
+        if _checksum(envelope.text) != envelope.checksum:
+            raise StorageError(f"cannot use {path}: the checksum of its index does not match")
+        index = msgspec.json.decode(envelope.text, type=_Index)
+        return Checkpoint(path=path, files=tuple(FileFacts(**facts) for facts in index.files), about=index.about)
     except OSError as error:
         raise StorageError(f"cannot read {path / _INDEX}: {error.strerror or error}") from error
-    except (ValueError, KeyError, TypeError, RecursionError) as error:
+    except (msgspec.DecodeError, ValueError, TypeError, RecursionError) as error:
         raise StorageError(f"cannot use {path}: its index is damaged ({type(error).__name__})") from error
 
 
 def find_checkpoints(path: Path) -> list[Path]:
-    """All in a folder, newest first, with those that are partial or damaged; or the one that the path itself is.
+    """All checkpoints in a directory, newest first, including partial and damaged ones; or the path, if it is one.
 
     Raises:
         StorageError: there is none.
@@ -250,17 +269,19 @@ def find_checkpoints(path: Path) -> list[Path]:
     if not found and path.is_dir() and ((path / _INDEX).exists() or _NAME.fullmatch(path.absolute().name)):
         return [path]
     if not found:
-        what = "it has none" if path.is_dir() else "there is no such folder"
-        raise StorageError(f"cannot find checkpoints in {path}: {what}; give what --checkpoint-dir was, or one in it")
+        what = "it has none" if path.is_dir() else "there is no such directory"
+        raise StorageError(
+            f"cannot find checkpoints in {path}: {what}; pass the job's --checkpoint-dir, or one checkpoint in it"
+        )
     return found
 
 
 def find_faults(path: Path, *, reads: bool) -> list[str]:
-    """What is wrong with a checkpoint, by file.
+    """The problems of a checkpoint, one per file.
 
     Args:
-        path: its folder.
-        reads: read every byte; else files are as they should be if their sizes are.
+        path: its directory.
+        reads: verify all checksums; otherwise, a file of the right size counts as intact.
     """
     try:
         checkpoint = read_checkpoint(path)
@@ -278,13 +299,13 @@ def find_faults(path: Path, *, reads: bool) -> list[str]:
 
 
 def _listing(folder: Path) -> list[Path]:
-    """Whole, partial and damaged checkpoints, newest first."""
+    """Complete, partial and damaged checkpoints, newest first."""
     named = (path for path in folder.glob("step-*") if _NAME.fullmatch(path.name))
     return sorted(filter(_is_checkpoint, named), key=lambda path: (_number(path), path.name), reverse=True)
 
 
 def _is_checkpoint(path: Path) -> bool:
-    """By its index or, as that may be damaged, by the first server's file; a partial one may still be empty."""
+    """Recognize a checkpoint by its index or, as that may be damaged, by its first file. A partial one may be empty."""
     try:
         names = os.listdir(path)
         if "server-0.h5" in names or (path.suffix == _PARTIAL and _is_own(path) and _INDEX not in names):
@@ -293,7 +314,7 @@ def _is_checkpoint(path: Path) -> bool:
     except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
         return False
     except OSError:
-        return _is_own(path)  # it may be one, and a job must not silently start over
+        return _is_own(path)  # it may be a checkpoint, and a job must not silently start from scratch
 
 
 def _has_own_index(path: Path) -> bool:
@@ -302,12 +323,12 @@ def _has_own_index(path: Path) -> bool:
 
 
 def _is_own(path: Path) -> bool:
-    """False for what a user placed here, even if a job can resume from it: a link, or a name of another width."""
+    """False for a user's link or a name with another number of digits, even if a job can resume from it."""
     return not path.is_symlink() and path.name.startswith(f"step-{_number(path):0{_DIGITS}d}")
 
 
 def _own_files(path: Path) -> list[Path]:
-    """What hpcps wrote into a checkpoint; the index is last, so that a half-removed one is still recognized."""
+    """The files that hpcps wrote. The index comes last, so that a half-deleted checkpoint is still recognized."""
     return sorted((file for file in path.iterdir() if _OWN_FILE.fullmatch(file.name)), reverse=True)
 
 
@@ -325,16 +346,16 @@ def _free_name(folder: Path, number: int, ending: str = "") -> Path:
 
 
 def _number(path: Path) -> int:
-    """Global batches that were trained when it began."""
+    """Global batches trained before the checkpoint."""
     return int(re.split(r"[-.]", path.name)[1])
 
 
-def _sum(text: str) -> int:
+def _checksum(text: str) -> int:
     return checksum(np.frombuffer(text.encode(), np.uint8))
 
 
 def _sync(folder: Path) -> None:
-    """Put the names in a folder on the disk too."""
+    """Flush a directory's entries to disk."""
     file = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(file)

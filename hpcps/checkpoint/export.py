@@ -1,4 +1,4 @@
-"""A checkpoint as a file that plain PyTorch loads, without this package."""
+"""Exports a checkpoint to a file that plain PyTorch can load without hpcps."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from hpcps.worker.client import Array
 __all__ = ["describe_modules", "join_states", "put_tables", "write_states"]
 
 States: TypeAlias = list[dict[str, Any]]
-"""What ``state_dict`` gives, of each model or optimizer."""
+"""The ``state_dict`` of each model or optimizer."""
 
 
 def describe_modules(modules: Iterable[torch.nn.Module], saved: Sequence[torch.Tensor]) -> States:
-    """The ``state_dict`` of each model, with numbers for the tensors that are saved elsewhere."""
+    """The ``state_dict`` of each model, in which each tensor of ``saved`` is replaced by its index there."""
     numbers = {id(tensor): number for number, tensor in enumerate(saved)}
     return [
         {
@@ -38,17 +38,17 @@ def describe_modules(modules: Iterable[torch.nn.Module], saved: Sequence[torch.T
 
 
 def join_states(
-    told: bytes, *, tensors: Sequence[Shard], values: Sequence[Array], memories: OptimizerStates
+    script_state: bytes, *, tensors: Sequence[Shard], values: Sequence[Array], memories: OptimizerStates
 ) -> tuple[States, States]:
-    """The states of the models and of the optimizers of a job, in the order in which they were made.
+    """The state dicts of a job's models and optimizers, in the order of their creation.
 
     Args:
-        told: what a worker said of itself.
-        tensors: all that are trained, each as a shard of its own.
-        values: of each.
-        memories: what optimizers remember of each.
+        script_state: a worker's saved script state.
+        tensors: all trained tensors, each as a shard of its own.
+        values: the values of each tensor.
+        memories: the optimizer state of each tensor.
     """
-    found = unpack_tree(told)
+    found = unpack_tree(script_state)
     shapes = found["shapes"]
     saved = [*map(_shape, values, shapes), *found["buffers"]]
     models = [
@@ -71,14 +71,14 @@ def join_states(
 def put_tables(
     models: States, sizes: Sequence[tuple[str, int, int]], parts: Sequence[dict[str, Array]], *, whole: bool
 ) -> None:
-    """Put embedding tables into the states of their models.
+    """Insert embedding tables into the state dicts of their models.
 
     Args:
-        models: states, which lack them.
-        sizes: name, rows and width of each table.
-        parts: what each server saved of them.
-        whole: as ``torch.nn.Embedding`` has them, rows that were never trained with their first values; else
-            ``ids`` and ``rows`` of those that were. So are tables for any id.
+        models: state dicts without the tables.
+        sizes: name, number of rows and width of each table.
+        parts: the rows that each server saved.
+        whole: export a dense ``torch.nn.Embedding`` weight, with initial values in untrained rows. Otherwise, and
+            always for tables with unbounded ids, export ``ids`` and ``rows`` of the trained rows.
     """
     for index, (name, num_rows, dim) in enumerate(sizes):
         prefix = f"{name}." if name else ""
@@ -99,13 +99,13 @@ def put_tables(
 
 
 def write_states(path: Path, models: States, optimizers: States) -> None:
-    """Write a file, which is there as a whole or not at all.
+    """Write state dicts to a file, atomically.
 
-    Its name says what: the models alone for ``.safetensors``, where several are named as in a ``ModuleList``; else
-    ``{"model": ..., "optimizer": ...}``, where several are a list.
+    A ``.safetensors`` file holds only the models; several models are prefixed as in a ``ModuleList``. Any other file
+    holds ``{"model": ..., "optimizer": ...}``, with lists if there are several.
 
     Raises:
-        StorageError: it cannot be written.
+        StorageError: the file cannot be written.
     """
     from safetensors import SafetensorError
     from safetensors.torch import save_file
@@ -118,12 +118,13 @@ def write_states(path: Path, models: States, optimizers: States) -> None:
             named: dict[str, torch.Tensor] = {}
             for at, model in enumerate(models):
                 prefix = f"{at}." if len(models) > 1 else ""
-                named |= {prefix + name: tensor.clone() for name, tensor in model.items()}  # no two may share memory
+                # safetensors rejects shared memory
+                named |= {prefix + name: tensor.clone() for name, tensor in model.items()}
             save_file(named, part, {"format": "pt"})
         else:
             found = {"model": models, "optimizer": optimizers}
             torch.save({name: each[0] if len(each) == 1 else each for name, each in found.items()}, part)
-        part.chmod(mode)  # safetensors lets the owner alone read its files
+        part.chmod(mode)  # safetensors makes its files readable by the owner only
         part.replace(path)
     except (OSError, RuntimeError, SafetensorError) as error:
         raise StorageError(f"cannot write {path}: {error}") from error
@@ -132,7 +133,7 @@ def write_states(path: Path, models: States, optimizers: States) -> None:
 
 
 def _shape(values: Array, like: torch.Tensor) -> torch.Tensor:
-    """A parameter's values in its shape and dtype."""
+    """Give flat values the shape and dtype of a parameter."""
     flat = torch.from_numpy(values)
     if like.is_complex():
         flat = torch.view_as_complex(flat.view(like.numel(), 2))

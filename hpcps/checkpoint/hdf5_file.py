@@ -1,8 +1,7 @@
-"""One HDF5 file of named arrays, written at the speed of the disk and checked byte by byte when read.
+"""An HDF5 file of named arrays, written at disk speed and verified by checksum when read.
 
-HDF5 lays the file out; the arrays are then written into it by plain system calls, which let Python's other threads go
-on.
-Any HDF5 tool reads such a file. A file is written once, as a whole, and never opened for writing again.
+HDF5 only lays out the file. The arrays are written by plain system calls, which release the GIL. Any HDF5 tool can read
+the result. A file is written once and never modified.
 """
 
 from __future__ import annotations
@@ -29,17 +28,17 @@ Array: TypeAlias = npt.NDArray[Any]
 
 _PIECE_BYTES = 64 * MiB
 _REASON = re.compile(r"error message = '([^']*)'")
-"""The system's own words in the middle of HDF5's."""
+"""Finds the operating system's error text inside an HDF5 error."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FileFacts:
-    """By what a file is known again.
+    """The identity of a written file.
 
     Args:
-        name: of the file in its folder.
+        name: its name within its directory.
         num_bytes: its size.
-        checksum: of all of its bytes.
+        checksum: checksum of all its bytes.
     """
 
     name: str
@@ -48,14 +47,14 @@ class FileFacts:
 
 
 def hdf5_version() -> str:
-    """Of the library that h5py brings, or that it was built for."""
+    """The version of the HDF5 library that h5py bundles or was built against."""
     import h5py
 
     return str(h5py.version.hdf5_version)
 
 
 def lay_out(file: Any, name: str, *, shape: tuple[int, ...], dtype: np.dtype[Any]) -> int:
-    """Make a dataset in one piece, with nothing written there; returns where it begins in the file."""
+    """Create a contiguous dataset without writing to it; returns its offset in the file."""
     import h5py
 
     layout = h5py.h5p.create(h5py.h5p.DATASET_CREATE)
@@ -67,7 +66,7 @@ def lay_out(file: Any, name: str, *, shape: tuple[int, ...], dtype: np.dtype[Any
 
 @contextmanager
 def as_os_error() -> Iterator[None]:
-    """Let what HDF5 cannot write be said in the system's words."""
+    """Convert an HDF5 write error into an ``OSError`` with the operating system's error text."""
     try:
         yield
     except (OSError, RuntimeError) as error:
@@ -76,12 +75,12 @@ def as_os_error() -> Iterator[None]:
 
 
 def write_file(path: Path, arrays: Mapping[str, Array]) -> FileFacts:
-    """Write arrays to a file of their own, through to the disk; what was there is gone.
+    """Write arrays to a file, replacing any existing one, and flush it to disk.
 
     Raises:
-        OSError: there is no room, no permission or no folder.
+        OSError: there is no space, no permission or no such directory.
     """
-    import h5py  # takes a while, and most jobs need it late or never
+    import h5py  # slow to import, and most jobs need it late or never
 
     places: list[tuple[int, Array]] = []
     with as_os_error(), h5py.File(path, "w", locking=False) as file:
@@ -99,10 +98,10 @@ def write_file(path: Path, arrays: Mapping[str, Array]) -> FileFacts:
 
 
 def read_file(folder: Path, facts: FileFacts) -> dict[str, Array]:
-    """The arrays of a file, where they lie in it: they are not to be written.
+    """The arrays of a file, as read-only memory maps.
 
     Raises:
-        StorageError: it is not the file that was written.
+        StorageError: the file is unreadable, or differs from the one that was written.
     """
     import h5py
 
@@ -112,7 +111,7 @@ def read_file(folder: Path, facts: FileFacts) -> dict[str, Array]:
         if data.size != facts.num_bytes:
             raise StorageError(f"cannot use {path}: it has {data.size} bytes, need {facts.num_bytes}")
         if f"{checksum(data):016x}" != facts.checksum:
-            raise StorageError(f"cannot use {path}: its bytes are not those that were written")
+            raise StorageError(f"cannot use {path}: its checksum does not match")
         arrays: dict[str, Array] = {}
         with h5py.File(path, "r", locking=False) as file:
 

@@ -1,19 +1,18 @@
-"""One live job per checkpoint folder, also where hosts share the folder but no file locks and no clock.
+"""Allows one running job per checkpoint directory, even if the hosts share neither file locks nor a clock.
 
-The lock is a lease: a file that names its holder, who increments a counter in it every second.
+The lock is a lease: a file that names its holder, which increments a counter in it every second.
 
     the holder is                   its lease is taken over
-    on this host                    as soon as the kernel has dropped its ``flock`` on the folder
-    a dead rank of this MPI job     at once
-    on another host                 once the counter has stood still for ``EXPIRY_S``
+    on this host                    as soon as the kernel has dropped its ``flock`` on the directory
+    a dead rank of this MPI job     immediately
+    on another host                 once the counter has not changed for ``EXPIRY_S``
 
-A holder that was only suspended may thus lose its lease, so it confirms the lease before it changes the folder.
+A holder that was only suspended can thus lose its lease, so it confirms the lease before it changes the directory.
 """
 
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import errno
 import fcntl
 import json
@@ -23,8 +22,9 @@ import socket
 import threading
 import time
 import uuid
-from dataclasses import dataclass
 from pathlib import Path
+
+import msgspec
 
 from hpcps.errors import ConfigError
 
@@ -42,17 +42,16 @@ GRACE_S = 3.0
 _POLL_S = 0.05
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Lease:
+class _Lease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The content of the lock file.
 
     Args:
         token: unique to the holder.
         host: the holder's host name.
-        pid: the holder's process.
-        flock_scope: the kernel and file system in which the holder has a ``flock`` on the folder; empty: it has none.
+        pid: the holder's process id.
+        flock_scope: the kernel and file system in which the holder has a ``flock`` on the directory; empty: none.
         mpi_job: the launcher's name for the holder's job; empty: there is none.
-        num_renewals: only its change matters.
+        num_renewals: a counter of which only changes matter.
     """
 
     token: str = ""
@@ -64,15 +63,15 @@ class _Lease:
 
     @classmethod
     def decode(cls, data: bytes) -> _Lease:
-        """A file that is being written, or whose writer was killed, is the lease of an unknown holder."""
+        """A file that is being written, or whose writer was killed, counts as the lease of an unknown holder."""
         try:
-            return cls(**json.loads(data))
-        except (ValueError, TypeError):
+            return msgspec.json.decode(data, type=cls)
+        except (msgspec.DecodeError, ValueError):
             return cls()
 
     def encode(self) -> bytes:
-        """Padded to one size, so that a renewal overwrites all of it and needs no new disk space."""
-        return json.dumps(dataclasses.asdict(self)).encode().ljust(1024)
+        """Padded to a fixed size, so that a renewal overwrites all of it and needs no new disk space."""
+        return json.dumps(msgspec.structs.asdict(self)).encode().ljust(1024)
 
     @property
     def holder(self) -> str:
@@ -80,10 +79,10 @@ class _Lease:
 
 
 class FolderLock:
-    """The exclusive right to write checkpoints to a folder.
+    """The exclusive right to write checkpoints to a directory.
 
     Args:
-        folder: an existing folder.
+        folder: an existing directory.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -97,17 +96,17 @@ class FolderLock:
         )
         self._thread = threading.current_thread()
         self._directory: int | None = None
-        """Descriptor of the folder that carries the ``flock``."""
+        """The file descriptor that carries the ``flock``."""
         self._mutex = threading.Lock()
         self._released = threading.Event()
         self._renewed_s = 0.0
         self._lost_to = ""
 
     def acquire(self) -> None:
-        """Take the lock. A full or read-only folder can still be resumed from; it is locked once it can be written.
+        """Take the lock. A job can resume from a full or read-only directory, and locks it once it is writable.
 
         Raises:
-            ConfigError: another live job holds it.
+            ConfigError: another running job holds it.
         """
         for other in list(_held):  # a job that was never closed, as when a notebook cell runs again
             if other._thread is self._thread and other._folder.resolve() == self._folder.resolve():
@@ -123,19 +122,19 @@ class FolderLock:
         threading.Thread(target=self._keep_renewing, name="hpcps-lock", daemon=True).start()
 
     def confirm(self) -> None:
-        """Check that the folder is still this job's.
+        """Check that this job still holds the lock.
 
         Raises:
-            OSError: it is not, or the lease cannot be written.
+            OSError: it does not, or the lease cannot be written.
         """
         self._renew()
         if self._lost_to:
-            raise OSError(errno.EBUSY, f"{self._lost_to} took the folder over")
+            raise OSError(errno.EBUSY, f"{self._lost_to} took over the directory")
         if self._released.is_set():
-            raise OSError(errno.EBUSY, "this job has released the folder")
+            raise OSError(errno.EBUSY, "this job has released the directory")
 
     def release(self) -> None:
-        """Give the lock up; a second call does nothing."""
+        """Release the lock; further calls do nothing."""
         if self not in _held:
             return
         with self._mutex:
@@ -178,19 +177,19 @@ class FolderLock:
 
     def _in_use(self, lease: _Lease) -> ConfigError:
         return ConfigError(
-            f"cannot write checkpoints to {self._folder}: the folder is in use by another job ({lease.holder}); give"
-            " each job its own --checkpoint-dir, or stop the other job first"
+            f"cannot write checkpoints to {self._folder}: the directory is in use by another job ({lease.holder});"
+            " give each job its own --checkpoint-dir, or stop the other job first"
         )
 
     def _create(self) -> bool:
-        """Write the lock file; False if there is one."""
+        """Create the lock file; False if it already exists."""
         try:
             file = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
         except FileExistsError:
             return False
         try:
             scope = _flock_scope(self._folder) if self._lock_directory() else ""
-            self._lease = dataclasses.replace(self._lease, flock_scope=scope)
+            self._lease = msgspec.structs.replace(self._lease, flock_scope=scope)
             os.write(file, self._lease.encode())
         except OSError:
             self._path.unlink()
@@ -205,7 +204,7 @@ class FolderLock:
                 self._renew()
 
     def _renew(self) -> None:
-        """Opens the file each time: NFS shows changes to other hosts on close and open."""
+        """Reopens the file each time, because NFS only guarantees close-to-open consistency."""
         with self._mutex:
             if self._released.is_set() or self._lost_to:
                 return
@@ -214,20 +213,20 @@ class FolderLock:
                 with open(self._path, "r+b", buffering=0) as file:
                     found = _Lease.decode(file.read())
                     if found.token == self._lease.token:
-                        self._lease = dataclasses.replace(self._lease, num_renewals=self._lease.num_renewals + 1)
+                        self._lease = msgspec.structs.replace(self._lease, num_renewals=self._lease.num_renewals + 1)
                         os.pwrite(file.fileno(), self._lease.encode(), 0)
                     else:
                         self._lost_to = f"another job ({found.holder})"
             except FileNotFoundError:
                 # Either the user removed the file, or a job took the expired lease and has finished since.
-                self._unlock_directory()  # the folder may be a new one too
+                self._unlock_directory()  # the directory may have been recreated too
                 if self._renewed_s - before_s >= EXPIRY_S or not self._create():
                     self._lost_to = "another job"
             if self._lost_to:
                 self._unlock_directory()
 
     def _lock_directory(self) -> bool:
-        """Try to ``flock`` the folder. Unlike a lock on a file, it leaves no state on an NFS server."""
+        """Try to ``flock`` the directory. Unlike a lock on a file, this leaves no state on an NFS server."""
         if self._directory is not None:
             return True
         try:
@@ -244,7 +243,7 @@ class FolderLock:
 
 
 def _flock_scope(folder: Path) -> str:
-    """Equal for two processes only if each sees the other's ``flock`` on the folder; empty: not known."""
+    """A string that two processes share only if each sees the other's ``flock`` on the directory; empty: unknown."""
     try:
         return f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()}/{folder.stat().st_dev}"
     except OSError:

@@ -1,36 +1,38 @@
-"""Control messages of checkpoints and resume."""
+"""Control messages of checkpoints and resume. `state_machine` and `writer` draw their sequence."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
+from hpcps.protocol.control_base import ControlMessage, Sender
+
 __all__ = [
     "AskEnd",
     "AskPlace",
-    "Gather",
+    "CommitReplica",
+    "FileWritten",
+    "GatherReplicas",
     "Held",
+    "LoadCheckpoint",
+    "LoadResult",
     "Paused",
     "Place",
     "Recover",
     "Recovered",
-    "Restore",
-    "Restored",
     "Saved",
-    "Whole",
-    "Written",
 ]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Recover:
-    """Worker to coordinator: go on from the newest checkpoint, and write others from now on. All workers say the same.
+class Recover(ControlMessage):
+    """Worker to coordinator: resume from the newest checkpoint, and save periodically. All workers send equal settings.
 
     Args:
         rank: world rank of the worker.
-        folder: of the checkpoints.
-        every_steps: global batches between two; 0: by time.
-        every_s: seconds between two.
-        keep: newest ones that are kept.
+        folder: the checkpoint directory.
+        every_steps: global batches between two checkpoints; 0: ``every_s`` applies.
+        every_s: time between two checkpoints.
+        keep: number of checkpoints to keep.
     """
 
     rank: int
@@ -41,17 +43,19 @@ class Recover:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Recovered:
-    """Coordinator to worker: the servers hold what the checkpoint has.
+class Recovered(ControlMessage):
+    """Coordinator to worker: the outcome of the resume. With a path, the servers have loaded that checkpoint.
 
     Args:
-        path: of the checkpoint; empty: there is none.
-        refusal: why the job cannot go on from it; empty: it does.
-        epochs: by loader, the next epoch.
-        skips: by loader, epochs of it that the script begins again, and that are over.
-        first_loader: number of the first loader that the script makes in the epoch that it begins again.
-        body: what the worker said of itself; where there are others now, what the first one said.
+        path: the checkpoint; empty: there is none.
+        refusal: why the job cannot resume; empty: it can.
+        epochs: the next epoch of each loader.
+        skips: for each loader, the finished epochs that the script will enter again.
+        first_loader: index of the first loader that the script creates in the epoch that it restarts.
+        body: the worker's saved script state; that of the first worker if the number of workers has changed.
     """
+
+    sender = Sender.COORDINATOR
 
     path: str
     refusal: str
@@ -62,64 +66,72 @@ class Recovered:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Restore:
-    """Coordinator to every server: read your shards from a checkpoint, or take what was read.
+class LoadCheckpoint(ControlMessage):
+    """Coordinator to every server: read your shards from a checkpoint, or apply what you have read.
 
     Args:
-        path: of the checkpoint; empty: there is none, and the job begins to save itself.
-        goes: all servers could read it.
+        path: the checkpoint; empty: there is none, and the job only starts saving.
+        apply: all servers have read it without error.
     """
 
+    sender = Sender.COORDINATOR
+
     path: str
-    goes: bool = False
+    apply: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Restored:
-    """Server to coordinator: it holds them, unless there is a problem.
+class LoadResult(ControlMessage):
+    """Server to coordinator: the reply to `LoadCheckpoint` or `GatherReplicas`.
 
     Args:
         server: index of the server.
-        damage: what is wrong with the files; nothing was changed.
+        problem: what is wrong with the files, in which case the server changed nothing; empty: success.
     """
+
+    sender = Sender.SERVER
 
     server: int
-    damage: str
+    problem: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Gather:
-    """Coordinator to every server: bring what your host's memory has of an earlier life to the folder of checkpoints.
+class GatherReplicas(ControlMessage):
+    """Coordinator to every server: copy the in-memory checkpoints of earlier attempts to the checkpoint directory.
 
     Args:
-        home: name of the folder in that memory.
-        folder: of the checkpoints.
+        memory_dir: name of the job's directory in shared memory.
+        directory: the checkpoint directory.
     """
 
-    home: str
-    folder: str
+    sender = Sender.COORDINATOR
+
+    memory_dir: str
+    directory: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Whole:
-    """Coordinator to every server: all have their files of a copy, which is the newest now.
+class CommitReplica(ControlMessage):
+    """Coordinator to every server: an in-memory checkpoint is complete; delete the older ones.
 
     Args:
-        place: of the copy; empty: a checkpoint is newer than all copies.
-        index: what belongs to the files.
+        place: its name; empty: delete all in-memory checkpoints.
+        index: the content of its index file.
     """
+
+    sender = Sender.COORDINATOR
 
     place: str
     index: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AskEnd:
-    """Any rank to the coordinator: the job shall save itself and end.
+class AskEnd(ControlMessage):
+    """Any rank to coordinator: save a checkpoint and exit.
 
     Args:
-        rank: world rank.
-        why: for the user.
+        rank: world rank of the sender.
+        why: the reason, for the log.
     """
 
     rank: int
@@ -127,14 +139,14 @@ class AskEnd:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AskPlace:
-    """Worker to coordinator: an epoch of the script is about to begin, or training is over; is all to be saved first?
+class AskPlace(ControlMessage):
+    """Worker to coordinator, before an epoch of the script or at the end of training: is a checkpoint due?
 
     Args:
-        rank: world rank.
-        index: how often this worker asked before; all of them take the same way.
-        num_steps: steps that the script made.
-        over: training is over, and all of this worker's steps are answered.
+        rank: world rank of the worker.
+        index: number of earlier queries from this worker; all workers make the same sequence of queries.
+        num_steps: optimizer steps that the script has made.
+        over: training has ended, and the worker has all its pull responses.
     """
 
     rank: int
@@ -144,27 +156,31 @@ class AskPlace:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Place:
-    """Coordinator to worker: where to save; empty: nothing is to be saved.
+class Place(ControlMessage):
+    """Coordinator to worker: whether to save a checkpoint now.
 
     Args:
-        path: the folder.
-        ends: the job ends then.
+        path: where to save it; empty: do not save.
+        ends: the job exits afterwards.
     """
+
+    sender = Sender.COORDINATOR
 
     path: str
     ends: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Saved:
-    """Coordinator to worker: what became of the checkpoint that all wait for.
+class Saved(ControlMessage):
+    """Coordinator to worker: the outcome of a checkpoint that the workers wait for.
 
     Args:
-        place: the folder that they saved to; empty: there could be none.
-        path: its name; empty: there is none.
-        problem: why there can be none; empty: a later batch will do.
+        place: where the workers saved it; empty: no save was started.
+        path: its final path; empty: there is no checkpoint.
+        problem: why it failed; empty without a path: it is retried at a later batch.
     """
+
+    sender = Sender.COORDINATOR
 
     place: str
     path: str
@@ -172,17 +188,19 @@ class Saved:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Paused:
-    """Worker to every server: no push of its group is under way, and none comes before the server has answered.
+class Paused(ControlMessage):
+    """Worker to every server: its group has no push in flight, and sends none until the server replies.
 
-    The coordinator says so for a worker that will not come to the batch where all others do.
+    The coordinator sends it on behalf of a worker that will not reach the batch at which the others save.
 
     Args:
         rank: world rank of the worker.
-        place: folder to save to.
-        skips: the worker is in the middle of a step; another time.
-        body: arrays that belong to the server's shards, and to the first server what the worker says of itself.
+        place: where the checkpoint is saved.
+        skips: the worker is in the middle of a step or absent, so this checkpoint is skipped.
+        body: error-feedback residuals of the server's shards and, for the first server, the worker's script state.
     """
+
+    sender = Sender.RANK_OR_SERVER
 
     rank: int
     place: str
@@ -191,29 +209,33 @@ class Paused:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Held:
-    """Server to every worker: it has a copy of all that is to be saved."""
+class Held(ControlMessage):
+    """Server to every worker: the server's snapshot is fixed, and training may continue."""
+
+    sender = Sender.SERVER
 
     server: int
     place: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Written:
-    """Server to coordinator: its file is on the disk.
+class FileWritten(ControlMessage):
+    """Server to coordinator: the outcome of writing one file.
 
     Args:
-        server: index of the server.
-        of: server that the file is of; another one's is a copy.
-        place: the folder.
-        problem: why the file could not be written.
-        name: of the file; empty: it was skipped, or could not be written.
-        num_bytes: its size.
-        checksum: of its bytes.
+        server: index of the server that wrote it.
+        owner: index of the server whose state it holds; for a replica, it differs from ``server``.
+        place: where the checkpoint is saved.
+        problem: why the write failed.
+        name: name of the file; empty: the checkpoint was skipped, or the write failed.
+        num_bytes: size of the file.
+        checksum: checksum of the file.
     """
 
+    sender = Sender.SERVER
+
     server: int
-    of: int
+    owner: int
     place: str
     problem: str = ""
     name: str = ""

@@ -1,14 +1,14 @@
-"""The state in a checkpoint, found by the names of tensors, however it was and is cut into shards.
+"""The layout of shards in checkpoint files. State is read by tensor name, so the sharding may change between attempts.
 
-A server's file holds of each shard, below ``shards/<key>/``:
+A server's file holds for each shard, under ``shards/<key>/``:
 
-    values            its parameters
-    memory/<word>     what the optimizer remembers of each element, for example exp_avg
-    marks/<word>      by piece, whether it does
-    counts/<word>     by piece, what it remembers in one number, for example step; nan: nothing
-    other/<piece>/..  what has another shape than the tensor
-    owed              the residual of pushes to the servers' optimizer, where there is one
-    residual/<name>   those of the two-hop exchange: of a worker's pushes by its number, and of the replies
+    values            the parameters
+    memory/<name>     per-element optimizer state, for example exp_avg
+    marks/<name>      for each piece, whether it has that state
+    counts/<name>     for each piece, scalar optimizer state, for example step; NaN: none
+    other/<piece>/..  optimizer state whose shape differs from the tensor's
+    owed              the error-feedback residual of pushes to the server-side optimizer, if any
+    residual/<name>   the residuals of the two-hop exchange: of each worker's pushes, and of the responses
 """
 
 from __future__ import annotations
@@ -26,35 +26,35 @@ from hpcps.checkpoint.hdf5_file import read_file
 from hpcps.core.plan import Piece, Route, Shard, TensorSpec
 from hpcps.errors import StorageError
 
-__all__ = ["Saved", "SavedShard", "lay_out", "misfits"]
+__all__ = ["Saved", "SavedShard", "copy_shard", "tensor_mismatches"]
 
 Array: TypeAlias = npt.NDArray[Any]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SavedShard:
-    """What a checkpoint has of a shard as it is now.
+    """The saved state of a shard, in the current sharding.
 
     Args:
-        values: its parameters.
-        memory: what the optimizer remembers, by ``<piece>/<word>``.
-        owed: the sum of all its residuals.
+        values: the parameters.
+        memory: the optimizer state, by ``<piece>/<name>``.
+        residual_sum: the sum of all its error-feedback residuals.
         residuals: those of the two-hop exchange, by ``residual/<name>``.
     """
 
     values: Array
     memory: dict[str, Array]
-    owed: Array
+    residual_sum: Array
     residuals: dict[str, Array] = field(default_factory=dict)
 
 
 class Saved:
-    """A checkpoint that is being read. Files are read as a whole, and once.
+    """Reads a checkpoint. Each file is read whole, and at most once.
 
     Args:
-        checkpoint: which one.
-        route: how the shards were cut.
-        tensors: the model then.
+        checkpoint: the checkpoint.
+        route: the sharding when it was saved.
+        tensors: the model when it was saved.
     """
 
     def __init__(self, checkpoint: Checkpoint, *, route: Route, tensors: Sequence[TensorSpec]) -> None:
@@ -63,24 +63,24 @@ class Saved:
         self._files: dict[str, dict[str, Array]] = {}
         self._shards: dict[int, dict[str, Array]] = {}
         self._keys: dict[int, list[int]] = {}
-        """By server: shards that it held."""
-        self._places: dict[tuple[int, str], list[tuple[Shard, int, Piece]]] = {}
+        """The shards that each server held."""
+        self._pieces: dict[tuple[int, str], list[tuple[Shard, int, Piece]]] = {}
         for shard in route.shards:
             self._keys.setdefault(shard.server, []).append(shard.key)
             for index, piece in enumerate(shard.pieces):
                 spec = tensors[piece.tensor]
-                self._places.setdefault((spec.part, spec.name), []).append((shard, index, piece))
+                self._pieces.setdefault((spec.part, spec.name), []).append((shard, index, piece))
 
     @property
     def about(self) -> dict[str, Any]:
-        """What the job said of itself."""
+        """The metadata in the index."""
         return self._checkpoint.about
 
     def arrays(self, server: int) -> dict[str, Array]:
-        """All that a server wrote.
+        """All arrays in one server's file.
 
         Raises:
-            StorageError: its file is damaged.
+            StorageError: the file is damaged.
         """
         name = f"server-{server}.h5"
         if name not in self._files:
@@ -91,7 +91,7 @@ class Saved:
         return self._files[name]
 
     def tables(self) -> list[dict[str, Array]]:
-        """Rows of embedding tables, of each server that there was: see `Rows.arrays`.
+        """The embedding rows in each server's file; see `RowSnapshot.arrays`.
 
         Raises:
             StorageError: a file is damaged.
@@ -102,26 +102,26 @@ class Saved:
         ]
 
     def shard(self, shard: Shard, tensors: Sequence[TensorSpec]) -> SavedShard:
-        """The state of a shard.
+        """The saved state of a shard.
 
         Args:
-            shard: as it is cut now.
-            tensors: the model now.
+            shard: a shard of the current route.
+            tensors: the current model.
 
         Raises:
-            StorageError: a file that has a part of it is damaged.
+            StorageError: a file that holds part of it is damaged.
         """
         found = SavedShard(
-            values=np.empty(shard.numel, shard.dtype), memory={}, owed=np.zeros(shard.numel, shard.dtype)
+            values=np.empty(shard.numel, shard.dtype), memory={}, residual_sum=np.zeros(shard.numel, shard.dtype)
         )
         for index, piece in enumerate(shard.pieces):
             spec = tensors[piece.tensor]
-            for old, old_index, old_piece in self._places.get((spec.part, spec.name), ()):
+            for old, old_index, old_piece in self._pieces.get((spec.part, spec.name), ()):
                 begin, end = max(piece.start, old_piece.start), min(piece.stop, old_piece.stop)
                 if begin < end or piece.numel == 0:
-                    into = slice(piece.offset + begin - piece.start, piece.offset + end - piece.start)
-                    since = slice(old_piece.offset + begin - old_piece.start, old_piece.offset + end - old_piece.start)
-                    self._take(found, old, old_index, since, index=index, piece=piece, into=into)
+                    target = slice(piece.offset + begin - piece.start, piece.offset + end - piece.start)
+                    source = slice(old_piece.offset + begin - old_piece.start, old_piece.offset + end - old_piece.start)
+                    self._copy_overlap(found, old, old_index, source, index=index, piece=piece, target=target)
         return found
 
     def whole(self) -> Iterator[tuple[Shard, SavedShard]]:
@@ -135,29 +135,29 @@ class Saved:
             shard = Shard(key=key, server=0, dtype=spec.dtype, begin=0, numel=spec.numel, pieces=pieces)
             yield shard, self.shard(shard, self._tensors)
 
-    def _take(
-        self, found: SavedShard, old: Shard, old_index: int, since: slice, *, index: int, piece: Piece, into: slice
+    def _copy_overlap(
+        self, found: SavedShard, old: Shard, old_index: int, source: slice, *, index: int, piece: Piece, target: slice
     ) -> None:
-        """Copy what two cuts have in common."""
-        for word, array in self._of(old).items():
+        """Copy the overlap of a saved piece and a current piece."""
+        for word, array in self._saved_arrays(old).items():
             kind, _, name = word.partition("/")
             if word == "values":
-                found.values[into] = array[since]
+                found.values[target] = array[source]
             elif word == "owed":
-                found.owed[into] += array[since]
+                found.residual_sum[target] += array[source]
             elif kind == "residual":
-                found.owed[into] += array[since]
-                found.residuals.setdefault(word, np.zeros_like(found.owed))[into] = array[since]
-            elif kind == "memory" and self._of(old)[f"marks/{name}"][old_index]:
+                found.residual_sum[target] += array[source]
+                found.residuals.setdefault(word, np.zeros_like(found.residual_sum))[target] = array[source]
+            elif kind == "memory" and self._saved_arrays(old)[f"marks/{name}"][old_index]:
                 whole = found.memory.setdefault(f"{index}/{name}", np.zeros(piece.numel, array.dtype))
-                whole[into.start - piece.offset : into.stop - piece.offset] = array[since]
+                whole[target.start - piece.offset : target.stop - piece.offset] = array[source]
             elif kind == "counts" and not np.isnan(array[old_index]):
                 found.memory[f"{index}/{name}"] = np.array(array[old_index])
             elif kind == "other" and name.startswith(f"{old_index}/"):
                 found.memory[f"{index}/{name.partition('/')[2]}"] = np.array(array)
 
-    def _of(self, old: Shard) -> dict[str, Array]:
-        """What there is of a shard, by what stands behind its key."""
+    def _saved_arrays(self, old: Shard) -> dict[str, Array]:
+        """The arrays of a saved shard, by their names under ``shards/<key>/``."""
         if old.key not in self._shards:
             self._shards |= {key: {} for key in self._keys[old.server]}
             for name, array in self.arrays(old.server).items():
@@ -168,24 +168,24 @@ class Saved:
         return self._shards[old.key]
 
 
-def lay_out(
+def copy_shard(
     shard: Shard, values: Array, memory: Mapping[str, Array], *, spare: Mapping[str, Array] = MappingProxyType({})
 ) -> dict[str, Array]:
-    """Copies of a shard's state as a file has them, by what stands behind the key.
+    """Copy a shard's state into the file layout, by the names under ``shards/<key>/``.
 
     Args:
-        shard: as it is cut now.
+        shard: the shard.
         values: its parameters.
-        memory: what the optimizer remembers, by ``<piece>/<word>``.
-        spare: copies of an earlier state, which are written over: new memory takes ten times as long.
+        memory: its optimizer state, by ``<piece>/<name>``.
+        spare: an earlier result whose buffers are reused; copying into fresh memory takes ten times as long.
     """
 
-    def room(name: str, dtype: np.dtype[Any]) -> Array:
+    def buffer(name: str, dtype: np.dtype[Any]) -> Array:
         old = spare.get(name)
         fits = old is not None and (old.size, old.dtype) == (shard.numel, dtype)
         return old if old is not None and fits else np.zeros(shard.numel, dtype)
 
-    found = {"values": room("values", values.dtype)}
+    found = {"values": buffer("values", values.dtype)}
     found["values"][:] = values
     num_pieces = len(shard.pieces)
     for name, array in memory.items():
@@ -194,7 +194,7 @@ def lay_out(
         if array.ndim == 0:
             found.setdefault(f"counts/{word}", np.full(num_pieces, np.nan, array.dtype))[int(number)] = array
         elif array.size == piece.numel:
-            whole = found.setdefault(f"memory/{word}", room(f"memory/{word}", array.dtype))
+            whole = found.setdefault(f"memory/{word}", buffer(f"memory/{word}", array.dtype))
             whole[piece.offset : piece.offset + piece.numel] = array.reshape(-1)
             found.setdefault(f"marks/{word}", np.zeros(num_pieces, np.uint8))[int(number)] = 1
         else:
@@ -202,11 +202,11 @@ def lay_out(
     return found
 
 
-def misfits(before: Sequence[TensorSpec], now: Sequence[TensorSpec]) -> list[str]:
-    """What keeps a model from going on from another one's state, a line each."""
+def tensor_mismatches(before: Sequence[TensorSpec], now: Sequence[TensorSpec]) -> list[str]:
+    """The differences that keep a model from loading another model's state, one phrase each."""
     old, new = ({(spec.part, spec.name): (spec.numel, spec.dtype) for spec in each} for each in (before, now))
     found = [f"{name} is missing" for part, name in sorted(new.keys() - old.keys())]
-    found += [f"{name} is too much" for part, name in sorted(old.keys() - new.keys())]
+    found += [f"{name} is unexpected" for part, name in sorted(old.keys() - new.keys())]
     for part, name in sorted(old.keys() & new.keys()):
         if old[part, name] != new[part, name]:
             saved, here = (f"{numel} {dtype}" for numel, dtype in (old[part, name], new[part, name]))

@@ -1,8 +1,8 @@
-"""Copies of what servers hold, newer than the last checkpoint: in the memory of their hosts, which outlives processes.
+"""In-memory checkpoints, taken between those on disk. They live in /dev/shm, which outlives the processes.
 
-each server    writes its file to its host's memory, and sends it to other hosts ── Written ──▶ coordinator
-coordinator    all files are there ── Whole ──▶ each server: this copy is the newest, those before it go
-next life      ── Gather ──▶ each server brings what its host has to the folder of checkpoints: the newest may be there
+each server     writes its file to its host's memory, sends replicas to other hosts ── FileWritten ──▶ coordinator
+coordinator     all files and replicas are written ── CommitReplica ──▶ each server deletes the older ones
+next attempt    ── GatherReplicas ──▶ each server copies its host's files to the checkpoint directory
 """
 
 from __future__ import annotations
@@ -20,22 +20,22 @@ import numpy as np
 
 from hpcps.checkpoint.directory import write_index
 from hpcps.checkpoint.hdf5_file import FileFacts
-from hpcps.checkpoint.messages import Gather, Whole, Written
+from hpcps.checkpoint.messages import CommitReplica, FileWritten, GatherReplicas
 from hpcps.comm.channel import BulkMessage, Bytes, Channel
 from hpcps.server.bulk_messages import FileTransfer, pack_file, unpack_file
 
-__all__ = ["ReplicaStore", "find_holders", "problem_of"]
+__all__ = ["ReplicaStore", "find_holders", "write_problem"]
 
 _MEMORY = Path("/dev/shm")
 
 
 def find_holders(server: int, hosts: Sequence[str], replicas: int) -> tuple[int, ...]:
-    """Servers that keep a copy of one's state: the next ones, each on another host.
+    """The servers that hold replicas of a server's state: the next ones in order, each on a different host.
 
     Args:
-        server: whose state it is.
+        server: the server whose state is replicated.
         hosts: host of each server.
-        replicas: how many there should be.
+        replicas: the desired number of replicas.
     """
     holders: dict[str, int] = {}
     for other in ((server + distance) % len(hosts) for distance in range(1, len(hosts))):
@@ -45,116 +45,120 @@ def find_holders(server: int, hosts: Sequence[str], replicas: int) -> tuple[int,
 
 
 class ReplicaStore:
-    """What one server keeps in its host's memory, of itself and of others.
+    """One server's in-memory checkpoints: its own files, and replicas of other servers' files.
 
     Args:
         channel: the server's channel.
         server: index of this server.
-        holders: servers that keep a copy of this one's state too.
+        holders: the servers that hold replicas of this server's state.
     """
 
     def __init__(self, channel: Channel, *, server: int, holders: Sequence[int]) -> None:
         self._channel = channel
         self._server = server
         self._holders = holders
-        self._home: Path | None = None
+        self._root: Path | None = None
         self._old: list[Path] = []
-        """Copies of earlier lives."""
-        self._writer = ThreadPoolExecutor(1, "hpcps-copies")
+        """In-memory checkpoints of earlier attempts."""
+        self._executor = ThreadPoolExecutor(1, "hpcps-copies")
         self._writing: list[tuple[FileTransfer, Future[None]]] = []
 
     @property
     def busy(self) -> bool:
-        """True while another server's file is being written."""
+        """True while a replica of another server's file is being written."""
         return bool(self._writing)
 
     def folder(self, place: str) -> Path:
-        """Where this server writes to: a checkpoint's place is a path of its own, a copy's is a name."""
-        return Path(place) if self._home is None else self._home / f"server-{self._server}" / place
+        """The directory that this server writes to. A location on disk is an absolute path; one in memory is a name."""
+        return Path(place) if self._root is None else self._root / f"server-{self._server}" / place
 
-    def gather(self, message: Gather) -> str:
-        """Bring what earlier lives left in this host's memory to the folder of checkpoints; returns why it cannot."""
-        home = self._home = _MEMORY / message.home
+    def gather(self, message: GatherReplicas) -> str:
+        """Copy this host's in-memory checkpoints to the checkpoint directory. Returns the problem; empty: success."""
+        root = self._root = _MEMORY / message.memory_dir
         try:
-            for other in _MEMORY.glob(f"{message.home.rpartition('-')[0]}-*"):
-                if other != home:  # the folder that it belonged to was deleted
+            for other in _MEMORY.glob(f"{message.memory_dir.rpartition('-')[0]}-*"):
+                if other != root:  # its checkpoint directory was deleted
                     shutil.rmtree(other, ignore_errors=True)
-            home.mkdir(mode=0o700, exist_ok=True)
-            if home.lstat().st_uid != os.getuid():
-                return f"{home} belongs to another user"
-            self._old = list(home.glob("server-*/*"))
+            root.mkdir(mode=0o700, exist_ok=True)
+            if root.lstat().st_uid != os.getuid():
+                return f"{root} belongs to another user"
+            self._old = list(root.glob("server-*/*"))
             for file in (file for place in self._old for file in place.iterdir()):
-                goal = Path(message.folder, file.parent.name, file.name)
-                if not goal.exists():
-                    goal.parent.mkdir(exist_ok=True)
-                    part = goal.with_name(f"{goal.name}.{self._server}")
+                target = Path(message.directory, file.parent.name, file.name)
+                if not target.exists():
+                    target.parent.mkdir(exist_ok=True)
+                    part = target.with_name(f"{target.name}.{self._server}")
                     shutil.copyfile(file, part)
-                    part.rename(goal)
+                    part.rename(target)
         except OSError as error:
             return str(error)
         return ""
 
-    def share(self, place: str, facts: FileFacts) -> None:
-        """This server's file is written: send it to those who keep a copy, unless it belongs to a checkpoint."""
+    def replicate(self, place: str, facts: FileFacts) -> None:
+        """Send this server's written file to the replica holders, unless it belongs to a checkpoint on disk."""
         for server in self._holders if not Path(place).is_absolute() else ():
             head = pack_file(FileTransfer(server=self._server, place=place, facts=facts))
             self._channel.bulk(
                 self._channel.servers[server], head, np.memmap(self.folder(place) / facts.name, np.uint8, "r")
             )
 
-    def take(self, head: bytes, bulk: BulkMessage) -> None:
-        """Keep the file of another server."""
-        found = unpack_file(head)
-        future = self._writer.submit(_write, self.folder(found.place), found.facts.name, bulk.body)
+    def receive(self, head: bytes, bulk: BulkMessage) -> None:
+        """Store a replica of another server's file."""
+        transfer = unpack_file(head)
+        future = self._executor.submit(_write, self.folder(transfer.place), transfer.facts.name, bulk.body)
         future.add_done_callback(lambda _: bulk.release())
-        self._writing.append((found, future))
+        self._writing.append((transfer, future))
 
-    def look(self) -> list[Written]:
-        """What has become of other servers' files since the last look."""
+    def poll(self) -> list[FileWritten]:
+        """Reports on the replicas whose writes have ended since the last poll."""
         done = [pair for pair in self._writing if pair[1].done()]
         self._writing = [pair for pair in self._writing if pair not in done]
         return [
-            Written(
-                server=self._server, of=each.server, place=each.place, problem=problem_of(future), **asdict(each.facts)
+            FileWritten(
+                server=self._server,
+                owner=each.server,
+                place=each.place,
+                problem=write_problem(future),
+                **asdict(each.facts),
             )
             for each, future in done
         ]
 
-    def keep(self, message: Whole) -> None:
-        """A copy is whole, or a checkpoint is newer than all copies: those before it are of no use."""
-        for folder in {*self._old, *_found(self.folder(""), "*")}:
+    def commit(self, message: CommitReplica) -> None:
+        """Delete the older in-memory checkpoints, then write the index of the new one, if there is one."""
+        for folder in {*self._old, *_glob(self.folder(""), "*")}:
             if folder.name != message.place:
                 shutil.rmtree(folder, ignore_errors=True)
         self._old = []
         if message.place:
-            with contextlib.suppress(OSError):  # the one before is gone, the next one may have room
+            with contextlib.suppress(OSError):  # the previous one is deleted, so the next one may fit
                 write_index(self.folder(message.place), message.index)
 
-    def close(self, *, drops: bool) -> None:
-        """Wait for the files that are being written; folders without a copy go.
+    def close(self, *, delete: bool) -> None:
+        """Wait for running writes, and remove empty directories.
 
         Args:
-            drops: so do all copies.
+            delete: also delete all in-memory checkpoints.
         """
-        self._writer.shutdown(cancel_futures=True)
-        if self._home is not None:
-            if drops:
-                self.keep(Whole(place="", index=""))
-            for folder in (*_found(self._home, "server-*"), self._home):
+        self._executor.shutdown(cancel_futures=True)
+        if self._root is not None:
+            if delete:
+                self.commit(CommitReplica(place="", index=""))
+            for folder in (*_glob(self._root, "server-*"), self._root):
                 with contextlib.suppress(OSError):
                     folder.rmdir()
 
 
-def _found(folder: Path, pattern: str) -> list[Path]:
-    """What is there; meanwhile another server of this host may end, and take empty folders along."""
+def _glob(folder: Path, pattern: str) -> list[Path]:
+    """Like ``glob``, but another server on this host may exit meanwhile and remove empty directories."""
     try:
         return list(folder.glob(pattern))
     except FileNotFoundError:
         return []
 
 
-def problem_of(future: Future[Any]) -> str:
-    """Why a file could not be written; empty: it was."""
+def write_problem(future: Future[Any]) -> str:
+    """Why a finished write failed; empty: it succeeded."""
     error = future.exception()
     if error is not None and not isinstance(error, OSError):
         raise error

@@ -1,4 +1,4 @@
-"""Signals that ask a job to save itself and end: noted here, acted on between two steps."""
+"""Signals that ask a job to save a checkpoint and exit. They are recorded here, and acted on between two steps."""
 
 from __future__ import annotations
 
@@ -13,59 +13,59 @@ _SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT)
 
 
 class Interrupts:
-    """Those of this process. A second Ctrl-C does what it did before, and so does TERM in a child.
+    """The signal handlers of this process. A second Ctrl-C, and SIGTERM in a child process, get the previous handler.
 
-    Others may come several times at once: Slurm sends TERM to a job's ranks, and so does srun.
+    The other signals may arrive several times at once: both Slurm and srun send SIGTERM to a job's ranks.
 
     Attributes:
-        name: of the signal that came; empty: none.
+        name: name of the received signal; empty: none.
     """
 
     def __init__(self) -> None:
         self.name = ""
         self._process = os.getpid()
-        self._counts = True
-        self._before: dict[int, signal._HANDLER] = {}
+        self._records = True
+        self._previous: dict[int, signal._HANDLER] = {}
 
     def watch(self) -> None:
-        """Take signals from now on, but for those that the script or its caller handles or ignores."""
-        if threading.current_thread() is not threading.main_thread() or self._before:
+        """Install the handlers, except for signals that the script or its caller handles or ignores."""
+        if threading.current_thread() is not threading.main_thread() or self._previous:
             return
         usual = {signal.SIGINT: signal.default_int_handler}
         for number in _SIGNALS:
             if signal.getsignal(number) == usual.get(number, signal.SIG_DFL):
-                self._before[number] = signal.signal(number, self._take)
+                self._previous[number] = signal.signal(number, self._handle)
 
     def forget(self) -> None:
-        """The job ends for another reason: its launcher's signals say nothing new."""
-        self.name, self._counts = "", False
+        """Discard signals from now on: the job is ending for another reason, and its launcher will send some."""
+        self.name, self._records = "", False
 
     def leave(self) -> None:
-        """Nothing here will come to a next step: signals do again what they did before."""
+        """Restore the previous handlers and re-raise a pending signal, because no further step will act on it."""
         if threading.current_thread() is threading.main_thread():
-            for number, handler in self._before.items():
+            for number, handler in self._previous.items():
                 signal.signal(number, handler)
-            self._before.clear()
+            self._previous.clear()
             name, self.name = self.name, ""
             if name:
                 os.kill(os.getpid(), signal.Signals[name])
 
     def ignore(self) -> None:
-        """The process is about to end well: let nothing disturb that."""
-        for number in self._before:
+        """Ignore the signals, because the process is about to exit cleanly."""
+        for number in self._previous:
             signal.signal(number, signal.SIG_IGN)
 
-    def _take(self, number: int, _frame: FrameType | None) -> None:
+    def _handle(self, number: int, _frame: FrameType | None) -> None:
         is_child = os.getpid() != self._process
         if is_child and number != signal.SIGTERM:
-            return  # it came to the whole group of the rank, which ends its loading processes itself
+            return  # sent to the whole process group; the rank stops its DataLoader workers itself
         if is_child or number == signal.SIGINT:
-            signal.signal(number, self._before[number])
+            signal.signal(number, self._previous[number])
         if is_child:
             os.kill(os.getpid(), number)
         else:
-            self.name = signal.Signals(number).name if self._counts else ""
+            self.name = signal.Signals(number).name if self._records else ""
 
 
 interrupts = Interrupts()
-"""Of this process."""
+"""The instance for this process."""

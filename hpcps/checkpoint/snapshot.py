@@ -1,77 +1,80 @@
-"""All that a server holds as it is at one moment, copied while it serves: each shard or row before its next update."""
+"""A copy-on-write snapshot of a server's state: each shard is copied when the server is idle, or before it changes."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
-from hpcps.checkpoint.reader import lay_out
+from hpcps.checkpoint.hooks import SnapshotHook
+from hpcps.checkpoint.reader import copy_shard
 from hpcps.comm.channel import Array
-from hpcps.embedding.server import Rows
-from hpcps.embedding.snapshot import RowSnapshot
 from hpcps.server.shard_store import ShardStore
 
 __all__ = ["Snapshot"]
 
 
 class Snapshot:
-    """Copies of shards under the names of a file; the next ones are written over them.
+    """The arrays of one server's checkpoint file. The next snapshot reuses the shards' buffers.
 
     Args:
         store: the server's shards.
-        rows: of embedding tables.
+        hooks: other features whose state belongs in the snapshot.
     """
 
-    def __init__(self, store: ShardStore, rows: Rows) -> None:
+    def __init__(self, store: ShardStore, hooks: Sequence[SnapshotHook]) -> None:
         self._store = store
-        self._rows = rows
-        self._row_copy: RowSnapshot | None = None
+        self._hooks = hooks
         self._copies: dict[int, dict[str, Array]] = {}
-        self._missing: set[int] = set()
-        """Shards that are still as they were at that moment."""
+        self._pending: set[int] = set()
+        """Shards that are not copied yet, and have not changed since `begin`."""
         store.before_change = self._copy
 
     @property
-    def under_way(self) -> bool:
+    def copying(self) -> bool:
         """True until everything is copied."""
-        return bool(self._missing) or (self._row_copy is not None and self._row_copy.under_way)
+        return bool(self._pending) or any(hook.copying for hook in self._hooks)
 
     def begin(self) -> None:
-        """This is the moment.
+        """Fix the current state as the one to save.
 
         Raises:
-            OSError: there is no room for all rows.
+            OSError: a hook has no space for its copy.
         """
-        self._row_copy = self._rows.copy()
-        self._missing = set(self._store.keys)
-        self._copies = {key: self._copies.get(key, {}) for key in sorted(self._missing)}
+        for hook in self._hooks:
+            hook.begin_snapshot()
+        self._pending = set(self._store.keys)
+        self._copies = {key: self._copies.get(key, {}) for key in sorted(self._pending)}
 
-    def resume_from(self) -> None:
-        """Copy another shard, or a piece of the rows."""
-        if self._missing:
-            self._copy(min(self._missing))
-        elif self._row_copy is not None and self._row_copy.under_way:
-            self._row_copy.resume_from()
+    def copy_next(self) -> None:
+        """Copy one shard, or one piece of a hook's state."""
+        if self._pending:
+            self._copy(min(self._pending))
+            return
+        for hook in self._hooks:
+            if hook.copying:
+                hook.copy_next()
+                return
 
-    def arrays(self) -> dict[str, Array]:
-        """The copies; those of shards stay as they are until the next moment."""
-        rows, self._row_copy = self._row_copy, None
-        shards = {f"shards/{key}/{name}": array for key, parts in self._copies.items() for name, array in parts.items()}
-        return shards | (rows.arrays() if rows is not None else {})
+    def take(self) -> dict[str, Array]:
+        """The copied arrays by their names in the file; those of shards stay valid until the next `begin`."""
+        arrays = {f"shards/{key}/{name}": array for key, parts in self._copies.items() for name, array in parts.items()}
+        for hook in self._hooks:
+            arrays |= hook.take_snapshot()
+        return arrays
 
-    def preparation(self) -> Callable[[], None]:
-        """For any thread, to make the first snapshot quick: most of it is the first use of new memory."""
+    def preallocation(self) -> Callable[[], None]:
+        """A task for any thread that allocates the buffers: page faults would dominate the first snapshot."""
         store = self._store
         shards = {key: (store.shard(key), store.values(key), dict(store.memory(key))) for key in store.keys}
 
-        def prepare() -> None:
-            for key, (shard, values, memory) in shards.items():
+        def allocate() -> None:
+            for key, state in shards.items():
                 if key not in self._copies:
-                    self._copies.setdefault(key, lay_out(shard, values, memory))
+                    self._copies.setdefault(key, copy_shard(*state))
 
-        return prepare
+        return allocate
 
     def _copy(self, key: int) -> None:
-        if key in self._missing:
-            self._missing.remove(key)
+        if key in self._pending:
+            self._pending.remove(key)
             state = self._store.shard(key), self._store.values(key), self._store.memory(key)
-            self._copies[key] = lay_out(*state, spare=self._copies[key]) | self._store.take_residuals(key)
+            self._copies[key] = copy_shard(*state, spare=self._copies[key]) | self._store.take_residuals(key)

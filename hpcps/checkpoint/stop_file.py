@@ -1,4 +1,4 @@
-"""The file ``stop`` in a checkpoint folder, by which a user asks the job to save and exit."""
+"""The file ``stop`` in a checkpoint directory, by which a user asks the job to save and exit."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ __all__ = ["StopFile"]
 
 
 class StopFile:
-    """An empty file is removed once it is seen. One with content is kept, and counts again when it is touched.
+    """An empty stop file is deleted once it is seen. One with content is kept, and counts again when it is touched.
 
     Args:
-        folder: of the checkpoints.
+        folder: the checkpoint directory.
     """
 
     def __init__(self, folder: Path) -> None:

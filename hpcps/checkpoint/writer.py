@@ -1,14 +1,13 @@
-"""One server's part in checkpoints: copy what it holds as it is at one moment, write it while training goes on.
+"""Saves and loads one server's state. A save takes a snapshot, and writes it in the background while training runs.
 
-every worker   its last push is answered ── Paused ──▶                 ◀── Held ── trains on
-every server                                 all have come ────────────────┘
-               copies a shard whenever it is idle, or before the shard's next update; writes all ── Written ──▶
-coordinator                                                           all have written: names the checkpoint
+each worker    has all its pull responses ── WorkerPaused ──▶ every server
+each server    all workers have paused ── SnapshotStarted ──▶ workers continue training
+               copies each shard, writes its file ── FileWritten ──▶ coordinator
+coordinator    all files are written: commits the checkpoint
 """
 
 from __future__ import annotations
 
-import logging
 import os
 from collections import deque
 from collections.abc import Mapping, Sequence
@@ -17,41 +16,39 @@ from dataclasses import asdict
 from pathlib import Path
 
 from hpcps.checkpoint.hdf5_file import FileFacts, write_file
-from hpcps.checkpoint.messages import Held, Paused, Written
+from hpcps.checkpoint.hooks import SnapshotHook
+from hpcps.checkpoint.messages import FileWritten, Held, Paused
 from hpcps.checkpoint.reader import Saved, SavedShard
-from hpcps.checkpoint.replicas import ReplicaStore, problem_of
+from hpcps.checkpoint.replicas import ReplicaStore, write_problem
 from hpcps.checkpoint.restore import open_saved
 from hpcps.checkpoint.snapshot import Snapshot
 from hpcps.comm.channel import Array, Channel
-from hpcps.core.plan import TensorSpec
-from hpcps.embedding.server import Rows
 from hpcps.errors import StorageError
 from hpcps.protocol.arrays import read_arrays
 from hpcps.protocol.control_wire import encode_control
-from hpcps.server.shard_store import ShardStore
-from hpcps.server.state_machine import ServerProtocol
+from hpcps.server.parts import ServerParts
 
 __all__ = ["CheckpointWriter"]
 
-logger = logging.getLogger(__name__)
-
-_KEPT = 8
+_NUM_RECENT = 8
+"""Checkpoints for which a late worker still gets an immediate reply."""
 _NICE = 10
-"""Steps go first."""
+"""Niceness of the writer thread, so that training steps take priority."""
 
 
 class CheckpointWriter:
-    """The checkpoints of one server.
+    """Writes and reads the checkpoint files of one server.
 
     Args:
         channel: the server's channel.
         server: index of this server.
         workers: world ranks of the workers.
-        tensors: the model.
-        store: the server's shards.
-        protocol: their state machine.
-        copies: what is saved between two checkpoints.
-        rows: of embedding tables.
+        parts: the server's shards and their state machine.
+        replicas: its in-memory checkpoints.
+        hooks: other features whose state belongs in a checkpoint.
+
+    Attributes:
+        failed: the last file could not be written.
     """
 
     def __init__(
@@ -60,134 +57,132 @@ class CheckpointWriter:
         *,
         server: int,
         workers: Sequence[int],
-        tensors: Sequence[TensorSpec],
-        store: ShardStore,
-        protocol: ServerProtocol,
-        copies: ReplicaStore,
-        rows: Rows,
+        parts: ServerParts,
+        replicas: ReplicaStore,
+        hooks: Sequence[SnapshotHook],
     ) -> None:
         self._channel = channel
         self._server = server
         self._workers = workers
-        self._tensors = tensors
-        self._store = store
-        self._protocol = protocol
-        self._copies = copies
-        self._rows = rows
+        self._parts = parts
+        self._store = parts.store
+        self._replicas = replicas
+        self._hooks = hooks
         self._paused: dict[str, dict[int, Paused]] = {}
-        """By folder: workers that have paused."""
-        self._over: deque[str] = deque(maxlen=_KEPT)
-        """Folders of the last ones that nobody waits for any more."""
-        self._read: dict[int, SavedShard] = {}
-        self._snapshot = Snapshot(store, rows)
-        self._saves = False
-        self._next: tuple[str, dict[str, Array]] | None = None
-        """Where the snapshot will be written, and what else will be."""
-        self._writer = ThreadPoolExecutor(1, "hpcps-checkpoint", os.nice, (_NICE,))  # of this thread alone
-        self.failed = False
-        """The last file could not be written."""
+        """The workers that have paused, by checkpoint location."""
+        self._recent: deque[str] = deque(maxlen=_NUM_RECENT)
+        """Locations of the last checkpoints for which all workers were accounted for."""
+        self._loaded: dict[int, SavedShard] = {}
+        self._snapshot = Snapshot(parts.store, hooks)
+        self._preallocates = False
+        self._pending: tuple[str, dict[str, Array]] | None = None
+        """While the snapshot is copied: its location, and the workers' arrays."""
+        self._executor = ThreadPoolExecutor(1, "hpcps-checkpoint", os.nice, (_NICE,))  # affects only that thread
         self._writing: tuple[str, Future[FileFacts]] | None = None
+        self.failed = False
 
     @property
     def busy(self) -> bool:
         """True until the last file is written."""
-        return self._next is not None or self._writing is not None
+        return self._pending is not None or self._writing is not None
 
     @property
-    def copies(self) -> bool:
-        """True while there is something to copy: ``look`` again soon."""
-        return self._snapshot.under_way
+    def copying(self) -> bool:
+        """True while the snapshot is incomplete; call `poll` again without delay."""
+        return self._snapshot.copying
 
-    def begin(self) -> None:
-        """The job will save itself."""
-        self._saves = not self._channel.shares_memory
+    def expect_saves(self) -> None:
+        """The job will save checkpoints: allocate the snapshot's buffers ahead of the first one."""
+        self._preallocates = not self._channel.shares_memory
 
     def close(self) -> None:
         """Wait for the file that is being written."""
-        self._writer.shutdown(cancel_futures=True)
+        self._executor.shutdown(cancel_futures=True)
 
-    def on_paused(self, message: Paused) -> Written | None:
-        """A worker has paused; once all have, they may go on. Returns what the coordinator is to hear, if anything."""
-        held = encode_control(Held(server=self._server, place=message.place))
-        if message.place in self._over:
-            self._channel.send(message.rank, held)
+    def on_paused(self, message: Paused) -> FileWritten | None:
+        """Begin the snapshot once all workers have paused. Returns the report of a skipped or failed checkpoint."""
+        reply = encode_control(Held(server=self._server, place=message.place))
+        if message.place in self._recent:
+            self._channel.send(message.rank, reply)
             return None
-        came = self._paused.setdefault(message.place, {})
-        came.setdefault(message.rank, message)
-        if len(came) < len(self._workers):
+        paused = self._paused.setdefault(message.place, {})
+        paused.setdefault(message.rank, message)
+        if len(paused) < len(self._workers):
             return None
         del self._paused[message.place]
-        self._over.append(message.place)
+        self._recent.append(message.place)
         for rank in self._workers:
-            self._channel.send(rank, held)
-        if any(each.skips for each in came.values()):
+            self._channel.send(rank, reply)
+        if any(each.skips for each in paused.values()):
             for key in self._store.keys:
                 self._store.take_residuals(key)
-            return self._told(message.place)
-        self._saves = False
+            return self._report(message.place)
+        self._preallocates = False
         try:
             self._snapshot.begin()
         except OSError as error:
             self.failed = True
-            return self._told(message.place, problem=error.strerror or str(error))
-        self._next = message.place, self._of_workers(came)
-        while self._snapshot.under_way and self._channel.shares_memory:  # a script may change its parameters
-            self._snapshot.resume_from()
+            return self._report(message.place, problem=error.strerror or str(error))
+        self._pending = message.place, _merge_worker_arrays(paused)
+        while self._snapshot.copying and self._channel.shares_memory:  # the script may modify the shared parameters
+            self._snapshot.copy_next()
         return None
 
-    def look(self) -> Written | None:
-        """Copy another shard. Returns what has become of the file that is being written; None: it still is."""
-        if self._saves and self._store.newest > 1:  # by now optimizers remember all that they will
-            self._saves = False
-            self._writer.submit(self._snapshot.preparation())
-        self._snapshot.resume_from()
-        if self._next is not None and not self._snapshot.under_way:
-            (place, arrays), self._next = self._next, None
-            arrays |= self._snapshot.arrays()
-            path = self._copies.folder(place) / f"server-{self._server}.h5"
-            self._writing = place, self._writer.submit(_write, path, arrays)
+    def poll(self) -> FileWritten | None:
+        """Advance the snapshot by one piece, then start the write. Returns the report once the write has ended."""
+        if self._preallocates and self._store.newest > 1:  # by now the optimizers have created all their state
+            self._preallocates = False
+            self._executor.submit(self._snapshot.preallocation())
+        self._snapshot.copy_next()
+        if self._pending is not None and not self._snapshot.copying:
+            (location, arrays), self._pending = self._pending, None
+            arrays |= self._snapshot.take()
+            path = self._replicas.folder(location) / f"server-{self._server}.h5"
+            self._writing = location, self._executor.submit(_write, path, arrays)
         if self._writing is None or not self._writing[1].done():
             return None
-        (place, future), self._writing = self._writing, None
-        problem = problem_of(future)
+        (location, future), self._writing = self._writing, None
+        problem = write_problem(future)
         self.failed = bool(problem)
         if problem:
-            return self._told(place, problem=problem)
+            return self._report(location, problem=problem)
         facts = future.result()
-        self._copies.share(place, facts)
-        return self._told(place, facts)
+        self._replicas.replicate(location, facts)
+        return self._report(location, facts)
 
     def read(self, path: Path, saved: Saved | None = None) -> str:
-        """Read the state of all shards here from a checkpoint. Returns what is wrong with it, if anything."""
+        """Read this server's state from a checkpoint, without applying it. Returns the problem; empty: success."""
         try:
             saved = saved or open_saved(path)
-            self._rows.read(saved)
-            self._read = {key: saved.shard(self._store.shard(key), self._tensors) for key in sorted(self._store.keys)}
+            for hook in self._hooks:
+                hook.read_checkpoint(saved)
+            store, tensors = self._store, self._parts.tensors
+            self._loaded = {key: saved.shard(store.shard(key), tensors) for key in sorted(store.keys)}
             return ""
         except StorageError as error:
             return str(error)
 
-    def take(self) -> str:
-        """Let all shards here go on from what was read; nothing can be wrong with it."""
-        self._rows.resume_from()
-        found, self._read = self._read, {}
-        for key, shard in found.items():
-            owed = {"owed": shard.owed, **shard.residuals}
-            self._store.resume_from(key, shard.values, shard.memory, owed=owed, version=self._protocol.renew(key))
-        return ""
+    def apply(self) -> None:
+        """Replace this server's state by what `read` has read."""
+        for hook in self._hooks:
+            hook.apply_checkpoint()
+        loaded, self._loaded = self._loaded, {}
+        for key, shard in loaded.items():
+            residuals, version = {"owed": shard.residual_sum, **shard.residuals}, self._parts.protocol.renew(key)
+            self._store.resume_from(key, shard.values, shard.memory, owed=residuals, version=version)
 
-    def _told(self, place: str, facts: FileFacts | None = None, *, problem: str = "") -> Written:
-        found = asdict(facts) if facts is not None else {}
-        return Written(server=self._server, of=self._server, place=place, problem=problem, **found)
+    def _report(self, location: str, facts: FileFacts | None = None, *, problem: str = "") -> FileWritten:
+        fields = asdict(facts) if facts is not None else {}
+        return FileWritten(server=self._server, owner=self._server, place=location, problem=problem, **fields)
 
-    @staticmethod
-    def _of_workers(came: Mapping[int, Paused]) -> dict[str, Array]:
-        """What the workers' codecs owe of shards, added up, and what each worker says of itself."""
-        found: dict[str, Array] = {}
-        for _, message in sorted(came.items()):
-            for name, array in read_arrays(message.body).items():
-                found[name] = found[name] + array if name in found else array
-        return found
+
+def _merge_worker_arrays(paused: Mapping[int, Paused]) -> dict[str, Array]:
+    """The workers' error-feedback residuals, summed per shard in rank order, and each worker's script state."""
+    merged: dict[str, Array] = {}
+    for _, message in sorted(paused.items()):
+        for name, array in read_arrays(message.body).items():
+            merged[name] = merged[name] + array if name in merged else array
+    return merged
 
 
 def _write(path: Path, arrays: dict[str, Array]) -> FileFacts:

@@ -1,33 +1,33 @@
-"""Who gets which samples: one cursor an epoch, one share a worker, one grouping for all.
+"""Assigns samples to workers: one cursor per epoch, one local batch size per worker, one grouping for the job.
 
-Runs on the first server. Every decision is taken here once and told to the workers as orders, so no
-two ranks can decide differently. Reads no clock; the workers report how long their steps took.
-Batches are in ``batches.py``, shares in ``sharing.py``, changes of groups in ``regrouping.py``, who is ahead of whom in
-``leads.py``.
+Runs on the first server. Every decision is made here once and sent to the workers in batch assignments, so no two ranks
+can decide differently. Reads no clock: the workers report their step times. See `batches`, `batch_sizes`, `regrouping`,
+`lead_tracker`, `position` and `consistency` for the parts.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from hpcps.coordinator.batch_sizes import BatchSizer, Progress
 from hpcps.coordinator.batches import Loader, Part, Pass
+from hpcps.coordinator.consistency import ControlFlow, check_early_exit, check_same_data
 from hpcps.coordinator.costs import Costs, CostTerms
 from hpcps.coordinator.lead_tracker import LeadTracker
 from hpcps.coordinator.links import Links
+from hpcps.coordinator.position import CheckpointHook, LoaderPositions, Position
 from hpcps.coordinator.regrouping import Regrouping
 from hpcps.coordinator.speeds import Report, Speeds
 from hpcps.core.config import RunConfig
 from hpcps.core.plan import Grouping
-from hpcps.errors import DataError, ProtocolError
+from hpcps.errors import ProtocolError
 from hpcps.policy.cost_model import ClusterFacts
 from hpcps.policy.partition import least_cap
 from hpcps.policy.policies import Policies
 from hpcps.policy.speed_classes import WorkerFacts
-from hpcps.protocol.control import (
+from hpcps.protocol.batch_messages import (
     STREAM_SAMPLES,
     AskMove,
     AssignmentRequest,
@@ -39,27 +39,23 @@ from hpcps.protocol.control import (
     Waypoint,
 )
 
-__all__ = ["Coordinator", "Position", "Reply"]
+__all__ = ["Coordinator", "Reply"]
 
 Reply = tuple[int, BatchAssignment | BarrierLeave | StepDropped]
-"""World rank to send to, and the message."""
+"""The destination's world rank, and the message."""
 
-Position: TypeAlias = dict[str, Any]
-"""Where a job stands, as JSON has it: global batches, and by loader the next epoch, its samples that are used, and all
-that it has."""
-PATIENCE = 10
-"""Warm-ups after which a probe gives up."""
-NOWHERE: Position = {"num_batches": 0, "num_samples": 0, "first_loader": 0, "loaders": []}
+_MAX_PROBE_WARMUPS = 10
+"""A probe gives up after this many warm-up periods."""
 
 
 class Coordinator:
-    """State of all loaders of a job.
+    """The state of all loaders of a job.
 
     Args:
         config: the run's settings.
         workers: world ranks of the workers, ascending.
-        policies: what decides about them.
-        report: told of every decision.
+        policies: the decision policies.
+        report: called with an event for every decision.
     """
 
     def __init__(self, config: RunConfig, workers: Sequence[int], policies: Policies, *, report: Report) -> None:
@@ -72,95 +68,73 @@ class Coordinator:
         self._regrouping = Regrouping(
             config, workers, group=policies.group, regroup=policies.regroup, count=policies.group_count, report=report
         )
-        self._everyone = self._regrouping.grouping
+        self._single_group = self._regrouping.grouping
         self._leads = LeadTracker(workers)
         self._loaders: dict[int, Loader] = {}
         self._costs = Costs(config.capacity, workers, learn=policies.learn, report=report)
         self._terms: dict[tuple[int, tuple[int, ...]], CostTerms | None] = {}
-        """By loader and members of a group: the newest."""
-        self._told_terms: dict[tuple[int, int], CostTerms] = {}
-        """By loader and world rank: those of its last order."""
+        """The newest cost terms, by loader and group members."""
+        self._sent_terms: dict[tuple[int, int], CostTerms] = {}
+        """The cost terms of the last assignment, by loader and world rank."""
         self._barriers: dict[int, set[int]] = {}
-        self._ways: dict[int, list[Waypoint]] = {}
-        """By number of a waypoint that some workers have yet to come to: what the others said, the first one first."""
+        self._control_flow = ControlFlow(len(workers))
         self._dropped: dict[int, tuple[int, int, float]] = {}
-        """By first worker of a group: generation and number of the last gradient that a member dropped."""
+        """By a group's first worker: generation, number and position of the last gradient that a member dropped."""
         self._ssp = config.staleness.ssp
         self._waiting: list[AssignmentRequest] = []
-        """Requests that are not answered yet: their groups are too far ahead."""
+        """Requests that are held back because their groups are too far ahead."""
         self.num_made = 0
-        """Global batches to train on, those of earlier lives of the job too."""
-        self._begins: list[list[int]] = []
-        """By loader, where it goes on: an epoch and the samples of it that are used, the samples that it had, and the
-        epochs of it that the script begins again."""
-        self._first_loader, self._says_epochs = 0, False
-        """The first one that the script makes in its own epoch, if it says when one begins."""
-        self.begin_save: Callable[[Position, int], tuple[str, bool]] = lambda position, ahead: ("", False)
-        """Asked before a batch that all workers come to, the given number of steps from now: the folder to save to, if
-        it is time, and whether the job ends there."""
-        self._takes_turns = False
-        """Scripts read two training loaders in turns."""
-        self._save_at = (-1, -1)
-        """Loader and epoch of the last batch before which all was saved."""
+        """Global training batches created so far, including those of earlier attempts."""
+        self._positions = LoaderPositions(self._loaders)
+        self.checkpoint_hook = CheckpointHook()
+        self._interleaves = False
+        """The script alternates between two training loaders."""
         self.progress = Progress()
-        self._sharing = BatchSizer(
+        self._sizer = BatchSizer(
             config, workers, speeds=self._speeds, partition=policies.partition, progress=self.progress, report=report
         )
 
-    def need(self, min_share: int) -> None:
-        """Give no worker fewer samples than this, but none at all."""
-        self._sharing.least = max(self._sharing.least, min_share)
+    def require_batch_size(self, min_batch_size: int) -> None:
+        """Give each worker at least this many samples, or none."""
+        self._sizer.least = max(self._sizer.least, min_batch_size)
 
     @property
     def grouping(self) -> Grouping:
-        """The newest grouping; some workers may still have to finish batches of the one before."""
+        """The newest grouping; some workers may still be finishing batches of the previous one."""
         return self._regrouping.grouping
 
-    def know(self, change: Callable[[ClusterFacts], ClusterFacts]) -> None:
-        """More is known of links, servers or the model, by which groups are chosen."""
+    def update_facts(self, change: Callable[[ClusterFacts], ClusterFacts]) -> None:
+        """Update the facts about links, servers and the model from which groups are chosen."""
         self._regrouping.cluster = change(self._regrouping.cluster)
 
     def trains(self, loader: int) -> bool:
-        """True for a loader whose batches are trained on."""
+        """True if the script trains on this loader's batches."""
         return self._loaders[loader].trains
 
     def on_loader(self, message: LoaderOpen) -> None:
         """A worker opened a loader.
 
         Raises:
-            DataError: workers disagree on its size or batch: their datasets differ.
+            DataError: its dataset or global batch size differs from those of other workers.
         """
         loader = Loader(
             message.num_samples, message.global_batch, message.trains, costs=message.costs, samples=message.samples
         )
-        self._begin_loader(message.loader, loader)
+        self._positions.seek(message.loader, loader)
         known = self._loaders.setdefault(message.loader, loader)
-        if (known.num_samples, known.global_batch) != (message.num_samples, message.global_batch):
-            raise DataError(
-                f"cannot share out loader {message.loader}: rank {message.rank} has {message.num_samples} samples"
-                f" and global batch {message.global_batch}, others {known.num_samples} and {known.global_batch};"
-                " build the same dataset on every worker, from one seed",
-                rank=message.rank,
-            )
-        if known.samples != message.samples:
-            raise DataError(
-                f"cannot share out loader {message.loader}: the samples of rank {message.rank} are not those of the"
-                " others; seed all workers alike before the data is made or split, by torch.manual_seed(0), and let"
-                " them read the same files",
-                rank=message.rank,
-            )
+        check_same_data(message, known)
         self._costs.on_loader(message, known.costs)
         if message.trains:
-            self._sharing.check(message)
+            self._sizer.check(message)
             self.progress.epoch_total = 0 if message.num_samples == STREAM_SAMPLES else message.num_samples
             known_speeds = self._speeds.known or not self._config.heterogeneous
             self._regrouping.begin(lambda: self._facts(known), known=known_speeds)
 
     def on_request(self, request: AssignmentRequest) -> list[Reply]:
-        """A worker wants a batch and reports its finished steps; a worker that was kept waiting may get one now.
+        """A worker requests a batch and reports its finished steps, which may also release waiting workers.
 
         Raises:
-            DataError: the script reads two loaders at once while groups are still to be found.
+            DataError: the script reads two loaders at once while the groups are not yet formed.
         """
         loader = self._loaders.get(request.loader)
         if loader is None:
@@ -169,27 +143,29 @@ class Coordinator:
                 " the same hpcps on every rank",
                 rank=request.rank,
             )
+        if request.leaves:
+            self._report_absent(request, loader.pass_of(request.epoch))
         self._take_report(request)
         pass_ = loader.enter(request.rank, request.epoch, num_workers=len(self._workers), offset=self.num_made)
         pass_.come(request.rank, request.done)
         if request.leaves and not request.done:
             return self._take_back(request, loader)
         if loader.trains:
-            if request.done:  # it does more than look
+            if request.done:  # the script does more than peek at the first batch
                 self._regrouping.enter(
                     request.rank, request.loader, request.epoch, batches_per_step=request.batches_per_step
                 )
             self._leads.come(request.rank, pass_.offset + request.done)
-            if len(self.grouping.groups) > 1 and self._sharing.follow(self._leads.behind):
-                self._share_out(self._loaders.values())
-            self._check_leaving(request, pass_)
+            if len(self.grouping.groups) > 1 and self._sizer.follow(self._leads.behind):
+                self._resize_batches(self._loaders.values())
+            check_early_exit(request, pass_)
         if request.leaves:
             pass_.leave(request.rank, request.done)
         self._waiting.append(request)
         return self._respond_to_all()
 
     def _take_back(self, request: AssignmentRequest, loader: Loader) -> list[Reply]:
-        """A worker only looked at the first batches of a pass, and will get them when it comes to train on them."""
+        """A worker only peeked at the first batches of an epoch; it gets them again when it trains on them."""
         name = request.rank, request.loader, request.epoch
         asked = [each for each in self._waiting if (each.rank, each.loader, each.epoch) == name]
         self._waiting = [each for each in self._waiting if each not in asked]
@@ -198,222 +174,153 @@ class Coordinator:
             self.num_made -= num_made
             self._leads.leave(request.rank)
             self._regrouping.forget(request.rank)
-        ends = [self._order(each, None, self.grouping, news=False) for each in (*asked, request)]
+        ends = [self._assignment(each, None, self.grouping, with_groups=False) for each in (*asked, request)]
         return [*((request.rank, end) for end in ends), *self._respond_to_all()]
 
     def on_waypoint(self, message: Waypoint) -> None:
-        """A worker does something together with all others.
-
-        Raises:
-            DataError: another worker does something else there, so that both would wait for ever, or trains on with
-                another learning rate.
-        """
-        came = self._ways.setdefault(message.index, [])
-        came.append(message)
-        first = came[0]
-        if len(came) == len(self._workers):
-            del self._ways[message.index]
-        if first.what != message.what:
-            raise DataError(
-                f"cannot go on at rank {message.rank}: it {message.what}, while rank {first.rank} {first.what}; all"
-                " workers must take the same way through the script: put no more than printing and saving under 'if"
-                " job.is_first', and decide by what is the same on all of them, such as job.any(flag)",
-                rank=message.rank,
-            )
-        both = zip(first.options, message.options, strict=True)
-        unlike = next((pair for pair in both if not (math.isclose(*pair, rel_tol=1e-6) or pair[0] != pair[0])), None)
-        if unlike is not None and first.num_steps == message.num_steps:
-            raise DataError(
-                f"cannot train on at rank {message.rank}: its optimizer has {unlike[1]:g} where that of rank"
-                f" {first.rank} has {unlike[0]:g}, after {first.num_steps} steps each; give a schedule that follows the"
-                " loss the same loss on all workers, by job.mean(loss)",
-                rank=message.rank,
-            )
+        """A worker announces a collective operation; see `ControlFlow.check`."""
+        self._control_flow.check(message)
 
     def on_dropped(self, message: StepDropped) -> list[Reply]:
-        """A worker dropped a step: the first of its group to do so has the others told, who must not make it."""
+        """A worker dropped a step. A group's first such message goes to the other members, which must drop it too."""
         if message.generation != self.grouping.generation:
-            return []  # all of them are about to leave that group
-        mates = self.grouping.group_of(message.member).workers
+            return []  # that group is about to be dissolved
+        members = self.grouping.group_of(message.member).workers
         name = message.generation, message.number, message.place
-        if self._dropped.get(mates[0]) == name:
+        if self._dropped.get(members[0]) == name:
             return []
-        self._dropped[mates[0]] = name
-        return [(rank, message) for rank in mates if rank != message.member]
+        self._dropped[members[0]] = name
+        return [(rank, message) for rank in members if rank != message.member]
 
     def set_ssp(self, steps: int) -> list[Reply]:
-        """Bound from now on how many steps a group may be ahead of the slowest one.
+        """Limit how many steps a group may be ahead of the slowest one.
+
+        A new or tighter bound counts from now on. Otherwise a group that is far ahead would wait for the slowest one to
+        catch up, while the slowest one may wait for that group's push to a window.
 
         Args:
-            steps: the bound; 0: none. ``staleness.ssp`` is the one at the start.
-
-        A bound that begins, or gets narrower, counts from here on: a group that is far ahead would else wait until the
-        slowest has made up for it, and the slowest perhaps for that group's part in a window.
+            steps: the bound; 0: none. The initial bound is ``staleness.ssp``.
 
         Returns:
-            Orders of workers that need not wait any more.
+            Assignments for workers that no longer have to wait.
         """
         if steps and not 0 < self._ssp <= steps:
             self._leads.even_out()
         self._ssp = steps
         return self._respond_to_all()
 
-    def position(self) -> Position:
-        """Where the job stands, between two epochs of all workers."""
-        loaders = dict(enumerate(self._begins))
-        for index, loader in self._loaders.items():
-            loaders[index] = [loader.next_epoch, 0, loader.num_samples, loader.num_over(loader.next_epoch)]
+    def position(self, loaders: list[list[int]] | None = None) -> Position:
+        """The job's position, with these loader positions or else between two epochs of all workers."""
         return {
             "num_batches": self.num_made,
             "num_samples": self.progress.num_samples,
-            "first_loader": self._first_loader,
-            "loaders": [loaders[index] for index in sorted(loaders)],
-            "seed": self._config.seed,
+            "first_loader": self._positions.first_loader,
+            "loaders": self._positions.between_epochs() if loaders is None else loaders,
         }
 
     def on_epoch(self, num_steps: int) -> None:
-        """An epoch of the script begins; if it reads its batches by itself, its steps are all that is known of them."""
+        """An epoch of the script begins. Without a training loader, the script's steps count as its batches."""
         if not any(loader.trains and loader.newest for loader in self._loaders.values()):
             self.num_made = max(self.num_made, num_steps)
-        self._first_loader = max(self._first_loader, *(index + 1 for index in self._loaders), 0)
-        self._says_epochs = True
-        for loader in self._loaders.values():
-            loader.open()
-
-    def who_passes_by_save(self, request: AssignmentRequest) -> Sequence[int]:
-        """Workers that may not come to the batch where all save, as one leaves its pass; all, if no other is there."""
-        if not request.leaves or (request.loader, request.epoch) != self._save_at:
-            return ()
-        pass_ = self._loaders[request.loader].pass_of(request.epoch)
-        is_forgotten = not request.done and pass_.given.keys() <= {request.rank}
-        return self._workers if is_forgotten else [request.rank]
-
-    def _may_save(self, loader: Loader, pass_: Pass, request: AssignmentRequest) -> bool:
-        """True if all workers come to the next batch of a pass between two steps, and to nothing else meanwhile."""
-        rank, others = request.rank, (each for each in self._loaders.values() if each is not loader and each.trains)
-        passes = (each for other in others for each in other.passes.values())
-        self._takes_turns |= any(each.given.get(rank, 0) > 1 and rank not in each.over for each in passes)
-        # who only looks at a first batch would wait alone; after it a script that reads two in turns has begun both
-        is_between = request.done > 0 and pass_.num_made % self._regrouping.batches_per_step == 0
-        return is_between and not self._takes_turns
+        self._positions.on_epoch()
 
     def resume_from(self, position: Mapping[str, Any]) -> None:
-        """Begin where an earlier life of the job was saved."""
-        self.num_made, self._begins = position["num_batches"], position["loaders"]
-        self._first_loader = position["first_loader"]
-        for index, loader in self._loaders.items():
-            self._begin_loader(index, loader)
+        """Continue from the position at which an earlier attempt was saved."""
+        self.num_made = position["num_batches"]
+        self._positions.resume(position)
         seen = (epoch * total + cursor for epoch, cursor, total, _ in position["loaders"])
         self.progress.num_samples = max([position["num_samples"], *seen])
 
-    def _begin_loader(self, index: int, loader: Loader) -> None:
-        begin = self._begins[index] if index < len(self._begins) else [0, 0, loader.num_samples, 0]
-        epoch, cursor, num_samples, loader.num_again = begin
-        if cursor and num_samples != loader.num_samples:
-            raise DataError(
-                f"cannot go on in the middle of an epoch of loader {index}: it has {loader.num_samples} samples, had"
-                f" {num_samples} when the job was saved; give it the same data, or use another folder of checkpoints"
-            )
-        loader.begin = epoch, cursor
-        if self._says_epochs:
-            loader.open()
+    def _report_absent(self, request: AssignmentRequest, pass_: Pass) -> None:
+        """A worker leaves an epoch. If it only peeked and no other worker has batches, these are discarded for all."""
+        is_discarded = not request.done and pass_.given.keys() <= {request.rank}
+        ranks = self._workers if is_discarded else [request.rank]
+        self.checkpoint_hook.on_pass_left((request.loader, request.epoch), ranks)
+
+    def _is_safe_point(self, loader: Loader, pass_: Pass, request: AssignmentRequest) -> bool:
+        """True if all workers reach the next batch of a pass between two steps, with no other loader in use."""
+        rank, others = request.rank, (each for each in self._loaders.values() if each is not loader and each.trains)
+        passes = (each for other in others for each in other.passes.values())
+        self._interleaves |= any(each.given.get(rank, 0) > 1 and rank not in each.over for each in passes)
+        # Never before the first batch: a worker that only peeks would wait alone, and interleaving shows only later.
+        is_between_steps = request.done > 0 and pass_.num_made % self._regrouping.batches_per_step == 0
+        return is_between_steps and not self._interleaves
 
     def on_ask_move(self, message: AskMove) -> None:
-        """Rows of embedding tables are to move, which they do while groups begin anew."""
-        if message.generation == self.grouping.generation:  # else they do so anyway
+        """Start a new generation of groups; embedding rows migrate at such a change."""
+        if message.generation == self.grouping.generation:  # otherwise a change is already under way
             self._regrouping.renew(message.reason)
 
     def set_together(self, together: bool) -> None:
-        """Make one group of all workers at the next safe point, or form groups again as the mode says."""
+        """Merge all workers into one group at the next safe point, or return to the groups of the configured mode."""
         self._regrouping.want_together(together)
 
     def _respond_to_all(self) -> list[Reply]:
-        """Answer all who need not wait; an answer may end the wait of others."""
+        """Respond to every request that need not wait; one response may release further requests."""
         replies: list[Reply] = []
-        answered = True
-        while answered and self._waiting:
-            waiting, self._waiting, answered = self._waiting, [], False
+        responded = True
+        while responded and self._waiting:
+            waiting, self._waiting, responded = self._waiting, [], False
             for request in waiting:
-                order = self._answer(request)
-                if order is None:
+                assignment = self._respond(request)
+                if assignment is None:
                     self._waiting.append(request)
                 else:
-                    replies.append((request.rank, order))
-                    answered = True
+                    replies.append((request.rank, assignment))
+                    responded = True
         return replies
 
-    def _answer(self, request: AssignmentRequest) -> BatchAssignment | None:
-        """A worker's part of a batch; None while it has to wait for slower ones."""
+    def _respond(self, request: AssignmentRequest) -> BatchAssignment | None:
+        """A worker's part of a batch; None while it has to wait for slower workers."""
         loader, rank, index = self._loaders[request.loader], request.rank, request.index
         pass_ = loader.pass_of(request.epoch)
         if rank in pass_.left:
             return self._end(request, pass_)
         if pass_.given.get(rank, 0) < min(index, pass_.num_made):
-            return None  # those before it come first
+            return None  # its earlier requests come first
         if pass_.exhausted and index >= pass_.num_made:
             return self._end(request, pass_)
         if index > pass_.num_made or (loader.trains and not self._may_take(request, pass_)):
             return None
         if index == pass_.num_made:
-            self._make(loader, pass_, request)
+            self._create_batch(loader, pass_, request)
         batch = pass_.give(rank, index)
         generation = batch.grouping.generation
-        news = loader.trains and self._regrouping.give(rank, generation)
+        with_groups = loader.trains and self._regrouping.give(rank, generation)
         if loader.trains:
             self._leads.give(rank, pass_.offset + index)
-        order = self._order(request, batch.part_of(rank), batch.grouping, news=news)
-        return dataclasses.replace(order, batch_start=batch.start, save=batch.save, ends=batch.ends)
+        assignment = self._assignment(request, batch.part_of(rank), batch.grouping, with_groups=with_groups)
+        return dataclasses.replace(assignment, batch_start=batch.start, save=batch.save, ends=batch.ends)
 
     def _may_take(self, request: AssignmentRequest, pass_: Pass) -> bool:
-        """True unless a worker is too far ahead of others; what one of its group has, it gets too."""
+        """True unless the worker is too far ahead. It always gets a batch that another member of its group has."""
         if not self._ssp:
             return True
-        mates = pass_.grouping_at(request.index, self.grouping).group_of(request.rank).workers
-        return any(pass_.given.get(mate, 0) > request.index for mate in mates) or self._leads.may_take(
+        members = pass_.grouping_at(request.index, self.grouping).group_of(request.rank).workers
+        return any(pass_.given.get(member, 0) > request.index for member in members) or self._leads.may_take(
             pass_.offset + request.index,
             ahead=self._ssp + request.held,
-            beside=set(mates).union(*self._barriers.values()),
+            beside=set(members).union(*self._barriers.values()),
         )
 
-    def _check_leaving(self, request: AssignmentRequest, pass_: Pass) -> None:
-        """Members of a group make each step together, so they leave a pass after the same batch.
-
-        Raises:
-            DataError: one of them goes on.
-        """
-        pass_.wanted[request.rank] = request.done + (not request.leaves)
-        grouping = pass_.grouping
-        for mate in grouping.group_of(request.rank).workers if grouping is not None else ():
-            one, other = (request.rank, mate) if request.leaves else (mate, request.rank)
-            after = request.done if request.leaves else pass_.left.get(mate)
-            if after is None or other in pass_.left or pass_.wanted.get(other, 0) <= after:
-                continue
-            if after < pass_.num_made or not pass_.exhausted:
-                raise DataError(
-                    f"cannot go on with a loop over training batches at rank {other}: rank {one} left it after"
-                    f" {after} batches; leave it on all workers after the same batch, and where only one can know, ask"
-                    " all by job.any(flag)",
-                    rank=other,
-                )
-
     def _end(self, request: AssignmentRequest, pass_: Pass) -> BatchAssignment:
-        """The pass is over for a worker."""
-        rank, grouping = request.rank, self._everyone
+        """End a pass for a worker."""
+        rank, grouping = request.rank, self._single_group
         pass_.over.add(rank)
-        news = False
+        with_groups = False
         if self._loaders[request.loader].trains:
             grouping = pass_.grouping or self.grouping
-            news = self._regrouping.tell(rank, grouping.generation)
+            with_groups = self._regrouping.tell(rank, grouping.generation)
             self._regrouping.leave(rank, request.loader, request.epoch)
             self._leads.leave(rank)
-        return self._order(request, None, grouping, news=news)
+        return self._assignment(request, None, grouping, with_groups=with_groups)
 
-    def _order(
-        self, request: AssignmentRequest, part: Part | None, grouping: Grouping, *, news: bool
+    def _assignment(
+        self, request: AssignmentRequest, part: Part | None, grouping: Grouping, *, with_groups: bool
     ) -> BatchAssignment:
-        """A worker's part of a batch; None: the epoch is over for it."""
+        """The assignment of a worker's part of a batch; without a part, the end of its epoch."""
         rank = request.rank
-        order = BatchAssignment(
+        assignment = BatchAssignment(
             loader=request.loader,
             epoch=request.epoch,
             index=request.index,
@@ -424,17 +331,17 @@ class Coordinator:
             group_start=next(iter(part.starts.values())) if part is not None else 0,
             share_frac=part.share_frac if part is not None else 0.0,
             generation=grouping.generation,
-            groups=[list(each.workers) for each in grouping.groups] if news else [],
+            groups=[list(each.workers) for each in grouping.groups] if with_groups else [],
         )
         if part is None or part.terms is None:
-            return order
+            return assignment
         name = request.loader, rank
-        known, self._told_terms[name] = self._told_terms.get(name), part.terms
+        known, self._sent_terms[name] = self._sent_terms.get(name), part.terms
         start, member = next(iter(part.starts.values())), list(part.counts).index(rank)
-        return part.terms.told(order, start=start, member=member, again=part.terms is known)
+        return part.terms.told(assignment, start=start, member=member, again=part.terms is known)
 
     def on_barrier(self, message: BarrierEnter) -> list[Reply]:
-        """A worker arrived at a barrier; the last one opens it. Nobody is held back for who waits there."""
+        """A worker reached a barrier; the last one releases it. Workers at a barrier hold no other worker back."""
         arrived = self._barriers.setdefault(message.index, set())
         arrived.add(message.rank)
         replies: list[Reply] = []
@@ -445,13 +352,13 @@ class Coordinator:
         return replies + self._respond_to_all()
 
     def _facts(self, loader: Loader) -> dict[int, WorkerFacts]:
-        """What groups are formed by; equal where speeds are not known."""
-        shares = self._current_shares(loader, 0)
+        """The facts from which groups are formed; equal for all workers while speeds are unknown."""
+        sizes = self._batch_sizes(loader, 0)
         if not self._speeds.known:
             return {rank: WorkerFacts(speed=1.0) for rank in self._workers}
         return {
             rank: WorkerFacts.of(fit, count)
-            for rank, fit, count in zip(self._workers, self._speeds.fits, shares, strict=True)
+            for rank, fit, count in zip(self._workers, self._speeds.fits, sizes, strict=True)
         }
 
     def _take_report(self, request: AssignmentRequest) -> None:
@@ -471,64 +378,61 @@ class Coordinator:
                 self._speeds.restart_units(self._costs.steps())
             if moved or renewed:
                 self._regrouping.on_speeds()
-                self._share_out(self._loaders.values())
+                self._resize_batches(self._loaders.values())
 
-    def _share_out(self, loaders: Iterable[Loader]) -> None:
+    def _resize_batches(self, loaders: Iterable[Loader]) -> None:
         for loader in loaders:
-            self._sharing.share_out(loader, self.grouping, step=self.num_made)
+            self._sizer.share_out(loader, self.grouping, step=self.num_made)
 
-    def _current_shares(self, loader: Loader, index: int) -> tuple[int, ...]:
-        return self._sharing.current(loader, self.grouping, index=index, step=self.num_made)
+    def _batch_sizes(self, loader: Loader, index: int) -> tuple[int, ...]:
+        return self._sizer.current(loader, self.grouping, index=index, step=self.num_made)
 
-    def _is_torn(self) -> bool:
-        """True while some worker is in a pass that others left early: they would not come to new groups there."""
+    def _is_split(self) -> bool:
+        """True while a worker is in a pass that others left early; those would never join new groups formed there."""
         passes = (pass_ for loader in self._loaders.values() if loader.trains for pass_ in loader.passes.values())
         return any(pass_.left and len(pass_.over) < len(self._workers) for pass_ in passes)
 
     def _is_probed(self) -> bool:
-        """True once all speeds are measured, or will never be: some workers get no samples."""
-        return self._speeds.measured or self.num_made >= PATIENCE * self._config.capacity.settle_steps
+        """True once all speeds are measured, or never will be because some workers get no samples."""
+        return self._speeds.measured or self.num_made >= _MAX_PROBE_WARMUPS * self._config.capacity.settle_steps
 
-    def _make(self, loader: Loader, pass_: Pass, request: AssignmentRequest) -> None:
-        """Make the next batch of a pass, for a worker that is the first to come there."""
-        grouping, least, beside = self._everyone, 0, False
+    def _create_batch(self, loader: Loader, pass_: Pass, request: AssignmentRequest) -> None:
+        """Create the next batch of a pass, for the first worker that requests it."""
+        grouping, least, beside = self._single_group, 0, False
         if loader.trains:
-            least = self._sharing.least
+            least = self._sizer.least
             beside = self._regrouping.is_beside(request.rank, request.loader, request.epoch)
-            if not (beside or self._is_torn()) and self._regrouping.consider(
+            if not (beside or self._is_split()) and self._regrouping.consider(
                 lambda: self._facts(loader), measured=self._speeds.measured, index=pass_.num_made
             ):
-                self._share_out([loader])
+                self._resize_batches([loader])
             grouping = self.grouping
-        shares = self._current_shares(loader, pass_.num_made)
+        sizes = self._batch_sizes(loader, pass_.num_made)
         save, ends = "", False
-        if loader.trains and not (beside or self._is_torn()) and self._may_save(loader, pass_, request):
-            position = self.position()
-            at = position["loaders"][request.loader]
-            at[0], at[1], at[3] = request.epoch, pass_.cursor, loader.num_over(request.epoch)
-            save, ends = self.begin_save(position, request.index - request.done)
-            if save:
-                self._save_at = request.loader, request.epoch
+        if loader.trains and not (beside or self._is_split()) and self._is_safe_point(loader, pass_, request):
+            position = self.position(self._positions.before_batch(request.loader, request.epoch, pass_))
+            in_pass = request.loader, request.epoch
+            save, ends = self.checkpoint_hook.before_batch(position, in_pass, request.index - request.done)
         if self._config.capacity.probe and loader.trains and not beside and self._is_probed():
             ends = pass_.num_made % self._regrouping.batches_per_step == 0
-        batch = loader.make(pass_, grouping, dict(zip(self._workers, shares, strict=True)), least=least)
+        batch = loader.make(pass_, grouping, dict(zip(self._workers, sizes, strict=True)), least=least)
         batch.save, batch.ends = save, ends
         self.num_made += loader.trains
         for part in batch.parts if loader.costs else ():
             name, terms = (request.loader, tuple(part.counts)), self._terms_of(loader, part.counts)
-            if terms != self._terms.get(name):  # members are told only what is another object than before
+            if terms != self._terms.get(name):  # terms are resent only if they are a new object
                 self._terms[name] = terms
             part.terms = self._terms[name]
 
     def _terms_of(self, loader: Loader, counts: dict[int, int]) -> CostTerms | None:
-        """By what the members of a group find their own samples of a batch, where samples have costs."""
-        places = [self._workers.index(rank) for rank in counts]
-        fitted = len(places) > 1 and loader.trains and self._config.heterogeneous and self._speeds.known
+        """The terms by which the members of a group divide a batch whose samples have costs."""
+        indices = [self._workers.index(rank) for rank in counts]
+        fitted = len(indices) > 1 and loader.trains and self._config.heterogeneous and self._speeds.known
         fits = self._speeds.fits if fitted else []
-        most, caps = self._config.partition.max_share, self._sharing.caps(loader.global_batch)
+        most, caps = self._config.partition.max_share, self._sizer.caps(loader.global_batch)
         return self._costs.terms(
             loader.costs,
             list(counts.values()),
-            fits=[fits[place] for place in places] if fitted else (),
-            caps=[least_cap(most, caps[place]) for place in places],
+            fits=[fits[index] for index in indices] if fitted else (),
+            caps=[least_cap(most, caps[index]) for index in indices],
         )

@@ -1,73 +1,68 @@
-"""Control messages: small, rare, two-sided. What each says; ``control_wire`` reads and writes them."""
+"""Control messages about the plan, shard routing, optimizer state and tracing. `control_wire` encodes them."""
 
 from __future__ import annotations
 
-import dataclasses
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
-from hpcps.checkpoint.messages import (
-    AskEnd,
-    AskPlace,
-    Gather,
-    Held,
-    Paused,
-    Place,
-    Recover,
-    Recovered,
-    Restore,
-    Restored,
-    Saved,
-    Whole,
-    Written,
-)
 from hpcps.core.events import ExchangeEvent, OptimizerEvent, PathEvent, TopologyEvent
 from hpcps.embedding.table_spec import TableSpec
+from hpcps.protocol.batch_messages import (
+    STREAM_SAMPLES,
+    AskMove,
+    AssignmentRequest,
+    BarrierEnter,
+    BarrierLeave,
+    BatchAssignment,
+    LoaderOpen,
+    StepDropped,
+    Waypoint,
+)
+from hpcps.protocol.control_base import ControlMessage, Sender
 
 __all__ = [
-    "OptimizerStateRequest",
-    "AskMove",
-    "AskTrace",
+    "STREAM_SAMPLES",
+    "ControlMessage",
+    "LoaderOpen",
+    "AssignmentRequest",
+    "BatchAssignment",
+    "Waypoint",
+    "StepDropped",
     "BarrierEnter",
     "BarrierLeave",
-    "ControlMessage",
+    "AskMove",
+    "AskTrace",
     "Decided",
     "DecodeCosts",
     "Done",
     "DrainTo",
     "EndOfData",
-    "SyncLevel",
-    "LoaderOpen",
     "Memory",
     "Move",
     "Moved",
-    "BatchAssignment",
-    "AssignmentRequest",
+    "OptimizerStateRequest",
     "Register",
     "RegisterReply",
     "RouteChange",
-    "STREAM_SAMPLES",
     "ServerFacts",
     "ServerLoad",
-    "StepDropped",
+    "SyncLevel",
     "Tick",
-    "Waypoint",
 ]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Register:
-    """Worker to every server: the plan's digest; the first worker adds the plan itself.
+class Register(ControlMessage):
+    """Worker to every server: the digest of its plan. The first worker also sends the plan.
 
     Args:
         rank: world rank of the worker.
-        digest: hash of route and rule.
-        route: JSON of the route, empty from all but the first worker.
-        tensors: JSON of the tensors, likewise.
-        rules: JSON of the server-side rule of each optimizer, likewise.
-        tables: embedding tables, likewise.
-        min_share: samples that the model needs at a time, for example 2 for BatchNorm; 0: any number.
-        on_workers: the optimizers may never run on servers, so one that a server cannot make is no error.
+        digest: hash of the route and the update rules.
+        route: the route as JSON; empty from all but the first worker.
+        tensors: the tensor specs as JSON; likewise.
+        rules: the server-side update rule of each optimizer as JSON; likewise.
+        tables: the embedding tables; likewise.
+        min_share: smallest local batch size that the model supports, for example 2 for BatchNorm; 0: any.
+        on_workers: the optimizers may never run on servers, so it is no error if a server cannot create one.
     """
 
     rank: int
@@ -81,21 +76,23 @@ class Register:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RegisterReply:
-    """Server to worker: empty refusal means that frames may come."""
+class RegisterReply(ControlMessage):
+    """Server to worker: an empty refusal means that the server accepts pushes."""
 
     refusal: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DecodeCosts:
-    """Server to worker: what adding one element of a payload takes there.
+class DecodeCosts(ControlMessage):
+    """Server to worker: the time that the server takes to decode and accumulate one element.
 
     Args:
         server: index of the server.
-        codecs: numbers of the codecs that were measured, each once.
-        elem_s: seconds an element, for each of them.
+        codecs: ids of the measured codecs, without duplicates.
+        elem_s: seconds per element, for each codec.
     """
+
+    sender = Sender.SERVER
 
     server: int
     codecs: list[int]
@@ -103,14 +100,16 @@ class DecodeCosts:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ServerFacts:
-    """Server to every worker, before it registers: what this server can do.
+class ServerFacts(ControlMessage):
+    """Server to every worker, before registration: the server's capacity.
 
     Args:
         server: index of the server.
-        bytes_per_s: gradient bytes that it takes in a second, as measured when it started.
-        memory_bytes: memory that it may use, 0: unknown.
+        bytes_per_s: gradient throughput, measured at start-up.
+        memory_bytes: available memory; 0: unknown.
     """
+
+    sender = Sender.SERVER
 
     server: int
     bytes_per_s: float
@@ -118,26 +117,28 @@ class ServerFacts:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ServerLoad:
-    """Server to coordinator, every ``routing.interval_steps`` versions: what it did since the last one.
+class ServerLoad(ControlMessage):
+    """Server to coordinator, every ``routing.interval_steps`` versions: a load sample.
 
     Args:
         server: index of the server.
         version: newest version of any of its shards.
         seconds: length of the interval.
-        busy_s: seconds in which it worked, as opposed to waited.
-        cpu_s: seconds of processor that it had.
-        raw_bytes: gradient bytes that it took in, counted as they were before a codec.
-        keys: shards that it holds.
-        pushes: pushes of each of them.
-        queue: largest number of frames found waiting at once.
-        memory_bytes: memory that it may still use, 0: unknown.
-        num_pushes: pushes let into windows.
-        num_late: those of them that missed the window of their own step.
-        offset_s: median seconds between the opening of a window and a push.
-        staleness: mean staleness of pushes, in versions.
-        agreement: mean cosine between the gradients of one window, 1 where none was compared.
+        busy_s: time spent working rather than waiting.
+        cpu_s: CPU time.
+        raw_bytes: gradient bytes received, at their uncompressed size.
+        keys: the shards on this server.
+        pushes: number of pushes to each shard.
+        queue: largest number of frames that were queued at once.
+        memory_bytes: available memory; 0: unknown.
+        num_pushes: pushes admitted to windows.
+        num_late: admitted pushes that missed the window of their own step.
+        offset_s: median time from the opening of a window to a push.
+        staleness: mean staleness of the pushes, in versions.
+        agreement: mean cosine similarity of the gradients in a window; 1 if none were compared.
     """
+
+    sender = Sender.SERVER
 
     server: int
     version: int
@@ -157,22 +158,24 @@ class ServerLoad:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DrainTo:
-    """Worker to coordinator: from now on only these servers shall hold shards."""
+class DrainTo(ControlMessage):
+    """Worker to coordinator: from now on, only these servers may hold shards."""
 
     rank: int
     servers: list[int]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Move:
-    """Coordinator to a server that holds a shard: give it to another one.
+class Move(ControlMessage):
+    """Coordinator to the server that holds a shard: migrate it.
 
     Args:
         key: the shard.
-        epoch: epoch of the route in which the other one has it.
-        target: index of the server that gets it.
+        epoch: the route epoch in which the target holds it.
+        target: index of the target server.
     """
+
+    sender = Sender.COORDINATOR
 
     key: int
     epoch: int
@@ -180,16 +183,18 @@ class Move:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Moved:
-    """The server that got a shard to the coordinator: it holds it.
+class Moved(ControlMessage):
+    """Target server to coordinator: a migrated shard has arrived.
 
     Args:
         key: the shard.
-        epoch: epoch of the route.
-        server: index of this server.
-        num_bytes: what came over: values, optimizer state and sums.
-        seconds: from the order to now, on the clock of the giving server's parcel; 0 where unknown.
+        epoch: the route epoch.
+        server: index of the target server.
+        num_bytes: size of the transferred values, optimizer state and partial sums.
+        seconds: time since the source server got the `Move`, by the timestamp in its bulk message; 0: unknown.
     """
+
+    sender = Sender.SERVER
 
     key: int
     epoch: int
@@ -199,14 +204,16 @@ class Moved:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RouteChange:
-    """Coordinator to workers: where shards are from an epoch on.
+class RouteChange(ControlMessage):
+    """Coordinator to workers: the new locations of shards.
 
     Args:
-        epoch: epoch of the route.
-        keys: shards that are elsewhere now.
-        servers: index of the server of each.
+        epoch: the first route epoch in which they apply.
+        keys: the shards that moved.
+        servers: index of the new server of each shard.
     """
+
+    sender = Sender.COORDINATOR
 
     epoch: int
     keys: list[int]
@@ -214,147 +221,17 @@ class RouteChange:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SyncLevel:
-    """Coordinator to every server: how close to sync windows have to be, see ``policy.guard``."""
+class SyncLevel(ControlMessage):
+    """Coordinator to every server: how close to synchronous the windows must be; see `policy.divergence`."""
+
+    sender = Sender.COORDINATOR
 
     level: int
 
 
-STREAM_SAMPLES = 2**62
-"""Samples of a dataset that ends nobody knows where."""
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LoaderOpen:
-    """Worker to coordinator: a loader with this many samples and this global batch.
-
-    Args:
-        rank: world rank of the worker.
-        loader: index of the loader.
-        num_samples: samples of an epoch.
-        global_batch: samples of one full step.
-        trains: its batches are trained on.
-        costs: digest of the samples' costs or features, the same on every worker; empty: all cost the same.
-        num_features: numbers by which costs are learned, a sample, the first of them always 1, each with a mean of 1
-            over all samples; 0: costs are given, or all the same.
-        samples: digest of the samples themselves; empty: nobody looked.
-    """
-
-    rank: int
-    loader: int
-    num_samples: int
-    global_batch: int
-    trains: bool
-    costs: str = ""
-    num_features: int = 0
-    samples: str = ""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AssignmentRequest:
-    """Worker to coordinator: the batch at a position, with what was measured since the last request.
-
-    Args:
-        rank: world rank of the worker.
-        loader: index of the loader.
-        epoch: epoch, from 0.
-        index: batch of the epoch, from 0.
-        num_epochs: epochs that the job runs, 0 if unknown.
-        timed: pairs (work, seconds) of finished steps, flattened; work is samples, or their cost where costs are known,
-            in units of a mean sample.
-        num_samples: samples of finished steps.
-        step: ``verdict.STEP_FIELDS`` of the last of them; empty: there is none.
-        sent_s: by the worker's own rising clock.
-        features: where costs are learned, the sum of each feature over the samples of each timed step, flattened.
-        link_s: seconds for which this worker's own link was busy in each timed step; empty: unknown.
-        links: four numbers a server, from time to time: latency and bytes a second of its pushes, then of its pulls;
-            0: unknown.
-        max_samples: samples that its memory was found to hold, 0: unknown.
-        done: batches of this epoch that it is through with; where it leaves, those that its script asked for.
-        held: batches that its loading processes take before they hand out the first.
-        leaves: it takes no other: its script left the epoch early, or its dataset has ended.
-        batches_per_step: most batches that its script made one step of.
-        logged: names of logged values.
-        sums: weighted sum of each logged value.
-        weights: weight of each logged value.
-        staleness: largest staleness seen in those steps, in versions.
-    """
-
-    rank: int
-    loader: int
-    epoch: int
-    index: int
-    num_epochs: int
-    timed: list[float]
-    logged: list[str]
-    sums: list[float]
-    weights: list[float]
-    staleness: int
-    num_samples: int = 0
-    sent_s: float = 0.0
-    step: list[float] = dataclasses.field(default_factory=list)
-    features: list[float] = dataclasses.field(default_factory=list)
-    link_s: list[float] = dataclasses.field(default_factory=list)
-    links: list[float] = dataclasses.field(default_factory=list)
-    max_samples: int = 0
-    done: int = 0
-    held: int = 0
-    leaves: bool = False
-    batches_per_step: int = 1
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BatchAssignment:
-    """Coordinator to worker: which samples of the epoch's permutation are its own in one batch.
-
-    Args:
-        loader: index of the loader.
-        epoch: epoch of the batch.
-        index: batch of the epoch.
-        end: the epoch is over for this worker; the other fields are void, but for the grouping.
-        start: position of the worker's first sample in the permutation.
-        count: the worker's samples; where there are none for it, it steps along with any, which weigh nothing.
-        group_count: samples of the whole group in this batch.
-        group_start: the first of them.
-        batch_start: first sample of the global batch.
-        share_frac: the group's part of a full global batch.
-        generation: grouping that this batch belongs to.
-        groups: that grouping's groups as lists of world ranks; empty where the worker has been told before.
-        fixed_s: where samples have costs, the fixed seconds of a step of each member of the group. Then ``start`` is
-            the first sample of the group, and every member finds its own samples among ``group_count`` by their cost.
-            Empty where these and the fields below are those of the worker's last order of this loader.
-        unit_s: likewise the seconds that a sample of mean cost adds for each member.
-        caps: likewise the samples that each member may have at most, 0: no cap; empty: no caps.
-        member: place of the worker in its group, counted from 0.
-        cost_weights: where costs are learned, the weight of each feature, in units of a mean sample; empty: not yet.
-        save: before this batch all is saved to this folder; empty: it is not.
-        ends: the job ends there, once it is saved.
-    """
-
-    loader: int
-    epoch: int
-    index: int
-    end: bool
-    start: int
-    count: int
-    group_count: int
-    share_frac: float
-    generation: int
-    groups: list[list[int]]
-    group_start: int = 0
-    batch_start: int = 0
-    fixed_s: list[float] = dataclasses.field(default_factory=list)
-    unit_s: list[float] = dataclasses.field(default_factory=list)
-    caps: list[int] = dataclasses.field(default_factory=list)
-    member: int = 0
-    cost_weights: list[float] = dataclasses.field(default_factory=list)
-    save: str = ""
-    ends: bool = False
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EndOfData:
-    """Group's first worker to every server: no push of an optimizer after this clock until a later one comes."""
+class EndOfData(ControlMessage):
+    """A group's first worker to every server: optimizer ``part`` pushes nothing after this clock until it resumes."""
 
     generation: int
     group: int
@@ -363,67 +240,17 @@ class EndOfData:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Waypoint:
-    """Worker to coordinator: what it does next together with the others.
-
-    Args:
-        rank: world rank of the worker.
-        index: how many such things it did before.
-        what: this one, as a person would say it.
-        num_steps: steps that its script made.
-        options: the optimizer's numbers, such as learning rates; empty: does not matter.
-    """
-
-    rank: int
-    index: int
-    what: str
-    num_steps: int = 0
-    options: list[float] = dataclasses.field(default_factory=list)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StepDropped:
-    """Worker to coordinator, and on to its group: it does not push the gradient that they summed, or has no part in it.
-
-    Args:
-        member: world rank of the worker.
-        generation: of its group.
-        number: gradients that the group had summed by then.
-        adds: it goes on to add another one to it.
-        place: of the batch that it made nothing of, while it accumulates; 0: this is no such message.
-    """
-
-    member: int
-    generation: int
-    number: int
-    adds: bool = False
-    place: float = 0.0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BarrierEnter:
-    """Worker to coordinator: arrived at the n-th barrier."""
-
-    rank: int
-    index: int
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BarrierLeave:
-    """Coordinator to workers: all have arrived."""
-
-    index: int
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OptimizerStateRequest:
-    """Worker to a shard's server, and on to where the shard went: tell what the optimizer remembers of it.
+class OptimizerStateRequest(ControlMessage):
+    """Worker to a shard's server, forwarded if the shard has moved: a request for its optimizer state.
 
     Args:
         rank: world rank of the worker.
         key: the shard.
-        wants: ``values``: those too; ``residual/<name>``: only that residual of a checkpoint; empty: as said.
+        wants: ``values``: also the parameters; ``residual/<name>``: only that checkpointed residual; empty: the
+            default.
     """
+
+    sender = Sender.RANK_OR_SERVER
 
     rank: int
     key: int
@@ -431,22 +258,24 @@ class OptimizerStateRequest:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Decided:
-    """First worker to coordinator: a decision for the log and the diagnosis."""
+class Decided(ControlMessage):
+    """First worker to coordinator: a decision, for the log and the bottleneck diagnosis."""
 
     rank: int
     event: OptimizerEvent | ExchangeEvent | PathEvent | TopologyEvent
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Memory:
-    """What the optimizer remembers of a shard: a server's answer, or from a worker what it is to remember from now on.
+class Memory(ControlMessage):
+    """The optimizer state of a shard: a server's response, or the state that a worker wants the server to load.
 
     Args:
         rank: world rank of the worker.
         key: the shard.
-        body: the arrays; empty in the answer to a worker that gave some.
+        body: the packed arrays; empty when the server acknowledges a load.
     """
+
+    sender = Sender.RANK_OR_SERVER
 
     rank: int
     key: int
@@ -454,30 +283,17 @@ class Memory:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AskMove:
-    """First worker to coordinator: let all workers meet before a batch, for rows of embedding tables are to move.
+class AskTrace(ControlMessage):
+    """Coordinator to workers: trace the next steps under this name."""
 
-    Args:
-        rank: the worker.
-        generation: of the grouping in force.
-        reason: for the log.
-    """
-
-    rank: int
-    generation: int
-    reason: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AskTrace:
-    """Coordinator to workers: trace the next steps, under this name."""
+    sender = Sender.COORDINATOR
 
     trace: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Tick:
-    """A worker to every server between two traced steps, and back unless it is the last: the sender's clock."""
+class Tick(ControlMessage):
+    """Worker to every server between two traced steps: the sender's clock. Servers reply to all but the last one."""
 
     rank: int
     trace: str
@@ -486,53 +302,11 @@ class Tick:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Done:
-    """Worker to every server: will send nothing more; with what no `AssignmentRequest` has told of."""
+class Done(ControlMessage):
+    """Worker to every server: its last message, with the measurements that no `AssignmentRequest` has carried."""
 
     rank: int
     num_samples: int = 0
     logged: list[str] = field(default_factory=list)
     sums: list[float] = field(default_factory=list)
     weights: list[float] = field(default_factory=list)
-
-
-ControlMessage: TypeAlias = (
-    Register
-    | RegisterReply
-    | DecodeCosts
-    | ServerFacts
-    | ServerLoad
-    | DrainTo
-    | Move
-    | Moved
-    | RouteChange
-    | SyncLevel
-    | LoaderOpen
-    | AssignmentRequest
-    | BatchAssignment
-    | EndOfData
-    | Waypoint
-    | StepDropped
-    | BarrierEnter
-    | BarrierLeave
-    | OptimizerStateRequest
-    | Decided
-    | Memory
-    | Recover
-    | Recovered
-    | Restore
-    | Restored
-    | Gather
-    | Whole
-    | AskEnd
-    | AskMove
-    | AskPlace
-    | Place
-    | Saved
-    | Paused
-    | Held
-    | Written
-    | AskTrace
-    | Tick
-    | Done
-)

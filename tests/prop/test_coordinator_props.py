@@ -1,6 +1,6 @@
 """Each sample of each epoch goes to one worker once, for any speeds, sizes, modes, groupings and order of requests.
 
-And nobody is left waiting: the model of the workers fails when none can go on.
+No worker waits forever: the simulated cluster fails when none can make progress.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Checkpoint files: whole or refused, whatever happens to them."""
+"""Checkpoint files are either read back intact or rejected, however they are corrupted."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from hpcps.checkpoint.directory import Checkpoints, read_checkpoint
 from hpcps.checkpoint.hdf5_file import read_file, write_file
-from hpcps.checkpoint.reader import lay_out, misfits
+from hpcps.checkpoint.reader import copy_shard, tensor_mismatches
 from hpcps.core.plan import Piece, Route, Shard, TensorSpec
 from hpcps.errors import StorageError
 
@@ -94,15 +94,15 @@ def test_a_file_that_is_not_there_ends_it(tmp_path: Path) -> None:
     place = found.place(1)
     facts = write_file(place / "server-0.h5", ARRAYS)
     (place / "server-0.h5").unlink()
-    with pytest.raises(StorageError, match="use a folder that all servers share"):
+    with pytest.raises(StorageError, match="use a directory that all servers share"):
         found.finish(place, 1, [facts], {})
 
 
-def test_a_shard_is_laid_out_by_what_its_optimizer_remembers() -> None:
+def test_a_shard_is_laid_out_by_its_optimizer_state() -> None:
     pieces = (Piece(tensor=0, start=0, stop=2, offset=0), Piece(tensor=1, start=0, stop=3, offset=2))
     shard = Shard(key=0, server=0, dtype="float32", begin=0, numel=5, pieces=pieces)
     memory = {"1/step": np.array(4.0, np.float32), "1/exp_avg": np.ones(3, np.float32), "0/row": np.ones((1, 4))}
-    found = lay_out(shard, np.zeros(5, np.float32), memory)
+    found = copy_shard(shard, np.zeros(5, np.float32), memory)
     assert found["memory/exp_avg"].tolist() == [0, 0, 1, 1, 1]
     assert found["marks/exp_avg"].tolist() == [0, 1]
     assert str(found["counts/step"].tolist()) == "[nan, 4.0]"
@@ -114,9 +114,9 @@ def test_what_does_not_fit_is_listed() -> None:
     def spec(name: str, numel: int = 2, part: int = 0) -> TensorSpec:
         return TensorSpec(name=name, numel=numel, dtype="float32", param_group=0, part=part)
 
-    assert misfits([spec("a"), spec("b")], [spec("a"), spec("b")]) == []
-    assert misfits([spec("a"), spec("b"), spec("c")], [spec("a", 3), spec("b", part=1), spec("c")]) == [
+    assert tensor_mismatches([spec("a"), spec("b")], [spec("a"), spec("b")]) == []
+    assert tensor_mismatches([spec("a"), spec("b"), spec("c")], [spec("a", 3), spec("b", part=1), spec("c")]) == [
         "b is missing",
-        "b is too much",
+        "b is unexpected",
         "a has 2 float32, need 3 float32",
     ]

@@ -1,4 +1,4 @@
-"""The lock of a checkpoint folder: a live holder keeps it, a dead one does not, with file locks or without."""
+"""The lock of a checkpoint directory: a live holder keeps it and a dead one loses it, with or without file locks."""
 
 from __future__ import annotations
 
@@ -144,9 +144,9 @@ def test_an_expired_lease_is_taken_over_and_its_holder_writes_no_more(
     assert clock.now_s >= lock.EXPIRY_S
     if successor_has_finished:
         successor.release()
-    with pytest.raises(OSError, match="another job.* took the folder over"):
+    with pytest.raises(OSError, match="another job.* took over the directory"):
         suspended.finish(place, 1, [], {})
-    with pytest.raises(OSError, match="another job.* took the folder over"):
+    with pytest.raises(OSError, match="another job.* took over the directory"):
         suspended.place(2)
     suspended.unlock()
     assert (tmp_path / LOCK_NAME).exists() != successor_has_finished
@@ -177,7 +177,7 @@ def test_a_job_that_was_never_closed_yields_to_the_next_of_its_thread(tmp_path: 
     abandoned.acquire()
     rerun.acquire()
     rerun.confirm()
-    with pytest.raises(OSError, match="has released the folder"):
+    with pytest.raises(OSError, match="has released the directory"):
         abandoned.confirm()
 
 

@@ -56,7 +56,7 @@ def names(folder: Path) -> list[str]:
 def test_a_users_file_survives_and_displaces_no_checkpoint(tmp_path: Path, name: str) -> None:
     own = put(tmp_path / name)
     paths = save(tmp_path, 10, 20, 30, keep=2)
-    Checkpoints(tmp_path).take_in()
+    Checkpoints(tmp_path).adopt_replicas()
     assert own.read_text() == '{"format": 4}'
     assert Checkpoints(tmp_path).newest_first() == [paths[2], paths[1]]
     assert not paths[0].exists()

@@ -1,4 +1,4 @@
-"""The coordinator: who gets which samples, as tables and short stories."""
+"""The coordinator's assignment of samples to workers, as tables and short scenarios."""
 
 from __future__ import annotations
 
@@ -206,7 +206,7 @@ def test_whoever_leaves_a_loop_alone_is_named() -> None:
             for rank in (1, 2):
                 made.on_request(request(rank, 0))
                 made.on_request(request(rank, 1, done=1))
-            message = "cannot go on .* at rank 2: rank 1 left it after 2 batches; .* job.any"
+            message = "cannot continue .* at rank 2: rank 1 left it after 2 batches; .* job.any"
             with pytest.raises(DataError, match=message) if mode == "sync" else contextlib.nullcontext():
                 if first == 2:
                     made.on_request(request(2, 2, done=2))
@@ -231,7 +231,7 @@ def test_whoever_takes_another_way_than_the_others_is_named() -> None:
     for rank in (1, 2):
         made.on_waypoint(Waypoint(rank=rank, index=0, what="trains in epoch 1 of loader 0"))
     made.on_waypoint(Waypoint(rank=2, index=1, what="ends the job"))
-    message = "cannot go on at rank 1: it trains in epoch 2 of loader 0, while rank 2 ends the job; .* job.any"
+    message = "cannot continue at rank 1: it trains in epoch 2 of loader 0, while rank 2 ends the job; .* job.any"
     with pytest.raises(DataError, match=message):
         made.on_waypoint(Waypoint(rank=1, index=1, what="trains in epoch 2 of loader 0"))
 
@@ -352,7 +352,9 @@ def test_a_new_grouping_does_not_tear_an_evaluation() -> None:
 @pytest.mark.parametrize("message", [opened(2, num_samples=21), opened(2, batch=9)])
 def test_workers_with_other_data_are_refused(message: LoaderOpen) -> None:
     made = coordinator((1,))
-    with pytest.raises(DataError, match="cannot share out loader 0: rank 2 has .*; build the same dataset") as caught:
+    with pytest.raises(
+        DataError, match="cannot split the batches of loader 0: rank 2 has .*; build the same dataset"
+    ) as caught:
         made.on_loader(message)
     assert caught.value.rank == 2
 
@@ -388,7 +390,7 @@ def test_the_first_to_drop_a_step_has_its_group_told() -> None:
     assert made.on_dropped(second) == []
 
 
-def test_another_life_goes_on_in_an_epoch_of_the_same_data_only() -> None:
+def test_resuming_within_an_epoch_needs_the_same_data() -> None:
     position = {"num_batches": 4, "num_samples": 0, "first_loader": 0, "loaders": [[1, 8, 20, 0]]}
     made = coordinator((1, 2))
     made.resume_from(position)

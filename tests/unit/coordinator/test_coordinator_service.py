@@ -1,4 +1,4 @@
-"""What the coordinator's runtime sends whom when shards move, and until when."""
+"""The messages that the coordinator service sends when shards migrate, and when it stops migrating."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ FACTS = [ServerFacts(server=server, bytes_per_s=1e9, memory_bytes=0) for server 
 
 
 class Bench:
-    """A coordination whose messages are kept."""
+    """A coordinator service whose messages are recorded."""
 
     def __init__(self, roles: Roles = ROLES) -> None:
         self.sent: list[tuple[int, ControlMessage]] = []
@@ -42,7 +42,7 @@ class Bench:
             assert not self.coordination.has_facts
             self.coordination.on_message(facts)
         assert self.coordination.has_facts
-        self.coordination.open(ROUTE, ())
+        self.coordination.open(ROUTE)
 
     def take(self) -> list[tuple[int, ControlMessage]]:
         sent, self.sent = self.sent, []
@@ -108,7 +108,7 @@ def test_a_single_server_has_no_moves() -> None:
     assert not bench.coordination.has_facts
     bench.coordination.on_message(FACTS[0])
     assert bench.coordination.has_facts
-    bench.coordination.open(Route(epoch=0, num_servers=1, shards=()), ())
+    bench.coordination.open(Route(epoch=0, num_servers=1, shards=()))
     with pytest.raises(ProtocolError, match="cannot accept Moved: there is no route between 1 servers"):
         bench.coordination.on_message(Moved(key=0, epoch=1, server=0, num_bytes=0, seconds=0.0))
 

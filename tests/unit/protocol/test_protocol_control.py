@@ -1,4 +1,4 @@
-"""Control messages: each comes back as it was; whatever else arrives is a ProtocolError and nothing else."""
+"""Control messages survive a round trip; any other input raises ProtocolError and nothing else."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ from hpcps.protocol.control import (
     RouteChange,
     SyncLevel,
 )
+from hpcps.protocol.control_base import MESSAGE_TYPES, Sender
 from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
 
 MESSAGES: list[ControlMessage] = [
@@ -168,10 +169,25 @@ def test_nobody_speaks_for_somebody_else(message: ControlMessage, source: int, f
     if fine:
         check_sender(message, source, servers=(0, 1), workers=(2, 3))
         return
-    with pytest.raises(
-        ProtocolError, match=f"cannot accept {type(message).__name__} from rank {source}: it is for rank"
-    ):
+    with pytest.raises(ProtocolError, match=f"cannot accept {type(message).__name__} from rank {source}: only rank"):
         check_sender(message, source, servers=(0, 1), workers=(2, 3))
+
+
+def test_another_package_can_declare_a_message(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("hpcps.protocol.control_base.MESSAGE_TYPES", types := dict(MESSAGE_TYPES))
+    monkeypatch.setattr("hpcps.protocol.control_wire.MESSAGE_TYPES", types)
+
+    @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+    class Flush(ControlMessage):
+        sender = Sender.COORDINATOR
+
+        num_bytes: int
+
+    assert decode_control(encode_control(Flush(num_bytes=3))) == Flush(num_bytes=3)
+    with pytest.raises(ProtocolError, match="field num_bytes is -1"):
+        decode_control(encode_control(Flush(num_bytes=-1)))
+    with pytest.raises(ProtocolError, match="only rank 0 may send it"):
+        check_sender(Flush(num_bytes=3), 1, servers=(0, 1), workers=(2, 3))
 
 
 @settings(deadline=None, max_examples=300, derandomize=True)

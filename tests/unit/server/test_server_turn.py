@@ -1,4 +1,4 @@
-"""What a server's turn tells its state machine of the frames that have come with it."""
+"""A server's turn: the queue length that its state machine sees, and bulk messages without a handler."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ def test_frames_of_the_same_turn_are_queued_from_its_start(events: list[Event], 
     loop = loop_of(events)
     protocol = SimpleNamespace(num_queued=0, next_deadline_s=None, version=lambda key: 0)
     store = SimpleNamespace(settle=lambda: None, totals=lambda codec: [], newest=-1, keys=())
-    idle = SimpleNamespace(answer=lambda: None, look=lambda: None)
-    loop._parts = SimpleNamespace(protocol=protocol, store=store, recall=idle, saving=idle)  # type: ignore[assignment]
+    idle = SimpleNamespace(answer=lambda: None)
+    loop._parts = SimpleNamespace(protocol=protocol, store=store, optimizer_state=idle)  # type: ignore[assignment]
     seen: list[int] = []
     protocol.on_end_of_data = lambda *_, **__: seen.append(protocol.num_queued) or []
     loop._on_frame = lambda *_: seen.append(protocol.num_queued)  # type: ignore[method-assign]
@@ -55,5 +55,7 @@ def test_frames_of_the_same_turn_are_queued_from_its_start(events: list[Event], 
 
 def test_a_shard_before_there_is_a_plan_is_refused() -> None:
     loop = loop_of([BulkMessage(0, b"\x01{}", NOTHING)])
-    with pytest.raises(ProtocolError, match="cannot take a parcel from rank 0: rank 1 has no plan yet; run the same"):
+    with pytest.raises(
+        ProtocolError, match="cannot accept a bulk message from rank 0: rank 1 has no plan yet; run the same"
+    ):
         loop.turn()

@@ -1,0 +1,57 @@
+"""The interface by which another server feature adds its state to checkpoints."""
+
+from __future__ import annotations
+
+import abc
+from collections.abc import Mapping
+from typing import Any
+
+from hpcps.checkpoint.reader import Saved
+from hpcps.comm.channel import Array
+
+__all__ = ["SnapshotHook"]
+
+
+class SnapshotHook(abc.ABC):
+    """State on a server, besides the dense shards, that is saved and restored with them."""
+
+    @abc.abstractmethod
+    def index_fields(self) -> dict[str, Any]:
+        """JSON values to add to the checkpoint's index."""
+
+    @abc.abstractmethod
+    def mismatches(self, index: Mapping[str, Any]) -> list[str]:
+        """The differences that keep this job from resuming from a checkpoint with this index, one phrase each."""
+
+    @abc.abstractmethod
+    def begin_snapshot(self) -> None:
+        """Fix the state to save. Later updates must not change the snapshot.
+
+        Raises:
+            OSError: there is no space for it.
+        """
+
+    @property
+    @abc.abstractmethod
+    def copying(self) -> bool:
+        """True until the snapshot is completely copied."""
+
+    @abc.abstractmethod
+    def copy_next(self) -> None:
+        """Copy the next piece of the snapshot; the server handles no messages meanwhile."""
+
+    @abc.abstractmethod
+    def take_snapshot(self) -> dict[str, Array]:
+        """Hand over the copied arrays, by their names in the server's file."""
+
+    @abc.abstractmethod
+    def read_checkpoint(self, checkpoint: Saved) -> None:
+        """Read this server's state from a checkpoint, without applying it yet.
+
+        Raises:
+            StorageError: a file is damaged.
+        """
+
+    @abc.abstractmethod
+    def apply_checkpoint(self) -> None:
+        """Replace the state by what was read. Must not fail."""

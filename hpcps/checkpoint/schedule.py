@@ -1,0 +1,82 @@
+"""When the next checkpoint is due: by batches, by time, for an in-memory checkpoint, or before the time limit."""
+
+from __future__ import annotations
+
+import math
+
+__all__ = ["Schedule"]
+
+_MARGIN_S, _MARGIN_FRAC = 60.0, 0.1
+"""A job stops this long before its time limit, or this fraction of the limit if that is shorter."""
+_RETRY_DIVISOR = 8
+"""After a skipped checkpoint, the next one is due after the usual interval divided by this."""
+_REPLICA_INTERVAL_S, _REPLICA_BACKOFF = 2.0, 5.0
+"""Two in-memory checkpoints are at least this far apart, and at least this multiple of the last one's duration."""
+_STOP_POLL_S = 1.0
+"""Time between two polls of the stop file."""
+
+
+class Schedule:
+    """The timers of `CheckpointStateMachine`. Reads no clock.
+
+    Args:
+        time_limit_s: time that the job may run from ``now_s``; 0: unlimited.
+        replicates: the job keeps in-memory checkpoints.
+        now_s: monotonic time.
+    """
+
+    def __init__(self, *, time_limit_s: float, replicates: bool, now_s: float) -> None:
+        margin_s = min(_MARGIN_S, _MARGIN_FRAC * time_limit_s)
+        self._deadline_s = now_s + time_limit_s - margin_s if time_limit_s else math.inf
+        self._every_steps, self._every_s = 0, 0.0
+        self._due_batches, self._due_s = 0, 0.0
+        self._replica_due_s = now_s + _REPLICA_INTERVAL_S if replicates else math.inf
+        self._longest_save_s = 0.0
+        self._last_point_s, self._longest_gap_s = math.inf, 0.0
+        """Time of the last safe point, and the longest time between two."""
+        self._polled_s = 0.0
+
+    def set_interval(self, *, every_steps: int, every_s: float) -> None:
+        """Save every ``every_steps`` global batches or, if that is 0, every ``every_s``."""
+        self._every_steps, self._every_s = every_steps, every_s
+
+    def restart(self, num_batches: int, now_s: float, *, retry: bool = False) -> None:
+        """Start the interval to the next checkpoint on disk; for a retry, a shorter one."""
+        divisor = _RETRY_DIVISOR if retry else 1
+        self._due_batches = num_batches + -(-self._every_steps // divisor)
+        self._due_s = now_s + self._every_s / divisor
+
+    def disk_is_due(self, num_batches: int, now_s: float) -> bool:
+        """True once the interval has passed."""
+        return num_batches >= self._due_batches if self._every_steps else now_s >= self._due_s
+
+    def replica_is_due(self, now_s: float) -> bool:
+        """True if it is time for an in-memory checkpoint."""
+        return now_s >= self._replica_due_s
+
+    def note_save(self, duration_s: float) -> None:
+        """Record the duration of a checkpoint on disk."""
+        self._longest_save_s = max(self._longest_save_s, duration_s)
+
+    def note_replica(self, duration_s: float, now_s: float, *, failed: bool) -> None:
+        """Schedule the next in-memory checkpoint; after a failure there are no more."""
+        self._replica_due_s = math.inf if failed else now_s + max(_REPLICA_INTERVAL_S, _REPLICA_BACKOFF * duration_s)
+
+    def note_safe_point(self, now_s: float) -> None:
+        """Record the time of a safe point, to estimate the duration of a step."""
+        self._longest_gap_s, self._last_point_s = max(self._longest_gap_s, now_s - self._last_point_s), now_s
+
+    def stop_check_is_due(self, now_s: float) -> bool:
+        """True if it is time to check the time limit and the stop file."""
+        return now_s >= self._polled_s + _STOP_POLL_S
+
+    def note_stop_poll(self, now_s: float) -> None:
+        """Record that the stop file is polled."""
+        self._polled_s = now_s
+
+    def take_deadline(self, steps_ahead: int, now_s: float) -> bool:
+        """True, once, if the time left barely fits ``steps_ahead`` + 1 steps and two checkpoints."""
+        if now_s < self._deadline_s - 2 * self._longest_save_s - (1 + steps_ahead) * self._longest_gap_s:
+            return False
+        self._deadline_s = math.inf
+        return True

@@ -1,0 +1,96 @@
+"""Checks that all workers have the same data and the same control flow, so that a mistake raises instead of hanging."""
+
+from __future__ import annotations
+
+import math
+
+from hpcps.coordinator.batches import Loader, Pass
+from hpcps.errors import DataError
+from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen, Waypoint
+
+__all__ = ["ControlFlow", "check_early_exit", "check_same_data"]
+
+
+def check_same_data(message: LoaderOpen, known: Loader) -> None:
+    """Compare a worker's loader with that of the first worker that opened it.
+
+    Raises:
+        DataError: they differ in size, global batch size or samples.
+    """
+    if (known.num_samples, known.global_batch) != (message.num_samples, message.global_batch):
+        raise DataError(
+            f"cannot split the batches of loader {message.loader}: rank {message.rank} has {message.num_samples}"
+            f" samples and global batch {message.global_batch}, others {known.num_samples} and {known.global_batch};"
+            " build the same dataset on every worker, from one seed",
+            rank=message.rank,
+        )
+    if known.samples != message.samples:
+        raise DataError(
+            f"cannot split the batches of loader {message.loader}: the samples of rank {message.rank} differ from"
+            " those of the other workers; call torch.manual_seed(0) on all workers before the data is generated or"
+            " split, and read the same files",
+            rank=message.rank,
+        )
+
+
+def check_early_exit(request: AssignmentRequest, pass_: Pass) -> None:
+    """Members of a group make each step together, so they must leave an epoch after the same batch.
+
+    Raises:
+        DataError: one member continues after another has left.
+    """
+    pass_.wanted[request.rank] = request.done + (not request.leaves)
+    grouping = pass_.grouping
+    for member in grouping.group_of(request.rank).workers if grouping is not None else ():
+        leaver, other = (request.rank, member) if request.leaves else (member, request.rank)
+        after = request.done if request.leaves else pass_.left.get(member)
+        if after is None or other in pass_.left or pass_.wanted.get(other, 0) <= after:
+            continue
+        if after < pass_.num_made or not pass_.exhausted:
+            raise DataError(
+                f"cannot continue the loop over training batches at rank {other}: rank {leaver} left it after"
+                f" {after} batches; break on all workers after the same batch, and use job.any(flag) if only one"
+                " worker knows the condition",
+                rank=other,
+            )
+
+
+class ControlFlow:
+    """Compares the workers' sequences of collective operations.
+
+    Args:
+        num_workers: number of workers.
+    """
+
+    def __init__(self, num_workers: int) -> None:
+        self._num_workers = num_workers
+        self._arrived: dict[int, list[Waypoint]] = {}
+        """By index of an operation that not all workers have reached: the messages so far, in order of arrival."""
+
+    def check(self, message: Waypoint) -> None:
+        """Compare a worker's next operation with that of the first worker to reach it.
+
+        Raises:
+            DataError: the operations differ, which would deadlock, or the optimizers' hyperparameters differ.
+        """
+        arrived = self._arrived.setdefault(message.index, [])
+        arrived.append(message)
+        first = arrived[0]
+        if len(arrived) == self._num_workers:
+            del self._arrived[message.index]
+        if first.what != message.what:
+            raise DataError(
+                f"cannot continue at rank {message.rank}: it {message.what}, while rank {first.rank} {first.what}; all"
+                " workers must follow the same control flow: only print and save under 'if job.is_first', and branch"
+                " on values that are equal on all workers, such as job.any(flag)",
+                rank=message.rank,
+            )
+        for expected, got in zip(first.options, message.options, strict=True):
+            differs = not (math.isclose(expected, got, rel_tol=1e-6) or math.isnan(expected))
+            if differs and first.num_steps == message.num_steps:
+                raise DataError(
+                    f"cannot continue training at rank {message.rank}: its optimizer has {got:g} where that of rank"
+                    f" {first.rank} has {expected:g}, after {first.num_steps} steps each; pass a loss-driven scheduler"
+                    " the same loss on all workers, with job.mean(loss)",
+                    rank=message.rank,
+                )

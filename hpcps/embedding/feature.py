@@ -1,0 +1,101 @@
+"""Embedding tables as a server feature: registers the handlers of row messages, and adds the rows to checkpoints."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Mapping
+from typing import Any
+
+from hpcps import kernels
+from hpcps.checkpoint.hooks import SnapshotHook
+from hpcps.checkpoint.reader import Saved
+from hpcps.comm.channel import Array, BulkMessage
+from hpcps.core.emulation import server_device
+from hpcps.embedding.protocol import is_about_rows
+from hpcps.embedding.server import Rows
+from hpcps.embedding.snapshot import RowSnapshot
+from hpcps.protocol.messages import BulkKind
+from hpcps.server.feature import Feature, ServerContext
+from hpcps.server.parts import ServerParts
+
+__all__ = ["EmbeddingFeature"]
+
+
+class EmbeddingFeature(Feature, SnapshotHook):
+    """The embedding rows of one server.
+
+    Args:
+        context: the server.
+    """
+
+    def __init__(self, context: ServerContext) -> None:
+        self._context = context
+        self._rows: Rows | None = None
+        self._sizes: list[list[str | int]] = []
+        """Name, number of rows and width of each table."""
+        self._snapshot: RowSnapshot | None = None
+
+    def open(self, parts: ServerParts) -> None:
+        """Create the tables that the workers registered."""
+        context, tables = self._context, parts.registration.tables
+        limits = context.config.tables
+        spill_dir = (limits.dir or tempfile.gettempdir()) if tables and limits.memory_bytes else ""
+        memory = kernels.RowMemory(spill_dir, limits.memory_bytes) if spill_dir else None
+        device = server_device(context.config.emulate, context.index)
+        self._rows = Rows(context.channel, context.index, tables, memory=memory, folder=spill_dir, device=device)
+        self._sizes = [[table.name, table.num_rows, table.dim] for table in tables]
+        for kind in filter(is_about_rows, BulkKind):
+            context.handlers.on_bulk(kind, self._on_rows)
+
+    def close(self) -> None:
+        """Release the row messages that are still queued."""
+        if self._rows is not None:
+            self._rows.close()
+
+    def _on_rows(self, _head: bytes, bulk: BulkMessage) -> None:
+        began_s = self._context.clock()
+        self._opened.take(bulk)
+        self._context.channel.timeline.add("apply", began_s, what="rows of tables")
+
+    @property
+    def _opened(self) -> Rows:
+        assert self._rows is not None  # messages about rows and checkpoints come after the plan
+        return self._rows
+
+    # --- snapshot hook -----------------------------------------------------------------------------
+
+    def index_fields(self) -> dict[str, Any]:
+        """The names and sizes of the tables."""
+        return {"tables": self._sizes}
+
+    def mismatches(self, index: Mapping[str, Any]) -> list[str]:
+        """A checkpoint must have tables of the same names and sizes."""
+        saved = index.get("tables", [])
+        return [f"its embedding tables were {saved}, are {self._sizes}"] if saved != self._sizes else []
+
+    def begin_snapshot(self) -> None:
+        """Begin a copy-on-write snapshot of the stored rows."""
+        self._snapshot = self._opened.copy()
+
+    @property
+    def copying(self) -> bool:
+        """True until all rows are copied."""
+        return self._snapshot is not None and self._snapshot.under_way
+
+    def copy_next(self) -> None:
+        """Copy the next piece of rows."""
+        assert self._snapshot is not None
+        self._snapshot.resume_from()
+
+    def take_snapshot(self) -> dict[str, Array]:
+        """Hand over the copied rows."""
+        snapshot, self._snapshot = self._snapshot, None
+        return snapshot.arrays() if snapshot is not None else {}
+
+    def read_checkpoint(self, checkpoint: Saved) -> None:
+        """Read the rows that all servers saved."""
+        self._opened.read(checkpoint)
+
+    def apply_checkpoint(self) -> None:
+        """Load the rows that belong to this server."""
+        self._opened.resume_from()

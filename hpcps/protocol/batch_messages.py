@@ -1,0 +1,222 @@
+"""Control messages between workers and the coordinator about batches, steps and barriers."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from hpcps.protocol.control_base import ControlMessage, Sender
+
+__all__ = [
+    "STREAM_SAMPLES",
+    "AskMove",
+    "AssignmentRequest",
+    "BarrierEnter",
+    "BarrierLeave",
+    "BatchAssignment",
+    "LoaderOpen",
+    "StepDropped",
+    "Waypoint",
+]
+
+STREAM_SAMPLES = 2**62
+"""The ``num_samples`` of a dataset of unknown length."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LoaderOpen(ControlMessage):
+    """Worker to coordinator: the worker opened a loader.
+
+    Args:
+        rank: world rank of the worker.
+        loader: index of the loader.
+        num_samples: samples per epoch.
+        global_batch: samples per full step.
+        trains: the script trains on its batches.
+        costs: digest of the sample costs or features, equal on all workers; empty: all samples cost the same.
+        num_features: features per sample from which costs are learned; the first is always 1, and each has a mean of
+            1 over all samples. 0: costs are given, or uniform.
+        samples: digest of the samples; empty: not computed.
+    """
+
+    rank: int
+    loader: int
+    num_samples: int
+    global_batch: int
+    trains: bool
+    costs: str = ""
+    num_features: int = 0
+    samples: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AssignmentRequest(ControlMessage):
+    """Worker to coordinator: a request for a batch, with the measurements since the previous request.
+
+    Args:
+        rank: world rank of the worker.
+        loader: index of the loader.
+        epoch: the epoch, from 0.
+        index: the batch within the epoch, from 0.
+        num_epochs: epochs of the whole job; 0: unknown.
+        timed: flattened (work, seconds) pairs of finished steps. Work is the number of samples or, if costs are
+            known, their cost in units of a mean sample.
+        num_samples: samples in the finished steps.
+        step: `diagnosis.STEP_FIELDS` of the last finished step; empty: there is none.
+        sent_s: send time by the worker's monotonic clock.
+        features: if costs are learned, the sum of each feature over the samples of each timed step, flattened.
+        link_s: time for which the worker's own link was busy in each timed step; empty: unknown.
+        links: sent occasionally, four numbers per server: latency and bytes per second of pushes, then of pulls;
+            0: unknown.
+        max_samples: largest local batch size that fits in the worker's memory; 0: unknown.
+        done: batches of this epoch that the worker has finished; with ``leaves``, those that its script requested.
+        held: batches that its DataLoader workers prefetch before they yield the first one.
+        leaves: the worker takes no more batches: its script left the epoch early, or its dataset is exhausted.
+        batches_per_step: largest number of batches that its script accumulated into one step.
+        logged: names of the logged values.
+        sums: weighted sum of each logged value.
+        weights: total weight of each logged value.
+        staleness: largest staleness in the finished steps, in versions.
+    """
+
+    rank: int
+    loader: int
+    epoch: int
+    index: int
+    num_epochs: int
+    timed: list[float]
+    logged: list[str]
+    sums: list[float]
+    weights: list[float]
+    staleness: int
+    num_samples: int = 0
+    sent_s: float = 0.0
+    step: list[float] = field(default_factory=list)
+    features: list[float] = field(default_factory=list)
+    link_s: list[float] = field(default_factory=list)
+    links: list[float] = field(default_factory=list)
+    max_samples: int = 0
+    done: int = 0
+    held: int = 0
+    leaves: bool = False
+    batches_per_step: int = 1
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BatchAssignment(ControlMessage):
+    """Coordinator to worker: the worker's slice of the epoch's permutation for one batch.
+
+    Args:
+        loader: index of the loader.
+        epoch: epoch of the batch.
+        index: the batch within the epoch.
+        end: the epoch is over for this worker; of the fields below, only the grouping is valid.
+        start: position of the worker's first sample in the permutation.
+        count: the local batch size; with 0, the worker steps on arbitrary samples with zero weight.
+        group_count: samples of the whole group in this batch.
+        group_start: position of the group's first sample.
+        batch_start: position of the first sample of the global batch.
+        share_frac: the group's fraction of a full global batch.
+        generation: generation of the grouping that this batch belongs to.
+        groups: the groups of that generation as lists of world ranks; empty if the worker already has them.
+        fixed_s: if samples have costs, the fixed step time of each group member. ``start`` is then the group's first
+            sample, and each member selects its own among the ``group_count`` samples by cost. Empty if this field
+            and the cost fields below equal those of the worker's previous assignment from this loader.
+        unit_s: likewise, the time that a sample of mean cost adds for each member.
+        caps: likewise, the largest local batch size of each member, 0: no limit; empty: no limits.
+        member: index of the worker in its group.
+        cost_weights: if costs are learned, the weight of each feature in units of a mean sample; empty: not yet known.
+        save: directory to save a checkpoint to before this batch; empty: no checkpoint.
+        ends: the job exits after that checkpoint.
+    """
+
+    sender = Sender.COORDINATOR
+
+    loader: int
+    epoch: int
+    index: int
+    end: bool
+    start: int
+    count: int
+    group_count: int
+    share_frac: float
+    generation: int
+    groups: list[list[int]]
+    group_start: int = 0
+    batch_start: int = 0
+    fixed_s: list[float] = field(default_factory=list)
+    unit_s: list[float] = field(default_factory=list)
+    caps: list[int] = field(default_factory=list)
+    member: int = 0
+    cost_weights: list[float] = field(default_factory=list)
+    save: str = ""
+    ends: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Waypoint(ControlMessage):
+    """Worker to coordinator: the worker's next collective operation, so that diverging control flow is detected.
+
+    Args:
+        rank: world rank of the worker.
+        index: number of such operations that it performed before.
+        what: the operation, as a verb phrase for error messages.
+        num_steps: optimizer steps that its script has made.
+        options: the optimizer's hyperparameters, such as learning rates; empty: not compared.
+    """
+
+    rank: int
+    index: int
+    what: str
+    num_steps: int = 0
+    options: list[float] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StepDropped(ControlMessage):
+    """Worker to its group, through the coordinator: it does not push, or did not contribute to, the group's gradient.
+
+    Args:
+        member: world rank of the worker.
+        generation: generation of its grouping.
+        number: gradients that the group had reduced by then.
+        adds: the worker accumulates another gradient onto this one.
+        place: during accumulation, position of the batch that produced no gradient; 0: not that case.
+    """
+
+    member: int
+    generation: int
+    number: int
+    adds: bool = False
+    place: float = 0.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BarrierEnter(ControlMessage):
+    """Worker to coordinator: the worker has reached the barrier with this index."""
+
+    rank: int
+    index: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BarrierLeave(ControlMessage):
+    """Coordinator to workers: all workers have reached the barrier."""
+
+    sender = Sender.COORDINATOR
+
+    index: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AskMove(ControlMessage):
+    """First worker to coordinator: synchronize all workers before a batch, so that embedding rows can migrate.
+
+    Args:
+        rank: world rank of the worker.
+        generation: generation of the current grouping.
+        reason: for the log.
+    """
+
+    rank: int
+    generation: int
+    reason: str
