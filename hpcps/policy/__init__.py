@@ -1,6 +1,6 @@
-"""Pure decisions: facts in, a frozen decision with its reason out.
+"""Pure decision policies: measurements in, an immutable decision with its reason out.
 
-A policy is made with its settings and has one method, ``decide``. It reads no clock, environment or
-file and logs nothing: the time is an argument, the caller logs the reason. Same facts, same
-decision, on every rank.
+A policy is constructed from its settings and has one method, ``decide``. It reads no clock, environment or file and
+logs nothing: the time is an argument, and the caller logs the reason. The same input gives the same decision on every
+rank.
 """

@@ -1,8 +1,7 @@
-"""Which sample of a batch goes to which member of a group, where samples do not all cost the same.
+"""Assigns the samples of a batch to the members of a group when samples differ in cost.
 
-Longest first: each sample, the costliest first, goes to the member that would finish it first. All members compute
-the same assignment from the same numbers. This module knows no sample, only costs; how many samples a group gets in
-all is decided elsewhere (``partition``).
+Longest processing time first: each sample, in order of decreasing cost, goes to the member that would finish it first.
+All members compute the same assignment from the same costs. `partition` decides how many samples a group gets.
 """
 
 from __future__ import annotations
@@ -25,14 +24,14 @@ Floats = npt.NDArray[np.float64]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Assignment:
-    """Who computes what of one batch.
+    """The assignment of one batch to the members of a group.
 
     Args:
         members: the member of each sample, in the order of the costs, shape [num_samples].
-        counts: samples of each member.
-        work: sum of the costs of each member's samples.
+        counts: number of samples per member.
+        work: total cost per member.
         finish_s: predicted time of the slowest member.
-        reason: what was reached, and how far from an even end at most.
+        reason: the slowest and the mean finish time.
     """
 
     members: npt.NDArray[np.int64]
@@ -43,16 +42,16 @@ class Assignment:
 
 
 class AssignSamples:
-    """Give the samples of a batch to members of unlike speed so that the slowest finishes early.
+    """Assign samples to members with heterogeneous speeds so that the slowest member finishes early.
 
-    Without fixed times the slowest takes at most 2 - 2 / (m + 1) times as long as in the best of all assignments to m
-    members; batches of many samples come within a sample of an even end.
+    Without fixed costs, the makespan on m members is at most 2 - 2 / (m + 1) times the optimum. Large batches are
+    balanced to within one sample.
 
     Source: T. Gonzalez, O. H. Ibarra, S. Sahni, Bounds for LPT schedules on uniform processors, SIAM J. Comput. 6
-    (1977).
+        (1977).
 
     Args:
-        config: least share.
+        config: provides the minimum local batch size.
     """
 
     def __init__(self, config: PartitionConfig) -> None:
@@ -61,25 +60,25 @@ class AssignSamples:
     def decide(
         self, costs: Floats, fixed_s: Sequence[float], unit_s: Sequence[float], *, caps: Sequence[int] = ()
     ) -> Assignment:
-        """Assign every sample. Equal finish times go to the member of the lower index, equal costs by position.
+        """Assign every sample. Ties in finish time go to the lower member index, ties in cost to the earlier sample.
 
-        Every member gets the least share where there are enough samples for all; then the cheapest ones fill it up.
-        4096 samples over 16 members take 6 ms.
+        If there are enough samples, every member reaches the minimum local batch size, filled up with the cheapest
+        samples. Assigning 4096 samples to 16 members takes 6 ms.
 
         Args:
             costs: work of each sample, finite, 0 or more, shape [num_samples].
-            fixed_s: seconds of a step of each member whatever its work, 0 or more.
-            unit_s: seconds that a unit of work adds for each member, above 0.
-            caps: samples that each member may have at most, 0: no cap; empty: no caps.
+            fixed_s: each member's fixed time per step, 0 or more.
+            unit_s: each member's time per unit of work, above 0.
+            caps: each member's maximum number of samples, 0: no cap; empty: no caps.
 
         Raises:
-            PlanError: the numbers do not fit each other, or the caps hold fewer samples than there are.
+            PlanError: the arguments are inconsistent, or the caps hold fewer samples than the batch has.
         """
-        room = _room(costs, fixed_s, unit_s, caps)
+        free_slots = _free_slots(costs, fixed_s, unit_s, caps)
         least = min(self._config.min_share, len(costs) // len(unit_s))
         order = np.argsort(-costs, kind="stable")
         members = np.empty(len(costs), dtype=np.int64)
-        members[order] = _place(costs[order].tolist(), fixed_s, unit_s, room=room, least=least)
+        members[order] = _place(costs[order].tolist(), fixed_s, unit_s, free_slots=free_slots, least=least)
         work = np.bincount(members, weights=costs, minlength=len(unit_s))
         counts = np.bincount(members, minlength=len(unit_s))
         times = [a + b * w if n else 0.0 for a, b, w, n in zip(fixed_s, unit_s, work, counts, strict=True)]
@@ -89,42 +88,42 @@ class AssignSamples:
             counts=tuple(counts.tolist()),
             work=tuple(work.tolist()),
             finish_s=float(finish_s),
-            reason=f"longest of {len(costs)} samples first: the slowest of {len(times)} members finishes in"
-            f" {format_seconds(finish_s)}, they do in {format_seconds(mean_s)} on average",
+            reason=f"{len(costs)} samples, longest first: the slowest of {len(times)} members finishes in"
+            f" {format_seconds(finish_s)}, the mean is {format_seconds(mean_s)}",
         )
 
 
 def _place(
-    costs: Sequence[float], fixed_s: Sequence[float], unit_s: Sequence[float], *, room: list[int], least: int
+    costs: Sequence[float], fixed_s: Sequence[float], unit_s: Sequence[float], *, free_slots: list[int], least: int
 ) -> list[int]:
-    """The member of each sample, costliest first; whom nothing more may be given ends never.
+    """Return the member of each sample, costliest first. A member that can take no more has an infinite end time.
 
-    A look at all members a sample: 1.4 us for up to 256 of them; heaps took as long from 16 members on.
+    A linear scan takes 1.4 us per sample for up to 256 members; heaps were no faster from 16 members on.
     """
     ends_s, units_s = np.array(fixed_s, dtype=np.float64), np.array(unit_s, dtype=np.float64)
-    then_s = np.empty_like(ends_s)
-    owed = [min(least, space) for space in room]
-    num_owed, num_left = sum(owed), len(costs)
-    ends_s[[space == 0 for space in room]] = math.inf
+    finish_times_s = np.empty_like(ends_s)
+    missing = [min(least, slots) for slots in free_slots]
+    num_missing, num_left = sum(missing), len(costs)
+    ends_s[[slots == 0 for slots in free_slots]] = math.inf
     chosen: list[int] = []
     for cost in costs:
-        if num_owed == num_left:
-            ends_s[[debt == 0 for debt in owed]] = math.inf
-        np.multiply(units_s, cost, out=then_s)
-        np.add(then_s, ends_s, out=then_s)
-        member = int(then_s.argmin())
+        if num_missing == num_left:
+            ends_s[[count == 0 for count in missing]] = math.inf
+        np.multiply(units_s, cost, out=finish_times_s)
+        np.add(finish_times_s, ends_s, out=finish_times_s)
+        member = int(finish_times_s.argmin())
         chosen.append(member)
         num_left -= 1
-        room[member] -= 1
-        ends_s[member] = then_s[member] if room[member] else math.inf
-        if owed[member]:
-            owed[member] -= 1
-            num_owed -= 1
+        free_slots[member] -= 1
+        ends_s[member] = finish_times_s[member] if free_slots[member] else math.inf
+        if missing[member]:
+            missing[member] -= 1
+            num_missing -= 1
     return chosen
 
 
-def _room(costs: Floats, fixed_s: Sequence[float], unit_s: Sequence[float], caps: Sequence[int]) -> list[int]:
-    """Samples that each member may have; checks that all fits."""
+def _free_slots(costs: Floats, fixed_s: Sequence[float], unit_s: Sequence[float], caps: Sequence[int]) -> list[int]:
+    """Validate the arguments and return each member's maximum number of samples."""
     fit = len(fixed_s) == len(unit_s) > 0 and len(caps) in (0, len(unit_s)) and costs.ndim == 1
     sane = all(0 <= a < math.inf and 0 < b < math.inf for a, b in zip(fixed_s, unit_s, strict=False))
     if not (fit and sane and bool(np.isfinite(costs).all()) and (costs.size == 0 or float(costs.min()) >= 0)):
@@ -133,10 +132,10 @@ def _room(costs: Floats, fixed_s: Sequence[float], unit_s: Sequence[float], caps
             f" times and {len(caps)} caps, need finite costs of 0 or more, and for each member a fixed time of 0 or"
             " more and a unit time above 0; correct the costs or the fits"
         )
-    room = [cap or len(costs) for cap in caps] or [len(costs)] * len(unit_s)
-    if sum(room) < len(costs):
+    free_slots = [cap or len(costs) for cap in caps] or [len(costs)] * len(unit_s)
+    if sum(free_slots) < len(costs):
         raise PlanError(
-            f"cannot assign {len(costs)} samples to {len(room)} members: their caps hold {sum(room)}; raise"
-            " partition.max_share or partition.caps, or lower the global batch"
+            f"cannot assign {len(costs)} samples to {len(free_slots)} members: their caps hold {sum(free_slots)}; raise"
+            " partition.max_batch_size or partition.caps, or lower the global batch"
         )
-    return room
+    return free_slots

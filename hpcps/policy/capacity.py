@@ -1,8 +1,8 @@
-"""How fast each worker is: a line fitted to its timed steps.
+"""Estimates each worker's speed by fitting a line to its timed steps.
 
-Model: a step of work n (samples, or their cost in units of a mean sample) takes ``fixed_s + per_sample_s * n`` seconds.
-Medians and a slope that a minority of bad steps cannot move; no least squares. This module times nothing and keeps no
-history: the caller drops the first steps, keeps the rest and passes them in.
+Model: a step with work n (samples, or their cost in units of a mean sample) takes ``fixed_s + per_sample_s * n``
+seconds. The fit uses medians instead of least squares, so a minority of outliers cannot move it. The caller times the
+steps, drops the first ones and keeps the history.
 """
 
 from __future__ import annotations
@@ -22,23 +22,26 @@ __all__ = ["RESHAPE_GAP_FRAC", "CapacityFit", "FitCapacity", "TimedStep"]
 Floats = npt.NDArray[np.float64]
 
 CONE_FACTOR = 3.0
-"""Factor outside which a step is left out of the fit: well above honest noise, well below a stall."""
+"""Steps that are off by more than this factor are excluded from the fit: well above noise, well below a stall."""
 
 MIN_GAP_FRAC = 0.2
-"""Two sizes closer than this part of the larger say too little about a slope: at 10 % noise and ten
-steps a size, a gap of 0.2 gives the slope to about 30 %; the warm-up's sizes are 0.4 apart."""
+"""Minimum gap between two batch sizes that gives a slope, as a fraction of the larger size. With 10 % noise and ten
+steps per size, a gap of 0.2 gives the slope to about 30 %. The warm-up sizes are 0.4 apart.
+"""
 
 RESHAPE_GAP_FRAC = 0.4
-"""Sizes of a running job differ because the worker's pace did, so a slope through them takes a change of pace for one
-of size: a pace off by 10 % and sizes 0.2 apart give a slope off by half. Only sizes this far apart, as the warm-up's
-are, change the shape of a line that is there; else it is scaled."""
+"""Minimum gap that changes the shape of an existing fit; with a smaller gap the fit is only scaled. In a running job
+batch sizes change because the worker's speed did, which biases the slope: a 10 % speed change with sizes 0.2 apart puts
+the slope off by half.
+"""
 
 SIGMA_OF_SLOPE = 1.25 * 1.48
-"""Standard error of a slope by medians over that by least squares, and standard deviation over median distance."""
+"""Standard error of a median slope relative to least squares, times standard deviation over MAD."""
 
 MIN_SLOPE_FRAC = 0.02
-"""Lowest believed cost of one more sample, as part of the least mean cost of a sample at any size; keeps it above 0.
-The mean cost at a share of one sample is a whole step: a part of that would keep the share at one for ever."""
+"""Lower bound on the slope, as a fraction of the lowest mean cost per sample at any size; keeps the slope above 0. The
+mean cost at a local batch size of 1 is a whole step, so a bound based on that would keep the size at 1 forever.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,11 +49,11 @@ class TimedStep:
     """One timed step of one worker.
 
     Args:
-        work: what was done: samples, or their cost in units of a mean sample; above 0 and finite.
-        seconds: time of the step, above 0 and finite.
+        work: number of samples, or their cost in units of a mean sample; finite and above 0.
+        seconds: step time, finite and above 0.
 
     Raises:
-        DataError: one of the two is out of range.
+        DataError: a value is out of range.
     """
 
     work: float
@@ -71,17 +74,16 @@ class TimedStep:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CapacityFit:
-    """The fitted cost of a step.
+    """A worker's fitted step time.
 
     Args:
-        fixed_s: seconds that a step takes whatever its size, 0 or more.
-        per_sample_s: seconds that one more sample adds, above 0.
-        error_frac: median relative distance of a step from the line: the uncertainty.
-        slope_error_s: standard error of ``per_sample_s``: where steps hardly depend on their size it may be larger than
-            the cost itself.
-        known: work at which steps were seen lately to take what the line says.
-        num_steps: timed steps behind the fit, 0 where it was given by hand.
-        reason: how the fit came about.
+        fixed_s: time per step that is independent of the batch size, 0 or more.
+        per_sample_s: time per additional sample, above 0.
+        error_frac: median relative residual of the steps.
+        slope_error_s: standard error of ``per_sample_s``; may exceed it if step times barely depend on the size.
+        known: work at which recent steps confirmed the fit.
+        num_steps: number of timed steps in the fit; 0 if the fit was specified by hand.
+        reason: how the fit was obtained.
 
     Raises:
         PlanError: a cost is out of range.
@@ -99,17 +101,17 @@ class CapacityFit:
         fixed_ok = self.fixed_s >= 0 and math.isfinite(self.fixed_s)
         if not (fixed_ok and self.per_sample_s > 0 and math.isfinite(self.per_sample_s)):
             raise PlanError(
-                f"cannot describe a worker's capacity: got {self.fixed_s} s a step and {self.per_sample_s} s"
-                " a sample, need finite values, the first 0 or more, the second above 0; correct the fit"
+                f"cannot describe a worker's capacity: got {self.fixed_s} s per step and {self.per_sample_s} s"
+                " per sample, need finite values, the first 0 or more, the second above 0; correct the fit"
             )
 
     @property
     def speed(self) -> float:
-        """Samples per second of a large step."""
+        """Throughput at large batch sizes, in samples per second."""
         return 1.0 / self.per_sample_s
 
     def scaled(self, ratio: float, *, error_frac: float, reason: str) -> CapacityFit:
-        """The same curve for a device that takes so many times the seconds for everything."""
+        """Return the fit of a device that takes ``ratio`` times as long."""
         return CapacityFit(
             fixed_s=self.fixed_s * ratio,
             per_sample_s=self.per_sample_s * ratio,
@@ -120,32 +122,31 @@ class CapacityFit:
         )
 
     def seconds(self, work: float) -> float:
-        """Predicted time of a step; a worker without samples takes no step, so no work takes 0 s."""
+        """Predict the step time. A worker without samples skips the step, so zero work takes 0 s."""
         return self.fixed_s + self.per_sample_s * work if work > 0 else 0.0
 
     def error_s(self, work: float) -> float:
-        """Standard error of that, as far as the cost of a sample makes it: it grows with the way from what was seen."""
+        """Standard error of the prediction due to the slope; it grows with the distance from ``known``."""
         return self.slope_error_s * abs(work - self.known)
 
 
 class FitCapacity:
-    """Fit a worker's step time by its size.
+    """Fit a worker's step time as a function of its batch size.
 
-    Source: slope by P. K. Sen, J. Am. Stat. Assoc. 63 (1968), the median of pairwise slopes; each
-    pair of sizes is weighted by its gap over the standard error of the difference of its medians.
+    Source: P. K. Sen, J. Am. Stat. Assoc. 63 (1968), the median of pairwise slopes. Each pair of sizes is weighted by
+        its gap over the standard error of the difference of its medians.
     """
 
     def __init__(self, config: CapacityConfig) -> None:
         self._config = config
 
     def decide(self, steps: Sequence[TimedStep], *, prior: CapacityFit | None = None) -> CapacityFit | None:
-        """Fit the line, or say None while there are fewer steps than the warm-up asks for.
+        """Fit the line, or return None while there are fewer than ``capacity.warmup_steps`` steps.
 
         Args:
             steps: timed steps of one worker, in any order.
-            prior: the fit so far. Where the steps' sizes lie less than ``RESHAPE_GAP_FRAC`` apart, its shape is
-                kept and scaled to the measured times. Without it ``MIN_GAP_FRAC`` is enough, and where the sizes lie
-                closer still, all cost is taken as per sample.
+            prior: the previous fit, which is only rescaled if the sizes are less than ``RESHAPE_GAP_FRAC`` apart.
+                Without a prior, ``MIN_GAP_FRAC`` suffices for a slope; below that, the fixed cost is taken as 0.
         """
         if len(steps) < self._config.warmup_steps:
             return None
@@ -173,17 +174,17 @@ class FitCapacity:
     def bridge(
         self, known: TimedStep, new: TimedStep, *, prior: CapacityFit, tolerance_frac: float
     ) -> CapacityFit | None:
-        """The line through a step at sizes seen before and one at another size, or None where none explains both.
+        """Fit a line through a step at a known size and one at a new size; None if no valid line explains both.
 
-        A line measured near the equal share and stretched to sizes far from it may miss. If sizes lie
-        ``RESHAPE_GAP_FRAC`` apart, and time grows with size but not faster than it, the line was wrong, not the device
-        another. That is not sure, so the error of the slope spans what it would be on another device.
+        A fit measured near the equal batch size may extrapolate badly. If the sizes are ``RESHAPE_GAP_FRAC`` apart and
+        time grows with size, but at most proportionally, the fit is assumed wrong and the device unchanged. Because
+        that is uncertain, the slope error also covers the slope of a device whose speed changed.
 
         Args:
-            known: what a step of a size seen before takes.
-            new: what a step of the new size takes.
-            prior: the line that missed.
-            tolerance_frac: how far the seconds of the new one may be off.
+            known: a step at a previously seen size.
+            new: a step at the new size.
+            prior: the fit that mispredicted it.
+            tolerance_frac: relative uncertainty of the new step's time.
         """
         sizes = sorted((known.work, new.work))
         if sizes[1] - sizes[0] < RESHAPE_GAP_FRAC * sizes[1]:
@@ -202,16 +203,15 @@ class FitCapacity:
             error_frac=tolerance_frac,
             slope_error_s=abs(per_sample_s - paced_s) / 2,
             num_steps=2,
-            reason=f"line through sizes {known.work:g} and {new.work:g}, which the one before missed",
+            reason=f"line through sizes {known.work:g} and {new.work:g}, which the previous fit mispredicted",
         )
 
 
 def _inside_cone(samples: Floats, seconds: Floats) -> npt.NDArray[np.bool_]:
-    """Mark the steps that some line of the model could explain, within ``CONE_FACTOR``.
+    """Mark the steps that some line of the model explains to within ``CONE_FACTOR``.
 
-    A line with non-negative terms through the median step (n0, t0) stays between the constant t0
-    and the ray t0 n / n0. The median of the times is the time of the median size, as time grows
-    with size, so the reference holds while most steps are good.
+    A line with non-negative terms through the median step (n0, t0) lies between the constant t0 and the ray t0 n / n0.
+    Time grows with size, so the median time belongs to the median size as long as most steps are inliers.
     """
     scaled = samples / np.median(samples)
     level = seconds / np.median(seconds)
@@ -221,14 +221,14 @@ def _inside_cone(samples: Floats, seconds: Floats) -> npt.NDArray[np.bool_]:
 
 
 def _medians_by_size(samples: Floats, seconds: Floats) -> tuple[Floats, Floats, Floats]:
-    """Distinct sizes in ascending order, the median time of each, and its number of steps."""
+    """Return the distinct sizes in ascending order, and the median time and number of steps of each."""
     sizes, counts = np.unique(samples, return_counts=True)
     medians = np.array([np.median(seconds[samples == size]) for size in sizes], dtype=np.float64)
     return sizes, medians, counts.astype(np.float64)
 
 
 def _shape(samples: Floats, seconds: Floats, prior: CapacityFit | None) -> tuple[float, float, str, bool]:
-    """Fixed and per-sample seconds, how they were found, and whether by a slope of these steps."""
+    """Return the fixed and per-sample time, the method used, and whether the slope comes from these steps."""
     sizes, medians, counts = _medians_by_size(samples, seconds)
     line = _line(sizes, medians, counts, min_gap_frac=MIN_GAP_FRAC if prior is None else RESHAPE_GAP_FRAC)
     if line is not None:
@@ -242,7 +242,7 @@ def _shape(samples: Floats, seconds: Floats, prior: CapacityFit | None) -> tuple
 
 
 def _line(sizes: Floats, medians: Floats, counts: Floats, *, min_gap_frac: float) -> tuple[float, float] | None:
-    """Fixed and per-sample seconds, or None where no two sizes are far enough apart."""
+    """Return the fixed and per-sample time, or None if no two sizes are far enough apart."""
     low, high = np.triu_indices(len(sizes), k=1)
     gap = sizes[high] - sizes[low]
     far = gap >= min_gap_frac * sizes[high]
@@ -258,7 +258,7 @@ def _line(sizes: Floats, medians: Floats, counts: Floats, *, min_gap_frac: float
 
 
 def _weighted_median(values: Floats, weights: Floats) -> float:
-    """Smallest value with half the weight at or below it; the middle of two where the halves meet."""
+    """Return the smallest value with half the weight at or below it; on an exact tie, the mean with the next."""
     order = np.argsort(values, kind="stable")
     reached = np.cumsum(weights[order])
     half = reached[-1] / 2

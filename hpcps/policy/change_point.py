@@ -1,8 +1,8 @@
-"""The pace of a worker beside its fitted line: a level that follows it, and the notice that it changed.
+"""Tracks a worker's speed relative to its fit and detects change points.
 
-Every step gives the logarithm of measured over predicted seconds. Its running mean since the last change is the level;
-a two-sided CUSUM (Page 1954) of the steps against the level says when the level is another one. This module fits no
-line, keeps no step and reads no clock: what it must remember goes in and out as a frozen value, a few numbers a worker.
+Each step yields the logarithm of measured over predicted time. The level is the running mean of that value since the
+last change, and a two-sided CUSUM (Page 1954) against the level detects a shift. The state is an immutable value of a
+few numbers per worker, which the caller passes back in.
 """
 
 from __future__ import annotations
@@ -19,61 +19,68 @@ from hpcps.policy.config import CapacityConfig
 __all__ = ["ChangeDecision", "DetectChange", "LevelMemory"]
 
 ALLOWANCE = 1.25
-"""k of the CUSUM, in standard deviations of a step: half the shift that is found soonest. At 10 % noise that is the
-shift to 1.3 times the seconds, ln 1.3 / 0.1 = 2.6; smaller shifts are left to the running level."""
+"""CUSUM parameter k, in standard deviations of a step: half the shift that is detected fastest. At 10 % noise that
+shift is 1.3 times the step time (ln 1.3 / 0.1 = 2.6); the running level absorbs smaller shifts.
+"""
 
 THRESHOLD = 8.0
-"""h of the CUSUM. Siegmund's approximation (Sequential Analysis, 1985, eq. 2.57), b = h + 1.166: a false alarm every
-(exp(2 k b) - 2 k b - 1) / (2 k^2) = 3e9 steps a side, and 1e6 still where the noise was taken for a fifth too small."""
+"""CUSUM parameter h. By Siegmund's approximation (Sequential Analysis, 1985, eq. 2.57) with b = h + 1.166, each side
+has a false alarm every (exp(2 k b) - 2 k b - 1) / (2 k^2) = 3e9 steps, or 1e6 if the noise is underestimated by a
+fifth.
+"""
 
 CLIP = 3.25
-"""Largest part of one step, in standard deviations: four steps of any size reach the threshold, 4 (3.25 - 1.25) = 8.
-With 1 % of steps stalled, four in a row come every 1e8 steps."""
+"""Largest contribution of one step, in standard deviations: four steps are needed to reach the threshold, 4 (3.25 -
+1.25) = 8. If 1 % of steps stall, four stalls in a row occur every 1e8 steps.
+"""
 
 AGREE = 2.0
-"""Three steps in a row beyond CLIP are a change already where they lie this close together: a device that became twice
-as slow looks so, three stalls seldom do. Simulated, 2,000 runs of 10,000 steps at 10 % noise: no false alarm without
-stalls; with 1 % of steps 3 to 10 times as long one every 4e6 steps, four of five by this rule."""
+"""Three consecutive steps beyond CLIP already count as a change if they lie within this many standard deviations, which
+is typical of a 2x slowdown and rare for stalls. In 2,000 simulated runs of 10,000 steps at 10 % noise there was no
+false alarm without stalls. With 1 % of steps 3 to 10 times as long there was one every 4e6 steps, four in five by this
+rule.
+"""
 
-LASTS_S = 0.1
-"""Seconds that another pace must have lasted to be one. An operating system takes a processor away for tens of
-milliseconds: that is one bad step of 100 ms, but ten in a row of 2 ms, which are no independent witnesses."""
+MIN_DURATION_S = 0.1
+"""Minimum duration of a speed change. The OS can preempt a process for tens of milliseconds, which affects one 100 ms
+step but ten consecutive 2 ms steps; those are not independent evidence.
+"""
 
 NOISE_FLOOR = 0.02
-"""Least standard deviation of a step that is believed: a shift that the dead band lets through is twice that."""
+"""Lower bound on the standard deviation of a step; the dead band ignores shifts of twice this size."""
 
 LEVEL_STEPS = 32
-"""Steps that the level is the mean of at most: at 10 % noise it is known to 1.8 %, within the dead band of 5 %."""
+"""Averaging window of the level: at 10 % noise its error is 1.8 %, within the 5 % dead band."""
 
 NOISE_STEPS = 100
-"""Steps that the noise is the mean of at most: known to 6 % then, 17 % after the warm-up."""
+"""Averaging window of the noise: its error is then 6 %, and 17 % right after the warm-up."""
 
 STALL = 3.5
-"""A difference of neighbouring steps counts towards the noise up to this many times the mean one."""
+"""In the noise estimate, a difference of consecutive steps is clipped to this multiple of the mean difference."""
 
 LONGEST_RUN = 64
-"""Steps of a run that are kept for its median."""
+"""Maximum number of steps of a run that are kept for its median."""
 
 SIGMA_OF_DIFFERENCE = math.sqrt(math.pi) / 2
-"""Standard deviation over the mean distance of two normal numbers."""
+"""Standard deviation over the mean absolute difference of two normal variables."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LevelMemory:
-    """What is known of a worker's pace.
+    """State of the change detector for one worker.
 
     Args:
-        level: logarithm of measured over predicted seconds, 0 right after a fit.
-        num_steps: steps behind it since the last change, at most 32.
-        noise_frac: standard deviation of a step, as found from differences of neighbours, without the floor.
-        num_differences: how many of them were seen.
-        last: logarithm of the latest step.
-        up: CUSUM of steps that are slower than the level.
-        down: CUSUM of steps that are faster.
-        slower: logarithms of the steps since ``up`` left zero, latest last.
-        faster: likewise for ``down``.
-        waiting: sum of the clipped distances that go into the level when both sums are zero again.
-        num_waiting: how many steps that is.
+        level: logarithm of measured over predicted time; 0 right after a fit.
+        num_steps: steps averaged into the level since the last change, at most 32.
+        noise_frac: standard deviation of a step, from differences of consecutive steps, without the floor.
+        num_differences: number of those differences.
+        last: log ratio of the latest step.
+        up: CUSUM of steps slower than the level.
+        down: CUSUM of steps faster than the level.
+        slower: log ratios of the steps since ``up`` became positive, latest last.
+        faster: the same for ``down``.
+        waiting: sum of clipped residuals, added to the level once both CUSUMs are zero again.
+        num_waiting: number of steps in that sum.
     """
 
     level: float = 0.0
@@ -90,7 +97,7 @@ class LevelMemory:
 
     @property
     def sigma(self) -> float:
-        """Standard deviation of a step to judge by: one standard error above the estimate, not below the floor."""
+        """Standard deviation used by the test: the estimate plus one standard error, at least the floor."""
         known = math.sqrt(min(max(self.num_differences, 1), NOISE_STEPS))
         return max(self.noise_frac * (1 + 1 / known), NOISE_FLOOR)
 
@@ -101,32 +108,32 @@ class LevelMemory:
 
     @property
     def doubtful(self) -> bool:
-        """True while there is evidence for a change, however little: a fit now would mix steps before and after it."""
+        """True while there is any evidence of a change; a refit now would mix steps from before and after it."""
         return self.up > 0 or self.down > 0
 
     @classmethod
     def of_fit(cls, ratios: Sequence[float]) -> LevelMemory:
-        """What the steps behind a first fit say of the noise; the level is the fit's own.
+        """Initialize the noise estimate from the steps of the first fit; the level starts at 0.
 
         Args:
-            ratios: measured over predicted seconds of those steps, in their order, above 0.
+            ratios: measured over predicted time of those steps, in order, above 0.
         """
         logs = [math.log(ratio) for ratio in ratios]
         gaps = [abs(after - before) for before, after in itertools.pairwise(logs)] or [0.0]
-        most = STALL * max(statistics.median(gaps), NOISE_FLOOR / 2)
+        max_gap = STALL * max(statistics.median(gaps), NOISE_FLOOR / 2)
         return cls(
             num_steps=min(len(logs), LEVEL_STEPS),
-            noise_frac=SIGMA_OF_DIFFERENCE * statistics.fmean(min(gap, most) for gap in gaps),
+            noise_frac=SIGMA_OF_DIFFERENCE * statistics.fmean(min(gap, max_gap) for gap in gaps),
             num_differences=len(gaps),
             last=logs[-1],
         )
 
     def after_refit(self, *, num_steps: int, last_ratio: float) -> LevelMemory:
-        """The same noise beside a new line, which the level starts from.
+        """Reset the level for a new fit and keep the noise estimate.
 
         Args:
-            num_steps: steps behind the new line.
-            last_ratio: measured over predicted seconds of the latest of them, above 0.
+            num_steps: number of steps in the new fit.
+            last_ratio: measured over predicted time of the latest step, above 0.
         """
         return LevelMemory(
             num_steps=min(num_steps, LEVEL_STEPS),
@@ -138,14 +145,14 @@ class LevelMemory:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChangeDecision:
-    """What a step says of a worker's pace.
+    """The result of testing one step.
 
     Args:
-        changed: the pace is another one from now on.
-        notable: it is off by more than ``capacity.change_frac``, so a user should hear of it.
-        ratio: new over old seconds of a step where it changed, above 1: slower; else 1.
-        num_steps: steps since the change began; 0 without one.
-        memory: to be handed in with the next step.
+        changed: the worker's speed has changed.
+        notable: the change exceeds ``capacity.change_frac`` and should be reported.
+        ratio: new over old step time (above 1: slower); 1 without a change.
+        num_steps: steps since the change began; 0 without a change.
+        memory: the state to pass in with the next step.
         reason: the evidence.
     """
 
@@ -158,45 +165,45 @@ class ChangeDecision:
 
 
 class DetectChange:
-    """Follow a worker's level and notice when it jumps.
+    """Track a worker's level and detect jumps.
 
-    No single step moves the level by more than ``CLIP`` standard deviations over the number of steps behind it, and
-    none can trip the test. While a sum is above zero the level waits, or it would run after a change and hide it. A
-    step costs some microseconds and no array.
+    A single step cannot trigger the test, and moves the level by at most ``CLIP`` standard deviations over the number
+    of averaged steps. The level is frozen while a CUSUM is positive; otherwise it would follow a change and hide it. A
+    step costs a few microseconds and allocates no array.
 
-    Source: E. S. Page, Biometrika 41 (1954); the quick rule beside it: J. M. Lucas, J. Quality Technology 14 (1982).
+    Source: E. S. Page, Biometrika 41 (1954); the three-step rule: J. M. Lucas, J. Quality Technology 14 (1982).
     """
 
     def __init__(self, config: CapacityConfig) -> None:
         self._limit = math.log1p(config.change_frac)
 
-    def decide(self, ratio: float, memory: LevelMemory, *, seconds: float = LASTS_S) -> ChangeDecision:
-        """Take in one step.
+    def decide(self, ratio: float, state: LevelMemory, *, seconds: float = MIN_DURATION_S) -> ChangeDecision:
+        """Test one step.
 
         Args:
-            ratio: its measured seconds over those that the line predicts, above 0.
-            memory: from the step before.
-            seconds: what it took, above 0.
+            ratio: measured over predicted step time, above 0.
+            state: the state after the previous step.
+            seconds: measured step time, above 0.
         """
-        least = min(math.ceil(LASTS_S / seconds), LONGEST_RUN)
+        min_steps = min(math.ceil(MIN_DURATION_S / seconds), LONGEST_RUN)
         value = math.log(ratio)
-        sigma = memory.sigma
-        part = max(-CLIP, min(CLIP, (value - memory.level) / sigma))
-        up = max(0.0, memory.up + part - ALLOWANCE)
-        down = max(0.0, memory.down - part - ALLOWANCE)
-        slower = (*memory.slower, value)[-LONGEST_RUN:] if up else ()
-        faster = (*memory.faster, value)[-LONGEST_RUN:] if down else ()
-        noise, count = _noise(memory, value)
-        waiting, num_waiting = memory.waiting + part * sigma, memory.num_waiting + 1
+        sigma = state.sigma
+        z_score = max(-CLIP, min(CLIP, (value - state.level) / sigma))
+        up = max(0.0, state.up + z_score - ALLOWANCE)
+        down = max(0.0, state.down - z_score - ALLOWANCE)
+        slower = (*state.slower, value)[-LONGEST_RUN:] if up else ()
+        faster = (*state.faster, value)[-LONGEST_RUN:] if down else ()
+        noise, count = _noise(state, value)
+        waiting, num_waiting = state.waiting + z_score * sigma, state.num_waiting + 1
         for total, run in ((up, slower), (down, faster)):
-            three = _three_agree(run, memory.level, sigma)
-            if (three or total >= THRESHOLD) and len(run) >= least:
+            three = _three_agree(run, state.level, sigma)
+            if (three or total >= THRESHOLD) and len(run) >= min_steps:
                 fresh = LevelMemory(noise_frac=noise, num_differences=count, last=value)
-                return self._changed(memory, fresh, run[-max(3, least) :] if three else run)
-            if total >= THRESHOLD:  # if it does not last, it is no part of the level either
+                return self._changed(state, fresh, run[-max(3, min_steps) :] if three else run)
+            if total >= THRESHOLD:  # a shift that is too short must not enter the level either
                 waiting, num_waiting = 0.0, 0
         up, down = min(up, THRESHOLD), min(down, THRESHOLD)
-        level, num_steps = memory.level, memory.num_steps
+        level, num_steps = state.level, state.num_steps
         if not (up or down):
             num_steps = min(num_steps + num_waiting, LEVEL_STEPS)
             level += waiting / max(num_steps, 1)
@@ -214,10 +221,10 @@ class DetectChange:
             waiting=waiting,
             num_waiting=num_waiting,
         )
-        return ChangeDecision(changed=False, notable=False, ratio=1.0, num_steps=0, memory=after, reason="as before")
+        return ChangeDecision(changed=False, notable=False, ratio=1.0, num_steps=0, memory=after, reason="unchanged")
 
     def _changed(self, before: LevelMemory, fresh: LevelMemory, run: tuple[float, ...]) -> ChangeDecision:
-        """The decision at an alarm: the level is the median of the run, and only the run is behind it."""
+        """Build the decision for an alarm: the level restarts at the median of the run."""
         level = statistics.median(run)
         shift = level - before.level
         return ChangeDecision(
@@ -226,15 +233,15 @@ class DetectChange:
             ratio=math.exp(shift),
             num_steps=len(run),
             memory=dataclasses.replace(fresh, level=level, num_steps=min(len(run), LEVEL_STEPS)),
-            reason=f"{len(run)} steps take {math.exp(shift):.3f} of the time before, noise {before.sigma:.1%} a step",
+            reason=f"{len(run)} steps took {math.exp(shift):.3f} times as long as before, noise {before.sigma:.1%}",
         )
 
 
-def _noise(memory: LevelMemory, value: float) -> tuple[float, int]:
-    """The noise with one more difference of neighbours: a slow drift does not count, nor a stall at full size."""
-    count = memory.num_differences + 1
-    mean_gap = memory.noise_frac / SIGMA_OF_DIFFERENCE
-    gap = min(abs(value - memory.last), STALL * max(mean_gap, NOISE_FLOOR / 2))
+def _noise(state: LevelMemory, value: float) -> tuple[float, int]:
+    """Update the noise estimate. Differences of consecutive steps ignore slow drift; stalls are clipped."""
+    count = state.num_differences + 1
+    mean_gap = state.noise_frac / SIGMA_OF_DIFFERENCE
+    gap = min(abs(value - state.last), STALL * max(mean_gap, NOISE_FLOOR / 2))
     return SIGMA_OF_DIFFERENCE * (mean_gap + (gap - mean_gap) / min(count, NOISE_STEPS)), count
 
 
@@ -242,6 +249,6 @@ def _three_agree(run: tuple[float, ...], level: float, sigma: float) -> bool:
     """Whether the last three steps of a run lie far from the level and close together."""
     if len(run) < 3:
         return False
-    least, most = min(run[-3:]), max(run[-3:])
-    far = least - level >= CLIP * sigma or level - most >= CLIP * sigma
-    return far and most - least <= AGREE * sigma
+    low, high = min(run[-3:]), max(run[-3:])
+    far = low - level >= CLIP * sigma or level - high >= CLIP * sigma
+    return far and high - low <= AGREE * sigma

@@ -1,11 +1,11 @@
-"""Which host sums what fraction of a gradient, so that all links and processors finish together; and chunk sizes.
+"""Chooses the fraction of the gradient that each host reduces, so that all links and CPUs finish together.
 
-A node of workers pushes what it does not sum itself and gets the replies; a host that sums the fraction f takes f of
-every other node's gradient and replies to each. With equal links and k servers the exchange then takes
-n^2 / (n^2 + kn - 2k) of the time of a ring over n nodes.
+A worker node pushes the part that it does not reduce itself and receives the replies. A host that reduces fraction f
+receives f of every other node's gradient and replies to each. With equal links and k servers, the exchange takes n^2 /
+(n^2 + kn - 2k) of the time of a ring all-reduce over n nodes. This module also chooses chunk sizes.
 
 Source: Y. Jiang et al., A Unified Architecture for Accelerating Distributed DNN Training in Heterogeneous GPU/CPU
-    Clusters, OSDI 2020, section 4.1; here for any rates and for compressed hops.
+    Clusters, OSDI 2020, section 4.1; generalized here to arbitrary rates and compressed hops.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from hpcps.core.units import KiB, MiB
 __all__ = ["HostRates", "Placement", "Volume", "chunk_bytes", "in_flight_bytes", "place_chunks"]
 
 CHUNK_S = 0.002
-"""Time of a chunk on the slowest link: two of them are the least that a step waits after backward."""
+"""Transfer time of a chunk on the slowest link. A step waits for at least two chunks after backward."""
 IN_FLIGHT_S = 0.016
-"""Time of the writes that a rank keeps in flight. Measured by ``make bench-race``."""
+"""Transfer time of the writes that a rank keeps in flight. Measured by ``make bench-race``."""
 SMALLEST_BYTES, LARGEST_BYTES = 62 * KiB, 4 * MiB
-"""The first and its doubles stay below the eager limits of MPI libraries; chunks above the second gain nothing."""
+"""The lower bound and its doublings stay below MPI eager limits; chunks above the upper bound gain nothing."""
 _HALVINGS = 40
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostRates:
-    """Bytes a second that a host's link carries each way, and bytes of uncompressed parts that it adds up.
+    """A host's link bandwidth per direction and its reduction throughput on uncompressed data.
 
-    All hosts of a ``rack`` together reach the others at ``uplink_bytes_per_s``; `place_chunks` looks at neither.
+    The hosts of a ``rack`` share ``uplink_bytes_per_s`` to other racks. `place_chunks` ignores both fields.
     """
 
     link_bytes_per_s: float
@@ -44,7 +44,7 @@ class HostRates:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Volume:
-    """Bytes of one gradient: uncompressed, as each node of workers pushes it, and as its sum comes back."""
+    """Sizes of one gradient: uncompressed, as pushed by each worker node, and as the reduced reply."""
 
     raw_bytes: float
     push_bytes: tuple[float, ...]
@@ -53,29 +53,29 @@ class Volume:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Placement:
-    """By host, the fraction that it sums; and the seconds for which the busiest link or processor is then busy."""
+    """The fraction that each host reduces, and the resulting busy time of the busiest link or CPU."""
 
     fractions: tuple[float, ...]
     seconds: float
 
 
 def place_chunks(hosts: Sequence[HostRates], volume: Volume) -> Placement:
-    """Share the sums out. A node whose link is the limit even without any sums nothing.
+    """Distribute the reduction over the hosts. A node whose link is already the bottleneck reduces nothing.
 
     Args:
-        hosts: the nodes of workers in the order of ``volume.push_bytes``, two or more; then the hosts of servers.
-        volume: of the gradient.
+        hosts: two or more worker nodes in the order of ``volume.push_bytes``, then the server hosts.
+        volume: sizes of the gradient.
     """
     num_nodes = len(volume.push_bytes)
-    works = np.arange(len(hosts)) < num_nodes
+    is_worker = np.arange(len(hosts)) < num_nodes
     link, summing = np.array([(host.link_bytes_per_s, host.sum_bytes_per_s) for host in hosts]).T
     push = np.concatenate([volume.push_bytes, np.zeros(len(hosts) - num_nodes)])
-    reply = works * volume.reply_bytes
-    # seconds of each host are fixed + slope * fraction: for its link outward, its link inward, and its processor
+    reply = is_worker * volume.reply_bytes
+    # Each host's time is fixed + slope * fraction; the rows are its outbound link, inbound link and CPU.
     fixed = np.array([push / link, reply / link, np.zeros(len(hosts))])
     slope = np.array(
         [
-            ((num_nodes - works) * volume.reply_bytes - push) / link,
+            ((num_nodes - is_worker) * volume.reply_bytes - push) / link,
             (push.sum() - push - reply) / link,
             num_nodes * volume.raw_bytes / summing,
         ]
@@ -95,11 +95,11 @@ def place_chunks(hosts: Sequence[HostRates], volume: Volume) -> Placement:
 
 
 def chunk_bytes(link_bytes_per_s: float) -> int:
-    """Largest payload of a chunk, given the slowest link; only its power of two counts, so that runs are alike."""
+    """Return the maximum chunk payload for the slowest link, in power-of-two steps so that runs are repeatable."""
     doublings = round(math.log2(max(1.0, link_bytes_per_s * CHUNK_S / SMALLEST_BYTES)))
     return min(LARGEST_BYTES, SMALLEST_BYTES << doublings)
 
 
 def in_flight_bytes(link_bytes_per_s: float, payload_bytes: int) -> int:
-    """What a sender keeps in flight on a link with payloads of a size."""
+    """Return how many bytes a sender keeps in flight on a link, given the payload size."""
     return int(min(16 * payload_bytes, max(4 * payload_bytes, link_bytes_per_s * IN_FLIGHT_S)))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from hpcps.core.fields import require, setting
+from hpcps.policy.decay import DECAY_RULES
 
 __all__ = [
     "CapacityConfig",
@@ -19,21 +20,23 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CapacityConfig:
-    """How the speed of each worker is measured."""
+    """Measurement of worker speeds."""
 
-    warmup_steps: int = setting(20, "timed steps before the first fit, at least 20")
-    drop_steps: int = setting(2, "first steps that are not timed at all, at least 1")
-    interval_steps: int = setting(100, "steps between two regular refits, at least 1")
-    dead_band_frac: float = setting(0.05, "smaller changes of shares are not made, 0 to 1")
+    warmup_steps: int = setting(20, "number of timed steps before the first speed estimate, at least 20")
+    drop_steps: int = setting(2, "number of initial steps that are not timed, at least 1")
+    interval_steps: int = setting(100, "steps between periodic refits of the speed estimate, at least 1")
+    dead_band_frac: float = setting(
+        0.05, "local batch sizes change only if that saves this fraction of the step time, 0 to below 1"
+    )
     change_frac: float = setting(
-        0.15, "step time off by more than this is told as a change; smaller ones are followed in silence"
+        0.15, "relative change in step time that is reported, above 0; smaller changes are tracked silently"
     )
-    history_steps: int = setting(64, "timed steps kept for each worker, at least 20; warmup_steps if that is more")
+    history_steps: int = setting(64, "timed steps kept per worker, at least 20; warmup_steps is used if it is larger")
     prior: tuple[float, ...] = setting(
-        (), "relative speeds by worker, in rank order, as a flag also a profile.json; empty: unknown"
+        (), "relative worker speeds in rank order; the flag also accepts a profile.json; empty: unknown"
     )
-    follow: bool = setting(True, "shares follow speeds while it runs; off: they stay as the warm-up found them")
-    probe: bool = setting(False, "the script ends after the warm-up and saves nothing; hpcps probe sets it")
+    follow: bool = setting(True, "adapt local batch sizes to speed changes; off: keep the sizes from the warm-up")
+    probe: bool = setting(False, "stop the script after the warm-up and save nothing; set by hpcps probe")
 
     def __post_init__(self) -> None:
         require(self.warmup_steps >= 20, "capacity.warmup_steps", self.warmup_steps, "at least 20", "raise it")
@@ -46,29 +49,29 @@ class CapacityConfig:
 
     @property
     def settle_steps(self) -> int:
-        """Those that the first fit needs."""
+        """Number of steps before the first fit."""
         return self.drop_steps + self.warmup_steps
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PartitionConfig:
-    """Bounds on a worker's share of a batch."""
+    """Bounds on a worker's local batch size."""
 
     min_share: int = setting(
-        1, "samples that every worker gets at least; from 2 on, a tail too small for it joins the batch before"
+        1, "minimum local batch size; if 2 or more, a final batch that is too small is merged into the previous one"
     )
-    max_share: int = setting(0, "samples that a worker gets at most; 0: no cap")
+    max_share: int = setting(0, "maximum local batch size; 0: no limit")
     caps: tuple[int, ...] = setting(
-        (), "samples that each worker's memory holds, in rank order, 0: no cap of its own; empty: no caps"
+        (), "maximum local batch size of each worker in rank order, 0: no limit for that worker; empty: no limits"
     )
 
     def __post_init__(self) -> None:
-        require(self.min_share >= 0, "partition.min_share", self.min_share, "0 or more", "raise it")
+        require(self.min_share >= 0, "partition.min_batch_size", self.min_share, "0 or more", "raise it")
         require(
             self.max_share == 0 or self.max_share >= max(1, self.min_share),
-            "partition.max_share",
+            "partition.max_batch_size",
             self.max_share,
-            f"0 or at least partition.min_share = {self.min_share}",
+            f"0 or at least partition.min_batch_size = {self.min_share}",
             "raise it",
         )
         require(all(cap >= 0 for cap in self.caps), "partition.caps", self.caps, "0 or more each", "write 64:64:0:0")
@@ -76,11 +79,11 @@ class PartitionConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupingConfig:
-    """When workers change groups in hybrid mode."""
+    """Regrouping of workers in hybrid mode."""
 
-    regroup: bool = setting(True, "groups follow the speeds while it runs; off: they stay as first found")
-    hold_steps: int = setting(50, "steps of every worker between two changes of groups, at least 1")
-    margin_frac: float = setting(0.1, "a worker leaves its class only when it is this much outside of it, 0 to 1")
+    regroup: bool = setting(True, "regroup workers when their speeds change; off: keep the first groups")
+    hold_steps: int = setting(50, "minimum number of steps per worker between two regroupings, at least 1")
+    margin_frac: float = setting(0.1, "hysteresis before a worker leaves its speed class, as a fraction, 0 to below 1")
 
     def __post_init__(self) -> None:
         require(self.hold_steps >= 1, "grouping.hold_steps", self.hold_steps, "at least 1", "raise it")
@@ -89,15 +92,15 @@ class GroupingConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoutingConfig:
-    """Which server holds which shard, and when shards move."""
+    """Placement of shards on servers, and shard migration."""
 
-    move: bool = setting(True, "shards leave a server that holds the others up; off: they stay where they are")
-    interval_steps: int = setting(50, "steps between two looks at the servers' load, at least 1")
-    min_gain_frac: float = setting(0.05, "a move must shorten the servers' part of a step by this much, 0 to 1")
-    horizon_steps: int = setting(500, "steps over which a move must earn what it costs, at least 1")
-    hold_intervals: int = setting(3, "looks during which a shard that moved stays where it is, 0 or more")
+    move: bool = setting(True, "migrate shards away from a server that is a bottleneck; off: shards never move")
+    interval_steps: int = setting(50, "steps between samples of the server load, at least 1")
+    min_gain_frac: float = setting(0.05, "fraction of the server time that a migration must save, 0 to below 1")
+    horizon_steps: int = setting(500, "steps within which a migration must recover its cost, at least 1")
+    hold_intervals: int = setting(3, "load samples before a migrated shard may move again, 0 or more")
     servers: tuple[int, ...] = setting(
-        (), "numbers of the servers that hold shards until job.use_servers says otherwise; empty: all"
+        (), "indices of the servers that hold shards, until job.use_servers changes them; empty: all"
     )
 
     def __post_init__(self) -> None:
@@ -111,25 +114,27 @@ class RoutingConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GuardConfig:
-    """When a run with several groups slides towards sync, and back."""
+    """The divergence monitor, which moves a run with several groups towards sync mode and back."""
 
-    enabled: bool = setting(True, "slide towards sync while loss or gradients drift apart, in hybrid and async mode")
+    enabled: bool = setting(True, "synchronize groups more tightly while loss or gradients diverge (async, hybrid)")
     loss_name: str = setting("loss", "name under which the script logs its loss with job.log")
-    loss_rise_frac: float = setting(0.1, "smoothed loss above its best by this much is a drift, above 0")
-    min_agreement: float = setting(
-        -0.2, "mean cosine of the groups' gradients below this is a drift, -1 to 1; -1: never"
+    loss_rise_frac: float = setting(
+        0.1, "relative rise of the smoothed loss over its minimum that counts as divergence, above 0"
     )
-    hold_steps: int = setting(50, "steps at a level before the next change, at least 1")
+    min_agreement: float = setting(
+        -0.2, "mean cosine similarity of the groups' gradients below which they count as diverged, -1 to 1; -1: never"
+    )
+    hold_steps: int = setting(50, "minimum number of steps between changes of the sync level, at least 1")
 
     def __post_init__(self) -> None:
-        require(bool(self.loss_name), "guard.loss_name", self.loss_name, "a name", "write loss")
-        require(self.loss_rise_frac > 0, "guard.loss_rise_frac", self.loss_rise_frac, "above 0", "try 0.1")
-        require(-1 <= self.min_agreement <= 1, "guard.min_agreement", self.min_agreement, "-1 to 1", "try -0.2")
-        require(self.hold_steps >= 1, "guard.hold_steps", self.hold_steps, "at least 1", "raise it")
+        require(bool(self.loss_name), "divergence.loss_name", self.loss_name, "a name", "write loss")
+        require(self.loss_rise_frac > 0, "divergence.loss_rise_frac", self.loss_rise_frac, "above 0", "try 0.1")
+        require(-1 <= self.min_agreement <= 1, "divergence.min_agreement", self.min_agreement, "-1 to 1", "try -0.2")
+        require(self.hold_steps >= 1, "divergence.hold_steps", self.hold_steps, "at least 1", "raise it")
 
 
 _QUORUM_FRAC = 0.5
-_PATIENCE, _PATIENCE_S = 0.5, 0.01
+_PULL_WAIT_FRAC, _PULL_WAIT_S = 0.5, 0.01
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -137,12 +142,14 @@ class WindowConfig:
     """When a server closes an aggregation window."""
 
     deadline: str = setting(
-        "none", "none: a window takes what has come; mad: median + k MAD of arrival offsets; fixed: window.fixed_s"
+        "none",
+        "none: apply the pushes that have arrived; mad: wait for the median + k MAD of past arrival offsets;"
+        " fixed: wait for window.fixed_s",
     )
-    quorum_frac: float = setting(_QUORUM_FRAC, "fraction of live groups needed at a deadline, above 0 to 1")
-    fixed_s: float = setting(0.1, "seconds from the first push to a fixed deadline, above 0")
-    mad_k: float = setting(3.0, "k of the mad deadline, 0 or more")
-    min_history: int = setting(8, "arrival offsets needed before a mad deadline is used, at least 1")
+    quorum_frac: float = setting(_QUORUM_FRAC, "fraction of live groups required at the deadline, above 0 to 1")
+    fixed_s: float = setting(0.1, "seconds from the first push to the fixed deadline, above 0")
+    mad_k: float = setting(3.0, "factor k of the mad deadline, 0 or more")
+    min_history: int = setting(8, "number of arrival offsets required before the mad deadline is used, at least 1")
 
     def __post_init__(self) -> None:
         require(0 < self.quorum_frac <= 1, "window.quorum_frac", self.quorum_frac, "above 0 to 1", "try 0.5")
@@ -157,38 +164,47 @@ class WindowConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StalenessConfig:
-    """How much a late gradient counts, and how late it may be."""
+    """Weighting of stale gradients, and bounds on staleness."""
 
-    decay: str = setting("inverse", "none, inverse: 1/(1+t), exponential: exp(-rate t), t versions later than usual")
-    rate: float = setting(0.2, "rate of the exponential decay, above 0")
-    cap: int = setting(0, "largest staleness in versions that still counts; 0: no cap")
-    over_cap: str = setting("drop", "drop: refuse a push over the cap; clamp: count it as the cap")
+    decay: str = setting(
+        "inverse",
+        "weight of a gradient that is t versions staler than usual; "
+        + ", ".join(f"{name}: {rule.formula}" for name, rule in DECAY_RULES.items()),
+    )
+    rate: float = setting(0.2, "rate in the formula of staleness.decay, above 0")
+    cap: int = setting(0, "maximum staleness of a push, in versions; 0: no cap")
+    over_cap: str = setting("drop", "drop: reject a push over the cap; clamp: weight it as if it were at the cap")
     patience: float = setting(
-        _PATIENCE, "part of a step that a worker waits for the answer to it (async, hybrid), 0 or more"
+        _PULL_WAIT_FRAC,
+        "fraction of a step that a worker waits for its pull response (async, hybrid), 0 or more; also limited by"
+        " staleness.pull_wait_s",
     )
     patience_s: float = setting(
-        _PATIENCE_S,
-        "that wait is also at most so many seconds or 5 % of a step, whichever is longer; 0: no such bound, as when"
-        " only patience is set",
+        _PULL_WAIT_S,
+        "limits the pull wait to this many seconds or 5 % of a step, whichever is longer; 0: no limit. The value"
+        f" {_PULL_WAIT_S}, default or explicit, applies only while staleness.pull_wait_frac is {_PULL_WAIT_FRAC};"
+        " with any other fraction it means no limit",
     )
     lookahead: bool = setting(
-        True, "with several groups and momentum, replies are extrapolated by the usual staleness of a gradient"
+        True, "with several groups and momentum, extrapolate pull responses by the usual gradient staleness"
     )
-    bound: int = setting(2, "own steps that a worker may be ahead of the servers (async, hybrid), 0 or more")
-    ssp: int = setting(0, "steps that a group may be ahead of the slowest one (async, hybrid); 0: no bound")
+    bound: int = setting(2, "steps that a worker may run ahead of the servers (async, hybrid), 0 or more")
+    ssp: int = setting(0, "steps that a group may run ahead of the slowest group (async, hybrid); 0: no bound")
 
     def __post_init__(self) -> None:
-        kinds = ("none", "inverse", "exponential")
-        require(self.decay in kinds, "staleness.decay", self.decay, " or ".join(kinds), "choose one")
+        require(self.decay in DECAY_RULES, "staleness.decay", self.decay, " or ".join(DECAY_RULES), "choose one")
         require(self.rate > 0, "staleness.rate", self.rate, "above 0", "try 0.2")
         require(self.cap >= 0, "staleness.cap", self.cap, "0 or more", "raise it")
         require(self.over_cap in ("drop", "clamp"), "staleness.over_cap", self.over_cap, "drop or clamp", "choose one")
-        require(self.patience >= 0, "staleness.patience", self.patience, "0 or more", "try 0.5")
-        require(self.patience_s >= 0, "staleness.patience_s", self.patience_s, "0 or more", "try 0.01")
+        require(self.patience >= 0, "staleness.pull_wait_frac", self.patience, "0 or more", "try 0.5")
+        require(self.patience_s >= 0, "staleness.pull_wait_s", self.patience_s, "0 or more", "try 0.01")
         require(self.bound >= 0, "staleness.bound", self.bound, "0 or more", "raise it")
         require(self.ssp >= 0, "staleness.ssp", self.ssp, "0 or more", "raise it")
 
     @property
     def wait_bound_s(self) -> float:
-        """``patience_s`` as it counts: a ``patience`` of the user's own is not cut short by a default."""
-        return 0.0 if self.patience != _PATIENCE and self.patience_s == _PATIENCE_S else self.patience_s
+        """The effective ``staleness.pull_wait_s``: its default value limits only the default fraction.
+
+        This compares values, because a config does not record which of its fields were set explicitly.
+        """
+        return 0.0 if self.patience != _PULL_WAIT_FRAC and self.patience_s == _PULL_WAIT_S else self.patience_s

@@ -1,10 +1,10 @@
-"""What a global batch takes with some sync groups: compute, stalls, links, shared uplinks and servers. Pure.
+"""Predicts the time of a global batch for a grouping, from compute, stalls, links, shared uplinks and servers.
 
-    a group's step    its slowest member's compute and stall, and what of its sum, push and reply that does not hide
-    a global batch    the groups' throughputs added up, as batch sizes follow them; but no less than any link, uplink
-                      or server needs, for every group pushes the whole model once in each global batch
+    group step      compute and stall of the slowest member, plus the reduction, push and reply that do not overlap
+    global batch    from the summed throughput of the groups, since batch sizes follow it; but at least the busy time
+                    of any link, uplink or server, because every group pushes the whole model once per global batch
 
-Gradients that wait for no reply are a step staler, so such groups must gain more to be worth having.
+A group that does not wait for its reply has gradients one step staler, so it must gain more to be chosen.
 """
 
 from __future__ import annotations
@@ -25,28 +25,28 @@ from hpcps.policy.speed_classes import Ranks, WorkerFacts
 __all__ = ["ClusterFacts", "CostModel", "Prediction", "ring_seconds"]
 
 BACKWARD_FRAC = 2 / 3
-"""Of a step's compute: sums run beside it."""
+"""Fraction of a step's compute that the reduction can overlap with."""
 LAST_BUCKET_FRAC = 1 / 16
-"""Of a sum: it can begin only when backward has ended."""
+"""Fraction of the reduction that can start only after backward."""
 STALE_FACTOR = 1.1
-"""What a step counts whose gradient was computed without the reply to the step before."""
+"""Cost factor of a step whose gradient was computed without the reply to the previous step."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterFacts:
-    """What is known beside the workers' speeds.
+    """The inputs of the cost model other than worker speeds.
 
     Args:
-        hosts: world ranks by host, the nodes of workers first; empty: all ranks share one.
-        num_nodes: of workers.
-        rates: of those hosts.
+        hosts: world ranks by host, worker nodes first; empty: all ranks are on one host.
+        num_nodes: number of worker nodes.
+        rates: rates of those hosts.
         servers: world ranks of the servers that hold shards.
-        server_bytes_per_s: uncompressed gradient bytes that they apply together.
-        raw_bytes: of the gradient.
-        push_bytes: of its payloads.
-        reply_bytes: of the replies of the servers' optimizer.
-        is_on_workers: one group of all workers runs the optimizer itself.
-        stalls_s: by world rank, what each of the last steps took beyond the usual; empty: nobody stalls.
+        server_bytes_per_s: total throughput of the servers on uncompressed gradients.
+        raw_bytes: size of the uncompressed gradient.
+        push_bytes: size of the encoded gradient.
+        reply_bytes: size of the reply when the optimizer runs on the servers.
+        is_on_workers: the optimizer runs on the workers if they form a single group.
+        stalls_s: by world rank, the excess time of each recent step; empty: no worker stalls.
     """
 
     hosts: Ranks = ()
@@ -63,19 +63,19 @@ class ClusterFacts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Prediction:
-    """Seconds of a global batch, and whether some group will not wait for its replies."""
+    """The time of a global batch, and whether some group will skip waiting for its replies."""
 
     seconds: float
     is_stale: bool
 
     @property
     def cost_s(self) -> float:
-        """What groupings are compared by."""
+        """The cost by which groupings are compared."""
         return self.seconds * (STALE_FACTOR if self.is_stale else 1.0)
 
 
 def ring_seconds(hosts: Sequence[HostRates], num_bytes: float) -> float:
-    """Of an allreduce over some hosts whose ring crosses each uplink once."""
+    """Return the time of a ring all-reduce over ``hosts`` that crosses each uplink once."""
     if len(hosts) < 2:
         return 0.0
     crosses = len({host.rack for host in hosts}) > 1
@@ -84,12 +84,12 @@ def ring_seconds(hosts: Sequence[HostRates], num_bytes: float) -> float:
 
 
 class CostModel:
-    """For one moment of a job.
+    """The cost model for one set of measurements.
 
     Args:
-        workers: by world rank, with measured step times.
-        cluster: all else.
-        staleness: says for how long a group waits for its replies.
+        workers: measured step times by world rank.
+        cluster: links, servers, gradient sizes and stalls.
+        staleness: determines how long a group waits for its replies.
     """
 
     def __init__(self, workers: Mapping[int, WorkerFacts], cluster: ClusterFacts, staleness: StalenessConfig) -> None:
@@ -97,22 +97,22 @@ class CostModel:
         self._cluster = cluster
         self._staleness = staleness
         self._host_of = {rank: number for number, host in enumerate(cluster.hosts) for rank in host}
-        # a server that is on none of the hosts is beside workers; any of their hosts stands in for it
-        beside = iter(range(cluster.num_nodes))
-        serving = {self._host_of[rank] if rank in self._host_of else next(beside, 0) for rank in cluster.servers}
+        # A server that is not listed in `hosts` is colocated with workers; any worker node can represent it.
+        worker_nodes = iter(range(cluster.num_nodes))
+        serving = {self._host_of[rank] if rank in self._host_of else next(worker_nodes, 0) for rank in cluster.servers}
         self._serving = [cluster.rates[host] for host in sorted(serving)] if cluster.hosts else []
         self._served_bytes_per_s = sum(host.link_bytes_per_s for host in self._serving) or math.inf
 
     def rack_of(self, rank: int) -> int:
-        """A number that workers behind one uplink have in common."""
+        """Return an index shared by all workers behind the same uplink."""
         return self._cluster.rates[self._host_of[rank]].rack if self._host_of else 0
 
     def host_of(self, rank: int) -> int:
-        """Likewise for those of one host."""
+        """Return an index shared by all workers on the same host."""
         return self._host_of.get(rank, 0)
 
     def predict(self, groups: Ranks) -> Prediction:
-        """With these groups of world ranks."""
+        """Predict the time of a global batch for these groups of world ranks."""
         rate = lost = least_s = 0.0
         is_stale = False
         for group in groups:
@@ -128,7 +128,7 @@ class CostModel:
         return Prediction(seconds=max(least_s, (num_samples + lost) / rate if rate else 0.0), is_stale=is_stale)
 
     def _stall_s(self, group: Sequence[int]) -> float:
-        """The mean over steps of the longest stall in each: members that stall together cost no more than one."""
+        """Return the mean over steps of the longest stall, so simultaneous stalls count once."""
         stalls = self._cluster.stalls_s
         return float(np.max([stalls[rank] for rank in group], axis=0).mean()) if stalls else 0.0
 
@@ -136,7 +136,7 @@ class CostModel:
         return [self._cluster.rates[host] for host in {self._host_of[rank] for rank in group if self._host_of}]
 
     def _exchange(self, group: Sequence[int], compute_s: float, *, is_alone: bool) -> tuple[float, float, bool]:
-        """What a group waits for in a step, for how long its busiest link is busy, and whether replies come late."""
+        """Return a group's wait per step, the busy time of its busiest link, and whether replies arrive late."""
         cluster, hosts = self._cluster, self._hosts(group)
         if not hosts:
             return 0.0, 0.0, False
@@ -155,13 +155,13 @@ class CostModel:
         is_hidden = not is_alone and trip_s > wait_limit_s(
             self._staleness.patience, self._staleness.wait_bound_s, compute_s
         )
-        if is_hidden:  # a plain push reads the gradient's memory, which the next backward needs
+        if is_hidden:  # an uncompressed push reads the gradient buffer, which the next backward needs
             is_plain = cluster.push_bytes >= cluster.raw_bytes
             trip_s = max(0.0, push_s - (1 - BACKWARD_FRAC) * compute_s) if is_plain else 0.0
         return _after_backward_s(sum_s, compute_s) + trip_s, sum_s + cluster.reply_bytes / link, is_hidden
 
     def _shared_s(self, groups: Ranks) -> float:
-        """For which the servers, their links or an uplink are busy in a global batch."""
+        """Return the longest busy time per global batch of the servers, their links and the uplinks."""
         cluster, wire_bytes = self._cluster, max(self._cluster.push_bytes, self._cluster.reply_bytes)
         seconds = len(groups) * max(
             cluster.raw_bytes / cluster.server_bytes_per_s, wire_bytes / self._served_bytes_per_s

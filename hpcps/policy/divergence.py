@@ -1,21 +1,19 @@
-"""When a run with several groups slides towards sync, and when it goes back. Pure: it takes no step itself.
+"""Decides when a run with several groups moves towards sync mode, and when it moves back.
 
-Level 0 leaves groups free, 1 and 2 make them wait for each other more and more, 3 is sync. Who carries a level out is
-said in ``protocol.guard``.
+At sync level 0 groups are independent, at levels 1 and 2 they wait for each other increasingly, and level 3 is sync.
+`hpcps.coordinator.divergence_monitor` polls the run and applies the level.
 
-- **Drift.** The loss of a look is the mean since the look before; its median over five looks is compared with the best
-  such median. Above it by ``guard.loss_rise_frac`` and by more than noise explains, two looks in a row, is a drift: one
-  level up. Noise is judged, while nothing is wrong, by how far a look lies off the line through the two before it.
-- **Explosion.** A loss that leaves its best by ten times as much, two looks in a row, goes to sync at once, and so does
-  one that is not finite.
-- **Agreement.** A mean cosine of the groups' gradients that stays below ``guard.min_agreement`` is a drift as well.
-- **Back.** One level down after ``guard.hold_steps`` steps in which the loss stayed within half of the bound. Each time
-  that this turned out too early, the next wait is twice as long.
-- **Not its business.** What sync does not cure in four such waits, and does not even better, is no fault of asynchrony:
-  the present loss is then the one to compare with.
+- **Drift.** The loss of a poll is the mean since the previous poll. Its median over five polls is compared with the
+  lowest such median. A rise above both ``divergence.loss_rise_frac`` and the noise, in two consecutive polls, raises
+  the level by one. Noise is estimated from second differences of the loss while the run is stable.
+- **Explosion.** A rise ten times as large in two consecutive polls, or a non-finite loss, switches to sync at once.
+- **Agreement.** A mean gradient cosine between groups that stays below ``divergence.min_agreement`` is also a drift.
+- **Recovery.** The level drops by one after ``divergence.hold_steps`` steps with the loss within half of the bound.
+  The wait doubles each time a drop turns out to be premature.
+- **New baseline.** If the loss neither recovers nor improves during four such waits in sync, asynchrony is not the
+  cause, and the current loss becomes the baseline.
 
-Changes that the loss makes by itself in the first looks are none: a drift needs five of them, and ``guard.hold_steps``
-steps. While the loss falls it is its own best.
+Early fluctuations are ignored: a drift requires five polls and ``divergence.hold_steps`` steps.
 """
 
 from __future__ import annotations
@@ -31,67 +29,68 @@ from hpcps.policy.config import GuardConfig
 __all__ = ["TOP_LEVEL", "DivergenceDecision", "DivergenceFacts", "DivergenceState", "DivergencePolicy"]
 
 TOP_LEVEL = 3
-"""Sync."""
+"""The sync level that equals sync mode."""
 
-SMOOTH_LOOKS = 5
-"""Looks that the median of the loss is taken over, and that are needed before a drift is believed."""
+SMOOTH_POLLS = 5
+"""Window of the median loss, and the number of polls required before a drift is accepted."""
 
-NOISE_LOOKS = 32
-"""Looks that the noise is averaged over: its estimate is then good to a tenth."""
+NOISE_POLLS = 32
+"""Averaging window of the noise; the estimate is then accurate to 10 %."""
 
 SIGMA = 0.512
-"""Standard deviation of normal noise over its mean absolute second difference, sqrt(pi / 12). A fall has none."""
+"""Standard deviation of normal noise over its mean absolute second difference, sqrt(pi / 12). Trends cancel."""
 
-UNSURE = 4.0
-"""The noise counts as more by this over the number of second differences: few of them may be small by chance."""
+NOISE_INFLATION = 4.0
+"""The noise estimate is inflated by this over the number of second differences, since a few may be small by chance."""
 
 CLIPPED = 4.0
-"""A difference counts as at most so many of the mean ones: an outlier is no noise."""
+"""A second difference is clipped to this multiple of the mean, so that outliers do not count as noise."""
 
 NOISE_SIGMAS = 6.0
-"""The best of a thousand medians of five looks lies 1.7 standard deviations of a look below their mean, the worst as
-much above it; the rest is for the estimate and for noise that is not normal."""
+"""Noise bound in standard deviations of a poll. The extremes of a thousand five-poll medians lie 1.7 on either side of
+the mean; the rest allows for estimation error and non-normal noise.
+"""
 
 EXPLODED = 10.0
-"""An explosion is so many times what a drift is; at the default of ``guard.loss_rise_frac`` the loss has doubled."""
+"""Explosion threshold in multiples of the drift threshold; with the default settings the loss has doubled."""
 
 EXPLODED_SIGMAS = 10.0
-"""And so many standard deviations of one look."""
+"""An explosion must also exceed this many standard deviations of a poll."""
 
-FIRST_EXPLODED = 100.0
-"""In the first looks, which tell little of the noise, it is so many drifts: eleven times the best by default."""
+EARLY_EXPLODED = 100.0
+"""Explosion threshold in the first polls, when the noise is unknown: by default eleven times the lowest loss."""
 
-FIRST_LOOKS = 8
-"""Looks that are the first ones."""
+EARLY_POLLS = 8
+"""Number of polls that use ``EARLY_EXPLODED``."""
 
 IN_A_ROW = 2
-"""Looks that must agree."""
+"""Number of consecutive polls that must agree."""
 
 FALL_FRAC = 0.05
-"""A rise is also compared with this part of the fall so far, for a loss near 0 or below it."""
+"""For a loss near or below 0, a rise is measured against this fraction of the total decrease so far."""
 
-AGREEMENT_PART = 0.5
-"""Weight of a new look in the smoothed agreement."""
+AGREEMENT_WEIGHT = 0.5
+"""Weight of a new poll in the smoothed agreement."""
 
-MOST_RELAPSES = 4
-"""Longest wait before going back: 2 to this power times ``guard.hold_steps``."""
+MAX_RELAPSES = 4
+"""The recovery wait is at most 2 to this power times ``divergence.hold_steps``."""
 
 GIVE_UP_HOLDS = 4
-"""Waits at the top level after which the loss is taken as it is."""
+"""Number of waits at the top level after which the current loss becomes the baseline."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DivergenceFacts:
-    """One look at a run.
+    """The measurements of one poll.
 
     Args:
         mode: ``sync``, ``async`` or ``hybrid``.
-        num_groups: groups that the run has where nothing holds them together.
-        step: steps of the run so far, not falling.
-        loss: mean since the last look, weighted by samples; may be infinite or not a number; None: none was logged.
-        agreement: mean cosine of the groups' gradients since the last look, -1 to 1; None: none were compared.
-        staleness: mean of pushes, in versions.
-        late_frac: part of the pushes that missed the window of their own step.
+        num_groups: number of groups at sync level 0.
+        step: steps of the run so far, non-decreasing.
+        loss: sample-weighted mean since the last poll, possibly infinite or NaN; None: no loss was logged.
+        agreement: mean cosine of the groups' gradients since the last poll, -1 to 1; None: none were compared.
+        staleness: mean staleness of pushes, in versions.
+        late_frac: fraction of pushes that missed the window of their own step.
     """
 
     mode: str
@@ -105,34 +104,35 @@ class DivergenceFacts:
     def __post_init__(self) -> None:
         if self.agreement is not None and not -1.001 <= self.agreement <= 1.001:
             raise PlanError(
-                f"cannot judge a run: got agreement {self.agreement}, need a cosine of -1 to 1; correct the measurement"
+                f"cannot check for divergence: got agreement {self.agreement}, need a cosine of -1 to 1;"
+                " correct the measurement"
             )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DivergenceState:
-    """What one look leaves for the next. The default is that of the start.
+    """State carried from one poll to the next. The defaults are the initial state.
 
     Args:
-        level: in force.
-        losses: of the last looks that had a finite one, oldest first.
-        num_looks: looks that had one.
-        first: the first of all, or the one that counts as such.
+        level: current sync level.
+        losses: the most recent finite losses, oldest first.
+        num_polls: number of polls with a finite loss.
+        first: the first loss, or the latest baseline.
         best: lowest median so far.
-        change: mean absolute second difference of the loss from look to look while nothing was wrong.
-        agreement: smoothed; None: nothing was compared at this level.
-        num_over: looks in a row with a drift.
-        num_exploded: looks in a row with an explosion.
-        num_low: looks in a row with too little agreement.
-        changed_step: step of the last change of level.
-        uneasy_step: last step at which the loss or the agreement was not calm.
-        num_relapses: times that a level had to be taken again.
-        went_back: a level was left since the last slide.
+        change: mean absolute second difference of the loss while the run was stable.
+        agreement: smoothed agreement; None: no gradients were compared at this level.
+        num_over: consecutive polls with a drift.
+        num_exploded: consecutive polls with an explosion.
+        num_low: consecutive polls with low agreement.
+        changed_step: step of the last level change.
+        unstable_step: last step at which the loss or the agreement was unstable.
+        num_relapses: number of times the level had to be raised again after a drop.
+        went_back: the level has dropped since it was last raised.
     """
 
     level: int = 0
     losses: tuple[float, ...] = ()
-    num_looks: int = 0
+    num_polls: int = 0
     first: float = 0.0
     best: float = math.inf
     change: float = 0.0
@@ -141,28 +141,28 @@ class DivergenceState:
     num_exploded: int = 0
     num_low: int = 0
     changed_step: int = 0
-    uneasy_step: int = 0
+    unstable_step: int = 0
     num_relapses: int = 0
     went_back: bool = False
 
     @property
     def smooth(self) -> float:
-        """The median of the last looks."""
+        """The median of the recent losses."""
         return statistics.median(self.losses)
 
     def bounds(self, config: GuardConfig) -> tuple[float, float]:
-        """How much above its best the smoothed loss may be, and a single look's."""
+        """Return how far the smoothed loss and a single poll's loss may exceed the lowest loss."""
         rise = config.loss_rise_frac * max(abs(self.best), FALL_FRAC * (self.first - self.best))
-        sigma = SIGMA * self.change * (1 + UNSURE / max(1, self.num_looks - 2))
+        sigma = SIGMA * self.change * (1 + NOISE_INFLATION / max(1, self.num_polls - 2))
         explosion = max(EXPLODED * rise, EXPLODED_SIGMAS * sigma)
-        if self.num_looks < FIRST_LOOKS:
-            explosion = FIRST_EXPLODED * rise
+        if self.num_polls < EARLY_POLLS:
+            explosion = EARLY_EXPLODED * rise
         return max(rise, NOISE_SIGMAS * sigma), explosion
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DivergenceDecision:
-    """The level from now on, what to remember, and why."""
+    """The new sync level, the state for the next poll, and the reason."""
 
     level: int
     memory: DivergenceState
@@ -170,124 +170,122 @@ class DivergenceDecision:
 
 
 class DivergencePolicy:
-    """Slide towards sync while loss or gradients drift apart, and back."""
+    """Raise the sync level while the loss or the gradients diverge, and lower it once they are stable."""
 
     def __init__(self, config: GuardConfig) -> None:
         self._config = config
 
-    def decide(self, facts: DivergenceFacts, memory: DivergenceState) -> DivergenceDecision:
-        """Judge one look; a level is kept unless the reason says otherwise."""
+    def decide(self, facts: DivergenceFacts, state: DivergenceState) -> DivergenceDecision:
+        """Evaluate one poll."""
         if not self._config.enabled or facts.mode == "sync":
-            return DivergenceDecision(level=0, memory=memory, reason="off, or sync anyway")
+            return DivergenceDecision(level=0, memory=state, reason="disabled, or in sync mode")
         finite = facts.loss is None or math.isfinite(facts.loss)
-        memory = self._with_agreement(facts, memory)
+        state = self._with_agreement(facts, state)
         if facts.loss is not None and finite:
-            memory = self._with_loss(facts.loss, memory)
-        if facts.num_groups < 2 and memory.level == 0:
-            return DivergenceDecision(level=0, memory=memory, reason="one group is sync already")
+            state = self._with_loss(facts.loss, state)
+        if facts.num_groups < 2 and state.level == 0:
+            return DivergenceDecision(level=0, memory=state, reason="a single group is already synchronous")
         if not finite:
-            memory = dataclasses.replace(memory, uneasy_step=facts.step)
-            return self._slide(facts, memory, TOP_LEVEL, f"the loss is {facts.loss}")
-        calm, trouble, level = self._judge(facts, memory)
-        if level > memory.level:
-            return self._slide(facts, memory, level, trouble)
-        if not calm:
-            memory = dataclasses.replace(memory, uneasy_step=facts.step)
-            return self._give_up(facts, memory, trouble)
-        wait_steps = self._config.hold_steps << memory.num_relapses
-        if memory.level > 0 and facts.step - max(memory.changed_step, memory.uneasy_step) >= wait_steps:
-            return self._change(facts, memory, memory.level - 1, f"calm for {wait_steps} steps{self._shown(memory)}")
-        return DivergenceDecision(level=memory.level, memory=memory, reason=f"calm{self._shown(memory)}")
+            state = dataclasses.replace(state, unstable_step=facts.step)
+            return self._raise_level(facts, state, TOP_LEVEL, f"the loss is {facts.loss}")
+        stable, symptom, level = self._assess(facts, state)
+        if level > state.level:
+            return self._raise_level(facts, state, level, symptom)
+        if not stable:
+            state = dataclasses.replace(state, unstable_step=facts.step)
+            return self._hold_or_rebase(facts, state, symptom)
+        wait_steps = self._config.hold_steps << state.num_relapses
+        if state.level > 0 and facts.step - max(state.changed_step, state.unstable_step) >= wait_steps:
+            return self._change(facts, state, state.level - 1, f"stable for {wait_steps} steps{self._describe(state)}")
+        return DivergenceDecision(level=state.level, memory=state, reason=f"stable{self._describe(state)}")
 
-    # --- what is seen ----------------------------------------------------------------------------------
-
-    def _with_loss(self, loss: float, memory: DivergenceState) -> DivergenceState:
-        """Compare a look with what was best before it; then it may be the best itself."""
-        losses, num_looks = (*memory.losses, loss)[-SMOOTH_LOOKS:], memory.num_looks + 1
+    def _with_loss(self, loss: float, state: DivergenceState) -> DivergenceState:
+        """Compare a loss with the previous minimum, then update the minimum and the noise."""
+        losses, num_polls = (*state.losses, loss)[-SMOOTH_POLLS:], state.num_polls + 1
         smooth = statistics.median(losses)
-        bound, explosion = memory.bounds(self._config)
-        over = num_looks >= SMOOTH_LOOKS and smooth - memory.best > bound
-        exploded = num_looks > 1 and loss - memory.best > explosion
-        change = memory.change
-        if num_looks > 2 and not (over or exploded):
-            most = CLIPPED * change if change > 0 and num_looks > FIRST_LOOKS else math.inf
+        bound, explosion = state.bounds(self._config)
+        over = num_polls >= SMOOTH_POLLS and smooth - state.best > bound
+        exploded = num_polls > 1 and loss - state.best > explosion
+        change = state.change
+        if num_polls > 2 and not (over or exploded):
+            most = CLIPPED * change if change > 0 and num_polls > EARLY_POLLS else math.inf
             clipped = min(abs(loss - 2 * losses[-2] + losses[-3]), most)
-            change += (clipped - change) / min(num_looks - 2, NOISE_LOOKS)
+            change += (clipped - change) / min(num_polls - 2, NOISE_POLLS)
         return dataclasses.replace(
-            memory,
+            state,
             losses=losses,
-            num_looks=num_looks,
-            first=memory.first if memory.num_looks else loss,
-            best=min(memory.best, smooth),
+            num_polls=num_polls,
+            first=state.first if state.num_polls else loss,
+            best=min(state.best, smooth),
             change=change,
-            num_over=memory.num_over + 1 if over else 0,
-            num_exploded=memory.num_exploded + 1 if exploded else 0,
+            num_over=state.num_over + 1 if over else 0,
+            num_exploded=state.num_exploded + 1 if exploded else 0,
         )
 
-    def _with_agreement(self, facts: DivergenceFacts, memory: DivergenceState) -> DivergenceState:
-        if facts.num_groups < 2:  # what comes late is of groups that are no more, and nothing would follow on it
-            return dataclasses.replace(memory, agreement=None, num_low=0)
+    def _with_agreement(self, facts: DivergenceFacts, state: DivergenceState) -> DivergenceState:
+        if facts.num_groups < 2:  # late values describe groups that no longer exist and would never be refreshed
+            return dataclasses.replace(state, agreement=None, num_low=0)
         if facts.agreement is None:
-            return memory
+            return state
         smooth = facts.agreement
-        if memory.agreement is not None:
-            smooth = AGREEMENT_PART * facts.agreement + (1 - AGREEMENT_PART) * memory.agreement
+        if state.agreement is not None:
+            smooth = AGREEMENT_WEIGHT * facts.agreement + (1 - AGREEMENT_WEIGHT) * state.agreement
         low = smooth < self._config.min_agreement
-        return dataclasses.replace(memory, agreement=smooth, num_low=memory.num_low + 1 if low else 0)
+        return dataclasses.replace(state, agreement=smooth, num_low=state.num_low + 1 if low else 0)
 
-    # --- what follows ----------------------------------------------------------------------------------
-
-    def _judge(self, facts: DivergenceFacts, memory: DivergenceState) -> tuple[bool, str, int]:
-        """Whether all is calm, what is not, and the level that it asks for."""
+    def _assess(self, facts: DivergenceFacts, state: DivergenceState) -> tuple[bool, str, int]:
+        """Return whether the run is stable, a description of the symptoms, and the required level."""
         config = self._config
-        troubles = []
-        bound, _ = memory.bounds(config)
-        if memory.losses and memory.smooth - memory.best > bound / 2:
-            troubles.append(f"loss {memory.smooth:.4g}, best {memory.best:.4g} and bound {bound:.4g} above it")
-        if memory.num_low:
-            troubles.append(f"agreement {memory.agreement:.2f}, bound {config.min_agreement:g}")
-        if memory.num_exploded:
-            troubles.append(f"loss {memory.losses[-1]:.4g} of the last look, best {memory.best:.4g}")
-        trouble = ", ".join(troubles)
-        if memory.num_exploded >= IN_A_ROW:
-            return False, trouble, TOP_LEVEL
-        drifts = max(memory.num_over, memory.num_low) >= IN_A_ROW
-        held = facts.step - memory.changed_step < config.hold_steps
-        return not troubles, trouble, min(memory.level + 1, TOP_LEVEL) if drifts and not held else memory.level
+        symptoms = []
+        bound, _ = state.bounds(config)
+        if state.losses and state.smooth - state.best > bound / 2:
+            symptoms.append(f"loss {state.smooth:.4g}, best {state.best:.4g}, allowed rise {bound:.4g}")
+        if state.num_low:
+            symptoms.append(f"agreement {state.agreement:.2f}, bound {config.min_agreement:g}")
+        if state.num_exploded:
+            symptoms.append(f"latest loss {state.losses[-1]:.4g}, best {state.best:.4g}")
+        symptom = ", ".join(symptoms)
+        if state.num_exploded >= IN_A_ROW:
+            return False, symptom, TOP_LEVEL
+        drifts = max(state.num_over, state.num_low) >= IN_A_ROW
+        held = facts.step - state.changed_step < config.hold_steps
+        return not symptoms, symptom, min(state.level + 1, TOP_LEVEL) if drifts and not held else state.level
 
-    def _slide(self, facts: DivergenceFacts, memory: DivergenceState, level: int, trouble: str) -> DivergenceDecision:
-        """Up, and the next way back takes longer if the last one was too early."""
-        if level == memory.level:
-            return DivergenceDecision(level=level, memory=memory, reason=trouble)
-        relapses = min(MOST_RELAPSES, memory.num_relapses + memory.went_back)
-        memory = dataclasses.replace(memory, num_relapses=relapses, went_back=False, uneasy_step=facts.step)
-        seen = f"{trouble}; staleness {facts.staleness:.1f}, late {facts.late_frac:.0%}"
-        return self._change(facts, memory, level, seen)
+    def _raise_level(
+        self, facts: DivergenceFacts, state: DivergenceState, level: int, symptom: str
+    ) -> DivergenceDecision:
+        """Raise the level, and lengthen the next recovery wait if the last drop was premature."""
+        if level == state.level:
+            return DivergenceDecision(level=level, memory=state, reason=symptom)
+        relapses = min(MAX_RELAPSES, state.num_relapses + state.went_back)
+        state = dataclasses.replace(state, num_relapses=relapses, went_back=False, unstable_step=facts.step)
+        seen = f"{symptom}; staleness {facts.staleness:.1f}, late {facts.late_frac:.0%}"
+        return self._change(facts, state, level, seen)
 
-    def _change(self, facts: DivergenceFacts, memory: DivergenceState, level: int, reason: str) -> DivergenceDecision:
-        memory = dataclasses.replace(
-            memory,
+    def _change(self, facts: DivergenceFacts, state: DivergenceState, level: int, reason: str) -> DivergenceDecision:
+        state = dataclasses.replace(
+            state,
             level=level,
             agreement=None,
             num_over=0,
             num_exploded=0,
             num_low=0,
             changed_step=facts.step,
-            went_back=memory.went_back or level < memory.level,
+            went_back=state.went_back or level < state.level,
         )
-        return DivergenceDecision(level=level, memory=memory, reason=reason)
+        return DivergenceDecision(level=level, memory=state, reason=reason)
 
-    def _give_up(self, facts: DivergenceFacts, memory: DivergenceState, trouble: str) -> DivergenceDecision:
-        """Stay; after long at the top with a loss that falls no more, that loss is the one to compare with."""
-        wait_steps = GIVE_UP_HOLDS * (self._config.hold_steps << memory.num_relapses)
-        falls = not memory.losses or memory.losses[-1] == min(memory.losses)
-        if memory.level == TOP_LEVEL and facts.step - memory.changed_step >= wait_steps and not falls:
-            best = memory.smooth
-            memory = dataclasses.replace(memory, best=best, first=best, num_over=0, num_exploded=0)
-            trouble = f"{trouble}; sync did not cure it in {wait_steps} steps: {best:.4g} is now what to compare with"
-        return DivergenceDecision(level=memory.level, memory=memory, reason=trouble)
+    def _hold_or_rebase(self, facts: DivergenceFacts, state: DivergenceState, symptom: str) -> DivergenceDecision:
+        """Keep the level. After a long time in sync without improvement, make the current loss the baseline."""
+        wait_steps = GIVE_UP_HOLDS * (self._config.hold_steps << state.num_relapses)
+        is_falling = not state.losses or state.losses[-1] == min(state.losses)
+        if state.level == TOP_LEVEL and facts.step - state.changed_step >= wait_steps and not is_falling:
+            best = state.smooth
+            state = dataclasses.replace(state, best=best, first=best, num_over=0, num_exploded=0)
+            symptom = f"{symptom}; no recovery after {wait_steps} steps in sync: the new baseline is {best:.4g}"
+        return DivergenceDecision(level=state.level, memory=state, reason=symptom)
 
-    def _shown(self, memory: DivergenceState) -> str:
-        """Loss and agreement for the reason, as far as they are known."""
-        loss = f", loss {memory.smooth:.4g}, best {memory.best:.4g}" if memory.losses else ""
-        return loss if memory.agreement is None else f"{loss}, agreement {memory.agreement:.2f}"
+    def _describe(self, state: DivergenceState) -> str:
+        """Format the loss and the agreement, if known, for a reason."""
+        loss = f", loss {state.smooth:.4g}, best {state.best:.4g}" if state.losses else ""
+        return loss if state.agreement is None else f"{loss}, agreement {state.agreement:.2f}"

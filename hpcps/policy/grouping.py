@@ -1,4 +1,4 @@
-"""Which workers step together. One group, singletons, or groups of like speed; decides nothing else."""
+"""Forms the initial sync groups: one group, one group per worker, or groups of similar speed."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ __all__ = ["GroupWorkers", "GroupingDecision", "Proposal"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Proposal:
-    """Groups that would be formed if they still are the ones to have some steps later."""
+    """Candidate groups, which are adopted if they are still the best choice some steps later."""
 
     groups: Ranks
     since_step: int
@@ -35,17 +35,17 @@ class Proposal:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupingDecision:
-    """The groups, and how they were found.
+    """A grouping and the reason for it.
 
     Args:
         grouping: the groups.
-        reason: how they were found, or why they stay.
-        classes: workers of like speed, fastest class first; a group holds one or more of them.
-        changed: the grouping is another than the one before.
-        samples_per_s: predicted samples per second of these groups, 0: unknown.
-        before_samples_per_s: the same for the groups before.
-        proposal: groups that may come next, to be passed in again.
-        ask_step: step at which to ask again; None: when speeds have changed.
+        reason: how they were formed, or why they are kept.
+        classes: workers of similar speed, fastest class first; a group contains one or more classes.
+        changed: the grouping differs from the previous one.
+        samples_per_s: predicted throughput of these groups; 0: unknown.
+        before_samples_per_s: predicted throughput of the previous groups.
+        proposal: candidate groups, to be passed to the next call.
+        ask_step: step at which to call the policy again; None: when speeds change.
     """
 
     grouping: Grouping
@@ -59,20 +59,19 @@ class GroupingDecision:
 
 
 class GroupWorkers:
-    """Partition workers into sync groups, knowing of none before.
+    """Partition workers into sync groups, ignoring any previous grouping.
 
-    - sync: one group. async: every worker its own.
-    - hybrid, size given: workers sorted by speed, cut into runs of that size. A last run of a single
-      worker joins the run before it. A size of 1 gives singletons, as asked.
-    - hybrid, size 0: workers sorted by speed; a worker opens a new class when the median of the class
-      so far is more than 1.25 times its speed. Every class is a group, but for classes of one: as long as
-      one and another group are left, the one nearest to a group (in the logarithm of speed, to the group's
-      median) joins it, unless the two apart are predicted to gain more than 5 % of all samples per second.
-      Where shares are free the slowest member of a mixed group has a small share, and nothing is gained.
+    - sync: one group. async: one group per worker.
+    - hybrid with a size: workers are sorted by speed and split into groups of that size. A single leftover worker
+      joins the previous group, unless the size is 1.
+    - hybrid with size 0: workers are sorted by speed, and a worker starts a new class when the median of the current
+      class exceeds 1.25 times its speed. Each class is a group, except for singletons. These are merged, nearest first
+      (by log speed, to the group's median), unless keeping them apart is predicted to raise total throughput by more
+      than 5 %. With unconstrained batch sizes a straggler just gets a small batch, so separating it gains nothing.
 
     Args:
         sync_mode: sync, async or hybrid.
-        group_size: workers in a group of hybrid mode; 0: found from the speeds.
+        group_size: workers per group in hybrid mode; 0: derived from the speeds.
     """
 
     def __init__(self, sync_mode: str, group_size: int) -> None:
@@ -86,15 +85,15 @@ class GroupWorkers:
     def decide(
         self, speeds: Mapping[int, float], *, generation: int, workers: Mapping[int, WorkerFacts] | None = None
     ) -> GroupingDecision:
-        """Form the groups; group 0 is the fastest, members are in rank order.
+        """Form the groups. Group 0 is the fastest, and members are in rank order.
 
         Args:
-            speeds: samples per second (or any common unit) by world rank of the workers.
+            speeds: throughput by world rank, in any common unit.
             generation: number of the new grouping.
-            workers: what they have to do, by world rank, for the prediction; None: unknown.
+            workers: batch sizes and step times by world rank, for the prediction; None: unknown.
 
         Raises:
-            PlanError: no worker, or a speed that is not finite and above 0.
+            PlanError: there is no worker, or a speed is not finite and above 0.
         """
         check_speeds(speeds)
         ordered = in_order(speeds)
@@ -109,15 +108,15 @@ class GroupWorkers:
         )
 
     def _runs(self, ordered: Members, workers: Mapping[int, WorkerFacts]) -> tuple[list[Members], list[Members], str]:
-        """Classes, groups, and how they were found."""
+        """Return the speed classes, the groups and a description of the method."""
         if self._sync_mode == "sync":
             return [ordered], [ordered], "one group of all workers"
         if self._sync_mode == "async":
             runs = [[item] for item in ordered]
-            return runs, runs, "every worker its own group"
+            return runs, runs, "one group per worker"
         if self._group_size > 0:
             runs = cut_by_size(ordered, self._group_size)
-            return runs, runs, f"runs of {self._group_size} by speed"
+            return runs, runs, f"groups of {self._group_size} by speed"
         classes = cut_by_speed(ordered)
         groups = join_singletons(classes, workers)
         return classes, groups, how_found(groups)

@@ -1,8 +1,8 @@
-"""What a sample costs, by length-like numbers of it: learned from the timed steps of all workers.
+"""Learns the cost of a sample from its features, such as its length, using the timed steps of all workers.
 
-Model: a step of worker i takes ``s_i * (c + sum_k w_k F_k)`` seconds, F_k the sum of the k-th feature over the step's
-samples. The weights w hold for all workers; how fast a worker is, s_i, and what a step costs whatever is in it, c, are
-found along with them and dropped: others fit those better. This module times nothing and keeps no history.
+Model: a step of worker i takes ``s_i * (c + sum_k w_k F_k)`` seconds, where F_k is the sum of feature k over the step's
+samples. The weights w are common to all workers. The worker scale s_i and the fixed cost c are fitted too but
+discarded, because `capacity` estimates them better. The caller times the steps and keeps the history.
 """
 
 from __future__ import annotations
@@ -21,27 +21,28 @@ __all__ = ["CostRow", "CostWeights", "LearnCost"]
 Floats = npt.NDArray[np.float64]
 
 ROUNDS = 12
-"""Turns of scales and weights; each of the two hardly depends on the other, so three would mostly do."""
+"""Alternations between scales and weights. The two are almost independent, so three would usually suffice."""
 
 CUT_FACTOR = 3.0
-"""A step farther off than so many typical errors counts less, in proportion to its distance."""
+"""Steps with a residual above this multiple of the median residual are down-weighted in proportion to it."""
 
 MIN_ERROR_FRAC = 0.005
-"""Smallest error, as part of a step, that is told apart from none."""
+"""Lower bound on the relative error of a fit."""
 
 MIN_GAIN_FRAC = 0.05
-"""New weights must lower the error by this part of it, and by 1 / sqrt(steps) more, what a median of so many may be off
-by: what a unit of work is shall not jump."""
+"""New weights must reduce the error by this fraction plus 1 / sqrt(steps), the uncertainty of the median. This keeps
+the unit of work stable.
+"""
 
 MIN_CHANGE = 0.02
-"""Weights that differ by less than this are the same: a cost that wrong is below the noise of any step."""
+"""Weight changes below this are ignored; their effect is smaller than the noise of a step."""
 
 ROWS_PER_WEIGHT = 10
-"""Steps for each weight that is sought, at least."""
+"""Minimum number of steps per fitted weight."""
 
 
 TINY = 1e-9
-"""Least predicted work of a step, so that one whose samples should cost nothing is far off and not infinitely far."""
+"""Lower bound on a step's predicted work, which keeps the residual finite if its samples are predicted to be free."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,13 +60,13 @@ class CostRow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CostWeights:
-    """What each feature costs.
+    """The learned cost of each feature.
 
     Args:
         weights: cost of each feature, 0 or more; they sum to 1.
-        error_frac: median relative distance of a step from what these weights say.
-        changed: they are other weights than those in use.
-        reason: how they were found, or why those in use were kept.
+        error_frac: median relative residual of the steps.
+        changed: the weights differ from the current ones.
+        reason: how they were learned, or why the current ones were kept.
     """
 
     weights: tuple[float, ...]
@@ -76,7 +77,7 @@ class CostWeights:
 
 @dataclass(frozen=True, slots=True)
 class _Model:
-    """Weights (the last one is the step's own) with the error that is left."""
+    """Fitted weights, of which the last is the fixed cost per step, and the residual error."""
 
     weights: Floats
     error_frac: float
@@ -85,28 +86,28 @@ class _Model:
 class LearnCost:
     """Fit the cost of samples.
 
-    Non-negative least squares of relative errors, in turns with a median scale for each worker; steps that lie far off
-    (stalls) count less.
+    Non-negative least squares on relative errors alternates with a median scale per worker. Outliers (stalls) are
+    down-weighted.
 
-    Source: C. L. Lawson, R. J. Hanson, Solving Least Squares Problems (1974), ch. 23; weights of far rows by
-    P. J. Huber, Ann. Math. Stat. 35 (1964).
+    Source: C. L. Lawson, R. J. Hanson, Solving Least Squares Problems (1974), ch. 23; outlier weights from P. J. Huber,
+        Ann. Math. Stat. 35 (1964).
 
     Args:
-        config: how many steps of each worker it takes.
+        config: provides the number of steps required per worker.
     """
 
     def __init__(self, config: CapacityConfig) -> None:
         self._config = config
 
     def decide(self, rows: Sequence[Sequence[CostRow]], *, current: Sequence[float]) -> CostWeights | None:
-        """Learn the weights, or keep those in use where others are hardly better.
+        """Learn the weights, or keep the current ones if new ones are barely better.
 
         Args:
-            rows: timed steps of each worker, in any order. Features are scaled to a mean of 1 over all samples of the
-                data, so that weights with sum 1 give the mean sample a cost of 1.
-            current: weights in use.
+            rows: timed steps of each worker, in any order. Features are scaled to a mean of 1 over the dataset, so
+                weights that sum to 1 give the mean sample a cost of 1.
+            current: the weights in use.
 
-        Returns: None while there are too few steps, or where their times do not depend on the samples.
+        Returns: None if there are too few steps, or if step times do not depend on the samples.
         """
         least = min((len(each) for each in rows), default=0)
         num_rows = sum(len(each) for each in rows)
@@ -121,25 +122,25 @@ class LearnCost:
         if found is None or before is None:
             return None
         gain = 1.0 - found.error_frac / before.error_frac
-        how = f"{num_rows} steps of {len(rows)} workers, error {found.error_frac:.1%}, in use {before.error_frac:.1%}"
+        how = f"{num_rows} steps of {len(rows)} workers, error {found.error_frac:.1%}, before {before.error_frac:.1%}"
         weights = tuple(found.weights[:-1].tolist())
         change = max(abs(new - old) for new, old in zip(weights, current, strict=True))
         need = MIN_GAIN_FRAC + 1 / math.sqrt(num_rows)
         if gain <= need or change < MIN_CHANGE:
-            kept = f"kept: others gain {max(0.0, gain):.1%}, need {need:.0%}, and differ by {change:.3f}; {how}"
+            kept = f"kept: new weights gain {max(0.0, gain):.1%}, need {need:.0%}, and differ by {change:.3f}; {how}"
             return CostWeights(weights=tuple(current), error_frac=before.error_frac, changed=False, reason=kept)
         return CostWeights(weights=weights, error_frac=found.error_frac, changed=True, reason=f"learned from {how}")
 
 
 def _fit(sums: Floats, seconds: Floats, worker: npt.NDArray[np.int64]) -> _Model | None:
-    """Weights with sum 1 and what a step costs besides; None where the sums explain nothing."""
+    """Fit weights that sum to 1 and a fixed cost per step; None if the features explain nothing."""
     columns = np.column_stack([sums, np.ones(len(seconds))])
     scale = _scales(np.maximum(sums.sum(axis=1), TINY), seconds, worker)
     weights = np.zeros(columns.shape[1])
-    trust = np.ones(len(seconds))
+    row_weights = np.ones(len(seconds))
     for _ in range(ROUNDS):
         relative = columns * (scale / seconds)[:, None]
-        weights = _non_negative(relative * trust[:, None], trust)
+        weights = _non_negative(relative * row_weights[:, None], row_weights)
         total = float(weights[:-1].sum())
         if not total > 0:
             return None
@@ -148,13 +149,13 @@ def _fit(sums: Floats, seconds: Floats, worker: npt.NDArray[np.int64]) -> _Model
         scale = _scales(predicted, seconds, worker)
         distance = np.abs(scale * predicted / seconds - 1.0)
         limit = CUT_FACTOR * max(float(np.median(distance)), MIN_ERROR_FRAC)
-        trust = np.sqrt(np.minimum(1.0, limit / np.maximum(distance, limit)))
+        row_weights = np.sqrt(np.minimum(1.0, limit / np.maximum(distance, limit)))
     error_frac = float(np.median(np.abs(seconds / (scale * predicted) - 1.0)))
     return _Model(weights, max(error_frac, MIN_ERROR_FRAC))
 
 
 def _scales(predicted: Floats, seconds: Floats, worker: npt.NDArray[np.int64]) -> Floats:
-    """Median seconds a unit of each row's worker, shape [num_rows]."""
+    """Return the median time per unit of work of each row's worker, shape [num_rows]."""
     scales = np.empty(len(seconds))
     for index in range(int(worker.max()) + 1):
         own = worker == index
@@ -163,7 +164,7 @@ def _scales(predicted: Floats, seconds: Floats, worker: npt.NDArray[np.int64]) -
 
 
 def _non_negative(matrix: Floats, target: Floats) -> Floats:
-    """The x of 0 or more with the least |matrix x - target|, exactly, by an active set."""
+    """Minimize |matrix x - target| over x >= 0, exactly, with an active-set method."""
     num = matrix.shape[1]
     gram, moments = matrix.T @ matrix, matrix.T @ target
     tolerance = 1e-10 * float(np.abs(moments).max())

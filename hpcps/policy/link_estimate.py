@@ -1,7 +1,7 @@
-"""How fast a link is, from the transfers it carried. Pure arithmetic on what the caller timed.
+"""Estimates the latency and bandwidth of a link from transfers that the caller timed.
 
-Model: a transfer of n bytes takes ``latency_s + n / bytes_per_s`` seconds. Medians only. A rate that rests on small
-transfers alone says little about large ones, where other limits rule: such facts are marked as not trusted.
+Model: a transfer of n bytes takes ``latency_s + n / bytes_per_s`` seconds. The fit uses only medians. Small transfers
+say little about large ones, so an estimate that extrapolates too far is marked as not trusted.
 """
 
 from __future__ import annotations
@@ -17,43 +17,43 @@ from hpcps.errors import DataError, PlanError
 __all__ = ["LinkEstimate", "LinkFacts"]
 
 WINDOW_STEPS = 32
-"""Steps after which a transfer is forgotten."""
+"""Transfers older than this many steps are dropped."""
 
 MAX_TRANSFERS = 128
-"""Transfers kept at most, where a step has many."""
+"""Maximum number of transfers kept."""
 
 SPREAD = 3.5
-"""Sizes this far apart give a latency and a rate; int8 frames are 3.98 times smaller than plain ones."""
+"""Size ratio needed to separate latency from bandwidth; int8 frames are 3.98 times smaller than uncompressed ones."""
 
 SAME_SIZE = 1.25
-"""Sizes within this factor count as one: below 1 + CHANGE_FRAC, so that a size alone never looks like a change."""
+"""Sizes within this factor count as equal. It is below 1 + CHANGE_FRAC, so size alone never looks like a change."""
 
 TRUSTED_FACTOR = 2.0
-"""A rate is trusted for transfers up to this much larger than the largest one seen."""
+"""An estimate is trusted for transfers up to this factor above the largest one measured."""
 
 MIN_TRANSFERS = 3
-"""Fewer transfers are no ground for a median."""
+"""Minimum number of transfers for a median."""
 
-MAX_KNOWN_PART = 0.5
-"""A latency from before is used up to this part of a transfer, so that noise is at most doubled."""
+MAX_LATENCY_FRAC = 0.5
+"""An earlier latency estimate is used only up to this fraction of the transfer time, so noise at most doubles."""
 
 CHANGE_TRANSFERS = 5
-"""Last transfers in whose median a change is looked for."""
+"""Number of recent transfers whose median is tested for a change."""
 
 CHANGE_FRAC = 0.3
-"""A median this far from the fit is a change of the link."""
+"""Relative deviation of that median that counts as a change of the link."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinkFacts:
-    """What is known of one link.
+    """The estimate for one link.
 
     Args:
-        latency_s: seconds that a transfer takes whatever its size, 0 or more.
-        bytes_per_s: rate, above 0; infinity where it takes no time.
-        num_transfers: transfers that this rests on.
-        trusted: False where it should not decide about transfers of the size in question.
-        num_changes: changes of the link noticed so far.
+        latency_s: size-independent time of a transfer, 0 or more.
+        bytes_per_s: bandwidth, above 0; may be infinite.
+        num_transfers: number of transfers in the estimate.
+        trusted: False if the estimate should not be used for transfers of the requested size.
+        num_changes: number of link changes detected so far.
 
     Raises:
         PlanError: a value is out of range.
@@ -69,7 +69,7 @@ class LinkFacts:
         if not (0 <= self.latency_s < math.inf and self.bytes_per_s > 0):
             raise PlanError(
                 f"cannot describe a link: got a latency of {self.latency_s} s and {self.bytes_per_s} B/s, need a finite"
-                " one of 0 or more and a rate above 0; correct the measurement"
+                " latency of 0 or more and a rate above 0; correct the measurement"
             )
 
     def seconds(self, num_bytes: float) -> float:
@@ -85,29 +85,29 @@ class _Transfer:
 
 
 class LinkEstimate:
-    """Latency and rate of one link by a robust line through its recent transfers.
+    """Fits a robust line through the recent transfers of one link.
 
-    The line goes through the median of the smallest and the median of the largest transfers where these are far
-    enough apart. Else it goes through the median of all and, where large transfers are left, the latency that was
-    found before; without such a one through 0, and the latency is then part of the rate.
+    If sizes differ enough, the line passes through the medians of the smallest and of the largest transfers. Otherwise
+    it passes through the overall median and, if large transfers remain, the previously estimated latency. Without such
+    an estimate it passes through 0, and the bandwidth absorbs the latency.
     """
 
     def __init__(self) -> None:
         self._transfers: deque[_Transfer] = deque(maxlen=MAX_TRANSFERS)
         self._num_changes = 0
         self._latency_s = 0.0
-        self._latency_bytes = 0  # largest transfers of the line that gave the latency
+        self._latency_bytes = 0  # largest transfer in the fit that gave the latency
 
     def add(self, num_bytes: int, seconds: float, *, step: int) -> None:
-        """Take in a finished transfer. The first of a step also looks for a change of the link.
+        """Record a completed transfer. The first transfer of a step also triggers change detection.
 
         Args:
-            num_bytes: bytes moved, at least 1.
-            seconds: time it took, above 0.
-            step: the step it belongs to, never less than that of the transfer before.
+            num_bytes: bytes transferred, at least 1.
+            seconds: duration, above 0.
+            step: the step of the transfer, non-decreasing.
 
         Raises:
-            DataError: bytes or seconds are out of range.
+            DataError: the size or the duration is out of range.
         """
         if num_bytes < 1 or not 0 < seconds < math.inf:
             raise DataError(
@@ -119,14 +119,14 @@ class LinkEstimate:
         while self._transfers[0].step <= step - WINDOW_STEPS:
             self._transfers.popleft()
         if begins_step:
-            self._look_back()
+            self._detect_change()
 
-    def _look_back(self) -> None:
-        """Look for a change of the link, and keep the latency where it shows."""
+    def _detect_change(self) -> None:
+        """Test for a change of the link, and update the latency if the sizes allow it."""
         transfers = list(self._transfers)
-        departed = _departed(transfers)
-        if departed:
-            self._transfers = deque(departed, maxlen=MAX_TRANSFERS)
+        shifted = _shifted(transfers)
+        if shifted:
+            self._transfers = deque(shifted, maxlen=MAX_TRANSFERS)
             self._num_changes += 1
             self._latency_s, self._latency_bytes = 0.0, 0
             return
@@ -136,10 +136,10 @@ class LinkEstimate:
             self._latency_bytes = max(sizes)
 
     def facts(self, num_bytes: int) -> LinkFacts:
-        """Describe the link; while no transfer is known it is infinitely quick and not trusted.
+        """Return the estimate. Without any transfer, the link is infinitely fast and not trusted.
 
         Args:
-            num_bytes: the largest transfer that the facts shall decide about.
+            num_bytes: the largest transfer that the estimate will be used for.
         """
         if not self._transfers:
             return LinkFacts(latency_s=0.0, bytes_per_s=math.inf, trusted=False)
@@ -157,18 +157,18 @@ class LinkEstimate:
 
 
 def _line(transfers: Sequence[_Transfer], known_s: float = 0.0) -> tuple[float, float]:
-    """Latency and rate; ``known_s`` is the latency where the transfers are too much alike to tell it."""
+    """Return latency and bandwidth; ``known_s`` is the latency to use if the sizes are too similar to fit one."""
     sizes = [each.num_bytes for each in transfers]
     smallest, largest = min(sizes), max(sizes)
     if largest < SPREAD * smallest:
         middle_s = statistics.median(each.seconds for each in transfers)
-        latency_s = known_s if known_s <= MAX_KNOWN_PART * middle_s else 0.0
+        latency_s = known_s if known_s <= MAX_LATENCY_FRAC * middle_s else 0.0
         return latency_s, statistics.median(sizes) / (middle_s - latency_s)
     small_bytes, small_s = _medians([each for each in transfers if each.num_bytes <= SAME_SIZE * smallest])
     large_bytes, large_s = _medians([each for each in transfers if each.num_bytes * SAME_SIZE >= largest])
     per_byte_s = (large_s - small_s) / (large_bytes - small_bytes)
     latency_s = small_s - per_byte_s * small_bytes
-    if per_byte_s <= 0 or latency_s <= 0:  # noise, or a line through 0: the large ones say more about the rate
+    if per_byte_s <= 0 or latency_s <= 0:  # noise, or a line through 0: large transfers give the better bandwidth
         return 0.0, large_bytes / large_s
     return latency_s, 1.0 / per_byte_s
 
@@ -180,11 +180,11 @@ def _medians(transfers: Sequence[_Transfer]) -> tuple[float, float]:
     )
 
 
-def _departed(transfers: Sequence[_Transfer]) -> list[_Transfer]:
-    """Those of the last transfers that show a change of the link; empty: none is seen.
+def _shifted(transfers: Sequence[_Transfer]) -> list[_Transfer]:
+    """Return the recent transfers that indicate a change of the link, if any.
 
-    Like is compared with like: against the fitted line, the first frames of another codec would look like a change
-    of the link, as the line was never held against their size.
+    Transfers are compared with earlier ones of the same size. Against the fitted line, the first frames of a new codec
+    would look like a change, because the line was never validated at their size.
     """
     before, last = transfers[:-CHANGE_TRANSFERS], transfers[-CHANGE_TRANSFERS:]
     ratios: list[float] = []

@@ -1,7 +1,7 @@
-"""How many samples a worker's memory holds, from the peaks of its first batches.
+"""Estimates the largest batch that fits in a worker's memory from the peak usage of its first batches.
 
-Allocates and measures nothing: peaks come in, a cap goes out. It speaks of batches whose samples are alike; where the
-content of a sample decides what it needs, peaks say nothing and are not asked for.
+The caller measures the peaks. The estimate assumes samples of uniform size; it is not used if memory depends on a
+sample's content.
 """
 
 from __future__ import annotations
@@ -15,48 +15,48 @@ from hpcps.core.units import format_bytes
 __all__ = ["FitMemory", "MemoryCap"]
 
 RESERVE_FRAC = 0.1
-"""Part of the memory that is left free: an allocator's blocks have gaps, and the next batch may differ a little."""
+"""Fraction of memory kept free for fragmentation and variation between batches."""
 
 MIN_GAP_FRAC = 0.2
-"""Two sizes closer than this part of the larger say too little about one more sample: allocators round up."""
+"""Minimum gap between two batch sizes, as a fraction of the larger; allocator rounding hides smaller gaps."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemoryCap:
-    """Samples that a worker's memory holds, and why."""
+    """The maximum local batch size that fits in memory, and the reason."""
 
     max_samples: int
     reason: str
 
 
 class FitMemory:
-    """Find the line through peaks by batch size and where it meets the memory, less a reserve of 10 %."""
+    """Fit peak memory linearly to batch size and extrapolate to 90 % of the available memory."""
 
     def decide(self, peaks: Sequence[tuple[int, int]], total_bytes: int) -> MemoryCap | None:
-        """Find the cap, or say None where the peaks give none.
+        """Return the cap, or None if the peaks do not determine one.
 
-        A size that was held is never above the cap, whatever the line says.
+        The cap is never below a batch size that has already run.
 
         Args:
-            peaks: samples and peak bytes of batches, in any order.
-            total_bytes: bytes that this process may hold, above 0.
+            peaks: batch size and peak bytes of each batch, in any order.
+            total_bytes: memory available to this process, above 0.
         """
         if not peaks:
             return None
-        most_at: dict[int, int] = {}
+        peak_by_size: dict[int, int] = {}
         for num_samples, peak_bytes in peaks:
-            most_at[num_samples] = max(peak_bytes, most_at.get(num_samples, 0))
-        least, most = min(most_at), max(most_at)
-        if most - least < MIN_GAP_FRAC * most:
+            peak_by_size[num_samples] = max(peak_bytes, peak_by_size.get(num_samples, 0))
+        smallest, largest = min(peak_by_size), max(peak_by_size)
+        if largest - smallest < MIN_GAP_FRAC * largest:
             return None
-        slope = (most_at[most] - most_at[least]) / (most - least)
+        slope = (peak_by_size[largest] - peak_by_size[smallest]) / (largest - smallest)
         if slope <= 0:
             return None
-        fixed = max(at - slope * size for size, at in most_at.items())
+        fixed = max(at - slope * size for size, at in peak_by_size.items())
         usable = (1 - RESERVE_FRAC) * total_bytes
-        cap = max(most, math.floor((usable - fixed) / slope))
+        cap = max(largest, math.floor((usable - fixed) / slope))
         return MemoryCap(
             max_samples=cap,
-            reason=f"{format_bytes(round(fixed))} and {format_bytes(round(slope))} a sample, from sizes {least} to"
-            f" {most}; {format_bytes(total_bytes)} less {RESERVE_FRAC:.0%} hold {cap}",
+            reason=f"{format_bytes(round(fixed))} plus {format_bytes(round(slope))} per sample, from sizes {smallest}"
+            f" to {largest}; {format_bytes(total_bytes)} with a {RESERVE_FRAC:.0%} reserve fits {cap}",
         )

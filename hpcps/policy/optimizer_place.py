@@ -1,4 +1,4 @@
-"""Where the optimizer steps: on the workers while they are one group, unless something needs the servers."""
+"""Decides where the optimizer runs: on the workers while they form one group, unless a feature needs the servers."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ __all__ = ["OptimizerFacts", "OptimizerPlace", "place_optimizer"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OptimizerFacts:
-    """What the choice rests on; the same on all workers.
+    """The inputs of the decision, identical on all workers.
 
     Args:
-        num_workers: of the job.
-        num_optimizers: likewise.
-        is_embedded: one process serves and works.
+        num_workers: number of workers in the job.
+        num_optimizers: number of optimizers in the job.
+        is_embedded: a single process is both server and worker.
         has_tables: the model has embedding tables on the servers.
-        is_owned: each worker keeps only a part of the gradient.
-        is_portable: servers can run all optimizers.
-        has_narrow_params: some trained parameter has 16 bits.
+        is_owned: gradients are sharded over the workers.
+        is_portable: the servers can run all the optimizers.
+        has_narrow_params: some trainable parameter is 16-bit.
         lacks_memory: the optimizer state would not fit on some worker.
     """
 
@@ -38,7 +38,7 @@ class OptimizerFacts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OptimizerPlace:
-    """Where it begins and why, and whether it moves to the servers for as long as there are several groups."""
+    """Where the optimizer starts, why, and whether it moves to the servers while there are several groups."""
 
     on_servers: bool
     reason: str
@@ -46,50 +46,51 @@ class OptimizerPlace:
 
     @property
     def needs_servers(self) -> bool:
-        """True if servers must be able to run it."""
+        """True if the servers must be able to run the optimizer."""
         return self.on_servers or self.follows_groups
 
 
 def place_optimizer(config: RunConfig, facts: OptimizerFacts) -> OptimizerPlace:
-    """Choose.
+    """Choose where the optimizer runs.
 
     Raises:
-        ConfigError: the workers are asked for, and something needs the servers.
+        ConfigError: ``optimizer_on=workers`` is set, but a feature needs the servers.
     """
     if config.optimizer_on == "servers":
         return OptimizerPlace(on_servers=True, reason="optimizer_on=servers")
     may_split = config.sync_mode != "sync" and facts.num_workers > 1
     needs = {
-        "the model has embedding tables there": facts.has_tables,
-        "with gradients='owned' no worker has the whole gradient": facts.is_owned,
-        "overlap=1 computes the next step while they make this one": config.overlap > 0 and not facts.is_embedded,
+        "the model has embedding tables on the servers": facts.has_tables,
+        "with gradients='sharded' no worker has the full gradient": facts.is_owned,
+        "overlap=1 computes the next step while the servers apply this one": config.overlap > 0
+        and not facts.is_embedded,
     }
     need = next((reason for reason, holds in needs.items() if holds), "")
     if config.optimizer_on == "workers" and (need or may_split):
         why = need or f"sync_mode={config.sync_mode} may form several groups"
         raise ConfigError(
-            f"cannot accept optimizer_on=workers: the optimizer needs the servers, as {why}; leave it at auto"
+            f"cannot accept optimizer_on=workers: the optimizer needs the servers, because {why}; leave it at auto"
         )
     reason = need or (_preference(config, facts) if config.optimizer_on == "auto" and facts.is_portable else "")
     if reason:
         return OptimizerPlace(on_servers=True, reason=reason)
     if may_split and config.sync_mode == "async":
-        return OptimizerPlace(on_servers=True, reason="every worker is a group of its own", follows_groups=True)
-    reason = "they are one group" if facts.num_workers > 1 else "the job has only one"
+        return OptimizerPlace(on_servers=True, reason="each worker is its own group", follows_groups=True)
+    reason = "the workers form one group" if facts.num_workers > 1 else "the job has only one worker"
     return OptimizerPlace(on_servers=False, reason=reason, follows_groups=may_split)
 
 
 def _preference(config: RunConfig, facts: OptimizerFacts) -> str:
-    """Why the servers are better, though the workers could do it; empty: they are not."""
+    """Return why the servers are preferable although the workers could run the optimizer; empty: they are not."""
     codecs = [codec for _, codec in config.compression.parsed_rules()]
     is_lossy = facts.num_workers > 1 and any(each == "auto" or not CodecSpec.parse(each).lossless for each in codecs)
     emulate = config.emulate
     reasons = {
         "its state would not fit in a worker's memory": facts.lacks_memory and not facts.is_embedded,
-        "they keep float32 master weights of 16-bit parameters": facts.has_narrow_params,
-        "with several optimizers only the gradient that one steps with may enter a residual": is_lossy
+        "the servers keep float32 master weights of 16-bit parameters": facts.has_narrow_params,
+        "with several optimizers, only the gradient of the one that steps may enter a residual": is_lossy
         and facts.num_optimizers > 1,
-        "their speeds are emulated": any(emulate.server_bytes_per_s)
+        "server speeds are emulated": any(emulate.server_bytes_per_s)
         or any(change.is_server for change in emulate.parsed_script()),
     }
     return next((reason for reason, holds in reasons.items() if holds), "")

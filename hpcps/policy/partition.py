@@ -1,7 +1,6 @@
-"""How many samples each worker gets so that all finish together.
+"""Splits a global batch into local batch sizes so that all workers finish together.
 
-Exact integers, not rounded proportions: the result minimises the largest predicted step time.
-This module measures nothing and moves no data.
+The result is the exact integer solution that minimizes the largest predicted step time, not a rounded proportion.
 """
 
 from __future__ import annotations
@@ -24,26 +23,26 @@ __all__ = ["Partition", "Shares", "equal_shares", "least_cap", "upper_bounds", "
 Ints = npt.NDArray[np.int64]
 
 MAX_HALVINGS = 1200
-"""Upper bound on halvings of the time interval: more than a double has distinct powers and bits."""
+"""Upper bound on bisection steps; more than a double has exponents and mantissa bits."""
 
-DOUBT = 2.0
-"""Standard errors by which the cost of a sample may be off."""
+SLOPE_SIGMAS = 2.0
+"""Uncertainty allowed for in the per-sample cost, in standard errors."""
 
 WARMUP_SWING = 4
-"""A warm-up share differs from the equal share by this fraction of it: 0.75 and 1.25 of equal."""
+"""A warm-up batch size differs from the equal size by one part in this many: 0.75 and 1.25 times the equal size."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Shares:
-    """Samples of each worker.
+    """The local batch size of each worker.
 
     Args:
-        counts: samples, in the order of the fits.
-        finish_s: when the last worker is predicted to finish.
-        best_s: the same of the best split within the bounds, where the present one was kept.
-        equal_s: the same of equal shares.
-        reason: why these.
-        is_open: others may well be better, and it takes more steps of unlike sizes to be sure.
+        counts: local batch sizes, in the order of the fits.
+        finish_s: predicted finish time of the slowest worker.
+        best_s: finish time of the best split within the bounds; lower if the current split was kept.
+        equal_s: finish time with equal batch sizes.
+        reason: why these sizes were chosen.
+        is_open: another split may be better, but more steps at different sizes are needed to confirm it.
     """
 
     counts: tuple[int, ...]
@@ -55,7 +54,7 @@ class Shares:
 
     @property
     def speedup(self) -> float:
-        """S*: finish time of the equal split over that of the best one; 1 where there is nothing to do."""
+        """S*: finish time of the equal split over that of the best split; 1 for an empty batch."""
         return self.equal_s / self.best_s if self.best_s > 0 else 1.0
 
 
@@ -63,7 +62,7 @@ class Partition:
     """Split a batch over workers so that the slowest finishes as early as possible.
 
     Args:
-        config: least and greatest share.
+        config: minimum and maximum local batch size.
     """
 
     def __init__(self, config: PartitionConfig) -> None:
@@ -79,22 +78,21 @@ class Partition:
         least: int = 0,
         dead_band_frac: float = 0.0,
     ) -> Shares:
-        """Choose the shares. Equal workers get equal shares within 1, the lower index the larger.
+        """Choose the local batch sizes. Equal workers differ by at most 1, and the lower index gets the larger size.
 
         Args:
-            fits: cost of a step for each worker.
-            total: samples to place, 0 or more.
-            current: shares in use, one a worker, with the same sum; kept within the dead band.
-            caps: samples that each worker holds, 0: no cap of its own; empty: none has. ``partition.max_share`` holds
-                besides.
-            least: samples that the model needs at a time; ``partition.min_share`` holds besides.
-            dead_band_frac: a sure gain below this part of the present finish time leaves the shares as they are.
+            fits: step time model of each worker.
+            total: global batch size, 0 or more.
+            current: sizes in use, one per worker, with the same sum; kept within the dead band.
+            caps: maximum size per worker, 0: none; empty: no caps. ``partition.max_batch_size`` also applies.
+            least: minimum size that the model needs. ``partition.min_batch_size`` also applies.
+            dead_band_frac: the sizes are kept if the worst-case gain is below this fraction of the finish time.
 
         Returns:
-            Shares in the order of fits; they sum to total.
+            Sizes in the order of ``fits``; they sum to ``total``.
 
         Raises:
-            PlanError: no worker, the caps hold fewer samples than asked, or caps or current do not fit.
+            PlanError: there is no worker, the caps hold too few samples, or ``caps`` or ``current`` do not match.
         """
         _check_request(total, len(fits))
         high = upper_bounds(total, len(fits), max_share=self._config.max_share, caps=caps)
@@ -103,7 +101,7 @@ class Partition:
         best_s = _finish_s(fits, counts)
         equal_s = _finish_s(fits, equal_shares(total, len(fits)))
         shares = partial(Shares, best_s=best_s, equal_s=equal_s)
-        reason = f"finish in {format_seconds(best_s)}, equal shares in {format_seconds(equal_s)}{note}"
+        reason = f"predicted step {format_seconds(best_s)}, with equal batch sizes {format_seconds(equal_s)}{note}"
         if current is None:
             return shares(counts=counts, finish_s=best_s, reason=reason)
         _check_current(current, total, len(fits))
@@ -111,28 +109,29 @@ class Partition:
         def is_legal(counts: Sequence[int]) -> bool:
             return all(least <= count <= most for least, count, most in zip(low, counts, high, strict=True))
 
-        def saved(over: Sequence[int], doubt: float) -> float:
-            """Part of the time of other shares that the best ones save, if samples cost unlike the fits."""
-            before_s = _finish_s(fits, over, doubt=-doubt)
-            return 1 - _finish_s(fits, counts, doubt=doubt) / before_s if before_s > 0 else 0.0
+        def saved(over: Sequence[int], sigmas: float) -> float:
+            """Return the fraction of time that the best split saves over another if the fits are off by ``sigmas``."""
+            before_s = _finish_s(fits, over, sigmas=-sigmas)
+            return 1 - _finish_s(fits, counts, sigmas=sigmas) / before_s if before_s > 0 else 0.0
 
         even = equal_shares(total, len(fits))
-        part = 1.0 if tuple(current) == even else 0.5  # who left equal shares does not come back for the same doubt
-        gain = saved(even, part * DOUBT)
+        part = 1.0 if tuple(current) == even else 0.5  # hysteresis against returning to equal sizes
+        gain = saved(even, part * SLOPE_SIGMAS)
         if is_legal(even) and gain < part * dead_band_frac:
-            why = f"equal shares: others would surely gain {max(gain, 0):.1%}{note}"
-            is_open = saved(even, -DOUBT) > dead_band_frac
+            why = f"equal batch sizes: the worst-case gain of other sizes is {max(gain, 0):.1%}{note}"
+            is_open = saved(even, -SLOPE_SIGMAS) > dead_band_frac
             return shares(counts=even, finish_s=equal_s, reason=why, is_open=is_open)
-        gain = saved(current, DOUBT)
+        gain = saved(current, SLOPE_SIGMAS)
         legal = is_legal(current)
         if legal and (gain <= 0 or gain < dead_band_frac):
-            kept = f"shares kept: a change would surely gain {max(gain, 0):.1%}, dead band {dead_band_frac:.1%}{note}"
+            # `SharesEvent` recognizes this case by the word "kept", also in stored events.
+            kept = f"sizes kept: worst-case gain of a change {max(gain, 0):.1%}, dead band {dead_band_frac:.1%}{note}"
             return shares(counts=tuple(current), finish_s=_finish_s(fits, current), reason=kept)
-        why = f"gain {gain:.1%} over the present shares" if legal else "present shares leave the bounds"
+        why = f"gain {gain:.1%} over the current sizes" if legal else "the current sizes are out of bounds"
         return shares(counts=counts, finish_s=best_s, reason=f"{reason}; {why}")
 
     def _lower_bounds(self, total: int, high: Sequence[int], least: int) -> tuple[list[int], str]:
-        """Least share of each worker, and a note where the minimum had to fall for all."""
+        """Return each worker's minimum size, and a note if the minimum had to be lowered."""
         wanted = max(self._config.min_share, least)
         low = [min(wanted, most) for most in high]
         if sum(low) <= total:
@@ -143,15 +142,15 @@ class Partition:
 
 
 def upper_bounds(total: int, num_workers: int, *, max_share: int = 0, caps: Sequence[int] = ()) -> list[int]:
-    """Greatest share of each worker: the smaller of the cap for all and its own, or all samples.
+    """Return each worker's maximum size: the smaller of the global and its own cap, or ``total`` without either.
 
     Raises:
-        PlanError: not one cap a worker, or they hold fewer samples than asked.
+        PlanError: there is not one cap per worker, or the caps hold fewer than ``total`` samples.
     """
     if caps and len(caps) != num_workers:
         raise PlanError(
-            f"cannot use caps of shares: got {len(caps)}, need {num_workers} (one a worker); give one number for each"
-            " worker in rank order, 0 where it has no cap of its own"
+            f"cannot use batch size caps: got {len(caps)}, need {num_workers} (one per worker); give one number for"
+            " each worker in rank order, 0 for no cap"
         )
     own = caps or [0] * num_workers
     high = [least_cap(max_share, each) or total for each in own]
@@ -160,58 +159,57 @@ def upper_bounds(total: int, num_workers: int, *, max_share: int = 0, caps: Sequ
         raise PlanError(
             f"cannot place {total} samples on {num_workers} workers: caps of"
             f" {high[0] if len(set(high)) == 1 else listed} samples hold {sum(high)}, need {total};"
-            f" raise partition.max_share{' or partition.caps' if caps else ''} or lower the global batch"
+            f" raise partition.max_batch_size{' or partition.caps' if caps else ''} or lower the global batch"
         )
     return high
 
 
 def least_cap(*caps: int) -> int:
-    """The smallest of some caps of samples, 0: no cap."""
+    """Return the smallest cap, where 0 means no cap."""
     return min((cap for cap in caps if cap), default=0)
 
 
 def equal_shares(total: int, num_workers: int) -> tuple[int, ...]:
-    """Split evenly; the first workers take one more where the split is not even.
+    """Split a batch evenly; the first workers take the remainder.
 
     Raises:
-        PlanError: no worker, or a negative total.
+        PlanError: there is no worker, or the total is negative.
     """
     _check_request(total, num_workers)
-    share, rest = divmod(total, num_workers)
-    return tuple(share + (worker < rest) for worker in range(num_workers))
+    size, rest = divmod(total, num_workers)
+    return tuple(size + (worker < rest) for worker in range(num_workers))
 
 
 def warmup_shares(
     total: int, num_workers: int, step: int, *, max_share: int = 0, caps: Sequence[int] = ()
 ) -> tuple[int, ...]:
-    """Shares of a warm-up step: near equal, but every worker sees clearly different sizes over steps.
+    """Return the local batch sizes of a warm-up step: nearly equal, but varied so that a slope can be fitted.
 
-    Neighbours swap a quarter of their share, so that the sum stays. An odd worker at the end makes
-    a team of three, in which up, down and even go round:
+    Neighbors exchange a quarter of their batch, which preserves the sum. With an odd number of workers, the last three
+    rotate through larger, smaller and equal sizes:
 
-        step    0      1      2          workers 0 and 1 are a pair, 2, 3 and 4 a team of three
-        up      0, 2   1, 3   0, 4
-        down    1, 3   0, 4   1, 2
-        even    4      2      3
+        step     0      1      2          workers 0 and 1 are a pair; 2, 3 and 4 rotate
+        larger   0, 2   1, 3   0, 4
+        smaller  1, 3   0, 4   1, 2
+        equal    4      2      3
 
-    A cap limits the swing of the one that goes up; at its cap a worker swings down only.
-    With less than two samples a worker there is nothing to swap; then the places of the larger
-    shares go round. Below one sample a worker, some get none.
+    A cap limits the increase, so a worker at its cap only decreases. With fewer than two samples per worker, the
+    remainder rotates instead. With fewer than one, some workers get no sample.
 
     Args:
-        total: samples to place, 0 or more.
+        total: global batch size, 0 or more.
         num_workers: at least 1.
-        step: number of the step, counted from 0.
-        max_share: samples that a worker gets at most; 0: no cap.
-        caps: samples that each worker holds, 0: no cap of its own; empty: none has. The others take what is over.
+        step: step number, from 0.
+        max_share: maximum local batch size; 0: no cap.
+        caps: maximum size per worker, 0: none; empty: no caps. The other workers take the excess.
 
     Raises:
-        PlanError: no worker, a negative total, or caps that hold too few or are not one a worker.
+        PlanError: there is no worker, the total is negative, or the caps are too small or not one per worker.
     """
     _check_request(total, num_workers)
     high = upper_bounds(total, num_workers, max_share=max_share, caps=caps)
-    alike = [CapacityFit(fixed_s=0.0, per_sample_s=1.0)] * num_workers
-    counts = list(_min_max(alike, total, low=[0] * num_workers, high=high))
+    uniform = [CapacityFit(fixed_s=0.0, per_sample_s=1.0)] * num_workers
+    counts = list(_min_max(uniform, total, low=[0] * num_workers, high=high))
     if num_workers == 1:
         return tuple(counts)
     if total < 2 * num_workers:
@@ -241,28 +239,22 @@ def _check_request(total: int, num_workers: int) -> None:
 def _check_current(current: Sequence[int], total: int, num_workers: int) -> None:
     if len(current) != num_workers or sum(current) != total or min(current) < 0:
         raise PlanError(
-            f"cannot compare with the present shares: got {len(current)} shares with sum {sum(current)},"
-            f" need {num_workers} shares of 0 or more with sum {total}; pass the shares of this batch or none"
+            f"cannot compare with the current batch sizes: got {len(current)} sizes with sum {sum(current)},"
+            f" need {num_workers} sizes of 0 or more with sum {total}; pass the sizes of this batch or none"
         )
 
 
-def _finish_s(fits: Sequence[CapacityFit], counts: Sequence[int], *, doubt: float = 0.0) -> float:
-    """Predicted time of the slowest worker.
-
-    Args:
-        fits: cost of a step for each worker.
-        counts: its samples.
-        doubt: standard errors by which each takes longer than its fit says.
-    """
-    return max(fit.seconds(count) + doubt * fit.error_s(count) for fit, count in zip(fits, counts, strict=True))
+def _finish_s(fits: Sequence[CapacityFit], counts: Sequence[int], *, sigmas: float = 0.0) -> float:
+    """Predict the time of the slowest worker, with ``sigmas`` standard errors added to each fit."""
+    return max(fit.seconds(count) + sigmas * fit.error_s(count) for fit, count in zip(fits, counts, strict=True))
 
 
 def _min_max(fits: Sequence[CapacityFit], total: int, *, low: Sequence[int], high: Sequence[int]) -> tuple[int, ...]:
-    """Integers within low..high of each worker with the sum total and the least greatest time.
+    """Return integer sizes within ``low..high`` that sum to ``total`` and minimize the largest time.
 
-    Halve the time interval until the samples that fit in the lower time fall short by at most one
-    a worker, then hand out the rest one by one, always where it finishes first. The lower time is
-    never above the optimum, so the start lies below an optimal split, and the last part is exact.
+    Bisect on time until the samples that fit within the lower bound fall short by at most one per worker, then assign
+    the rest greedily. The lower bound never exceeds the optimum, so the greedy phase starts below an optimal split and
+    is exact.
     """
     fixed = np.array([fit.fixed_s for fit in fits], dtype=np.float64)
     per = np.array([fit.per_sample_s for fit in fits], dtype=np.float64)
@@ -278,13 +270,13 @@ def _min_max(fits: Sequence[CapacityFit], total: int, *, low: Sequence[int], hig
             low_s, counts = middle_s, tried
         else:
             high_s = middle_s
-    return _hand_out(fits, counts.tolist(), total, high=high)
+    return _assign_greedily(fits, counts.tolist(), total, high=high)
 
 
 def _counts_within(
     limit_s: float, fixed: npt.NDArray[np.float64], per: npt.NDArray[np.float64], *, low: Ints, high: Ints
 ) -> Ints:
-    """Most samples of each worker that end by limit_s, never below low; rounding errs to fewer."""
+    """Return the most samples each worker can finish by ``limit_s``, at least ``low``; rounding errs downwards."""
     with np.errstate(over="ignore"):
         counts = np.clip(np.floor((limit_s - fixed) / per), low, high)
     counts -= fixed + per * counts > limit_s
@@ -292,11 +284,13 @@ def _counts_within(
     return within
 
 
-def _hand_out(fits: Sequence[CapacityFit], counts: list[int], total: int, *, high: Sequence[int]) -> tuple[int, ...]:
-    """Give the rest of the samples, each to the worker that would finish it first.
+def _assign_greedily(
+    fits: Sequence[CapacityFit], counts: list[int], total: int, *, high: Sequence[int]
+) -> tuple[int, ...]:
+    """Assign each remaining sample to the worker that would finish it first.
 
-    Ties go by the fit, then to the smaller share, then to the greater cap, then to the lower index: the plan does not
-    depend on the order of the workers, and equal workers stay within 1.
+    Ties are broken by the fit, the smaller size, the larger cap and the lower index, in that order. The result
+    therefore does not depend on worker order, and equal workers differ by at most 1.
     """
 
     def entry(worker: int) -> tuple[float, float, float, int, int, int]:

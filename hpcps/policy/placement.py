@@ -1,4 +1,4 @@
-"""Which ranks serve and which train. Facts about hosts in, roles out; probes and starts nothing."""
+"""Assigns the server and worker roles to ranks, given a description of the hosts."""
 
 from __future__ import annotations
 
@@ -12,31 +12,32 @@ from hpcps.errors import ConfigError, LaunchError
 
 __all__ = ["PlaceRoles", "RolesDecision", "spread_devices"]
 
-LIKE_MEMORY_FRAC = 0.9
-"""Hosts with at least this part of the larger one's memory count as alike: nodes of one batch differ by
-what their firmware keeps."""
+SIMILAR_MEMORY_FRAC = 0.9
+"""Hosts with at least this fraction of a larger host's memory count as equal, since identical nodes differ in what
+their firmware reserves.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RolesDecision:
-    """The roles, and why these ranks serve."""
+    """The roles, and why these ranks were chosen as servers."""
 
     roles: Roles
     reason: str
 
 
 class PlaceRoles:
-    """Choose the servers' ranks; all other ranks are workers.
+    """Choose the server ranks; all other ranks are workers.
 
-    A world of one is both. Otherwise servers go to the first component of a heterogeneous Slurm job, then to hosts
-    without a GPU, then to hosts with the most memory; over hosts that are alike they are spread by local rank, and ties
+    A single rank has both roles. Otherwise servers go to the first component of a heterogeneous Slurm job, then to
+    hosts without a GPU, then to hosts with the most memory. Among equal hosts they are spread by local rank, and ties
     go to the lower rank.
 
     Args:
-        server_num: ranks that serve, at least 1.
-        worker_num: ranks that train; 0: all that do not serve.
-        server_endpoints: host or host:port of the servers in order; fewer than servers go round.
-        worker_endpoints: host or host:port of the workers; no worker may be elsewhere.
+        server_num: number of servers, at least 1.
+        worker_num: number of workers; 0: all remaining ranks.
+        server_endpoints: host or host:port of the servers in order, reused round-robin if there are too few.
+        worker_endpoints: host or host:port of the workers; no worker may run elsewhere.
     """
 
     def __init__(
@@ -61,11 +62,13 @@ class PlaceRoles:
         """Choose the roles.
 
         Raises:
-            LaunchError: ranks and requested roles do not add up, no worker is left, or an endpoint
-                names a host that this job has not got or that has no rank free.
+            LaunchError: the roles do not add up to the world size, no worker is left, or an endpoint names a host that
+                is not in the job or has no free rank.
         """
         if cluster.world_size == 1:
-            asked = f" (asked: {self._server_num} servers, {self._worker_num} workers)" if self._asks_for_more else ""
+            asked = (
+                f" (requested: {self._server_num} servers, {self._worker_num} workers)" if self._asks_for_more else ""
+            )
             return RolesDecision(
                 roles=Roles(servers=(0,), workers=(0,)), reason=f"one rank: server and worker in one process{asked}"
             )
@@ -105,7 +108,7 @@ class PlaceRoles:
             )
 
     def _by_endpoints(self, cluster: Cluster) -> list[int]:
-        """A rank for each server: the first free one on the host that its endpoint names."""
+        """Return a rank for each server: the first free rank on the host of its endpoint."""
         endpoints = self._server_endpoints
         if len(endpoints) > self._server_num:
             raise LaunchError(
@@ -131,17 +134,17 @@ class PlaceRoles:
 
 
 def _find_host(endpoint: str, cluster: Cluster, role: str) -> str:
-    """The host that an endpoint names, also where one of the two names lacks its domain."""
+    """Return the host of an endpoint. Either name may omit the domain."""
     names = [host.name for host in cluster.hosts]
     host, colon, port = endpoint.rpartition(":")
     wanted = host.strip("[]") if colon and port.isdigit() and endpoint not in names else endpoint
     if wanted in names:
         return wanted
-    alike = [
+    matches = [
         name for name in names if name.split(".")[0] == wanted.split(".")[0] and ("." not in name or "." not in wanted)
     ]
-    if len(alike) == 1:
-        return alike[0]
+    if len(matches) == 1:
+        return matches[0]
     raise LaunchError(
         f"cannot find the host of {role} endpoint {endpoint!r}: the job has {names}, need one of these;"
         f" correct --{role}-endpoints or start ranks there"
@@ -149,13 +152,13 @@ def _find_host(endpoint: str, cluster: Cluster, role: str) -> str:
 
 
 def spread_devices(seen: Sequence[Sequence[str]], *, besides: Collection[str] = ()) -> list[str]:
-    """Which device each worker of a host takes, or each server; empty: it sees none.
+    """Assign a device to each worker, or each server, of a host; empty if it has no visible device.
 
-    Of those that it sees it takes the one that fewest have; who sees fewer chooses first.
+    Each process takes its least used visible device. Processes with fewer visible devices choose first.
 
     Args:
-        seen: for each worker the devices that it sees, by names that are the same for all.
-        besides: devices that nobody is to take.
+        seen: the visible devices of each process, by names that are the same in all processes.
+        besides: devices to exclude.
     """
     seen = [[device for device in each if device not in besides] for each in seen]
     num_users: Counter[str] = Counter()
@@ -168,7 +171,7 @@ def spread_devices(seen: Sequence[Sequence[str]], *, besides: Collection[str] = 
 
 
 def _by_preference(cluster: Cluster, worker_hosts: set[str]) -> list[RankPlace]:
-    """Ranks in the order in which they are taken as servers."""
+    """Sort the ranks by their suitability as servers."""
     tiers = _memory_tiers(cluster.hosts)
     gpus = {host.name: bool(host.gpus) for host in cluster.hosts}
     return sorted(
@@ -185,18 +188,18 @@ def _by_preference(cluster: Cluster, worker_hosts: set[str]) -> list[RankPlace]:
 
 
 def _memory_tiers(hosts: tuple[Host, ...]) -> dict[str, int]:
-    """Tier of each host by memory, 0 the largest; a tier ends below 0.9 of its first host's memory."""
+    """Return each host's memory tier, 0 for the largest. A tier ends below 0.9 of its largest host's memory."""
     tiers: dict[str, int] = {}
     tier, first_bytes = -1, 0
     for host in sorted(hosts, key=lambda host: (-host.memory_bytes, host.name)):
-        if tier < 0 or host.memory_bytes < LIKE_MEMORY_FRAC * first_bytes:
+        if tier < 0 or host.memory_bytes < SIMILAR_MEMORY_FRAC * first_bytes:
             tier, first_bytes = tier + 1, host.memory_bytes
         tiers[host.name] = tier
     return tiers
 
 
 def _check_workers(roles: Roles, cluster: Cluster, worker_hosts: set[str]) -> None:
-    """Workers stand where worker_endpoints allow."""
+    """Check that all workers run on hosts that ``worker_endpoints`` allows."""
     for rank in roles.workers:
         host = cluster.places[rank].host
         if worker_hosts and host not in worker_hosts:

@@ -1,4 +1,4 @@
-"""The policies of a job: made from its settings once, and handed to the protocol objects that act on them."""
+"""The policies of a job, built once from its settings and passed to the state machines that apply them."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ __all__ = ["Policies"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Policies:
-    """What decides about workers, groups, windows and shards.
+    """The policies for workers, groups, windows and shards.
 
     Args:
-        fit: a worker's speed, from its timed steps.
-        detect: whether it has changed.
-        learn: what samples cost.
-        partition: each worker's samples.
-        group: the first groups.
-        regroup: later ones.
-        group_count: whether other groups than those of like speed pay.
-        guard: how much asynchrony training bears.
-        window: when a server updates.
-        staleness: what a late push counts.
-        rebalance: which server holds a shard.
+        fit: estimates a worker's speed from its timed steps.
+        detect: detects speed changes.
+        learn: learns the cost of samples.
+        partition: chooses local batch sizes.
+        group: forms the initial groups.
+        regroup: changes groups during the run.
+        group_count: compares speed-based groups with other candidates.
+        guard: chooses the sync level for the divergence monitor.
+        window: decides when a server applies an update.
+        staleness: weights stale pushes.
+        rebalance: migrates shards between servers.
     """
 
     fit: FitCapacity
@@ -52,7 +52,7 @@ class Policies:
 
     @classmethod
     def of(cls, config: RunConfig) -> Policies:
-        """Those that the settings of a run ask for."""
+        """Build the policies from the settings of a run."""
         return cls(
             fit=FitCapacity(config.capacity),
             detect=DetectChange(config.capacity),

@@ -1,4 +1,4 @@
-"""Hosts behind a shared uplink: how they are found from measured rates, and who sums what where there are some."""
+"""Detects racks (hosts behind a shared uplink) from measured bandwidths, and places the reduction across them."""
 
 from __future__ import annotations
 
@@ -11,45 +11,45 @@ from hpcps.policy.chunk_placement import HostRates, Placement, Volume, place_chu
 __all__ = ["APART", "Rack", "RackPlacement", "find_racks", "place_in_racks"]
 
 APART = 2.5
-"""Hosts are a rack when they reach each other at so many times the rate at which all of them reach the others."""
-_MOST_SENDERS = 4
-_MOST_FALSE_LEADS = 2
-"""Searches for a rack that may find none: each costs a measurement for every host."""
+"""Hosts form a rack if their mutual bandwidth is this many times their combined bandwidth to other hosts."""
+_MAX_SENDERS = 4
+_MAX_FAILED_SEARCHES = 2
+"""Maximum number of failed rack searches; each costs one measurement per host."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rack:
-    """Indices of some hosts, ascending, and the bytes a second that they send to other hosts together."""
+    """The host indices of a rack in ascending order, and their combined bandwidth to other hosts."""
 
     hosts: tuple[int, ...]
     uplink_bytes_per_s: float
 
 
 def find_racks(links: Sequence[float], measure: Callable[[int, Sequence[int]], float]) -> list[Rack]:
-    """The racks, in the order of their first hosts; none where no uplink is much slower than the links behind it.
+    """Return the racks, ordered by first host; empty if no uplink is much slower than the links behind it.
 
-    The fastest host is the anchor. A host that reaches it much more slowly than its own link allows is behind an
-    uplink, with those that it reaches quickly. All other hosts are the anchor's rack.
+    The fastest host is the anchor. A host whose bandwidth to the anchor is far below that of its own link is behind an
+    uplink, together with the hosts that it reaches quickly. All other hosts form the anchor's rack.
 
     Args:
-        links: by host, bytes a second that it was seen to receive.
-        measure: given a receiver and some senders, the bytes a second that they send it together.
+        links: measured receive bandwidth of each host, in bytes per second.
+        measure: returns the combined bandwidth to a receiver from the given senders.
     """
     anchor, *others = sorted(range(len(links)), key=lambda host: (-links[host], host))
     to_anchor = {host: measure(anchor, [host]) for host in others}
     racks: list[Rack] = []
-    num_false = 0
+    num_failed = 0
     for lead in (host for host in others if links[host] >= APART * to_anchor[host]):
         left = [host for host in others if not any(host in rack.hosts for rack in racks)]
         if lead not in left:
             continue
         slow = [host for host in left if host != lead and links[lead] >= APART * to_anchor[host]]
         rates = {host: measure(lead, [host]) for host in slow}
-        mates = [host for host in slow if rates[host] >= APART * max(to_anchor[host], to_anchor[lead])]
-        uplink = measure(anchor, [lead, *mates][:_MOST_SENDERS]) if mates else 0.0
-        if mates and max(rates.values()) >= APART * uplink:
-            racks.append(Rack(hosts=tuple(sorted([lead, *mates])), uplink_bytes_per_s=uplink))
-        elif (num_false := num_false + 1) == _MOST_FALSE_LEADS:
+        peers = [host for host in slow if rates[host] >= APART * max(to_anchor[host], to_anchor[lead])]
+        uplink = measure(anchor, [lead, *peers][:_MAX_SENDERS]) if peers else 0.0
+        if peers and max(rates.values()) >= APART * uplink:
+            racks.append(Rack(hosts=tuple(sorted([lead, *peers])), uplink_bytes_per_s=uplink))
+        elif (num_failed := num_failed + 1) == _MAX_FAILED_SEARCHES:
             break
     if racks:
         rest = sorted(set(range(len(links))).difference(*(rack.hosts for rack in racks)))
@@ -59,11 +59,11 @@ def find_racks(links: Sequence[float], measure: Callable[[int, Sequence[int]], f
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RackPlacement(Placement):
-    """``fractions`` are of each host's work on the sums of its rack, over the number of racks.
+    """A two-level placement. ``fractions`` are each host's part of its rack's reduction over the number of racks.
 
     Args:
-        racks: indices of the hosts of each rack that has workers, their nodes first.
-        rack_fractions: by rack, the fraction that it sums over all racks.
+        racks: host indices of each rack that has workers, worker nodes first.
+        rack_fractions: the fraction of the cross-rack reduction that each rack performs.
     """
 
     racks: tuple[tuple[int, ...], ...]
@@ -71,7 +71,7 @@ class RackPlacement(Placement):
 
 
 def place_in_racks(hosts: Sequence[HostRates], volume: Volume) -> Placement:
-    """As `place_chunks`, for hosts in any racks. Where workers share an uplink each rack sums first."""
+    """Like `place_chunks`, but rack-aware: if workers share an uplink, each rack reduces internally first."""
     num_nodes = len(volume.push_bytes)
     members = {
         rack: [number for number, host in enumerate(hosts) if host.rack == rack]

@@ -1,7 +1,7 @@
-"""When a shard goes to another server: off servers that shall be empty, and off one that holds the others up.
+"""Decides which shards migrate: away from servers that are being drained, and away from a bottleneck server.
 
-Decides which shards move where, as many as pay. That they go two at a time, so that no step waits for all of them, is
-the router's part (`hpcps.coordinator.router`).
+A decision lists all worthwhile moves. `hpcps.coordinator.router` executes them two at a time, so that no step waits for
+all of them.
 """
 
 from __future__ import annotations
@@ -18,32 +18,32 @@ from hpcps.policy.routing import HELD_COPIES
 __all__ = ["Rebalance", "RebalanceDecision", "RoutingFacts", "ServerSpeed", "ShardMove", "ShardLoad"]
 
 BUSY_FRAC = 0.05
-"""Servers that work for less than this part of a step hold nobody up."""
+"""A server that is busy for less than this fraction of a step is not a bottleneck."""
 
-SURE = 6.0
-"""Standard errors that make a difference certain. Measured, with looks that are off by a standard deviation of 10 or
-20 %: 2 false alarms in 440 times 500 looks at 2 to 8 servers, and one that slows down four times is found at the second
-look."""
+SIGMAS = 6.0
+"""Standard errors that make a difference significant. Measured with 10 or 20 % noise per load sample and 2 to 8
+servers: 2 false alarms in 440 runs of 500 samples, and a 4x slowdown is detected at the second sample.
+"""
 
-SURE_AGAIN = 2.0
-"""Standard errors that suffice between two servers that are known to be unequal: only how much is to be found."""
+REPEAT_SIGMAS = 2.0
+"""Standard errors that suffice for two servers already known to differ, where only the magnitude is in question."""
 
 STATE_COPIES = 4
-"""What travels with a shard, in its own bytes: values, at most two moments of the optimizer, the sum of a window."""
+"""Data migrated with a shard, in multiples of its size: values, up to two optimizer moments and a window's sum."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerSpeed:
-    """One server.
+    """The measured speed of one server.
 
     Args:
-        byte_s: seconds that a byte of gradients takes there, above 0.
-        error_frac: standard error of that, as part of it.
-        low_s: the lesser of what the newest two looks say it takes; 0 where there are no two.
-        high_s: the larger of them; infinite where there are no two.
-        memory_bytes: memory that it may still use, 0: unknown.
-        allowed: it shall hold shards.
-        more_byte_s: seconds that a byte takes there if it gets more than it holds; 0: no more than now.
+        byte_s: time per gradient byte, above 0.
+        error_frac: relative standard error of ``byte_s``.
+        low_s: the smaller of the two latest load samples; 0 with fewer than two.
+        high_s: the larger of them; infinite with fewer than two.
+        memory_bytes: free memory; 0: unknown.
+        allowed: the server may hold shards.
+        more_byte_s: time per byte at a higher load than the current one; 0: the same as now.
     """
 
     byte_s: float
@@ -55,21 +55,21 @@ class ServerSpeed:
     more_byte_s: float = 0.0
 
     def seconds(self, load: float, *, more: bool) -> float:
-        """What so many bytes of gradients take; ``more``: than it holds now."""
+        """Return the time for ``load`` gradient bytes; ``more``: that load exceeds the current one."""
         return load * (max(self.byte_s, self.more_byte_s) if more else self.byte_s)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardLoad:
-    """One shard.
+    """The load of one shard.
 
     Args:
-        key: its key.
-        num_bytes: bytes of its values.
-        pushes_per_step: gradients that come for it in a step.
+        key: the shard's key.
+        num_bytes: size of its values.
+        pushes_per_step: gradients received per step.
         server: index of the server that holds it.
         pinned: the user chose that server.
-        looks_since_move: looks since it came there, the present one included; large if it never moved.
+        looks_since_move: load samples since its last move, including this one; large if it never moved.
     """
 
     key: int
@@ -81,19 +81,19 @@ class ShardLoad:
 
     @property
     def load(self) -> float:
-        """Gradient bytes a step."""
+        """Gradient bytes per step."""
         return self.num_bytes * self.pushes_per_step
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoutingFacts:
-    """What is known at a look.
+    """The measurements at one load sample.
 
     Args:
-        servers: all servers, in order of their index.
-        shards: all shards, in order of their key.
-        step_s: seconds of a step; 0: unknown, then only servers that shall be empty are relieved.
-        unequal: source and target of moves at one of the last looks: the one was found to take longer than the other.
+        servers: all servers, by index.
+        shards: all shards, by key.
+        step_s: step time; 0: unknown, in which case shards only leave servers that are being drained.
+        unequal: (source, target) pairs of recent moves, for which the source is known to be slower.
     """
 
     servers: tuple[ServerSpeed, ...]
@@ -104,7 +104,7 @@ class RoutingFacts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardMove:
-    """A shard goes from one server to another."""
+    """The migration of one shard."""
 
     key: int
     source: int
@@ -113,12 +113,12 @@ class ShardMove:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RebalanceDecision:
-    """The moves in the order in which they help most, and why.
+    """The moves, most beneficial first, and the reason.
 
     Args:
-        moves: may be none.
-        reason: what they are for, or why there are none.
-        stuck: keys of shards that should leave their server and cannot.
+        moves: may be empty.
+        reason: the purpose of the moves, or why there are none.
+        stuck: keys of shards that should leave their server but cannot.
     """
 
     moves: tuple[ShardMove, ...]
@@ -127,7 +127,7 @@ class RebalanceDecision:
 
 
 class _Plan:
-    """Where shards would be after the moves so far."""
+    """The placement of shards after the moves planned so far."""
 
     def __init__(self, facts: RoutingFacts) -> None:
         self.servers = facts.servers
@@ -142,12 +142,12 @@ class _Plan:
         self.moves: list[ShardMove] = []
 
     def seconds(self, server: int) -> float:
-        """What a step's gradients take there."""
+        """Return a server's time per step."""
         return self._seconds(server, self.loads[server])
 
     @property
     def longest(self) -> int:
-        """The server that takes longest."""
+        """The server with the longest time per step."""
         return max(range(len(self.servers)), key=lambda server: (self.seconds(server), -server))
 
     def fits(self, num_bytes: int, target: int) -> bool:
@@ -155,39 +155,39 @@ class _Plan:
         return self.servers[target].memory_bytes == 0 or num_bytes * HELD_COPIES <= self.memory[target]
 
     def those_that_fit(self, shards: Sequence[ShardLoad], target: int) -> Sequence[ShardLoad]:
-        """The shards for which the target has memory, in the order given."""
+        """Return the shards that fit in the target's memory, in the given order."""
         if self.fits(self._largest, target):
             return shards
         return [shard for shard in shards if self.fits(shard.num_bytes, target)]
 
-    def surely_longer(self, source: int, target: int) -> bool:
-        """True if the source takes longer than the target beyond doubt, as things are now."""
+    def is_significantly_slower(self, source: int, target: int) -> bool:
+        """True if the source is significantly slower than the target under the current placement."""
         if self.first_loads[target] == 0:
             return self.first_loads[source] > 0
-        slow, quick = self.servers[source], self.servers[target]
+        slow, fast = self.servers[source], self.servers[target]
         more = self.first_loads[source] / self.first_loads[target]
-        ratio = more * slow.byte_s / quick.byte_s
-        sure = SURE_AGAIN if (source, target) in self._unequal else SURE
-        doubt = math.exp(sure * math.hypot(slow.error_frac, quick.error_frac))
-        return ratio > doubt and more * slow.low_s >= math.sqrt(ratio) * quick.high_s
+        ratio = more * slow.byte_s / fast.byte_s
+        sigmas = REPEAT_SIGMAS if (source, target) in self._unequal else SIGMAS
+        threshold = math.exp(sigmas * math.hypot(slow.error_frac, fast.error_frac))
+        return ratio > threshold and more * slow.low_s >= math.sqrt(ratio) * fast.high_s
 
     def after(self, shard: ShardLoad, target: int) -> tuple[float, float]:
-        """The longer time of the two servers once the shard has moved, and the target's."""
+        """Return the longer of the two servers' times after the move, and the target's time."""
         left_s = self._seconds(shard.server, self.loads[shard.server] - shard.load)
         there_s = self._seconds(target, self.loads[target] + shard.load)
         return max(left_s, there_s), there_s
 
     def even(self, source: int, target: int) -> float:
-        """Bytes a step that both servers would take the same time with, if they went from the one to the other."""
-        slow, quick = self.servers[source], self.servers[target]
-        there_s = quick.seconds(self.loads[target], more=True)
-        return (self.seconds(source) - there_s) / (slow.byte_s + quick.seconds(1.0, more=True))
+        """Return the bytes per step to move from source to target for both to take the same time."""
+        slow, fast = self.servers[source], self.servers[target]
+        there_s = fast.seconds(self.loads[target], more=True)
+        return (self.seconds(source) - there_s) / (slow.byte_s + fast.seconds(1.0, more=True))
 
     def _seconds(self, server: int, load: float) -> float:
         return self.servers[server].seconds(load, more=load > self.first_loads[server])
 
     def move(self, shard: ShardLoad, target: int) -> None:
-        """Move a shard that is still at its first place."""
+        """Plan the move of a shard that has not moved yet."""
         self.loads[shard.server] -= shard.load
         self.loads[target] += shard.load
         self.memory[target] -= shard.num_bytes * HELD_COPIES
@@ -195,41 +195,41 @@ class _Plan:
 
 
 class Rebalance:
-    """Choose the shards that move.
+    """Choose the shards to migrate.
 
-    A server's time is the gradient bytes of a step times its seconds a byte; the longest is what a step waits for.
+    A server's time is its gradient bytes per step times its time per byte. A step waits for the slowest server.
 
-    - A server that is not allowed is emptied first: the largest shards first, each to the allowed server that takes
-      least with it. No gain is asked for.
-    - Else, one shard after the other goes from the longest server to where the longer of the two is then shortest, of
-      like targets to the one that takes least, as long as that helps. The moves are cut off where they gain most over
-      ``horizon_steps`` less what they cost, and are made if the longest time then falls by ``min_gain_frac``.
-    - Nothing moves between two servers unless the one takes longer than the other beyond doubt: by six standard
-      errors (two, if shards went from the one to the other just before), and by each of the newest two looks at both at
-      least half as much, on a logarithmic scale. Nothing moves at all while the longest takes less than a twentieth of
-      a step.
-    - A server that was slower when it held more is taken to be so again if it gets more.
-    - A shard that moved stays for ``hold_intervals`` looks. A pinned one never moves.
-    - A move costs four times the shard's bytes at both ends' rates.
+    - Servers that may not hold shards are drained first, regardless of gain. The largest shards go first, each to the
+      allowed server with the shortest resulting time.
+    - Otherwise shards leave the slowest server one by one while that helps. Each move minimizes the longer time of the
+      two servers; ties go to the faster target. The sequence is cut where the gain over ``horizon_steps`` minus the
+      cost
+      is largest, and is accepted if the longest time falls by ``min_gain_frac``.
+    - A move requires the source to be significantly slower than the target: by six standard errors (two after a recent
+      move in the same direction), and by at least half as much, on a log scale, in each of the two latest load samples.
+      Nothing moves while the slowest server takes less than 5 % of a step.
+    - A server that was slower under a higher load is assumed to be slower again if its load rises.
+    - A migrated shard stays for ``hold_intervals`` load samples. A pinned shard never moves.
+    - A move costs four times the shard's size at the rates of both servers.
 
     Args:
-        config: how much a move must gain.
+        config: the gain that a move must achieve.
     """
 
     def __init__(self, config: RoutingConfig) -> None:
         self._config = config
 
     def decide(self, facts: RoutingFacts) -> RebalanceDecision:
-        """Choose the moves of one look."""
+        """Choose the moves for one load sample."""
         if not self._config.move:
-            return RebalanceDecision(moves=(), reason="routing.move is off")
+            return RebalanceDecision(moves=(), reason="routing.migrate is off")
         plan = _Plan(facts)
-        stuck = self._empty(plan, facts)
+        stuck = self._drain(plan, facts)
         if plan.moves:
             targets = sorted({move.target for move in plan.moves})
             return RebalanceDecision(
                 moves=tuple(plan.moves),
-                reason=f"only servers {plan.allowed} shall hold shards; to {targets}",
+                reason=f"only servers {plan.allowed} may hold shards; moving to {targets}",
                 stuck=stuck,
             )
         if stuck:
@@ -239,58 +239,58 @@ class Rebalance:
                 stuck=stuck,
             )
         why_not = self._why_not(plan, facts)
-        return RebalanceDecision(moves=(), reason=why_not) if why_not else self._relieve(plan, facts)
+        return RebalanceDecision(moves=(), reason=why_not) if why_not else self._rebalance(plan, facts)
 
-    def _empty(self, plan: _Plan, facts: RoutingFacts) -> tuple[int, ...]:
-        """Plan the moves off servers that are not allowed; returns the keys that have no place to go."""
+    def _drain(self, plan: _Plan, facts: RoutingFacts) -> tuple[int, ...]:
+        """Plan the moves that drain disallowed servers, and return the keys of shards that fit nowhere."""
         stuck = []
         leaving = [shard for shard in facts.shards if not facts.servers[shard.server].allowed and not shard.pinned]
         for shard in sorted(leaving, key=lambda shard: (-shard.load, shard.key)):
-            able = [server for server in plan.allowed if plan.fits(shard.num_bytes, server)]
-            if able:
-                costs = {server: plan.after(shard, server)[1] for server in able}
-                plan.move(shard, min(able, key=lambda server: (costs[server], server)))
+            candidates = [server for server in plan.allowed if plan.fits(shard.num_bytes, server)]
+            if candidates:
+                costs = {server: plan.after(shard, server)[1] for server in candidates}
+                plan.move(shard, min(candidates, key=lambda server: (costs[server], server)))
             else:
                 stuck.append(shard.key)
         return tuple(sorted(stuck))
 
     def _why_not(self, plan: _Plan, facts: RoutingFacts) -> str:
-        """Why nobody needs to be relieved; empty: somebody may."""
-        if not self._config.move:
-            return "routing.move is off"
+        """Return why no rebalancing is needed; empty: it may be needed."""
         if facts.step_s <= 0:
-            return "no step was timed yet"
+            return "no step has been timed yet"
         longest_s = plan.seconds(plan.longest)
         if longest_s < BUSY_FRAC * facts.step_s:
-            return f"servers take {longest_s / facts.step_s:.1%} of a step and hold nobody up"
+            return f"servers take {longest_s / facts.step_s:.1%} of a step and are not a bottleneck"
         return ""
 
-    def _relieve(self, plan: _Plan, facts: RoutingFacts) -> RebalanceDecision:
+    def _rebalance(self, plan: _Plan, facts: RoutingFacts) -> RebalanceDecision:
         before_s = plan.seconds(plan.longest)
         source = plan.longest
-        gains, costs = self._go_on(plan, facts, before_s)
+        gains, costs = self._plan_moves(plan, facts, before_s)
         if not gains:
-            return RebalanceDecision(moves=(), reason=f"no shard can leave server {source} to anyone's gain")
+            return RebalanceDecision(moves=(), reason=f"moving a shard off server {source} would gain nothing")
         horizon = self._config.horizon_steps
         earned = [gain_s * horizon - cost_s for gain_s, cost_s in zip(gains, costs, strict=True)]
         best = earned.index(max(earned))
-        told = (
+        summary = (
             f"server {source} takes {format_seconds(before_s)} of a step of {format_seconds(facts.step_s)};"
-            f" {best + 1} shards elsewhere save {gains[best] / before_s:.0%} of it"
+            f" moving {best + 1} shards would save {gains[best] / before_s:.0%} of that"
         )
         if gains[best] < self._config.min_gain_frac * before_s:
-            return RebalanceDecision(moves=(), reason=f"{told}, need {self._config.min_gain_frac:.0%}")
+            return RebalanceDecision(moves=(), reason=f"{summary}, need {self._config.min_gain_frac:.0%}")
         if earned[best] <= 0:
             cost = format_seconds(costs[best])
-            return RebalanceDecision(moves=(), reason=f"{told} and cost {cost}, more than {horizon} steps would save")
+            return RebalanceDecision(
+                moves=(), reason=f"{summary} and cost {cost}, more than {horizon} steps would save"
+            )
         moves = tuple(plan.moves[: best + 1])
         size = format_bytes(sum(facts.shards[move.key].num_bytes for move in moves))
-        return RebalanceDecision(moves=moves, reason=f"{told} and cost {format_seconds(costs[best])} ({size})")
+        return RebalanceDecision(moves=moves, reason=f"{summary} and cost {format_seconds(costs[best])} ({size})")
 
-    def _go_on(self, plan: _Plan, facts: RoutingFacts, before_s: float) -> tuple[list[float], list[float]]:
-        """Plan one move after the other while it helps.
+    def _plan_moves(self, plan: _Plan, facts: RoutingFacts, before_s: float) -> tuple[list[float], list[float]]:
+        """Plan moves one by one while they help.
 
-        Returns: after each move, the seconds of a step saved so far and the seconds that the moves cost so far.
+        Returns: after each move, the cumulative time saved per step and the cumulative cost, both in seconds.
         """
         hold = self._config.hold_intervals
         movable: list[list[ShardLoad]] = [[] for _ in facts.servers]
@@ -314,15 +314,15 @@ class Rebalance:
             costs.append((costs[-1] if costs else 0.0) + STATE_COPIES * shard.num_bytes * both_s)
 
     def _next(self, plan: _Plan, shards: Sequence[ShardLoad], source: int) -> tuple[ShardLoad, int] | None:
-        """The move from a server that leaves the longer of the two ends shortest; None: no move helps."""
+        """Return the move off ``source`` that minimizes the longer time of the two servers; None: no move helps."""
         best: tuple[float, float, int, int, ShardLoad] | None = None
         for target in plan.allowed:
-            if target == source or not plan.surely_longer(source, target):
+            if target == source or not plan.is_significantly_slower(source, target):
                 continue
-            able = plan.those_that_fit(shards, target)
-            # the longer end falls with the load moved until both are equal, and rises from there on
-            above = bisect.bisect_left(able, plan.even(source, target), key=lambda shard: shard.load)
-            for shard in able[max(0, above - 1) : above + 1]:
+            candidates = plan.those_that_fit(shards, target)
+            # The longer time falls with the moved load until both are equal, and rises after that.
+            above = bisect.bisect_left(candidates, plan.even(source, target), key=lambda shard: shard.load)
+            for shard in candidates[max(0, above - 1) : above + 1]:
                 this = (*plan.after(shard, target), shard.key, target, shard)
                 best = this if best is None or this[:4] < best[:4] else best
         if best is None or best[0] >= plan.seconds(source) * (1 - 1e-9):

@@ -1,4 +1,4 @@
-"""When the groups of a hybrid run change while it runs. Remembers nothing: what was proposed is passed in again."""
+"""Decides when the groups of a hybrid run change. The policy is stateless: the caller passes proposals back in."""
 
 from __future__ import annotations
 
@@ -30,18 +30,19 @@ from hpcps.policy.speed_classes import (
 __all__ = ["Regroup", "RegroupFacts"]
 
 STAND_STEPS = 10
-"""Steps of every worker for which new groups must be the ones to have: a change is measured in pieces, a regrouping
-on the first of them would be undone."""
+"""Steps per worker for which a proposal must persist. A speed change is measured in stages, and a regrouping at the
+first stage would have to be undone.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RegroupFacts:
-    """What a change of groups rests on.
+    """The inputs of a regrouping decision.
 
     Args:
-        present: the decision in force; its proposal is that of the last time.
-        workers: by world rank.
-        num_steps: steps that every worker has made since the last change.
+        present: the current decision, with the proposal of the previous call.
+        workers: speeds and step times by world rank.
+        num_steps: steps that every worker has completed since the last change.
     """
 
     present: GroupingDecision
@@ -50,22 +51,22 @@ class RegroupFacts:
 
 
 class Regroup:
-    """Say whether the groups of a hybrid run still are the ones to have.
+    """Decide whether the groups of a hybrid run still match the workers' speeds.
 
-    A worker leaves its class when its speed is more than 1.25 times, and the margin on top, off the
-    median of the class; the margin is ``grouping.margin_frac`` and three standard errors of the speed.
-    Who left joins a class that is within 1.25, or makes one. Two classes become one when their medians
-    are closer than 1.25 less the margin. So between two decisions that move a worker there and back
-    lies more than its noise. Groups are formed of classes as ``GroupWorkers`` does it, so there are
-    never more groups than classes. Of a given size the groups stay runs of that size by speed, where
-    a speed within the margin of its group's median counts as that median.
+    A worker leaves its class when its speed differs from the class median by more than a factor of 1.25 plus a margin.
+    The margin is ``grouping.margin_frac`` plus three standard errors of the speed. The worker then joins a class within
+    1.25, or starts a new one. Two classes merge when their medians are closer than 1.25 less the margin. This
+    hysteresis keeps noise from moving a worker back and forth.
 
-    Nothing changes within ``grouping.hold_steps`` steps of the last change, nor before new groups have
-    been the ones to have for ten steps.
+    Groups are built from classes as in `GroupWorkers`, so there are never more groups than classes. With a fixed size,
+    groups remain consecutive runs by speed, and a speed within the margin of its group's median counts as that median.
+
+    Nothing changes within ``grouping.hold_steps`` steps of the last change, or before a proposal has persisted for ten
+    steps.
 
     Args:
-        config: margin and hold.
-        group_size: workers in a group; 0: found from the speeds.
+        config: the margin and the hold time.
+        group_size: workers per group; 0: derived from the speeds.
     """
 
     def __init__(self, config: GroupingConfig, group_size: int) -> None:
@@ -73,7 +74,7 @@ class Regroup:
         self._group_size = group_size
 
     def decide(self, facts: RegroupFacts) -> GroupingDecision:
-        """Keep the groups, propose others, or form them.
+        """Keep the groups, propose new ones, or adopt a proposal.
 
         Raises:
             PlanError: a speed is not finite and above 0.
@@ -88,18 +89,18 @@ class Regroup:
             runs = join_singletons(classes, facts.workers, present=facts.present.grouping, margin=self._margin)
         groups = ranks_of(runs)
         if set(groups) == {group.workers for group in facts.present.grouping.groups}:
-            return self._keep(facts, "speeds fit the groups", classes=ranks_of(classes))
+            return self._keep(facts, "the groups match the speeds", classes=ranks_of(classes))
         known = facts.present.proposal
         proposal = known if known and known.groups == groups else Proposal(groups=groups, since_step=facts.num_steps)
         if facts.num_steps < proposal.since_step + STAND_STEPS:
             return self._keep(
                 facts,
-                f"other groups may be the ones to have: to be seen for {STAND_STEPS} steps",
+                f"new groups are proposed and must persist for {STAND_STEPS} steps",
                 classes=facts.present.classes,
                 proposal=proposal,
                 ask_step=proposal.since_step + STAND_STEPS,
             )
-        how = f"runs of {self._group_size} by speed" if self._group_size else how_found(runs)
+        how = f"groups of {self._group_size} by speed" if self._group_size else how_found(runs)
         sizes = "+".join(str(len(run)) for run in runs)
         return GroupingDecision(
             grouping=grouping_of(runs, facts.present.grouping.generation + 1),
@@ -134,7 +135,7 @@ class Regroup:
         return self._config.margin_frac + ERRORS * max(worker.error_frac for worker in workers)
 
     def _classes(self, facts: RegroupFacts) -> tuple[list[Members], list[str]]:
-        """Classes as they are now, fastest first, and what changed."""
+        """Return the current speed classes, fastest first, and notes on what changed."""
         units: list[tuple[Members, bool]] = []
         notes: list[str] = []
         for ranks in facts.present.classes:
@@ -142,19 +143,21 @@ class Regroup:
             center = statistics.median_high(speeds.values())
             core: dict[int, float] = {}
             for rank, speed in speeds.items():
-                edge = LIKE_FACTOR * (1 + self._margin([facts.workers[rank]]))
-                if max(speed / center, center / speed) > edge:
+                max_ratio = LIKE_FACTOR * (1 + self._margin([facts.workers[rank]]))
+                if max(speed / center, center / speed) > max_ratio:
                     units.append(([(speed, rank)], False))
-                    notes.append(f"rank {rank} has {speed / center:.2f} times its class's speed, edge {edge:.2f}")
+                    notes.append(f"rank {rank} has {speed / center:.2f} times its class's speed, limit {max_ratio:.2f}")
                 else:
                     core[rank] = speed
             units.append((in_order(core), True))
         units.sort(key=lambda unit: (-median_speed(unit[0]), unit[0][0][1]))
-        classes, merged = self._join_like(units, facts)
+        classes, merged = self._join_similar(units, facts)
         return classes, notes + merged
 
-    def _join_like(self, units: Sequence[tuple[Members, bool]], facts: RegroupFacts) -> tuple[list[Members], list[str]]:
-        """Make one class of neighbours that are alike; classes that were two need more for that than who left one."""
+    def _join_similar(
+        self, units: Sequence[tuple[Members, bool]], facts: RegroupFacts
+    ) -> tuple[list[Members], list[str]]:
+        """Merge neighbors of similar speed. Two existing classes must be closer than a class and a single worker."""
         runs = [units[0]]
         notes: list[str] = []
         for unit, was_class in units[1:]:
@@ -165,17 +168,17 @@ class Regroup:
             ratio = median_speed(last) / median_speed(unit)
             if ratio <= limit:
                 if was_class and last_was_class:
-                    notes.append(f"two classes are within a factor of {ratio:.2f}, edge {limit:.2f}")
+                    notes.append(f"two classes are within a factor of {ratio:.2f}, limit {limit:.2f}")
                 runs[-1] = (sorted([*last, *unit], key=by_speed), was_class or last_was_class)
             else:
                 runs.append((unit, was_class))
         return [run for run, _ in runs], notes
 
     def _by_size(self, facts: RegroupFacts) -> tuple[list[Members], list[str]]:
-        """Runs of the given size.
+        """Form groups of the fixed size.
 
-        The margin is taken off each speed's distance from its group's median, and off what a group's median is above
-        that of the group before.
+        The margin is subtracted from each speed's distance to its group's median, and from the amount by which a
+        group's median exceeds that of the previous group.
         """
         near: dict[int, float] = {}
         place: dict[int, int] = {}

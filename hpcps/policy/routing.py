@@ -1,4 +1,4 @@
-"""Which server holds which range of the model at first. Moving shards later is `hpcps.policy.rebalance`'s part."""
+"""Cuts the model into shards and chooses their initial servers. `hpcps.policy.rebalance` migrates them later."""
 
 from __future__ import annotations
 
@@ -12,80 +12,83 @@ from hpcps.errors import ConfigError, DataError, PlanError
 __all__ = ["HELD_COPIES", "PlaceShards", "even_rates", "shard_size"]
 
 MIN_SPREAD_BYTES = 64 * KiB
-"""Below this a shard is not cut just to give every server one: the message's latency would rule."""
+"""Shards are not cut below this size just to give every server one, because message latency would dominate."""
 
 LIKE_FACTOR = 1.25
-"""Servers whose rates are within this factor of the quickest of them count as equal: so far do measurements of equal
-servers differ on a busy host."""
+"""Servers within this factor of the fastest count as equal; measurements of identical servers on a busy host differ
+that much.
+"""
 
 HELD_COPIES = 6
-"""What a shard takes on its server at most, in its own bytes: values, two moments, a window's sum, a gradient that
-comes, and earlier values that are still being sent."""
+"""Peak server memory of a shard, in multiples of its size: values, two moments, a window's sum, an incoming gradient,
+and older values that are still being sent.
+"""
 
-SHARDS_A_SERVER = 4
-SHARDS_A_WORKER = 2
+SHARDS_PER_SERVER = 4
+SHARDS_PER_WORKER = 2
 SMALLEST_BYTES = 256 * KiB
 LARGEST_BYTES = 32 * MiB
-"""Shards for each server, and over a network for each worker, at least; and the bounds of their size. Measured: ``make
-bench-net`` and ``make bench``."""
+"""Minimum number of shards per server and, over a network, per worker; and the bounds on their size. Measured by ``make
+bench-net`` and ``make bench``.
+"""
 SHARD_S = 4e-4
-"""What a shard costs besides its bytes, over a network."""
+"""Fixed cost of a shard over a network."""
 
 
 def even_rates(rates: Sequence[float]) -> list[float]:
-    """Rates without the differences that are no more than noise.
+    """Remove measurement noise from server rates.
 
-    From the quickest server down, those within 1.25 times of it form a class and get its mean; then the next.
+    Starting with the fastest server, all servers within a factor of 1.25 form a class and get its mean rate.
     """
     even = [0.0] * len(rates)
     left = sorted(range(len(rates)), key=lambda server: (-rates[server], server))
     while left:
-        alike = [server for server in left if rates[server] * LIKE_FACTOR >= rates[left[0]]]
-        for server in alike:
-            even[server] = sum(rates[each] for each in alike) / len(alike)
-        left = left[len(alike) :]
+        similar = [server for server in left if rates[server] * LIKE_FACTOR >= rates[left[0]]]
+        for server in similar:
+            even[server] = sum(rates[each] for each in similar) / len(similar)
+        left = left[len(similar) :]
     return even
 
 
 def shard_size(model_bytes: int, *, num_workers: int, num_servers: int, link_bytes_per_s: float = 0.0) -> int:
-    """Largest shard of a model, in bytes: so that every worker has one to push, and servers can share them out anew.
+    """Return the maximum shard size in bytes, so that every worker has a shard to push and servers can rebalance.
 
-    On one host more would only cost more. Over a network hops overlap, so there are a few for each worker: the first
-    hops of a shard take as long as it is large, and each shard takes SHARD_S; their sum is least where both are equal.
+    On one host, more shards only add overhead. Over a network, hops are pipelined, so each worker gets several. Filling
+    the pipeline takes time proportional to the shard size, and each shard costs SHARD_S; the total is smallest when the
+    two terms are equal.
 
     Args:
-        model_bytes: of all shards.
-        num_workers: workers.
-        num_servers: servers.
-        link_bytes_per_s: rate of the slowest link, 0 on one host; only its power of ten counts, so that runs are alike.
+        model_bytes: total size of all shards.
+        num_workers: number of workers.
+        num_servers: number of servers.
+        link_bytes_per_s: slowest link, 0 on one host; rounded to a power of ten so that runs are repeatable.
     """
     for_each_worker = 1
     if link_bytes_per_s > 0:
         rate = 10.0 ** round(math.log10(link_bytes_per_s))
         wanted = math.sqrt(model_bytes / (rate * SHARD_S))
-        for_each_worker = max(SHARDS_A_WORKER, math.ceil(wanted / num_workers))
-    num_shards = max(for_each_worker * num_workers, SHARDS_A_SERVER * num_servers)
+        for_each_worker = max(SHARDS_PER_WORKER, math.ceil(wanted / num_workers))
+    num_shards = max(for_each_worker * num_workers, SHARDS_PER_SERVER * num_servers)
     return min(LARGEST_BYTES, max(SMALLEST_BYTES, -(-model_bytes // num_shards)))
 
 
 class PlaceShards:
-    """Cut the flat space of each wire dtype, codec rule and chosen server into shards and place them on servers.
+    """Cut the flat space of each wire dtype, codec rule and pinned server into shards, and place them on servers.
 
-    Small tensors share a shard and big ones are cut. Shards of a space are equal within one element. Every shard is
-    pushed once a step, so its load is its bytes. The largest shards are placed first, each on the server that would be
-    through first with its bytes at its rate; those whose server the user chose come before all others.
+    Small tensors share a shard and large ones are split. The shards of a space are equal to within one element. Every
+    shard is pushed once per step, so its load is its size. Pinned shards are placed first, then the others from largest
+    to smallest, each on the server that would finish it first.
 
-    Source: R. L. Graham, SIAM J. Appl. Math. 17 (1969), longest first; on machines of unlike speeds T. Gonzalez,
-        O. Ibarra, S. Sahni, SIAM J. Comput. 6 (1977): within 2 times the best split, in practice far less.
+    Source: R. L. Graham, SIAM J. Appl. Math. 17 (1969), longest first; for heterogeneous speeds T. Gonzalez, O. Ibarra,
+        S. Sahni, SIAM J. Comput. 6 (1977): within a factor of 2 of the optimum, in practice much closer.
 
     Args:
-        num_servers: servers, at least 1; more than there are shards is legal.
-        shard_bytes: largest shard, at least one element.
-        rates: bytes that each server takes in a second, above 0; those within 1.25 times of each other count as equal.
-            Empty: all equal.
-        servers: those that hold shards, beside shards that the user gave to others; empty: all.
-        memory: bytes that each server may use, 0: unknown; empty: all unknown.
-        held_copies: what a shard takes on its server, in its own bytes.
+        num_servers: at least 1; may exceed the number of shards.
+        shard_bytes: maximum shard size, at least one element.
+        rates: each server's bytes per second, above 0; rates within a factor of 1.25 count as equal. Empty: all equal.
+        servers: the servers that hold unpinned shards; empty: all.
+        memory: bytes available on each server, 0: unknown; empty: all unknown.
+        held_copies: server memory of a shard, in multiples of its size.
 
     Raises:
         ConfigError: a setting is out of range.
@@ -123,21 +126,21 @@ class PlaceShards:
     def decide(self, tensors: Sequence[TensorSpec]) -> Route:
         """Build the route of epoch 0.
 
-        Keys follow the first tensor of each shard: backward passes finish gradients roughly in the
-        reverse order of tensors, so that shards are complete from the last key to the first.
+        Keys are ordered by the first tensor of each shard. Backward produces gradients roughly in reverse tensor order,
+        so shards complete from the last key to the first.
 
         Args:
             tensors: the model's trainable tensors in registration order.
 
         Raises:
-            DataError: a tensor has a dtype that has no wire form, a negative size, or a server that is not there.
-            PlanError: no server has the memory for a shard; names it, its need, and the most that is free.
+            DataError: a tensor has an unsupported dtype, a negative size, or is pinned to a nonexistent server.
+            PlanError: no server has enough memory for a shard.
         """
         for spec in tensors:
             if spec.dtype not in WIRE_DTYPES or spec.numel < 0:
                 raise DataError(
                     f"cannot route tensor {spec.name!r}: got {spec.numel} elements of {spec.dtype}, need 0 or more"
-                    f" of {' or '.join(sorted(WIRE_DTYPES))}; convert it before the optimizer is made"
+                    f" of {' or '.join(sorted(WIRE_DTYPES))}; convert it before creating the optimizer"
                 )
             if spec.server >= self._num_servers:
                 raise DataError(
@@ -169,14 +172,14 @@ class PlaceShards:
         return Route(epoch=0, num_servers=self._num_servers, shards=shards)
 
     def _num_shards(self, numel: int, itemsize: int, *, chosen: bool) -> int:
-        """Shards of a space: as few as the limit allows, but one a server where they stay large enough."""
+        """Return the fewest shards that the size limit allows, but one per server if they stay large enough."""
         by_limit = -(-numel // (self._shard_bytes // itemsize))
         num_servers = 1 if chosen else self._num_servers
         by_spread = min(num_servers, numel * itemsize // MIN_SPREAD_BYTES)
         return max(by_limit, by_spread)
 
     def _bounds(self, specs: Sequence[TensorSpec], space: Space) -> list[int]:
-        """Where the shards of a space begin and end: anywhere, or between tensors that stay whole."""
+        """Return the shard boundaries of a space; they fall between tensors if those must not be split."""
         numel, itemsize = sum(spec.numel for spec in specs), WIRE_DTYPES[space[0]]
         if not any(spec.shape for spec in specs):
             num_shards = self._num_shards(numel, itemsize, chosen=space[2] >= 0)
@@ -189,7 +192,7 @@ class PlaceShards:
         return [*bounds, position] if position else [0]
 
     def _cut(self, tensors: Sequence[TensorSpec], space: Space) -> list[tuple[int, tuple[Piece, ...]]]:
-        """First element and pieces of each shard of one space."""
+        """Return the first element and the pieces of each shard of one space."""
         bounds = self._bounds([spec for spec in tensors if spec.space == space], space)
         cut: list[list[Piece]] = [[] for _ in bounds[1:]]
         position, shard = 0, 0
@@ -204,12 +207,12 @@ class PlaceShards:
         return [(bounds[shard], tuple(pieces)) for shard, pieces in enumerate(cut)]
 
     def _assign(self, sizes: Sequence[int], chosen: Sequence[int], names: Sequence[str]) -> list[int]:
-        """Server of each shard: the chosen ones, then the largest first; ties by key and by server.
+        """Return the server of each shard: pinned shards first, then largest first; ties by key and by server.
 
         Args:
             sizes: bytes of each shard.
-            chosen: its server, or -1.
-            names: its first tensor, for errors.
+            chosen: the pinned server of each shard, or -1.
+            names: the first tensor of each shard, for error messages.
         """
         loads, held = [0] * self._num_servers, [0] * self._num_servers
         servers = [0] * len(sizes)
@@ -220,8 +223,8 @@ class PlaceShards:
         for key in sorted(range(len(sizes)), key=lambda key: (chosen[key] < 0, -sizes[key], key)):
             need = sizes[key] * self._held_copies
             asked = self._servers if chosen[key] < 0 else [chosen[key]]
-            able = [server for server in asked if fits(server, need)]
-            if not able:
+            candidates = [server for server in asked if fits(server, need)]
+            if not candidates:
                 most, server = max((self._memory[server] - held[server], -server) for server in asked)
                 raise PlanError(
                     f"cannot place shard {key} (from tensor {names[key]!r}): needs {format_bytes(need)} for"
@@ -229,7 +232,7 @@ class PlaceShards:
                     " give the servers more memory, or raise server_num",
                     key=key,
                 )
-            server = min(able, key=lambda server: ((loads[server] + sizes[key]) / self._rates[server], server))
+            server = min(candidates, key=lambda server: ((loads[server] + sizes[key]) / self._rates[server], server))
             servers[key] = server
             loads[server] += sizes[key]
             held[server] += need

@@ -1,7 +1,7 @@
-"""What a byte of gradients takes on a server, and how sure that is, from the looks at its load so far.
+"""Estimates a server's time per gradient byte, with its uncertainty, from periodic load samples.
 
-Decides nothing about shards. A look is the mean over an interval of steps, and two looks at an unchanged server differ:
-by 10 % on a busy host. Whoever moves shards needs to know whether two servers differ by more than that.
+A load sample is the mean over an interval of steps. Samples of an unchanged server differ by 10 % on a busy host, and
+shard migration needs to know whether two servers differ by more than that.
 """
 
 from __future__ import annotations
@@ -15,42 +15,42 @@ from dataclasses import dataclass
 __all__ = ["EstimateRate", "LoadSample", "NUM_LOOKS", "RateEstimate", "RateWithMore"]
 
 NUM_LOOKS = 64
-"""Looks that are worth keeping: they tell the noise to a tenth."""
+"""Number of load samples worth keeping; they determine the noise to 10 %."""
 
-_RATE_LOOKS = 16
-"""The newest of them that the rate itself may rest on: they pin it to a quarter of the noise of one."""
+_RATE_SAMPLES = 16
+"""Number of recent samples in the rate estimate; they reduce the noise to a quarter."""
 
 _NOISE = 0.1
-"""Noise of a look, as standard deviation of its logarithm, before there are looks to tell it."""
+"""Prior for the noise of a sample, as the standard deviation of its logarithm."""
 _PRIOR_STEPS = 8
-"""So many steps from look to look does that assumption weigh."""
+"""Weight of that prior, in differences of consecutive samples."""
 _LEAST_NOISE = 0.02
-_WILD = 2.0
-"""A step from look to look of more standard deviations than this is a change or a freeze: it counts as this."""
+_CLIP = 2.0
+"""Differences of consecutive samples are clipped to this many standard deviations; larger ones are changes or stalls.
+"""
 _CUT = 3.0
-"""A look this many standard deviations off what came after it belongs to the time before a change."""
+"""A sample this many standard deviations away from the later ones predates a change."""
 _MEDIAN_ERROR = 1.25
-"""A median's standard error by that of a mean."""
+"""Standard error of a median relative to that of a mean."""
 _MAD = 0.6745
-"""Median of a normal variable's magnitude, in standard deviations."""
+"""Median absolute value of a standard normal variable."""
 _MORE = 1.25
-"""A load this much larger than the present one is another load, a byte that takes this much longer another rate."""
-_MORE_LOOKS = 3
-"""The newest looks at a larger load that tell what a byte takes there."""
-_SURE_LOOKS = 2
-"""So many looks are believed: at a larger load, that it is slower with more; at the present load, as slow as those at a
-larger one, that the load is not why."""
-_BELIEVED_LOOKS = 16
-"""Looks for which a slowness with more is believed, twice as many each time that it came back."""
+"""Factor by which a load, or a time per byte, must be larger to count as different."""
+_HIGH_LOAD_SAMPLES = 3
+"""Number of recent samples at a higher load that determine the time per byte at that load."""
+_MIN_SAMPLES = 2
+"""Samples required as evidence, either that a higher load slows the server or that it is just as slow without it."""
+_EXPIRY_SAMPLES = 16
+"""Samples for which a load-dependent slowdown is remembered; doubles each time the slowdown recurs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoadSample:
-    """One look at a server.
+    """One load sample of a server.
 
     Args:
-        byte_s: mean seconds that a byte of gradients took in the interval, above 0.
-        load: gradient bytes a step, above 0.
+        byte_s: mean time per gradient byte in the interval, above 0.
+        load: gradient bytes per step, above 0.
     """
 
     byte_s: float
@@ -59,15 +59,15 @@ class LoadSample:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RateEstimate:
-    """Seconds that a byte takes.
+    """A server's estimated time per byte.
 
     Args:
-        byte_s: the best estimate.
-        error_frac: its standard error, as part of it.
-        low_s: the lesser of the newest two looks; 0 where there are no two.
-        high_s: the larger of them; infinite where there are no two.
-        num_looks: looks since the last change that the estimate rests on.
-        reason: how it was found.
+        byte_s: the estimate.
+        error_frac: its relative standard error.
+        low_s: the smaller of the two latest samples; 0 with fewer than two.
+        high_s: the larger of them; infinite with fewer than two.
+        num_looks: number of samples in the estimate, all since the last change.
+        reason: how it was obtained.
     """
 
     byte_s: float
@@ -79,72 +79,71 @@ class RateEstimate:
 
 
 class EstimateRate:
-    """Estimate a server's rate from its last looks.
+    """Estimate a server's rate from its recent load samples.
 
-    The median of those that agree with the newest one counts, back to the first that does not, and without the one next
-    to that: it may have seen both sides of a change. One look alone may be that of a machine that froze for a second,
-    so the newest two are told as well.
+    The estimate is the median of the latest run of consistent samples. If the run began with a change, its oldest
+    sample is dropped, because it may span the change. A single sample may reflect a brief stall, so the two latest are
+    also returned.
     """
 
-    def decide(self, looks: Sequence[float]) -> RateEstimate:
-        """Estimate it.
+    def decide(self, samples: Sequence[float]) -> RateEstimate:
+        """Estimate the rate.
 
         Args:
-            looks: mean seconds that a byte took in each interval, above 0, the newest last; at least one.
+            samples: mean time per byte in each interval, above 0, newest last; at least one.
         """
-        logs = [math.log(look) for look in looks]
+        logs = [math.log(sample) for sample in samples]
         noise = _noise(logs)
-        newest, alike = logs[-_RATE_LOOKS:], [logs[-1]]
+        newest, consistent = logs[-_RATE_SAMPLES:], [logs[-1]]
         for value in reversed(newest[:-1]):
-            if abs(value - statistics.median(alike)) > _CUT * noise * math.sqrt(1 + 1 / len(alike)):
+            if abs(value - statistics.median(consistent)) > _CUT * noise * math.sqrt(1 + 1 / len(consistent)):
                 break
-            alike.append(value)
-        if 1 < len(alike) < len(newest):
-            alike.pop()
-        count = len(alike)
+            consistent.append(value)
+        if 1 < len(consistent) < len(newest):
+            consistent.pop()
+        count = len(consistent)
         error = noise / math.sqrt(count) * (_MEDIAN_ERROR if count > 2 else 1.0)
-        known = len(looks) > 1
+        known = len(samples) > 1
         return RateEstimate(
-            byte_s=math.exp(statistics.median(alike)),
+            byte_s=math.exp(statistics.median(consistent)),
             error_frac=error,
-            low_s=min(looks[-2:]) if known else 0.0,
-            high_s=max(looks[-2:]) if known else math.inf,
+            low_s=min(samples[-2:]) if known else 0.0,
+            high_s=max(samples[-2:]) if known else math.inf,
             num_looks=count,
-            reason=f"{count} of {len(looks)} looks, noise {noise:.0%}",
+            reason=f"{count} of {len(samples)} load samples, noise {noise:.0%}",
         )
 
 
 class RateWithMore:
-    """What a byte may take on a server that gets more than it holds.
+    """Estimates a server's time per byte at a higher load than its current one.
 
-    A quota of the processor makes a server slower the more it holds, a cache may too. The looks at its present load do
-    not show that; those at a larger load before do. Unless it was as slow at the present load since then: that was a
-    change of another kind, and where the server is quick now, it is over. It is believed for some time only, longer
-    each time that it came back, for what slowed the server may end while it holds little.
+    A CPU quota or a cache can make a server slower as its load grows. Only earlier samples at a higher load show this.
+    They are ignored if the server has since been just as slow at the current load, because the load was then not the
+    cause. They also expire, later each time the slowdown recurs, because the cause may disappear while the load is low.
     """
 
-    def decide(self, looks: Sequence[LoadSample]) -> float:
-        """Seconds, 0 where nothing is known of more.
+    def decide(self, samples: Sequence[LoadSample]) -> float:
+        """Return the time per byte at a higher load; 0: unknown.
 
         Args:
-            looks: at one server, the newest last.
+            samples: load samples of one server, newest last.
         """
-        more = [at for at, look in enumerate(looks) if look.load > _MORE * looks[-1].load]
-        if len(more) < _SURE_LOOKS:
+        more = [at for at, sample in enumerate(samples) if sample.load > _MORE * samples[-1].load]
+        if len(more) < _MIN_SAMPLES:
             return 0.0
-        byte_s = statistics.median(looks[at].byte_s for at in more[-_MORE_LOOKS:])
-        since = looks[more[-1] + 1 :]
+        byte_s = statistics.median(samples[at].byte_s for at in more[-_HIGH_LOAD_SAMPLES:])
+        since = samples[more[-1] + 1 :]
         times = 1 + sum(after - before > 1 for before, after in itertools.pairwise(more))
-        as_slow = sum(look.byte_s * _MORE > byte_s for look in since)
-        believed = len(since) <= _BELIEVED_LOOKS * 2 ** (times - 1)
-        return byte_s if believed and as_slow < _SURE_LOOKS else 0.0
+        as_slow = sum(sample.byte_s * _MORE > byte_s for sample in since)
+        is_recent = len(since) <= _EXPIRY_SAMPLES * 2 ** (times - 1)
+        return byte_s if is_recent and as_slow < _MIN_SAMPLES else 0.0
 
 
 def _noise(logs: Sequence[float]) -> float:
-    """Standard deviation of a look's logarithm; a change of the rate leaves it as it is."""
+    """Estimate the standard deviation of a sample's logarithm, robustly against changes of the rate."""
     steps = [abs(after - before) for before, after in itertools.pairwise(logs)]
     prior = [math.sqrt(2) * _NOISE] * _PRIOR_STEPS
     median = statistics.median([*steps, *[_MAD * step for step in prior]])
-    most = _WILD * median / _MAD
+    most = _CLIP * median / _MAD
     squares = [min(step, most) ** 2 for step in [*steps, *prior]]
     return max(_LEAST_NOISE, math.sqrt(statistics.fmean(squares) / 2))

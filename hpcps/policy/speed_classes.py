@@ -1,7 +1,4 @@
-"""Workers sorted into classes of like speed, and what groups made of them are predicted to do.
-
-The parts that ``grouping`` and ``regroup`` share. Decides nothing: it has no notion of what is in force for how long.
-"""
+"""Speed classes and throughput predictions, shared by `grouping` and `regroup`."""
 
 from __future__ import annotations
 
@@ -35,13 +32,13 @@ __all__ = [
 ]
 
 LIKE_FACTOR = 1.25
-"""Speeds within this factor of a group's median count as alike: a step then idles at most a fifth."""
+"""Speeds within this factor of a group's median count as similar; a member then idles for at most a fifth of a step."""
 
 SINGLETON_GAIN = 0.05
-"""A worker that is like no other steps alone only where that gains more than this part of all samples a second."""
+"""An outlier gets its own group only if that raises total throughput by more than this fraction."""
 
 ERRORS = 3.0
-"""Standard errors of a speed by which the edge of its class is moved out, on top of the margin."""
+"""Standard errors of a speed that are added to the margin of its class."""
 
 Members = list[tuple[float, int]]
 """Speed and rank of workers, fastest first."""
@@ -52,13 +49,13 @@ Ranks = tuple[tuple[int, ...], ...]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerFacts:
-    """One worker.
+    """The speed and step time of one worker.
 
     Args:
-        speed: samples per second of a large step (or any common unit), above 0 and finite.
-        error_frac: standard error of the speed, as a part of it, 0 or more.
-        num_samples: its part of a full batch, 0 or more.
-        step_s: predicted seconds of a step with that part.
+        speed: throughput at large batch sizes, in any common unit; finite and above 0.
+        error_frac: relative standard error of the speed, 0 or more.
+        num_samples: its local batch size in a full global batch, 0 or more.
+        step_s: predicted step time at that size.
     """
 
     speed: float
@@ -68,7 +65,7 @@ class WorkerFacts:
 
     @classmethod
     def of(cls, fit: CapacityFit, num_samples: int) -> WorkerFacts:
-        """What a fit says of a worker with so many samples; one given by hand is taken as exact."""
+        """Evaluate a fit at a local batch size. A fit that was specified by hand counts as exact."""
         error_frac = math.hypot(fit.error_frac, fit.slope_error_s / fit.per_sample_s) if fit.num_steps else 0.0
         return cls(
             speed=fit.speed, error_frac=error_frac, num_samples=num_samples, step_s=fit.seconds(float(num_samples))
@@ -76,10 +73,10 @@ class WorkerFacts:
 
 
 def check_speeds(speeds: Mapping[int, float]) -> None:
-    """Refuse what cannot be sorted.
+    """Validate speeds before they are sorted.
 
     Raises:
-        PlanError: no worker, or a speed that is not finite and above 0.
+        PlanError: there is no worker, or a speed is not finite and above 0.
     """
     if not speeds:
         raise PlanError("cannot group workers: got no worker, need at least 1; start more ranks")
@@ -97,7 +94,7 @@ def by_speed(item: tuple[float, int]) -> tuple[float, int]:
 
 
 def in_order(speeds: Mapping[int, float]) -> Members:
-    """Workers by speed, fastest first."""
+    """Sort workers by speed, fastest first."""
     return sorted(((speed, rank) for rank, speed in speeds.items()), key=by_speed)
 
 
@@ -113,13 +110,13 @@ def grouping_of(runs: Sequence[Members], generation: int) -> Grouping:
 
 
 def how_found(groups: Sequence[Members]) -> str:
-    """Words for groups that were found by speed."""
+    """Describe speed-based groups for a reason."""
     alone = any(len(group) == 1 for group in groups)
-    return f"speeds within a factor of {LIKE_FACTOR}, {'singletons where they gain' if alone else 'no singletons'}"
+    return f"speeds within a factor of {LIKE_FACTOR}, {'singletons where faster' if alone else 'no singletons'}"
 
 
 def cut_by_size(ordered: Members, size: int) -> list[Members]:
-    """Runs of a size; a last run of a single worker joins the one before."""
+    """Split into runs of ``size``; a single leftover worker joins the previous run."""
     runs = [ordered[start : start + size] for start in range(0, len(ordered), size)]
     if size > 1 and len(runs) > 1 and len(runs[-1]) == 1:
         single = runs.pop()
@@ -133,7 +130,7 @@ def median_speed(run: Members) -> float:
 
 
 def cut_by_speed(ordered: Members) -> list[Members]:
-    """Runs of like speed: one begins where the median of the run before is more than 1.25 times a worker's speed."""
+    """Split by speed: a worker starts a new run if the current run's median exceeds 1.25 times its speed."""
     runs = [[ordered[0]]]
     for item in ordered[1:]:
         if median_speed(runs[-1]) > LIKE_FACTOR * item[0]:
@@ -150,14 +147,14 @@ def join_singletons(
     present: Grouping | None = None,
     margin: Callable[[Iterable[WorkerFacts]], float] = lambda _: 0.0,
 ) -> list[Members]:
-    """Merge singletons into neighbours, unless they gain alone; medians are in order, so the nearest is a neighbour.
+    """Merge each singleton into its nearest neighbor by speed, unless it gains throughput on its own.
 
     Args:
-        runs: classes, fastest first.
-        workers: for the prediction; empty: nothing gains.
-        present: groups in force. Who is in one group with a neighbour is nearer to it by the margin; for who steps
-            alone half of the gain, and no error on it, is enough to go on so.
-        margin: of some workers.
+        runs: speed classes, fastest first.
+        workers: input of the throughput prediction; empty: all singletons are merged.
+        present: the current groups, for hysteresis. A worker is nearer by the margin to a neighbor in its own group. An
+            existing singleton needs only half the gain, without an error term.
+        margin: returns the margin of the given workers.
     """
     runs = list(runs)
     place = {rank: group.index for group in present.groups for rank in group.workers} if present is not None else {}
@@ -178,7 +175,7 @@ def join_singletons(
 
 
 def _gains(runs: Sequence[Members], index: int, workers: Mapping[int, WorkerFacts], *, alone: Sequence[int]) -> bool:
-    """True if a run and the next are predicted to be worth more apart than as one."""
+    """True if run ``index`` and the next one are predicted to be faster apart than merged."""
     if not workers:
         return False
     pair = [rank for run in runs[index : index + 2] for _, rank in run]
@@ -192,7 +189,7 @@ def _gains(runs: Sequence[Members], index: int, workers: Mapping[int, WorkerFact
 
 
 def predict_samples_per_s(runs: Sequence[Members], workers: Mapping[int, WorkerFacts]) -> float:
-    """Samples of each group over the time of its slowest member, summed; 0 where nothing is known."""
+    """Sum each group's samples over the step time of its slowest member; 0 if step times are unknown."""
     rate = 0.0
     for run in runs if workers else ():
         members = [workers[rank] for _, rank in run]

@@ -1,29 +1,28 @@
-"""How much a late gradient counts. Pure: numbers of versions in, a factor out.
+"""Weights a gradient by its staleness. The decay rules are in `hpcps.policy.decay`.
 
-Groups that do not wait for each other are always some versions apart, and with ``overlap`` every gradient is one
-version late by choice. So a push is late by what it has more than is usual.
+Asynchronous groups are always a few versions apart, and with ``overlap`` every gradient is deliberately one version
+stale. Only staleness beyond the usual amount is therefore penalized.
 
-The caller applies the factor to the gradient (SGD) or to the update (Adam, which does not see the
-scale of a gradient); this module does not know the optimizer.
+The caller applies the factor to the gradient (SGD) or to the update (Adam, which is invariant to gradient scale).
 """
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
 
 from hpcps.errors import ProtocolError
 from hpcps.policy.config import StalenessConfig
+from hpcps.policy.decay import DECAY_RULES
 
 __all__ = ["StalenessDecision", "StalenessPolicy"]
 
 MIN_FACTOR = 1e-30
-"""Floor of the factor: above 0 in float32 too, so that a window's sum of weights never vanishes."""
+"""Lower bound on the factor. It is nonzero in float32 too, so a window's total weight never vanishes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StalenessDecision:
-    """Whether a push is taken, and the factor on it: above 0 up to 1, or 0 where it is refused."""
+    """Whether a push is accepted, and its factor: in (0, 1], or 0 if it is rejected."""
 
     accept: bool
     factor: float
@@ -31,20 +30,21 @@ class StalenessDecision:
 
 
 class StalenessPolicy:
-    """Weigh a push by its staleness: server version less the version its gradient was computed on."""
+    """Weight a push by its staleness: the server's version minus the version its gradient was computed on."""
 
     def __init__(self, config: StalenessConfig) -> None:
         self._config = config
+        self._decay = DECAY_RULES[config.decay].factor
 
     def decide(self, staleness: int, *, usual: int = 0) -> StalenessDecision:
-        """Accept or refuse a push, with its factor.
+        """Accept or reject a push, and compute its factor.
 
         Args:
-            staleness: versions, 0 or more.
-            usual: what pushes of this shard have.
+            staleness: in versions, 0 or more.
+            usual: the usual staleness of pushes to this shard.
 
         Raises:
-            ProtocolError: the staleness is negative: the push names a version that does not exist yet.
+            ProtocolError: the staleness is negative, so the push refers to a version that does not exist yet.
         """
         if staleness < 0:
             raise ProtocolError(
@@ -57,17 +57,10 @@ class StalenessPolicy:
                 accept=False, factor=0.0, reason=f"staleness {staleness} is over the cap of {config.cap}"
             )
         late = max(0, staleness - usual)
-        factor = self._decay(min(late, config.cap) if over else late)
+        factor = max(self._decay(min(late, config.cap) if over else late, config.rate), MIN_FACTOR)
         clamped = f", counted as the cap {config.cap}" if over else ""
         return StalenessDecision(
             accept=True,
             factor=factor,
             reason=f"staleness {staleness}{clamped}, usual {usual}, decay {config.decay}: factor {factor:.4g}",
         )
-
-    def _decay(self, late: int) -> float:
-        if self._config.decay == "none":
-            return 1.0
-        if self._config.decay == "inverse":
-            return 1.0 / (1.0 + late)
-        return max(math.exp(-self._config.rate * late), MIN_FACTOR)

@@ -1,4 +1,4 @@
-"""Every sample goes to one member, within the bound of longest-first, and never much worse than by count."""
+"""Every sample is assigned once, within the longest-first bound, and never much worse than by count."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Weights are a fair price of features: 0 or more, of sum 1, near the truth, whatever the unit of time."""
+"""Learned weights are non-negative, sum to 1, are close to the true costs, and do not depend on the time unit."""
 
 from __future__ import annotations
 

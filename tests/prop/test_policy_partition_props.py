@@ -1,4 +1,4 @@
-"""Shares are exact, within bounds, and independent of the order of workers."""
+"""Local batch sizes are optimal, within bounds, and independent of worker order."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Groups do not follow noise, and do follow what is real."""
+"""Groups ignore noise and follow real speed changes."""
 
 from __future__ import annotations
 

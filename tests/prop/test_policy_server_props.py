@@ -1,4 +1,4 @@
-"""Windows and staleness: what holds for all settings and facts."""
+"""Invariants of windows and staleness weights for all settings and inputs."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from hpcps.core.plan import Shard
 from hpcps.policy.config import StalenessConfig, WindowConfig
+from hpcps.policy.decay import DECAY_RULES
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowFacts, WindowPolicy
 from hpcps.protocol.messages import Kind, PushHeader
@@ -28,7 +29,7 @@ window_configs = st.builds(
 )
 staleness_configs = st.builds(
     lambda decay, rate, cap, over: StalenessConfig(decay=decay, rate=rate, cap=cap, over_cap=over),
-    st.sampled_from(["none", "inverse", "exponential"]),
+    st.sampled_from(list(DECAY_RULES)),
     st.floats(0.01, 5.0),
     st.integers(0, 20),
     st.sampled_from(["drop", "clamp"]),

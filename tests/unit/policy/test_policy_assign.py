@@ -1,4 +1,4 @@
-"""Longest first onto members of unlike speed, as tables."""
+"""Longest-first assignment of samples to members with heterogeneous speeds."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_table(
 
 def test_the_reason_says_how_even_the_end_is() -> None:
     got = AssignSamples(PartitionConfig()).decide(np.array([3.0, 1.0, 1.0]), (0.0, 0.0), (1.0, 1.0))
-    assert "longest of 3 samples first: the slowest of 2 members finishes in 3" in got.reason
+    assert "3 samples, longest first: the slowest of 2 members finishes in 3" in got.reason
     assert "2.5" in got.reason
 
 

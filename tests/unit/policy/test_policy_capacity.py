@@ -1,4 +1,4 @@
-"""Capacity fits, by tables."""
+"""Fits of step time to batch size."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The level beside a line and the notice of a change, by tables."""
+"""Tracking of a worker's speed level, and change-point detection."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_alarms(noise: float, ratios: list[float], at: int, ratio: float, num_st
             assert decision.ratio == pytest.approx(ratio, rel=0.002)
             assert (decision.num_steps, memory.num_steps) == (num_steps, num_steps)
             assert math.exp(memory.level) == pytest.approx(ratio)
-            assert f"{num_steps} steps take {decision.ratio:.3f} of the time before, noise" in decision.reason
+            assert f"{num_steps} steps took {decision.ratio:.3f} times as long as before, noise" in decision.reason
         else:
             assert (decision.ratio, decision.num_steps, decision.notable) == (1.0, 0, False)
     assert found == at

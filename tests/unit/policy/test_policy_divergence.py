@@ -1,4 +1,4 @@
-"""When a run slides towards sync and back, as stories: losses a look on the left, changes of level on the right."""
+"""Sync levels of the divergence monitor: each case lists the loss per poll and the expected level changes."""
 
 from __future__ import annotations
 
@@ -125,19 +125,19 @@ def test_where_it_does_nothing(config: GuardConfig, mode: str, num_groups: int) 
 
 def test_reasons_tell_the_numbers() -> None:
     _, decision = looks([*FLAT, *[1.2] * 4])
-    assert decision.reason == "loss 1.2, best 1 and bound 0.1 above it; staleness 2.5, late 0%"
+    assert decision.reason == "loss 1.2, best 1, allowed rise 0.1; staleness 2.5, late 0%"
     _, decision = looks([*FLAT, *[1.2] * 3], agreements=[0.25] * 23)
-    assert decision.reason == "loss 1.2, best 1 and bound 0.1 above it"
+    assert decision.reason == "loss 1.2, best 1, allowed rise 0.1"
     _, decision = looks([*FLAT, 9.0, 9.0])
-    assert decision.reason.startswith("loss 9 of the last look, best 1;"), "the median still is where it was"
+    assert decision.reason.startswith("latest loss 9, best 1;"), "the median still is where it was"
     _, decision = looks([*FLAT, math.nan])
     assert decision.reason == "the loss is nan; staleness 2.5, late 0%"
     _, decision = looks([*FLAT], agreements=[0.25] * 20)
-    assert decision.reason == "calm, loss 1.01, best 1, agreement 0.25"
+    assert decision.reason == "stable, loss 1.01, best 1, agreement 0.25"
     _, decision = looks(STORIES["cured"][0][:31])
-    assert decision.reason == "calm for 50 steps, loss 1, best 1"
+    assert decision.reason == "stable for 50 steps, loss 1, best 1"
     _, decision = looks(STORIES["another task"][0][:42])
-    assert decision.reason.endswith("sync did not cure it in 200 steps: 5.01 is now what to compare with")
+    assert decision.reason.endswith("no recovery after 200 steps in sync: the new baseline is 5.01")
 
 
 def test_a_comparison_of_groups_that_are_no_more_holds_nothing_up() -> None:
@@ -154,5 +154,5 @@ def test_a_comparison_of_groups_that_are_no_more_holds_nothing_up() -> None:
 
 
 def test_an_agreement_beyond_a_cosine_is_refused() -> None:
-    with pytest.raises(PlanError, match="cannot judge a run: got agreement 1.5, need a cosine of -1 to 1"):
+    with pytest.raises(PlanError, match="cannot check for divergence: got agreement 1.5, need a cosine of -1 to 1"):
         DivergenceFacts(mode="async", num_groups=2, step=1, agreement=1.5)

@@ -1,4 +1,4 @@
-"""How many groups pay: the cost model on small clusters, stalls, and the rule for a path."""
+"""Choice of groups by the cost model, stalls, the pull wait limit and the choice of gradient path."""
 
 from __future__ import annotations
 
@@ -188,8 +188,8 @@ def test_a_reply_is_waited_for_only_while_that_is_cheap(most_s: float, step_s: f
 
 
 def test_a_patience_of_the_users_own_is_bounded_only_if_the_user_says_so() -> None:
-    settings = [{}, {"patience": 5.0}, {"patience": 5.0, "patience_s": 0.2}]
-    assert [StalenessConfig(**each).wait_bound_s for each in settings] == [0.01, 0.0, 0.2]
+    settings = [{}, {"patience": 5.0}, {"patience": 5.0, "patience_s": 0.2}, {"patience": 0.5, "patience_s": 0.0}]
+    assert [StalenessConfig(**each).wait_bound_s for each in settings] == [0.01, 0.0, 0.2, 0.0]
 
 
 @pytest.mark.parametrize(("comm", "name"), [({"mode": "rma"}, "comm.mode"), ({"reduce": "mpi"}, "comm.reduce")])

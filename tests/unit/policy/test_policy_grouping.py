@@ -1,4 +1,4 @@
-"""Groups of workers, by tables."""
+"""Initial grouping of workers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who waits is told of; a job ends where nothing will come of it, and only there."""
+"""Long waits are reported, and only a hung job is ended."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ IDLE = Position(waits_for="work", place="", stacks=("serve",), cpu_s=0.0, num_bl
 
 def first_hang_s(where: Callable[[float], Mapping[int, Position]], until_s: float = 3000.0) -> float:
     """When the job of a server and two workers is found to hang; 0: never."""
-    judge = HangDetector(3, DEADLINE_S)
+    detector = HangDetector(3, DEADLINE_S)
     times = (5.0 * look for look in range(int(until_s / 5.0)))
-    return next((now_s for now_s in times if judge.look({0: IDLE, **where(now_s)}, now_s).hangs), 0.0)
+    return next((now_s for now_s in times if detector.look({0: IDLE, **where(now_s)}, now_s).hangs), 0.0)
 
 
 def test_all_may_wait_while_one_works() -> None:
@@ -55,16 +55,16 @@ def test_work_begins_the_time_anew() -> None:
 
 
 def test_time_in_which_the_job_was_stopped_does_not_count() -> None:
-    judge = HangDetector(2, DEADLINE_S)
-    assert not any(judge.look({0: WAITS, 1: WAITS}, now_s).hangs for now_s in (0.0, 5.0, 4000.0, 4005.0))
+    detector = HangDetector(2, DEADLINE_S)
+    assert not any(detector.look({0: WAITS, 1: WAITS}, now_s).hangs for now_s in (0.0, 5.0, 4000.0, 4005.0))
 
 
 def test_a_long_wait_is_told_at_twice_the_time_before() -> None:
-    judge = HangDetector(2, DEADLINE_S)
+    detector = HangDetector(2, DEADLINE_S)
     told = []
     for now_s in range(0, 500, 5):
-        verdict = judge.look({0: WAITS, 1: at("b", cpu_s=now_s)}, float(now_s))
-        if verdict.waits_s:
-            assert verdict.waiting == 0
-            told.append(verdict.waits_s)
+        status = detector.look({0: WAITS, 1: at("b", cpu_s=now_s)}, float(now_s))
+        if status.waits_s:
+            assert status.waiting == 0
+            told.append(status.waits_s)
     assert told == pytest.approx([30.0, 60.0, 120.0, 240.0, 480.0])

@@ -1,4 +1,4 @@
-"""Costs are found again from timed steps, whatever the workers' speeds, overheads, noise and stalls."""
+"""Sample costs are recovered from timed steps despite different speeds, overheads, noise and stalls."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def test_what_is_known_well_is_kept() -> None:
         assert again is not None
         assert not again.changed
         assert again.weights == first.weights
-        assert again.reason.startswith("kept: others gain")
+        assert again.reason.startswith("kept: new weights gain")
 
 
 def test_where_length_costs_nothing_all_samples_stay_alike() -> None:

@@ -1,4 +1,4 @@
-"""Latency and rate of a link from timed transfers."""
+"""Latency and bandwidth of a link from timed transfers."""
 
 from __future__ import annotations
 

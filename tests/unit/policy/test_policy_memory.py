@@ -1,4 +1,4 @@
-"""Caps from peaks of memory, by tables."""
+"""Batch size caps from peak memory."""
 
 from __future__ import annotations
 
@@ -27,5 +27,5 @@ def test_caps(peaks: list[tuple[int, int]], total: int, cap: int | None) -> None
     found = FitMemory().decide([(size, peak * MiB) for size, peak in peaks], total * GiB)
     assert (found.max_samples if found else None) == cap
     if found:
-        assert f"1.0 GiB less 10% hold {cap}" in found.reason
+        assert f"1.0 GiB with a 10% reserve fits {cap}" in found.reason
         assert f"from sizes 24 to {max(size for size, _ in peaks)}" in found.reason

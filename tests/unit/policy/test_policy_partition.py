@@ -1,4 +1,4 @@
-"""Shares of a batch, by tables."""
+"""Splitting a global batch into local batch sizes."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_share_table(speeds: tuple[float, ...], total: int, counts: tuple[int, .
     assert sum(shares.counts) == total
     assert shares.counts == counts
     assert shares.finish_s == pytest.approx(finish_s)
-    assert "finish in" in shares.reason
+    assert "predicted step" in shares.reason
 
 
 def test_fixed_cost_moves_samples_to_the_worker_without_it() -> None:
@@ -81,10 +81,10 @@ def test_small_gains_leave_the_shares_as_they_are() -> None:
     kept = partition()(fits, 200, current=(148, 52))
     assert kept.counts == (148, 52)
     assert kept.finish_s == 52.0
-    assert "shares kept: a change would surely gain 3.8%, dead band 5.0%" in kept.reason
+    assert "sizes kept: worst-case gain of a change 3.8%, dead band 5.0%" in kept.reason
     moved = partition(dead_band_frac=0.0)(fits, 200, current=(148, 52))
     assert moved.counts == (150, 50)
-    assert "gain 3.8% over the present shares" in moved.reason
+    assert "gain 3.8% over the current sizes" in moved.reason
 
 
 # standard error of a sample's cost, shares in use, chosen, whether it takes more steps to be sure
@@ -105,7 +105,7 @@ def test_shares_leave_equal_for_a_sure_gain_alone(
     ]
     shares = partition()(fits, 64, current=current)
     assert (shares.counts, shares.is_open) == (counts, is_open)
-    assert ("equal shares: others would surely gain" in shares.reason) is (counts == (32, 32))
+    assert ("equal batch sizes: the worst-case gain of other sizes" in shares.reason) is (counts == (32, 32))
 
 
 def test_shares_end_equal_where_others_gain_next_to_nothing() -> None:
@@ -122,12 +122,12 @@ def test_large_gains_change_the_shares() -> None:
 def test_present_shares_outside_the_bounds_are_not_kept() -> None:
     shares = partition(max_share=149)(fits_of(3, 1), 200, current=(151, 49))
     assert shares.counts == (149, 51)
-    assert "leave the bounds" in shares.reason
+    assert "are out of bounds" in shares.reason
 
 
 @pytest.mark.parametrize("current", [(100,), (100, 99), (201, -1)])
 def test_present_shares_of_another_batch_are_refused(current: tuple[int, ...]) -> None:
-    with pytest.raises(PlanError, match=r"cannot compare with the present shares: .* need 2 shares of 0 or more"):
+    with pytest.raises(PlanError, match=r"cannot compare with the current batch sizes: .* need 2 sizes of 0 or more"):
         partition()(fits_of(1, 1), 200, current=current)
 
 
@@ -219,19 +219,19 @@ def test_caps_of_each_that_hold_too_little_are_refused_with_caps_and_need() -> N
     with pytest.raises(
         PlanError,
         match=r"cannot place 13 samples on 3 workers: caps of 4, 6, 2 samples hold 12, need 13; raise"
-        r" partition.max_share or partition.caps or lower the global batch",
+        r" partition.max_batch_size or partition.caps or lower the global batch",
     ):
         partition(max_share=6)(fits_of(1, 1, 1), 13, caps=(4, 0, 2))
     with pytest.raises(PlanError, match=r"caps of 1, 1, 1, 1, 1, 1, 1, 1, \.\.\. samples hold 11, need 99"):
         partition()(fits_of(*[1] * 10), 99, caps=(*[1] * 9, 2))
-    with pytest.raises(PlanError, match=r"cannot use caps of shares: got 2, need 3 \(one a worker\)"):
+    with pytest.raises(PlanError, match=r"cannot use batch size caps: got 2, need 3 \(one per worker\)"):
         partition()(fits_of(1, 1, 1), 13, caps=(4, 0))
 
 
 def test_present_shares_above_a_cap_are_not_kept() -> None:
     shares = partition()(fits_of(1, 1), 20, current=(10, 10), caps=(9, 0))
     assert shares.counts == (9, 11)
-    assert "leave the bounds" in shares.reason
+    assert "are out of bounds" in shares.reason
 
 
 def test_shares_tell_the_best_and_the_equal_time() -> None:

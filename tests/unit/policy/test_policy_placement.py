@@ -1,4 +1,4 @@
-"""Roles of ranks, by tables."""
+"""Assignment of roles to ranks."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_a_world_of_one_is_both(server_num: int, worker_num: int) -> None:
     decision = PlaceRoles(server_num, worker_num).decide(cluster_of({"a": (0, 8)}, "a"))
     assert decision.roles.embedded
     assert decision.roles.servers == (0,)
-    assert ("asked: 2 servers, 6 workers" in decision.reason) is (server_num == 2)
+    assert ("requested: 2 servers, 6 workers" in decision.reason) is (server_num == 2)
 
 
 # endpoints, servers wanted, server ranks, in a job of "c1 c1 c2 c2 g1 g1"

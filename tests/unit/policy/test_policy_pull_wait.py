@@ -1,4 +1,4 @@
-"""A worker waits for its own answer while that is worth it."""
+"""A worker waits for its pull response, and backs off after timeouts."""
 
 from __future__ import annotations
 
@@ -6,22 +6,22 @@ from hpcps.policy.pull_wait import PullWait
 
 
 def test_it_waits_for_a_part_of_a_usual_step() -> None:
-    patience = PullWait(0.5)
+    wait = PullWait(0.5)
     limits = []
     for index in range(6):
-        limits.append(patience.limit_s(10.0 * index + (5.0 if index == 3 else 0.0)))
-        patience.note(came=True)
+        limits.append(wait.limit_s(10.0 * index + (5.0 if index == 3 else 0.0)))
+        wait.note(came=True)
     assert limits[0] == 0.0
     assert limits[-1] == 5.0
 
 
 def test_waits_in_vain_get_rare_and_one_answer_in_time_brings_them_back() -> None:
-    patience, waited = PullWait(1.0), []
+    wait, waited = PullWait(1.0), []
     for index in range(300):
         comes = index >= 150
-        if patience.limit_s(float(index)):
+        if wait.limit_s(float(index)):
             waited.append(index)
-            patience.note(came=comes)
+            wait.note(came=comes)
     assert waited[:5] == [1, 3, 6, 11, 20]  # one step between, then two, four and so on
     assert len([index for index in waited if index < 150]) < 10
     first = next(index for index in waited if index >= 150)
@@ -29,5 +29,5 @@ def test_waits_in_vain_get_rare_and_one_answer_in_time_brings_them_back() -> Non
 
 
 def test_no_patience_never_waits() -> None:
-    patience = PullWait(0.0)
-    assert not any(patience.limit_s(float(index)) for index in range(9))
+    wait = PullWait(0.0)
+    assert not any(wait.limit_s(float(index)) for index in range(9))

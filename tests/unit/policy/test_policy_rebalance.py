@@ -1,4 +1,4 @@
-"""Rates of servers from looks at their load, and which shards move on them, by tables."""
+"""Server rates from load samples, and the resulting shard migrations."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from hpcps.core.units import MiB
 from hpcps.policy.config import RoutingConfig
-from hpcps.policy.rebalance import SURE, Rebalance, RebalanceDecision, RoutingFacts, ServerSpeed, ShardLoad, ShardMove
+from hpcps.policy.rebalance import SIGMAS, Rebalance, RebalanceDecision, RoutingFacts, ServerSpeed, ShardLoad, ShardMove
 from hpcps.policy.routing import HELD_COPIES
 from hpcps.policy.server_rate import EstimateRate, LoadSample, RateWithMore
 
@@ -44,7 +44,7 @@ def test_estimates(
         pytest.approx(high_s * NS),
     )
     assert rate.error_frac == pytest.approx(error, rel=0.02)
-    assert rate.reason.startswith(f"{num_looks} of {len(looks)} looks, noise ")
+    assert rate.reason.startswith(f"{num_looks} of {len(looks)} load samples, noise ")
 
 
 # load and ns a byte of each look, the newest last; ns a byte with more, 0: unknown
@@ -87,7 +87,7 @@ def test_the_error_is_not_understated(noise: float) -> None:
     outside = 0
     for _ in range(300):
         rate = EstimateRate().decide([math.exp(rng.gauss(0, noise)) for _ in range(rng.randint(2, 16))])
-        outside += abs(math.log(rate.byte_s)) > SURE * rate.error_frac
+        outside += abs(math.log(rate.byte_s)) > SIGMAS * rate.error_frac
     assert outside <= (1 if noise <= 0.1 else 9)  # more noise than is assumed before there are looks
 
 
@@ -137,14 +137,24 @@ def ends(decision: RebalanceDecision) -> list[tuple[int, int, int]]:
 
 # ns a byte of each server, shards of 1 MiB on each, shards on each after the moves, beginning of the reason
 BALANCES = [
-    ([1, 1], [8, 8], [8, 8], "no shard can leave server 0 to anyone's gain"),
-    ([1, 1], [6, 5], [6, 5], "no shard can leave server 0 to anyone's gain"),
-    ([1, 1], [6, 4], [5, 5], "server 0 takes 6.3 ms of a step of 100.0 ms; 1 shards elsewhere save 17% of it"),
-    ([1, 4], [32, 32], [51, 13], "server 1 takes 134.2 ms of a step of 200.0 ms; 19 shards elsewhere save 59% of it"),
+    ([1, 1], [8, 8], [8, 8], "moving a shard off server 0 would gain nothing"),
+    ([1, 1], [6, 5], [6, 5], "moving a shard off server 0 would gain nothing"),
+    ([1, 1], [6, 4], [5, 5], "server 0 takes 6.3 ms of a step of 100.0 ms; moving 1 shards would save 17% of that"),
+    (
+        [1, 4],
+        [32, 32],
+        [51, 13],
+        "server 1 takes 134.2 ms of a step of 200.0 ms; moving 19 shards would save 59% of that",
+    ),
     ([1, 1, 1], [30, 30, 0], [20, 20, 20], "server 0 takes 31.5 ms"),
     ([4, 4, 1], [10, 10, 10], [5, 5, 20], "server 0 takes 41.9 ms"),
-    ([1, 1.05], [40, 40], [40, 40], "server 1 takes 44.0 ms of a step of 200.0 ms; 1 shards elsewhere save 2% of it"),
-    ([1, 1], [3, 1], [3, 1], "servers take 3.1% of a step and hold nobody up"),
+    (
+        [1, 1.05],
+        [40, 40],
+        [40, 40],
+        "server 1 takes 44.0 ms of a step of 200.0 ms; moving 1 shards would save 2% of that",
+    ),
+    ([1, 1], [3, 1], [3, 1], "servers take 3.1% of a step and are not a bottleneck"),
 ]
 
 
@@ -164,7 +174,8 @@ def test_balances(rates: list[float], held: list[int], after: list[int], reason:
 def test_the_reason_tells_gain_and_cost() -> None:
     decision = decide([server(1), server(2)], shards(20, 20))
     assert decision.reason == (
-        "server 1 takes 41.9 ms of a step of 100.0 ms; 7 shards elsewhere save 32% of it and cost 88.1 ms (7.0 MiB)"
+        "server 1 takes 41.9 ms of a step of 100.0 ms; moving 7 shards would save 32% of that"
+        " and cost 88.1 ms (7.0 MiB)"
     )
 
 
@@ -194,7 +205,7 @@ def test_noise_moves_nothing() -> None:
     # the newest looks say at least a factor of 1.42, the root of 2: one of the servers alone may have been frozen
     assert decide([server(1, high=1.05), server(2, low=1.5)], held).moves
     decision = decide([server(1, high=1.06), server(2, low=1.49)], held)
-    assert (decision.moves, decision.reason) == ((), "no shard can leave server 1 to anyone's gain")
+    assert (decision.moves, decision.reason) == ((), "moving a shard off server 1 would gain nothing")
     # an empty server is quicker beyond doubt, whatever its rate
     unknown = ServerSpeed(byte_s=NS, error_frac=1.0, low_s=0.0, high_s=math.inf, memory_bytes=0)
     assert len(decide([server(2, error=1.0), unknown], shards(20, 0)).moves) == 13
@@ -207,13 +218,15 @@ def test_a_move_must_earn_its_cost() -> None:
     assert decide(slow, shards(20, 10), config=config, step_s=0.02).moves
     decision = decide(slow, shards(20, 10), config=RoutingConfig(horizon_steps=8), step_s=0.02)
     assert decision.moves == ()
-    assert decision.reason.endswith("3 shards elsewhere save 15% of it and cost 25.2 ms, more than 8 steps would save")
+    assert decision.reason.endswith(
+        "moving 3 shards would save 15% of that and cost 25.2 ms, more than 8 steps would save"
+    )
 
 
 def test_a_move_must_gain_enough() -> None:
     config = RoutingConfig(min_gain_frac=0.35)
     decision = decide([server(1), server(2)], shards(20, 20), config=config)
-    assert decision.moves == () and decision.reason.endswith("7 shards elsewhere save 32% of it, need 35%")
+    assert decision.moves == () and decision.reason.endswith("moving 7 shards would save 32% of that, need 35%")
 
 
 def test_what_moved_stays_for_a_while_and_what_is_pinned_for_good() -> None:
@@ -239,8 +252,8 @@ def test_memory_bounds_what_moves() -> None:
 
 def test_nothing_moves_where_it_must_not() -> None:
     held = shards(20, 20)
-    assert decide([server(1), server(2)], held, config=RoutingConfig(move=False)).reason == "routing.move is off"
-    assert decide([server(1), server(2)], held, step_s=0.0).reason == "no step was timed yet"
+    assert decide([server(1), server(2)], held, config=RoutingConfig(move=False)).reason == "routing.migrate is off"
+    assert decide([server(1), server(2)], held, step_s=0.0).reason == "no step has been timed yet"
     assert decide([server(), server()], []).moves == ()
 
 
@@ -250,7 +263,7 @@ def test_a_server_that_shall_hold_nothing_is_emptied_first() -> None:
     held = [with_fields(shard, num_bytes=size * MiB) for shard, size in zip(held, (5, 1, 2, 4), strict=True)]
     decision = decide(servers, held, step_s=0.0, config=RoutingConfig(min_gain_frac=0.9, hold_intervals=9))
     assert ends(decision) == [(3, 2, 1), (2, 2, 1), (1, 2, 0)]
-    assert decision.reason == "only servers [0, 1] shall hold shards; to [0, 1]"
+    assert decision.reason == "only servers [0, 1] may hold shards; moving to [0, 1]"
     assert ShardMove(key=3, source=2, target=1) in decision.moves
 
 

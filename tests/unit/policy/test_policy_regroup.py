@@ -1,4 +1,4 @@
-"""When groups change, by tables: classes, margins, holds, singletons, sizes."""
+"""Regrouping: speed classes, margins, hold times, singletons and fixed sizes."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def test_groups_follow_the_speeds(speeds: tuple[float, ...], present: Ranks, wan
 
 def test_a_reason_names_who_left() -> None:
     decision = settle(facts((1, 1, 0.5, 0.5), [(1, 2, 3, 4)]))
-    assert "rank 3 has 0.50 times its class's speed, edge 1.38" in decision.reason
+    assert "rank 3 has 0.50 times its class's speed, limit 1.38" in decision.reason
     assert decision.reason.endswith("speeds within a factor of 1.25, no singletons; sizes 2+2")
 
 
@@ -168,7 +168,7 @@ def test_the_first_groups_let_a_worker_alone_as_well() -> None:
     decision = GroupWorkers("hybrid", 0).decide(speeds, generation=1, workers=given.workers)
     assert [group.workers for group in decision.grouping.groups] == [(1, 2), (3,)]
     assert (decision.samples_per_s, decision.before_samples_per_s) == (5.0, 3.0)
-    assert "singletons where they gain" in decision.reason
+    assert "singletons where faster" in decision.reason
     unsure = facts((2, 2, 1), [(1, 2, 3)], shares=(8, 8, 8), error=0.5)
     decision = GroupWorkers("hybrid", 0).decide(speeds, generation=1, workers=unsure.workers)
     assert len(decision.grouping.groups) == 1, "what is not known cannot gain"
@@ -195,7 +195,7 @@ def test_groups_of_a_given_size_keep_it(speeds: tuple[float, ...], present: Rank
     assert {group.workers for group in decision.grouping.groups} == set(wanted)
     assert decision.changed == (set(present) != set(wanted))
     if decision.changed:
-        assert "runs of 2 by speed" in decision.reason
+        assert "groups of 2 by speed" in decision.reason
 
 
 @pytest.mark.parametrize("speed", [0.0, math.nan, math.inf])

@@ -1,4 +1,4 @@
-"""Cutting and placing shards, by tables."""
+"""Cutting the model into shards and placing them on servers."""
 
 from __future__ import annotations
 

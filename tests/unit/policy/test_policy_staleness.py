@@ -1,4 +1,4 @@
-"""The factor of a late gradient, by tables."""
+"""Weights of stale gradients."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ import math
 
 import pytest
 
-from hpcps.errors import ProtocolError
+from hpcps.core.fields import describe
+from hpcps.errors import ConfigError, ProtocolError
 from hpcps.policy.config import StalenessConfig
+from hpcps.policy.decay import DECAY_RULES
 from hpcps.policy.staleness import StalenessPolicy
 
 NONE = StalenessConfig(decay="none")
@@ -45,6 +47,15 @@ def test_factor_table(config: StalenessConfig, staleness: int, accept: bool, fac
 @pytest.mark.parametrize(("staleness", "factor"), [(0, 1.0), (4, 1.0), (5, 0.5), (7, 0.25)])
 def test_what_counts_is_how_late_a_push_is_against_the_others(staleness: int, factor: float) -> None:
     assert StalenessPolicy(INVERSE).decide(staleness, usual=4).factor == factor
+
+
+@pytest.mark.parametrize("name", DECAY_RULES)
+def test_every_decay_rule_is_accepted_documented_and_applied(name: str) -> None:
+    policy, rule = StalenessPolicy(StalenessConfig(decay=name, rate=0.3)), DECAY_RULES[name]
+    assert [policy.decide(staleness).factor for staleness in (0, 3)] == [1.0, rule.factor(3, 0.3)]
+    assert f"{name}: {rule.formula}" in describe(StalenessConfig, "decay")
+    with pytest.raises(ConfigError, match=f"cannot accept staleness.decay: got 'unknown', need .*{name}"):
+        StalenessConfig(decay="unknown")
 
 
 def test_a_version_from_the_future_is_refused() -> None:

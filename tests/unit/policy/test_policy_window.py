@@ -1,4 +1,4 @@
-"""When a window closes, by tables."""
+"""Closing of aggregation windows."""
 
 from __future__ import annotations
 
@@ -137,8 +137,8 @@ def test_a_long_deadline_is_no_shorter_than_the_usual_one_and_waits_for_slow_gro
 @pytest.mark.parametrize(
     ("now_s", "lapped", "reason"),
     [
-        (10.5, False, "2 of 4 groups, quorum 2, fixed deadline, but 3 frames are to be looked at first"),
-        (10.1, True, "2 of 4 groups, quorum 2, a group comes round again, but 3 frames are to be looked at first"),
+        (10.5, False, "2 of 4 groups, quorum 2, fixed deadline, but 3 queued frames come first"),
+        (10.1, True, "2 of 4 groups, quorum 2, a group has pushed again, but 3 queued frames come first"),
     ],
 )
 def test_frames_are_looked_at_before_a_window_closes_without_them(now_s: float, lapped: bool, reason: str) -> None:
@@ -156,16 +156,16 @@ def test_reasons_tell_the_rule() -> None:
         return WindowPolicy(config).decide(state).reason
 
     assert reason(FIXED, facts(0, 4)) == "nothing arrived"
-    assert reason(FIXED, facts(4, 4)) == "all 4 live groups are in"
+    assert reason(FIXED, facts(4, 4)) == "all 4 live groups have pushed"
     assert reason(FIXED, facts(1, 4)) == "1 of 4 groups, quorum 2, fixed deadline not reached"
     assert reason(MAD, facts(2, 4, 12.0, offsets_s=HISTORY)) == "2 of 4 groups, quorum 2, mad deadline"
     near = (*(0.2,) * 18, 0.25, 0.26)
     widened = "1 of 4 groups, quorum 2, mad, widened for 2 of 20 arrivals, deadline not reached"
     assert reason(MAD, facts(1, 4, offsets_s=near)) == widened
     assert reason(MAD, facts(2, 4, 12.0, offsets_s=HISTORY, step_s=0.3)) == "2 of 4 groups, quorum 2, one-step deadline"
-    assert reason(FIXED, facts(1, 4, level=1)) == "1 of 4 groups, quorum 2, guard level 1: long deadline not reached"
-    assert reason(FIXED, facts(1, 4, level=2)) == "1 of 4 groups, quorum 2, guard level 2 waits for all"
-    stuck = "1 of 4 groups, quorum 2, and no other for 5 s while one waits"
+    assert reason(FIXED, facts(1, 4, level=1)) == "1 of 4 groups, quorum 2, sync level 1: long deadline not reached"
+    assert reason(FIXED, facts(1, 4, level=2)) == "1 of 4 groups, quorum 2, sync level 2 waits for all"
+    stuck = "1 of 4 groups, quorum 2, a group is blocked after 5 s"
     assert reason(FIXED, facts(1, 4, 15.0, lapped=True)) == stuck
 
 
@@ -176,5 +176,5 @@ def test_a_quorum_that_is_whole_is_not_rounded_up() -> None:
 
 
 def test_negative_counts_are_refused() -> None:
-    with pytest.raises(PlanError, match="cannot judge a window: got -1 arrived and 2 live groups"):
+    with pytest.raises(PlanError, match="cannot evaluate a window: got -1 arrived and 2 live groups"):
         WindowFacts(num_arrived=-1, num_live=2, opened_s=0.0, now_s=0.0)
