@@ -1,4 +1,4 @@
-"""Events of made-up runs in sync mode, by arithmetic: compute of the slowest worker, then the exchange."""
+"""Events of synthetic sync runs, in which a step is the slowest worker's compute plus the exchange."""
 
 from __future__ import annotations
 

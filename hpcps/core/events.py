@@ -1,11 +1,12 @@
-"""Every event of a run, defined once for who writes and who reads it. Neither reads nor writes files.
+"""The event schema, shared by writers and readers. This module does no I/O.
 
-A rank's file, ``events-rNNN.jsonl``, holds one JSON object a line: the event's name, when it ended by the wall clock,
-the rank, and the event's own fields, with units in their names. The first line is the ``run`` event, which says the
-format's version and when the run began: the same on all its ranks, so no reader takes files of two runs for one.
-The steps after the first thousand are rows of HDF5 tables with the same fields.
+A rank's file, ``events-rNNN.jsonl``, has one JSON object per line: the event's name, its wall-clock end time, the rank,
+and the event's fields, with units in their names. The first line is the ``run`` event. It holds the format version and
+the start time of the run, which is identical on all ranks and distinguishes the files of different runs. Steps after
+the first thousand are rows of HDF5 tables with the same fields.
 
-``str(event)`` is what a person reads on the console and in the report.
+Class names determine the stored tags, and field names are the stored keys. ``str(event)`` is the text on the console
+and in the report.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ __all__ = [
     "OptimizerEvent",
     "PathEvent",
     "ProgressEvent",
+    "ProgressLine",
     "RouteEvent",
     "RowsEvent",
     "RunEvent",
@@ -58,15 +60,15 @@ __all__ = [
 ]
 
 EVENT_VERSION = 4
-"""Changes when a reader of the one before would misread a field; a new event or a new field with a default does not."""
+"""Incremented when an older reader would misread a field, but not for a new event or a new field with a default."""
 TRACE_REQUEST = "trace-wanted"
-"""A file of this name in its folder asks a running job for a trace."""
+"""A file of this name in the run directory requests a trace from a running job."""
 SPAN_KINDS = ("step", "compute", "reduce", "push", "apply", "answer", "share", "wait")
-"""In the order of a step."""
+"""Stored names, in the order in which they occur in a step."""
 SHARED_MEMORY, ONE_HOST = "shared memory", "the members of a group share one host"
-"""In a `PathEvent`: the transport, and the reason for the reduction, where there is no network."""
-_MOST_NAMED = 16
-"""Ranks that a sentence lists."""
+"""The transport and the reduction's reason in a `PathEvent` on one host. Readers compare stored events with them."""
+_MAX_LISTED = 16
+"""Maximum number of ranks listed in a message."""
 
 
 def _name(kind: str) -> str:
@@ -75,11 +77,11 @@ def _name(kind: str) -> str:
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, gc=False, tag_field="event", tag=_name):
-    """What all events say; the writer fills it in.
+    """The fields of every event, filled in by the writer.
 
     Args:
-        t_s: wall clock at the end of what the event tells.
-        rank: world rank that wrote it.
+        t_s: wall-clock time at the end of the event.
+        rank: world rank of the writer.
     """
 
     t_s: float = 0.0
@@ -87,7 +89,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, gc=False, tag_field="even
 
     @property
     def name(self) -> str:
-        """As in the file."""
+        """The event's tag in the file."""
         return str(self.__struct_config__.tag)
 
     def __str__(self) -> str:
@@ -96,7 +98,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, gc=False, tag_field="even
 
 
 def _short(value: object) -> str:
-    """Four digits of a number are enough to read."""
+    """Format a value, with floats rounded to four digits."""
     if isinstance(value, float):
         return f"{value:.4g}"
     return f"[{', '.join(map(_short, value))}]" if isinstance(value, (list, tuple)) else str(value)
@@ -106,16 +108,16 @@ def _short(value: object) -> str:
 
 
 class RunEvent(Event, frozen=True, kw_only=True):
-    """The first line of every file: how the run was set up.
+    """The first line of every file: the setup of the run.
 
     Args:
-        version: of the format.
-        began_s: when the run began, the same on all ranks.
+        version: format version.
+        began_s: start time of the run, identical on all ranks.
         role: server or worker.
-        host: of this rank.
-        world_size: ranks of the run.
-        config: its settings.
-        ports_bytes_per_s: what each network port of the host is made for, by name.
+        host: host of this rank.
+        world_size: number of ranks.
+        config: the run's settings.
+        ports_bytes_per_s: nominal speed of each network interface of the host, by name.
     """
 
     version: int = EVENT_VERSION
@@ -128,35 +130,55 @@ class RunEvent(Event, frozen=True, kw_only=True):
 
 
 class EndEvent(Event, frozen=True, kw_only=True):
-    """The last line of a rank that ended well: the most memory that it had, and what its host has left."""
+    """The last line of a rank that finished normally: its peak memory and its host's free memory."""
 
     peak_bytes: int
     free_bytes: int
 
 
 class NetworkEvent(Event, frozen=True, kw_only=True):
-    """How each host reaches the first server, measured at the start, and the host of each rank."""
+    """Each host's link to the first server, measured at startup, and the host of each rank."""
 
     links: tuple[HostLink, ...]
     hosts: tuple[str, ...]
 
 
+class ProgressLine(msgspec.Struct, frozen=True, kw_only=True):
+    """The formatted fields of a progress line, which a display can drop one by one to fit its width."""
+
+    epoch: str
+    done_percent: int | None = None
+    throughput: str
+    details: tuple[str, ...] = ()
+    eta: str = ""
+    diagnosis: str
+
+    @property
+    def status(self) -> str:
+        """The line without the diagnosis."""
+        done = "" if self.done_percent is None else f"{self.done_percent}% done"
+        return ", ".join(filter(None, (self.epoch, done, self.throughput, *self.details, self.eta)))
+
+    def __str__(self) -> str:
+        return f"{self.status}; {self.diagnosis}"
+
+
 class ProgressEvent(Event, frozen=True, kw_only=True):
-    """How far the run is, every ``log.progress_s`` seconds; all numbers are of the time since the event before.
+    """The run's progress, written every ``log.progress_s`` seconds. Rates and means cover that interval.
 
     Args:
-        num_samples: all that were trained on since the start.
-        samples_per_s: of all workers together.
-        logged: what the script gave to ``job.log``, means over samples; None where one was not finite.
-        epoch: the newest, from 0.
-        num_epochs: of the script; 0: not known.
-        done_frac: part of all their samples; None: not known.
-        left_s: until the end; None: not known.
-        staleness: the largest, in versions; 0 in one group.
-        guard_level: see `GuardEvent`.
-        ideal_samples_per_s: what the workers would do if they computed all the time; 0: not known yet.
-        s_star: time of equal shares over that of the best ones.
-        verdict: the one thing that holds the run back, in few words.
+        num_samples: samples trained on since the start.
+        samples_per_s: total throughput.
+        logged: values passed to ``job.log``, averaged over samples; None if not finite.
+        epoch: latest epoch, from 0.
+        num_epochs: total number of epochs; 0: unknown.
+        done_frac: fraction of all samples that are done; None: unknown.
+        left_s: estimated remaining time; None: unknown.
+        staleness: maximum staleness in versions; 0 with a single group.
+        guard_level: sync level; see `GuardEvent`.
+        ideal_samples_per_s: throughput if all workers computed all the time; 0: not known yet.
+        s_star: step time with equal batch sizes over that with optimal ones.
+        verdict: the bottleneck diagnosis, in a few words.
     """
 
     num_samples: int
@@ -173,34 +195,40 @@ class ProgressEvent(Event, frozen=True, kw_only=True):
     verdict: str = ""
 
     def after(self, earlier: ProgressEvent | None) -> ProgressEvent:
-        """The same with the last value of what is logged seldom, such as once an epoch."""
+        """Return a copy that carries over values that are logged rarely, such as once per epoch."""
         return msgspec.structs.replace(self, logged={**earlier.logged, **self.logged}) if earlier else self
 
-    def __str__(self) -> str:
-        parts = [f"epoch {self.epoch + 1}" + (f"/{self.num_epochs}" if self.num_epochs else "")]
-        if self.done_frac is not None:
-            parts.append(f"{int(100 * self.done_frac)}% done")
-        parts.append(f"{self.samples_per_s:,.{0 if self.samples_per_s >= 10 else 2}f} samples/s")
-        parts += [f"{name} {_digits(value)}" for name, value in self.logged.items()]
+    def line(self) -> ProgressLine:
+        """Format the fields for display."""
+        details = [f"{name} {_digits(value)}" for name, value in self.logged.items()]
         if self.staleness:
-            parts.append(f"staleness up to {self.staleness}")
+            details.append(f"staleness up to {self.staleness}")
         if self.guard_level:
-            parts.append(f"guard level {self.guard_level}")
+            details.append(f"sync level {self.guard_level}")
+        eta = ""
         if self.left_s is not None:
-            parts.append(
-                f"ETA {max(1, self.left_s):.0f} s" if self.left_s < 60 else f"ETA {format_seconds(self.left_s)}"
-            )
-        return f"{', '.join(parts)}; {self.verdict or 'warming up'}"
+            eta = f"ETA {max(1, self.left_s):.0f} s" if self.left_s < 60 else f"ETA {format_seconds(self.left_s)}"
+        return ProgressLine(
+            epoch=f"epoch {self.epoch + 1}" + (f"/{self.num_epochs}" if self.num_epochs else ""),
+            done_percent=None if self.done_frac is None else int(100 * self.done_frac),
+            throughput=f"{self.samples_per_s:,.{0 if self.samples_per_s >= 10 else 2}f} samples/s",
+            details=tuple(details),
+            eta=eta,
+            diagnosis=self.verdict or "warming up",
+        )
+
+    def __str__(self) -> str:
+        return str(self.line())
 
 
 class SummaryEvent(Event, frozen=True, kw_only=True):
-    """The numbers that a training script reported at its end, by name; None where one was not finite."""
+    """The values that the script passed to ``job.summary``, by name; None if not finite."""
 
     values: Mapping[str, float | None]
 
 
 class Span(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Something that a rank did, of one of the ``SPAN_KINDS``, by its own rising clock."""
+    """An interval of one of the ``SPAN_KINDS`` on a rank's monotonic clock."""
 
     kind: str
     began_s: float
@@ -210,12 +238,12 @@ class Span(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class TraceEvent(Event, frozen=True, kw_only=True):
-    """A rank's part of some traced steps.
+    """One rank's part of a trace.
 
     Args:
-        trace: their name, the same on all ranks.
-        spans: what it did.
-        lags_s: by rank, the least time from the leaving of its message, by its clock, to the coming, by this one's.
+        trace: name of the trace, identical on all ranks.
+        spans: the rank's activity.
+        lags_s: by peer rank, the minimum of a tick's arrival time (own clock) minus its send time (peer's clock).
     """
 
     trace: str
@@ -227,22 +255,22 @@ class TraceEvent(Event, frozen=True, kw_only=True):
 
 
 class StepEvent(Event, frozen=True, kw_only=True):
-    """One step of one worker: all that its optimizers make of one batch.
+    """One step of one worker: one batch, including all optimizers.
 
     Args:
         step: the worker's own step number, from 1.
         epoch: epoch of the samples, from 0.
-        num_samples: samples of this worker in this step.
-        compute_s: forward and backward, emulated time included.
+        num_samples: local batch size.
+        compute_s: forward and backward time, including emulated time.
         wait_s: time spent waiting for other ranks.
-        step_s: from the end of the step before to the end of this one.
+        step_s: time since the end of the previous step.
         staleness: versions between the parameters used and those on the servers.
-        push_bytes: gradient bytes sent in this step: pushes, and the replies of the two-hop exchange.
-        pull_bytes: bytes received likewise.
-        raw_bytes: what the payloads of the pushes would have been without a codec.
-        num_rows: rows of embedding tables that it looked up, each once a batch.
-        num_kept_rows: those of them that the worker had kept.
-        rows_wait_s: part of ``wait_s`` that it waited for them.
+        push_bytes: gradient bytes sent: pushes, and the replies of the two-hop exchange.
+        pull_bytes: the corresponding bytes received.
+        raw_bytes: uncompressed size of the pushes.
+        num_rows: distinct embedding rows looked up per batch.
+        num_kept_rows: those that were in the worker's row cache.
+        rows_wait_s: the part of ``wait_s`` spent waiting for rows.
     """
 
     step: int
@@ -261,18 +289,18 @@ class StepEvent(Event, frozen=True, kw_only=True):
 
 
 class CodecEvent(Event, frozen=True, kw_only=True):
-    """A worker encodes a shard in another way from a step on.
+    """A worker switched the codec of a shard.
 
     Args:
         step: the worker's own step number.
-        key: shard.
+        key: the shard's key.
         server: index of its server.
-        codec: the codec from now on.
-        codec_before: the one before.
-        predicted_s: seconds of a push with each codec that was looked at.
-        wire_bytes: size of a push with each of them.
-        link_bytes_per_s: rate of the link as estimated.
-        reason: the choice with its numbers.
+        codec: the new codec.
+        codec_before: the previous codec.
+        predicted_s: predicted push time of each candidate codec.
+        wire_bytes: push size of each candidate codec.
+        link_bytes_per_s: estimated bandwidth of the link.
+        reason: why the codec was chosen.
     """
 
     step: int
@@ -286,11 +314,11 @@ class CodecEvent(Event, frozen=True, kw_only=True):
     reason: str
 
     def __str__(self) -> str:
-        return f"rank {self.rank} sends shard {self.key} as {self.codec}, before as {self.codec_before}: {self.reason}"
+        return f"rank {self.rank} sends shard {self.key} as {self.codec} instead of {self.codec_before}: {self.reason}"
 
 
 class OptimizerEvent(Event, frozen=True, kw_only=True):
-    """Where the optimizer steps from now on, ``workers`` or ``servers``, and why; the size of its parameters."""
+    """Where the optimizer runs from now on (``workers`` or ``servers``), why, and the size of its parameters."""
 
     on: str
     reason: str
@@ -304,11 +332,11 @@ class PathEvent(Event, frozen=True, kw_only=True):
     """The path that gradients take from now on.
 
     Args:
-        what: ``transport`` of pushes, or ``reduction`` of a group.
+        what: ``transport`` of pushes, or ``reduction`` within a group.
         chosen: a value of ``comm.mode`` or ``comm.reduce``, or ``shared memory``.
-        bytes_per_s: by such a value, as measured; empty: there was no trial.
-        reason: for the choice.
-        optimizer_on: where the optimizer runs while this path is used.
+        bytes_per_s: measured rate of each candidate; empty: there was no trial.
+        reason: why the path was chosen.
+        optimizer_on: where the optimizer runs while this path is in use.
     """
 
     what: str
@@ -328,14 +356,14 @@ class PathEvent(Event, frozen=True, kw_only=True):
 
 
 class TopologyEvent(Event, frozen=True, kw_only=True):
-    """The network as measured.
+    """The measured network topology.
 
     Args:
-        hosts: world ranks by host: first the nodes of workers, then the hosts of servers.
-        num_nodes: of workers.
-        link_bytes_per_s: by host.
-        racks: by host, a number from 0 that those behind one uplink have in common.
-        uplink_bytes_per_s: by that number; empty: no shared uplink was found.
+        hosts: world ranks by host: worker nodes first, then server hosts.
+        num_nodes: number of worker nodes.
+        link_bytes_per_s: bandwidth by host.
+        racks: rack index of each host, from 0; the hosts of a rack share an uplink.
+        uplink_bytes_per_s: bandwidth by rack; empty: no shared uplink was found.
     """
 
     hosts: tuple[tuple[int, ...], ...]
@@ -350,27 +378,27 @@ class TopologyEvent(Event, frozen=True, kw_only=True):
         parts = []
         for number, rate in enumerate(self.uplink_bytes_per_s):
             ranks = sorted(r for host, rack in zip(self.hosts, self.racks, strict=True) if rack == number for r in host)
-            named = f"ranks {', '.join(map(str, ranks))}" if len(ranks) <= _MOST_NAMED else f"{len(ranks)} ranks"
+            named = f"ranks {', '.join(map(str, ranks))}" if len(ranks) <= _MAX_LISTED else f"{len(ranks)} ranks"
             parts.append(f"{named} at {format_bit_rate(rate)}")
         return f"hosts share uplinks: {'; '.join(parts)}"
 
 
 class ExchangeEvent(Event, frozen=True, kw_only=True):
-    """A plan of the gradient exchange of workers that run the optimizer.
+    """The plan of the gradient exchange when the optimizer runs on the workers.
 
     Args:
-        hosts: world ranks that take part, by host: first the nodes of workers, then the hosts of servers.
-        num_nodes: of workers.
-        link_bytes_per_s: by host, as measured; empty on one host.
-        fractions: by host, the part of the gradient that it sums.
-        num_chunks: of the gradient.
-        chunk_bytes: of the largest, uncompressed.
-        push_codecs: by node; several are joined by +.
-        reply_codec: likewise.
-        predicted_s: for which the busiest link or processor is busy in a step.
-        reason: for this plan.
-        is_collective: MPI sums the chunks, and no host is an aggregator.
-        num_racks: that each sum among themselves first; 0: none do.
+        hosts: participating world ranks by host: worker nodes first, then server hosts.
+        num_nodes: number of worker nodes.
+        link_bytes_per_s: measured bandwidth by host; empty on one host.
+        fractions: fraction of the gradient that each host reduces.
+        num_chunks: number of gradient chunks.
+        chunk_bytes: uncompressed size of the largest chunk.
+        push_codecs: codec by node; several codecs are joined by +.
+        reply_codec: codec of the replies, in the same format.
+        predicted_s: busy time per step of the busiest link or CPU.
+        reason: why this plan was chosen.
+        is_collective: an MPI collective reduces the chunks, and no host is an aggregator.
+        num_racks: number of racks that reduce internally first; 0: none do.
     """
 
     hosts: tuple[tuple[int, ...], ...]
@@ -400,12 +428,12 @@ class ExchangeEvent(Event, frozen=True, kw_only=True):
             f"gradients are summed in two hops {links}, {sum(self.fractions[self.num_nodes :]):.0%} of"
             f" them on servers: {self.num_chunks} chunks of {format_bytes(self.chunk_bytes)}, codecs"
             f" {', '.join(sorted(set(self.push_codecs)))} out and {self.reply_codec} back,"
-            f" {format_seconds(self.predicted_s)} a step ({self.reason})"
+            f" {format_seconds(self.predicted_s)} per step ({self.reason})"
         )
 
 
 class NotFiniteEvent(Event, frozen=True, kw_only=True):
-    """The gradient of a shard, or of a segment of the two-hop exchange, had elements that are no numbers."""
+    """The gradient of a shard, or of a segment of the two-hop exchange, had non-finite elements."""
 
     step: int
     key: int
@@ -420,15 +448,15 @@ class CapacityEvent(Event, frozen=True, kw_only=True):
 
     Args:
         workers: world ranks, in order.
-        fixed_s: seconds of a step whatever its samples.
-        per_sample_s: seconds of a sample.
-        error_frac: what the line may be off by.
-        per_sample_error_s: standard error of its slope.
-        known_samples: where it was last seen to hold.
-        most_samples: the most where it was.
-        link_s: seconds of a step for its exchange, 0: not known.
-        caps: most samples that its memory takes.
-        s_star: time of equal shares over that of the best ones.
+        fixed_s: time per step that is independent of the batch size.
+        per_sample_s: time per sample.
+        error_frac: relative error of the fit.
+        per_sample_error_s: standard error of the slope.
+        known_samples: batch size at which the fit was last confirmed.
+        most_samples: largest batch size at which it was confirmed.
+        link_s: communication time per step; 0: unknown.
+        caps: largest batch size that fits in memory.
+        s_star: step time with equal batch sizes over that with optimal ones.
     """
 
     workers: tuple[int, ...]
@@ -444,7 +472,7 @@ class CapacityEvent(Event, frozen=True, kw_only=True):
 
 
 class SharesEvent(Event, frozen=True, kw_only=True):
-    """Shares that hold from a step on: ``counts[i]`` samples for rank ``workers[i]``."""
+    """The local batch sizes from a step on: ``counts[i]`` samples for rank ``workers[i]``."""
 
     step: int
     workers: tuple[int, ...]
@@ -452,20 +480,20 @@ class SharesEvent(Event, frozen=True, kw_only=True):
     reason: str
 
     def __str__(self) -> str:
-        told = ", ".join(f"rank {rank} {count}" for rank, count in zip(self.workers, self.counts, strict=True))
-        if len(self.workers) > _MOST_NAMED:
-            told = f"{min(self.counts)} to {max(self.counts)} for {len(self.workers)} workers"
-        return f"samples of a batch {'stay' if 'kept' in self.reason else 'are now'} {told}: {self.reason}"
+        sizes = ", ".join(f"{count} on rank {rank}" for rank, count in zip(self.workers, self.counts, strict=True))
+        if len(self.workers) > _MAX_LISTED:
+            sizes = f"{min(self.counts)} to {max(self.counts)} on {len(self.workers)} workers"
+        return f"local batch sizes {'stay' if 'kept' in self.reason else 'are now'} {sizes}: {self.reason}"
 
 
 class ChangeEvent(Event, frozen=True, kw_only=True):
-    """A worker was found to be slower or faster.
+    """A worker became slower or faster.
 
     Args:
         worker: its world rank.
-        ratio: step time now over what was expected.
-        steps: steps since the change, as far as it can be told.
-        reason: the finding with its numbers.
+        ratio: new step time over the expected one.
+        steps: estimated number of steps since the change.
+        reason: the evidence.
     """
 
     worker: int
@@ -474,11 +502,11 @@ class ChangeEvent(Event, frozen=True, kw_only=True):
     reason: str
 
     def __str__(self) -> str:
-        return f"rank {self.worker} has another speed: {self.reason}"
+        return f"rank {self.worker} changed speed: {self.reason}"
 
 
 class LinksEvent(Event, frozen=True, kw_only=True):
-    """Latency and rate of pushes to and pulls from each server, 0: unknown, for the worker of a world rank."""
+    """Latency and bandwidth of one worker's pushes to and pulls from each server; 0: unknown."""
 
     worker: int
     push_latency_s: tuple[float, ...]
@@ -488,20 +516,20 @@ class LinksEvent(Event, frozen=True, kw_only=True):
 
 
 class CostsEvent(Event, frozen=True, kw_only=True):
-    """What samples cost was learned anew: the weight of each feature, in units of a mean sample."""
+    """Sample costs were relearned: the weight of each feature, in units of a mean sample."""
 
     weights: tuple[float, ...]
     error_frac: float
     reason: str
 
     def __str__(self) -> str:
-        return f"what samples cost is learned anew: {self.reason}"
+        return f"sample costs were updated: {self.reason}"
 
 
 class GroupingEvent(Event, frozen=True, kw_only=True):
-    """The groups of a generation, each the world ranks of its workers.
+    """The groups of a generation, each as the world ranks of its workers.
 
-    The rates are what the workers would do in the groups before and in these, 0 where unknown.
+    The rates are the predicted throughputs of the previous and the new groups; 0: unknown.
     """
 
     generation: int
@@ -512,52 +540,52 @@ class GroupingEvent(Event, frozen=True, kw_only=True):
 
     def __str__(self) -> str:
         groups = "; ".join(", ".join(map(str, group)) for group in self.groups)
-        if sum(sizes := list(map(len, self.groups))) > _MOST_NAMED:
+        if sum(sizes := list(map(len, self.groups))) > _MAX_LISTED:
             groups = f"{len(sizes)}, the largest of {max(sizes)}"
-        return f"groups of workers are now {groups}: {self.reason}"
+        return f"worker groups are now {groups}: {self.reason}"
 
 
 class GroupingFixedEvent(Event, frozen=True, kw_only=True):
-    """Groups do not change any more."""
+    """The groups will not change again."""
 
     generation: int
     reason: str
 
     def __str__(self) -> str:
-        return f"groups stay as they are: {self.reason}"
+        return f"worker groups are now fixed: {self.reason}"
 
 
 class GroupingKeptEvent(Event, frozen=True, kw_only=True):
-    """Groups of like speed would be others than those in force, and are predicted not to pay."""
+    """Speed-based groups would differ from the current ones, but are not predicted to be faster."""
 
     generation: int
     reason: str
 
     def __str__(self) -> str:
-        return f"groups stay as they are for now: {self.reason}"
+        return f"worker groups are kept for now: {self.reason}"
 
 
 class RowsEvent(Event, frozen=True, kw_only=True):
-    """The same groups begin anew, because rows of embedding tables move."""
+    """The same groups start a new generation, because embedding rows migrate."""
 
     generation: int
     reason: str
 
     def __str__(self) -> str:
-        return f"rows of embedding tables move: {self.reason}"
+        return f"migrating embedding rows: {self.reason}"
 
 
 class RouteEvent(Event, frozen=True, kw_only=True):
-    """It was decided that shards change their servers, or that some should and cannot.
+    """A decision that shards migrate, or that some should but cannot.
 
     Args:
-        look: number of the look at the servers' load, from 1; 0 before the first.
-        keys: shards that move.
-        sources: the server of each.
-        servers: its server to be.
-        num_bytes: of their values.
-        stuck: shards that should leave their server and cannot.
-        reason: why, with numbers.
+        look: number of the server load sample, from 1; 0 before the first.
+        keys: the shards that migrate.
+        sources: the current server of each.
+        servers: the new server of each.
+        num_bytes: total size of their values.
+        stuck: shards that should leave their server but cannot.
+        reason: the evidence.
     """
 
     look: int
@@ -570,12 +598,12 @@ class RouteEvent(Event, frozen=True, kw_only=True):
 
     def __str__(self) -> str:
         if not self.keys:
-            return f"no shard can move: {self.reason}"
-        return f"{len(self.keys)} shards move, {format_bytes(self.num_bytes)}: {self.reason}"
+            return f"no shard can migrate: {self.reason}"
+        return f"migrating {len(self.keys)} shards, {format_bytes(self.num_bytes)}: {self.reason}"
 
 
 class MovedEvent(Event, frozen=True, kw_only=True):
-    """A shard is at its new server: what came over, and how long that took."""
+    """A shard arrived at its new server: the bytes transferred and the duration."""
 
     epoch: int
     key: int
@@ -585,18 +613,18 @@ class MovedEvent(Event, frozen=True, kw_only=True):
 
 
 class GuardEvent(Event, frozen=True, kw_only=True):
-    """The guard rail went to another level: 0 is as the mode says, higher ones are closer to sync.
+    """The divergence monitor changed the sync level. Level 0 is the configured mode; higher is closer to sync.
 
     Args:
         step: global batches so far.
-        level: from now on.
-        before: the level until now.
-        loss: smoothed; None where there is none.
-        best: lowest of it.
-        agreement: cosine between gradients of one window.
-        staleness: mean, in versions.
-        late_frac: part of the pushes that missed their window.
-        reason: why, with numbers.
+        level: the new level.
+        before: the previous level.
+        loss: smoothed loss; None: none was logged.
+        best: lowest smoothed loss.
+        agreement: cosine similarity of the gradients in one window.
+        staleness: mean staleness, in versions.
+        late_frac: fraction of pushes that missed their window.
+        reason: the evidence.
     """
 
     step: int
@@ -610,11 +638,11 @@ class GuardEvent(Event, frozen=True, kw_only=True):
     reason: str
 
     def __str__(self) -> str:
-        return f"guard level {self.level}, it was {self.before}: {self.reason}"
+        return f"divergence monitor: sync level {self.level}, was {self.before}: {self.reason}"
 
 
 class StaleEvent(Event, frozen=True, kw_only=True):
-    """Gradients are so late that a learning rate that is fine in sync mode may be too large."""
+    """Gradients are so stale that a learning rate that works in sync mode may be too large."""
 
     step: int
     staleness: float
@@ -629,19 +657,19 @@ class StaleEvent(Event, frozen=True, kw_only=True):
 
 
 class LoadEvent(Event, frozen=True, kw_only=True):
-    """What a server did in an interval.
+    """A server's load in one interval.
 
     Args:
         server: its index.
-        version: newest of any of its shards.
+        version: latest version of any of its shards.
         seconds: length of the interval.
-        busy_s: seconds in which it worked, or waited for a processor, as opposed to waited for pushes.
-        cpu_s: seconds of processor that it had.
-        raw_bytes: gradient bytes that it took in, counted as they were before a codec.
-        queue: largest number of frames found waiting at once.
-        num_pushes: let into windows.
-        num_late: those of them that missed the window of their own step.
-        staleness: their mean, in versions.
+        busy_s: time spent working or waiting for a CPU, as opposed to waiting for pushes.
+        cpu_s: CPU time used.
+        raw_bytes: uncompressed size of the gradients received.
+        queue: peak number of queued frames.
+        num_pushes: pushes admitted to windows.
+        num_late: admitted pushes that missed the window of their own step.
+        staleness: mean staleness of admitted pushes, in versions.
     """
 
     server: int
@@ -657,12 +685,12 @@ class LoadEvent(Event, frozen=True, kw_only=True):
 
 
 class ServerEvent(Event, frozen=True, kw_only=True):
-    """A server's counters at the end: ``raw_bytes`` without a codec; staleness in versions over its pushes.
+    """A server's final counters. ``raw_bytes`` is uncompressed, and staleness is in versions, over its pushes.
 
-    A push counts where its shard is, not where it was sent on. Weights are samples or what the script weighs by;
-    ``num_moves`` counts shards given to other servers, ``num_relayed`` frames sent on to where their shard is;
-    ``cost_bias`` is the mean cost of a sample as applied over that as pushed, less 1. The last five fields say what
-    became of the pushes of each group, which ``groups`` names by generation and number.
+    A forwarded push counts at the server that holds its shard. Weights are sample counts or the script's own weights.
+    ``num_moves`` counts shards migrated away, and ``num_relayed`` frames forwarded to a shard's new server.
+    ``cost_bias`` is the mean sample cost as applied over that as pushed, minus 1. The last four fields count the
+    outcomes of the pushes of each group in ``groups``, which are (generation, index) pairs.
     """
 
     num_pushes: int

@@ -11,15 +11,15 @@ __all__ = ["LogConfig", "USUAL_DIR"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogConfig:
-    """What a run writes down."""
+    """Logs, events and metrics."""
 
-    dir: str = setting("", "folder of per-rank logs and events; empty: none for one process, else hpcps-run")
-    level: str = setting("info", "console level of rank 0: debug, info, warning, error")
-    progress_s: float = setting(2.0, "seconds between two progress lines, above 0")
-    trace_at: tuple[int, ...] = setting((), "steps, 2 or later, with which a dozen are traced; see hpcps trace")
-    tensorboard: str = setting("", "folder of scalars for TensorBoard, as often as progress lines; empty: none")
+    dir: str = setting("", "directory for per-rank logs and events; empty: hpcps-run, or none for a single process")
+    level: str = setting("info", "console log level of rank 0: debug, info, warning or error")
+    progress_s: float = setting(2.0, "seconds between progress lines, above 0")
+    trace_at: tuple[int, ...] = setting((), "steps (2 or later) at which a 12-step trace starts; see hpcps trace")
+    tensorboard: str = setting("", "directory for TensorBoard scalars, written with each progress line; empty: none")
     prometheus: str = setting(
-        "", "PORT on the first server's loopback, or HOST:PORT, of a page of metrics; empty: none"
+        "", "Prometheus endpoint on the first server: PORT (loopback only) or HOST:PORT; empty: none"
     )
 
     def __post_init__(self) -> None:
@@ -33,4 +33,4 @@ class LogConfig:
 
 
 USUAL_DIR = "hpcps-run"
-"""Of logs and events, where ``log.dir`` is empty."""
+"""The directory for logs and events if ``log.dir`` is empty."""

@@ -1,7 +1,8 @@
-"""The progress line: plain lines in a file, one live line with a bar in the last row of a terminal.
+"""Console progress: plain lines in a file, or one live line with a bar in the last row of a terminal.
 
-That row is kept out of what scrolls, and the cursor stays where it is, so whatever the script prints, half lines too,
-needs no care. Ranks never see the terminal: they print plain lines, and ``hpcps launch`` makes the live one of them.
+That row is excluded from the scroll region and the cursor is always restored, so the script's own output, including
+partial lines, is unaffected. Ranks under a launcher cannot see the terminal. If `RELAY_VARIABLE` is set, they append
+the line's fields as JSON to each plain line, and ``hpcps launch`` draws the live line from those fields.
 """
 
 from __future__ import annotations
@@ -15,51 +16,63 @@ import subprocess
 import sys
 from typing import TYPE_CHECKING
 
+import msgspec
+
+from hpcps.core.events import ProgressEvent, ProgressLine
+
 if TYPE_CHECKING:
-    from hpcps.core.events import ProgressEvent
     from hpcps.telemetry.diagnosis import Diagnosis
 
-__all__ = ["Console", "fitted", "is_terminal", "relay"]
+__all__ = ["RELAY_VARIABLE", "Console", "fitted", "is_terminal", "relay"]
 
-_LINE = re.compile(rb"hpcps: (epoch \d+\S*, [^\n]* samples/s[^\n]*; [^\r\n]*)\r?\n")
-_DONE = re.compile(r", (\d+)% done")
+RELAY_VARIABLE = "HPCPS_RELAY_PROGRESS"
+"""Environment variable that ``hpcps launch`` sets for its ranks when it passes their stderr through `relay`."""
+_SEPARATOR = "\x1e"
+"""ASCII record separator, between a plain line and its JSON. The plain line serves anyone who redirects stderr."""
+_RECORD = re.compile(rf"hpcps: [^\n{_SEPARATOR}]*{_SEPARATOR}(\{{[^\n]*\}})\r?\n".encode())
 _SHORTEST_BAR, _LONGEST_BAR = 6, 30
-"""Columns."""
-_LEAST_ROWS = 3
+"""Bounds on the width of the bar, in columns."""
+_MIN_ROWS = 3
 _SAVE, _RESTORE, _FREE_ROW = "\x1b7", "\x1b8", "\x1bD\x1b[J\x1bM"
-"""VT100: the cursor's place; and down, clear and up again, after which it is not in the last row."""
-_LOOK_S = 0.2
-"""Between two looks at a child that says nothing: what it started may keep the pipe open after its end."""
+"""VT100 codes: save and restore the cursor; and down, clear, up, which moves the cursor out of the last row."""
+_POLL_S = 0.2
+"""Poll interval for a silent child; its descendants may keep the pipe open after it exits."""
 
 
 def is_terminal() -> bool:
-    """True where a live line can be drawn."""
+    """True if stderr is a foreground terminal that can show a live line."""
     try:
         is_in_front = os.tcgetpgrp(sys.stderr.fileno()) == os.getpgrp()
-    except (OSError, ValueError, AttributeError):  # no terminal, or not even a file
+    except (OSError, ValueError, AttributeError):  # not a terminal, or not even a file
         return False
     return is_in_front and os.environ.get("TERM", "dumb") != "dumb"
 
 
 class Console:
-    """Shows progress on stderr; a live line leaves its last state behind as a plain one."""
+    """Shows progress on stderr. When a live line is closed, its last state is printed as a plain line.
 
-    def __init__(self, *, is_live: bool = False) -> None:
+    Args:
+        is_live: draw a live line whenever stderr is a terminal.
+        is_relayed: `relay` reads stderr, so plain lines also carry their fields.
+    """
+
+    def __init__(self, *, is_live: bool = False, is_relayed: bool = False) -> None:
         self._is_live = is_live
+        self._is_relayed = is_relayed
         self._row = 0
-        """Of the live line, from 1; 0: there is none."""
-        self._last = ""
+        """Row of the live line, from 1; 0: there is none."""
+        self._last: ProgressLine | None = None
         self._progress: ProgressEvent | None = None
 
-    def show(self, progress: ProgressEvent, verdict: Diagnosis | None) -> None:
+    def show(self, progress: ProgressEvent, diagnosis: Diagnosis | None) -> None:
         self._progress = progress.after(self._progress)
-        self.show_line(str(self._progress))
+        self.show_line(self._progress.line())
 
-    def show_line(self, line: str) -> None:
-        """The same, of its text."""
+    def show_line(self, line: ProgressLine) -> None:
+        """Draw or print a progress line."""
         self._last = line
         columns, row = os.get_terminal_size(sys.stderr.fileno()) if self._is_live and is_terminal() else (0, 0)
-        if row < _LEAST_ROWS:
+        if row < _MIN_ROWS:
             self._print()
             return
         if row != self._row:
@@ -67,7 +80,7 @@ class Console:
             self._row = row
             atexit.register(self.close)
         marks = "█░" if (sys.stderr.encoding or "").lower() == "utf-8" else "#-"
-        _write(f"{_SAVE}\x1b[{row}H{fitted(self._last, columns - 1, marks=marks)}\x1b[K{_RESTORE}")
+        _write(f"{_SAVE}\x1b[{row}H{fitted(line, columns - 1, marks=marks)}\x1b[K{_RESTORE}")
 
     def close(self) -> None:
         if self._row:
@@ -78,7 +91,8 @@ class Console:
             _write(f"{_SAVE}\x1b[r\x1b[{self._row}H\x1b[K{_RESTORE}")
             self._row = 0
             atexit.unregister(self.close)
-        _write(f"hpcps: {self._last}\n")
+        fields = _SEPARATOR + msgspec.json.encode(self._last).decode() if self._is_relayed else ""
+        _write(f"hpcps: {self._last}{fields}\n")
 
 
 def _write(text: str) -> None:
@@ -86,42 +100,41 @@ def _write(text: str) -> None:
     sys.stderr.flush()
 
 
-def fitted(line: str, width: int, *, marks: str = "█░") -> str:
-    """A progress line with a bar, in so many columns: what is left and what holds it back go last."""
-    done = _DONE.search(line)
-    numbers, _, verdict = _DONE.sub("", line, count=1).rpartition("; ")
-    epoch, rate, *others = parts = numbers.split(", ")
-    logged = [part for part in others if not part.startswith("ETA ")]
-    spare = [*logged[:1], rate, epoch, *logged[1:]]
+def fitted(line: ProgressLine, width: int, *, marks: str = "█░") -> str:
+    """Render a progress line with a bar in ``width`` columns. The ETA and the diagnosis are never dropped."""
+    percent = line.done_percent
+    parts = [line.epoch, line.throughput, *line.details, *filter(None, [line.eta])]
+    optional = [*line.details[:1], line.throughput, line.epoch, *line.details[1:]]  # most important first
     while True:
-        text = f"{f' {done[1]}% ' if done else ''}{', '.join(parts)}; {verdict}"
-        if not spare or len(text) + _SHORTEST_BAR * bool(done) <= width:
+        text = f"{'' if percent is None else f' {percent}% '}{', '.join(parts)}; {line.diagnosis}"
+        if not optional or len(text) + (0 if percent is None else _SHORTEST_BAR) <= width:
             break
-        parts.remove(spare.pop())
-    if done:
+        parts.remove(optional.pop())
+    if percent is not None:
         length = max(_SHORTEST_BAR, min(_LONGEST_BAR, (width - len(text)) // _SHORTEST_BAR * _SHORTEST_BAR))
-        text = (marks[0] * (length * int(done[1]) // 100)).ljust(length, marks[1]) + text
+        text = (marks[0] * (length * percent // 100)).ljust(length, marks[1]) + text
     return text[:width]
 
 
 def relay(child: subprocess.Popen[bytes]) -> None:
-    """Hand on what a child writes into its pipe for stderr, if any, until it ends; progress becomes a live line."""
+    """Forward a child's stderr, if it is piped, until the child exits. Progress records become a live line."""
     if child.stderr is None:
         return
     console = Console(is_live=True)
     with child.stderr as pipe:
         while True:
             has_ended = child.poll() is not None
-            if not select.select([pipe], [], [], 0 if has_ended else _LOOK_S)[0]:
+            if not select.select([pipe], [], [], 0 if has_ended else _POLL_S)[0]:
                 if has_ended:
                     break
                 continue
             if not (text := os.read(pipe.fileno(), 1 << 16)):
                 break
-            with contextlib.suppress(OSError):  # a job whose terminal is gone has still to save itself
-                sys.stderr.buffer.write(_LINE.sub(b"", text))
+            # A job whose terminal is gone must still checkpoint. Output of other ranks may garble a record.
+            with contextlib.suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):
+                sys.stderr.buffer.write(_RECORD.sub(b"", text))
                 sys.stderr.flush()
-                for line in _LINE.findall(text):
-                    console.show_line(line.decode(errors="replace"))
+                for record in _RECORD.findall(text):
+                    console.show_line(msgspec.json.decode(record, type=ProgressLine))
     with contextlib.suppress(OSError):
         console.close()

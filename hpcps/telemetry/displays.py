@@ -1,14 +1,15 @@
-"""What a display is, and which ones a job has."""
+"""The display interface, and the displays that a job's settings select."""
 
 from __future__ import annotations
 
 import logging
+import os
 from typing import Protocol
 
 from hpcps.core.events import ProgressEvent
 from hpcps.errors import LaunchError
 from hpcps.telemetry.config import LogConfig
-from hpcps.telemetry.console import Console, is_terminal
+from hpcps.telemetry.console import RELAY_VARIABLE, Console, is_terminal
 from hpcps.telemetry.diagnosis import Diagnosis
 from hpcps.telemetry.prometheus import Prometheus
 from hpcps.telemetry.tensorboard import TensorBoard
@@ -21,30 +22,31 @@ logger = logging.getLogger(__name__)
 class Display(Protocol):
     """Shows the progress of a job."""
 
-    def show(self, progress: ProgressEvent, verdict: Diagnosis | None) -> None:
-        """The job got on; there is no verdict while it warms up."""
+    def show(self, progress: ProgressEvent, diagnosis: Diagnosis | None) -> None:
+        """Show new progress. The diagnosis is None during the warm-up."""
 
     def close(self) -> None:
-        """The job is over."""
+        """Release resources at the end of the job."""
 
 
 def open_displays(config: LogConfig, *, is_alone: bool, goes_on: bool = False) -> list[Display]:
-    """Those that the settings ask for.
+    """Open the displays that the settings select.
 
     Args:
-        config: the settings.
-        is_alone: no launcher stands between this process and the terminal.
-        goes_on: the job begins again by itself, perhaps elsewhere: no display is worth its end.
+        config: the log settings.
+        is_alone: there is no launcher between this process and the terminal.
+        goes_on: the job restarts automatically, possibly on another host, so a failing display is only a warning.
 
     Raises:
-        LaunchError: a library is missing, a folder cannot be written, or a port is taken.
+        LaunchError: a library is missing, a directory is not writable, or a port is in use.
     """
-    displays: list[Display] = [Console(is_live=is_alone and is_terminal())]
+    is_relayed = not is_alone and RELAY_VARIABLE in os.environ
+    displays: list[Display] = [Console(is_live=is_alone and is_terminal(), is_relayed=is_relayed)]
     for kind, place in ((TensorBoard, config.tensorboard), (Prometheus, config.prometheus)):
         try:
             displays += [kind(place)] if place else []
         except LaunchError as error:
             if not goes_on:
                 raise
-            logger.warning("%s; the job goes on without", error)
+            logger.warning("%s; the job continues without it", error)
     return displays

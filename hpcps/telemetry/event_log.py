@@ -1,5 +1,6 @@
-"""Writes the events of a rank: one JSON object a line, on the wall clock, so that the files of several
-ranks can be laid side by side. The steps of a long run go to HDF5 tables (`hpcps.telemetry.step_tables`).
+"""Writes the events of a rank as JSON lines, with wall-clock times so that the files of all ranks can be merged.
+
+The steps of a long run go to HDF5 tables (`hpcps.telemetry.step_tables`).
 """
 
 from __future__ import annotations
@@ -23,19 +24,19 @@ __all__ = ["EventLog"]
 logger = logging.getLogger(__name__)
 
 LINE_STEPS = 1000
-"""First steps of a rank, which are lines like all other events: 300 kB."""
+"""Number of initial steps of a rank that are written as JSON lines (300 kB)."""
 
 
 class EventLog:
-    """Writes ``events-rNNN.jsonl``; without a folder it writes nothing.
+    """Writes ``events-rNNN.jsonl``.
 
     Args:
-        folder: of the run.
+        folder: the run directory; None: nothing is written.
         rank: world rank.
     """
 
     def __init__(self, folder: Path | None, *, rank: int) -> None:
-        self.folder = None if folder is None else folder.absolute()  # a script may change its directory
+        self.folder = None if folder is None else folder.absolute()  # the script may change its working directory
         self._rank = rank
         self._num_steps = 0
         self._tables: StepTables | None = None
@@ -45,7 +46,7 @@ class EventLog:
             self._file = open_file(folder / f"events-r{rank:03d}.jsonl")
 
     def write(self, event: Event) -> None:
-        """Add an event, at once, so that it outlives an abort. A full disk ends the events, not the job."""
+        """Write an event immediately, so that it survives an abort. A full disk stops the log but not the job."""
         if self._file is None or self.folder is None:
             return
         event = msgspec.structs.replace(event, t_s=round(time.time(), 6), rank=self._rank)
@@ -58,20 +59,20 @@ class EventLog:
             else:
                 self._file.write(self._encoder.encode(event).decode() + "\n")
         except OSError as error:
-            logger.warning("cannot write events to %s: %s; this rank trains on without", self.folder, error.strerror)
+            logger.warning("cannot write events to %s: %s; training continues without", self.folder, error.strerror)
             self.close()
 
     def end(self) -> None:
-        """Say that this rank is through, and close."""
+        """Record that this rank finished normally, and close the log."""
         if self._file is not None:
             self.write(EndEvent(peak_bytes=peak_memory(), free_bytes=free_memory()))
         self.close()
 
     def close(self) -> None:
-        """Write no more; a second call does nothing."""
+        """Close the files. Idempotent."""
         for file in (self._file, self._tables):
             if file is not None:
-                with contextlib.suppress(OSError):  # what could not be written is tried once more
+                with contextlib.suppress(OSError):  # closing retries a failed write
                     file.close()
         self._file = self._tables = None
 
@@ -85,5 +86,5 @@ class EventLog:
 
 
 def _plain(value: Any) -> object:
-    """The Python number of one that numpy made."""
+    """Convert a NumPy scalar to a Python number."""
     return value.item()

@@ -1,7 +1,7 @@
-"""Figures of runs as SVG text, by matplotlib, which only this module loads, and only when it draws.
+"""Draws the report's figures as SVG. Only this module imports matplotlib, and only when it draws.
 
-Each figure has a panel a run, on the same scales. Colours differ in lightness too and lines also in their dashes, so
-that figures can be read in grey; more than eight ranks become bands, so that two hundred can.
+Each figure has one panel per run, with shared scales. Colors differ in lightness and lines in dash pattern, so figures
+are readable in grayscale. More than eight ranks are drawn as percentile bands.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ __all__ = ["FIGURES", "Drawing", "Judged", "draw"]
 Numbers = npt.NDArray[Any]
 Line = tuple[Numbers, Numbers]
 
-MOST_LINES = 8
+MAX_LINES = 8
 NUM_BINS = 120
-"""Points of a line over time."""
+"""Number of points in a time series."""
 DARK, MIDDLE, LIGHT = "#0b3c5d", "#5b8db3", "#b9cbda"
 COLOURS = ("#000000", "#0072b2", "#d55e00", "#009e73", "#cc79a7", "#56b4e9", "#e69f00", "#8c8c8c")
-"""Okabe and Ito's, for all kinds of colour vision."""
+"""The Okabe-Ito colorblind-safe palette."""
 DASHES = ("-", "--", ":", "-.", (0, (9, 2)), (0, (5, 1.5, 1, 1.5, 1, 1.5)), (0, (2, 3)), (0, (9, 2, 3, 2)))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Judged:
-    """A run, its name in the report, and what was found."""
+    """A run with its name in the report and its diagnosis."""
 
     name: str
     run: RunEvents
@@ -45,23 +45,23 @@ class Judged:
 
     @property
     def began_s(self) -> float:
-        """Wall clock at its start."""
+        """Wall-clock time at the start of the run."""
         return self.run.runs[0].began_s
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drawing:
-    """A figure of the report: what it shows, how to read it, and what draws a panel (False: the run has no data)."""
+    """A figure of the report. ``panel`` draws one run and returns False if the run has no data."""
 
     title: str
     caption: str
     panel: Callable[[Any, Judged], bool]
-    least_top: float = 0.0
-    """The scale goes up to this at least."""
+    min_top: float = 0.0
+    """Lower bound on the top of the y axis."""
 
 
 def draw(drawing: Drawing, runs: Sequence[Judged]) -> str:
-    """An SVG element; empty where no run has data.
+    """Return an SVG element, or an empty string if no run has data.
 
     Raises:
         NotBuiltError: matplotlib is not installed.
@@ -87,7 +87,7 @@ def draw(drawing: Drawing, runs: Sequence[Judged]) -> str:
             axes.spines[["top", "right"]].set_visible(False)
             has_bars = bool(axes.containers)
             axes.xaxis.set_major_locator(MaxNLocator(8, steps=[1, 2, 5, 10], integer=has_bars, min_n_ticks=1))
-            axes.set_ylim(1.05 * min(0, low), 1.05 * max(high, drawing.least_top) if low or high else 1)
+            axes.set_ylim(1.05 * min(0, low), 1.05 * max(high, drawing.min_top) if low or high else 1)
             axes.label_outer()
             if len(runs) > 1:
                 axes.set_title(judged.name, parse_math=False, fontsize=9)
@@ -106,7 +106,7 @@ def _labels(axes: Axes) -> list[str]:
 
 
 def _lines(axes: Axes, judged: Judged, lines: Mapping[str, Line], *, label: str) -> bool:
-    """Draw numbers over time: up to eight lines, else the bands that they fill."""
+    """Draw time series: up to eight as lines, more as percentile bands."""
     lines = {name: _binned(*line) for name, line in lines.items() if len(line[0])}
     if not lines:
         return False
@@ -114,7 +114,7 @@ def _lines(axes: Axes, judged: Judged, lines: Mapping[str, Line], *, label: str)
     first_s, last_s = min(line[0][0] for line in lines.values()), max(line[0][-1] for line in lines.values())
     units = ((3600.0, "hours"), (60.0, "minutes"), (1.0, "seconds"))
     unit_s, unit = next((each for each in units if seconds > 3 * each[0]), units[-1])
-    if len(lines) <= MOST_LINES:
+    if len(lines) <= MAX_LINES:
         for index, (name, (times, values)) in enumerate(lines.items()):
             (line,) = axes.plot((times - began_s) / unit_s, values, label=name)
             line.set(color=COLOURS[index], linestyle=DASHES[index], marker="o" if len(times) == 1 else "")
@@ -124,7 +124,7 @@ def _lines(axes: Axes, judged: Judged, lines: Mapping[str, Line], *, label: str)
         low, quarter, middle, upper, high = np.percentile(table, (0, 25, 50, 75, 100), axis=0)
         times = (grid - began_s) / unit_s
         axes.fill_between(times, low, high, color=LIGHT, label=f"all {len(lines)}")
-        axes.fill_between(times, quarter, upper, color=MIDDLE, label="middle half")
+        axes.fill_between(times, quarter, upper, color=MIDDLE, label="interquartile range")
         axes.plot(times, middle, color="black", label="median")
     axes.set_xlim(0, 1.02 * seconds / unit_s)
     axes.set_xlabel(f"{unit} since the start")
@@ -133,7 +133,7 @@ def _lines(axes: Axes, judged: Judged, lines: Mapping[str, Line], *, label: str)
 
 
 def _binned(times: Numbers, values: Numbers, weights: Numbers | None = None) -> Line:
-    """Sums of values over sums of weights, or means, in bins of equal counts."""
+    """Reduce a series to bins of equal count: summed values over summed weights, or means without weights."""
     bounds = np.linspace(0, len(times), min(NUM_BINS, len(times)) + 1).round().astype(int)
     totals = np.diff(bounds) if weights is None else np.add.reduceat(weights, bounds[:-1])
     counts = totals > 0
@@ -146,11 +146,11 @@ def _step_times(axes: Axes, judged: Judged) -> bool:
     compute_ms = np.array([1e3 * worker.compute_s for worker in workers])
     rest_ms = np.array([1e3 * worker.idle_s for worker in workers])
     width = 0.7 if len(ranks) <= 40 else 1.0
-    axes.bar(ranks, compute_ms, width=width, color=DARK, label="computes")
-    axes.bar(ranks, rest_ms, width=width, bottom=compute_ms, color=LIGHT, label="waits for others")
+    axes.bar(ranks, compute_ms, width=width, color=DARK, label="compute")
+    axes.bar(ranks, rest_ms, width=width, bottom=compute_ms, color=LIGHT, label="wait")
     axes.set_xlim(ranks[0] - 0.9, ranks[-1] + 0.9)
     axes.set_xlabel("rank")
-    axes.set_ylabel("milliseconds of a step")
+    axes.set_ylabel("milliseconds per step")
     return True
 
 
@@ -161,43 +161,43 @@ def _queues(axes: Axes, judged: Judged) -> bool:
         for server in sorted({load.server for load in loads})
     }
     axes.locator_params(axis="y", integer=True)
-    return _lines(axes, judged, lines, label="pushes waiting at once")
+    return _lines(axes, judged, lines, label="queued pushes")
 
 
 def _rates(axes: Axes, judged: Judged) -> bool:
-    """What was done, and what the same workers would do with shares of the other kind."""
-    told = [each for each in judged.run.progress if each.ideal_samples_per_s > 0]
+    """Draw the measured throughput, and the ideal throughput with balanced and with equal batch sizes."""
+    diagnosed = [each for each in judged.run.progress if each.ideal_samples_per_s > 0]
     times = np.array([each.t_s for each in judged.run.progress])
     lines = {"measured": (times, np.array([each.samples_per_s for each in judged.run.progress]))}
-    if told:
-        ideal = np.array([each.ideal_samples_per_s for each in told])
-        when = np.array([each.t_s for each in told])
-        lines["possible, balanced"] = when, ideal
-        lines["possible, equal shares"] = when, ideal / np.array([each.s_star for each in told])
+    if diagnosed:
+        ideal = np.array([each.ideal_samples_per_s for each in diagnosed])
+        when = np.array([each.t_s for each in diagnosed])
+        lines["ideal, balanced"] = when, ideal
+        lines["ideal, equal batch sizes"] = when, ideal / np.array([each.s_star for each in diagnosed])
     return _lines(axes, judged, lines, label="samples/s")
 
 
-def _shares(axes: Axes, judged: Judged) -> bool:
+def _batch_sizes(axes: Axes, judged: Judged) -> bool:
     lines = {}
     for rank, steps in judged.run.by_rank().items():
         times, counts = _binned(steps.t_s, steps.num_samples)
-        # the last batch of an epoch is a smaller one, and the warm-up takes two sizes in turns
+        # Smooth out the short last batch of an epoch and the alternating warm-up sizes.
         around = np.lib.stride_tricks.sliding_window_view(np.pad(counts, (2, 1), mode="reflect"), 4)
         lines[f"rank {rank}"] = times, np.median(around, axis=1)
-    return _lines(axes, judged, lines, label="samples of a step")
+    return _lines(axes, judged, lines, label="samples per step")
 
 
 def _speeds(axes: Axes, judged: Judged) -> bool:
     by_rank = judged.run.by_rank().items()
     lines = {f"rank {rank}": _binned(own.t_s, own.num_samples, own.compute_s) for rank, own in by_rank}
-    return _lines(axes, judged, lines, label="samples/s while it computes")
+    return _lines(axes, judged, lines, label="samples/s while computing")
 
 
 def _efficiency(axes: Axes, judged: Judged) -> bool:
-    told = [each for each in judged.run.progress if each.ideal_samples_per_s > 0]
-    percent = [100 * min(1.0, each.samples_per_s / each.ideal_samples_per_s) for each in told]
-    line = np.array([each.t_s for each in told]), np.array(percent)
-    return _lines(axes, judged, {"reached": line}, label="percent of the possible speed")
+    diagnosed = [each for each in judged.run.progress if each.ideal_samples_per_s > 0]
+    percent = [100 * min(1.0, each.samples_per_s / each.ideal_samples_per_s) for each in diagnosed]
+    line = np.array([each.t_s for each in diagnosed]), np.array(percent)
+    return _lines(axes, judged, {"efficiency": line}, label="percent of ideal throughput")
 
 
 def _staleness(axes: Axes, judged: Judged) -> bool:
@@ -208,13 +208,13 @@ def _staleness(axes: Axes, judged: Judged) -> bool:
     width = -(-most // 40)
     counts = np.bincount(np.minimum(late, most).astype(int) // width)
     axes.bar(width * np.arange(len(counts)), 100 * counts / len(late), width=0.8 * width, color=DARK)
-    axes.set_xlabel("versions behind" + (" (the last bar: or more)" if late.max() > most else ""))
+    axes.set_xlabel("staleness in versions" + (" (the last bar includes larger values)" if late.max() > most else ""))
     axes.set_ylabel("percent of steps")
     return True
 
 
 def _logged(judged: Judged) -> tuple[str, list[tuple[float, int, float]]]:
-    """The loss, or else the first value that the script logged."""
+    """Return the series of the loss, or else of the first value that the script logged."""
     names = [name for each in judged.run.progress for name in each.logged]
     name = "loss" if "loss" in names else names[0] if names else ""
     values = ((each.t_s, each.num_samples, each.logged.get(name)) for each in judged.run.progress)
@@ -242,32 +242,30 @@ def _loss_by_samples(axes: Axes, judged: Judged) -> bool:
 FIGURES = (
     Drawing(
         title="Step time of each worker",
-        caption="Balanced shares make the dark parts equally high. The light parts are time that nobody uses.",
+        caption="With balanced batch sizes the dark bars are equally tall. The light bars are idle time.",
         panel=_step_times,
     ),
     Drawing(
-        title="Queue at the servers",
-        caption="The most pushes that a server found waiting at once. A queue that stays long means too few servers.",
+        title="Server queue",
+        caption="Peak number of pushes queued at each server. A persistently long queue means too few servers.",
         panel=_queues,
-        least_top=2,
+        min_top=2,
     ),
     Drawing(
-        title="Samples per second, with and without balancing",
-        caption="The possible rates are those of the workers' measured speeds if the exchange took no time.",
+        title="Throughput with and without balancing",
+        caption="Ideal throughput follows from the workers' measured speeds and assumes free communication.",
         panel=_rates,
     ),
-    Drawing(title="Shares", caption="What each worker gets of the global batches.", panel=_shares),
-    Drawing(title="Speeds", caption="What each worker does while it computes.", panel=_speeds),
+    Drawing(title="Local batch sizes", caption="Each worker's part of the global batch.", panel=_batch_sizes),
+    Drawing(title="Worker speeds", caption="Throughput of each worker, excluding waits.", panel=_speeds),
     Drawing(
         title="Efficiency",
-        caption="Measured rate over the best possible one: 100 % is all of S*, the gain of balanced over equal shares.",
+        caption="Measured over ideal throughput. 100 % is the full speedup S* of balanced over equal batch sizes.",
         panel=_efficiency,
-        least_top=100,
+        min_top=100,
     ),
-    Drawing(title="Staleness", caption="How old the parameters of a step were.", panel=_staleness),
-    Drawing(title="Loss by time", caption="What it reached by when.", panel=_loss_by_time),
-    Drawing(
-        title="Loss by samples", caption="The same whatever the speed: does it learn as well?", panel=_loss_by_samples
-    ),
+    Drawing(title="Staleness", caption="Age of the parameters that each step used.", panel=_staleness),
+    Drawing(title="Loss by time", caption="Convergence in wall-clock time.", panel=_loss_by_time),
+    Drawing(title="Loss by samples", caption="Convergence independent of throughput.", panel=_loss_by_samples),
 )
-"""In the order of the page."""
+"""The figures in page order."""

@@ -1,4 +1,4 @@
-"""Logging of a rank: its own file, and the console by the rule: rank 0 from INFO, every rank from WARNING."""
+"""Per-rank logging. Each rank has a log file; the console shows rank 0 from INFO and all ranks from WARNING."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ _FORMAT = "%(asctime)s %(levelname).1s %(place)s %(name)s: %(message)s"
 
 
 def run_dir(setting: str, *, world_size: int) -> Path | None:
-    """The folder of a run, made private to its user; None where nothing is to be written.
+    """Create the run directory, private to the user, and return it; None if nothing is to be written.
 
     Args:
         setting: ``log.dir``.
-        world_size: a world of one writes nothing unless asked.
+        world_size: a single process writes nothing unless ``log.dir`` is set.
 
     Raises:
-        LaunchError: it cannot be written.
+        LaunchError: the directory is not writable.
     """
     name = setting or (USUAL_DIR if world_size > 1 else "")
     if not name:
@@ -45,22 +45,22 @@ def run_dir(setting: str, *, world_size: int) -> Path | None:
             return path
     except OSError as error:
         raise LaunchError(
-            f"cannot write logs to {str(path.absolute())!r} on {socket.gethostname()}: {error.strerror}; choose another"
-            " folder by --log-dir, one that all hosts see"
+            f"cannot write logs to {str(path.absolute())!r} on {socket.gethostname()}: {error.strerror}; pass a"
+            " --log-dir that all hosts share"
         ) from error
 
 
 def set_aside(folder: Path | None, *, rank: int, world_size: int) -> None:
-    """Put a rank's files of an earlier run into a folder of that run's own, named by when it began.
+    """Move a rank's files from an earlier run into a subdirectory named after that run's start time.
 
-    The first rank does so for those that there are no more.
+    Rank 0 also moves the files of ranks that no longer exist.
     """
     if folder is None:
         return
     files = os.listdir(folder)
     names = (re.fullmatch(r"events-r(\d+)\.jsonl", file) for file in files)
-    there = {int(name[1]) for name in names if name}
-    for each in (rank, *sorted(other for other in there if rank == 0 and other >= world_size)):
+    old_ranks = {int(name[1]) for name in names if name}
+    for each in (rank, *sorted(other for other in old_ranks if rank == 0 and other >= world_size)):
         tables = fnmatch.filter(files, f"steps-r{each:03d}-*.h5")
         _set_aside(folder, [f"events-r{each:03d}.jsonl", f"rank-{each:03d}.log", *tables])
 
@@ -78,21 +78,21 @@ def _set_aside(folder: Path, names: Sequence[str]) -> None:
     earlier.mkdir(mode=0o700, exist_ok=True)
     for name in names:
         with contextlib.suppress(FileNotFoundError):
-            goals = (earlier / (f"{name}.{count}" if count else name) for count in itertools.count())
-            os.rename(folder / name, next(goal for goal in goals if not os.path.lexists(goal)))
+            targets = (earlier / (f"{name}.{count}" if count else name) for count in itertools.count())
+            os.rename(folder / name, next(target for target in targets if not os.path.lexists(target)))
 
 
 def open_file(path: Path) -> IO[str]:
-    """Open a file that only its user may read, to be written line by line.
+    """Open a line-buffered file that only its owner can read.
 
     Raises:
-        LaunchError: it is a link, or cannot be written.
+        LaunchError: the path is a symbolic link or is not writable.
     """
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
     except OSError as error:
         raise LaunchError(
-            f"cannot write {str(path)!r}: {error.strerror}; need a plain file: remove what is there, or choose another"
+            f"cannot write {str(path)!r}: {error.strerror}; need a regular file: remove that path, or choose another"
             " --log-dir"
         ) from error
     return os.fdopen(descriptor, "a", buffering=1)
@@ -102,7 +102,7 @@ def open_logs(folder: Path | None, *, rank: int, world_size: int, host: str, rol
     """Set up the ``hpcps`` logger of this rank. A second call replaces the first.
 
     Args:
-        folder: where ``rank-NNN.log`` goes, None for no file.
+        folder: directory of ``rank-NNN.log``; None: no file.
         rank: world rank.
         world_size: number of ranks.
         host: host name.

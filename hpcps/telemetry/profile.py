@@ -1,4 +1,4 @@
-"""What a cluster can do with a script, from the events of its warm-up: speeds, links, memory, and how sure each is."""
+"""The probe profile: speeds, links and memory of a cluster running a script, from the events of its warm-up."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ PROFILE_VERSION = 1
 
 
 class Speed(msgspec.Struct, frozen=True, kw_only=True):
-    """What a worker can do; errors are standard errors.
+    """A worker's measured speed. Errors are standard errors.
 
     Args:
-        share: its samples of a balanced batch.
-        samples_per_s: with those, while it computes.
-        error_frac: of that.
-        fixed_s: of a step, whatever its samples.
-        per_sample_s: what each adds.
-        per_sample_error_s: of that.
-        held_samples: the most that it was seen to hold.
-        max_samples: that should fit, by the peaks of its device's memory or by ``partition.caps``; 0: not known.
+        share: its local batch size in a balanced batch.
+        samples_per_s: its throughput at that size, excluding waits.
+        error_frac: relative error of that throughput.
+        fixed_s: time per step that is independent of the batch size.
+        per_sample_s: time per additional sample.
+        per_sample_error_s: error of ``per_sample_s``.
+        held_samples: the largest batch that it has run.
+        max_samples: the largest batch that should fit, from peak device memory or ``partition.caps``; 0: unknown.
     """
 
     share: int
@@ -44,7 +44,7 @@ class Speed(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RankProfile(msgspec.Struct, frozen=True, kw_only=True):
-    """A rank, the most memory that it had and what its host had left; a server has no speed."""
+    """A rank with its peak memory and its host's free memory. Servers have no speed."""
 
     rank: int
     host: str
@@ -54,14 +54,14 @@ class RankProfile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Profile(msgspec.Struct, frozen=True, kw_only=True):
-    """A cluster with a script.
+    """The profile of one cluster with one script.
 
     Args:
-        version: of this format.
-        s_star: the most that balancing can bring.
-        model_bytes: of the trained parameters that travel whole.
-        ranks: in order.
-        links: of each host to the first server.
+        version: format version.
+        s_star: maximum speedup from balancing.
+        model_bytes: size of the dense trainable parameters.
+        ranks: in rank order.
+        links: each host's link to the first server.
     """
 
     version: int = PROFILE_VERSION
@@ -72,20 +72,20 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def prior(self) -> str:
-        """The speeds as ``capacity.prior`` takes them."""
+        """The speeds in the format of ``capacity.prior``."""
         speeds = [each.speed.samples_per_s for each in self.ranks if each.speed is not None]
         return ":".join(f"{speed / min(speeds):.3g}" for speed in speeds)
 
     def as_json(self) -> str:
-        """What `read_profile` reads."""
+        """Serialize the profile for `read_profile`."""
         return msgspec.json.format(msgspec.json.encode(self).decode()) + "\n"
 
     def __str__(self) -> str:
-        head = ("rank", "host", "samples/s", "share", "a step of n samples", "samples that fit", "memory", "host has")
-        parts = [f"balancing can make steps up to {self.s_star:.2f} times as fast as equal shares (S*)"]
+        head = ("rank", "host", "samples/s", "batch", "step time of n samples", "max batch", "memory", "host memory")
+        parts = [f"balancing can give up to {self.s_star:.2f} times the throughput of equal batch sizes (S*)"]
         parts.append(_table([head, *map(_row, self.ranks)]))
         links = [link for link in self.links if link.bytes_per_s]
-        rows = [("host", "interface", "to the first server", f"the model's {format_bytes(self.model_bytes)} take")]
+        rows = [("host", "interface", "to the first server", f"model transfer ({format_bytes(self.model_bytes)})")]
         for link in links:
             rate = f"{format_bit_rate(link.bytes_per_s)} ± {link.error_frac:.1%}"
             rows.append((link.host, link.interface or "-", rate, format_seconds(self.model_bytes / link.bytes_per_s)))
@@ -93,7 +93,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _row(rank: RankProfile) -> tuple[str, ...]:
-    speed, cells = rank.speed, ("serves", "", "", "")
+    speed, cells = rank.speed, ("server", "", "", "")
     if speed is not None:
         sample = f"({1e3 * speed.per_sample_s:.3g} ± {1e3 * speed.per_sample_error_s:.1g})"
         cells = (
@@ -113,16 +113,16 @@ def _table(rows: Sequence[Sequence[str]]) -> str:
 
 
 def make_profile(run: RunEvents) -> Profile:
-    """Of a run that is over.
+    """Build the profile of a finished run.
 
     Raises:
-        DataError: it ended before speeds were measured, or files of some ranks are missing.
+        DataError: the run ended before speeds were measured, or the files of some ranks are missing.
     """
     first, ends, steps = run.runs[0], {end.rank: end for end in run.ends}, run.by_rank()
     if len(ends) < first.world_size:
         raise DataError(
-            f"cannot make a profile of {str(run.folder)!r}: got the events of {len(ends)} ranks to their end, need"
-            f" {first.world_size}; choose an --out that all hosts see"
+            f"cannot make a profile of {str(run.folder)!r}: got complete events of {len(ends)} ranks, need"
+            f" {first.world_size}; choose an --out that all hosts share"
         )
     if not (run.capacities and run.shares):
         raise DataError(
@@ -168,10 +168,10 @@ def make_profile(run: RunEvents) -> Profile:
 
 
 def read_profile(path: Path) -> Profile:
-    """One that ``hpcps probe`` saved.
+    """Read a profile that ``hpcps probe`` saved.
 
     Raises:
-        ConfigError: it cannot be read, or is none.
+        ConfigError: the file is unreadable or is not a profile of this version.
     """
     what, need = f"cannot read profile {str(path)!r}", "need one that hpcps probe saved; run that again"
     try:

@@ -1,4 +1,4 @@
-"""How far a job is and what holds it back, from what workers tell the first server anyway. Displays show it."""
+"""Computes a job's progress and bottleneck from the workers' requests to the first server, and feeds the displays."""
 
 from __future__ import annotations
 
@@ -18,22 +18,22 @@ from hpcps.telemetry.event_log import EventLog
 __all__ = ["ProgressMeter"]
 
 KEPT_STEPS = 25
-"""Last steps of a worker that the verdict is of."""
+"""Number of recent steps per worker in the diagnosis."""
 KEPT_LINES = 100
-"""Last lines by whose pace the end is foretold."""
+"""Number of recent progress lines whose throughput gives the ETA."""
 
 
 class ProgressMeter:
-    """The progress of one job.
+    """Tracks the progress of one job.
 
     Args:
         config: the run's settings.
-        events: where events go.
-        displays: show it; None: plain lines do.
+        events: receives the progress events.
+        displays: where progress is shown; None: plain lines on stderr.
 
     Attributes:
-        evidence: to be told of what else happens.
-        due_s: when it is to be shown next.
+        evidence: input of the diagnosis; the caller passes other events to it.
+        due_s: monotonic time of the next progress line.
     """
 
     def __init__(
@@ -52,13 +52,14 @@ class ProgressMeter:
         self._steps: dict[int, deque[list[float]]] = defaultdict(lambda: deque(maxlen=self._settle_steps + KEPT_STEPS))
         self._num_shown = 0
         self._counts: dict[int, tuple[float, int]] = {}
-        """By rank: when it last told of steps, by its own clock, and of how many samples in all."""
+        """By rank: the time of its last report, on its own clock, and its total number of samples."""
         self._marks: dict[int, deque[tuple[float, int]]] = {}
-        """By rank: the same when it began, and at the last lines before which it got on. A rate is taken from the end
-        of a step to the end of another, so it is right also where a step takes longer than a line."""
+        """By rank: the same at its start and at each recent line before which it progressed. Throughput is measured
+        between ends of steps, so it is correct even if a step takes longer than the progress interval.
+        """
 
     def count(self, request: AssignmentRequest) -> None:
-        """A worker told of its steps."""
+        """Record the steps that a worker reported."""
         rank = request.rank
         if rank not in self._counts:
             self._counts[rank] = request.sent_s, 0
@@ -69,18 +70,19 @@ class ProgressMeter:
             self._steps[rank].append(request.step)
 
     def show(self, progress: Progress, *, is_async: bool, guard_level: int, is_last: bool = False) -> None:
-        """Show how far the job is, if it got on, and begin the means of the next line."""
+        """Show the progress, if there was any, and reset the averages for the next line."""
         self.due_s = time.monotonic() + self._interval_s
-        news = [rank for rank, count in self._counts.items() if count != self._marks[rank][-1]]
-        for rank in news:
+        advanced = [rank for rank, count in self._counts.items() if count != self._marks[rank][-1]]
+        for rank in advanced:
             self._marks[rank].append(self._counts[rank])
         moved = [marks for marks in self._marks.values() if len(marks) > 1]
         has_more = progress.num_samples != self._num_shown or any(progress.weights.values())
-        if not (news or (is_last and moved and has_more)):
+        if not (advanced or (is_last and moved and has_more)):
             return
         self._num_shown = progress.num_samples
-        pace = sum(_rate(marks[1 if len(marks) > 2 else 0], marks[-1]) for marks in moved)  # the start is slower
-        total, verdict = progress.num_epochs * progress.epoch_total, self._judge()
+        # skip the slow first interval
+        mean_rate = sum(_rate(marks[1 if len(marks) > 2 else 0], marks[-1]) for marks in moved)
+        total, diagnosis = progress.num_epochs * progress.epoch_total, self._diagnose()
         event = ProgressEvent(
             num_samples=progress.num_samples,
             samples_per_s=sum(_rate(marks[-2], marks[-1]) for marks in moved),
@@ -88,28 +90,28 @@ class ProgressMeter:
             epoch=progress.epoch,
             num_epochs=progress.num_epochs,
             done_frac=min(1.0, progress.num_samples / total) if total else None,
-            left_s=(total - progress.num_samples) / pace
-            if total > progress.num_samples and pace and not is_last
+            left_s=(total - progress.num_samples) / mean_rate
+            if total > progress.num_samples and mean_rate and not is_last
             else None,
             staleness=progress.staleness if is_async else 0,
             guard_level=guard_level,
-            ideal_samples_per_s=verdict.possible_samples_per_s if verdict else 0.0,
-            s_star=verdict.s_star if verdict else 1.0,
-            verdict=verdict.findings[0].brief if verdict else "",
+            ideal_samples_per_s=diagnosis.possible_samples_per_s if diagnosis else 0.0,
+            s_star=diagnosis.s_star if diagnosis else 1.0,
+            verdict=diagnosis.findings[0].brief if diagnosis else "",
         )
         progress.sums, progress.weights = dict.fromkeys(progress.sums, 0.0), dict.fromkeys(progress.weights, 0.0)
         progress.staleness = 0
         self._events.write(event)
         for display in self._displays:
-            display.show(event, verdict)
+            display.show(event, diagnosis)
 
     def close(self) -> None:
-        """The job is over."""
+        """Close the displays."""
         displays, self._displays = self._displays, []
         for display in displays:
             display.close()
 
-    def _judge(self) -> Diagnosis | None:
+    def _diagnose(self) -> Diagnosis | None:
         settled = ((rank, list(steps)[self._settle_steps :]) for rank, steps in sorted(self._steps.items()))
         return self.evidence.judge({rank: steps for rank, steps in settled if steps})
 

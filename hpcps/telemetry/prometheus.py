@@ -1,4 +1,4 @@
-"""A page of metrics for Prometheus, served by a thread; on loopback unless a host is named."""
+"""Serves Prometheus metrics from a thread, on loopback unless a host is given."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ logger = logging.getLogger(__name__)
 
 
 class Prometheus:
-    """Serves the newest numbers at ``PORT`` or ``HOST:PORT``.
+    """Serves the latest metrics at ``PORT`` or ``HOST:PORT``.
 
     Raises:
-        LaunchError: its library is not installed, or the port cannot be had.
+        LaunchError: prometheus-client is not installed, or the port cannot be bound.
     """
 
     def __init__(self, address: str) -> None:
@@ -40,15 +40,15 @@ class Prometheus:
             remedy = "run pip install prometheus-client, or leave out --prometheus"
             raise LaunchError(f"cannot serve {what}: {error}; {remedy}") from error
         except OSError as error:
-            raise LaunchError(f"cannot serve {what}: {error.strerror}; choose another by --prometheus") from error
+            raise LaunchError(f"cannot serve {what}: {error.strerror}; pass another port to --prometheus") from error
         logger.info("%s", what)
 
-    def show(self, progress: ProgressEvent, verdict: Diagnosis | None) -> None:
+    def show(self, progress: ProgressEvent, diagnosis: Diagnosis | None) -> None:
         self._last = progress.after(self._last)
-        self._gauges = gauges(self._last, verdict)
+        self._gauges = gauges(self._last, diagnosis)
 
     def collect(self) -> Iterator[Any]:
-        """The page, for the thread that serves it."""
+        """Yield the metrics; the HTTP thread calls this."""
         from prometheus_client.core import GaugeMetricFamily
 
         for gauge in self._gauges:

@@ -1,7 +1,7 @@
-"""Read the event files of a run (`hpcps.core.events` says what is in them) into typed values.
+"""Reads the event files of a run into the types of `hpcps.core.events`.
 
-A rank may have been killed at any moment, so a last line without its end is left out. Events that this version does not
-know are passed over. Everything else that does not fit is an error which names file and line; nothing is guessed.
+A rank may have been killed at any time, so an incomplete last line is ignored. Unknown event types are skipped. Any
+other mismatch raises an error that names the file and line.
 """
 
 from __future__ import annotations
@@ -54,14 +54,14 @@ from hpcps.telemetry.step_tables import Steps, as_steps, join_steps, read_steps
 __all__ = ["SILENT_S", "STRETCH_STEPS", "RunEvents", "RunReader", "read_run"]
 
 STRETCH_STEPS = 100
-"""Steps in a row, where only some of a rank's are read."""
+"""Length of each block of consecutive steps when a rank's steps are subsampled."""
 SILENT_S = 60.0
-"""Time in which a network's file system shows what another host wrote."""
+"""Time allowed for a network file system to show another host's writes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunEvents:
-    """All events of a run: steps in order of rank and step, the others in order of time."""
+    """All events of a run. Steps are ordered by rank and step, other events by time."""
 
     folder: Path
     steps: Steps = field(default_factory=lambda: as_steps(()))
@@ -95,27 +95,27 @@ class RunEvents:
 
     @property
     def events(self) -> list[Event]:
-        """All but the steps, kind by kind."""
+        """All events except steps, grouped by type."""
         return [event for name in _FIELDS.values() for event in getattr(self, name)]
 
     @property
     def is_over(self) -> bool:
-        """True if all ranks that left files ended well."""
+        """True if every rank that wrote a file finished normally."""
         return len(self.ends) == len(self.runs)
 
     @property
     def last_s(self) -> float:
-        """When the newest event was written."""
+        """Wall-clock time of the latest event."""
         newest = (event.t_s for name in _FIELDS.values() for event in getattr(self, name)[-1:])
         return float(self.steps.t_s.max(initial=max(newest)))
 
     def is_alive(self, now_s: float) -> bool:
-        """True unless it is over, or has written nothing for long: it may have been killed."""
+        """True unless the run has finished, or has been silent for so long that it was probably killed."""
         return not self.is_over and now_s - self.last_s < SILENT_S + 3 * float(self.steps.step_s[-1:].sum())
 
     @property
     def decisions(self) -> list[Event]:
-        """What was found and decided, in order of time."""
+        """The decisions and detected changes, in time order."""
         kinds = (
             self.shares, self.groupings, self.groupings_fixed, self.changes, self.costs, self.routes, self.row_moves,
             self.guards, self.stale, self.codecs, self.optimizers, self.exchanges, self.not_finite, self.paths,
@@ -124,7 +124,7 @@ class RunEvents:
         return sorted((event for kind in kinds for event in kind), key=lambda event: event.t_s)
 
     def by_rank(self) -> dict[int, Steps]:
-        """The steps of each worker that made any."""
+        """Return the steps of each worker that has any."""
         bounds = np.flatnonzero(np.diff(self.steps.rank, prepend=-1, append=-1))
         return {
             int(self.steps.rank[begin]): self.steps[begin:end].view(np.recarray)
@@ -132,10 +132,10 @@ class RunEvents:
         }
 
     def metric(self, name: str) -> float:
-        """A number that the training script reported; the last one where it did so twice.
+        """Return a value that the script passed to ``job.summary``; the last one if it was reported twice.
 
         Raises:
-            DataError: no summary holds that name, or it was not finite.
+            DataError: no summary has that name, or the value was not finite.
         """
         values = {key: value for summary in self.summaries for key, value in summary.values.items()}
         value = values.get(name)
@@ -155,11 +155,11 @@ _DECODER: msgspec.json.Decoder[Any] = msgspec.json.Decoder(Union[(*_FIELDS, Step
 
 
 class _Head(msgspec.Struct):
-    """What tells whether a line is of this format at all."""
+    """The fields that identify the format of a line."""
 
     event: str
     version: int = 0
-    v: int = 0  # as versions 1 and 2 had it
+    v: int = 0  # the name of `version` in formats 1 and 2
 
 
 _HEADS = msgspec.json.Decoder(_Head)
@@ -171,24 +171,24 @@ def read_run(folder: Path | str, *, most_steps: int = 0) -> RunEvents:
 
 
 class RunReader:
-    """Reads the folder that a run logs to, again and again: each line once."""
+    """Reads a run directory incrementally; each line is parsed once."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._files: dict[Path, _RankFile] = {}
 
     def read(self, *, most_steps: int = 0) -> RunEvents:
-        """All events so far. Where ranks left files of several runs, only those of the newest count.
+        """Return all events so far. If the directory has files of several runs, only the newest run is read.
 
         Args:
-            most_steps: of a rank, in stretches spread over the run, the newest among them; 0: all.
+            most_steps: maximum steps per rank, in blocks spread over the run that include the latest; 0: all.
 
         Raises:
-            DataError: the folder holds no event, a file cannot be read, or a line does not fit; names file and line.
+            DataError: the directory has no event, a file is unreadable, or a line is invalid.
         """
         paths = self._folder.glob("events-r*.jsonl")
         self._files = {path: self._files.get(path) or _RankFile(path) for path in paths}
-        files = sorted((file for file in self._files.values() if file.read_on()), key=lambda file: file.run.rank)
+        files = sorted((file for file in self._files.values() if file.read_new()), key=lambda file: file.run.rank)
         if not files:
             raise DataError(
                 f"cannot read run {str(self._folder)!r}: got no event, need files events-r000.jsonl and so on; pass the"
@@ -200,12 +200,12 @@ class RunReader:
         for event in sorted((event for file in files for event in file.events), key=lambda event: event.t_s):
             found[_FIELDS[type(event)]].append(event)
         tables = ([file.steps, *read_steps(self._folder, rank=file.run.rank, began_s=began_s)] for file in files)
-        steps = join_steps(part for own in tables for part in _some(own, most_steps))
+        steps = join_steps(part for own in tables for part in _subsample(own, most_steps))
         return RunEvents(folder=self._folder, steps=steps, **{name: tuple(events) for name, events in found.items()})
 
 
-def _some(tables: Sequence[npt.NDArray[Any]], most_steps: int) -> Sequence[npt.NDArray[Any]]:
-    """Stretches of the rows of tables that follow one another."""
+def _subsample(tables: Sequence[npt.NDArray[Any]], most_steps: int) -> Sequence[npt.NDArray[Any]]:
+    """Subsample consecutive tables in evenly spaced blocks of rows."""
     *begins, total = itertools.accumulate(map(len, tables), initial=0)
     if not 0 < most_steps < total:
         return tables
@@ -217,7 +217,7 @@ def _some(tables: Sequence[npt.NDArray[Any]], most_steps: int) -> Sequence[npt.N
 
 
 class _RankFile:
-    """What was read of one rank's lines."""
+    """The events read so far from one rank's file."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -231,26 +231,26 @@ class _RankFile:
 
     @property
     def run(self) -> RunEvent:
-        assert isinstance(self.events[0], RunEvent)  # `_check_format` has seen to it
+        assert isinstance(self.events[0], RunEvent)  # guaranteed by `_check_format`
         return self.events[0]
 
-    def read_on(self) -> bool:
-        """Take in the new lines, from the first one where another run writes the file now; True if it has any."""
+    def read_new(self) -> bool:
+        """Read new lines, starting over if another run now writes the file. Return True if there are any events."""
         try:
             with self._path.open("rb") as file:
                 if (first := file.readline()) != self._first:
                     self._begin(first)
                 file.seek(self._num_bytes)
                 text = file.read()
-        except FileNotFoundError:  # a new run has just put it aside
+        except FileNotFoundError:  # a new run has just archived it
             return False
         except OSError as error:
             raise DataError(
-                f"cannot read events of {str(self._path)!r}: {error.strerror}, need a file that you may read; let its"
-                f" owner run chmod a+r {self._path}",
+                f"cannot read events of {str(self._path)!r}: {error.strerror}, need read permission; ask the owner to"
+                f" run chmod a+r {self._path}",
                 op="read_run",
             ) from error
-        text = text.partition(b"\0")[0]  # what a lost host, or a network's file system, has yet to fill in
+        text = text.partition(b"\0")[0]  # a crashed host or a network file system can leave zeros at the end
         if text := text[: text.rfind(b"\n") + 1]:
             if not self._num_lines:
                 self._check_format(text.partition(b"\n")[0])
@@ -265,12 +265,14 @@ class _RankFile:
         place = f"{str(self._path)!r} line 1"
         head = _decode(_HEADS, first, place)
         if (head.event, head.version) != ("run", EVENT_VERSION):
-            raise _unfit(place, f"event {head.event!r} of version {head.version or head.v}", "another hpcps wrote it")
+            raise _format_error(
+                place, f"event {head.event!r} of version {head.version or head.v}", "another hpcps wrote it"
+            )
 
     def _decode_lines(self, text: bytes) -> list[Event]:
         try:
             return _DECODER.decode_lines(text)
-        except (msgspec.MsgspecError, HpcpsError):  # find the line, or pass over events that are not known
+        except (msgspec.MsgspecError, HpcpsError):  # locate the bad line, or skip unknown events
             numbered = enumerate(text.split(b"\n")[:-1], self._num_lines + 1)
             lines = [(line, f"{str(self._path)!r} line {number}") for number, line in numbered]
             return [_decode(_DECODER, *line) for line in lines if _decode(_HEADS, *line).event in _TAGS]
@@ -280,10 +282,10 @@ def _decode(decoder: msgspec.json.Decoder[Any], line: bytes, place: str) -> Any:
     try:
         return decoder.decode(line)
     except (msgspec.MsgspecError, HpcpsError) as error:
-        raise _unfit(place, f"{line[:60]!r}", str(error)) from error
+        raise _format_error(place, f"{line[:60]!r}", str(error)) from error
 
 
-def _unfit(place: str, got: str, why: str) -> DataError:
+def _format_error(place: str, got: str, why: str) -> DataError:
     return DataError(
         f"cannot read events of {place}: got {got}, need one of event format {EVENT_VERSION} ({why}); remove it, or"
         " read it with the hpcps that wrote it",

@@ -1,6 +1,6 @@
-"""A report of one run or two: the same findings as text, and as one HTML file that needs no network.
+"""The report on one or two runs, as text or as a self-contained HTML file.
 
-What users named (folders, logged values, reasons) is escaped.
+User-supplied text (directories, logged names, reasons) is escaped.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from hpcps.telemetry.figures import FIGURES, Judged, draw
 
 __all__ = ["compare", "make_page", "make_text"]
 
-MOST_DECISIONS = 25
-"""Newest ones of each kind that the page lists."""
-MOST_ROWS = 16
-"""Workers that the text lists."""
+MAX_DECISIONS = 25
+"""The HTML report lists this many of the latest decisions of each type."""
+MAX_ROWS = 16
+"""Maximum number of workers in the text report."""
 
 _STYLE = """
 body{font:16px/1.5 system-ui,sans-serif;color:#16202a;background:#fff;max-width:1080px;margin:2.5rem auto;
@@ -36,7 +36,7 @@ vertical-align:top;overflow-wrap:anywhere}td:first-child{white-space:nowrap;font
 
 
 def compare(runs: Sequence[Judged]) -> str:
-    """How much faster the balanced one of two runs was, or else the first; empty for one."""
+    """Describe the speedup of the balanced run, or else of the first, over the other; empty for a single run."""
     if len(runs) < 2:
         return ""
     first, second = runs = sorted(runs, key=lambda judged: not judged.run.runs[0].config.heterogeneous)
@@ -45,38 +45,38 @@ def compare(runs: Sequence[Judged]) -> str:
     balanced, equal = (judged.run.runs[0].config.heterogeneous for judged in runs)
     sizes = [sum(worker.num_samples for worker in judged.verdict.workers) for judged in runs]
     if max(sizes) > 1.2 * min(sizes):
-        text += f", with steps of {sizes[0]:,.0f} samples against {sizes[1]:,.0f}"
+        text += f", with {sizes[0]:,.0f} versus {sizes[1]:,.0f} samples per step"
     elif balanced and not equal:
         best = second.verdict.s_star
-        rest = f"so this is {gain / best:.0%} of it" if gain <= 1.05 * best else "so they differ in more than that"
-        text += f"; balancing can bring {best:.2f} times (S*), {rest}"
+        rest = f"so this is {gain / best:.0%} of it" if gain <= 1.05 * best else "so the runs differ in other ways too"
+        text += f"; the ideal speedup from balancing is {best:.2f} (S*), {rest}"
     return text
 
 
 def _numbers(judged: Judged) -> dict[str, str]:
-    verdict, run = judged.verdict, judged.run
-    steps = [own[-max(1, len(own) - 1) :] for own in run.by_rank().values()]  # the first one has the start in it
+    diagnosis, run = judged.verdict, judged.run
+    steps = [own[-max(1, len(own) - 1) :] for own in run.by_rank().values()]  # the first step includes startup
 
     def per_s(name: str) -> float:
         return float(sum(own[name].sum() / own["step_s"].sum() for own in steps))
 
     numbers = {
-        "samples/s": f"{verdict.samples_per_s:,.0f}",
-        "of the possible speed": f"{verdict.reached_frac:.0%}",
-        "S*": f"{verdict.s_star:.2f}",
-        "workers": str(len(verdict.workers)),
+        "samples/s": f"{diagnosis.samples_per_s:,.0f}",
+        "of ideal throughput": f"{diagnosis.reached_frac:.0%}",
+        "S*": f"{diagnosis.s_star:.2f}",
+        "workers": str(len(diagnosis.workers)),
         "time": format_seconds(run.steps.t_s.max() - judged.began_s),
         "samples/s with warm-up and pauses": f"{per_s('num_samples'):,.0f}",
     }
     if rows_per_s := per_s("num_rows"):
         numbers["rows/s"] = f"{rows_per_s:,.0f}"
-        numbers["rows found on workers"] = f"{per_s('num_kept_rows') / rows_per_s:.0%}"
+        numbers["row cache hit rate"] = f"{per_s('num_kept_rows') / rows_per_s:.0%}"
         numbers["waiting for rows"] = f"{per_s('rows_wait_s') / len(steps):.0%}"
     return numbers
 
 
 def make_text(runs: Sequence[Judged]) -> str:
-    """The report for a terminal."""
+    """Return the report as plain text."""
     parts = [compare(runs)]
     for judged in runs:
         workers = judged.verdict.workers
@@ -84,22 +84,22 @@ def make_text(runs: Sequence[Judged]) -> str:
         lines.append(", ".join(f"{name} {value}" for name, value in _numbers(judged).items()))
         paths = {(each.what, each.optimizer_on): each for each in judged.run.paths}
         lines += map(str, judged.run.optimizers[-1:])
-        lines += (f"with it on the {each.optimizer_on}, {each}" for each in paths.values())
-        lines.append(f"{'rank':>6} {'samples':>8} {'computes':>10} {'waits':>10} {'step':>10}")
-        longest = sorted(workers, key=lambda worker: -worker.compute_s)[:MOST_ROWS]
-        for worker in workers if len(workers) <= MOST_ROWS else longest:
+        lines += (f"with the optimizer on the {each.optimizer_on}, {each}" for each in paths.values())
+        lines.append(f"{'rank':>6} {'samples':>8} {'compute':>10} {'wait':>10} {'step':>10}")
+        longest = sorted(workers, key=lambda worker: -worker.compute_s)[:MAX_ROWS]
+        for worker in workers if len(workers) <= MAX_ROWS else longest:
             times = " ".join(
                 f"{format_seconds(seconds):>10}" for seconds in (worker.compute_s, worker.idle_s, worker.step_s)
             )
             lines.append(f"{worker.rank:>6} {worker.num_samples:>8.0f} {times}")
-        if len(workers) > MOST_ROWS:
-            lines.append(f"and {len(workers) - MOST_ROWS} more, which compute shorter")
+        if len(workers) > MAX_ROWS:
+            lines.append(f"and {len(workers) - MAX_ROWS} more with shorter compute times")
         parts.append("\n".join(lines))
     return "\n\n".join(filter(None, parts))
 
 
 def make_page(runs: Sequence[Judged]) -> str:
-    """The report as HTML.
+    """Return the report as HTML.
 
     Raises:
         NotBuiltError: matplotlib is not installed.
@@ -113,7 +113,7 @@ def make_page(runs: Sequence[Judged]) -> str:
     for judged in runs:
         first, *others = judged.verdict.findings
         name = f"<h1>{escape(judged.name)}</h1>" if len(runs) > 1 else ""
-        remedy = f"<p>What to do: {escape(first.remedy)}</p>" if first.remedy else ""
+        remedy = f"<p>Fix: {escape(first.remedy)}</p>" if first.remedy else ""
         also = "".join(f"<li>{escape(str(each))}</li>" for each in others)
         numbers = "".join(
             f"<div><dt>{escape(key)}</dt><dd>{value}</dd></div>" for key, value in _numbers(judged).items()
@@ -132,14 +132,14 @@ def make_page(runs: Sequence[Judged]) -> str:
 
 
 def _decisions(judged: Judged, whose: str) -> str:
-    """What was decided, newest last, with reasons."""
+    """Return the table of decisions with their reasons, newest last."""
     events = judged.run.decisions
     if not events:
         return ""
     kinds = ([each for each in events if type(each) is kind] for kind in dict.fromkeys(map(type, events)))
-    shown = sorted((each for kind in kinds for each in kind[-MOST_DECISIONS:]), key=lambda each: each.t_s)
+    shown = sorted((each for kind in kinds for each in kind[-MAX_DECISIONS:]), key=lambda each: each.t_s)
     left = len(events) - len(shown)
-    note = f"The newest of each kind; the event files have {left} more." if left else "Each with its reason."
+    note = f"The latest of each type; the event files have {left} more." if left else "All decisions, with reasons."
     rows = "".join(
         f"<tr><td>{format_seconds(max(0.0, event.t_s - judged.began_s))}</td>"
         f"<td>{html.escape(textwrap.shorten(str(event), 400))}</td></tr>"

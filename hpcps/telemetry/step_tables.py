@@ -1,8 +1,8 @@
-"""The steps of a long run, as rows of HDF5 tables: a quarter of the bytes of JSON lines, and read without parsing.
+"""Stores the steps of a long run in HDF5 tables, which are a quarter the size of JSON lines and need no parsing.
 
-HDF5 lays a table out in one piece and closes the file; each step then is one plain write into its row. So the file is
-whole at every moment, needs no lock, and can be read while it grows. Rows that are not written yet are zeros and take
-no room. When a table is full the next file has a larger one: ``steps-r001-00.h5``, ``steps-r001-01.h5``, ...
+HDF5 allocates a contiguous table and closes the file; each step is then one ``pwrite`` into its row. The file is
+therefore always valid, needs no lock, and can be read while it grows. Unwritten rows are sparse zeros. When a table is
+full, the next file gets a larger one: ``steps-r001-00.h5``, ``steps-r001-01.h5``, ...
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from hpcps.errors import DataError
 __all__ = ["Steps", "StepTables", "as_steps", "join_steps", "read_steps"]
 
 Steps: TypeAlias = "np.recarray[Any, Any]"
-"""A row a step, with the fields of `StepEvent`."""
+"""One row per step, with the fields of `StepEvent`."""
 
 FIRST_ROWS = 1 << 14
-"""Of the first table; each next one has twice as many."""
+"""Rows in the first table; each further table has twice as many."""
 
 _KINDS = get_type_hints(StepEvent)
 _NAMES = sorted(StepEvent.__struct_fields__, key=lambda name: name == "step")
-"""The number, which is never 0, stands last: a row that has it is whole."""
+"""The step number, which is never 0, is the last column, so a row that has it is complete."""
 _CODES = [{int: "iq", float: "fd"}[_KINDS[name]][name == "t_s" or name.endswith("_bytes")] for name in _NAMES]
 _PACKED = struct.Struct("<" + "".join(_CODES))
 _IN_FILE = np.dtype([(name, f"<{code}") for name, code in zip(_NAMES, _CODES, strict=True)])
@@ -44,38 +44,38 @@ class StepTables:
     """Writes the steps of one rank.
 
     Args:
-        folder: of the run.
+        folder: the run directory.
         rank: world rank.
-        began_s: when the run began, by which a reader knows its files.
+        began_s: start time of the run, by which readers identify its files.
     """
 
     def __init__(self, folder: Path, *, rank: int, began_s: float) -> None:
         self._folder, self._rank, self._began_s = folder, rank, began_s
         self._file: int | None = None
         self._num_files = 0
-        self._places: Iterator[int] = iter(())
+        self._offsets: Iterator[int] = iter(())
 
     def add(self, step: StepEvent) -> None:
         """Write a row.
 
         Raises:
-            OSError: there is no room, no permission or no folder.
+            OSError: the disk is full, or the directory is missing or not writable.
         """
-        place = next(self._places, None)
-        if place is None or self._file is None:
+        offset = next(self._offsets, None)
+        if offset is None or self._file is None:
             self.close()
-            self._file, self._places = self._open_next()
-            place = next(self._places)
-        os.pwrite(self._file, _PACKED.pack(*_values(step)), place)
+            self._file, self._offsets = self._open_next()
+            offset = next(self._offsets)
+        os.pwrite(self._file, _PACKED.pack(*_values(step)), offset)
 
     def close(self) -> None:
-        """A second call does nothing."""
+        """Close the file. Idempotent."""
         if self._file is not None:
             file, self._file = self._file, None
             os.close(file)
 
     def _open_next(self) -> tuple[int, Iterator[int]]:
-        """A new file, which gets its name when it is whole, and the places of its rows."""
+        """Create the next file atomically, and return its descriptor and the offsets of its rows."""
         import h5py
 
         path = self._folder / f"steps-r{self._rank:03d}-{self._num_files:02d}.h5"
@@ -87,15 +87,15 @@ class StepTables:
             first = lay_out(file, "steps", shape=(num_rows,), dtype=_IN_FILE)
         new.replace(path)
         self._num_files += 1
-        places = range(first, first + num_rows * _PACKED.size, _PACKED.size)
-        return os.open(path, os.O_WRONLY | os.O_NOFOLLOW), iter(places)
+        offsets = range(first, first + num_rows * _PACKED.size, _PACKED.size)
+        return os.open(path, os.O_WRONLY | os.O_NOFOLLOW), iter(offsets)
 
 
 def read_steps(folder: Path, *, rank: int, began_s: float) -> list[npt.NDArray[Any]]:
-    """The written rows of each of a rank's tables, where they lie in the files; those of another run are left out.
+    """Memory-map the written rows of each of a rank's tables, ignoring the tables of other runs.
 
     Raises:
-        DataError: a file is no such table.
+        DataError: a file is not a step table.
     """
     tables: list[npt.NDArray[Any]] = []
     while (path := folder / f"steps-r{rank:03d}-{len(tables):02d}.h5").exists():
@@ -118,11 +118,11 @@ def read_steps(folder: Path, *, rank: int, began_s: float) -> list[npt.NDArray[A
 
 
 def as_steps(steps: Iterable[StepEvent]) -> Steps:
-    """Events as rows."""
+    """Convert events to rows."""
     return np.array(list(map(_values, steps)), _IN_MEMORY).view(np.recarray)
 
 
 def join_steps(parts: Iterable[npt.NDArray[Any]]) -> Steps:
-    """Rows in one table in memory, less those that a network's file system does not show yet."""
+    """Concatenate rows in memory, dropping those that a network file system does not show yet."""
     whole = (np.asarray(part[part["step"] > 0], _IN_MEMORY) for part in parts)
     return np.concatenate([np.empty(0, _IN_MEMORY), *whole]).view(np.recarray)

@@ -1,9 +1,9 @@
-"""Sum up a run: throughput, what each worker's steps took, staleness, and efficiency. Reads events only.
+"""Summarizes a run from its events: throughput, step times per worker, staleness and efficiency.
 
-The rule of the steady part, the same for every run so that runs can be compared: a worker's step belongs to it if
+The steady state is defined identically for all runs, so that they can be compared. A worker's step belongs to it if
     - it is not among the worker's first ``SETTLE_STEPS`` steps, and
-    - it started at or after the first "shares" event whose reason does not begin with "warm-up", where there is one.
-Throughput is all samples of these steps over the time from the earliest start to the latest end.
+    - it started at or after the first "shares" event whose reason does not begin with "warm-up", if there is one.
+Throughput is the total samples of these steps over the time from the earliest start to the latest end.
 """
 
 from __future__ import annotations
@@ -24,22 +24,22 @@ from hpcps.telemetry.step_tables import Steps, join_steps
 
 __all__ = ["RunSummary", "efficiency", "judge", "s_star_of_speeds", "summarize"]
 
-LEAST_STEPS = 20
-"""Steps of a worker that a verdict rests on at least."""
+MIN_STEPS = 20
+"""Minimum number of steps per worker in a diagnosis."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunSummary:
-    """What a run did.
+    """The summary of a run.
 
     Args:
-        samples_per_s: throughput of the steady part, all workers together.
-        num_samples: samples of the steady part.
-        num_steps: steps of the steady part, counted over all workers.
-        before: each worker's times over its first steps, the untimed ones left out; in rank order.
-        after: each worker's times over the steady part; in rank order.
-        staleness_mean: over pushes where servers report it, else over worker steps, in versions.
-        staleness_max: the largest, in versions.
+        samples_per_s: total steady-state throughput.
+        num_samples: samples in the steady state.
+        num_steps: steps in the steady state, summed over workers.
+        before: each worker's median times in its timed steps before the steady state, in rank order.
+        after: each worker's median times in the steady state, in rank order.
+        staleness_mean: in versions; over pushes if the servers report it, otherwise over worker steps.
+        staleness_max: maximum staleness, in versions.
     """
 
     samples_per_s: float
@@ -52,10 +52,10 @@ class RunSummary:
 
 
 def summarize(run: RunEvents) -> RunSummary:
-    """Sum up a run by the rule of this module.
+    """Summarize a run; the module docstring defines the steady state.
 
     Raises:
-        DataError: a worker has no step in the steady part.
+        DataError: a worker has no step in the steady state.
     """
     since_s = _settled_s(run)
     before: list[WorkerTimes] = []
@@ -65,7 +65,7 @@ def summarize(run: RunEvents) -> RunSummary:
         late = _steady(own, since_s)
         if not len(late):
             raise DataError(
-                f"cannot sum up run {str(run.folder)!r}: rank {rank} has {len(own)} steps and none after the speed"
+                f"cannot summarize run {str(run.folder)!r}: rank {rank} has {len(own)} steps and none after the speed"
                 f" measurement, need more than {SETTLE_STEPS}; train for more steps",
                 rank=rank,
             )
@@ -74,7 +74,7 @@ def summarize(run: RunEvents) -> RunSummary:
         after.append(_times_of(late))
         parts.append(late)
     if not parts:
-        raise DataError(f"cannot sum up run {str(run.folder)!r}: got no worker step, need some; train for more steps")
+        raise DataError(f"cannot summarize run {str(run.folder)!r}: got no worker step, need some; train for longer")
     steady = join_steps(parts)
     span_s = float(steady.t_s.max() - (steady.t_s - steady.step_s).min())
     num_samples = int(steady.num_samples.sum())
@@ -91,29 +91,29 @@ def summarize(run: RunEvents) -> RunSummary:
 
 
 def judge(run: RunEvents) -> Diagnosis:
-    """Find what holds a run back, by its steps since speeds, groups, codecs or routes last changed.
+    """Diagnose a run from its steps since the last change of speeds, groups, codecs or routes.
 
     Raises:
-        DataError: no worker made a step.
+        DataError: no step has samples.
     """
     changes = (*run.changes, *run.groupings, *run.codecs, *run.moves, *run.exchanges[1:])
     since_s, steps = max([_settled_s(run), *(change.t_s for change in changes)]), {}
     for rank, own in run.by_rank().items():
         late = _steady(own, since_s)
-        some = late if len(late) >= LEAST_STEPS else own[-min(LEAST_STEPS, max(1, len(own) - 1)) :]
+        some = late if len(late) >= MIN_STEPS else own[-min(MIN_STEPS, max(1, len(own) - 1)) :]
         steps[rank] = np.column_stack([some[name] for name in STEP_FIELDS])
     evidence = Evidence(run.runs[0].config if run.runs else RunConfig())
     for event in run.events:
         evidence.note(event)
-    verdict = evidence.judge(steps)
-    if verdict is None:
-        remedy = "read batches by a DistributedLoader, which counts them" if steps else "wait until it trains"
-        raise DataError(f"cannot judge run {str(run.folder)!r}: got no step with samples, need some; {remedy}")
-    return verdict
+    diagnosis = evidence.judge(steps)
+    if diagnosis is None:
+        remedy = "load batches with a DistributedLoader, which counts them" if steps else "wait until training starts"
+        raise DataError(f"cannot diagnose run {str(run.folder)!r}: got no step with samples, need some; {remedy}")
+    return diagnosis
 
 
 def s_star_of_speeds(speeds: Sequence[float]) -> float:
-    """Ideal speed-up of a balanced over an equal split: mean over least speed.
+    """Return the ideal speedup of a balanced over an equal split: mean speed over minimum speed.
 
     Args:
         speeds: relative speed of each worker, above 0.
@@ -129,10 +129,10 @@ def s_star_of_speeds(speeds: Sequence[float]) -> float:
 
 
 def efficiency(measured_speedup: float, s_star: float) -> float:
-    """Heterogeneity efficiency: the part of the ideal speed-up that was reached.
+    """Return the heterogeneity efficiency: the measured speedup as a fraction of the ideal one.
 
     Raises:
-        ConfigError: ``s_star`` is below 1, which no split can have.
+        ConfigError: ``s_star`` is below 1, which is impossible.
     """
     if s_star < 1:
         raise ConfigError(f"cannot compute efficiency: got S* = {s_star:.3f}, need at least 1; check the speeds")
@@ -140,7 +140,7 @@ def efficiency(measured_speedup: float, s_star: float) -> float:
 
 
 def _settled_s(run: RunEvents) -> float:
-    """When the first shares by speed came; long ago where none did."""
+    """Return the time of the first speed-based batch sizes, or minus infinity if there were none."""
     return next((shares.t_s for shares in run.shares if not shares.reason.startswith("warm-up")), float("-inf"))
 
 

@@ -1,4 +1,4 @@
-"""Scalars for TensorBoard, by samples trained on: so runs of unlike batches compare, and a restart goes on in line."""
+"""TensorBoard scalars, indexed by samples trained on, so that batch sizes compare and resumed runs continue a curve."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ __all__ = ["TensorBoard"]
 
 logger = logging.getLogger(__name__)
 
-MOST_RANKS = 8
-"""More of them have no curve each, but three together."""
+MAX_RANKS = 8
+"""With more ranks than this, only the minimum, median and maximum are written."""
 
 
 class TensorBoard:
-    """Writes an event file into a folder.
+    """Writes a TensorBoard event file into a directory.
 
     Raises:
-        LaunchError: tensorboard is not installed, or the folder cannot be written.
+        LaunchError: tensorboard is not installed, or the directory is not writable.
     """
 
     def __init__(self, folder: str) -> None:
@@ -37,22 +37,22 @@ class TensorBoard:
                 f"{self._what}: {error}; run pip install tensorboard, or leave out --tensorboard"
             ) from error
         except OSError as error:
-            raise LaunchError(f"{self._what}: {error.strerror}; choose another folder by --tensorboard") from error
+            raise LaunchError(f"{self._what}: {error.strerror}; pass another directory to --tensorboard") from error
 
-    def show(self, progress: ProgressEvent, verdict: Diagnosis | None) -> None:
+    def show(self, progress: ProgressEvent, diagnosis: Diagnosis | None) -> None:
         if self._writer is None:
             return
         try:
-            for gauge in gauges(progress, verdict):
+            for gauge in gauges(progress, diagnosis):
                 values, all_ = gauge.values, gauge.values.values()
-                if gauge.label == "rank" and len(values) > MOST_RANKS:
+                if gauge.label == "rank" and len(values) > MAX_RANKS:
                     values = {"least": min(all_), "median": statistics.median(all_), "most": max(all_)}
                 for key, value in values.items():
                     tag = f"{gauge.name}/{key}" if key else f"job/{gauge.name}"
                     self._writer.add_scalar(tag, value, progress.num_samples)
             self._writer.flush()
         except OSError as error:
-            logger.warning("%s: %s; the job goes on without", self._what, error.strerror)
+            logger.warning("%s: %s; the job continues without TensorBoard", self._what, error.strerror)
             self._writer = None
 
     def close(self) -> None:

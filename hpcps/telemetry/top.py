@@ -1,6 +1,6 @@
-"""A run as it is now, for a terminal, by textual, which only this module loads.
+"""``hpcps top``: a live terminal view of a run. Only this module imports textual.
 
-Nothing is said by colour alone, and nothing that a user named is read as markup.
+No information is conveyed by color alone, and user-supplied text is never interpreted as markup.
 """
 
 from __future__ import annotations
@@ -29,33 +29,33 @@ from hpcps.telemetry.summary import judge
 
 __all__ = ["Top", "View", "as_text", "look"]
 
-LOOK_S = 2.0
-"""Between two readings."""
-MOST_SERVERS = 3
-"""The busiest ones are shown."""
+POLL_S = 2.0
+"""Refresh interval."""
+MAX_SERVERS = 3
+"""Only this many servers, the busiest, are shown."""
 _HOST_WIDTH = 12
 _LEVELS = "▁▂▃▄▅▆▇█"
 _NUM_RATES, _NUM_LOGGED = 30, 10_000
-"""Last events of progress whose rates are drawn, and in which logged values are looked for."""
+"""Numbers of recent progress events in the throughput sparkline and in the search for logged values."""
 _ORDERS: dict[str, Callable[[WorkerTimes], float]] = {
     "longest compute": lambda worker: -worker.compute_s,
     "longest wait": lambda worker: -worker.idle_s,
     "lowest speed": lambda worker: worker.speed,
     "rank": lambda worker: worker.rank,
 }
-_HEAD = f"{'rank':>4} {'host':<{_HOST_WIDTH}} {'samples':>7} {'speed, 1/s':>10} {'█ computes':>10} {'░ waits':>9}  step"
+_HEAD = f"{'rank':>4} {'host':<{_HOST_WIDTH}} {'samples':>7} {'samples/s':>10} {'█ compute':>10} {'░ wait':>9}  step"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class View:
-    """What there is to see.
+    """The content of the screen.
 
     Args:
         title: the run and its state.
-        verdict: what holds it back, or why that is not known.
-        lines: what else is known, a line each.
-        workers: their last steps.
-        hosts: by rank.
+        verdict: the bottleneck diagnosis, or why there is none.
+        lines: further status lines.
+        workers: the workers' recent step times.
+        hosts: host names by rank.
     """
 
     title: str
@@ -65,7 +65,7 @@ class View:
     hosts: dict[int, str] = dataclasses.field(default_factory=dict)
 
     def rows(self, width: int, order: str = "rank") -> list[str]:
-        """A worker a row, with its step as a bar in what is left of so many columns."""
+        """Return one row per worker, with its step drawn as a bar in the rest of ``width`` columns."""
         longest_s = max((max(worker.step_s, worker.compute_s) for worker in self.workers), default=1.0)
         per_s = max(4, width - _HEAD.index("step")) / longest_s
         rows = []
@@ -80,10 +80,10 @@ class View:
 
 
 def look(reader: RunReader) -> View:
-    """Read what is new of a run.
+    """Read the new events of a run and build its view.
 
     Raises:
-        DataError: it cannot be read.
+        DataError: the run cannot be read.
     """
     run, now_s = reader.read(most_steps=STRETCH_STEPS), time.time()
     first = run.runs[0]
@@ -95,38 +95,40 @@ def look(reader: RunReader) -> View:
     seen = "" if len(run.runs) == first.world_size else f"files of {len(run.runs)} of "
     title = f"{run.folder.resolve().name}: {state}, {seen}{first.world_size} ranks, {first.config.sync_mode} mode"
     try:
-        verdict = judge(run)
+        diagnosis = judge(run)
     except DataError as error:
         return View(title=title, verdict=str(error) if len(run.steps) else "no step yet")
     hosts = {each.rank: each.host for each in run.runs}
-    return View(title=title, verdict=str(verdict), lines=_lines(run, verdict), workers=verdict.workers, hosts=hosts)
+    return View(
+        title=title, verdict=str(diagnosis), lines=_lines(run, diagnosis), workers=diagnosis.workers, hosts=hosts
+    )
 
 
-def _lines(run: RunEvents, verdict: Diagnosis) -> list[str]:
-    lines = [f"also: {finding.text}" for finding in verdict.findings[1:3]]
-    speed = f"{verdict.reached_frac:.0%} of the possible speed, S* {verdict.s_star:.2f}"
+def _lines(run: RunEvents, diagnosis: Diagnosis) -> list[str]:
+    lines = [f"also: {finding.text}" for finding in diagnosis.findings[1:3]]
+    speed = f"{diagnosis.reached_frac:.0%} of ideal throughput, S* {diagnosis.s_star:.2f}"
     if run.progress:
         last = functools.reduce(lambda earlier, each: each.after(earlier), run.progress[-_NUM_LOGGED:])
-        lines.append(str(last).rpartition("; ")[0])
+        lines.append(last.line().status)
         rates = [each.samples_per_s for each in run.progress[-_NUM_RATES:]]
         speed += ", samples/s " + "".join(_LEVELS[round(7 * rate / (max(rates) or 1))] for rate in rates)
     lines.append(speed)
     queues = {load.server: load.queue for load in run.loads}
-    for server in sorted(verdict.busy_frac, key=lambda each: -verdict.busy_frac[each])[:MOST_SERVERS]:
-        lines.append(f"server {server} works {verdict.busy_frac[server]:.0%} of the time, queue up to {queues[server]}")
+    for server in sorted(diagnosis.busy_frac, key=lambda each: -diagnosis.busy_frac[each])[:MAX_SERVERS]:
+        lines.append(f"server {server} is {diagnosis.busy_frac[server]:.0%} busy, queue up to {queues[server]}")
     for event in run.decisions[-1:]:
         lines.append(f"at {format_seconds(max(0.0, event.t_s - run.runs[0].began_s))}: {event}")
     return lines
 
 
 def as_text(view: View) -> str:
-    """All of it, to be printed."""
+    """Render the whole view as plain text."""
     rows = view.rows(shutil.get_terminal_size().columns)
     return "\n".join([view.title, view.verdict, *view.lines, *(["", _HEAD, *rows] if rows else [])])
 
 
 class Top(App[None]):
-    """Shows a view, and reads on; in the terminal's own colours."""
+    """Shows a view in the terminal's own colors and refreshes it periodically."""
 
     CSS = """
     #run { max-height: 60%; margin-bottom: 1 }
@@ -139,7 +141,7 @@ class Top(App[None]):
 
     def __init__(self, reader: RunReader, view: View) -> None:
         super().__init__(ansi_color=True)
-        self.animation_level = "none"  # each frame would cross ssh
+        self.animation_level = "none"  # animation frames are slow over ssh
         self._reader, self._view = reader, view
         self._orders = list(_ORDERS)
 
@@ -162,10 +164,10 @@ class Top(App[None]):
 
     async def _follow(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             try:
                 self._view = await asyncio.to_thread(look, self._reader)
-            except DataError as error:  # as between two lives of a job
+            except DataError as error:  # for example, between two attempts of a job
                 self._view = dataclasses.replace(self._view, title=str(error))
             self._draw()
 

@@ -1,7 +1,7 @@
-"""The traced steps of a run as one timeline, in the Trace Event Format that Perfetto and Chrome read.
+"""Merges the traced steps of a run into one timeline, in the Trace Event Format of Perfetto and Chrome.
 
-A rank is a process there and each kind of span a track. Spans of one kind that overlap, such as the pushes of several
-shards, are one slice. All times are by one rank's clock: `hpcps.telemetry.tracing` says how clocks are compared.
+Each rank is a process and each kind of span a track. Overlapping spans of one kind, such as the pushes of several
+shards, merge into one slice. All times use one rank's clock; `hpcps.telemetry.tracing` measures the clock offsets.
 """
 
 from __future__ import annotations
@@ -15,10 +15,13 @@ from hpcps.telemetry.reader import RunEvents
 
 __all__ = ["Clock", "Trace", "align", "make_trace"]
 
+_LABELS = {"answer": "pull response", "share": "forward response"}
+"""Display names of the span kinds whose stored name differs."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Clock:
-    """How far a rank's clock is ahead of the first one's, and the most that this may be off by."""
+    """A rank's clock offset from the reference clock, and the bound on its error."""
 
     ahead_s: float = 0.0
     error_s: float = 0.0
@@ -29,9 +32,9 @@ class Trace:
     """A timeline.
 
     Args:
-        events: as the format has them.
-        clocks: of the ranks in it.
-        seconds: its length.
+        events: in the Trace Event Format.
+        clocks: clock offsets of its ranks.
+        seconds: its duration.
     """
 
     events: list[dict[str, object]]
@@ -40,19 +43,20 @@ class Trace:
 
 
 def align(lags_s: Mapping[int, Mapping[int, float]]) -> dict[int, Clock]:
-    """The clocks of all ranks that ticks went to and fro between, beginning with the one that heard of most.
+    """Estimate the clock offsets of all ranks that exchanged ticks, relative to the rank with the most peers.
 
-    No tick comes before it left, so a clock is ahead of its peer's by at most the lag of the peer's ticks, and by at
-    least minus that of its own. Where a known clock fits between them it is that one, as on one host; else the middle.
+    A tick cannot arrive before it is sent, so a clock's offset from its peer is at most the lag of the peer's ticks and
+    at least minus the lag of its own. If a known offset lies within these bounds, as on a shared host, that offset is
+    used; otherwise the midpoint.
 
     Args:
-        lags_s: by rank and peer, the least time from a tick's leaving, by the peer's clock, to its coming, by the own.
+        lags_s: by rank and peer, the minimum of arrival time (own clock) minus send time (peer's clock).
 
     Source: F. Cristian, Probabilistic clock synchronization, Distributed Computing 3 (1989).
     """
     known = [max(sorted(lags_s), key=lambda rank: len(lags_s[rank]))]
     clocks = {known[0]: Clock()}
-    for rank in known:  # it grows
+    for rank in known:  # the list grows during the loop
         own = clocks[rank]
         for peer, lag_s in sorted(lags_s[rank].items()):
             if peer not in clocks and rank in lags_s.get(peer, {}):
@@ -65,7 +69,7 @@ def align(lags_s: Mapping[int, Mapping[int, float]]) -> dict[int, Clock]:
 
 
 def make_trace(run: RunEvents, name: str) -> Trace:
-    """The timeline of one of a run's traces; a rank whose clock is not known is left out."""
+    """Build the timeline of the named trace, omitting ranks whose clock offset is unknown."""
     parts = [part for part in run.traces if part.trace == name]
     clocks = align({part.rank: part.lags_s for part in parts})
     spans = {rank: [span for part in parts if part.rank == rank for span in part.spans] for rank in sorted(clocks)}
@@ -75,12 +79,12 @@ def make_trace(run: RunEvents, name: str) -> Trace:
     first_s, places = min(times, default=0.0), {each.rank: each for each in run.runs}
     events: list[dict[str, object]] = []
     for rank, own in spans.items():
-        process = {"pid": rank + 1}  # 0 is the kernel's
+        process = {"pid": rank + 1}  # pid 0 is reserved for the kernel
         events += _named("process", f"rank {rank}: {places[rank].role} on {places[rank].host}", process, order=rank)
         for order, kind in enumerate(SPAN_KINDS):
-            track = {**process, "tid": max(spans) + 2 + len(SPAN_KINDS) * rank + order}  # no process has it
+            track = {**process, "tid": max(spans) + 2 + len(SPAN_KINDS) * rank + order}  # distinct from all pids
             slices = list(_overlapping(span for span in own if span.kind == kind))
-            events += _named("thread", kind, track, order=order) if slices else []
+            events += _named("thread", _LABELS.get(kind, kind), track, order=order) if slices else []
             events += [{**track, **_slice(each, zero_s=first_s + clocks[rank].ahead_s)} for each in slices]
     return Trace(events=events, clocks=clocks, seconds=max(times, default=0.0) - first_s)
 
@@ -109,5 +113,5 @@ def _slice(spans: list[Span], *, zero_s: float) -> dict[str, object]:
     )
     kind, what = spans[0].kind, ", ".join(sorted({span.what for span in spans}))
     facts = {"what": what, "count": len(spans), "bytes": sum(span.num_bytes for span in spans)}
-    name = f"step {what}" if kind == "step" else kind
+    name = f"step {what}" if kind == "step" else _LABELS.get(kind, kind)
     return {"ph": "X", "name": name, "cat": kind, "ts": began_us, "dur": ended_us - began_us, "args": facts}

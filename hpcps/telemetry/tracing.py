@@ -1,11 +1,11 @@
-"""A dozen steps of all ranks, traced on demand.
+"""Traces twelve steps on all ranks, on demand.
 
     a flag, or a file that the first server finds ──▶ each worker traces its next steps
-    a worker, between any two of them ── Tick ──▶ each server, which traces until all workers are through
-                                      ◀── Tick ──
+    a worker, after each of these steps ── Tick ──▶ each server, which traces until all workers are done
+                                        ◀── Tick ──
 
-A tick says when it left, and whoever gets it notes how much later it came, by its own clock. The least lags of both
-ways bound how the two clocks differ at the time of the trace, whatever they have drifted since the start.
+A tick carries its send time, and the receiver records the lag on its own clock. The minimum lags in both directions
+bound the clock offset at the time of the trace, regardless of drift since the start of the run.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ __all__ = ["ServerTraces", "TraceRequests", "WorkerTraces", "trace_on_signal"]
 logger = logging.getLogger(__name__)
 
 TRACED_STEPS = 12
-_LOOK_S = 1.0
-"""Between two looks for a request."""
+_POLL_S = 1.0
+"""Poll interval for the request file."""
 
 
 def trace_on_signal(folder: Path | None) -> None:
-    """Let USR2 ask for a trace of the run in this folder, unless the script has another use for it."""
+    """Make SIGUSR2 request a trace of the run in this directory, unless the script handles that signal."""
     before = signal.getsignal(signal.SIGUSR2)
     is_free = before == signal.SIG_DFL or isinstance(before, TraceRequests)
     if folder is not None and is_free and threading.current_thread() is threading.main_thread():
@@ -44,7 +44,7 @@ def trace_on_signal(folder: Path | None) -> None:
 
 
 class TraceRequests:
-    """The file by which a trace of the run in a folder is asked for."""
+    """The file that requests a trace of the run in a directory."""
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / TRACE_REQUEST
@@ -52,35 +52,35 @@ class TraceRequests:
         self._num_taken = 0
 
     def __call__(self, *_: object) -> None:
-        """Ask, as the handler of a signal."""
+        """Request a trace. This is the signal handler."""
         with contextlib.suppress(OSError):
             self._path.touch(0o600)
 
     def poll(self, now_s: float) -> str:
-        """The name of a trace that somebody has asked for; empty: none."""
+        """Return the name of a newly requested trace; empty: none."""
         if now_s < self._due_s:
             return ""
-        self._due_s = now_s + _LOOK_S
+        self._due_s = now_s + _POLL_S
         try:
             self._path.unlink()
         except OSError:
             return ""
         self._num_taken += 1
-        logger.info("traces the next %d steps; hpcps trace %s shows them", TRACED_STEPS, self._path.parent)
+        logger.info("tracing the next %d steps; view them with hpcps trace %s", TRACED_STEPS, self._path.parent)
         return f"request-{self._num_taken}"
 
 
 @dataclass(slots=True)
 class _Trace:
-    """One under way: its first span, the least lag of each peer's ticks, and the workers that are through."""
+    """An active trace: the index of its first span, the minimum lag per peer, and the workers that are done."""
 
     first: int
     lags_s: dict[int, float] = field(default_factory=dict)
-    through: set[int] = field(default_factory=set)
+    done: set[int] = field(default_factory=set)
 
 
 class _Traces:
-    """Those under way on one rank, by name."""
+    """The active traces of one rank, by name."""
 
     def __init__(self, channel: Channel, events: EventLog) -> None:
         self._channel = channel
@@ -88,14 +88,14 @@ class _Traces:
         self._events = events
         self._open: dict[str, _Trace] = {}
 
-    def on_tick(self, tick: Tick, came_s: float) -> None:
-        """A tick came."""
+    def on_tick(self, tick: Tick, arrived_s: float) -> None:
+        """Record the lag of a received tick."""
         if tick.trace in self._open:
-            lags_s, lag_s = self._open[tick.trace].lags_s, came_s - tick.sent_s
+            lags_s, lag_s = self._open[tick.trace].lags_s, arrived_s - tick.sent_s
             lags_s[tick.rank] = min(lag_s, lags_s.get(tick.rank, lag_s))
 
     def close(self) -> None:
-        """Write what there is."""
+        """Write all active traces."""
         for name in list(self._open):
             self._end(name)
 
@@ -119,27 +119,27 @@ class WorkerTraces(_Traces):
     """Traces a worker's steps.
 
     Args:
-        channel: its channel.
-        events: where traces go.
-        at_steps: numbers of the steps with which one begins.
+        channel: the worker's channel.
+        events: receives the traces.
+        at_steps: steps at which a trace starts.
     """
 
     def __init__(self, channel: Channel, events: EventLog, *, at_steps: Sequence[int]) -> None:
         super().__init__(channel, events)
         self._at_steps = at_steps
-        self._asked: deque[str] = deque()
+        self._requested: deque[str] = deque()
         self._last_steps: dict[str, int] = {}
 
     def ask(self, name: str) -> None:
-        """Begin one with the next step."""
-        self._asked.append(name)
+        """Start a trace at the next step."""
+        self._requested.append(name)
 
     def after_step(self, number: int) -> None:
-        """A step is over."""
+        """Start, continue or end traces after step ``number``."""
         if number + 1 in self._at_steps:
             self.ask(f"step-{number + 1}")
-        while self._asked:
-            name = self._asked.popleft()
+        while self._requested:
+            name = self._requested.popleft()
             self._begin(name)
             self._last_steps[name] = number + TRACED_STEPS
         for name in list(self._open):
@@ -151,18 +151,18 @@ class WorkerTraces(_Traces):
 
 
 class ServerTraces(_Traces):
-    """Traces a server for as long as any of so many workers does."""
+    """Traces a server while any of ``num_workers`` workers is tracing."""
 
     def __init__(self, channel: Channel, events: EventLog, *, num_workers: int) -> None:
         super().__init__(channel, events)
         self._num_workers = num_workers
 
-    def on_tick(self, tick: Tick, came_s: float) -> None:
+    def on_tick(self, tick: Tick, arrived_s: float) -> None:
         trace = self._begin(tick.trace)
-        super().on_tick(tick, came_s)
+        super().on_tick(tick, arrived_s)
         if not tick.is_last:
             self._tick(tick.rank, tick.trace)
             return
-        trace.through.add(tick.rank)
-        if len(trace.through) == self._num_workers:
+        trace.done.add(tick.rank)
+        if len(trace.done) == self._num_workers:
             self._end(tick.trace)

@@ -1,4 +1,4 @@
-"""Real jobs, seen from outside: the live line, top, traces over unlike clocks, and the probe."""
+"""Monitoring of real jobs: the live line, top, traces with clock offsets, and the probe."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from hpcps.telemetry.profile import read_profile
 from hpcps.telemetry.reader import read_run
 
 HPCPS = [sys.executable, "-m", "hpcps"]
-UNLIKE_CLOCKS = """
+OFFSET_CLOCKS = """
 import os, time
 
 rising, rank = time.monotonic, int(os.environ.get("PMIX_RANK", os.environ.get("PMI_RANK", 0)))
@@ -64,10 +64,10 @@ def test_a_job_in_a_terminal_is_watched_and_traced(
     start: tuple[str, ...], run_mpi: RunMpi, capsys: pytest.CaptureFixture[str]
 ) -> None:
     folder, num_ranks = run_mpi.folder / "hpcps-run", 3 if "launch" in start else 1
-    run_mpi.script((ROOT / "tests/quick/sitecustomize.py").read_text() + UNLIKE_CLOCKS, "sitecustomize.py")
+    run_mpi.script((ROOT / "tests/quick/sitecustomize.py").read_text() + OFFSET_CLOCKS, "sitecustomize.py")
     words = ["env", f"PYTHONPATH={run_mpi.folder}", *HPCPS, *start, "--trace-at=5", run_mpi.script(SCRIPT), "10000"]
     with terminal(words, run_mpi.folder) as job:
-        job.wait(lambda: re.match(r"░+ 0% .*ETA .*; (waits|balanced|the opt)", job.rows[-1]))
+        job.wait(lambda: re.match(r"░+ 0% .*ETA .*; (\d+% lost|balanced|the opt)", job.rows[-1]))
         assert "samples/s" not in "".join(job.rows[:-1]), "there is one line"
         assert main(["top", str(folder)]) == 0
         assert capsys.readouterr().out.startswith("hpcps-run: running for ")
@@ -110,7 +110,7 @@ def test_a_probe_measures_saves_nothing_else_and_gives_a_prior(
     script = run_mpi.script(SCRIPT)
     flags = ["-n3", "--emulate-speeds=3:1", "--sync-mode=async", "--log-dir=real", "--set=partition.caps=110:0"]
     job = run_mpi.finish(*run_mpi.start([*HPCPS, "probe", *flags, script, "10000"], {"SAVES_TO": "saved"}))
-    assert job.rc == 0 and job.output.count("times as fast as equal shares (S*)") == 1, job.output
+    assert job.rc == 0 and job.output.count("times the throughput of equal batch sizes (S*)") == 1, job.output
     assert {path.name for path in run_mpi.folder.iterdir()} == {"script.py", "output.txt", "hpcps-probe"}
     path = run_mpi.folder / "hpcps-probe" / "profile.json"
     profile = read_profile(path)

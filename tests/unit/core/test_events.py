@@ -1,4 +1,4 @@
-"""Decisions in words: no raw floats, no names of fields."""
+"""Decision events print as sentences, without raw floats or field names."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ def route(*keys: int, num_bytes: int, reason: str) -> RouteEvent:
 SAID = [
     (
         GroupingEvent(generation=1, groups=((1, 2), (3,)), before_samples_per_s=0.0, samples_per_s=0.1, reason="pace"),
-        "groups of workers are now 1, 2; 3: pace",
+        "worker groups are now 1, 2; 3: pace",
     ),
-    (GroupingFixedEvent(generation=1, reason="two loaders"), "groups stay as they are: two loaders"),
+    (GroupingFixedEvent(generation=1, reason="two loaders"), "worker groups are now fixed: two loaders"),
     (
         SharesEvent(step=23, workers=(1, 2), counts=(40, 12), reason="faster"),
-        "samples of a batch are now rank 1 40, rank 2 12: faster",
+        "local batch sizes are now 40 on rank 1, 12 on rank 2: faster",
     ),
-    (ChangeEvent(worker=2, ratio=2.0, steps=9, reason="slower"), "rank 2 has another speed: slower"),
-    (CostsEvent(weights=(1.0,), error_frac=0.1, reason="first"), "what samples cost is learned anew: first"),
-    (route(num_bytes=0, reason="no room"), "no shard can move: no room"),
-    (route(1, 2, num_bytes=2048, reason="hot"), "2 shards move, 2.0 KiB: hot"),
+    (ChangeEvent(worker=2, ratio=2.0, steps=9, reason="slower"), "rank 2 changed speed: slower"),
+    (CostsEvent(weights=(1.0,), error_frac=0.1, reason="first"), "sample costs were updated: first"),
+    (route(num_bytes=0, reason="no room"), "no shard can migrate: no room"),
+    (route(1, 2, num_bytes=2048, reason="hot"), "migrating 2 shards, 2.0 KiB: hot"),
     (
         MovedEvent(epoch=1, key=2, server=0, num_bytes=8, seconds=0.12345678),
         "moved: epoch 1, key 2, server 0, num_bytes 8, seconds 0.1235",

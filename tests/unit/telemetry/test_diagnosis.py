@@ -1,4 +1,4 @@
-"""What holds a run back: each kind of trouble is named first, with its numbers and a remedy."""
+"""Bottleneck diagnosis: each cause is reported first, with its evidence and a remedy."""
 
 from __future__ import annotations
 
@@ -22,89 +22,92 @@ FAST = 1e9
 LINKS = {1: FAST, 2: FAST, 3: FAST, 4: FAST}
 SPEEDS = (300, 200, 100, 100)
 
-# name, run, kind, what the verdict says
+# name, run, kind, what the diagnosis says
 RUNS = [
-    ("balanced", made_run(SPEEDS, exchange_s=0.01), "balanced", "balanced: 98% of what this cluster can do"),
+    ("balanced", made_run(SPEEDS, exchange_s=0.01), "balanced", "balanced: 98% of this cluster's ideal throughput"),
     (
         "equal shares",
         made_run(SPEEDS, balanced=False),
         "shares",
-        "43% of the cluster's speed is lost waiting for rank 3, which computes longest, as all get equal shares:"
-        " --heterogeneous gives each its share and makes steps up to 1.75 times as fast",
+        "43% of the throughput is lost waiting for straggler rank 3, because all workers have the same batch size;"
+        " --heterogeneous adapts the batch sizes, for up to 1.75 times the throughput",
     ),
     (
         "slow link",
         made_run(SPEEDS, exchange_s=1.4, links={**LINKS, 2: 12e6}),
         "link",
-        "workers wait 74% of the time for rank 2's link: 96 Mb/s, 1.3 s of a step, others have 8 Gb/s:",
+        "74% of the throughput is lost waiting for rank 2's link: 96 Mb/s, 1.3 s per step, others have 8 Gb/s;",
     ),
     (
         "slow links",
         made_run(SPEEDS, exchange_s=1.4, links=dict.fromkeys(LINKS, 12e6)),
         "links",
-        "workers wait 74% of the time for the links: 96 Mb/s, 1.3 s of a step:",
+        "74% of the throughput is lost waiting for the network: 96 Mb/s, 1.3 s per step;",
     ),
     (
         "hot server",
         made_run(SPEEDS, exchange_s=0.3, busy_frac=(0.05, 0.35), links=LINKS),
         "server",
-        "workers wait 37% of the time for server 1, which works 35% of the time: add one by --server-num",
+        "37% of the throughput is lost waiting for server 1, which is busy 35% of the time;"
+        " add a server with --server-num",
     ),
     (
         "too many groups",
         made_run((100,) * 8, exchange_s=0.5, busy_frac=(0.97,), num_groups=8),
         "groups",
-        "workers wait 50% of the time for server 0, which works 97% of the time: 8 groups send it the whole model",
+        "50% of the throughput is lost waiting for server 0, which is busy 97% of the time: 8 groups each push"
+        " the whole model",
     ),
     (
         "throttled worker",
         made_run((300, 100, 100, 100), slower=(2, 3.0)),
         "throttled",
-        "rank 2 takes 3.0 times as long since 25.1 s into the run: look at its temperature, its clock",
+        "rank 2 is throttled: it takes 3.0 times as long since 25.1 s into the run; check its temperature, its clock",
     ),
     (
         "small model",
         made_run(SPEEDS, global_batch=7, exchange_s=0.05, links=LINKS),
         "model",
-        "the model is too small to gain from more workers: a step computes 10.0 ms and exchanges 50.0 ms: use fewer",
+        "the model is too small to gain from more workers: a step computes for 10.0 ms and communicates for"
+        " 50.0 ms; use fewer",
     ),
 ]
 
 
 @pytest.mark.parametrize(("run", "kind", "said"), [each[1:] for each in RUNS], ids=[each[0] for each in RUNS])
 def test_the_verdict(run: RunEvents, kind: str, said: str) -> None:
-    verdict = judge(run)
-    assert str(verdict).startswith(said)
-    assert verdict.findings[0].kind == kind
-    assert 0 < verdict.reached_frac <= 1
-    assert verdict.described()["verdict"] == str(verdict)
+    diagnosis = judge(run)
+    assert str(diagnosis).startswith(said)
+    assert diagnosis.findings[0].kind == kind
+    assert 0 < diagnosis.reached_frac <= 1
+    assert diagnosis.described()["verdict"] == str(diagnosis)
 
 
 RECORDED = {
-    "balanced": r"balanced: 9\d% of what this cluster can do",
-    "shares": r"waiting for rank [34], .* --heterogeneous gives each its share and makes steps up to 1.7\d times",
-    "throttled": r"rank 1 takes (2.9|3.0|3.1) times as long",
-    "server": r"for server 1, which works \d+% of the time: add one",
+    "balanced": r"balanced: 9\d% of this cluster's ideal throughput",
+    "shares": r"straggler rank [34], .* --heterogeneous adapts the batch sizes, for up to 1.7\d times",
+    "throttled": r"rank 1 is throttled: it takes (2.9|3.0|3.1) times as long",
+    "server": r"for server 1, which is busy \d+% of the time; add a server",
     "link": r"for rank 3's link: eth0 of hpcps-4 at 9\S+ Mb/s, .* others have",
-    "interface": r"for the links: eth0 of hpcps-\d at 9\S+ Mb/s, ib0 is not used",
-    "groups": r"7 groups send it the whole model each: form larger groups",
+    "interface": r"for the network: eth0 of hpcps-\d at 9\S+ Mb/s, ib0 is not used",
+    "groups": r"7 groups each push the whole model to it; form larger groups",
     "model": r"the model is too small to gain",
 }
 
 
 @pytest.mark.parametrize(("kind", "said"), RECORDED.items(), ids=list(RECORDED))
 def test_the_verdict_of_a_real_run(kind: str, said: str, tmp_path: Path) -> None:
-    verdict = judge(read_run(recorded(kind, tmp_path)))
-    assert verdict.findings[0].kind == kind and re.search(said, str(verdict)), verdict
+    diagnosis = judge(read_run(recorded(kind, tmp_path)))
+    assert diagnosis.findings[0].kind == kind and re.search(said, str(diagnosis)), diagnosis
 
 
 @pytest.mark.parametrize(
     ("with_port", "said"),
     [
-        ((), "1.4 s of a step"),
-        ((2,), "1.4 s of a step"),  # alone it could not use it
-        ((0, 1), "1.4 s of a step"),
-        ((0, 2), "ib0 is not used: export OMPI_MCA_btl_tcp_if_include=ib0"),
+        ((), "1.4 s per step"),
+        ((2,), "1.4 s per step"),  # alone it could not use it
+        ((0, 1), "1.4 s per step"),
+        ((0, 2), "ib0 is not used; export OMPI_MCA_btl_tcp_if_include=ib0"),
     ],
 )
 def test_a_slow_link_is_named_by_its_interface(with_port: tuple[int, ...], said: str) -> None:
@@ -116,8 +119,8 @@ def test_a_slow_link_is_named_by_its_interface(with_port: tuple[int, ...], said:
         for rank in range(5)
     )
     links = tuple(HostLink(host=host, way="messages", interface="eth0", bytes_per_s=FAST) for host in hosts)
-    verdict = judge(dataclasses.replace(run, runs=ranks, networks=(NetworkEvent(links=links, hosts=hosts),)))
-    assert f"for rank 2's link: eth0 of gpu-02 at 96 Mb/s, {said}" in str(verdict)
+    diagnosis = judge(dataclasses.replace(run, runs=ranks, networks=(NetworkEvent(links=links, hosts=hosts),)))
+    assert f"for rank 2's link: eth0 of gpu-02 at 96 Mb/s, {said}" in str(diagnosis)
 
 
 def test_the_model_is_not_blamed_before_the_servers_have_reported() -> None:
@@ -146,21 +149,21 @@ def test_workers_that_were_never_grouped_step_together_but_in_async_mode(mode: s
 
 
 def test_one_worker_is_not_told_to_use_fewer() -> None:
-    said = "steps are too short: a step computes 10.0 ms and exchanges 50.0 ms: use a larger global batch"
+    said = "steps are too short: a step computes for 10.0 ms and communicates for 50.0 ms; use a larger global batch"
     assert str(judge(made_run((100,), global_batch=1, exchange_s=0.05))) == said
 
 
 def test_a_run_without_steps_cannot_be_judged() -> None:
-    with pytest.raises(DataError, match=r"cannot judge run 'x': got no step with samples, need some; wait until"):
+    with pytest.raises(DataError, match=r"cannot diagnose run 'x': got no step with samples, need some; wait until"):
         judge(RunEvents(folder=Path("x")))
 
 
 @pytest.mark.parametrize(
     ("compute_ms", "pause_ms", "brief"),
     [
-        ([(40, 10, 10), (10, 40, 10), (10, 10, 40)], 0, "waits 50% as compute varies"),
-        ([(210, 10, 10), *[(10, 10, 10)] * 3], 0, "waits 77% for rank 1"),
-        ([(10, 10, 10)] * 10, 500, "balanced: 100% of the possible"),
+        ([(40, 10, 10), (10, 40, 10), (10, 10, 40)], 0, "50% lost to compute jitter"),
+        ([(210, 10, 10), *[(10, 10, 10)] * 3], 0, "77% lost to straggler rank 1"),
+        ([(10, 10, 10)] * 10, 500, "balanced: 100% of ideal throughput"),
     ],
     ids=["in turns", "a loader that stalls", "an evaluation"],
 )
@@ -170,9 +173,9 @@ def test_steps_that_are_not_alike(compute_ms: list[tuple[int, ...]], pause_ms: i
         step_ms = max(row) + pause_ms * (number % len(compute_ms) == 0)
         for rank, own_ms in enumerate(row, 1):
             steps[rank].append([number, 8, own_ms / 1e3, (max(row) - own_ms) / 1e3, step_ms / 1e3, 0, 0])
-    verdict = Evidence(RunConfig()).judge(steps)
-    assert verdict is not None and verdict.findings[0].brief == brief
-    assert [each.brief for each in verdict.findings[1:]] == (["pauses take 83%"] if pause_ms else [])
+    diagnosis = Evidence(RunConfig()).judge(steps)
+    assert diagnosis is not None and diagnosis.findings[0].brief == brief
+    assert [each.brief for each in diagnosis.findings[1:]] == (["pauses take 83%"] if pause_ms else [])
 
 
 def test_where_all_become_slower_no_device_is_blamed() -> None:

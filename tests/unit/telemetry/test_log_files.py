@@ -1,4 +1,4 @@
-"""Logs, events and the sleep of the communication thread."""
+"""Log files, event files and the idle sleep of the progress thread."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_a_link_in_the_folder_is_not_followed(tmp_path: Path, clean_logger: logg
     (tmp_path / "precious").write_text("mine")
     for name in ("events-r000.jsonl", "rank-000.log"):
         (tmp_path / name).symlink_to(tmp_path / "precious")
-    with pytest.raises(LaunchError, match="cannot write .*events-r000.jsonl'.*remove what is there, or choose another"):
+    with pytest.raises(LaunchError, match="cannot write .*events-r000.jsonl'.*remove that path, or choose another"):
         EventLog(tmp_path, rank=0)
     with pytest.raises(LaunchError, match=r"cannot write .*rank-000.log'"):
         open_logs(tmp_path, rank=0, world_size=1, host="gpu-02", role="worker", level="info")

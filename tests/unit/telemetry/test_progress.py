@@ -1,4 +1,4 @@
-"""The progress line, and the same numbers in TensorBoard and for Prometheus."""
+"""The progress line, and the same metrics in TensorBoard and Prometheus."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from terminal import terminal
 
 from hpcps.coordinator.batch_sizes import Progress
 from hpcps.core.config import RunConfig
+from hpcps.core.events import ProgressEvent
 from hpcps.errors import ConfigError, LaunchError
 from hpcps.protocol.control import AssignmentRequest
 from hpcps.telemetry.config import LogConfig
@@ -61,10 +62,10 @@ class Made:
 @pytest.mark.parametrize(
     ("compute_s", "busy_frac", "said"),
     [
-        ((0.097, 0.097), 0.01, "balanced: 97% of the possible"),
-        ((0.025, 0.1), 0.01, "waits 60% for rank 2"),
-        ((0.07, 0.07), 0.28, "waits 30% for server 0"),
-        ((0.07, 0.07), 0.01, "waits 30% for the exchange"),
+        ((0.097, 0.097), 0.01, "balanced: 97% of ideal throughput"),
+        ((0.025, 0.1), 0.01, "60% lost to straggler rank 2"),
+        ((0.07, 0.07), 0.28, "30% lost to server 0"),
+        ((0.07, 0.07), 0.01, "30% lost to communication"),
     ],
 )
 def test_the_line_names_what_holds_the_job_back(
@@ -99,20 +100,48 @@ def test_steps_that_take_longer_than_a_line_have_their_true_rate(capsys: pytest.
     [
         (
             108,
-            "######------ 50% epoch 1/2, 18,950 samples/s, loss 0.4012, auc 0.7000, ETA 12 s; waits 31% for server 1",
+            "######------ 50% epoch 1/2, 18,950 samples/s, loss 0.4012, auc 0.7000, ETA 12 s; 31% lost to server 100",
         ),
-        (79, "###--- 50% 18,950 samples/s, loss 0.4012, ETA 12 s; waits 31% for server 1"),
-        (45, "###--- 50% ETA 12 s; waits 31% for server 1"),
+        (79, "###--- 50% 18,950 samples/s, loss 0.4012, ETA 12 s; 31% lost to server 100"),
+        (45, "###--- 50% ETA 12 s; 31% lost to server 100"),
         (19, "###--- 50% ETA 12 s"),
     ],
 )
 def test_a_live_line_fits_its_terminal(width: int, shown: str) -> None:
-    line = "epoch 1/2, 50% done, 18,950 samples/s, loss 0.4012, auc 0.7000, ETA 12 s; waits 31% for server 1"
-    assert fitted(line, width, marks="#-") == shown
+    event = ProgressEvent(
+        num_samples=1, samples_per_s=18_950, logged={"loss": 0.4012, "auc": 0.7}, num_epochs=2, done_frac=0.5,
+        left_s=12, verdict="31% lost to server 100",
+    )  # fmt: skip
+    assert fitted(event.line(), width, marks="#-") == shown
 
 
 def test_a_job_of_unknown_length_has_no_bar() -> None:
-    assert fitted("epoch 3, 200 samples/s; warming up", 80) == "epoch 3, 200 samples/s; warming up"
+    line = ProgressEvent(num_samples=1, samples_per_s=200, logged={}, epoch=2).line()
+    assert fitted(line, 80) == "epoch 3, 200 samples/s; warming up"
+
+
+def test_the_launcher_draws_the_live_line_from_fields(tmp_path: Path) -> None:
+    """Logged names may look like other fields, and the script's own lines like progress lines."""
+    rank = """
+import sys
+from hpcps.core.events import ProgressEvent
+from hpcps.telemetry.config import LogConfig
+from hpcps.telemetry.displays import open_displays
+[console] = open_displays(LogConfig(), is_alone=False)
+print("hpcps: epoch 9, 9 samples/s; mine", file=sys.stderr)
+for done_frac in (0.25, 0.5):
+    console.show(ProgressEvent(num_samples=1, samples_per_s=20, logged={"a; b, 9% done": 1}, done_frac=done_frac), None)
+input()"""
+    launcher = """
+import os, subprocess, sys
+from hpcps.telemetry.console import RELAY_VARIABLE, relay
+relay(subprocess.Popen(sys.argv[1:], env={**os.environ, RELAY_VARIABLE: "1"}, stderr=subprocess.PIPE))"""
+    rest = "20 samples/s, a; b, 9% done 1.0000; warming up"
+    with terminal([sys.executable, "-c", launcher, sys.executable, "-c", rank], tmp_path, rows=6) as seen:
+        seen.wait(lambda: seen.rows[-1].endswith(f"░ 50% epoch 1, {rest}"))
+        seen.press("\n")
+        assert seen.finish() == 0
+    assert list(filter(None, seen.rows)) == ["hpcps: epoch 9, 9 samples/s; mine", f"hpcps: epoch 1, 50% done, {rest}"]
 
 
 @pytest.mark.parametrize(("num_workers", "slowest"), [(2, "2"), (20, "most")])
@@ -134,7 +163,9 @@ def test_tensorboard_reads_the_scalars_while_it_trains(tmp_path: Path, num_worke
 def test_prometheus_reads_the_page_on_loopback_alone() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        with pytest.raises(LaunchError, match=rf"cannot serve metrics at .*:{port}/.*in use; choose another by --prom"):
+        with pytest.raises(
+            LaunchError, match=rf"cannot serve metrics at .*:{port}/.*in use; pass another port to --prom"
+        ):
             Made((0.1,), step_s=0.1, prometheus=str(port))
         assert len(open_displays(LogConfig(prometheus=str(port)), is_alone=False, goes_on=True)) == 1
     job = Made((0.025, 0.1), step_s=0.1, prometheus=str(port))
@@ -173,11 +204,12 @@ def test_what_is_no_port_is_refused(address: str) -> None:
 
 def test_half_a_line_of_the_script_outlives_the_live_one(tmp_path: Path) -> None:
     code = """
+from hpcps.core.events import ProgressLine
 from hpcps.telemetry.console import Console
 console = Console(is_live=True)
 for number in range(9):
     print("evaluates ...", end="", flush=True)
-    console.show_line(f"epoch {number}, 1 samples/s; warming up")
+    console.show_line(ProgressLine(epoch=f"epoch {number}", throughput="1 samples/s", diagnosis="warming up"))
     print(number, flush=True)"""
     with terminal([sys.executable, "-c", code], tmp_path, rows=6) as seen:
         assert seen.finish() == 0

@@ -1,4 +1,4 @@
-"""Events to numbers, on runs written out here."""
+"""Reading and summarizing synthetic event files."""
 
 from __future__ import annotations
 
@@ -143,7 +143,7 @@ def test_a_bad_line_is_an_error_with_file_and_line(tmp_path: Path, line: str, wh
 def test_a_file_that_cannot_be_read_is_an_error_with_a_remedy(tmp_path: Path) -> None:
     path = tmp_path / "events-r000.jsonl"
     path.mkdir()  # root may read whatever is a file
-    with pytest.raises(DataError, match=rf"cannot read events of '{path}': Is a directory, .*; let its owner"):
+    with pytest.raises(DataError, match=rf"cannot read events of '{path}': Is a directory, .*; ask the owner"):
         read_run(tmp_path)
 
 

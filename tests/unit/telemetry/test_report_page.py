@@ -1,4 +1,4 @@
-"""``hpcps report`` on made-up runs: text, JSON, and a page that needs nothing else."""
+"""``hpcps report`` on synthetic runs: text, JSON and self-contained HTML."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ def test_one_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = save(made_run(SPEEDS, exchange_s=0.01), tmp_path / "<b>run")
     assert main(["report", str(folder)]) == 0
     out = capsys.readouterr().out
-    assert out.startswith("<b>run: balanced: 98% of what this cluster can do\nsamples/s 686, of the possible speed 98%")
+    assert out.startswith(
+        "<b>run: balanced: 98% of this cluster's ideal throughput\nsamples/s 686, of ideal throughput 98%"
+    )
     assert "     1      150   500.0 ms    10.0 ms   510.0 ms\n" in out
     assert out.endswith(f"figures: {folder / 'report.html'}\n")
     page = (folder / "report.html").read_text()
@@ -37,7 +39,7 @@ def test_two_runs_are_compared(tmp_path: Path, capsys: pytest.CaptureFixture[str
     on = save(made_run(SPEEDS), tmp_path / "on")
     off = save(made_run(SPEEDS, balanced=False), tmp_path / "off")
     assert main(["report", str(on), str(off), "--out", str(tmp_path / "both.html")]) == 0
-    said = "on is 1.75 times as fast as off; balancing can bring 1.75 times (S*), so this is 100% of it"
+    said = "on is 1.75 times as fast as off; the ideal speedup from balancing is 1.75 (S*), so this is 100% of it"
     assert capsys.readouterr().out.startswith(said)
     page = (tmp_path / "both.html").read_text()
     assert said in page and "Decisions of off" in page
@@ -47,7 +49,7 @@ def test_rows_of_tables_are_told(tmp_path: Path, capsys: pytest.CaptureFixture[s
     run = made_run(SPEEDS, exchange_s=0.5)
     run.steps.num_rows[:], run.steps.num_kept_rows[:], run.steps.rows_wait_s[:] = 1000, 600, 0.25
     assert main(["report", str(save(run, tmp_path / "run"))]) == 0
-    assert "rows/s 4,000, rows found on workers 60%, waiting for rows 25%" in capsys.readouterr().out
+    assert "rows/s 4,000, row cache hit rate 60%, waiting for rows 25%" in capsys.readouterr().out
 
 
 def test_findings_for_a_machine(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -91,8 +93,8 @@ def test_two_hundred_ranks_are_drawn_as_bands(tmp_path: Path) -> None:
     folder = save(made_run([100.0 + rank for rank in range(199)], num_steps=30), tmp_path / "run")
     assert main(["report", str(folder)]) == 0
     page = (folder / "report.html").read_text()
-    assert "all 199" in page and "middle half" in page
-    assert "50 to 149 for 199 workers: speeds as measured" in page
+    assert "all 199" in page and "interquartile range" in page
+    assert "50 to 149 on 199 workers: speeds as measured" in page
     assert len(page) < 1_000_000
 
 

@@ -1,4 +1,4 @@
-"""The steps of long runs: lines first, then HDF5 tables, which can be read at any moment."""
+"""Steps of long runs: JSON lines first, then HDF5 tables that are readable at any time."""
 
 from __future__ import annotations
 
@@ -130,6 +130,6 @@ def test_a_full_disk_ends_the_events_and_not_the_job(
         monkeypatch.setattr(os, "pwrite", full)
         train(log, range(13, 20))
     assert caplog.messages == [
-        f"cannot write events to {tmp_path}: No space left on device; this rank trains on without"
+        f"cannot write events to {tmp_path}: No space left on device; training continues without"
     ]
     assert len(read_run(tmp_path).steps) == 12

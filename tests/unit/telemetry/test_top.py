@@ -23,15 +23,15 @@ def test_two_hundred_ranks_in_a_small_terminal_and_then_another_run(tmp_path: Pa
     with terminal([sys.executable, "-m", "hpcps", "top", str(folder)], tmp_path) as top:
 
         def ranks() -> list[int]:
-            return [int(row[:4]) for row in top.rows if "s  █" in row]
+            return [int(row[:4]) for row in top.rows if "s  █" in row and not row.startswith("rank")]
 
         top.wait(lambda: "workers: 199, by longest compute" in top.rows[-1] and ranks()[:2] == [137, 1])
         assert top.rows[0].startswith("[red]run: silent for ")
-        assert "lost waiting for rank 137" in top.rows[1]
+        assert "lost waiting for straggler rank 137" in top.rows[1]
         top.press("sss")
         top.wait(lambda: ranks()[:2] == [1, 2] and "by rank" in top.rows[-1])
         top.press("\x1b[F")  # End
-        top.wait(lambda: ranks()[-1:] == [199] and "█ computes" in top.text)
+        top.wait(lambda: ranks()[-1:] == [199] and "█ compute" in top.text)
         shutil.rmtree(folder)
         recorded("link", folder)
         top.wait(lambda: "ended after" in top.rows[0] and "rank 3's link" in top.rows[1] and ranks() == [1, 2, 3, 4])
@@ -41,9 +41,9 @@ def test_two_hundred_ranks_in_a_small_terminal_and_then_another_run(tmp_path: Pa
 
 def test_without_a_terminal_it_is_printed_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["top", str(recorded("server", tmp_path / "run"))]) == 0
-    title, verdict, *lines = capsys.readouterr().out.splitlines()
+    title, diagnosis, *lines = capsys.readouterr().out.splitlines()
     assert title.startswith("run: ended after ") and title.endswith("6 ranks, sync mode")
-    assert "for server 1, which works" in verdict
+    assert "for server 1, which is busy" in diagnosis
     assert [line.split()[:3] for line in lines[-4:]] == [
         [str(rank), f"hpcps-{rank + 1}", "100"] for rank in range(2, 6)
     ]

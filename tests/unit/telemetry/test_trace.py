@@ -1,4 +1,4 @@
-"""Timelines: clocks that differ are aligned, and a recorded trace shows each step in the order of its life."""
+"""Traces: clock offsets are aligned, and a recorded trace shows the phases of each step in order."""
 
 from __future__ import annotations
 
