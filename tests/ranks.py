@@ -41,9 +41,9 @@ torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=0.1)
 
 _CHANNEL_DEADLINE_S = 30.0
 _RATE = 1e9
-"""Bytes a second that every server says it takes, so that all have alike."""
+"""The throughput in bytes per second that every server reports, so that all get equal loads."""
 _QUIET_S = 1e9
-"""Between two progress lines: never."""
+"""The progress interval: long enough that no line is printed."""
 _DRAWING = threading.Lock()
 
 
@@ -83,11 +83,11 @@ class Outcome:
     worker_events: list[list[tuple[str, dict[str, Any]]]]
     server_events: list[list[tuple[str, dict[str, Any]]]]
     stepped_weight: float = 0.0
-    """Of the gradients that workers stepped with themselves, once for each shard, as servers count."""
+    """The weight of the gradients that workers applied themselves, counted once per shard as servers do."""
 
     @property
     def applied_weight(self) -> float:
-        """Of all gradients that made a step, wherever the optimizer ran."""
+        """The weight of all applied gradients, wherever the optimizer ran."""
         return self.stepped_weight + sum(stats.applied_weight for stats in self.stats)
 
     def of_event(self, name: str) -> list[dict[str, Any]]:
@@ -149,7 +149,7 @@ def run_ranks(
         num_workers: worker threads, at least 1.
         num_servers: server threads, at least 1.
         config: the run's settings; progress lines are silenced.
-        faults: what happens to frames, answers and acks.
+        faults: what happens to frames, pull responses and acks.
         timeout_s: longest time of the whole job; past it the stacks of all threads are printed.
         make_rule: makes the servers' optimizers.
         hosts: by world rank, a number that the ranks of one host have in common; others have a host each.
@@ -188,11 +188,11 @@ def run_ranks(
 
     apply, stepped = WorkerUpdate.apply, []
 
-    def count(update: WorkerUpdate, gradients: Any, part: int, **options: Any) -> float:
-        if update._loop.worker_index == 0:
-            num_shards = sum(shard.part == part for shard in update._client.route.shards)
+    def count(update: WorkerUpdate, gradients: Any, optimizer_index: int, **options: Any) -> float:
+        if update._worker.worker_index == 0:
+            num_shards = sum(shard.part == optimizer_index for shard in update._client.route.shards)
             stepped.append(num_shards * gradients.state.last.total_weight)
-        return apply(update, gradients, part, **options)
+        return apply(update, gradients, optimizer_index, **options)
 
     WorkerUpdate.apply = count
     # Torch holds the lock of its generator while it makes a tensor of the state. If Python collects garbage just then,

@@ -1,134 +1,275 @@
-"""What a worker lets the servers keep: the first values, what optimizers remember, checkpoints of all."""
+"""The worker's side of the checkpoint protocol: resumes, saves when the coordinator says so, and exits on request.
+
+It attaches to the loop through `LoopHooks` and message handlers. ``script_state.py`` defines what a worker saves.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import dataclasses
+import logging
+import sys
+from collections.abc import Callable
+from typing import Any, Protocol
 
 import numpy as np
 
-from hpcps.checkpoint.config import CheckpointConfig
-from hpcps.checkpoint.messages import Paused, Recover, Recovered
-from hpcps.checkpoint.shard_upload import RESIDUAL, VALUES, pack_deposit
-from hpcps.core.plan import Shard
-from hpcps.core.units import MiB
+from hpcps.checkpoint.config import REQUEUE, CheckpointConfig
+from hpcps.checkpoint.loader_signals import IgnoreFirstTerm
+from hpcps.checkpoint.messages import AskEnd, AskPlace, Held, Paused, Place, Recover, Recovered, Saved
+from hpcps.checkpoint.signals import interrupts
 from hpcps.errors import ConfigError
-from hpcps.protocol.arrays import packed_bytes, read_arrays, write_arrays
-from hpcps.protocol.control import Memory, OptimizerStateRequest
-from hpcps.worker.client import Array, WorkerClient
+from hpcps.protocol.arrays import read_arrays, write_arrays
+from hpcps.protocol.control import BatchAssignment
+from hpcps.worker.client import Array
+from hpcps.worker.interfaces import LoopHooks, WorkerInit
+from hpcps.worker.training_loop import TrainingLoop
 
-__all__ = [
-    "RESIDUAL",
-    "VALUES",
-    "request_optimizer_state",
-    "deposit",
-    "send_optimizer_state",
-    "load",
-    "pause",
-    "read_arrays",
-    "recall",
-    "recover",
-    "write_arrays",
-]
+__all__ = ["CheckpointClient", "WorkerState", "read_arrays", "write_arrays"]
 
-_DEPOSIT_BYTES = 32 * MiB
-"""Of states that a worker sends before it waits for its servers."""
+logger = logging.getLogger(__name__)
 
 
-def load(
-    client: WorkerClient,
-    values: Sequence[Array],
-    options: Sequence[tuple[float, ...]],
-    memories: Mapping[int, Mapping[str, Array]],
-) -> None:
-    """Give the servers the first values, and what optimizers remember of some shards, from the first worker.
+class WorkerState(Protocol):
+    """What `CheckpointClient` calls of `ScriptState`, which documents the methods and needs torch."""
 
-    Collective over the workers.
-    """
-    if client.rank == client.roles.workers[0]:
-        client.settle(range(len(values)), values, options)
-        send_optimizer_state(client, memories)
-    client.meet("the servers to take the first values")
+    def check_savable(self) -> None: ...
+    def save(self, *, between_epochs: bool) -> bytes | None: ...
+    def restore(self, data: bytes) -> None: ...
 
 
-def request_optimizer_state(client: WorkerClient, part: int) -> dict[int, dict[str, Array]]:
-    """What an optimizer remembers of its shards, by key. This worker alone asks; its own steps are in it."""
-    client.wait_responses()
-    shards = [shard for shard in client.route.shards if shard.part == part]
-    for shard in shards:
-        client.control.send_to_server(shard.server, OptimizerStateRequest(rank=client.rank, key=shard.key))
-    found = {
-        key: read_arrays(body) for key, body in client.control.wait_optimizer_state([s.key for s in shards]).items()
-    }
-    for arrays in found.values():
-        arrays.pop("owed", None)
-    return found
-
-
-def send_optimizer_state(client: WorkerClient, memories: Mapping[int, Mapping[str, Array]]) -> None:
-    """Let optimizers remember this of some shards, and wait until they do; all pushes are answered."""
-    for key, arrays in memories.items():
-        message = Memory(rank=client.rank, key=key, body=write_arrays(arrays))
-        client.control.send_to_server(client.route.shards[key].server, message)
-    client.control.wait_optimizer_state(memories.keys())
-
-
-def pause(client: WorkerClient, place: str, own: bytes | None) -> None:
-    """Let the servers save what they hold; all steps of this worker are answered. Collective over the workers.
+class CheckpointClient(LoopHooks):
+    """Checkpoints of one worker. It registers itself with the loop.
 
     Args:
-        client: this worker's.
-        place: folder of the checkpoint.
-        own: what this worker says of itself; None: it is in the middle of a step, and nothing can be saved.
+        loop: this worker's training loop.
+        close_job: closes the job before the process exits early.
+
+    Attributes:
+        config: the settings in force; nothing is saved without a directory.
+        objects: the script's objects that are saved too, by name.
+        state: saves and restores the script; None until the script creates an optimizer.
     """
-    bodies: list[dict[str, Array]] = [{} for _ in client.roles.servers]
-    for shard in client.route.shards:
-        owed = client.compression.owed(shard) if client.owns(shard.key) and client.compression.may_owe(shard) else None
-        if owed is not None:
-            bodies[shard.server][f"shards/{shard.key}/owed"] = owed
-    bodies[0][f"workers/{client.roles.workers.index(client.rank)}"] = np.frombuffer(own or b"", np.uint8)
-    for server, arrays in enumerate(bodies):
-        message = Paused(rank=client.rank, place=place, skips=own is None, body=write_arrays(arrays))
-        client.control.send_to_server(server, message)
-    client.control.wait_held(place)
 
+    def __init__(self, loop: TrainingLoop, *, close_job: Callable[[], None]) -> None:
+        self.config = loop.config.checkpoint
+        self.objects: dict[str, Any] = {}
+        self.state: WorkerState | None = None
+        self._loop = loop
+        self._client = loop.client
+        self._close_job = close_job
+        self._is_first = loop.worker.worker_index == 0
+        self._started = False
+        """The worker has searched for a checkpoint, and saves from now on."""
+        self._saved_steps = 0
+        """The step count of the final checkpoint, or of the one that the job resumed from."""
+        self._first_epochs: list[int] = []
+        """Per loader, the epoch in which the previous attempt ended."""
+        self._skips: list[int] = []
+        """Per loader, the iterations that the script repeats although the previous attempt completed them."""
+        self._first_loader = 0
+        """The index of the first loader that the script creates in the epoch in which it resumes."""
+        self._num_queries = 0
+        self._held: dict[str, set[int]] = {}
+        """Per checkpoint path, the servers that have taken their snapshot."""
+        self._saved: dict[str, Saved] = {}
+        self._places: list[Place] = []
+        self._recovered: list[Recovered] = []
+        control = loop.client.control
+        control.register(Held, lambda held: self._held.setdefault(held.place, set()).add(held.server))
+        control.register(Saved, lambda saved: self._saved.update({saved.place: saved}))
+        control.register(Place, self._places.append)
+        control.register(Recovered, self._recovered.append)
+        loop.hooks.append(self)
+        loop.worker.flow.on_no_loader.append(self._on_no_loader)
 
-def recover(client: WorkerClient, config: CheckpointConfig) -> Recovered:
-    """Let the servers go on from the newest checkpoint of a folder, if there is one. Collective over the workers.
+    # --- called by Job ---------------------------------------------------------------------------------
 
-    Raises:
-        ConfigError: it is of another model.
-    """
-    client.control.send_to_coordinator(
-        Recover(
-            rank=client.rank,
-            folder=config.dir,
-            every_steps=config.every_steps,
-            every_s=config.every_s,
-            keep=config.keep,
+    def configure(self, directory: str, *, every: str, keep: int, objects: dict[str, Any]) -> None:
+        """Apply the arguments of ``job.checkpoint`` where the run's settings have their defaults."""
+        given, default = self.config, CheckpointConfig()
+        self.config = dataclasses.replace(
+            given,
+            dir="" if self._loop.config.capacity.probe else given.dir or directory,
+            every=given.every if given.every != default.every else every or default.every,
+            keep=given.keep if given.keep != default.keep else keep or default.keep,
         )
-    )
-    found = client.control.wait_recovered()
-    if found.refusal:
-        raise ConfigError(found.refusal)
-    return found
+        self.objects = objects
+        self._loop.checkpoints = self.config  # SHIM
+        if not self.config.dir:
+            logger.info("nothing is saved: neither job.checkpoint nor --checkpoint-dir names a directory")
 
+    def resume(self) -> bool:
+        """Resume from the latest checkpoint, once; return whether this call did. Collective over the workers.
 
-def recall(client: WorkerClient, shard: Shard, wants: str = "") -> dict[str, Array]:
-    """What a shard's server holds of it; see `OptimizerStateRequest`."""
-    client.control.send_to_server(shard.server, OptimizerStateRequest(rank=client.rank, key=shard.key, wants=wants))
-    return read_arrays(client.control.wait_optimizer_state([shard.key])[shard.key])
+        Raises:
+            ConfigError: the checkpoint belongs to another model.
+        """
+        config, control = self.config, self._client.control
+        if self._started or not config.dir or self.state is None:
+            return False
+        self._started = True
+        interrupts.watch()
+        self._loop.before_collective("looks for a checkpoint")
+        control.send_to_coordinator(
+            Recover(
+                rank=self._client.rank,
+                folder=config.dir,
+                every_steps=config.every_steps,
+                every_s=config.every_s,
+                keep=config.keep,
+            )
+        )
+        control.wait("the servers to read a checkpoint", until=lambda: bool(self._recovered))
+        found = self._recovered.pop()
+        if found.refusal:
+            raise ConfigError(found.refusal)
+        if not found.path:
+            self.state.check_savable()
+            return False
+        self._first_epochs, self._skips, self._first_loader = found.epochs, found.skips, found.first_loader
+        self.state.restore(found.body)
+        self._saved_steps = self._loop.metrics.num_steps
+        return True
 
+    def before_script_epoch(self, number: int) -> None:
+        """Save before an epoch of ``job.epochs`` if a checkpoint is due. Collective over the workers."""
+        if self.config.dir and self._started:
+            loop = self._loop
+            interrupts.watch()
+            loop.leave_epochs(lambda epoch: epoch.exited)
+            self._forward_signal()
+            loop.worker.flow.send_waypoint(f"begins epoch {number + 1}")
+            place = self._query(final=False)
+            loop.num_loaders = max(loop.num_loaders, self._first_loader)
+            self._save(place.path, exits=place.ends, between_epochs=True)
 
-def deposit(client: WorkerClient, states: Iterable[tuple[Shard, Mapping[str, Array]]]) -> None:
-    """Hand the state of some shards to their servers, and wait until they have it; few are under way at a time."""
-    channel, keys, num_bytes = client.channel, [], 0
-    for shard, arrays in states:
-        rank = client.roles.servers[shard.server]
-        body, then = channel.borrow(rank, packed_bytes(arrays))
-        channel.bulk(rank, pack_deposit(client.rank, shard.key, arrays, body), body, then=then)
-        keys.append(shard.key)
-        num_bytes += body.size
-        if num_bytes >= _DEPOSIT_BYTES:
-            client.control.wait_optimizer_state(keys)
-            keys, num_bytes = [], 0
-    client.control.wait_optimizer_state(keys)
+    def save_final(self) -> None:
+        """Save the end of training, and wait until the checkpoint is written. Collective over the workers."""
+        if self.config.dir and self._started:
+            if path := self._query(final=True).path:
+                self._save(path, exits=False, between_epochs=True)
+                self._wait_written(path)
+            self._saved_steps = self._loop.metrics.num_steps
+            interrupts.leave()
+
+    def warn_if_unsaved(self) -> None:
+        """Warn if the job closes with steps that no final checkpoint contains."""
+        if self._started and self._loop.metrics.num_steps > self._saved_steps and self._is_first:
+            logger.warning(
+                "the end of training is in no checkpoint of %s; call job.finish() on all workers after the last step"
+                " (job.epochs calls it after the last epoch)",
+                self.config.dir,
+            )
+
+    # --- hooks -----------------------------------------------------------------------------------------
+
+    def skips_epoch(self, loader: int) -> bool:
+        self.resume()
+        skips = loader < len(self._skips) and self._skips[loader] > 0
+        if skips:
+            self._skips[loader] -= 1
+        return skips
+
+    def begin_epoch(self, loader: int, *, trains: bool, is_first: bool) -> int:
+        self.resume()
+        if trains and self.config.dir:
+            interrupts.watch()
+        number = self._first_epochs[loader] if loader < len(self._first_epochs) else 0
+        if number and is_first and not self._loop.num_epochs and self._is_first:
+            logger.warning(
+                "resuming in epoch %d, but the script counts epochs by itself: write for epoch in job.epochs(n), which"
+                " starts at that epoch too, or count from job.num_steps",
+                number + 1,
+            )
+        return number
+
+    def wrap_worker_init(self, init: WorkerInit | None) -> WorkerInit | None:
+        return IgnoreFirstTerm(init) if self.config.dir else init
+
+    def before_request(self) -> None:
+        self._forward_signal()
+
+    def before_batch(self, assignment: BatchAssignment) -> None:
+        self._save(assignment.save, exits=assignment.ends, between_epochs=False)
+
+    def _on_no_loader(self) -> None:
+        """Without a loader a job can be saved only between the epochs of ``job.epochs``."""
+        has_epochs = self._loop.num_epochs > 0
+        if not has_epochs:
+            interrupts.leave()
+        if self.config.dir and self._is_first:
+            when = "is saved between two epochs only" if has_epochs else "is not saved"
+            remedy = "" if has_epochs else ", and counts epochs by itself; write for epoch in job.epochs(n)"
+            logger.warning("the job %s: its script reads its batches without a DistributedLoader%s", when, remedy)
+
+    # --- protocol --------------------------------------------------------------------------------------
+
+    def _forward_signal(self) -> None:
+        if interrupts.name:
+            rank = self._client.rank
+            self._client.control.send_to_coordinator(AskEnd(rank=rank, why=f"{interrupts.name} at rank {rank}"))
+            interrupts.name = ""
+
+    def _query(self, *, final: bool) -> Place:
+        """Ask the coordinator whether, and where, to save between two epochs or at the end of training."""
+        control, num_steps = self._client.control, self._loop.metrics.num_steps
+        control.send_to_coordinator(
+            AskPlace(rank=self._client.rank, index=self._num_queries, num_steps=num_steps, over=final)
+        )
+        self._num_queries += 1
+        control.wait(
+            "the other workers to end training" if final else "the next epoch", until=lambda: bool(self._places)
+        )
+        return self._places.pop()
+
+    def _save(self, path: str, *, exits: bool, between_epochs: bool) -> None:
+        """Take part in the checkpoint at ``path``, if there is one; then exit if the coordinator ends this attempt."""
+        if path and self.state is not None:
+            data = self.state.save(between_epochs=between_epochs)
+            self._client.end_of_data()
+            self._client.wait_responses()
+            self._pause(path, data)
+        if exits and self._loop.config.capacity.probe:
+            self._close_job()
+            raise SystemExit(0)
+        if exits:
+            self._exit_after(path)
+
+    def _pause(self, path: str, data: bytes | None) -> None:
+        """Send this worker's state and residuals, and wait for the servers' snapshots. Collective over the workers.
+
+        No push may be outstanding. ``data`` is None in the middle of a step, which cancels the checkpoint.
+        """
+        client, compression = self._client, self._client.compression
+        bodies: list[dict[str, Array]] = [{} for _ in client.roles.servers]
+        for shard in client.route.shards:
+            residual = compression.owed(shard) if client.owns(shard.key) and compression.may_owe(shard) else None
+            if residual is not None:
+                bodies[shard.server][f"shards/{shard.key}/owed"] = residual
+        bodies[0][f"workers/{self._loop.worker.worker_index}"] = np.frombuffer(data or b"", np.uint8)
+        for server, arrays in enumerate(bodies):
+            message = Paused(rank=client.rank, place=path, skips=data is None, body=write_arrays(arrays))
+            client.control.send_to_server(server, message)
+        client.control.wait("all to save a checkpoint", until=lambda: len(self._held.get(path, ())) == len(bodies))
+        del self._held[path]
+
+    def _wait_written(self, path: str) -> Saved:
+        self._client.control.wait("the servers to write a checkpoint", until=lambda: path in self._saved)
+        saved = self._saved[path]
+        self._saved.clear()  # nobody waits for earlier checkpoints
+        return saved
+
+    def _exit_after(self, path: str) -> None:
+        """Exit once the checkpoint is written or has failed. Return if it was cancelled."""
+        saved = self._wait_written(path)
+        if not (saved.path or saved.problem):
+            return
+        if self._is_first and saved.path:
+            text = f"saved to {saved.path}; --checkpoint-dir {self.config.dir} resumes from there"
+            sys.stderr.write(f"hpcps: {text} (exit code {REQUEUE})\n")
+        elif self._is_first:
+            sys.stderr.write(f"hpcps: ends without a new checkpoint: {saved.problem}\n")
+        interrupts.ignore()
+        self._saved_steps = self._loop.metrics.num_steps
+        self._close_job()
+        raise SystemExit(REQUEUE if saved.path else 1)

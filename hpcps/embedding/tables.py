@@ -1,4 +1,7 @@
-"""The embedding tables of a job on one worker: rows for its forward passes, and their gradients for the servers."""
+"""A job's embedding tables on one worker: pulls rows for the forward pass, and pushes their gradients.
+
+`Tables` attaches to the dense step through `StepHooks`, and to checkpoints through `SnapshotHooks`.
+"""
 
 from __future__ import annotations
 
@@ -17,15 +20,16 @@ from hpcps import kernels
 from hpcps.core.units import format_bytes
 from hpcps.embedding.cache import CachedRows
 from hpcps.embedding.client import Ids
+from hpcps.embedding.gradients import RowGradients
 from hpcps.embedding.modules import ANY_ID, ServerTable
-from hpcps.embedding.specs import TrainedTable, check_settings
+from hpcps.embedding.specs import TrainedTable, check_settings, refuse_optimizer_state
 from hpcps.embedding.staging import RowStaging
 from hpcps.embedding.table_spec import TableSpec
 from hpcps.embedding.weight import PIECE_ROWS, join_pieces, pieces_of
-from hpcps.errors import ConfigError
-from hpcps.torch.gradients import GroupGradients
+from hpcps.errors import ConfigError, DataError
+from hpcps.torch.hooks import StepHooks
+from hpcps.torch.steps import Steps
 from hpcps.worker.client import Array
-from hpcps.worker.step_metrics import RowUse
 from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["Tables"]
@@ -36,53 +40,57 @@ _NO_IDS: Ids = np.empty(0, np.int64)
 
 
 @dataclass(slots=True, eq=False)
-class _Expected:
-    """Rows that were asked for ahead, by table: their ids, the request, and once they are taken themselves."""
+class _Prefetch:
+    """A prefetch request: by table, the requested ids and, once they are taken, the rows."""
 
     ids: dict[int, Ids]
     batches: dict[int, tuple[torch.Tensor, torch.Tensor, torch.Tensor]]
-    """All ids, each once, and the place of each."""
+    """The batch's ids, the unique ids, and the inverse indices."""
     request: int
     rows: dict[int, Array] | None = None
 
 
-class Tables:
-    """Tables of one worker.
+class Tables(StepHooks):
+    """The tables of one worker.
 
     Args:
-        tables: all of the job.
-        rows: the way to them.
-        gradients: of this worker, which take those of rows.
-        loop: of this worker.
+        tables: all tables of the job.
+        steps: the dense step.
+        loop: this worker's training loop.
+
+    Attributes:
+        gradients: of the rows.
     """
 
-    def __init__(
-        self, tables: Sequence[TrainedTable], rows: CachedRows, gradients: GroupGradients, *, loop: TrainingLoop
-    ) -> None:
+    def __init__(self, tables: Sequence[TrainedTable], steps: Steps, loop: TrainingLoop) -> None:
+        frozen = [number for number, table in enumerate(tables) if not table.is_trained]
         self._tables = tuple(tables)
-        self._rows = rows
-        self._gradients = gradients
+        self._rows = CachedRows(loop.client, [table.spec for table in tables], frozen)
+        self._steps = steps
         self._loop = loop
         self._metrics = loop.metrics
-        self.is_over = self._are_left_out = False
+        self._any_trained = self.needs_none_grads = len(frozen) < len(tables)
+        self.gradients = RowGradients(
+            steps.gradients, [table.part for table in tables], self._rows.tell_wanted if self._any_trained else None
+        )
+        self.is_over = self._is_excluded = False
         self._warned: set[str] = set()
-        self._use = RowUse()
-        self._ferries: dict[torch.device, RowStaging] = {}
-        self._expected: list[_Expected] = []
-        """What the next batches will look up, the next one first."""
-        if any(table.is_trained for table in tables):
-            gradients.rows.use(rows.tell_wanted)
+        self._num_rows, self._waited_s = 0, 0.0
+        """Unique rows per lookup, summed over the current step, and the time spent waiting for them."""
+        self._stagings: dict[torch.device, RowStaging] = {}
+        self._prefetches: list[_Prefetch] = []
+        """Prefetch requests for the next batches, oldest first."""
         for number, table in enumerate(tables):
             table.module.join(self, number, name=table.spec.name)
 
     def load(self) -> None:
-        """Let the servers have the rows that tables begin with; one worker gives them. Collective over the workers."""
+        """Send the first worker's initial rows to the servers. Collective over the workers."""
         if not self._tables:
             return
-        gives = self._loop.worker_index == 0
-        if gives:
+        is_first = self._loop.worker.worker_index == 0
+        if is_first:
             self._rows.begin()
-        for number, table in enumerate(self._tables if gives else ()):
+        for number, table in enumerate(self._tables if is_first else ()):
             given, padding = table.module.first_values, table.module.padding_idx
             if given is not None:
                 self._write(number, given)
@@ -90,25 +98,12 @@ class Tables:
                 self._rows.load(number, np.array([padding]), np.zeros((1, table.spec.dim), np.float32))
         self._rows.meet()
 
-    def move(self) -> None:
-        """Let rows go to other servers, if that is to be. Collective over the workers, whose steps all count."""
-        if self._tables:
-            self._rows.move()
-
-    def forget(self) -> None:
-        """Rows that this worker has kept may be others now."""
-        self._rows.forget()
-
-    def close(self) -> None:
-        """The job is over."""
-        self.is_over = True
-
     # --- whole tables ----------------------------------------------------------------------------------
 
     def read_all(self, table: int) -> torch.Tensor | None:
-        """All rows, for the ``state_dict`` of a module; None: it cannot have them, which the user is told."""
+        """Return all rows for a module's ``state_dict``; or None, with a warning, if that is not possible."""
         spec = self._tables[table].spec
-        if self._are_left_out:
+        if self._is_excluded:
             return None
         if why := self._why_no_matrix(spec):
             self.warn(f"the state of the model lacks the rows of table {spec.name!r}: {why}")
@@ -123,42 +118,37 @@ class Tables:
         return matrix
 
     def write_all(self, table: int, module: ServerTable, matrix: torch.Tensor) -> None:
-        """The reverse. Collective over the workers: the servers take what the first one has."""
+        """Replace all rows with the first worker's matrix. Collective over the workers."""
         name = self._tables[table].spec.name
         if not matrix.numel() or module is not self._tables[table].module:
-            why = "a copy of a model has none of its own" if matrix.numel() else "the state that is loaded lacks them"
+            why = "a copy of a model has none of its own" if matrix.numel() else "the loaded state lacks them"
             self.warn(f"the rows of table {name!r} stay as they are: {why}")
             return
-        self._loop.meet(f"loads the rows of table {name!r}")
+        self._loop.before_collective(f"loads the rows of table {name!r}")
         self._loop.client.end_of_data()
         self._metrics.pause()
-        self._forget()
+        self._drop_prefetched()
         self._rows.meet()
-        if self._loop.worker_index == 0:
+        if self._loop.worker.worker_index == 0:
             self._write(table, matrix)
-            if not self._gradients.state.num_uses:  # with another optimizer the servers would begin anew
+            if not self._steps.num_gradients:  # a further optimizer would reset the servers
                 module.begin_with(matrix)
         self._rows.meet()
         self._rows.forget()
         self._metrics.resume()
 
     @contextlib.contextmanager
-    def left_out(self) -> Iterator[None]:
-        """States of modules are for a checkpoint, to which the servers add the rows."""
-        self._are_left_out = True
+    def excluded(self) -> Iterator[None]:
+        """Omit the rows from the ``state_dict`` of modules: the servers add them to a checkpoint."""
+        self._is_excluded = True
         try:
             yield
         finally:
-            self._are_left_out = False
-
-    def warn_of_optimizer_state(self, part: int) -> None:
-        """The script asks for the state of an optimizer."""
-        if any(table.spec.rule != "sgd" for table in self.of(part).values()):
-            self.warn("the state of the optimizer lacks what it remembers of tables; --checkpoint-dir saves that too")
+            self._is_excluded = False
 
     def warn(self, text: str) -> None:
-        """Tell the user, once."""
-        if text not in self._warned and not self._are_left_out:
+        """Log a warning once."""
+        if text not in self._warned and not self._is_excluded:
             self._warned.add(text)
             logger.warning("%s", text)
 
@@ -169,51 +159,51 @@ class Tables:
 
     def _why_no_matrix(self, spec: TableSpec) -> str:
         if self.is_over:
-            return "the job is over, and its servers have gone; ask for it inside of 'with hpcps.init()'"
-        num_bytes, most = 4 * spec.num_rows * spec.dim, self._loop.config.tables.state_dict_bytes
-        remedy = "save the job by --checkpoint-dir, from which hpcps ckpt export gives them"
+            return "the job is over, and its servers have shut down; call state_dict() inside 'with hpcps.init()'"
+        num_bytes, max_bytes = 4 * spec.num_rows * spec.dim, self._loop.config.tables.state_dict_bytes
+        remedy = "save the job with --checkpoint-dir, and get the rows from hpcps ckpt export"
         if spec.num_rows == ANY_ID:
             return f"it takes any id; {remedy}"
         if spec.expire_after:
             return f"they expire; {remedy}"
-        sizes = f"they have {format_bytes(num_bytes)}, tables.state_dict_bytes is {format_bytes(most)}"
-        return f"{sizes}; raise that, or {remedy}" if num_bytes > most else ""
+        sizes = f"they have {format_bytes(num_bytes)}, tables.state_dict_bytes is {format_bytes(max_bytes)}"
+        return f"{sizes}; raise that, or {remedy}" if num_bytes > max_bytes else ""
 
     # --- rows ------------------------------------------------------------------------------------------
 
-    def expect(self, ids: Mapping[ServerTable, torch.Tensor]) -> None:
-        """The next batch will look up these, so let their rows come meanwhile."""
-        if self._expected:
-            self._forget(before=self._expected[-1])  # those of batches that are over
+    def prefetch(self, keys: Mapping[ServerTable, torch.Tensor]) -> None:
+        """Request the rows that the next batch will look up."""
+        if self._prefetches:
+            self._drop_prefetched(before=self._prefetches[-1])  # earlier batches are done
         numbers = {table.module: number for number, table in enumerate(self._tables)}
         wanted: dict[int, Ids] = {}
-        sorted_out = {}
-        for table, each in ids.items():
+        batches = {}
+        for table, each in keys.items():
             if table not in numbers:
                 raise ConfigError(
-                    f"cannot ask for rows ahead: {table!r} is no embedding table of the job; let the loader's rows="
-                    " name tables of the model"
+                    f"cannot prefetch rows: {table!r} is no embedding table of the job; the loader's rows= must name"
+                    " tables of the model"
                 )
-            batch = torch.as_tensor(each).detach().to("cpu", torch.int64, copy=True)  # the script may change its own
-            unique, places = _unique(batch)
-            sorted_out[numbers[table]] = batch, unique, places
+            batch = torch.as_tensor(each).detach().to("cpu", torch.int64, copy=True)  # the script may modify its tensor
+            unique, inverse = _unique(batch)
+            batches[numbers[table]] = batch, unique, inverse
             some = unique.numpy()
-            is_there = (some >= 0) & (some <= table.num_embeddings - 1)  # the script may correct others
-            wanted[numbers[table]] = some[is_there]
-        self._expected.append(_Expected(wanted, sorted_out, self._rows.ask(wanted, early=True)))
+            is_valid = (some >= 0) & (some <= table.num_embeddings - 1)  # the script may still correct the other ids
+            wanted[numbers[table]] = some[is_valid]
+        self._prefetches.append(_Prefetch(wanted, batches, self._rows.ask(wanted, early=True)))
 
     def sort_out(self, table: int, ids: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Each id of a batch once, rising, and the place of each among them; of an expected one that is known."""
-        for expected in self._expected:
-            if table in expected.batches and torch.equal(expected.batches[table][0], ids):
-                return expected.batches[table][1:]
+        """Return a batch's sorted unique ids and the inverse indices, reusing those of a prefetched batch."""
+        for prefetch in self._prefetches:
+            if table in prefetch.batches and torch.equal(prefetch.batches[table][0], ids):
+                return prefetch.batches[table][1:]
         return _unique(ids)
 
     def look_up(self, table: int, ids: torch.Tensor, device: torch.device, *, exact: bool = False) -> torch.Tensor:
-        """The rows of unique ids; with gradients on, theirs will be pushed."""
+        """Return the rows of unique ids. If autograd is enabled, their gradients will be pushed."""
         if self.is_over:
             raise ConfigError(
-                "cannot look up rows of embedding tables: the job is over, and its servers have gone; do so inside of"
+                "cannot look up rows of embedding tables: the job is over, and its servers have shut down; do so inside"
                 " 'with hpcps.init()'"
             )
         wanted: Ids = ids.numpy()
@@ -224,12 +214,12 @@ class Tables:
         else:
             found = self._rows.look_up({table: wanted}, exact=True)[table] if exact else self._find(table, wanted)
         self._metrics.resume()
-        self._use.waited_s += time.monotonic() - began_s
-        self._use.num_rows += wanted.size
+        self._waited_s += time.monotonic() - began_s
+        self._num_rows += wanted.size
         rows, staging = self.bring(torch.from_numpy(found), device), self._staging(device)
         if torch.is_grad_enabled() and self._is_trained(table):
             rows.requires_grad_()
-            take = partial(self._take, table, wanted, staging)
+            take = partial(self._on_gradient, table, wanted, staging)
             rows.register_post_accumulate_grad_hook(take)  # type: ignore[no-untyped-call]
         return rows
 
@@ -243,65 +233,79 @@ class Tables:
         return table.is_trained and table.module.weight.requires_grad
 
     def bring(self, tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
-        """The same on a device."""
+        """Copy a host tensor to a device."""
         staging = self._staging(device)
         return staging.bring(tensor) if staging is not None else tensor
 
     def _staging(self, device: torch.device) -> RowStaging | None:
-        """The way to a device; None: it is the host."""
-        if device.type != "cpu" and device not in self._ferries:
-            self._ferries[device] = RowStaging(device)
-        return self._ferries.get(device)
+        """Return the staging buffers of a device, or None for the CPU."""
+        if device.type != "cpu" and device not in self._stagings:
+            self._stagings[device] = RowStaging(device)
+        return self._stagings.get(device)
 
     def _find(self, table: int, wanted: Ids) -> Array:
-        for expected in self._expected:
-            known = expected.ids.get(table, _NO_IDS)
+        for prefetch in self._prefetches:
+            known = prefetch.ids.get(table, _NO_IDS)
             is_all = np.array_equal(known, wanted)
-            places = _NO_IDS if is_all else np.searchsorted(known, wanted)  # both rise
-            if is_all or (places[-1] < known.size and np.array_equal(known[places], wanted)):
-                self._forget(before=expected)
-                if expected.rows is None:
-                    expected.rows = self._rows.take(expected.request)
-                rows: Array = expected.rows[table]
-                return rows if is_all else rows[places]
+            inverse = _NO_IDS if is_all else np.searchsorted(known, wanted)  # both are sorted
+            if is_all or (inverse[-1] < known.size and np.array_equal(known[inverse], wanted)):
+                self._drop_prefetched(before=prefetch)
+                if prefetch.rows is None:
+                    prefetch.rows = self._rows.take(prefetch.request)
+                rows: Array = prefetch.rows[table]
+                return rows if is_all else rows[inverse]
         return self._rows.look_up({table: wanted})[table]
 
-    def _forget(self, *, before: _Expected | None = None) -> None:
-        """The script is through with batches whose rows were asked for: all, or those before one."""
-        while self._expected and self._expected[0] is not before:
-            expected = self._expected.pop(0)
-            if expected.rows is None:
-                self._rows.take(expected.request)
+    def _drop_prefetched(self, *, before: _Prefetch | None = None) -> None:
+        """Drop all prefetch requests, or those before one."""
+        while self._prefetches and self._prefetches[0] is not before:
+            prefetch = self._prefetches.pop(0)
+            if prefetch.rows is None:
+                self._rows.take(prefetch.request)
 
-    def take_use(self) -> RowUse:
-        """What the script did with rows since the last call."""
-        use, self._use = self._use, RowUse()
-        use.num_kept = self._rows.take_hits()
-        return use
+    # --- step hooks ------------------------------------------------------------------------------------
 
-    # --- steps -----------------------------------------------------------------------------------------
+    def check_grad_scaler(self) -> None:
+        if self._any_trained:
+            raise ConfigError(
+                "cannot train embedding tables with a GradScaler, which sees no row gradients; use job.autocast() and"
+                " job.backward(loss)"
+            )
 
-    def of(self, part: int) -> dict[int, TrainedTable]:
-        """Those that an optimizer trains, by number."""
-        return {number: table for number, table in enumerate(self._tables) if table.part == part}
+    def check_clip(self, optimizer_index: int) -> None:
+        """Reject clipping with row gradients, which only the servers sum. Torch rejects sparse gradients too."""
+        for table in self._of(optimizer_index).values():
+            if table.is_trained:
+                raise ConfigError(
+                    f"cannot clip the gradient: rows of table {table.spec.name!r} are part of it, and only the servers"
+                    " sum them; clip the other parameters with torch.nn.utils.clip_grad_norm_, or give the table's"
+                    " weight to an optimizer of its own"
+                )
 
-    def push(self, part: int, *, share_frac: float, num_steps: int, renews: bool) -> None:
-        """Send the servers this worker's part of a step of an optimizer.
+    def check_step(self, optimizer_index: int) -> None:
+        incomplete, steps = self.gradients.incomplete, self._steps
+        if incomplete and not incomplete.isdisjoint(steps.indices_of(steps.models[optimizer_index])):
+            raise DataError(
+                f"cannot make this step at rank {steps.worker.rank}: its gradient was added to that of the last step,"
+                " whose part for embedding tables is gone; call optimizer.zero_grad() before backward"
+            )
 
-        Args:
-            part: the optimizer.
-            share_frac: the group's part of a full global batch.
-            num_steps: that the script made, for its schedule.
-            renews: no other step comes before the next batch.
-        """
+    def check_load(self, module: torch.nn.Module, state: Mapping[torch.Tensor, Mapping[str, Any]]) -> None:
+        refuse_optimizer_state(module, state)
+
+    def before_state_dict(self, optimizer_index: int) -> None:
+        if any(table.spec.rule != "sgd" for table in self._of(optimizer_index).values()):
+            self.warn("the optimizer's state_dict lacks the state of embedding tables; --checkpoint-dir saves that too")
+
+    def push(self, optimizer_index: int, *, share_frac: float, num_steps: int) -> None:
         if not self._tables:
             return
-        self._expected = [each for each in self._expected if each.rows is None]  # others are those before this step
-        own = self.of(part)
+        self._prefetches = [each for each in self._prefetches if each.rows is None]  # taken rows predate this step
+        own = self._of(optimizer_index)
         for table in own.values():
             check_settings(table.spec.name, table.module, table.group)
         given: dict[int, list[tuple[Ids, Array]]] = {}
-        for number, ids, gradient in self._gradients.take_rows(own):
+        for number, ids, gradient in self.gradients.take(own):
             given.setdefault(number, []).append((ids, gradient))
         self._rows.push(
             {
@@ -312,31 +316,51 @@ class Tables:
             },
             share_frac=share_frac,
             num_steps=num_steps,
-            options=[_numbers(table.group) for table in self._tables],
-            renews=renews,
+            options=[_hyperparameters(table.group) for table in self._tables],
+            renews=len(self._steps.models) == 1,  # other optimizers may push before the next batch
         )
 
+    def end_step(self, fields: dict[str, float]) -> float:
+        num_hits, waited_s = self._rows.take_hits(), self._waited_s
+        if self._num_rows:
+            fields.update(num_rows=self._num_rows, num_kept_rows=num_hits, rows_wait_s=waited_s)
+        self._num_rows, self._waited_s = 0, 0.0
+        return waited_s
+
     def settle(self) -> None:
-        """Wait until all steps of this worker's group count."""
         if self._tables:
-            self._forget()
+            self._drop_prefetched()
             self._rows.settle()
 
-    def _take(self, table: int, ids: Ids, staging: RowStaging | None, rows: torch.Tensor) -> None:
+    def invalidate(self) -> None:
+        self._rows.forget()
+
+    def after_refresh(self) -> None:
+        """Migrate rows between servers, if the coordinator has asked for it."""
+        if self._tables:
+            self._rows.move()
+
+    def close(self) -> None:
+        self.is_over = True
+
+    def _of(self, optimizer_index: int) -> dict[int, TrainedTable]:
+        return {number: table for number, table in enumerate(self._tables) if table.part == optimizer_index}
+
+    def _on_gradient(self, table: int, ids: Ids, staging: RowStaging | None, rows: torch.Tensor) -> None:
         gradient, rows.grad = rows.grad, None
         assert gradient is not None  # it was just accumulated
-        self._gradients.add_rows(table, ids, staging.fetch(gradient) if staging is not None else gradient.numpy)
+        self.gradients.add(table, ids, staging.fetch(gradient) if staging is not None else gradient.numpy)
 
 
 def _unique(ids: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """As ``torch.unique`` with the inverse, which sorts all ids however few differ."""
-    unique, places = np.empty(ids.numel(), np.int64), np.empty(ids.numel(), np.int64)
-    num_unique = kernels.unique_ids(ids.numpy().ravel(), unique, places)
-    return torch.from_numpy(unique[:num_unique]), torch.from_numpy(places).view(ids.shape)
+    """Compute ``torch.unique`` with the inverse, but without sorting all ids when few are distinct."""
+    unique, inverse = np.empty(ids.numel(), np.int64), np.empty(ids.numel(), np.int64)
+    num_unique = kernels.unique_ids(ids.numpy().ravel(), unique, inverse)
+    return torch.from_numpy(unique[:num_unique]), torch.from_numpy(inverse).view(ids.shape)
 
 
-def _numbers(group: Mapping[str, Any]) -> dict[str, float]:
-    """The numbers of a parameter group, as they are now; several under one name are counted."""
+def _hyperparameters(group: Mapping[str, Any]) -> dict[str, float]:
+    """Return a parameter group's hyperparameters; tuples are numbered, so ``betas`` gives ``beta1`` and ``beta2``."""
     found: dict[str, float] = {}
     for name, value in group.items():
         if isinstance(value, tuple):

@@ -1,79 +1,84 @@
-"""``DistributedLoader``: this worker's part of every batch, sized by what it can do now.
+"""``DistributedLoader``: this worker's part of every global batch, sized by its current throughput.
 
-The coordinator hands out ranges of the epoch's permutation; each sample of an epoch goes to exactly one
-worker. Where samples have costs the range is the group's, and its members find their own samples in it by the same
-rule. All scripts see the same number of batches to train on: where a last one has no samples for a worker, it gets any
-others, which weigh nothing.
+The coordinator assigns ranges of the epoch's permutation, so each sample goes to exactly one worker. If samples have
+costs, a range belongs to a group, whose members select their samples from it by the same rule. All scripts see the same
+number of training batches: a worker without samples in the last one gets filler samples of weight 0.
 """
 
 from __future__ import annotations
 
-import atexit
-import ctypes
-import functools
-import os
-import signal
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from multiprocessing.sharedctypes import RawValue
 from typing import Any, TypeAlias, cast
 
 import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
 
-from hpcps.embedding.modules import ServerTable
 from hpcps.errors import DataError
+from hpcps.protocol.control import STREAM_SAMPLES, BatchAssignment
 from hpcps.torch.costs import Cost, Numbers, read_costs
 from hpcps.torch.devices import on_host
+from hpcps.torch.hooks import StepHooks
 from hpcps.torch.rng import WorkerRng
 from hpcps.torch.samples import digest_samples, reads_like, without_bypass
 from hpcps.torch.steps import Steps
 from hpcps.torch.stream import Stream
-from hpcps.worker.batch_work import BatchWork, TakePart
-from hpcps.worker.interfaces import STREAM_SAMPLES, BatchAssignment, Epoch
+from hpcps.worker.batch_work import BatchWork, SampleSelector
+from hpcps.worker.current_batch import WorkerEpoch
 from hpcps.worker.job import Job
 
 __all__ = ["DistributedLoader"]
 
 _Batch: TypeAlias = tuple[Any, float]
-"""A batch, and the seconds that reading it took (0: not known)."""
+"""A batch, and the seconds that reading it took (0 if unknown)."""
 
-_Epoch: TypeAlias = Epoch[BatchWork | None]
+_Rows: TypeAlias = Callable[[Any], Mapping[Any, torch.Tensor]]
 
-_WEIGHTLESS = 2
-"""Samples of a worker for which there are none; BatchNorm needs two."""
+_NUM_FILLERS = 2
+"""Samples of weight 0 for a worker without any; BatchNorm needs two."""
 
-_LOADED_AHEAD = 2
-"""Batches that torch's loader lets each loading process load ahead."""
+_PREFETCH_FACTOR = 2
+"""The default of torch's DataLoader."""
 
 
 class DistributedLoader:
-    """Iterate over this worker's batches of the job's current epoch.
+    """Iterates over this worker's part of each global batch. It replaces ``DataLoader`` and ``DistributedSampler``.
+
+    Each iteration is one epoch, in which every sample goes to exactly one worker. With ``heterogeneous``, local batch
+    sizes follow the workers' throughput. All workers must create the same loaders in the same order.
 
     Args:
-        dataset: map-style, the same on every worker; or a stream that yields the same samples on every worker, which
-            reads all of it and keeps its own.
+        dataset: a map-style dataset, the same on every worker; or an iterable one that yields the same samples on every
+            worker, each of which reads all of it and keeps its own.
         global_batch: samples of one full step over all workers, at least 1.
-        job: the job.
-        shuffle: a new order every epoch, from the job's seed, in evaluation always the same; off: the dataset's order.
-        train: the batches are trained on; off: shares stay equal and no step is owed (evaluation).
-        num_workers: loading processes, 0 for none.
-        collate_fn: joins samples into a batch, torch's own by default.
-        drop_last: leave out the samples of an epoch that do not fill a global batch.
-        pin_memory: give batches in memory that a GPU copies from more quickly.
-        worker_init_fn: called in each loading process with its number.
-        options: ``prefetch_factor``, ``timeout`` and ``multiprocessing_context`` are torch's.
-        cost: what each sample costs, where that differs, in any unit: one number a sample; the key, or the place, of
-            such a column in the samples; a function of the sample; or ``LearnedCost`` of such. A function, a key or a
-            place reads every sample once on every worker when the loader is made: for a big dataset pass numbers.
-        rows: tells from a batch which ids it will look up, by embedding table: their rows then come while the batch
-            before is computed, for which the loader reads one batch ahead.
+        job: the result of ``hpcps.init()``.
+        shuffle: reshuffle every epoch from the job's seed; an evaluation loader shuffles the same way every time.
+        train: set it to False for evaluation: local batch sizes are then equal, and no step is expected.
+        num_workers: DataLoader worker processes; 0 loads in the main process.
+        collate_fn: merges samples into a batch; torch's by default.
+        drop_last: drop the samples of an epoch that do not fill a global batch.
+        pin_memory: return batches in pinned memory.
+        worker_init_fn: called in each DataLoader worker with its id.
+        cost: the compute cost of each sample in any unit, if samples differ: one number per sample; the key or index of
+            such a field in a sample; a function of the sample; or a ``LearnedCost`` of those. With a function, key or
+            index, every worker reads the whole dataset once at construction, so pass numbers for a large one.
+        rows: maps a batch to a dict of the ids that it will look up in each embedding table. The loader then reads one
+            batch ahead, and prefetches those rows while the previous batch is computed.
+        options: ``prefetch_factor``, ``timeout`` and ``multiprocessing_context``, as for ``DataLoader``.
 
     Raises:
         DataError: the dataset does not fit the other arguments, the batch is smaller than 1, or a cost is missing or
             out of range.
-        TypeError: an option that ``torch.utils.data.DataLoader`` has means nothing here.
+        TypeError: an option of ``DataLoader`` does not apply here.
+
+    Example:
+        train = DistributedLoader(train_set, 256, job, num_workers=2)
+        test = DistributedLoader(test_set, 1024, job, train=False)
+        for epoch in job.epochs(10):
+            for x, y in train:
+                train_step(x, y)
+            correct = job.sum(sum(int((model(x).argmax(1) == y).sum()) for x, y in test))
     """
 
     def __init__(
@@ -90,20 +95,20 @@ class DistributedLoader:
         pin_memory: bool = False,
         worker_init_fn: Callable[[int], None] | None = None,
         cost: Cost | None = None,
-        rows: Callable[[Any], Mapping[ServerTable, torch.Tensor]] | None = None,
+        rows: _Rows | None = None,
         **options: Any,
     ) -> None:
         _check_options(options)
         self._is_stream = isinstance(dataset, IterableDataset) or not hasattr(dataset, "__getitem__")
         if self._is_stream and (not hasattr(dataset, "__iter__") or hasattr(dataset, "__next__")):
             raise DataError(
-                f"cannot share out a {type(dataset).__name__}: need a dataset with __len__ and __getitem__, or one that"
-                " begins anew at each __iter__"
+                f"cannot distribute a {type(dataset).__name__}: need a dataset with __len__ and __getitem__, or one"
+                " that restarts at each __iter__"
             )
         if self._is_stream and (num_workers or pin_memory or cost is not None):
             raise DataError(
-                f"cannot share out a {type(dataset).__name__} so: it is a stream, and num_workers, pin_memory and cost"
-                " need a dataset with __len__ and __getitem__"
+                f"cannot distribute a {type(dataset).__name__} with these options: it is a stream, and num_workers,"
+                " pin_memory and cost need a dataset with __len__ and __getitem__"
             )
         if global_batch < 1:
             raise DataError(f"cannot use a global batch of {global_batch}; need at least 1")
@@ -115,20 +120,20 @@ class DistributedLoader:
         self.pin_memory = pin_memory
         self.worker_init_fn = worker_init_fn
         self._rows = rows
-        self._options = {name: options[name] for name in _PASSED if name in options}
+        self._options = {name: options[name] for name in _FORWARDED if name in options}
         self._loop = job.loop
         self._shuffle = shuffle
         self._train = train
         self._num_samples = STREAM_SAMPLES if self._is_stream else len(dataset)  # type: ignore[arg-type]
         if self._num_samples == 0:
-            raise DataError("cannot share out an empty dataset; need at least one sample")
+            raise DataError("cannot distribute an empty dataset; need at least one sample")
         self._costs = read_costs(dataset, cost, self._num_samples) if cost is not None else None
-        self._take_part = TakePart(job.loop.config.partition)
+        self._selector = SampleSelector(job.loop.config.partition)
         self._num_used = self._num_samples - (self._num_samples % global_batch if drop_last else 0)
         if self._num_used == 0:
             raise DataError(
-                f"cannot share out {self._num_samples} samples in global batches of {global_batch} with drop_last: none"
-                " is left; use a smaller batch"
+                f"cannot distribute {self._num_samples} samples in global batches of {global_batch} with drop_last:"
+                " none is left; use a smaller batch"
             )
         self._loader = job.loop.open_loader(
             self._num_used,
@@ -138,72 +143,75 @@ class DistributedLoader:
             num_features=self._costs.num_features if self._costs is not None else 0,
             samples=digest_samples(dataset) if job.num_workers > 1 else "",
         )
-        self._epoch: _Epoch | None = None
-        """The newest."""
+        self._epoch: WorkerEpoch | None = None
+        """The latest one."""
 
     def __len__(self) -> int:
-        """Global batches of an epoch, and so the steps of every worker."""
+        """Return the number of global batches in an epoch, which is the number of steps of every worker."""
         if self._is_stream:
             raise TypeError(f"a stream has no length: {type(self.dataset).__name__} is iterable-style")
-        whole, tail = divmod(self._num_used, self.batch_size)
-        joins = (
-            self._train
-            and self._loop.client.min_share > 1
-            and tail < self._loop.client.min_share * self._loop.num_workers
-        )
-        return max(1, whole + (tail > 0 and not joins))
+        full, tail = divmod(self._num_used, self.batch_size)
+        min_size = self._loop.client.min_share
+        merges_tail = self._train and min_size > 1 and tail < min_size * self._loop.worker.num_workers
+        return max(1, full + (tail > 0 and not merges_tail))
 
     def __iter__(self) -> Iterator[Any]:
-        if self._loop.skips(self._loader):
+        """Yield this worker's batches of the next epoch."""
+        if any(hook.skips_epoch(self._loader) for hook in self._loop.hooks):
             return
-        held = (self._options.get("prefetch_factor") or _LOADED_AHEAD) * self.num_workers + (self._rows is not None)
-        epoch = self._epoch = self._loop.begin_epoch(self._loader, self._epoch, trains=self._train, held=held)
+        prefetch_factor = self._options.get("prefetch_factor") or _PREFETCH_FACTOR
+        lookahead = prefetch_factor * self.num_workers + (self._rows is not None)
+        epoch = self._epoch = self._loop.begin_epoch(self._loader, self._epoch, trains=self._train, lookahead=lookahead)
         if self._is_stream:
             batches = self._read(epoch, self._stream(epoch))
         else:
             batches = self._batches(self._samples(epoch), epoch.number)
         if self._rows is not None:
-            batches = self._with_rows(batches, self._rows)
+            batches = self._prefetching(batches, self._rows)
         try:
-            yield from self._train_on(epoch, batches) if self._train else self._look_at(epoch, batches)
+            yield from self._train_on(epoch, batches) if self._train else self._evaluate_on(epoch, batches)
         except GeneratorExit:
-            self._loop.leave_loop(epoch)
+            self._loop.exit_loop(epoch)
             raise
         self._loop.end_epoch(epoch)
 
-    def _with_rows(
-        self, batches: Iterator[_Batch], rows: Callable[[Any], Mapping[ServerTable, torch.Tensor]]
-    ) -> Iterator[_Batch]:
-        """The batches, each once the rows of the next one are asked for."""
+    def _hooks(self) -> Sequence[StepHooks]:
+        steps = self._loop.stepper
+        return steps.hooks if isinstance(steps, Steps) else ()
+
+    def _prefetching(self, batches: Iterator[_Batch], rows: _Rows) -> Iterator[_Batch]:
+        """Yield each batch after announcing the next one to the features."""
         following = next(batches, None)
         while following is not None:
             batch, following = following, next(batches, None)
-            steps = self._loop.stepper
             is_empty = following is None or (isinstance(following[0], tuple) and not following[0])
-            if following is not None and not is_empty and isinstance(steps, Steps):
-                steps.expect_rows(rows(following[0]))
+            if following is not None and not is_empty and (hooks := self._hooks()):
+                keys = rows(following[0])
+                for hook in hooks:
+                    hook.prefetch(keys)
             yield batch
 
-    def _train_on(self, epoch: _Epoch, batches: Iterator[_Batch]) -> Iterator[Any]:
-        """The batches of the script, each with a step at its end."""
-        noise = WorkerRng(self._loop.worker_index) if self._loop.num_workers > 1 else None
-        steps = self._loop.stepper
-        if isinstance(steps, Steps):
-            steps.rng_state.begin(noise)
+    def _train_on(self, epoch: WorkerEpoch, batches: Iterator[_Batch]) -> Iterator[Any]:
+        """Yield the training batches, with this worker's own random streams."""
+        worker, hooks = self._loop.worker, self._hooks()
+        rng = WorkerRng(worker.worker_index) if worker.num_workers > 1 else None
+        for hook in hooks:
+            hook.begin_epoch(rng)
         try:
             yield from self._steps(epoch, batches)
         finally:
-            looks = self._loop.only_looks(epoch)
-            if isinstance(steps, Steps) and looks:
-                steps.rng_state.forget()
-            if noise is not None:
-                noise.forget() if looks else noise.join()
+            peeked = self._loop.only_peeked(epoch)
+            for hook in hooks if peeked else ():
+                hook.cancel_epoch()
+            if rng is not None:
+                rng.forget() if peeked else rng.join()
 
-    def _steps(self, epoch: _Epoch, batches: Iterator[_Batch]) -> Iterator[Any]:
+    def _steps(self, epoch: WorkerEpoch, batches: Iterator[_Batch]) -> Iterator[Any]:
+        """Yield the training batches, and make sure that each one ends with a step."""
         while True:
             stepper = self._loop.stepper
-            if isinstance(stepper, Steps) and self._loop.checkpoints.dir:
-                stepper.rng_state.note()
+            for hook in self._hooks():
+                hook.before_fetch()
             began_s, waited_s = time.monotonic(), epoch.waited_s
             batch = next(batches, None)
             if batch is None:
@@ -212,113 +220,116 @@ class DistributedLoader:
                 epoch.skip()
                 continue
             fetch_s = batch[1] or time.monotonic() - began_s - (epoch.waited_s - waited_s)
-            order, work = epoch.give()
-            self._loop.begin_batch(epoch, order, fetch_s=fetch_s if order.count else 0.0, work=work)
-            epoch.uses = stepper.num_uses if stepper is not None else 0
+            assignment, work = epoch.pop()
+            self._loop.begin_batch(epoch, assignment, fetch_s=fetch_s if assignment.count else 0.0, work=work)
+            epoch.gradients_before = stepper.num_gradients if stepper is not None else 0
             yield batch[0]
-            if epoch.looked:  # another loop came between, which had the first batch again: so does this one
+            if epoch.peeked:  # another loop has restarted this epoch in the meantime, so restart here too
                 yield from self
                 return
             self._loop.metrics.pause()
             if self._loop.stepper is not None:
-                self._loop.stepper.end_batch(epoch.uses)
-            epoch.done += 1
+                self._loop.stepper.end_batch(epoch.gradients_before)
+            epoch.num_done += 1
 
-    def _look_at(self, epoch: _Epoch, batches: Iterator[_Batch]) -> Iterator[Any]:
-        """This worker's parts of the batches that have any; no step is owed."""
-        metrics = self._loop.metrics
-        weight = metrics.batch_weight
+    def _evaluate_on(self, epoch: WorkerEpoch, batches: Iterator[_Batch]) -> Iterator[Any]:
+        """Yield the evaluation batches that have samples for this worker."""
+        current = self._loop.batch
+        weight = current.weight
         try:
             for batch in batches:
-                order, _ = epoch.give()
-                if order.count:
-                    metrics.batch_weight = float(order.count)
-                    self._loop.place = f" in batch {epoch.given} of an evaluation"
+                assignment, _ = epoch.pop()
+                if assignment.count:
+                    current.weight = float(assignment.count)
+                    self._loop.location = f" in batch {epoch.num_yielded} of an evaluation"
                     yield batch[0]
-                    self._loop.place = ""
-                epoch.done += 1
+                    self._loop.location = ""
+                epoch.num_done += 1
         finally:
-            metrics.batch_weight, self._loop.place = weight, ""
+            current.weight, self._loop.location = weight, ""
 
-    def _samples(self, epoch: _Epoch) -> Iterator[Numbers]:
-        """Sample numbers of each batch of the epoch, asked for ahead of use."""
+    def _samples(self, epoch: WorkerEpoch) -> Iterator[Numbers]:
+        """Yield the sample indices of each batch, requesting assignments ahead of their use."""
         ahead = self._loop.config.data.prefetch_steps
         permutation = self._permutation(epoch.number if self._train else 0)
         for _ in range(ahead):
             self._loop.request_assignment(epoch)
-        while not (order := self._loop.take_assignment(epoch)).end:
-            yield self._part(epoch, order, permutation)
+        while not (assignment := self._loop.take_assignment(epoch)).end:
+            yield self._local_indices(epoch, assignment, permutation)
             self._loop.request_assignment(epoch)
 
-    def _stream(self, epoch: _Epoch) -> Stream:
-        seed = int(self._seeds(epoch.number).generate_state(1)[0]) if self._loop.num_workers > 1 else None
-        return Stream(cast(Iterable[Any], self.dataset), spare=_WEIGHTLESS, seed=seed)
+    def _stream(self, epoch: WorkerEpoch) -> Stream:
+        seed = int(self._seeds(epoch.number).generate_state(1)[0]) if self._loop.worker.num_workers > 1 else None
+        return Stream(cast(Iterable[Any], self.dataset), spare=_NUM_FILLERS, seed=seed)
 
-    def _read(self, epoch: _Epoch, stream: Stream) -> Iterator[_Batch]:
-        """The batches of an epoch whose end is where the stream ends."""
+    def _read(self, epoch: WorkerEpoch, stream: Stream) -> Iterator[_Batch]:
+        """Yield the batches of an iterable dataset, until it ends."""
         for _ in range(self._loop.config.data.prefetch_steps):
             self._loop.request_assignment(epoch)
         while True:
-            whole = self._loop.take_assignment(epoch)
+            planned = self._loop.take_assignment(epoch)
             began_s = time.monotonic()
-            least = whole.batch_start + (self.batch_size if self.drop_last else 1)
-            order, samples = stream.take(whole, through=least)
-            if stream.ends_before(least - 1):
-                self._loop.request_assignment(epoch, leaves_after=epoch.given + 1)
+            min_length = planned.batch_start + (self.batch_size if self.drop_last else 1)
+            assignment, samples = stream.take(planned, through=min_length)
+            if stream.ends_before(min_length - 1):
+                self._loop.request_assignment(epoch, leaves_after=epoch.num_yielded + 1)
                 return
-            epoch.add(order, None)
+            epoch.add(assignment, None)
             if self._train and not samples:
                 samples = stream.spare
             yield _SkipEmpty(self.collate_fn)(samples), time.monotonic() - began_s
             self._loop.request_assignment(epoch)
 
-    def _part(self, epoch: _Epoch, order: BatchAssignment, permutation: Numbers) -> Numbers:
-        """The numbers of this worker's samples of a batch."""
-        work, own = None, permutation[order.start : order.start + order.count]
-        if self._costs is not None and order.fixed_s:
-            group = permutation[order.start : order.start + order.group_count]
-            costs = self._costs.of(group, order.cost_weights)
-            order, mine = self._take_part.find(order, costs)
+    def _local_indices(self, epoch: WorkerEpoch, assignment: BatchAssignment, permutation: Numbers) -> Numbers:
+        """Return the indices of this worker's samples of a batch."""
+        work, own = None, permutation[assignment.start : assignment.start + assignment.count]
+        if self._costs is not None and assignment.fixed_s:
+            group = permutation[assignment.start : assignment.start + assignment.group_count]
+            costs = self._costs.of(group, assignment.cost_weights)
+            assignment, mine = self._selector.select(assignment, costs)
             own = group[mine]
             work = BatchWork(own=float(costs[mine].sum()), group=float(costs.sum()), features=self._costs.sums(own))
-        epoch.add(order, work)
+        epoch.add(assignment, work)
         if self._train and not own.size:
-            first = min(order.start, max(0, self._num_used - _WEIGHTLESS))
-            own = permutation[first : first + _WEIGHTLESS]
+            first = min(assignment.start, max(0, self._num_used - _NUM_FILLERS))
+            own = permutation[first : first + _NUM_FILLERS]
         return own
 
     def _batches(self, samples: Iterator[Numbers], epoch: int) -> Iterator[_Batch]:
         dataset = without_bypass(self.dataset)
         if self.num_workers == 0 and not self.pin_memory:
-            for numbers in samples:
+            for indices in samples:
                 began_s = time.monotonic()
-                batch = self._fetch(dataset, numbers) if numbers.size else ()
+                batch = self._fetch(dataset, indices) if indices.size else ()
                 yield batch, time.monotonic() - began_s
             return
-        # with a generator of its own it draws nothing of the script's: an epoch that goes on draws the same
-        seed = int(self._seeds(epoch).generate_state(1 + self._loop.worker_index)[-1])
+        # With its own generator the DataLoader consumes none of the script's, so a resumed epoch draws the same.
+        seed = int(self._seeds(epoch).generate_state(1 + self._loop.worker.worker_index)[-1])
+        init = self.worker_init_fn
+        for hook in self._loop.hooks:
+            init = hook.wrap_worker_init(init)
         loader = DataLoader(
             dataset,
             batch_sampler=_Sampler(samples),
             num_workers=self.num_workers,
             collate_fn=_SkipEmpty(self.collate_fn),
             pin_memory=self.pin_memory,
-            worker_init_fn=_Begin(self.worker_init_fn) if self._loop.checkpoints.dir else self.worker_init_fn,
+            worker_init_fn=init,
             generator=torch.Generator().manual_seed(seed),
             **self._options,
         )
-        with on_host():  # where its generator is
+        with on_host():  # its generator is on the CPU
             batches = iter(loader)
         for batch in batches:
             yield batch, 0.0
 
-    def _fetch(self, dataset: Dataset[Any], numbers: Numbers) -> Any:
+    def _fetch(self, dataset: Dataset[Any], indices: Numbers) -> Any:
         if reads_like(dataset, TensorDataset) and self.collate_fn is None:
-            chosen = torch.from_numpy(numbers)
+            chosen = torch.from_numpy(indices)
             return [tensor.index_select(0, chosen.to(tensor.device)) for tensor in dataset.tensors]
         get_many = getattr(dataset, "__getitems__", None)
-        wanted = numbers.tolist()
-        samples = get_many(wanted) if get_many is not None else [dataset[number] for number in wanted]
+        wanted = indices.tolist()
+        samples = get_many(wanted) if get_many is not None else [dataset[index] for index in wanted]
         return _SkipEmpty(self.collate_fn)(samples)
 
     def _permutation(self, epoch: int) -> Numbers:
@@ -330,10 +341,10 @@ class DistributedLoader:
         return np.random.SeedSequence((self._loop.config.seed, self._loader, epoch))
 
 
-_PASSED = ("multiprocessing_context", "prefetch_factor", "timeout")
-_NEEDLESS = ("generator", "persistent_workers")
-"""The job's seed makes the order, and loading processes end with each epoch."""
-_INSTEAD = {
+_FORWARDED = ("multiprocessing_context", "prefetch_factor", "timeout")
+_IGNORED = ("generator", "persistent_workers")
+"""The job's seed sets the order, and DataLoader workers end with each epoch."""
+_REPLACEMENTS = {
     "batch_size": "global_batch, the samples of a step over all workers",
     "sampler": "shuffle=False, with a dataset in the order that you want",
     "batch_sampler": "shuffle=False, with a dataset in the order that you want",
@@ -342,47 +353,19 @@ _INSTEAD = {
 
 def _check_options(options: Collection[str]) -> None:
     for name in options:
-        if name not in (*_PASSED, *_NEEDLESS):
-            hint = f"; write {_INSTEAD[name]}" if name in _INSTEAD else ""
+        if name not in (*_FORWARDED, *_IGNORED):
+            hint = f"; write {_REPLACEMENTS[name]}" if name in _REPLACEMENTS else ""
             raise TypeError(f"cannot make a DistributedLoader with {name!r}: there is no such option{hint}")
 
 
 class _Sampler:
-    """Batches of sample numbers, for torch's loader."""
+    """A batch sampler over arrays of sample indices."""
 
     def __init__(self, samples: Iterator[Numbers]) -> None:
         self._samples = samples
 
     def __iter__(self) -> Iterator[list[int]]:
-        return (numbers.tolist() for numbers in self._samples)
-
-
-@functools.cache
-def _rank_exits() -> Any:
-    """True, also in loading processes, once this one is about to end its children by TERM and to wait for them."""
-    exits = RawValue(ctypes.c_bool)
-    atexit.register(setattr, exits, "value", True)  # registered after multiprocessing's own, so called before it
-    return exits
-
-
-class _Begin:
-    """What a loading process begins with: the first TERM does not end it, for its rank, which had that too, needs the
-    samples of the steps before all is saved. That of its rank does.
-    """
-
-    def __init__(self, then: Callable[[int], None] | None) -> None:
-        self._then = then
-        self._rank_exits = _rank_exits()
-
-    def __call__(self, number: int) -> None:
-        signal.signal(signal.SIGTERM, self._on_term)
-        if self._then is not None:
-            self._then(number)
-
-    def _on_term(self, *_: object) -> None:
-        if self._rank_exits.value:
-            os._exit(0)
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        return (indices.tolist() for indices in self._samples)
 
 
 class _SkipEmpty:

@@ -1,7 +1,7 @@
-"""Random numbers of workers that were seeded alike, as they should be for one model and one dataset.
+"""Per-worker random numbers for scripts that seed all workers identically, as one model and one dataset require.
 
-While a worker trains it draws numbers of its own, so that no two of them drop the same units or crop alike; between
-epochs all draw the same again, whatever each has used.
+During a training epoch each worker has its own streams, so dropout masks and augmentations differ. Between epochs all
+workers draw the same numbers again, however many each has consumed.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ import torch
 
 from hpcps.torch.devices import accelerator
 
-__all__ = ["RngState", "WorkerRng", "SharedRng", "read_random", "write_random"]
+__all__ = ["SharedRng", "WorkerRng", "read_random", "write_random"]
 
 States: TypeAlias = tuple[torch.Tensor, Any, Any, torch.Tensor | None]
-"""Of the generators of torch, numpy, Python and the GPU at hand."""
+"""RNG states of torch, numpy, Python and the current GPU."""
 
 
 class WorkerRng:
-    """The generators during one epoch.
+    """Seeds the generators of one worker for one epoch.
 
     Args:
-        worker: number of the worker; the first one's numbers stay as they are.
+        worker: the worker's index; worker 0 keeps its streams.
 
     Attributes:
-        seeds: by generator, what all workers go on from together.
+        seeds: per generator, the seed that all workers share after the epoch.
     """
 
     def __init__(self, worker: int) -> None:
@@ -41,11 +41,11 @@ class WorkerRng:
             self._seed(worker)
 
     def join(self) -> None:
-        """The epoch is over: all workers go on alike."""
+        """Give all workers the same streams again, at the end of the epoch."""
         self._seed(0)
 
     def forget(self) -> None:
-        """Nothing was trained: go on as if nothing had been drawn."""
+        """Restore the states from before the epoch, because nothing was trained in it."""
         write_random(self._states)
 
     def _seed(self, number: int) -> None:
@@ -53,61 +53,11 @@ class WorkerRng:
             seed((base + number * 0x9E3779B1) % 2**32)
 
 
-class RngState:
-    """The generators as they were before the script got the batch at hand, so that a later life of it draws the same.
-
-    Args:
-        worker: number of this worker.
-    """
-
-    def __init__(self, worker: int) -> None:
-        self._worker = worker
-        self._noise: WorkerRng | None = None
-        self._states = read_random()
-        self._next: dict[str, Any] | None = None
-        self._used: dict[str, Any] | None = None
-
-    def begin(self, noise: WorkerRng | None) -> None:
-        """An epoch begins, with this noise; the first one may go on from an earlier life."""
-        self._noise = noise
-        saved, self._next = self._next, None
-        self._used = saved
-        if saved is None:
-            return
-        if noise is not None and saved["seeds"]:
-            noise.seeds = saved["seeds"]
-        if saved["worker"] == self._worker:
-            write_random(saved["states"])
-
-    def forget(self) -> None:
-        """Nothing was trained in this epoch: it begins once more."""
-        self._next = self._used
-
-    def note(self) -> None:
-        """The script is about to get a batch."""
-        self._states = read_random()
-
-    def save(self, *, between_epochs: bool) -> dict[str, Any]:
-        """What a later life goes on from."""
-        if between_epochs:
-            return {"worker": -1, "states": read_random(), "seeds": []}
-        seeds = self._noise.seeds if self._noise is not None else []
-        return {"worker": self._worker, "states": self._states, "seeds": seeds}
-
-    def resume_from(self, saved: dict[str, Any]) -> None:
-        """Go on from there, if it was in an epoch, when that begins again."""
-        if saved["worker"] < 0:
-            write_random(saved["states"])
-        else:
-            self._next = saved
-
-
 class SharedRng:
-    """For what all workers must draw alike in the middle of an epoch: inside of ``with`` the generators go on from one
-    time to the next.
+    """A reusable context with streams that are identical on all workers, and continue from one use to the next.
 
     Args:
-        seed: they begin with, the same on all workers; None: as they are, for a single worker.
+        seed: the same on all workers; None starts from the current states, for a single worker.
     """
 
     def __init__(self, seed: int | None) -> None:
@@ -128,14 +78,14 @@ class SharedRng:
 
 
 def read_random() -> States:
-    """The states of the generators."""
+    """Return the states of all generators."""
     module = _gpu_in_use()
     gpu_state = module.get_rng_state() if module is not None else None
     return torch.get_rng_state(), np.random.get_state(), random.getstate(), gpu_state
 
 
 def write_random(states: States) -> None:
-    """Let the generators go on from these."""
+    """Set the states of all generators."""
     torch.set_rng_state(states[0])
     np.random.set_state(states[1])
     random.setstate(states[2])
@@ -145,7 +95,7 @@ def write_random(states: States) -> None:
 
 
 def _seed_torch(seed: int) -> None:
-    """As ``torch.manual_seed``, which first notes its caller's stack where no GPU is in use: slow, and under a lock."""
+    """Seed like ``torch.manual_seed``, but without recording the stack, which it does slowly and under a lock."""
     torch.default_generator.manual_seed(seed)
     module = _gpu_in_use()
     if module is not None:

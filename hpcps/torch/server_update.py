@@ -1,6 +1,6 @@
-"""The optimizer on the servers: each member pushes the shards that it owns, and takes new values as the mode says.
+"""The update on the servers: each member pushes the shards that it owns, and pulls new values as the mode requires.
 
-The parameters live in flat memory that replies are written to, and the script's own optimizer holds no state.
+The parameters live in flat buffers that pull responses are written to. The script's own optimizer holds no state.
 """
 
 from __future__ import annotations
@@ -8,12 +8,12 @@ from __future__ import annotations
 import itertools
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
 
-from hpcps.checkpoint.client import load, recall, request_optimizer_state, send_optimizer_state
 from hpcps.compression.device_encoder import choose_encoder, is_encoded
 from hpcps.compression.encoder import Encoded
 from hpcps.core.plan import TensorSpec
@@ -21,113 +21,122 @@ from hpcps.errors import DataError
 from hpcps.torch.arrays import DeviceArray
 from hpcps.torch.flat import FlatTensors
 from hpcps.torch.gradients import GroupGradients
+from hpcps.torch.hooks import StepHooks
 from hpcps.torch.inflight_gradient import InflightGradient
 from hpcps.torch.optimizer_state import join_optimizer_state, split_optimizer_state
 from hpcps.torch.shard_reducer import ShardReducer
 from hpcps.torch.trained_model import State, TrainedModel
 from hpcps.worker.client import Array
+from hpcps.worker.context import WorkerContext
 from hpcps.worker.interfaces import Contribution
+from hpcps.worker.server_state import init_servers, request_optimizer_state, send_optimizer_state
 from hpcps.worker.step_state import GroupSum
-from hpcps.worker.training_loop import TrainingLoop
 from hpcps.worker.weight_edits import WeightEdits
 
 __all__ = ["ServerUpdate"]
 
 
 class ServerUpdate:
-    """See `Update`. Collective over the workers when made; the plan is registered.
+    """The `Update` that runs on the servers. Construction is collective over the workers, and needs a registered plan.
 
     Args:
-        loop: of this worker.
-        models: all that it trains.
+        worker: this worker.
+        models: all models of the job.
         specs: their parameters.
-        push_rows: sends the rows of a model's embedding tables, given its index and the group's part of a batch.
+        hooks: of the features, which push after the dense gradient.
     """
 
     def __init__(
         self,
-        loop: TrainingLoop,
+        worker: WorkerContext,
         models: Sequence[TrainedModel],
         specs: Sequence[TensorSpec],
-        push_rows: Callable[[int, float], None],
+        hooks: Sequence[StepHooks],
     ) -> None:
-        self._loop = loop
-        self._client = client = loop.client
+        self._worker = worker
+        self._client = client = worker.client
         self._models = models
-        self._push_rows = push_rows
-        self._owned = models[0].owned
-        self._overlap = 0 if loop.roles.embedded else loop.config.overlap
+        self._hooks = hooks
+        self._sharded = models[0].sharded
+        self._overlap = 0 if worker.roles.embedded else worker.config.overlap
         self._params = [param for model in models for param in model.params]
-        stays = loop.roles.embedded and not self._owned
-        self._flat = FlatTensors(self._params, specs, route=client.route, allocate=None if stays else client.allocate)
+        in_place = worker.roles.embedded and not self._sharded
+        self._flat = FlatTensors(
+            self._params, specs, route=client.route, allocate=None if in_place else client.allocate
+        )
         for module in (each for model in models for each in model.module.modules()):
-            if isinstance(module, torch.nn.RNNBase):  # cuDNN wants its weights in one piece of memory
+            if isinstance(module, torch.nn.RNNBase):  # cuDNN needs contiguous weights
                 module.flatten_parameters()
         self._values = self._flat.shard_values()
         encoded = [shard.numel for shard in client.route.shards if is_encoded(shard.codec)]
-        devices, where = self._flat.devices, loop.config.compression.where
+        devices, where = self._flat.devices, worker.config.compression.where
         is_encodable = encoded and len(devices) == 1
         client.compression.use_device(
             choose_encoder(devices.pop(), where=where, numel=max(encoded)) if is_encodable else None
         )
-        self.reducer = ShardReducer(self._flat, loop, owned=self._owned)
+        self.reducer = ShardReducer(self._flat, worker, owned=self._sharded)
         self._edits = WeightEdits(client.route.shards, self._values)
         self._last = GroupSum()
 
     def begin(self) -> None:
         """Give all workers and the servers the first worker's values, and the servers its optimizer state."""
-        loop = self._loop
-        for flat in self._flat.values.values() if not loop.roles.embedded else ():
+        worker = self._worker
+        for flat in self._flat.values.values() if not worker.roles.embedded else ():
             self._client.broadcast(flat.numpy())
         self._flat.install()
-        memories: dict[int, dict[str, Array]] = {}
+        states: dict[int, dict[str, Array]] = {}
         for model in self._models:
             state = model.optimizer.state_dict()["state"]
-            memories |= self._split(model, state) if state else {}
+            states |= self._split(model, state) if state else {}
         first = self._values
-        if loop.worker_index == 0 and not loop.roles.embedded:
-            first = self._flat.shard_grads()  # servers read these where they lie
+        if worker.worker_index == 0 and not worker.roles.embedded:
+            first = self._flat.shard_grads()  # servers read these in place
             for shard, values in zip(first, self._values, strict=True):
                 shard[:] = values
-        load(self._client, first, self._options(), memories)
+        init_servers(self._client, first, self._options(), states)
         self._edits.note(self._watched())
 
     def facts(self) -> list[float]:
         return [*itertools.chain(*self._options())]
 
-    def apply(self, gradients: GroupGradients, part: int, *, num_steps: int, run: Callable[[], object] | None) -> float:
-        began_s, reducer, metrics = time.monotonic(), self.reducer, self._loop.metrics
+    def apply(
+        self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
+    ) -> float:
+        began_s, reducer, metrics = time.monotonic(), self.reducer, self._worker.metrics
         summed = self._last = gradients.state.last
         changed = self._find_edits()
         if not all(self._client.owns(key) for key in changed):
             raise DataError(
-                f"cannot train on at rank {self._loop.rank}: the script changed weights by itself after a batch that"
-                " had no samples for another worker, which missed it; use drop_last=True or a global batch that divides"
-                " the data"
+                f"cannot step at rank {self._worker.rank}: the script changed weights by itself after a batch that had"
+                " no samples for another worker, which missed the change; use drop_last=True or a global batch that"
+                " divides the dataset"
             )
         self._flat.settle()
         edits = self._client.overwrite(changed, self._values, self._options())
         computed = gradients.state.gradient.computed
         present = self._gather(summed.present, computed=computed)
         self._client.control.wait("the last payloads to leave", handles=self._client.encoded_pushes)
-        encoded = self._encode(part)
+        encoded, assignment = self._encode(optimizer_index), self._worker.batch.assignment
         contribution = Contribution(
             weight=summed.total_weight,
-            share_frac=metrics.order.share_frac if metrics.order is not None else 1.0,
-            options=self._group_options(part, num_steps),
+            share_frac=assignment.share_frac if assignment is not None else 1.0,
+            options=self._group_options(optimizer_index, num_steps),
             present=present,
             sample_cost=metrics.sample_cost,
         )
         reducer.decisions.end(commits=True)
-        self._lend(computed=computed)
+        self._send_to_idle(computed=computed)
         number, wait = gradients.state.num_summed, reducer.decisions.wait
-        pushes = self._client.push(reducer.shards, contribution, part=part, number=number, encoded=encoded, wait=wait)
+        pushes = self._client.push(
+            reducer.shards, contribution, part=optimizer_index, number=number, encoded=encoded, wait=wait
+        )
         plain = [each for each in pushes if each not in self._client.encoded_pushes]
         reducer.pushes = [each for each in reducer.pushes if not each.done] + edits + plain
-        self._push_rows(part, contribution.share_frac)
-        self._take_responses(part)
+        for hook in self._hooks:
+            hook.push(optimizer_index, share_frac=contribution.share_frac, num_steps=num_steps)
+        self._take_responses(optimizer_index)
         if reducer.is_leaving:
-            self._leave_shown(gradients, part)
+            self._wrap_inflight(gradients, optimizer_index)
         return time.monotonic() - began_s + reducer.take_leaving_s()
 
     def state_dict(self, model: TrainedModel) -> dict[str, Any]:
@@ -140,35 +149,23 @@ class ServerUpdate:
         state = {numbers[tensor - first]: kept for tensor, kept in found.items()}
         return {"state": state, "param_groups": model.optimizer.state_dict()["param_groups"]}
 
-    def load_state(self, model: TrainedModel, state: State) -> None:
-        memories = self._split(model, state)
-        self._loop.meet("loads the state of an optimizer")
+    def prepare_load(self, model: TrainedModel, state: State) -> Callable[[], None]:
+        return partial(self._load, self._split(model, state))
+
+    def _load(self, states: Mapping[int, Mapping[str, Array]]) -> None:
         self._client.end_of_data()
         self._client.wait_responses()
         self._client.meet("the other workers to load the state of an optimizer")
-        if self._loop.worker_index == 0:
-            send_optimizer_state(self._client, memories)
+        if self._worker.worker_index == 0:
+            send_optimizer_state(self._client, states)
         self._client.meet("the servers to take the state of an optimizer")
 
     def settle(self) -> None:
         self._client.settle(self._find_edits(), self._values, self._options())
         self._edits.note(self._watched(), whole=True)
 
-    def save(self) -> dict[str, Any]:
-        self.settle()
-        return {}
-
-    def resume(self, found: dict[str, Any]) -> None:
-        client = self._client
-        for shard in client.route.shards:
-            if client.owns(shard.key) and client.compression.may_owe(shard):
-                owed = recall(client, shard).get("owed")
-                if owed is not None:
-                    client.compression.owe(shard, owed)
-        self.refresh()
-
     def refresh(self) -> None:
-        """Take the newest parameters; all pushes are settled. Collective over the workers."""
+        """Pull the latest parameters, once all pushes are applied. Collective over the workers."""
         self._flat.settle()
         self._client.refresh(self._values)
         self._install(whole=True)
@@ -182,13 +179,13 @@ class ServerUpdate:
 
     @torch.no_grad()
     def _gather(self, present: Sequence[bool], *, computed: bool) -> Sequence[bool]:
-        """Copy gradients that the script holds elsewhere, changed or replaced, back into the flat space.
+        """Copy the gradients that the script has changed or replaced back into the flat buffer.
 
-        Returns: by parameter, whether it is updated; not one whose gradient the script took away.
+        Returns: per parameter, whether it is updated; it is not if the script removed its gradient.
         """
         if computed:
             present = [each and param.grad is not None for each, param in zip(present, self._params, strict=True)]
-        for index, param in enumerate(self._params if not self._owned else ()):
+        for index, param in enumerate(self._params if not self._sharded else ()):
             view = self._flat.grad_views[index]
             if not present[index]:
                 continue
@@ -201,91 +198,91 @@ class ServerUpdate:
             self._flat.change_gradient(index)
         return present
 
-    def _encode(self, part: int) -> Mapping[int, Encoded]:
-        """By shard, payloads that a device makes; the host gets the other gradients that this member pushes."""
+    def _encode(self, optimizer_index: int) -> Mapping[int, Encoded]:
+        """Return the payloads that the device encodes, by shard key, and copy the other own shards to the host."""
         client, keys = self._client, range(len(self._values))
-        if self._owned or self._last.is_partial or self._last.total_weight <= 0:
-            if not (self._owned and self.reducer.sums):
+        if self._sharded or self._last.is_partial or self._last.total_weight <= 0:
+            if not (self._sharded and self.reducer.sums):
                 self._flat.fetch_gradients(keys)
             return {}
-        own = [shard for shard in client.route.shards if shard.part == part and client.owns(shard.key)]
-        near = {
+        own = [shard for shard in client.route.shards if shard.part == optimizer_index and client.owns(shard.key)]
+        on_device = {
             shard.key: DeviceArray(gradient)
             for shard in own
             if client.compression.fits_device(shard) and (gradient := self._flat.near_gradient(shard.key)) is not None
         }
-        self._flat.fetch_gradients({shard.key for shard in own} - near.keys())
-        return client.compression.encode_on_device(near)
+        self._flat.fetch_gradients({shard.key for shard in own} - on_device.keys())
+        return client.compression.encode_on_device(on_device)
 
-    def _lend(self, *, computed: bool) -> None:
-        """Give members without samples the shards that they push, as the scripts of the others left them."""
-        if self._owned or not self._last.is_partial:
+    def _send_to_idle(self, *, computed: bool) -> None:
+        """Send the members without samples the shards that they push, including the other scripts' changes to them."""
+        if self._sharded or not self._last.is_partial:
             return
         idle, first = self._idle()
         sums = []
         for shard in self._client.route.shards:
             if self._client.owner(shard.key) in idle:
-                part = self.reducer.shards[shard.key]
+                gradient = self.reducer.shards[shard.key]
                 if not computed:
-                    part[:] = 0
-                elif self._loop.rank != first:
-                    part = np.zeros_like(part)
-                sums.append(self._client.sum(shard.key, part, everybody=False))
+                    gradient[:] = 0
+                elif self._worker.rank != first:
+                    gradient = np.zeros_like(gradient)
+                sums.append(self._client.sum(shard.key, gradient, everybody=False))
         self._client.control.wait("the gradients of the group", handles=sums)
 
     def _idle(self) -> tuple[list[int], int]:
-        """Members without samples, and the first one that had some, which stands in for them."""
+        """Return the members without samples, and the first member with samples, which stands in for them."""
         members, computed = self._client.group.workers, self._last.computed
         idle = [rank for rank, has_part in zip(members, computed, strict=True) if not has_part]
         return idle, members[list(computed).index(True)]
 
-    def _leave_shown(self, gradients: GroupGradients, part: int) -> None:
-        """A step is over: the script may still use the gradients of a model, which the push still reads."""
-        first = self._first_tensor(self._models[part])
-        for index, param in enumerate(self._models[part].params, first):
+    def _wrap_inflight(self, gradients: GroupGradients, optimizer_index: int) -> None:
+        """Wrap the gradients that a push is still reading, because the script may use them after the step."""
+        first = self._first_tensor(self._models[optimizer_index])
+        for index, param in enumerate(self._models[optimizer_index].params, first):
             if param.grad is not None and self._flat.is_pushed(index, param.grad):
-                gradients.show(index, InflightGradient(param.grad, self.reducer.wait_free))
+                gradients.expose(index, InflightGradient(param.grad, self.reducer.wait_free))
 
     # --- values ----------------------------------------------------------------------------------------
 
-    def _take_responses(self, part: int) -> None:
-        """Take the parameters that the mode wants; with ``overlap`` the answers to this step come during the next."""
+    def _take_responses(self, optimizer_index: int) -> None:
+        """Take the pull responses that the mode requires; with ``overlap`` this step's arrive during the next one."""
         slack = self._overlap
         if len(self._client.grouping.groups) > 1:
-            # windows of different shards may hold different groups, each waiting for another's next step, so that step
-            # has to be pushed before the last one is answered
-            slack = max(1 + self._overlap, self._loop.config.staleness.bound)
+            # Windows of different shards may hold different groups, each waiting for another's next step. That step
+            # must therefore be pushed before the last one has its response.
+            slack = max(1 + self._overlap, self._worker.config.staleness.bound)
             if not self._overlap:
-                self._client.linger(part)
-        self._client.take(self._values, slack=slack, part=part)
+                self._client.linger(optimizer_index)
+        self._client.take(self._values, slack=slack, part=optimizer_index)
         self._install()
 
     def _install(self, *, whole: bool = False) -> None:
-        """The flat space holds what the servers gave; look after all of it, or as closely as it is time to."""
+        """Install the pulled values, and record them for edit detection: in full with ``whole``, else as scheduled."""
         self._flat.install()
         self._edits.note(self._watched(), whole=whole)
 
     def _watched(self) -> Iterator[int]:
-        """Shards whose changes by the script this worker tells of; none where the servers' values are the model's.
+        """Return the shards whose edits by the script this worker reports; none if server and model share memory.
 
-        Who has no samples runs no script, so another member looks after its shards.
+        A member without samples does not run its script, so another member covers its shards.
         """
-        rank, computed = self._loop.rank, self._last.computed
-        members = {rank} if not self._loop.roles.embedded else set()
+        rank, computed = self._worker.rank, self._last.computed
+        members = {rank} if not self._worker.roles.embedded else set()
         if members and len(computed) == len(self._client.group.workers) and any(computed):
             idle, first = self._idle()
             members = set() if rank in idle else {rank, *(idle if first == rank else ())}
         return (key for key in range(len(self._values)) if self._client.owner(key) in members)
 
     def _find_edits(self) -> list[int]:
-        """Shards whose weights the script changed by itself since the last answers."""
+        """Return the shards whose weights the script has changed since the last pull responses."""
         known = {key for index in self._flat.collect() for key in self._flat.keys_of[index]}
         changed = sorted({*self._edits.find(), *known.intersection(self._watched())})
         if changed and (self._overlap > 0 or len(self._client.grouping.groups) > 1):
             raise DataError(
-                f"cannot train on at rank {self._loop.rank}: the script changed weights by itself, and the servers"
-                " have newer ones than it saw; train in sync mode without overlap, or change them before the optimizer"
-                " is made or after job.epochs"
+                f"cannot step at rank {self._worker.rank}: the script changed weights by itself, and the servers have"
+                " newer ones than it saw; train in sync mode without overlap, or change them before the optimizer is"
+                " made or after job.epochs"
             )
         return changed
 
@@ -295,24 +292,24 @@ class ServerUpdate:
         return sum(len(each.params) for each in self._models[: self._models.index(model)])
 
     def _split(self, model: TrainedModel, state: State) -> dict[int, dict[str, Array]]:
-        """A model's optimizer state, by shard."""
+        """Split a model's optimizer state by shard."""
         first = self._first_tensor(model)
         by_tensor = {first + index: state.get(number, {}) for index, number in enumerate(model.numbers)}
         params = {first + index: param for index, param in enumerate(model.params)}
         return split_optimizer_state(by_tensor, self._client.route.shards, params)
 
-    def _group_options(self, part: int, num_steps: int) -> tuple[float, ...]:
-        """The options of the member with the most steps, if those are more than this worker's.
+    def _group_options(self, optimizer_index: int, num_steps: int) -> tuple[float, ...]:
+        """Return the hyperparameters of the member with the most steps, if it has more than this worker.
 
-        Where a script skipped a batch, it did not step its scheduler.
+        A script that skipped a batch did not step its scheduler.
         """
         rows, own = self._last.rows, self._options()
         lead = int(rows[:, 0].argmax())
         if rows[lead, 0] <= num_steps:
-            return own[part]
-        begin = 1 + sum(map(len, own[:part]))
-        return tuple(rows[lead, begin : begin + len(own[part])].tolist())
+            return own[optimizer_index]
+        begin = 1 + sum(map(len, own[:optimizer_index]))
+        return tuple(rows[lead, begin : begin + len(own[optimizer_index])].tolist())
 
     def _options(self) -> list[tuple[float, ...]]:
-        """The numbers of each optimizer."""
+        """Return the hyperparameters of each optimizer."""
         return [model.options for model in self._models]

@@ -1,4 +1,4 @@
-"""A model and its optimizer, as the steps of a job know them."""
+"""A model with its optimizer, and their description for the plan."""
 
 from __future__ import annotations
 
@@ -12,12 +12,16 @@ import torch
 from hpcps.core.plan import TensorSpec
 from hpcps.core.update_rule import RuleSpec
 from hpcps.errors import ConfigError
-from hpcps.torch.server_optim import option_row
+from hpcps.server.stored_rule import stored_spec
+from hpcps.torch.flat import describe_parameters
+from hpcps.torch.server_optim import describe_optimizer, needs_whole, num_moments, option_row
+from hpcps.torch.sharding import Sharding, choose_servers, spread
+from hpcps.worker.client import WorkerClient
 
-__all__ = ["State", "TrainedModel"]
+__all__ = ["State", "TrainedModel", "describe_model"]
 
 State: TypeAlias = Mapping[int, Mapping[str, Any]]
-"""An optimizer's state, by torch's numbers of its parameters."""
+"""An optimizer's state, by torch's parameter numbers."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -27,13 +31,13 @@ class TrainedModel:
     Args:
         module: the model.
         optimizer: the script's own.
-        params: those that were trainable when it was wrapped, in order of the groups; servers know of no others.
+        params: the parameters that were trainable at wrapping, in group order; servers know no others.
         specs: their description.
-        rule: the optimizer as servers need it.
-        refusal: why servers cannot run it; None: they can.
-        num_moments: numbers of its state for each element.
-        owned: each worker keeps the part of the gradient that it pushes.
-        adds: losses are sums over samples, not means.
+        rule: the optimizer's description for the servers.
+        refusal: why servers cannot run it; None if they can.
+        num_moments: elements of optimizer state per parameter element.
+        sharded: each worker keeps only the part of the gradient that it pushes.
+        sums_loss: the loss is a sum over samples, not a mean.
     """
 
     module: torch.nn.Module
@@ -43,32 +47,32 @@ class TrainedModel:
     rule: RuleSpec
     refusal: ConfigError | None
     num_moments: int
-    owned: bool
-    adds: bool
+    sharded: bool
+    sums_loss: bool
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
-        """The optimizer's own, whose numbers may change."""
+        """The optimizer's own groups, whose hyperparameters may change."""
         return self.optimizer.param_groups
 
     @property
     def has_custom_optimizer(self) -> bool:
-        """True if the optimizer's class is none of torch.optim's own, so its kind is ``module:name``."""
+        """True if the optimizer's class is not from torch.optim; its kind is then ``module:name``."""
         return ":" in self.rule.kind
 
     @property
     def options(self) -> tuple[float, ...]:
-        """The numbers of all groups, as far as servers could follow them."""
+        """The hyperparameters of all groups that servers can follow, flattened."""
         return tuple(number for group in self.param_groups for number in option_row(group, self.rule.option_names))
 
     @property
     def all_params(self) -> list[torch.nn.Parameter]:
-        """Those of all groups as they are now, frozen ones too; torch numbers them so."""
+        """The current parameters of all groups, including frozen ones, in torch's numbering."""
         return [param for group in self.param_groups for param in group["params"]]
 
     @property
     def numbered_groups(self) -> list[dict[str, Any]]:
-        """The groups as in torch's ``state_dict``, with numbers for parameters."""
+        """The groups as in torch's ``state_dict``, with numbers in place of parameters."""
         count = itertools.count()
         return [{**group, "params": [next(count) for _ in group["params"]]} for group in self.param_groups]
 
@@ -79,28 +83,65 @@ class TrainedModel:
         return [number for number, param in enumerate(self.all_params) if id(param) in own]
 
     def load(self, state_dict: Mapping[str, Any]) -> None:
-        """The optimizer's own ``load_state_dict``, after which its groups are still the objects that a script holds."""
+        """Call the optimizer's ``load_state_dict``, but keep the group objects, which the script may hold."""
         optimizer, groups = self.optimizer, self.param_groups
         optimizer.load_state_dict(dict(state_dict))
         for group, loaded in zip(groups, optimizer.param_groups, strict=True):
             group.update(loaded)
         optimizer.param_groups = groups
 
-    def load_state(self, state: State, besides: Mapping[str, Any] | None = None, *, exact: bool = False) -> None:
-        """The same for the state, and for what else the optimizer saves; the groups stay as they are.
+    def load_state(self, state: State, extra: Mapping[str, Any] | None = None, *, exact: bool = False) -> None:
+        """Load the optimizer's state without changing its groups.
 
         Args:
-            state: by parameter.
-            besides: further entries of the ``state_dict``.
-            exact: keep dtypes and devices, which torch would make the parameters': it is on its way to the servers.
+            state: by parameter number.
+            extra: further entries of the ``state_dict``.
+            exact: keep dtypes and devices, which torch would convert; for state that is on its way to the servers.
         """
         if exact:
             self.optimizer.state.update({self.all_params[number]: dict(each) for number, each in state.items()})
         else:
-            self.load({**self.optimizer.state_dict(), **(besides or {}), "state": state})
+            self.load({**self.optimizer.state_dict(), **(extra or {}), "state": state})
             params = self.all_params
-            for number, given in state.items():  # torch has given all of it the dtype of its parameter
+            for number, given in state.items():  # torch has cast all state to the dtype of its parameter
                 loaded = self.optimizer.state.get(params[number], {}) if isinstance(number, int) else {}
                 for name, value in loaded.items() if self.has_custom_optimizer else ():
                     if torch.is_tensor(value) and torch.is_tensor(given.get(name)) and given[name].dtype != value.dtype:
                         loaded[name] = given[name].to(value.device)
+
+
+def describe_model(
+    client: WorkerClient,
+    module: torch.nn.Module,
+    optimizer: torch.optim.Optimizer,
+    *,
+    sharded: bool,
+    sums_loss: bool,
+    sharding: Sharding | None,
+) -> TrainedModel:
+    """Describe a model and its optimizer, and choose each parameter's codec and, if pinned, its server."""
+    names = {id(param): name for name, param in reversed(list(module.named_parameters(remove_duplicate=False)))}
+    refusal = None
+    try:
+        rule = describe_optimizer(optimizer)
+    except ConfigError as error:
+        kind = f"{type(optimizer).__module__}:{type(optimizer).__qualname__}"
+        rule, refusal = stored_spec(kind, len(optimizer.param_groups)), error
+    whole, num_servers = needs_whole(optimizer), len(client.roles.servers)
+    params, specs = describe_parameters(optimizer.param_groups, names, whole=whole)
+    specs = client.with_rules(specs, [name for name, _ in module.named_parameters()])
+    if not client.roles.embedded:
+        specs = choose_servers(specs, sharding, num_servers=num_servers)
+        if whole:
+            specs = spread(specs, servers=client.config.routing.servers or range(num_servers))
+    return TrainedModel(
+        module=module,
+        optimizer=optimizer,
+        params=params,
+        specs=specs,
+        rule=rule,
+        refusal=refusal,
+        num_moments=num_moments(optimizer),
+        sharded=sharded,
+        sums_loss=sums_loss,
+    )

@@ -1,4 +1,4 @@
-"""Who turns the group's gradient into new parameters, as `Steps` sees it: the workers, or the servers."""
+"""The interface of the parameter update, which runs either on the workers or on the servers."""
 
 from __future__ import annotations
 
@@ -13,45 +13,37 @@ __all__ = ["Update"]
 
 
 class Update(Protocol):
-    """The optimizers of a job in one of their two places. Models are named by their index."""
+    """Runs the optimizers of a job: `WorkerUpdate` or `ServerUpdate`."""
 
     @property
     def reducer(self) -> Reducer:
-        """Sums the gradients for it."""
+        """The reducer that sums gradients for this update."""
 
     def facts(self) -> list[float]:
-        """What the other members are to hear with each summary, as many numbers on all."""
+        """Return the extra numbers for each summary, the same count on all members."""
 
-    def apply(self, gradients: GroupGradients, part: int, *, num_steps: int, run: Callable[[], object] | None) -> float:
-        """Step with the group's gradient.
+    def apply(
+        self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
+    ) -> float:
+        """Step an optimizer with the group's gradient.
 
         Args:
-            gradients: which are summed; each row of the summary begins with a member's steps and `facts`.
-            part: the model.
-            num_steps: that this worker's script has made.
-            run: the step of the script's optimizer; None: the script skipped this batch.
+            gradients: are reduced; each row of the summary begins with a member's step count and `facts`.
+            optimizer_index: the optimizer.
+            num_steps: optimizer steps of this worker's script so far.
+            run: steps the script's optimizer; None if the script skipped this batch.
 
-        Returns: seconds that this worker waited for others.
+        Returns: seconds that this worker waited for other ranks.
         """
 
     def state_dict(self, model: TrainedModel) -> dict[str, Any]:
-        """As torch's. This worker alone asks."""
+        """Return the optimizer's ``state_dict``. Not collective."""
 
-    def load_state(self, model: TrainedModel, state: State) -> None:
-        """Go on from the first worker's optimizer state. Collective over the workers."""
+    def prepare_load(self, model: TrainedModel, state: State) -> Callable[[], None] | None:
+        """Check an optimizer state; return the collective call that distributes the first worker's, if any."""
 
     def settle(self) -> None:
-        """Between two steps: all that this worker did to the parameters counts."""
-
-    def save(self) -> dict[str, Any]:
-        """Let the servers have all that a checkpoint needs; returns what they cannot hold by shard."""
-
-    def resume(self, found: dict[str, Any]) -> None:
-        """Take parameters, state and residuals of the checkpoint that the servers have read. Collective.
-
-        Args:
-            found: what a worker said of itself then, `save`'s part of either kind of update included.
-        """
+        """Between two steps, make all of this worker's changes to the parameters take effect."""
 
     def finish(self) -> None:
-        """Give all workers the same, final parameters. Collective over the workers."""
+        """Give all workers the same final parameters. Collective over the workers."""

@@ -1,7 +1,7 @@
-"""The optimizer on the workers: every member has the group's gradient, and the script's own optimizer steps with it.
+"""The update on the workers: every member has the group's gradient, and the script's own optimizer steps with it.
 
-Parameters keep their storage and do not travel. They are copied only to repair replicas (``replicas.py``), and for a
-worker whose script skipped a batch: it makes no step, and takes the result of another one's.
+Parameters keep their storage and are not sent. They are copied only to repair replicas (``replicas.py``), and to a
+worker whose script skipped a batch: it makes no step, and takes another worker's result.
 """
 
 from __future__ import annotations
@@ -10,39 +10,48 @@ import contextlib
 import time
 import zlib
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, TypeGuard
 
 import numpy as np
 import torch
 
 from hpcps.checkpoint.serialization import pack_tree, unpack_tree
-from hpcps.checkpoint.state_transfer import StateTransfer
 from hpcps.torch.chunk_reducer import ChunkReducer
 from hpcps.torch.gradients import GroupGradients
 from hpcps.torch.reducer import LocalReducer, Reducer
 from hpcps.torch.replicas import Replicas
+from hpcps.torch.state_transfer import StateTransfer
 from hpcps.torch.trained_model import State, TrainedModel
+from hpcps.worker.context import WorkerContext
 from hpcps.worker.exchange import GroupExchange
-from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["WorkerUpdate"]
 
 
 class WorkerUpdate:
-    """See `Update`.
+    """The `Update` that runs on the workers.
 
     Args:
-        loop: of this worker.
-        models: all that it trains.
+        worker: this worker.
+        models: all models of the job.
         codecs: the compression rule of each of their parameters.
-        exchange: of the group; None: there is one worker.
+        exchange: the group's; None with a single worker.
+
+    Attributes:
+        transfer: moves the state to and from the servers.
+        source: if some workers skipped the last step, the index of one that made it.
     """
 
     def __init__(
-        self, loop: TrainingLoop, models: Sequence[TrainedModel], codecs: Sequence[str], exchange: GroupExchange | None
+        self,
+        worker: WorkerContext,
+        models: Sequence[TrainedModel],
+        codecs: Sequence[str],
+        exchange: GroupExchange | None,
     ) -> None:
-        self._loop = loop
-        self._client = client = loop.client
+        self._worker = worker
+        self._client = client = worker.client
         self._models = models
         params = [param for model in models for param in model.params]
         self.reducer: Reducer = (
@@ -50,9 +59,8 @@ class WorkerUpdate:
         )
         self._is_alone = exchange is None
         self._replicas = Replicas(client, models, self.reducer.params)
-        self._transfer = StateTransfer(loop, models, self.reducer)
-        self._source: int | None = None
-        """Index of a worker whose script made the last step, if another one's did not."""
+        self.transfer = StateTransfer(worker, models, self.reducer)
+        self.source: int | None = None
 
     def begin(self) -> None:
         """Give all workers the first worker's parameters and optimizer state. Collective over the workers."""
@@ -64,8 +72,10 @@ class WorkerUpdate:
             return []
         return [zlib.crc32(repr(self._options()).encode()), self._replicas.was_edited()]
 
-    def apply(self, gradients: GroupGradients, part: int, *, num_steps: int, run: Callable[[], object] | None) -> float:
-        summed, metrics = gradients.state.last, self._loop.metrics
+    def apply(
+        self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
+    ) -> float:
+        summed, metrics = gradients.state.last, self._worker.metrics
         self._client.commit_step(gradients.state.num_summed)
         if self._is_alone:
             if summed.total_weight > 0 and run is not None:
@@ -77,16 +87,16 @@ class WorkerUpdate:
             return time.monotonic() - began_s
         steps, digests, edits = summed.rows[:, :3].T
         source = list(summed.computed).index(True)
-        replicas.before_step(source=source, was_edited=bool(edits.any()), was_partial=self._source is not None)
+        replicas.before_step(source=source, was_edited=bool(edits.any()), was_partial=self.source is not None)
         with self._options_of(int(steps.argmax())) if np.ptp(digests) else contextlib.nullcontext():
             waited_s, before = time.monotonic() - began_s, self._options() if summed.is_partial else []
             if run is not None and gradients.state.gradient.computed:
-                metrics.resume()  # it is this worker's own work, and slower on a slower device
+                metrics.resume()  # the step is compute time, and takes longer on a slower device
                 self._step(run)
-                self._own_gradients(self._models[part])
+                self._unalias_gradients(self._models[optimizer_index])
                 metrics.pause()
             began_s, after = time.monotonic(), self._options() if summed.is_partial else []
-        self._source = source if summed.is_partial else None
+        self.source = source if summed.is_partial else None
         if summed.is_partial:
             self._copy_changed_options(before, after, source)
             replicas.copy_from(source)
@@ -98,35 +108,26 @@ class WorkerUpdate:
     def state_dict(self, model: TrainedModel) -> dict[str, Any]:
         return model.optimizer.state_dict()
 
-    def load_state(self, model: TrainedModel, state: State) -> None:
-        """The script's optimizer has loaded it; only the first worker's counts."""
-        if not self._is_alone:
-            self._loop.meet("loads the state of an optimizer")
-            self._replicas.copy_from(params=False)
+    def prepare_load(self, model: TrainedModel, state: State) -> Callable[[], None] | None:
+        """The script's optimizer has already loaded the state."""
+        return None if self._is_alone else partial(self._replicas.copy_from, params=False)
 
     def settle(self) -> None:
-        """Nothing is under way between two steps."""
-
-    def save(self) -> dict[str, Any]:
-        return self._transfer.save(self._source)
-
-    def resume(self, found: dict[str, Any]) -> None:
-        self._transfer.resume(found)
-        self.begin()
+        """Nothing is in flight between two steps."""
 
     def finish(self) -> None:
         if not self._is_alone and self._replicas.differ():
-            self._replicas.copy_from(self._source or 0)
+            self._replicas.copy_from(self.source or 0)
 
     def hand_over(self) -> None:
-        """The servers go on from here; residuals become those of pushes. Collective over the workers."""
+        """Move parameters, optimizer state and residuals to the servers. Collective over the workers."""
         if not self._is_alone:
-            self._replicas.copy_from(self._source or 0)
-        self._transfer.hand_over()
+            self._replicas.copy_from(self.source or 0)
+        self.transfer.hand_over()
 
     def take_over(self) -> None:
-        """The reverse; all workers have the servers' newest values. Collective over the workers."""
-        self._transfer.take_over()
+        """Reverse `hand_over`; all workers already have the servers' latest values. Collective over the workers."""
+        self.transfer.take_over()
         self._replicas.copy_from(params=False)
 
     def _step(self, run: Callable[[], object]) -> None:
@@ -134,8 +135,8 @@ class WorkerUpdate:
         run()
         self._client.channel.timeline.add("apply", began_s, what="the optimizer step")
 
-    def _own_gradients(self, model: TrainedModel) -> None:
-        """An optimizer of another library may keep ``p.grad`` itself, whose memory the next backward writes."""
+    def _unalias_gradients(self, model: TrainedModel) -> None:
+        """Clone the state of a third-party optimizer that aliases ``p.grad``, which the next backward overwrites."""
         for param, state in model.optimizer.state.items() if model.has_custom_optimizer else ():
             if isinstance(state, dict) and isinstance(param, torch.Tensor) and _is_dense(param.grad):
                 memory = param.grad.untyped_storage().data_ptr()
@@ -148,7 +149,7 @@ class WorkerUpdate:
                 )
 
     def _copy_changed_options(self, before: list[dict[str, Any]], after: list[dict[str, Any]], source: int) -> None:
-        """Some optimizers count in their parameter groups: give all workers what one's step changed. Collective."""
+        """Broadcast what the step changed in the parameter groups, where some optimizers keep counters. Collective."""
         changed = [
             {name: value for name, value in new.items() if old.get(name) != value}
             for old, new in zip(before, after, strict=True)
@@ -160,7 +161,7 @@ class WorkerUpdate:
             group.update({name: _like(group.get(name), value) for name, value in theirs.items()})
 
     def _options(self) -> list[dict[str, Any]]:
-        """The plain numbers of all parameter groups, which a schedule may change."""
+        """Return the scalar hyperparameters of all parameter groups, which a scheduler may change."""
         return [
             {
                 name: float(value) if isinstance(value, torch.Tensor) else value
@@ -173,7 +174,9 @@ class WorkerUpdate:
 
     @contextlib.contextmanager
     def _options_of(self, lead: int) -> Iterator[None]:
-        """Step with another worker's options: a script that skipped a batch did not step its scheduler. Collective."""
+        """Use the ``lead`` worker's hyperparameters: a script that skipped a batch did not step its scheduler.
+        Collective.
+        """
         groups, own = [group for model in self._models for group in model.param_groups], self._options()
         theirs = unpack_tree(self._client.broadcast_bytes(pack_tree(own), source=lead))
         before = [
@@ -186,7 +189,7 @@ class WorkerUpdate:
             yield
         finally:
             for group, replaced, other in zip(groups, before, theirs, strict=True):
-                # what the optimizer itself has changed meanwhile stays so
+                # keep the values that the optimizer itself has changed
                 group.update(
                     {name: value for name, value in replaced.items() if group[name] == _like(value, other[name])}
                 )

@@ -1,4 +1,4 @@
-"""A batch as work: which samples of a group's batch are this worker's, and what they cost. Knows costs, no samples."""
+"""Divides a group's batch among its members by sample cost. Works on costs only, never on samples."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hpcps.policy.assign import AssignSamples
 from hpcps.policy.config import PartitionConfig
 from hpcps.protocol.control import BatchAssignment
 
-__all__ = ["BatchWork", "TakePart"]
+__all__ = ["BatchWork", "SampleSelector"]
 
 Floats: TypeAlias = npt.NDArray[np.float64]
 Flags: TypeAlias = npt.NDArray[np.bool_]
@@ -21,12 +21,12 @@ Flags: TypeAlias = npt.NDArray[np.bool_]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BatchWork:
-    """A batch whose samples have costs, in units of a mean sample.
+    """The cost of a batch, in units of a mean sample.
 
     Args:
         own: cost of this worker's samples.
         group: cost of all samples of the group.
-        features: where costs are learned, the sum of each feature over this worker's samples; else empty.
+        features: if costs are learned, the sum of each feature over this worker's samples; else empty.
     """
 
     own: float
@@ -34,22 +34,24 @@ class BatchWork:
     features: tuple[float, ...] = ()
 
 
-class TakePart:
-    """Finds a worker's samples in its group's batch; every member finds its own by the same rule.
+class SampleSelector:
+    """Selects a worker's samples from its group's batch. Every member applies the same rule.
 
     Args:
-        config: least share.
+        config: has the minimum local batch size.
     """
 
     def __init__(self, config: PartitionConfig) -> None:
         self._policy = AssignSamples(config)
 
-    def find(self, order: BatchAssignment, costs: Floats) -> tuple[BatchAssignment, Flags]:
-        """The order with this worker's own count, and which of the group's samples are its.
+    def select(self, assignment: BatchAssignment, costs: Floats) -> tuple[BatchAssignment, Flags]:
+        """Return the assignment with this worker's sample count, and a mask of its samples in the group's batch.
 
         Args:
-            order: names the group's batch.
+            assignment: describes the group's batch.
             costs: of each sample of that batch, shape [group_count].
         """
-        chosen = self._policy.decide(costs, order.fixed_s, order.unit_s, caps=order.caps)
-        return dataclasses.replace(order, count=chosen.counts[order.member]), chosen.members == order.member
+        chosen = self._policy.decide(costs, assignment.fixed_s, assignment.unit_s, caps=assignment.caps)
+        return dataclasses.replace(
+            assignment, count=chosen.counts[assignment.member]
+        ), chosen.members == assignment.member

@@ -1,7 +1,7 @@
-"""A worker's way through one epoch of a loader: what it asks for ahead, what came, and what its script has.
+"""A worker's position in one epoch of a loader: batches requested, assigned, yielded and done.
 
-All workers step through the same batches. So who leaves an epoch early does what it has begun and says where it stands;
-the coordinator sees whether the others of its group leave at the same place.
+All workers of a group iterate over the same batches. A worker that leaves an epoch early completes the step that it has
+begun and reports its position; the coordinator checks that the rest of its group leaves at the same batch.
 """
 
 from __future__ import annotations
@@ -19,76 +19,72 @@ Work = TypeVar("Work")
 
 @dataclass(slots=True, eq=False)
 class Epoch(Generic[Work]):
-    """One epoch; counts are of batches, each no larger than the one before it.
+    """One epoch, with ``num_requested >= num_assigned >= num_yielded >= num_done`` batches.
 
     Args:
         loader: index of the loader.
         number: of the epoch, from 0.
-        trains: its batches are trained on.
-        held: batches that loading processes take before they hand out the first.
+        trains: False for evaluation.
+        lookahead: batches that are read, e.g. by DataLoader workers, before the first one is yielded.
+        num_assigned: includes the assignments that mark the end of the epoch.
+        gradients_before: gradients that the script had computed when it got the latest batch.
+        exited: the script left its loop before the end.
+        trained_last: it had computed a gradient of the latest batch when it left.
+        peeked: it only inspected the first batch, so the next iteration repeats this epoch.
+        peeked_before: this epoch is such a repetition.
+        regroupings: the assignments that announce new groups.
+        waited_s: time spent waiting for assignments.
     """
 
     loader: int
     number: int
     trains: bool = True
-    held: int = 0
-    asked: int = 0
-    """Asked for."""
-    ordered: int = 0
-    """Orders that came, those of the end too."""
-    given: int = 0
-    """In the script's hands."""
-    done: int = 0
-    """Those that it is through with."""
-    uses: int = 0
-    """Gradients that the script had made when it got the newest."""
-    left: bool = False
-    """The script left its loop before the end."""
-    used: bool = False
-    """It had made a gradient of the newest batch by then."""
-    looked: bool = False
-    """It only looked at the first batch: the next epoch is this one again."""
-    again: bool = False
-    """It only looked at the first batch the last time, too."""
-    news: list[BatchAssignment] = field(default_factory=list)
-    """Orders that tell of new groups."""
+    lookahead: int = 0
+    num_requested: int = 0
+    num_assigned: int = 0
+    num_yielded: int = 0
+    num_done: int = 0
+    gradients_before: int = 0
+    exited: bool = False
+    trained_last: bool = False
+    peeked: bool = False
+    peeked_before: bool = False
+    regroupings: list[BatchAssignment] = field(default_factory=list)
     waited_s: float = 0.0
-    """Seconds for which it waited for orders."""
-    _parts: deque[tuple[BatchAssignment, Work]] = field(default_factory=deque)
-    """Ordered, and not given yet."""
+    _queue: deque[tuple[BatchAssignment, Work]] = field(default_factory=deque)
 
-    def ask(self) -> int:
-        """Ask for one more; returns its number."""
-        self.asked += 1
-        return self.asked - 1
+    def request(self) -> int:
+        """Count a request and return the index of its batch."""
+        self.num_requested += 1
+        return self.num_requested - 1
 
-    def take(self, order: BatchAssignment, *, waited_s: float) -> None:
-        """An order has come."""
-        self.ordered += 1
-        if order.groups:
-            self.news.append(order)
+    def on_assignment(self, assignment: BatchAssignment, *, waited_s: float) -> None:
+        """Count an assignment that has arrived."""
+        self.num_assigned += 1
+        if assignment.groups:
+            self.regroupings.append(assignment)
         self.waited_s += waited_s
 
     @property
-    def waits(self) -> bool:
-        """True while orders are still to come."""
-        return self.ordered < self.asked
+    def has_open_requests(self) -> bool:
+        """True while assignments are outstanding."""
+        return self.num_assigned < self.num_requested
 
-    def add(self, order: BatchAssignment, work: Work) -> None:
-        """A batch is known: which samples it is, and what they cost."""
-        self._parts.append((order, work))
+    def add(self, assignment: BatchAssignment, work: Work) -> None:
+        """Queue a batch whose local samples and their cost are known."""
+        self._queue.append((assignment, work))
 
     @property
     def has_samples(self) -> bool:
-        """True if the next batch has any for this worker."""
-        return self._parts[0][0].count > 0
+        """True if the next batch has samples for this worker."""
+        return self._queue[0][0].count > 0
 
     def skip(self) -> None:
-        """The script does not see the next batch."""
-        self.give()
-        self.done += 1
+        """Drop the next batch without yielding it to the script."""
+        self.pop()
+        self.num_done += 1
 
-    def give(self) -> tuple[BatchAssignment, Work]:
-        """The script gets the next batch."""
-        self.given += 1
-        return self._parts.popleft()
+    def pop(self) -> tuple[BatchAssignment, Work]:
+        """Return the next batch and count it as yielded."""
+        self.num_yielded += 1
+        return self._queue.popleft()

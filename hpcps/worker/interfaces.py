@@ -1,28 +1,30 @@
-"""What the job, loaders and the optimizer say to each other: where a script is in an epoch, and what a step needs."""
+"""The interfaces of the training loop: what it needs from the step, and the hooks that it offers to features."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeAlias
 
-from hpcps.protocol.control import STREAM_SAMPLES, BatchAssignment
-from hpcps.worker.epoch import Epoch
+from hpcps.protocol.control import BatchAssignment
 
-__all__ = ["STREAM_SAMPLES", "Contribution", "Epoch", "BatchAssignment", "Stepper"]
+__all__ = ["Contribution", "LoopHooks", "Stepper", "WorkerInit"]
+
+WorkerInit: TypeAlias = Callable[[int], None]
+"""The ``worker_init_fn`` of a DataLoader."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Contribution:
-    """What a group's step says besides the gradient itself.
+    """The metadata that a group pushes with its gradient.
 
     Args:
         weight: samples (or tokens) that the gradient is the mean of.
-        share_frac: the group's part of a full global batch.
-        options: numeric options of all parameter groups, flattened.
-        present: one entry a tensor: whether anyone in the group had a gradient.
-        sample_cost: mean cost of a sample of the step, in units of a mean sample of the data; 1 where unknown.
+        share_frac: the group's fraction of a full global batch.
+        options: hyperparameters of all parameter groups, flattened.
+        present: per tensor, whether any member of the group had a gradient.
+        sample_cost: mean cost of a sample of the step, in units of a mean sample of the dataset; 1 if unknown.
     """
 
     weight: float
@@ -33,50 +35,39 @@ class Contribution:
 
 
 class Stepper(Protocol):
-    """What the job needs of its optimizers."""
+    """What `TrainingLoop` and `Job` call of ``hpcps.torch.steps.Steps``, which documents the methods."""
 
     @property
-    def num_uses(self) -> int:
-        """Gradients that the script has made."""
+    def num_gradients(self) -> int: ...
+    def autocast(self) -> AbstractContextManager[object]: ...
+    def backward(self, loss: Any, **options: Any) -> None: ...
+    def end_batch(self, gradients_before: int) -> None: ...
+    def drop_reduced(self) -> None: ...
+    def before_barrier(self) -> None: ...
+    def leave_group(self, *, stays: bool, num_groups: int) -> None: ...
+    def join_group(self) -> None: ...
+    def enter_group(self) -> None: ...
+    def finish(self) -> None: ...
+    def close(self) -> None: ...
 
-    def autocast(self) -> AbstractContextManager[object]:
-        """Compute in the numbers that this worker's device is quickest with."""
 
-    def backward(self, loss: Any, **options: Any) -> None:
-        """Make the gradient of a loss that was computed so."""
+class LoopHooks:
+    """Calls from the training loop to a feature in ``TrainingLoop.hooks``. The defaults do nothing."""
 
-    def end_batch(self, uses: int) -> None:
-        """The script is through with a batch, which it got after so many gradients."""
+    def skips_epoch(self, loader: int) -> bool:
+        """Return True if the iteration over a loader that is about to start must yield nothing."""
+        return False
 
-    def idle_step(self) -> None:
-        """Take part in the group's step without samples."""
+    def begin_epoch(self, loader: int, *, trains: bool, is_first: bool) -> int:
+        """Return the lowest number that the next epoch of a loader may have; ``is_first``: it has had none yet."""
+        return 0
 
-    def drop_summed(self) -> None:
-        """Forget a gradient that the group has summed, and nobody will push."""
+    def wrap_worker_init(self, init: WorkerInit | None) -> WorkerInit | None:
+        """Return the function that DataLoader workers run at start in place of ``init``."""
+        return init
 
-    def close(self) -> None:
-        """The job is over."""
+    def before_request(self) -> None:
+        """Run before the worker requests a batch assignment."""
 
-    def before_barrier(self) -> None:
-        """This worker is about to wait for all others: let nobody wait for what it does next."""
-
-    def leave_group(self, *, stays: bool, num_groups: int) -> None:
-        """So many groups begin anew: unless they stay, end what this one began, or raise where a step is not over."""
-
-    def join_group(self) -> None:
-        """Take the newest parameters; all pushes are answered. Collective over the workers."""
-
-    def enter_group(self) -> None:
-        """The new groups are in force. Collective over the workers."""
-
-    def save(self, *, between_epochs: bool = False) -> bytes | None:
-        """All that a later life of the script is to be told; None: it is in the middle of a step."""
-
-    def begin_to_save(self) -> None:
-        """The job saves itself from now on: what cannot be saved is an error now."""
-
-    def resume_from(self, state: bytes) -> None:
-        """Be as an earlier life of the script said, with the parameters that the servers have. Collective."""
-
-    def finish(self) -> None:
-        """Flush all pushes and give every worker the final parameters. Collective over the workers."""
+    def before_batch(self, assignment: BatchAssignment) -> None:
+        """Run before the script gets a training batch."""

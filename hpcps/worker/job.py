@@ -1,8 +1,7 @@
-"""What a training script holds: the job."""
+"""``Job``: a training script's handle on the distributed job."""
 
 from __future__ import annotations
 
-import dataclasses
 import logging
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -10,7 +9,7 @@ from contextlib import AbstractContextManager
 from types import TracebackType
 from typing import Any
 
-from hpcps.checkpoint.config import CheckpointConfig
+from hpcps.checkpoint.client import CheckpointClient
 from hpcps.core.events import SummaryEvent
 from hpcps.errors import ConfigError, DataError
 from hpcps.telemetry.event_log import EventLog
@@ -19,18 +18,28 @@ from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["Job"]
 
-logger = logging.getLogger(__name__)
-
 
 class Job:
-    """A worker's view of the job. Made by ``hpcps.init()``.
+    """A worker's handle on the distributed job. ``hpcps.init()`` returns it; scripts do not construct it.
 
-    Args:
-        loop: what loaders and optimizers need of it.
-        events: where events go.
-        device: name of the torch device for the model.
-        close: frees channel and logs, collective over all ranks.
-        abort: ends all ranks after an error.
+    Use it as a context manager: leaving the block closes the job, and an uncaught exception aborts all ranks. A method
+    that is "collective" must be called by all workers at the same point of the script.
+
+    Attributes:
+        device: the torch device for this worker's model, such as ``"cuda:0"``.
+
+    Example:
+        with hpcps.init() as job:
+            model = torch.nn.Linear(8, 1).to(job.device)
+            optimizer = DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
+            loader = DistributedLoader(dataset, 64, job)
+            for epoch in job.epochs(3):
+                for x, y in loader:
+                    optimizer.zero_grad()
+                    loss = torch.nn.functional.mse_loss(model(x.to(job.device)), y.to(job.device))
+                    loss.backward()
+                    optimizer.step()
+                    job.log(loss=loss)
     """
 
     def __init__(
@@ -45,57 +54,61 @@ class Job:
         self.loop = loop
         self.device = device
         self._events = events
-        self._close = close
-        self._abort = abort
+        self._close = close  # frees the channel and the logs; collective over all ranks
+        self._abort = abort  # ends all ranks after an error
         self._closed = False
-        loop.close_job = self.close
+        self.checkpoints = CheckpointClient(loop, close_job=self.close)
 
-    # --- who and where ---------------------------------------------------------------------------------
+    # --- identity --------------------------------------------------------------------------------------
 
     @property
     def rank(self) -> int:
-        """World rank of this worker."""
-        return self.loop.rank
+        """This worker's MPI world rank."""
+        return self.loop.worker.rank
 
     @property
     def num_workers(self) -> int:
-        """Workers of the job."""
-        return self.loop.num_workers
+        """The number of workers, which excludes servers."""
+        return self.loop.worker.num_workers
 
     @property
     def worker_index(self) -> int:
-        """This worker's number among the workers, from 0."""
-        return self.loop.worker_index
+        """This worker's index among the workers, from 0."""
+        return self.loop.worker.worker_index
 
     @property
     def is_first(self) -> bool:
-        """True on the worker that evaluates and reports."""
+        """True on worker 0. Use it for what only one worker should do, such as printing or saving the model."""
         return self.worker_index == 0
 
     @property
     def num_steps(self) -> int:
-        """Steps that this worker made; what several optimizers make of one batch is one."""
+        """This worker's optimizer steps so far. The steps of several optimizers on one batch count as one."""
         return self.loop.metrics.num_steps
 
     # --- training --------------------------------------------------------------------------------------
 
     def epochs(self, count: int) -> Iterator[int]:
-        """Number the epochs, from 0; after the last one every worker holds the same final parameters.
+        """Yield epoch numbers like ``range(count)``, starting at the saved epoch when the job resumes.
+
+        After the last epoch it calls `finish`, so every worker holds the same final parameters.
 
         Args:
-            count: epochs, 0 or more.
+            count: the number of epochs, 0 or more.
         """
         if count < 0:
             raise DataError(f"cannot run {count} epochs; need 0 or more; change the argument of job.epochs")
         metrics = self.loop.metrics
-        self.loop.recover()
+        self.checkpoints.resume()
         first, self.loop.num_epochs = self.loop.num_epochs, self.loop.num_epochs + count
         if metrics.num_steps and metrics.epoch >= self.loop.num_epochs and first == 0 and count and self.is_first:
-            text = f"all {count} epochs were trained before; more of them, or another folder of checkpoints, train on"
+            text = (
+                f"all {count} epochs were trained before; to train on, raise that or use another checkpoint directory"
+            )
             sys.stderr.write(f"hpcps: {text}\n")
         try:
             for number in range(max(first, metrics.epoch), self.loop.num_epochs):
-                self.loop.open_epoch(number)
+                self.checkpoints.before_script_epoch(number)
                 yield number
                 metrics.epoch = number + 1
         except GeneratorExit:  # the script left the loop
@@ -104,50 +117,43 @@ class Job:
         self.finish()
 
     def checkpoint(self, folder: str = "", *, every: str | int = "", keep: int = 0, **kept: Any) -> bool:
-        """Save the job from time to time, and go on from the newest checkpoint in the folder, if there is one.
+        """Save checkpoints periodically, and resume from the latest one if the directory has any.
 
-        Collective over the workers. Call it once, after model and optimizer are made and before the first epoch.
+        Collective. Call it once, after creating model and optimizer and before the first epoch. Command-line flags
+        override ``folder``, ``every`` and ``keep``.
 
         Args:
-            folder: of checkpoints, which all servers share; without any nothing is saved. What flags say of it, and of
-                the next two, wins.
-            every: time between two, such as ``10min``, or a number of global batches.
-            keep: newest ones that are kept.
-            kept: what else is saved, each under a name: whatever has ``state_dict`` and ``load_state_dict``, such as a
-                schedule, a scaler or an average of the model, and dicts of numbers, text and tensors.
+            folder: the checkpoint directory, shared by all servers. Without one, nothing is saved.
+            every: the interval: a time such as ``10min``, or a number of global batches.
+            keep: how many of the latest checkpoints are kept.
+            kept: further state to save, by name: objects with ``state_dict`` and ``load_state_dict``, such as a
+                scheduler, a scaler or a model average, and dicts of numbers, strings and tensors.
 
-        Returns: whether the job goes on from a checkpoint.
+        Returns:
+            Whether the job resumed from a checkpoint.
 
         Raises:
-            ConfigError: the newest checkpoint is of another model, there is no optimizer yet, or no way to the folder.
+            ConfigError: the latest checkpoint belongs to another model, there is no optimizer yet, or the directory is
+                not accessible.
         """
         if self.loop.stepper is None:
             raise ConfigError(
                 "cannot save the job: there is no DistributedOptimizer yet; write job.checkpoint(...) after it is made"
             )
-        given, usual = self.loop.checkpoints, CheckpointConfig()
-        config = dataclasses.replace(
-            given,
-            dir="" if self.loop.config.capacity.probe else given.dir or folder,
-            every=given.every if given.every != usual.every else str(every) or usual.every,
-            keep=given.keep if given.keep != usual.keep else keep or usual.keep,
-        )
-        if not config.dir:
-            logger.info("nothing is saved: neither job.checkpoint nor --checkpoint-dir names a folder")
-        self.loop.checkpoints, self.loop.kept = config, kept
-        return self.loop.recover()
+        self.checkpoints.configure(folder, every=str(every), keep=keep, objects=kept)
+        return self.checkpoints.resume()
 
     def autocast(self) -> AbstractContextManager[object]:
-        """Compute what is inside in the numbers that this worker's device is quickest with, by ``torch.autocast``.
+        """Return a ``torch.autocast`` context for the dtype that is fastest on this worker's device.
 
-        Each worker finds them for itself, or ``--precision`` says them. Gradients then come by ``job.backward(loss)``.
+        Each worker picks its own dtype unless ``--precision`` sets one. Compute gradients with ``job.backward(loss)``.
         """
         return self._stepper("autocast").autocast()
 
     def backward(self, loss: Any, **options: Any) -> None:
-        """``loss.backward(**options)``, with the loss scaled where a worker's numbers need it.
+        """Run ``loss.backward(**options)``, with loss scaling if this worker's dtype needs it.
 
-        What the scale makes infinite is void, and only this worker's part of the step.
+        If the scaled gradient overflows, only this worker's contribution to the step is discarded.
         """
         self._stepper("backward").backward(loss, **options)
 
@@ -159,66 +165,65 @@ class Job:
         return self.loop.stepper
 
     def log(self, **values: object) -> None:
-        """Note values of this step (numbers or one-element tensors); means are weighted by samples.
+        """Log values of this step. They are reported as means weighted by samples.
 
         Args:
-            values: name and value, for example ``loss=loss``.
+            values: numbers or one-element tensors by name, for example ``loss=loss``.
         """
         self.loop.metrics.log({name: _number(value) for name, value in values.items()})
 
     def summary(self, **values: float) -> None:
-        """Write final results as an event, and one line on the console of the worker that calls it."""
+        """Write final results to the event log, and print them in one line on the calling worker."""
         self._events.write(SummaryEvent(values={name: float(value) for name, value in values.items()}))
         line = ", ".join(f"{name} {value:.{0 if float(value).is_integer() else 4}f}" for name, value in values.items())
         logging.getLogger("hpcps.summary").info("%s", line)
         sys.stderr.write(f"hpcps: {line}\n")
 
     def sum(self, value: object) -> float:
-        """Add up a number of each worker; whole ones make a whole one.
-
-        Collective over the workers: all call it at the same place of the script.
-        """
+        """Return the sum of a number over all workers; the sum of ints is an int. Collective."""
         total = float(self.loop.gather([_number(value)]).sum())
         item = getattr(value, "item", None)
         return int(total) if isinstance(item() if item is not None else value, int) else total
 
     def mean(self, value: object, weight: float = 1.0) -> float:
-        """The mean of a number of each worker, by weight; collective like ``sum``. Without any weight it is nan."""
+        """Return the weighted mean of a number over all workers, or nan if all weights are 0. Collective."""
         total = self.loop.gather([_number(value) * weight if weight else 0.0, weight])
         return float(total[:, 0].sum() / total[:, 1].sum()) if total[:, 1].any() else float("nan")
 
     def any(self, flag: object) -> bool:
-        """True if it is true on any worker; collective like ``sum``. So all can leave a loop at the same batch."""
+        """Return True if the flag is true on any worker, e.g. to leave a loop at the same batch. Collective."""
         return self.sum(bool(flag)) > 0
 
     def barrier(self) -> None:
-        """Wait for all workers."""
-        self.loop.meet("waits at a barrier")
+        """Wait for all workers. Collective."""
+        self.loop.before_collective("waits at a barrier")
         self.loop.client.barrier()
 
     def use_servers(self, servers: Sequence[int]) -> None:
-        """Let only these servers hold the model from now on; shards move there while training goes on.
+        """Restrict the model to these servers. Shards migrate to them while training continues.
 
-        One worker calls it, for example the first one. Tensors that a sharding function gave to a server stay there.
+        Call it on one worker only. Tensors that a ``sharding`` function pinned to a server stay there.
 
         Args:
-            servers: numbers of servers, from 0, each once and at least one.
+            servers: distinct server indices, from 0; at least one.
 
         Raises:
-            ConfigError: there is no such server, they have no room for all shards, or shards may not move.
+            ConfigError: a server does not exist, the servers lack memory for all shards, or migration is off.
         """
         self.loop.client.use_servers(servers)
 
-    # --- its end ---------------------------------------------------------------------------------------
+    # --- shutdown --------------------------------------------------------------------------------------
 
     def finish(self) -> None:
-        """Flush, wait for all workers, and take the final parameters. Collective over the workers."""
+        """Give every worker the final parameters, and save the final checkpoint if enabled. Collective."""
         self.loop.finish()
+        self.checkpoints.save_final()
 
     def close(self) -> None:
         """Leave the job. Collective over all ranks; a second call does nothing."""
         if not self._closed:
             self._closed = True
+            self.checkpoints.warn_if_unsaved()
             self.loop.close()
             self._close()
 
@@ -237,7 +242,7 @@ class Job:
 
 
 def _number(value: object) -> float:
-    """A number, or the one number in a tensor, without its graph."""
+    """Convert a number or a one-element tensor to a float."""
     detach, numel = getattr(value, "detach", None), getattr(value, "numel", None)
     if numel is not None and numel() != 1:
         raise DataError(f"cannot take a tensor of {numel()} elements: need one number; give each by itself")

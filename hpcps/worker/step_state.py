@@ -1,13 +1,13 @@
-"""The state machine of one step of one worker: which phase its gradient is in, and what it weighs. Holds no tensors.
+"""The state machine of one worker's step: the phase of its gradient, and its weight. Holds no tensors.
 
               begin_gradient          enter_backward
-    EMPTY ───────────────────▶ LOCAL ◀──────────────▶ BACKWARD ── abort_backward, once buckets have left ──▶ FAILED
-      │                          │    leave_backward                                                           │
-      └──────────────────────────┴───────────── on_summary ──▶ REDUCED ◀───────────────────────────────────────┘
+    EMPTY ───────────────────▶ LOCAL ◀──────────────▶ BACKWARD ── abort_backward, once buckets are sent ──▶ FAILED
+      │                          │    leave_backward                                                          │
+      └──────────────────────────┴───────────── on_summary ──▶ REDUCED ◀──────────────────────────────────────┘
                                                                   │ apply
-                                                               APPLIED            reset: from any phase to EMPTY
+                                                           APPLIED            reset: from any phase to EMPTY
 
-After each gradient the members add up a *summary*, a short vector that tells every one of them who took part.
+With each gradient the members all-reduce a *summary*: a short vector that shows which of them contributed.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ Floats = npt.NDArray[np.float64]
 
 
 class Phase(enum.Enum):
-    """Where the gradient of a step is."""
+    """The phase of a step's gradient."""
 
     EMPTY = enum.auto()
     LOCAL = enum.auto()
-    """This worker holds a gradient that the group has not summed."""
+    """This worker holds a gradient that the group has not reduced."""
     BACKWARD = enum.auto()
     FAILED = enum.auto()
-    """A backward raised after some buckets had left: the group still needs the others, which are zero."""
+    """The backward pass raised after some buckets were sent. The group still needs the rest, which are zero."""
     REDUCED = enum.auto()
     APPLIED = enum.auto()
     """At least one optimizer has stepped with it."""
@@ -42,35 +42,36 @@ class Phase(enum.Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BatchShare:
-    """This worker's part of the batch at hand.
+    """This worker's part of the current batch.
 
     Args:
-        samples: its own.
-        group_samples: those of its group.
-        share_frac: the group's part of a full global batch.
-        place: a number for the global batch, 0 outside of a loader.
+        samples: the local batch size.
+        group_samples: the group's batch size.
+        share_frac: the group's fraction of a full global batch.
+        batch_id: identifies the global batch; 0 outside a loader.
         num_members: workers of the group.
     """
 
     samples: float
     group_samples: float
     share_frac: float = 1.0
-    place: float = 0.0
+    batch_id: float = 0.0
     num_members: int = 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupSum:
-    """What all members know of a gradient once it is summed.
+    """What all members know about a reduced gradient.
 
     Args:
-        total_weight: samples, or the script's own weights, that it is the mean of.
-        present: by parameter, whether any member had a gradient.
-        computed: by member, whether it had a part.
-        rows: by member, what it added to the summary besides.
+        total_weight: the samples, or the script's own weights, that it is the mean of.
+        present: per parameter, whether any member had a gradient.
+        computed: per member, whether it contributed.
+        rows: per member, the extra numbers that it put into the summary.
         divisor: turns the sum into the mean.
-        bucket_divisors: the same from each of some buckets on, where a failed backward left them out; begins at 0.
-        accumulates: some member had several batches.
+        bucket_divisors: (first bucket, divisor) pairs from bucket 0 on; a failed backward pass changes the divisor of
+            the buckets that it did not send.
+        accumulates: some member accumulated several batches.
     """
 
     total_weight: float = 0.0
@@ -83,37 +84,37 @@ class GroupSum:
 
     @property
     def is_partial(self) -> bool:
-        """True if some members had a part, and others none."""
+        """True if some members contributed and others did not."""
         return any(self.computed) and not all(self.computed)
 
     def divisor_of(self, bucket: int) -> float:
-        """What turns the sum of one bucket into the mean."""
+        """Return the divisor that turns the sum of one bucket into the mean."""
         return next(divisor for first, divisor in reversed(self.bucket_divisors) if first <= bucket)
 
 
 @dataclass(slots=True)
 class _Gradient:
-    """What is known of the gradient under way.
+    """The gradient in progress.
 
     Args:
-        present: by parameter, whether this worker has a gradient.
-        computed: this worker has a part in it.
-        weight: of that part.
-        group_weight: samples of the group in its batches.
-        first_place: of the first of those.
-        scale: factor of the last backward's gradients.
-        is_plain: all factors were 1 and there is nobody to sum with.
-        is_scaled: the loss was scaled, so that gradients may be infinite where the script's own are not.
-        is_discarded: some were, so this worker's part has weight 0.
-        lost_from: first bucket that a failed backward left out; -1: none.
-        applied: optimizers that have stepped with it.
+        present: per parameter, whether this worker has a gradient.
+        computed: this worker contributes.
+        weight: of its contribution.
+        group_weight: the group's samples in the accumulated batches.
+        first_batch_id: of the first of those batches.
+        scale: the factor for the gradients of the last backward pass.
+        is_plain: all factors were 1, and the group has one member.
+        is_scaled: the loss was scaled, so gradients may overflow where unscaled ones would not.
+        is_discarded: they did, so the contribution has weight 0.
+        lost_from: the first bucket that a failed backward pass did not send; -1 for none.
+        applied: the optimizers that have stepped with it.
     """
 
     present: list[bool]
     computed: bool = False
     weight: float = 0.0
     group_weight: float = 0.0
-    first_place: float = 0.0
+    first_batch_id: float = 0.0
     scale: float = 1.0
     is_plain: bool = True
     is_scaled: bool = False
@@ -127,47 +128,47 @@ class StepState:
 
     Args:
         rank: world rank, for errors.
-        adds: losses are sums over samples, not means, and so is the gradient.
+        sums_loss: the loss is a sum over samples, not a mean, and so is the gradient.
 
     Attributes:
         phase: of the gradient.
-        gradient: what is known of it; only this class writes there.
-        last: the last sum of the group.
-        num_uses: gradients that the script has made, and steps without one.
-        num_summed: gradients that this group has summed.
-        is_lost: the last gradient was summed, and discarded before the script could step with it.
+        gradient: the gradient in progress; only this class writes to it.
+        last: the group's last reduction.
+        num_gradients: gradients that the script has computed, plus steps without one.
+        num_summed: gradients that this group has reduced.
+        is_lost: the last gradient was reduced, then discarded before the script could step with it.
     """
 
-    def __init__(self, rank: int, *, adds: bool = False) -> None:
+    def __init__(self, rank: int, *, sums_loss: bool = False) -> None:
         self._rank = rank
-        self.adds = adds
+        self.sums_loss = sums_loss
         self.phase = Phase.EMPTY
         self.gradient = _Gradient([])
         self.last = GroupSum()
-        self.num_uses = self.num_summed = 0
+        self.num_gradients = self.num_summed = 0
         self.is_lost = False
         self.syncs = True
-        """A backward ends with the group's sum."""
+        """A backward pass ends with a reduction; False inside ``no_sync``."""
         self.custom_weight: float | None = None
-        """Of the next backward, where the script gave one."""
+        """The script's weight for the next backward pass, if it set one."""
         self._aborted_syncs: bool | None = None
-        """Whether the last backward was to end with a sum, if it failed."""
+        """``syncs`` of the last backward pass, if it failed."""
 
     @property
     def is_reduced(self) -> bool:
-        """True from the group's sum on."""
+        """True once the group has reduced the gradient."""
         return self.phase in (Phase.REDUCED, Phase.APPLIED)
 
     @property
     def accumulating(self) -> bool:
-        """True while gradients are held that no exchange has taken."""
+        """True while this worker holds gradients that are not reduced."""
         return self.gradient.weight > 0 and not self.is_reduced
 
     @property
     def awaits_sum(self) -> bool:
-        """Whether the others sum gradients after a batch that the script made nothing of, as far as one can tell.
+        """Whether the other members are expected to reduce after a batch that this worker's script skipped.
 
-        Who accumulates batches does so again, and the backward that failed says it.
+        A failed backward pass shows it. Otherwise a script that has accumulated is assumed to accumulate again.
         """
         if self._aborted_syncs is not None:
             return self._aborted_syncs
@@ -175,56 +176,60 @@ class StepState:
 
     @property
     def is_between_steps(self) -> bool:
-        """True if there is no gradient that a step is still to come for."""
+        """True if no gradient is waiting for a step."""
         return self.phase is Phase.APPLIED or not (self.gradient.computed or self.accumulating)
 
-    def can_apply(self, part: int) -> bool:
-        """True if the gradient has moved the parameters of other optimizers, and can move those of this one too."""
-        return self.phase is Phase.APPLIED and bool(self.gradient.applied) and part not in self.gradient.applied
+    def can_apply(self, optimizer_index: int) -> bool:
+        """Return True if other optimizers have applied the gradient and this one has not."""
+        return (
+            self.phase is Phase.APPLIED and bool(self.gradient.applied) and optimizer_index not in self.gradient.applied
+        )
 
     # --- events ----------------------------------------------------------------------------------------
 
     def add_parameters(self, count: int) -> None:
-        """So many more are trained."""
+        """Track ``count`` more parameters."""
         self.gradient.present += [False] * count
 
     def set_syncs(self, syncs: bool) -> None:
-        """The script enters or leaves ``no_sync``."""
+        """Record that the script enters or leaves ``no_sync``."""
         self.syncs = syncs
 
     def set_weight(self, weight: float) -> None:
-        """The script weighs the next backward by itself."""
+        """Set the script's own weight for the next backward pass."""
         self.custom_weight = weight
 
     def reset(self, *, is_lost: bool = False) -> None:
-        """The next step begins."""
+        """Begin the next step."""
         self.phase, self.is_lost = Phase.EMPTY, is_lost
         self.gradient = _Gradient([False] * len(self.gradient.present))
 
     def leave_group(self) -> None:
-        """The group changes: its count begins anew, and no other optimizer may use its last gradient."""
+        """Restart the count for a new group, and keep further optimizers from applying the old group's gradient."""
         self.num_summed = 0
         self.gradient.applied.clear()
 
     def begin_gradient(self, batch: BatchShare, *, is_scaled: bool = False, is_discarded: bool = False) -> None:
-        """The first gradient of a batch comes.
+        """Record the first gradient of a batch.
 
         Args:
             batch: this worker's part.
             is_scaled: its loss was scaled.
-            is_discarded: it adds to a gradient that had overflowed.
+            is_discarded: it adds to a gradient that has overflowed.
         """
         assert self.phase in (Phase.EMPTY, Phase.LOCAL)
         gradient, custom = self.gradient, self.custom_weight if batch.samples else None
         self.phase, self._aborted_syncs = Phase.LOCAL, None
-        self.num_uses += 1
+        self.num_gradients += 1
         gradient.computed = True
-        gradient.first_place = gradient.first_place or batch.place
+        gradient.first_batch_id = gradient.first_batch_id or batch.batch_id
         gradient.group_weight += batch.group_samples
         gradient.weight += batch.samples if custom is None else custom
         if not batch.samples:
             gradient.scale = 0.0
-        elif self.adds:  # servers take a group's part of a batch for what it is, so that all of it is asked for
+        elif (
+            self.sums_loss
+        ):  # servers weight a push by the group's fraction of the batch; undo that to get the full sum
             gradient.scale = 1.0 / batch.share_frac if batch.share_frac > 0 else 1.0
         else:
             gradient.scale = custom if custom is not None else batch.samples / batch.group_samples
@@ -233,74 +238,76 @@ class StepState:
         gradient.is_plain &= batch.num_members == 1 and custom is None and gradient.scale == 1.0
 
     def enter_backward(self) -> None:
-        """The gradient that has begun is that of a backward."""
+        """Record that the gradient comes from a backward pass."""
         self.phase = Phase.BACKWARD
 
     def set_present(self, index: int, present: bool = True) -> None:
-        """This worker has a gradient for a parameter, or has none any more."""
+        """Record whether this worker has a gradient for a parameter."""
         self.gradient.present[index] = present
 
     def leave_backward(self, *, syncs: bool) -> None:
-        """The backward is over; a sum follows or not."""
+        """End the backward pass; ``syncs`` says whether a reduction follows."""
         self.phase = Phase.LOCAL
         if not syncs:
             self.custom_weight = None
 
     def abort_backward(self, *, syncs: bool, num_started: int) -> None:
-        """The backward raised, after so many buckets had left; with none, `reset` has to follow."""
-        self.num_uses -= 1
+        """Record that the backward pass raised after ``num_started`` buckets were sent. With 0, `reset` must follow."""
+        self.num_gradients -= 1
         self.gradient.computed, self._aborted_syncs = False, syncs
         self.phase = Phase.FAILED if num_started else Phase.LOCAL
         self.gradient.lost_from = num_started or -1
 
     def join_without_gradient(self, group_samples: float) -> None:
-        """The script steps, or the group does, and no backward of this worker has ended with a sum."""
-        self.num_uses += 1
+        """Join a reduction that no backward pass of this worker has started."""
+        self.num_gradients += 1
         if not (self.gradient.computed or self.gradient.group_weight):
             self.gradient.group_weight = group_samples
 
     def on_overflow(self, overflowed: bool) -> bool:
-        """A scaled gradient is finite or not. Returns whether this worker's part is discarded."""
+        """Record whether a scaled gradient overflowed, and return whether this worker's contribution is discarded."""
         self.gradient.is_discarded |= overflowed
         if self.gradient.is_discarded:
             self.gradient.weight = 0.0
         return self.gradient.is_discarded
 
-    def summary(self, row: Sequence[float], *, place: float, member: int, num_members: int, num_shared: int) -> Floats:
-        """This member's part of the summary.
+    def summary(
+        self, row: Sequence[float], *, batch_id: float, member: int, num_members: int, num_shared: int
+    ) -> Floats:
+        """Return this member's contribution to the summary.
 
         Args:
-            row: what the others are to see besides, as long on all members.
-            place: of the batch at hand.
+            row: extra numbers for the other members; the same length on all.
+            batch_id: of the current batch.
             member: index of this worker in its group.
             num_members: of the group.
-            num_shared: first parameters, which all members are known to train.
+            num_shared: how many leading parameters all members are known to train.
         """
-        gradient, weighs = self.gradient, self.gradient.weight > 0
+        gradient, has_weight = self.gradient, self.gradient.weight > 0
         self.num_summed += 1
-        own = [gradient.computed, gradient.group_weight, place, gradient.lost_from, gradient.weight, *row]
-        head = [gradient.weight, weighs, weighs and self.custom_weight is not None]
-        head.append(gradient.first_place not in (0, place))
+        own = [gradient.computed, gradient.group_weight, batch_id, gradient.lost_from, gradient.weight, *row]
+        head = [gradient.weight, has_weight, has_weight and self.custom_weight is not None]
+        head.append(gradient.first_batch_id not in (0, batch_id))
         summary = np.zeros(4 + num_shared + num_members * len(own))
         summary[: 4 + num_shared] = [*head, *gradient.present[:num_shared]]
         summary[4 + num_shared + member * len(own) :][: len(own)] = own
         return summary
 
     def on_summary(self, summary: Floats, *, num_members: int, num_shared: int) -> GroupSum:
-        """The group has added up its gradients and summaries.
+        """Evaluate the all-reduced summary.
 
         Raises:
-            DataError: the members are at different batches, or only some of them weigh theirs.
+            DataError: the members are at different batches, or only some of them set a batch weight.
         """
         weight, num_weights, num_custom, num_accumulating = summary[:4].tolist()
         rows = summary[4 + num_shared :].reshape(num_members, -1)
-        computed, group_weights, places, lost_from, weights = rows[:, :5].T.tolist()
-        self._check(places, num_custom=num_custom, num_weights=num_weights)
-        # a member may have left out some of the batches; the mean is over those who have a part in it
-        whole = 1.0 if num_custom else max(group_weights)
+        computed, group_weights, batch_ids, lost_from, weights = rows[:, :5].T.tolist()
+        self._check(batch_ids, num_custom=num_custom, num_weights=num_weights)
+        # A member may have skipped batches; the mean is over the contributions.
+        full_weight = 1.0 if num_custom else max(group_weights)
 
         def divisor(lost: float) -> float:
-            return (weight - lost) / whole if weight > lost and (num_custom or not self.adds) else 1.0
+            return (weight - lost) / full_weight if weight > lost and (num_custom or not self.sums_loss) else 1.0
 
         failures = [(int(first), lost) for first, lost in zip(lost_from, weights, strict=True) if first >= 0]
         firsts = sorted({0, *(first for first, _ in failures)})
@@ -316,18 +323,17 @@ class StepState:
         self.phase, self.custom_weight = Phase.REDUCED, None
         return self.last
 
-    def apply(self, part: int) -> None:
-        """An optimizer steps with the gradient."""
+    def apply(self, optimizer_index: int) -> None:
+        """Record that an optimizer steps with the gradient."""
         assert self.is_reduced
         self.phase = Phase.APPLIED
-        self.gradient.applied.append(part)
+        self.gradient.applied.append(optimizer_index)
 
-    def _check(self, places: Sequence[float], *, num_custom: float, num_weights: float) -> None:
-        if min(places) != max(places):
+    def _check(self, batch_ids: Sequence[float], *, num_custom: float, num_weights: float) -> None:
+        if min(batch_ids) != max(batch_ids):
             raise DataError(
-                f"cannot sum gradients at rank {self._rank}: workers are at different batches, as one of them skipped a"
-                " batch after which the others step, or the first one that they accumulate; skip a batch on all"
-                " workers, by job.any(flag)"
+                f"cannot reduce gradients at rank {self._rank}: workers are at different batches, because one skipped"
+                " the first or the last batch of a step; skip a batch on all workers with job.any(flag)"
             )
         if 0 < num_custom < num_weights:
             raise DataError(

@@ -1,4 +1,4 @@
-"""A worker's way through an epoch, in batches."""
+"""The batch counters of an epoch."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from hpcps.protocol.control import BatchAssignment
 from hpcps.worker.epoch import Epoch
 
 
-def order(
+def assignment(
     index: int, *, count: int = 2, groups: tuple[tuple[int, ...], ...] = (), end: bool = False
 ) -> BatchAssignment:
     return BatchAssignment(
@@ -25,25 +25,25 @@ def order(
 
 def test_batches_are_asked_for_ahead_and_given_one_by_one() -> None:
     epoch: Epoch[str] = Epoch(loader=0, number=3)
-    assert [epoch.ask(), epoch.ask(), epoch.ask()] == [0, 1, 2]
+    assert [epoch.request(), epoch.request(), epoch.request()] == [0, 1, 2]
     for index in range(2):
-        epoch.take(order(index, groups=((1,), (2,)) if index else ()), waited_s=0.5)
-        epoch.add(order(index), f"work {index}")
-    assert (epoch.waits, epoch.waited_s) == (True, 1.0)
-    assert [news.index for news in epoch.news] == [1]
-    assert epoch.give() == (order(0), "work 0")
-    epoch.done += 1
-    assert epoch.give() == (order(1), "work 1")
-    epoch.take(order(2, end=True), waited_s=0.0)
-    assert (epoch.waits, epoch.asked, epoch.given, epoch.done) == (False, 3, 2, 1)
+        epoch.on_assignment(assignment(index, groups=((1,), (2,)) if index else ()), waited_s=0.5)
+        epoch.add(assignment(index), f"work {index}")
+    assert (epoch.has_open_requests, epoch.waited_s) == (True, 1.0)
+    assert [each.index for each in epoch.regroupings] == [1]
+    assert epoch.pop() == (assignment(0), "work 0")
+    epoch.num_done += 1
+    assert epoch.pop() == (assignment(1), "work 1")
+    epoch.on_assignment(assignment(2, end=True), waited_s=0.0)
+    assert (epoch.has_open_requests, epoch.num_requested, epoch.num_yielded, epoch.num_done) == (False, 3, 2, 1)
 
 
 def test_a_batch_without_samples_may_be_passed_over() -> None:
     epoch: Epoch[None] = Epoch(loader=0, number=3)
     for index, count in enumerate((2, 0)):
-        epoch.add(order(index, count=count), None)
+        epoch.add(assignment(index, count=count), None)
     assert epoch.has_samples
     epoch.skip()
     assert not epoch.has_samples
     epoch.skip()
-    assert (epoch.given, epoch.done) == (2, 2)
+    assert (epoch.num_yielded, epoch.num_done) == (2, 2)

@@ -1,4 +1,4 @@
-"""Waiting for others in the middle of a batch is no part of what the batch takes."""
+"""Time spent waiting for other ranks during a batch does not count as compute time."""
 
 from __future__ import annotations
 
@@ -20,27 +20,29 @@ WITHHELD_S = 100.0
 """Simulated."""
 
 
-def train(job: Job, *, num_loading: int) -> None:
+def train(job: Job, *, num_loader_workers: int) -> None:
     model = torch.nn.Linear(2, 1)
     optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
     data = TensorDataset(torch.ones(40, 2))
     for _ in job.epochs(1):
-        for (x,) in ht.DistributedLoader(data, 4, job, num_workers=num_loading):
+        for (x,) in ht.DistributedLoader(data, 4, job, num_workers=num_loader_workers):
             optimizer.zero_grad()
             model(x).sum().backward()
             optimizer.step()
 
 
-@pytest.mark.parametrize("num_loading", [0, 1])
-def test_an_order_that_is_withheld_makes_no_worker_slow(monkeypatch: pytest.MonkeyPatch, num_loading: int) -> None:
-    answered, clock = ControlClient.wait_assignment, simulate_time(monkeypatch)
+@pytest.mark.parametrize("num_loader_workers", [0, 1])
+def test_an_order_that_is_withheld_makes_no_worker_slow(
+    monkeypatch: pytest.MonkeyPatch, num_loader_workers: int
+) -> None:
+    wait, clock = ControlClient.wait_assignment, simulate_time(monkeypatch)
 
     def late(self: ControlClient, loader: int, epoch: int, index: int) -> BatchAssignment:
         clock.sleep(WITHHELD_S)
-        return answered(self, loader, epoch, index)
+        return wait(self, loader, epoch, index)
 
     monkeypatch.setattr(ControlClient, "wait_assignment", late)
-    steps = run_ranks(partial(train, num_loading=num_loading), num_workers=1).of_event("step")
+    steps = run_ranks(partial(train, num_loader_workers=num_loader_workers), num_workers=1).of_event("step")
     assert len(steps) == 10
     assert max(step["compute_s"] for step in steps[3:]) < WITHHELD_S / 2
 
@@ -56,6 +58,6 @@ def test_a_push_that_leaves_late_makes_no_worker_slow(monkeypatch: pytest.Monkey
         return waited(self, what, *args, **options)
 
     monkeypatch.setattr(ControlClient, "wait", late)
-    steps = run_ranks(partial(train, num_loading=0), num_workers=1).of_event("step")
+    steps = run_ranks(partial(train, num_loader_workers=0), num_workers=1).of_event("step")
     assert max(step["compute_s"] for step in steps[3:]) < WITHHELD_S / 2
     assert min(step["wait_s"] for step in steps[3:]) >= WITHHELD_S

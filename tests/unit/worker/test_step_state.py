@@ -1,4 +1,4 @@
-"""The state machine of a step, and which buckets are complete during backward; no tensors."""
+"""The step's state machine and bucket readiness during backward, without tensors."""
 
 from __future__ import annotations
 
@@ -9,20 +9,22 @@ from hpcps.worker.buckets import Buckets, Readiness
 from hpcps.worker.step_state import BatchShare, GroupSum, Phase, StepState
 
 
-def members(*samples: int, adds: bool = False) -> list[StepState]:
+def members(*samples: int, sums_loss: bool = False) -> list[StepState]:
     """Each in a backward over its samples, with a gradient for the first of two parameters."""
-    states = [StepState(rank, adds=adds) for rank in range(len(samples))]
+    states = [StepState(rank, sums_loss=sums_loss) for rank in range(len(samples))]
     for state, own in zip(states, samples, strict=True):
         state.add_parameters(2)
-        state.begin_gradient(BatchShare(samples=own, group_samples=sum(samples), place=1, num_members=len(samples)))
+        state.begin_gradient(BatchShare(samples=own, group_samples=sum(samples), batch_id=1, num_members=len(samples)))
         state.enter_backward()
         state.set_present(0)
     return states
 
 
-def summed(states: list[StepState], places: tuple[int, ...] = (1, 1, 1)) -> GroupSum:
+def summed(states: list[StepState], batch_ids: tuple[int, ...] = (1, 1, 1)) -> GroupSum:
     sizes = {"num_members": len(states), "num_shared": 2}
-    total = sum(state.summary([7.0 + at], place=places[at], member=at, **sizes) for at, state in enumerate(states))
+    total = sum(
+        state.summary([7.0 + at], batch_id=batch_ids[at], member=at, **sizes) for at, state in enumerate(states)
+    )
     return [state.on_summary(total, **sizes) for state in states][-1]
 
 
@@ -37,7 +39,7 @@ def test_a_step_goes_through_its_phases() -> None:
     first.apply(0)
     assert (first.is_between_steps, first.can_apply(0), first.can_apply(1)) == (True, False, True)
     first.reset()
-    assert (first.phase, first.gradient.present, first.num_uses) == (Phase.EMPTY, [False, False], 1)
+    assert (first.phase, first.gradient.present, first.num_gradients) == (Phase.EMPTY, [False, False], 1)
 
 
 def test_the_mean_is_over_those_who_had_a_part() -> None:
@@ -65,14 +67,14 @@ def test_an_overflow_takes_the_weight_of_one_member() -> None:
 
 
 def test_sums_are_not_divided() -> None:
-    states = members(3, 1, adds=True)
+    states = members(3, 1, sums_loss=True)
     assert [state.gradient.scale for state in states] == [1, 1]
     assert summed(states).divisor == 1
 
 
 def test_members_that_disagree_are_told() -> None:
     with pytest.raises(DataError, match="workers are at different batches"):
-        summed(members(1, 1), places=(1, 2))
+        summed(members(1, 1), batch_ids=(1, 2))
     states = members(1, 1)
     states[0].set_weight(2.0)
     with pytest.raises(DataError, match="1 of 2 workers called set_batch_weight"):

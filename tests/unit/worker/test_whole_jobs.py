@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 import torch
 from ranks import run_ranks
@@ -10,6 +12,7 @@ import hpcps
 import hpcps.torch as ht
 from hpcps.core.config import RunConfig
 from hpcps.errors import DataError
+from hpcps.torch.sharded_gradient import ShardedGradient
 from hpcps.worker.job import Job
 
 pytestmark = pytest.mark.usefixtures("both_places")
@@ -62,7 +65,7 @@ def test_a_loader_works_before_there_is_an_optimizer(mode: str, num_workers: int
         model, optimizer = make(job)
         second: list[int] = []
         for (ids,) in ht.DistributedLoader(DATA, 4, job):
-            second += ids[: job.loop.metrics.order.count].tolist()
+            second += ids[: job.loop.batch.assignment.count].tolist()
             step(model, optimizer, ids)
         job.finish()
         return [first, second]
@@ -103,6 +106,23 @@ def test_leaving_a_loop_early_ends_well(mode: str) -> None:
 
     results = run_ranks(worker, num_workers=3, num_servers=2, config=RunConfig(sync_mode=mode)).results
     assert all(torch.equal(weight, results[0]) for weight in results)
+
+
+@pytest.mark.parametrize(
+    ("gradients", "is_sharded"), [("replicated", False), ("whole", False), ("sharded", True), ("owned", True)]
+)
+def test_gradients_has_two_spellings_of_each_value(gradients: Any, is_sharded: bool) -> None:
+    def worker(job: Job) -> bool:
+        model = torch.nn.Linear(1, 1)
+        optimizer = ht.DistributedOptimizer(
+            torch.optim.SGD(model.parameters(), lr=0.1), model, job, gradients=gradients
+        )
+        model(torch.ones(1)).sum().backward()
+        gradient = model.weight.grad
+        optimizer.step()
+        return isinstance(gradient, ShardedGradient)
+
+    assert run_ranks(worker, num_workers=2).results == [is_sharded] * 2
 
 
 def test_an_error_on_one_worker_is_the_error_of_the_job() -> None:
@@ -156,9 +176,9 @@ def test_a_step_in_which_nobody_has_weight_changes_nothing() -> None:
         (lambda job: ht.DistributedLoader(DATA, 0, job), "cannot use a global batch of 0; need at least 1"),
         (
             lambda job: ht.DistributedLoader(torch.utils.data.TensorDataset(torch.empty(0)), 1, job),
-            "cannot share out an empty dataset",
+            "cannot distribute an empty dataset",
         ),
-        (lambda job: ht.DistributedLoader(iter([1]), 1, job), "cannot share out a list_iterator: need a dataset with"),
+        (lambda job: ht.DistributedLoader(iter([1]), 1, job), "cannot distribute a list_iterator: need a dataset with"),
         (lambda job: list(job.epochs(-1)), "cannot run -1 epochs"),
     ],
 )

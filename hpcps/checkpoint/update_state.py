@@ -1,0 +1,99 @@
+"""Saves and restores the update's part of a checkpoint: parameters, optimizer state and error-feedback residuals.
+
+Servers write checkpoints by shard wherever the optimizer runs, so a job can resume in any mode. Workers that run the
+optimizer upload their state first. What belongs to no shard is saved with the worker's own state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from hpcps.checkpoint.shard_upload import RESIDUAL, VALUES
+from hpcps.torch.chunk_reducer import Residuals
+from hpcps.torch.server_update import ServerUpdate
+from hpcps.torch.state_transfer import StateTransfer
+from hpcps.torch.steps import Steps
+from hpcps.torch.worker_update import WorkerUpdate
+from hpcps.worker.server_state import download_shard
+
+__all__ = ["restore_update", "save_update"]
+
+_REPLY = f"{RESIDUAL}reply"
+
+
+def save_update(steps: Steps) -> dict[str, Any]:
+    """Give the servers all that they save by shard, and return the rest. Not collective."""
+    update, worker = steps.site.update, steps.worker
+    if not isinstance(update, WorkerUpdate):
+        update.settle()
+        return {}
+    transfer = update.transfer
+    residuals = transfer.reducer.residuals() if transfer.reducer is not None else Residuals({}, {})
+    named = {f"{RESIDUAL}{worker.worker_index}": residuals.push, _REPLY: residuals.reply}
+    remainders = transfer.upload(named, update.source)
+    late = _late_params(steps, transfer)
+    return {
+        "optimizers": remainders if worker.worker_index == 0 else None,
+        "num_workers": worker.num_workers,
+        "late_residuals": {
+            name: {late[index]: each for index, each in by_tensor.items() if index in late}
+            for name, by_tensor in named.items()
+        },
+    }
+
+
+def restore_update(steps: Steps, saved: Mapping[str, Any]) -> None:
+    """Restore from the checkpoint that the servers have read. Collective over the workers.
+
+    Args:
+        steps: this worker's.
+        saved: what `save_update` returned, for either kind of update.
+    """
+    update, client = steps.site.update, steps.worker.client
+    if isinstance(update, WorkerUpdate):
+        _restore_on_workers(steps, update.transfer, saved)
+        update.begin()
+        return
+    assert isinstance(update, ServerUpdate)
+    for shard in client.route.shards:
+        if client.owns(shard.key) and client.compression.may_owe(shard):
+            residual = download_shard(client, shard).get("owed")
+            if residual is not None:
+                client.compression.owe(shard, residual)
+    update.refresh()
+
+
+def _restore_on_workers(steps: Steps, transfer: StateTransfer, saved: Mapping[str, Any]) -> None:
+    """Load values and optimizer state on the first worker, and each worker's own residuals.
+
+    If the number of workers has changed, or the servers ran the optimizer, the first worker takes the residuals' sum.
+    """
+    worker, reducer = steps.worker, transfer.reducer
+    is_first = worker.worker_index == 0
+    total = transfer.download(saved.get("optimizers"), wants=VALUES) if is_first else {}
+    if reducer is None:
+        return
+    if saved.get("num_workers") != worker.num_workers:
+        reducer.restore_residuals(Residuals(total, {}))
+        return
+    late = {key: index for index, key in _late_params(steps, transfer).items()}
+    residuals = []
+    for name in (f"{RESIDUAL}{worker.worker_index}", _REPLY):
+        shards = transfer.lossy_shards() if is_first or name != _REPLY else []
+        own = transfer.by_tensor({shard.key: download_shard(worker.client, shard, name).get(name) for shard in shards})
+        own |= {late[key]: each for key, each in saved["late_residuals"].get(name, {}).items() if key in late}
+        residuals.append(own)
+    reducer.restore_residuals(Residuals(*residuals))
+
+
+def _late_params(steps: Steps, transfer: StateTransfer) -> dict[int, tuple[int, int]]:
+    """Map the reducer's index of each parameter that servers do not hold to its optimizer index and number there."""
+    params = transfer.reducer.params if transfer.reducer is not None else []
+    keys = {
+        id(param): (index, number)
+        for index, model in enumerate(steps.models)
+        for number, param in enumerate(model.all_params)
+    }
+    num_planned = sum(len(model.params) for model in steps.models)
+    return {index: keys[id(params[index])] for index in range(num_planned, len(params))}

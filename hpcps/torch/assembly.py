@@ -1,0 +1,118 @@
+"""Builds the `Steps` of a job and registers its features: embedding tables and checkpoints.
+
+This is the only module of the dense step that imports a feature.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+
+import torch
+
+from hpcps.checkpoint.script_state import ScriptState
+from hpcps.embedding.modules import ServerTable
+from hpcps.embedding.specs import find_tables, take_weights
+from hpcps.embedding.tables import Tables
+from hpcps.errors import ConfigError
+from hpcps.policy.optimizer_place import OptimizerFacts
+from hpcps.torch.hooks import StepHooks
+from hpcps.torch.precision import choose_precision
+from hpcps.torch.sharding import Sharding
+from hpcps.torch.steps import Steps
+from hpcps.torch.trained_model import TrainedModel, describe_model
+from hpcps.torch.update_site import UpdateSite
+from hpcps.worker.job import Job
+
+__all__ = ["add_model"]
+
+
+def add_model(
+    job: Job,
+    module: torch.nn.Module,
+    optimizer: torch.optim.Optimizer,
+    *,
+    sharded: bool,
+    sums_loss: bool,
+    sharding: Sharding | None,
+) -> TrainedModel:
+    """Add a model to a job, and rebuild the `Steps` for all its models. Collective over all ranks.
+
+    Training starts from the first worker's parameters and optimizer state.
+
+    Raises:
+        ConfigError: the optimizers are incompatible with each other or with the settings.
+        PlanError: a server or this worker has too little memory.
+        PlanMismatchError: another worker built another model or optimizer.
+    """
+    take_weights(module, optimizer)
+    model = describe_model(job.loop.client, module, optimizer, sharded=sharded, sums_loss=sums_loss, sharding=sharding)
+    previous = job.loop.stepper
+    if not isinstance(previous, Steps):
+        _build_steps(job, (model,))
+        return model
+    for each in previous.models if job.is_first and previous.site.on_servers else ():
+        each.load_state(previous.state_dict(each)["state"], exact=True)  # the new plan resets the servers
+    steps = _build_steps(job, (*previous.models, model))
+    previous.close()
+    steps.site.note_state()
+    return model
+
+
+def _build_steps(job: Job, models: Sequence[TrainedModel]) -> Steps:
+    worker, client = job.loop.worker, job.loop.client
+    _check_compatible(models)
+    params = [param for model in models for param in model.params]
+    modules = [module for model in models for module in model.module.modules()]
+    specs = tuple(dataclasses.replace(spec, part=index) for index, model in enumerate(models) for spec in model.specs)
+    device = params[0].device if params else torch.device("cpu")
+    precision = choose_precision(
+        worker.config.precision, device, worker=worker.worker_index, num_workers=worker.num_workers
+    )
+    facts = OptimizerFacts(
+        num_workers=worker.num_workers,
+        num_optimizers=len(models),
+        is_embedded=worker.roles.embedded,
+        has_tables=any(isinstance(module, ServerTable) for module in modules),
+        is_owned=models[0].sharded,
+        is_portable=all(model.refusal is None for model in models),
+        has_narrow_params=any(param.itemsize == 2 for param in params),
+    )
+    hooks: list[StepHooks] = []
+    site = UpdateSite(worker, models, specs, facts=facts, hooks=hooks)
+    route = client.place(specs, num_moments=max(model.num_moments for model in models))
+    trained_tables = find_tables(
+        [model.module for model in models],
+        [(model.rule.kind, model.param_groups) for model in models],
+        codecs={id(param): client.codec_of_rows(spec.codec) for param, spec in zip(params, specs, strict=True)},
+    )
+    client.register(
+        route,
+        specs,
+        rules=[model.rule for model in models],
+        tables=[table.spec for table in trained_tables],
+        min_share=2 if any(isinstance(module, torch.nn.modules.batchnorm._BatchNorm) for module in modules) else 0,
+        on_workers=not site.needs_servers,
+    )
+    site.begin()
+    steps = Steps(worker, models, site=site, precision=precision, hooks=hooks)
+
+    tables = Tables(trained_tables, steps, job.loop)
+    state = ScriptState(steps, job.checkpoints, snapshot_hooks=[tables])
+    hooks += [tables, state]
+    steps.gradients.hooks.append(tables.gradients)
+    tables.load()
+
+    steps.find_parameters()
+    job.loop.stepper, job.checkpoints.state = steps, state
+    return steps
+
+
+def _check_compatible(models: Sequence[TrainedModel]) -> None:
+    """Check that one backward pass can produce the gradients of all models."""
+    if len(models) > 1 and any((model.sharded, model.sums_loss) != (False, models[0].sums_loss) for model in models):
+        raise ConfigError(
+            "cannot combine these optimizers: gradients='sharded' needs a single optimizer, and all need the same loss="
+        )
+    if len({id(param) for model in models for param in model.params}) < sum(len(model.params) for model in models):
+        raise ConfigError("cannot train a parameter by two optimizers: give each its own")

@@ -1,0 +1,35 @@
+"""The per-worker objects that the training loop and the step share. None of them calls the loop or the step."""
+
+from __future__ import annotations
+
+from hpcps.core.config import RunConfig
+from hpcps.core.emulation import worker_device
+from hpcps.core.plan import Roles
+from hpcps.telemetry.event_log import EventLog
+from hpcps.worker.client import WorkerClient
+from hpcps.worker.control_flow import ControlFlow
+from hpcps.worker.current_batch import CurrentBatch
+from hpcps.worker.step_metrics import StepMetrics
+
+__all__ = ["WorkerContext"]
+
+
+class WorkerContext:
+    """One worker's identity, settings, client, current batch, metrics and control-flow checker."""
+
+    def __init__(self, client: WorkerClient, config: RunConfig, *, roles: Roles, events: EventLog) -> None:
+        self.client = client
+        self.config = config
+        self.roles = roles
+        self.rank = client.rank
+        self.num_workers = len(roles.workers)
+        self.worker_index = roles.workers.index(client.rank)
+        self.batch = CurrentBatch()
+        self.metrics = StepMetrics(
+            client,
+            events,
+            self.batch,
+            num_servers=0 if roles.embedded else len(roles.servers),
+            device=worker_device(config.emulate, self.worker_index),
+        )
+        self.flow = ControlFlow(client, self.batch, self.metrics)

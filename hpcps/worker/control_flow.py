@@ -1,0 +1,89 @@
+"""Checks that all workers follow the same control flow.
+
+A worker sends a waypoint before each collective call and in the first step of each epoch. The coordinator compares the
+waypoints and names the rank that diverges, so the job fails instead of hanging.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+
+from hpcps.errors import DataError
+from hpcps.protocol.control import Waypoint
+from hpcps.worker.client import WorkerClient
+from hpcps.worker.current_batch import CurrentBatch
+from hpcps.worker.step_metrics import StepMetrics
+
+__all__ = ["ControlFlow"]
+
+logger = logging.getLogger(__name__)
+
+
+class ControlFlow:
+    """The control-flow checker of one worker.
+
+    Attributes:
+        on_no_loader: hooks that run if the script's first step uses no ``DistributedLoader``.
+    """
+
+    def __init__(self, client: WorkerClient, batch: CurrentBatch, metrics: StepMetrics) -> None:
+        self.on_no_loader: list[Callable[[], None]] = []
+        self._client = client
+        self._batch = batch
+        self._metrics = metrics
+        self._num_waypoints = 0
+        self._reported_epoch = (-1, -1)
+        """Loader and epoch of the last waypoint that a step sent."""
+
+    def send_waypoint(self, what: str, num_steps: int = 0, options: Sequence[float] = ()) -> None:
+        """Report the script's position. ``what`` completes the sentence "rank 3 ..." in an error."""
+        client = self._client
+        client.control.send_to_coordinator(
+            Waypoint(rank=client.rank, index=self._num_waypoints, what=what, num_steps=num_steps, options=list(options))
+        )
+        self._num_waypoints += 1
+
+    def begin_step(self, num_steps: int, options: Callable[[], Sequence[float]]) -> None:
+        """Check a step before it waits for the group; send a waypoint if it is the first one of its epoch.
+
+        Args:
+            num_steps: optimizer steps of the script so far.
+            options: returns the hyperparameters, which must agree between workers with the same step count.
+
+        Raises:
+            DataError: the groups have changed since the script got the batch, or a probe run has no loader.
+        """
+        assignment, rank = self._batch.assignment, self._client.rank
+        if assignment is None:
+            self._check_without_loader(num_steps)
+        elif assignment.generation > self._client.grouping.generation:
+            raise DataError(
+                f"cannot train on two loaders at once at rank {rank}: groups are changing; run one to its end"
+                " before the other, or set grouping.regroup=false",
+                rank=rank,
+            )
+        elif self._reported_epoch != (assignment.loader, assignment.epoch):
+            self._reported_epoch = assignment.loader, assignment.epoch
+            what = f"trains in epoch {assignment.epoch + 1} of loader {assignment.loader}"
+            self.send_waypoint(what, num_steps, options())
+
+    def _check_without_loader(self, num_steps: int) -> None:
+        config, workers = self._client.config, self._client.roles.workers
+        if config.capacity.probe and num_steps >= config.capacity.settle_steps and not self._metrics.num_samples:
+            raise DataError(
+                f"cannot probe the script: it made {num_steps} steps without a DistributedLoader, need one to time the"
+                " batches; read the training data through a DistributedLoader"
+            )
+        if num_steps:
+            return
+        settings = {
+            "heterogeneous": config.heterogeneous,
+            f"sync_mode={config.sync_mode}": config.sync_mode != "sync",
+            "emulate.speeds": self._metrics.emulates,
+        }
+        if self._client.rank == workers[0] and len(workers) > 1 and any(settings.values()):
+            names = ", ".join(name for name, is_set in settings.items() if is_set)
+            logger.warning("%s: no effect without a DistributedLoader, which assigns the batches to workers", names)
+        for hook in self.on_no_loader:
+            hook()

@@ -1,0 +1,65 @@
+"""The batch that the training script is working on. `TrainingLoop` sets it; steps and metrics read it."""
+
+from __future__ import annotations
+
+from typing import TypeAlias
+
+from hpcps.protocol.control import BatchAssignment
+from hpcps.worker.batch_work import BatchWork
+from hpcps.worker.epoch import Epoch
+
+__all__ = ["CurrentBatch", "WorkerEpoch"]
+
+WorkerEpoch: TypeAlias = Epoch[BatchWork | None]
+
+
+class CurrentBatch:
+    """The current batch of one worker.
+
+    Attributes:
+        assignment: the training batch; None outside a loop over a ``DistributedLoader``.
+        work: the cost of its samples; None if all samples cost the same.
+        weight: the weight of logged values: the local batch size, also that of an evaluation batch.
+        open_epochs: the loader epochs that have begun and not ended.
+    """
+
+    def __init__(self) -> None:
+        self.assignment: BatchAssignment | None = None
+        self.work: BatchWork | None = None
+        self.weight = 1.0
+        self.open_epochs: list[WorkerEpoch] = []
+        self._outer: tuple[BatchAssignment | None, BatchWork | None, float] | None = None
+
+    @property
+    def cost(self) -> float:
+        """The cost of this worker's samples, in units of a mean sample."""
+        if self.work is not None:
+            return self.work.own
+        return float(self.assignment.count) if self.assignment is not None else 0.0
+
+    @property
+    def global_id(self) -> float:
+        """A number that identifies the global batch on all workers; 0 without a batch."""
+        assignment = self.assignment
+        return float((assignment.epoch << 32) + assignment.index + 1) if assignment is not None else 0.0
+
+    @property
+    def is_stale(self) -> bool:
+        """True if the script has left the loop that yielded the batch."""
+        return self.assignment is not None and not any(
+            epoch.trains and epoch.num_yielded > epoch.num_done and not epoch.trained_last for epoch in self.open_epochs
+        )
+
+    def set(self, assignment: BatchAssignment, work: BatchWork | None, *, nested: bool) -> None:
+        """Make a batch current. ``nested`` means that the script still holds a batch of an outer loop."""
+        self._outer = (self.assignment, self.work, self.weight) if nested else None
+        self.assignment, self.work, self.weight = assignment, work, float(assignment.count)
+
+    def restore_outer(self) -> None:
+        """Return to the batch of the outer loop, if the loop that the script left was nested."""
+        if self._outer is not None:
+            self.assignment, self.work, self.weight = self._outer
+
+    def clear(self) -> None:
+        """Record that the script trains on data that no loader yielded."""
+        self.assignment, self.work, self.weight = None, None, 1.0
