@@ -1,13 +1,13 @@
-"""Builds the native kernels in ext/ as hpcps._native and does nothing else.
+"""Builds the native kernels in ext/ as hpcps._native, and nothing else.
 
 Environment:
-    HPCPS_EXT       auto (default): build, and go on without the kernels where that fails; on: a failure is an
+    HPCPS_EXT       auto (default): build, and continue without the kernels if that fails; on: a failure is an
                     error; off: do not build.
     HPCPS_SANITIZE  sanitizers to build with, for example ``address,undefined`` or ``thread``.
-    HPCPS_CUDA      auto (default): add the CUDA kernels where nvcc is found, and go on without them where that fails;
-                    on: a failure is an error; off: leave them out. nvcc: of CUDA_HOME, else on PATH.
+    HPCPS_CUDA      auto (default): add the CUDA kernels if nvcc is found (in CUDA_HOME, else on PATH), and continue
+                    without them if that fails; on: a failure is an error; off: do not build them.
     HPCPS_CUDA_ARCHS  compute capabilities to build for, for example ``80;90``; the last one also as PTX, which newer
-                    devices can run. Default: the oldest that nvcc knows, and those of CUDA_ARCHS.
+                    devices can run. Default: the oldest that nvcc supports, plus those in CUDA_ARCHS.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
 
 MODES = ("auto", "on", "off")
-MOST_COMPILERS = 4  # at a time: a login node has many cores, and many users
+MAX_COMPILERS = 4  # parallel compiler processes; a login node has many cores, but also many users
 SOURCES = [
     "ext/module.cpp",
     "ext/codec_module.cpp",
@@ -61,9 +61,9 @@ DEPENDS = [
 COMPILE_ARGS = [
     "-std=c++17",
     "-fvisibility=hidden",
-    "-fno-strict-aliasing",  # nanobind asks for it
-    "-ffp-contract=off",  # same bits on every processor: a product and a sum round separately
-    "-fno-math-errno",  # lets the portable loops become vector code; changes no result
+    "-fno-strict-aliasing",  # required by nanobind
+    "-ffp-contract=off",  # no fused multiply-add, so that every CPU gives the same bits
+    "-fno-math-errno",  # lets the compiler vectorize the portable loops; changes no result
     "-fno-trapping-math",
     "-pthread",
     "-DNDEBUG",
@@ -75,12 +75,12 @@ CUDA_DEPENDS = [
     "ext/cuda_launch.h",
     *(f"hpcps/kernels/cuda_src/{name}" for name in ("elements.h", "kernels.cuh", "topk.cuh")),
 ]
-CUDA_ARCHS = ("80", "90", "100")  # one for each generation of large devices; their code runs on its smaller ones too
+CUDA_ARCHS = ("80", "90", "100")  # one per generation of data-center GPUs; its smaller GPUs run the same code
 NVCC_ARGS = ["-std=c++17", "-O3", "--fmad=false", "-Xcompiler", "-fPIC,-fvisibility=hidden", "-Ihpcps/kernels/cuda_src"]
 
 
 def read_mode(name: str) -> str:
-    """A setting that is auto, on or off."""
+    """Read an environment variable that must be auto, on or off."""
     mode = os.environ.get(name, "").lower() or "auto"
     if mode not in MODES:
         sys.exit(f"cannot build hpcps: {name} is {mode!r}, need one of {', '.join(MODES)}; correct or unset it")
@@ -88,7 +88,7 @@ def read_mode(name: str) -> str:
 
 
 def find_nvcc() -> str | None:
-    """The CUDA compiler of CUDA_HOME, else on PATH."""
+    """The CUDA compiler in CUDA_HOME, else on PATH."""
     home = os.environ.get("CUDA_HOME") or os.environ.get("CUDA_PATH")
     return (shutil.which("nvcc", path=str(Path(home, "bin"))) if home else None) or shutil.which("nvcc")
 
@@ -104,18 +104,18 @@ def choose_archs(nvcc: str) -> list[str]:
 
 
 def find_cuda_libraries(nvcc: str) -> str:
-    """Folder of the static CUDA run-time. nvcc itself is asked, since the one on PATH may be a wrapper."""
+    """The directory of the static CUDA runtime. Asks nvcc, because the one on PATH may be a wrapper."""
     plan = subprocess.run([nvcc, "--dryrun", "-x", "cu", "-c", "-"], input="", capture_output=True, text=True).stderr
     tops = [line.removeprefix("#$ TOP=").strip().strip('"') for line in plan.splitlines() if line.startswith("#$ TOP=")]
     for top in tops or [str(Path(nvcc).resolve().parents[1])]:
-        for folder in ("lib64", "lib", "targets/x86_64-linux/lib", "targets/sbsa-linux/lib"):
-            if Path(top, folder, "libcudart_static.a").exists():
-                return str(Path(top, folder))
+        for subdir in ("lib64", "lib", "targets/x86_64-linux/lib", "targets/sbsa-linux/lib"):
+            if Path(top, subdir, "libcudart_static.a").exists():
+                return str(Path(top, subdir))
     raise FileNotFoundError(f"no libcudart_static.a below {', '.join(tops)}")
 
 
 def compile_cuda(nvcc: str, build_dir: Path) -> Path:
-    """The object file of the CUDA kernels, made again where a source is newer."""
+    """Compile the CUDA kernels unless the object file is up to date, and return its path."""
     archs = choose_archs(nvcc)
     made = build_dir / f"cuda_launch-{'-'.join(archs)}.o"
     if made.exists() and made.stat().st_mtime > max(Path(each).stat().st_mtime for each in CUDA_DEPENDS):
@@ -131,28 +131,28 @@ def compile_cuda(nvcc: str, build_dir: Path) -> Path:
     return made
 
 
-def compile_side_by_side(compile_some: Callable[..., list[str]], sources: list[str], **options: object) -> list[str]:
-    """The object files of an extension, whose sources setuptools would take one after the other."""
-    with ThreadPoolExecutor(min(os.cpu_count() or 1, MOST_COMPILERS)) as pool:
+def compile_in_parallel(compile_some: Callable[..., list[str]], sources: list[str], **options: object) -> list[str]:
+    """Compile the sources of an extension in parallel; setuptools would compile them one by one."""
+    with ThreadPoolExecutor(min(os.cpu_count() or 1, MAX_COMPILERS)) as pool:
         return list(pool.map(lambda source: compile_some([source], **options)[0], sources))
 
 
 class BuildKernels(build_ext):
-    """Adds nanobind's sources and flags; turns a failure into a warning where HPCPS_EXT allows it."""
+    """Adds nanobind's sources and flags, and turns a failure into a warning if HPCPS_EXT allows it."""
 
     def build_extension(self, ext: Extension) -> None:
         try:
             self._add_nanobind(ext)
             self._add_cuda(ext)
-            self.compiler.compile = partial(compile_side_by_side, self.compiler.compile)
+            self.compiler.compile = partial(compile_in_parallel, self.compiler.compile)
             super().build_extension(ext)
         except Exception as error:
             if not ext.optional or CUDA_MODE == "on":
                 raise
             print(
                 f"\nWARNING: cannot build the native kernels of hpcps: {type(error).__name__}: {error}\n"
-                "WARNING: hpcps works without them, but slower (numpy instead). To have them, install a C++17\n"
-                "WARNING: compiler and the Python headers and install again; HPCPS_EXT=on stops at the error.\n",
+                "WARNING: hpcps falls back to numpy, which is slower. To get the kernels, install a C++17 compiler\n"
+                "WARNING: and the Python headers, then reinstall; HPCPS_EXT=on stops at the error.\n",
                 file=sys.stderr,
             )
 

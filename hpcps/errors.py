@@ -1,7 +1,6 @@
-"""The exception tree. Callers branch on the type and the fields, never on the text.
+"""The exception hierarchy. Callers branch on the type and the fields, never on the text.
 
-Every message has the form ``cannot <do what> to <which>: <got>, <limit or need>; <what to change>``.
-This module refuses to do anything but describe errors: it neither logs nor exits.
+Messages have the form ``cannot <do what>: <got>, <limit or need>; <remedy>``. This module neither logs nor exits.
 """
 
 from __future__ import annotations
@@ -23,13 +22,13 @@ __all__ = [
 
 
 class HpcpsError(Exception):
-    """Root of all errors of this package.
+    """Base class of all hpcps errors.
 
     Args:
-        message: the whole sentence that a user reads.
-        rank: world rank that met the error, -1 where it is not known.
-        key: shard key that the error is about, -1 for none.
-        op: the operation under way, empty for none.
+        message: the complete text for the user.
+        rank: world rank on which the error occurred; -1 if unknown.
+        key: the shard key concerned; -1 for none.
+        op: the operation in progress; empty for none.
     """
 
     def __init__(self, message: str, *, rank: int = -1, key: int = -1, op: str = "") -> None:
@@ -48,7 +47,7 @@ class LaunchError(HpcpsError):
 
 
 class PlanError(HpcpsError):
-    """No plan exists for the facts given, for example more shares than samples."""
+    """No plan satisfies the constraints, for example with more workers than samples in a batch."""
 
 
 class PlanMismatchError(PlanError):
@@ -56,15 +55,15 @@ class PlanMismatchError(PlanError):
 
 
 class ProtocolError(HpcpsError):
-    """A message breaks the protocol: wrong magic, version, size, key or state."""
+    """A message violates the protocol: wrong magic, version, size, key or state."""
 
 
 class ChannelError(HpcpsError):
-    """The transport cannot do what was asked."""
+    """A transport operation failed."""
 
 
 class DeadlineError(ChannelError):
-    """A wait passed its deadline; the message names rank, peer and what was waited for."""
+    """A wait timed out; the message names the rank, the peer and what was awaited."""
 
 
 class DataError(HpcpsError):
@@ -72,15 +71,15 @@ class DataError(HpcpsError):
 
 
 class NotBuiltError(HpcpsError):
-    """An optional part is missing; the message names the first cause and the remedy."""
+    """An optional component is missing; the message names the root cause and the remedy."""
 
 
 class RankLost(BaseException):
-    """Another rank is gone, and this one leaves what it does, to begin again with the others.
+    """Another rank died, so this rank abandons the current attempt and restarts with the remaining ranks.
 
-    No ``Exception``, so that a script that goes on after errors does not keep it.
+    It is not an ``Exception``, so that a script's ``except Exception`` does not swallow it.
     """
 
 
 class StorageError(HpcpsError):
-    """A file is damaged, missing or of something else."""
+    """A file is damaged, missing, or of the wrong kind."""

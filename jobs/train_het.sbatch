@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# A heterogeneous job: servers on a CPU node (the first component serves), workers on GPU nodes of two kinds. It saves
-# itself, comes back and goes on as train.sbatch does.
+# A heterogeneous job: servers on a CPU node (the first component), workers on two kinds of GPU nodes. Like
+# train.sbatch, it checkpoints, requeues and resumes.
 #   sbatch jobs/train_het.sbatch [flags of hpcps launch] train.py [arguments]
 #SBATCH --job-name=hpcps
 #SBATCH --partition=cpu --ntasks=1 --cpus-per-task=8

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# As train.sbatch, but the ranks are started by mpirun: for sites where srun cannot start ranks of this MPI as it should.
+# Like train.sbatch, but mpirun starts the ranks: for sites where srun does not work with this MPI library.
 #   sbatch jobs/train_mpirun.sbatch [flags of hpcps launch] train.py [arguments]
 #SBATCH --job-name=hpcps
 #SBATCH --nodes=2

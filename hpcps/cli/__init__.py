@@ -1,4 +1,4 @@
-"""The command line, one command a file. Heavy imports stand inside the commands' functions."""
+"""The command line, one command per file. Commands import heavy modules inside their functions."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""``hpcps ckpt``: list and check the checkpoints of a job, and make files of them that plain PyTorch loads.
+"""``hpcps ckpt``: list and verify the checkpoints of a job, and export them to files that plain PyTorch loads.
 
-It needs no MPI and no running job, and changes no checkpoint.
+It needs neither MPI nor a running job, and modifies no checkpoint.
 """
 
 from __future__ import annotations
@@ -17,39 +17,41 @@ from hpcps.errors import HpcpsError, StorageError
 
 __all__ = ["main", "make_parser"]
 
-_PARTIAL = "partial: it is being written, or its job was killed"
-_ENDINGS = (".safetensors", ".pt", ".pth")
+_PARTIAL = "partial: still being written, or its job was killed"
+_SUFFIXES = (".safetensors", ".pt", ".pth")
 
 
 def make_parser() -> argparse.ArgumentParser:
-    """The parser of this command's words."""
+    """The parser of this command's arguments."""
     parser = argparse.ArgumentParser(
-        prog="hpcps ckpt", description="Look at the checkpoints of a job, running or not.", allow_abbrev=False
+        prog="hpcps ckpt",
+        description="Inspect and export the checkpoints of a running or finished job.",
+        allow_abbrev=False,
     )
     commands = parser.add_subparsers(metavar="command", required=True)
-    listing = commands.add_parser("list", help="a line for each checkpoint, newest first")
+    listing = commands.add_parser("list", help="print one line per checkpoint, newest first")
     listing.set_defaults(run=_list)
-    verify = commands.add_parser("verify", help="read every byte; exit code 0 if all are sound")
+    verify = commands.add_parser("verify", help="read every byte; exit code 0 if all checkpoints are intact")
     verify.set_defaults(run=_verify)
-    export = commands.add_parser("export", help="write model and optimizer for plain PyTorch")
+    export = commands.add_parser("export", help="write the model and optimizer state for plain PyTorch")
     export.set_defaults(run=_export)
-    listing.add_argument("path", metavar="FOLDER", type=Path, help="what --checkpoint-dir was")
-    verify.add_argument("path", metavar="FOLDER", type=Path, help="of checkpoints, or one of them")
-    export.add_argument("path", metavar="FOLDER", type=Path, help="a checkpoint, or the folder: its newest")
+    listing.add_argument("path", metavar="DIR", type=Path, help="the job's --checkpoint-dir")
+    verify.add_argument("path", metavar="DIR", type=Path, help="one checkpoint, or the job's --checkpoint-dir for all")
+    export.add_argument("path", metavar="DIR", type=Path, help="one checkpoint, or --checkpoint-dir for the newest")
     export.add_argument(
         "out", metavar="OUT", type=Path, help="NAME.safetensors: the model; NAME.pt: a dict of model and optimizer"
     )
     export.add_argument(
         "--trained-rows",
         action="store_true",
-        help="of embedding tables TABLE.ids and TABLE.rows of what was trained, in place of a whole TABLE.weight",
+        help="export only the trained rows of embedding tables, as TABLE.ids and TABLE.rows instead of TABLE.weight",
     )
-    export.add_argument("--force", action="store_true", help="write over a file that is there")
+    export.add_argument("--force", action="store_true", help="overwrite an existing file")
     return parser
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the command. Returns 0, or 1 where a checkpoint is damaged, or not there, or cannot be exported."""
+    """Run the command. Returns 0, or 1 if a checkpoint is damaged, missing or cannot be exported."""
     options = make_parser().parse_args(arguments)
     try:
         return int(options.run(options))
@@ -71,9 +73,9 @@ def _list(options: argparse.Namespace) -> int:
             elif faults or path.suffix == ".damaged":
                 state = f"damaged: {faults[0] if faults else 'a job could not read it'}"
             else:
-                state = f"{_describe(read_checkpoint(path).about)}  sound at a quick look"
+                state = f"{_describe(read_checkpoint(path).about)}  intact (quick check)"
         except (OSError, StorageError):
-            continue  # its job has removed it meanwhile
+            continue  # the job has deleted it in the meantime
         print(f"{path.name:<23}  {when}  {format_bytes(num_bytes):>10}  {state}")
     return 0
 
@@ -88,19 +90,19 @@ def _verify(options: argparse.Namespace) -> int:
             continue
         faults = find_faults(path, reads=True)
         if path.exists():
-            print(f"{path}: {'damaged' if faults else 'sound'}", *faults, sep="\n    ")
+            print(f"{path}: {'damaged' if faults else 'intact'}", *faults, sep="\n    ")
             all_faults.append(faults)
     return 0 if all_faults and not any(all_faults) else 1
 
 
 def _export(options: argparse.Namespace) -> int:
     out = options.out
-    if out.suffix not in _ENDINGS:
-        raise StorageError(f"cannot export to {out}: it ends in {out.suffix!r}, need one of {', '.join(_ENDINGS)}")
+    if out.suffix not in _SUFFIXES:
+        raise StorageError(f"cannot export to {out}: it ends in {out.suffix!r}, need one of {', '.join(_SUFFIXES)}")
     if out.exists() and not options.force:
-        raise StorageError(f"cannot export to {out}: it is there already; give another name, or --force")
+        raise StorageError(f"cannot export to {out}: it already exists; give another name, or --force")
     if not out.parent.is_dir():
-        raise StorageError(f"cannot export to {out}: there is no folder {out.parent}; make it")
+        raise StorageError(f"cannot export to {out}: directory {out.parent} does not exist; create it")
     from hpcps.checkpoint.directory import find_checkpoints
     from hpcps.checkpoint.export import join_states, put_tables, write_states
     from hpcps.checkpoint.restore import open_saved
@@ -131,7 +133,7 @@ def _export(options: argparse.Namespace) -> int:
 
 
 def _describe(about: dict[str, Any]) -> str:
-    """How far a job was."""
+    """The training progress at a checkpoint."""
     epoch, num_seen, num_samples, _ = max(
         about["loaders"], key=lambda loader: (loader[1] > 0, loader[0]), default=(0, 0, 0, 0)
     )

@@ -1,6 +1,6 @@
-"""``hpcps doctor``: look whether all hosts are fit to train together. It trains nothing and leaves nothing behind.
+"""``hpcps doctor``: check that all hosts are set up to train together. It trains nothing and leaves no files.
 
-Every rank looks at itself, hosts try their links and clocks, and the first rank judges and prints.
+Every rank examines itself, the hosts measure their links and clocks, and rank 0 evaluates and prints the results.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ if TYPE_CHECKING:
 
 __all__ = ["main", "make_parser"]
 
-_PATIENCE_S = 120.0
-"""For all ranks to start and to measure, which takes seconds."""
-_LATER_S = 5.0
-"""The others give up, so that the first one is heard."""
+_TIMEOUT_S = 120.0
+"""Timeout for all ranks to start and measure, which normally takes seconds."""
+_GRACE_S = 5.0
+"""The other ranks time out this much later, so that the message of rank 0 gets out."""
 _PATH_FIELDS = ("what", "optimizer_on", "chosen", "bytes_per_s", "reason")
 
 
@@ -42,24 +42,20 @@ def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="hpcps doctor",
         usage="hpcps doctor [flags]\n       mpirun ... hpcps doctor [flags]\n       srun ... hpcps doctor [flags]",
-        description="Look whether all hosts are fit to train together, and say what mends them.",
-        epilog="It takes the flags of hpcps run, and looks at the folders that they name. Exit code 0: all is well.",
+        description="Check that all hosts are set up to train together, and print a fix for each problem.",
+        epilog="It takes the flags of hpcps run, and checks the directories that they name. Exit code 0: no problems.",
         allow_abbrev=False,
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object: is_well, findings, ranks, paths")
-    parser.add_argument("-n", "--num-ranks", metavar="N", help="start so many ranks, as hpcps launch does")
+    parser.add_argument("-n", "--num-ranks", metavar="N", help="start N ranks, as hpcps launch does")
     add_flags(parser)
     return parser
 
 
 def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> int:
-    """Run the command.
+    """Run the command with the words after ``doctor``.
 
-    Args:
-        arguments: the words after ``doctor``.
-        environ: the environment.
-
-    Returns: 0 where all is well, 1 where something is not, 2 for a wrong command line; ranks but the first return 0.
+    Returns: 0 if all checks pass, 1 if one fails, 2 for an invalid command line. Only rank 0 returns 1 for a check.
     """
     from hpcps.launch.environment import launcher_hint
     from hpcps.launch.health import find_faults
@@ -79,9 +75,9 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
         return 2
     config = request.resolved.config
     try:
-        ranks, paths = _look(hint, config, environ)
-    except ImportError as error:  # of numpy, without which there is nothing to look with
-        print(f"hpcps doctor: cannot look at this host: {error}; pip install {error.name}", file=sys.stderr)
+        ranks, paths = _collect(hint, config, environ)
+    except ImportError as error:  # the checks themselves need numpy
+        print(f"hpcps doctor: cannot check this host: {error}; pip install {error.name}", file=sys.stderr)
         return 1
     if not is_first:
         return 0
@@ -98,10 +94,10 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     return 1 if findings else 0
 
 
-def _look(
+def _collect(
     hint: LauncherHint | None, config: RunConfig, environ: Mapping[str, str]
 ) -> tuple[list[RankHealth], list[PathEvent]]:
-    """What all ranks found out, and the paths that a job would choose; where this one is alone, what it did."""
+    """The facts of all ranks, and the data paths that a job would choose; without MPI, the facts of this rank."""
     from hpcps.launch.environment import check_world, installed_wheels_conflict, is_installed
     from hpcps.launch.mpirun import find_launcher
     from hpcps.launch.probes import try_folders
@@ -113,11 +109,11 @@ def _look(
     library = ""
     try:
         if hint is not None and hint.size != 1:
-            with _patience(is_first=not hint.rank):
+            with _timeout(is_first=not hint.rank):
                 world = _join()
                 library = world.library
                 check_world(hint, mpi_size=world.size, library=library)
-                ranks = _look_together(world, own, errors, _folders(config, is_alone=False))
+                ranks = _collect_together(world, own, errors, _folders(config, is_alone=False))
                 return _try_paths(world, config, ranks)
         if is_installed("mpi4py"):
             library = load_library(begins=False)
@@ -125,7 +121,7 @@ def _look(
                 find_launcher(environ)
     except LaunchError as error:
         errors.append(("MPI", f"{error}"))
-        if hint is not None and hint.rank and not library:  # the first rank may wait in MPI for this one
+        if hint is not None and hint.rank and not library:  # rank 0 may be waiting for this rank inside MPI
             print(f"hpcps doctor: rank {hint.rank} on {own.host}: {error}", file=sys.stderr, flush=True)
             raise SystemExit(1) from error
     folders = try_folders(_folders(config, is_alone=True), {})
@@ -134,7 +130,7 @@ def _look(
 
 
 def _examine(environ: Mapping[str, str], *, launcher: str) -> RankHealth:
-    """What a rank sees without the others."""
+    """The facts that a rank can collect without the others."""
     import hpcps
     from hpcps import kernels as native
     from hpcps.core.host_memory import free_memory
@@ -143,26 +139,26 @@ def _examine(environ: Mapping[str, str], *, launcher: str) -> RankHealth:
 
     errors: list[tuple[str, str]] = []
 
-    def ask(line: str, package: str, module: str, function: str, otherwise: Any) -> Any:
-        """What a function of ours says, unless the package that it needs does not load."""
+    def query(line: str, package: str, module: str, function: str, fallback: Any) -> Any:
+        """Call an hpcps function; if its package fails to load, record the error and return ``fallback``."""
         try:
             return getattr(importlib.import_module(f"hpcps.{module}"), function)()
         except Exception as error:  # a broken library may raise anything
             missing = (getattr(error, "name", None) or package).partition(".")[0]
             errors.append((line, f"cannot use {package}: {error}; pip install --force-reinstall {missing}"))
-            return otherwise
+            return fallback
 
     cpus, cores, num_cores = probes.processors(environ)
     speeds, ports = probes.interfaces()
     disk = os.statvfs("/dev/shm") if os.path.isdir("/dev/shm") else None
-    torch = ask("software", "torch", "torch.device_info", "torch_versions", {})
-    gpus, gpu_kinds = ask("GPUs", "torch", "torch.device_info", "gpus", ((), ())) if torch else ((), ())
+    torch = query("software", "torch", "torch.device_info", "torch_versions", {})
+    gpus, gpu_kinds = query("GPUs", "torch", "torch.device_info", "gpus", ((), ())) if torch else ((), ())
     versions = {
         "Python": ".".join(map(str, sys.version_info[:2])),
         "hpcps": hpcps.__version__,
         **torch,
         "numpy": importlib.metadata.version("numpy"),
-        "HDF5": ask("software", "h5py", "checkpoint.hdf5_file", "hdf5_version", ""),
+        "HDF5": query("software", "h5py", "checkpoint.hdf5_file", "hdf5_version", ""),
         "driver": probes.driver_version(),
     }
     if native.why_not():
@@ -189,7 +185,7 @@ def _examine(environ: Mapping[str, str], *, launcher: str) -> RankHealth:
 
 
 def _folders(config: RunConfig, *, is_alone: bool) -> dict[str, Path]:
-    """Those that a run with these settings writes to, by their flags."""
+    """The directories that a run with these settings writes to, by flag."""
     named = {
         "--log-dir": config.log.dir or ("" if is_alone else "hpcps-run"),
         "--checkpoint-dir": config.checkpoint.dir,
@@ -198,7 +194,7 @@ def _folders(config: RunConfig, *, is_alone: bool) -> dict[str, Path]:
 
 
 def _join() -> World:
-    """Begin MPI, as a run does, but with whatever software this rank has."""
+    """Start MPI as a run does, but without comparing software versions."""
     from hpcps.launch.environment import has_infiniband, mpi_defaults
     from hpcps.transport.world import open_world
 
@@ -206,37 +202,38 @@ def _join() -> World:
     return open_world(versions="")
 
 
-def _look_together(
+def _collect_together(
     world: World, own: RankHealth, errors: Sequence[tuple[str, str]], folders: Mapping[str, Path]
 ) -> list[RankHealth]:
-    """Measure what lies between hosts, and gather what all ranks found. Collective: all ranks."""
-    from hpcps.launch.health import Folder, RankHealth
-    from hpcps.launch.probes import PREFIX, existing_part, try_folders
+    """Measure the links and clocks between hosts, and gather the facts of all ranks. Collective: all ranks."""
+    import msgspec
+
+    from hpcps.launch.health import RankHealth
+    from hpcps.launch.probes import PREFIX, nearest_existing, try_folders
     from hpcps.transport.survey import survey_hosts
     from hpcps.transport.world import gather_texts
 
     survey = survey_hosts(world)
     with contextlib.ExitStack() as files:
-        shown = {}
+        markers = {}
         for flag, path in folders.items() if world.rank == 0 else ():
-            with contextlib.suppress(OSError):  # which is told below
-                name = files.enter_context(tempfile.NamedTemporaryFile(dir=existing_part(path), prefix=PREFIX)).name
-                shown[flag] = name
-        shown = json.loads(gather_texts(world.control, json.dumps(shown))[0])
+            with contextlib.suppress(OSError):  # try_folders reports it below
+                name = files.enter_context(tempfile.NamedTemporaryFile(dir=nearest_existing(path), prefix=PREFIX)).name
+                markers[flag] = name
+        markers = json.loads(gather_texts(world.control, json.dumps(markers))[0])
         found = dataclasses.replace(
             own,
             versions={**own.versions, "MPI": world.library},
             errors=[*own.errors, *errors],
-            folders=try_folders(folders, shown) if world.ranks[world.rank].local_rank == 0 else (),
+            folders=try_folders(folders, markers) if world.ranks[world.rank].local_rank == 0 else (),
             **dataclasses.asdict(survey),
         )
         texts = gather_texts(world.control, json.dumps(dataclasses.asdict(found)))
-    ranks = map(json.loads, texts)
-    return [RankHealth(**{**rank, "folders": [Folder(**each) for each in rank["folders"]]}) for rank in ranks]
+    return [msgspec.convert(json.loads(text), RankHealth) for text in texts]
 
 
 def _try_paths(world: World, config: RunConfig, ranks: list[RankHealth]) -> tuple[list[RankHealth], list[PathEvent]]:
-    """Make a job's start-up trials where every rank's software works; a refusal is a finding. Collective: all ranks."""
+    """Run a job's start-up trials if the software works on all ranks; an error is a finding. Collective: all ranks."""
     if any(rank.errors or rank.versions != ranks[0].versions for rank in ranks):
         return ranks, []
     from hpcps.cli.path_trials import try_paths
@@ -248,21 +245,21 @@ def _try_paths(world: World, config: RunConfig, ranks: list[RankHealth]) -> tupl
 
 
 @contextlib.contextmanager
-def _patience(*, is_first: bool) -> Iterator[None]:
-    """End this process where ranks wait for each other for ever; the first one says so.
+def _timeout(*, is_first: bool) -> Iterator[None]:
+    """Exit if the ranks wait for each other too long; rank 0 prints why.
 
-    While a rank is still in MPI's own start no thread of Python runs, and the launcher has to tell.
+    No Python thread runs while a rank is in ``MPI_Init``, so only the launcher can report a hang there.
     """
-    from hpcps.launch.sockets import overdue
+    from hpcps.launch.sockets import on_timeout
 
     def give_up() -> None:
         if is_first:
             text = (
-                f"hpcps doctor: cannot reach all ranks: no answer for {_PATIENCE_S:.0f} s; let hosts reach each other"
-                " by TCP on all ports, or name the interface that they share: export OMPI_MCA_btl_tcp_if_include=eth0\n"
+                f"hpcps doctor: cannot reach all ranks: no response for {_TIMEOUT_S:.0f} s; open all TCP ports between"
+                " the hosts, or name their common interface: export OMPI_MCA_btl_tcp_if_include=eth0\n"
             )
             os.write(2, text.encode())
         os._exit(1)
 
-    with overdue(_PATIENCE_S + (0 if is_first else _LATER_S), give_up):
+    with on_timeout(_TIMEOUT_S + (0 if is_first else _GRACE_S), give_up):
         yield

@@ -1,7 +1,7 @@
-"""``hpcps launch``: find the launcher, write its command line, and start ``hpcps run`` under it.
+"""``hpcps launch``: find the launcher, build its command line, and start ``hpcps run`` under it.
 
-It asks for no flag that it can find out: root, more ranks than cores, binding, srun's kind of MPI. It says on
-stderr what it starts and why; ``--dry-run`` stops there.
+It works out the flags for root, oversubscription, binding and srun's MPI type by itself, and prints the command and the
+reasons on stderr. ``--dry-run`` stops there.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from pathlib import Path
 from types import FrameType
 
 from hpcps.checkpoint.config import REQUEUE
-from hpcps.cli.options import Request, add_flags, read_request
+from hpcps.cli.options import LAUNCHER_HELP, Request, add_flags, read_request
 from hpcps.cli.run import check_program, print_settings
 from hpcps.core.config import RunConfig
 from hpcps.core.settings import DEFAULT_SOURCE
@@ -29,27 +29,27 @@ from hpcps.errors import ConfigError, HpcpsError, LaunchError
 __all__ = ["main", "make_parser", "start_ranks"]
 
 _FORWARD = ("PYTHONPATH", "LD_LIBRARY_PATH", "MPI4PY_LIBMPI")
-"""What ranks on other hosts need to find the same Python modules and the same MPI."""
+"""Variables that ranks on other hosts need to find the same Python modules and MPI library."""
 
 _FAILED, _MISUSED = 1, 2
-"""Exit codes of a launcher, whatever ended it, and of a script that does not know its own flags."""
-_LEFT_ALONE = 14
-"""Exit code of Open MPI's ranks when another one is gone."""
+"""Exit codes of a launcher after any failure, and of a script with invalid arguments."""
+_PEER_DIED = 14
+"""Exit code of Open MPI's ranks after another rank has died."""
 
 _REQUEUE_S = 60.0
-"""Time in which Slurm ends a job that it is to start again; one that ends by itself before would count as failed."""
+"""Time to wait for Slurm to end a requeued job; a job that exits earlier would count as failed."""
 
-_ENDS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
+_TERMINATING = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 
 _LIBC = ctypes.CDLL(None)
 _PR_SET_PDEATHSIG = 1
 
 _KILLED = {
-    128 + signal.SIGKILL: "mostly its host had too little memory, see dmesg there",
-    128 + signal.SIGBUS: "mostly /dev/shm or a file system was full",
-    128 + signal.SIGSEGV: "a library failed, see its stack by PYTHONFAULTHANDLER=1",
+    128 + signal.SIGKILL: "usually its host ran out of memory; check dmesg there",
+    128 + signal.SIGBUS: "usually /dev/shm or a file system was full",
+    128 + signal.SIGSEGV: "a library crashed; set PYTHONFAULTHANDLER=1 to see the stack",
 }
-"""By exit code: why it may be."""
+"""The likely cause, by exit code."""
 _SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 
 
@@ -58,41 +58,30 @@ def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="hpcps launch",
         usage="hpcps launch [flags] script.py [arguments]\n       hpcps launch [flags] -m module [arguments]",
-        description="Start a training script on several ranks: by srun in a Slurm allocation, else by mpirun.",
-        epilog="Flags may be written with _ for -. What follows the script belongs to the script.",
+        description="Start a training script on several ranks: with srun in a Slurm allocation, else with mpirun.",
+        epilog="Flags accept _ in place of -. Arguments after the script are passed to the script.",
         allow_abbrev=False,
     )
     parser.add_argument(
-        "-n",
-        "--num-ranks",
-        metavar="N",
-        help="ranks in all; else those of both roles, or the Slurm job's tasks",
+        "-n", "--num-ranks", metavar="N", help="total ranks; default: servers plus workers, or the Slurm job's tasks"
     )
-    parser.add_argument("--restarts", metavar="N", help="start a job that failed again, up to N times; see checkpoints")
-    parser.add_argument("--launcher", choices=("srun", "mpirun"), help="else srun where it can start this MPI's ranks")
-    parser.add_argument(
-        "--requeue",
-        action="store_true",
-        help="put a job that saved itself back into Slurm's queue",
-    )
-    parser.add_argument("--dry-run", action="store_true", help="print the command, start nothing")
+    parser.add_argument("--restarts", metavar="N", help="restart a failed job up to N times; see --checkpoint-dir")
+    parser.add_argument("--launcher", choices=("srun", "mpirun"), help=LAUNCHER_HELP)
+    parser.add_argument("--requeue", action="store_true", help="requeue the Slurm job after it checkpoints and stops")
+    parser.add_argument("--dry-run", action="store_true", help="print the command without running it")
     add_flags(parser)
     return parser
 
 
 def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> int:
-    """Run the command.
+    """Run the command with the words after ``launch``.
 
-    Args:
-        arguments: the words after ``launch``.
-        environ: the environment.
-
-    Returns: the exit code of the launcher; 2 for a wrong command line, 1 where nothing can be launched.
+    Returns: the launcher's exit code; 2 for an invalid command line; 1 if nothing can be launched.
     """
     try:
         request = read_request(make_parser(), arguments, environ)
         if request.requeue:
-            request = read_request(make_parser(), [*_usual(request, environ), *arguments], environ)
+            request = read_request(make_parser(), [*_requeue_defaults(request, environ), *arguments], environ)
         if request.show_config:
             print_settings(request)
             return 0
@@ -105,29 +94,29 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
         print(shlex.join([*(f"{name}={value}" for name, value in added.items()), *words]))
         return 0
     before = _newest(request) if request.requeue else []
-    code, is_wanted = _keep_running(request, words, {**environ, **added})
-    is_lost = (code > 128 or code == _LEFT_ALONE) and not is_wanted
+    code, is_intended = _run_with_restarts(request, words, {**environ, **added})
+    is_lost = (code > 128 or code == _PEER_DIED) and not is_intended
     if request.requeue and (code == REQUEUE or is_lost):
         from hpcps.launch.slurm import is_requeued
 
         if is_lost and is_requeued(environ) and _newest(request) == before:
-            print("hpcps launch: lost again before it saved anything, so it does not come back", file=sys.stderr)
+            print("hpcps launch: the job was lost again without a new checkpoint; not requeuing it", file=sys.stderr)
         else:
-            _put_back(environ, "lost" if is_lost else "saved")
+            _requeue(environ, "lost" if is_lost else "saved")
     return code
 
 
-def _usual(request: Request, environ: Mapping[str, str]) -> list[str]:
-    """Flags of a Slurm job that is to come back, for what nobody has set.
+def _requeue_defaults(request: Request, environ: Mapping[str, str]) -> list[str]:
+    """The default flags of a requeued Slurm job, for the settings that the user did not set.
 
     Raises:
-        ConfigError: there is none.
+        ConfigError: this is not a Slurm job.
     """
-    from hpcps.launch.slurm import job_of
+    from hpcps.launch.slurm import job_id
 
-    job = job_of(environ)
+    job = job_id(environ)
     if not job:
-        raise ConfigError("cannot put the job back into a queue: this is no Slurm job; leave out --requeue")
+        raise ConfigError("cannot requeue the job: this is not a Slurm job; leave out --requeue")
     wanted = {
         "heterogeneous": "--heterogeneous=on",
         "log.dir": f"--log-dir=hpcps-run-{job}",
@@ -138,61 +127,60 @@ def _usual(request: Request, environ: Mapping[str, str]) -> list[str]:
 
 def _newest(request: Request) -> list[Path]:
     """The newest checkpoint, if there is one."""
-    from hpcps.checkpoint.directory import Checkpoints  # a job that ends well needs no numpy here
+    from hpcps.checkpoint.directory import Checkpoints  # imported late, because it loads numpy
 
-    folder = request.resolved.config.checkpoint.dir
-    return Checkpoints(Path(folder)).newest_first()[:1] if folder else []
+    directory = request.resolved.config.checkpoint.dir
+    return Checkpoints(Path(directory)).newest_first()[:1] if directory else []
 
 
-def _put_back(environ: Mapping[str, str], what: str) -> None:
-    """Let Slurm start this job again; it ends the process then."""
-    from hpcps.launch.slurm import put_back
+def _requeue(environ: Mapping[str, str], what: str) -> None:
+    """Ask Slurm to requeue this job, and wait for Slurm to end this process."""
+    from hpcps.launch.slurm import requeue
 
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # Slurm's may come before scontrol has answered
-    came: list[bool] = []  # by way of another thread, such as numpy's
-    before = signal.signal(signal.SIGTERM, lambda *_: came.append(True))
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # Slurm may send it before scontrol returns
+    received: list[bool] = []  # another thread, such as numpy's, may still receive it
+    before = signal.signal(signal.SIGTERM, lambda *_: received.append(True))
     try:
-        problem = put_back(environ)
-        goes_on = " and back in Slurm's queue; the next start goes on from the newest checkpoint"
-        rest = f", and not put back into Slurm's queue: {problem}" if problem else goes_on
-        print(f"hpcps launch: the job is {what}{rest}", file=sys.stderr, flush=True)
+        problem = requeue(environ)
+        rest = f", but not requeued: {problem}" if problem else " and requeued; it resumes from the newest checkpoint"
+        print(f"hpcps launch: the job was {what}{rest}", file=sys.stderr, flush=True)
     finally:
         signal.signal(signal.SIGTERM, before)
         _set_mask(mask)
-    if came:
+    if received:
         signal.raise_signal(signal.SIGTERM)
     if not problem:
         time.sleep(_REQUEUE_S)
 
 
-def _keep_running(request: Request, words: Sequence[str], environ: Mapping[str, str]) -> tuple[int, bool]:
-    """Start the job, and again where it was lost; returns the last exit code, and whether that end was wanted."""
+def _run_with_restarts(request: Request, words: Sequence[str], environ: Mapping[str, str]) -> tuple[int, bool]:
+    """Run the job and restart it after failures. Returns the last exit code, and whether that exit was intended."""
     checkpoint = request.resolved.config.checkpoint
     began_s = time.monotonic()
     newest: list[Path] | None = None
     first = words
     for left in range(request.restarts, -1, -1):
-        code, is_wanted = _start(words, environ, saves=bool(checkpoint.dir))
-        if is_wanted or not left:
+        code, is_intended = _start(words, environ, saves=bool(checkpoint.dir))
+        if is_intended or not left:
             break
         before, newest = newest, _newest(request)
         left_s = checkpoint.time_limit_s + began_s - time.monotonic()
         if checkpoint.time_limit and left_s <= 0:
-            print("hpcps launch: the time limit is over, so the job does not start again", file=sys.stderr)
+            print("hpcps launch: the time limit has passed; not restarting the job", file=sys.stderr)
             break
         if code in (_FAILED, _MISUSED) and newest == before:
-            text = "before it saved anything" if checkpoint.dir else "and no --checkpoint-dir tells whether it got on"
-            print(f"hpcps launch: the script failed again {text}, so it does not start again", file=sys.stderr)
+            text = "without a new checkpoint" if checkpoint.dir else "and has no --checkpoint-dir to show progress"
+            print(f"hpcps launch: the script failed again {text}; not restarting it", file=sys.stderr)
             break
         if checkpoint.time_limit:
             at = len(first) - len(request.program)
             words = [*first[:at], f"--time-limit={left_s:.0f}s", *first[at:]]
-        print(f"hpcps launch: the job failed with exit code {code}; it starts again ({left} left)", file=sys.stderr)
-    return code, is_wanted
+        print(f"hpcps launch: the job failed with exit code {code}; restarting it ({left} left)", file=sys.stderr)
+    return code, is_intended
 
 
 def start_ranks(name: str, request: Request, environ: Mapping[str, str]) -> int:
-    """Start another command of ours on several ranks as a script would be; returns its exit code.
+    """Run another hpcps command on several ranks, and return its exit code.
 
     Raises:
         HpcpsError: nothing can be launched.
@@ -204,7 +192,7 @@ def start_ranks(name: str, request: Request, environ: Mapping[str, str]) -> int:
 def _command(
     request: Request, environ: Mapping[str, str], *, name: str = "run"
 ) -> tuple[tuple[str, ...], Mapping[str, str]]:
-    """The words to start a command of ours on each rank, and the variables to add; reports the reasons on stderr."""
+    """The command line that runs an hpcps command on each rank, and its extra variables; prints the reasons."""
     from hpcps.launch.environment import installed_wheels_conflict, launcher_hint, usable_cores
     from hpcps.launch.mpirun import build_command, find_launcher, hosts_from_endpoints
     from hpcps.launch.slurm import components
@@ -213,7 +201,7 @@ def _command(
     if hint is not None and hint.size != 1:
         raise LaunchError(
             f"cannot launch inside a rank: {hint.launcher} started this process"
-            f" ({hint.variable}={environ[hint.variable]}), need a process started by hand; use hpcps run here",
+            f" ({hint.variable}={environ[hint.variable]}), need a process outside a launcher; use hpcps run here",
             op="launch",
         )
     conflict = installed_wheels_conflict()
@@ -232,7 +220,7 @@ def _command(
         forward=[name for name in _FORWARD if name in environ],
         parts=parts,
         saves=bool(request.resolved.config.checkpoint.dir),
-        survives=request.resolved.config.survive,
+        fault_tolerant=request.resolved.config.survive,
     )
     for reason in command.reasons:
         print(f"hpcps launch: {reason}", file=sys.stderr)
@@ -240,10 +228,10 @@ def _command(
 
 
 def _num_ranks(request: Request, *, num_tasks: int = 0) -> int:
-    """Ranks from ``-n``, from the counts of workers and servers, or those that Slurm has places for.
+    """The number of ranks: from ``-n``, else from the worker and server counts, else from Slurm's tasks.
 
     Raises:
-        ConfigError: neither is given, or they disagree.
+        ConfigError: none of them is given, or they disagree.
     """
     config = request.resolved.config
     num_workers = config.worker_num or len(config.worker_endpoints)
@@ -257,7 +245,7 @@ def _num_ranks(request: Request, *, num_tasks: int = 0) -> int:
             "cannot launch: the number of ranks is not known; pass --worker-num, or -n for all ranks"
             if not num_tasks
             else f"cannot launch: the Slurm job has {num_tasks} tasks for {config.server_num} servers, need at least"
-            " one more that trains; ask Slurm for more by --ntasks, or pass -n"
+            " one more for a worker; raise Slurm's --ntasks, or pass -n"
         )
     if request.num_ranks == 1:
         return 1
@@ -269,16 +257,16 @@ def _num_ranks(request: Request, *, num_tasks: int = 0) -> int:
     if request.num_ranks <= config.server_num:
         raise ConfigError(
             f"cannot launch {request.num_ranks} ranks: server_num is {config.server_num}, need at least one rank more"
-            " that trains; raise -n or lower --server-num"
+            " for a worker; raise -n or lower --server-num"
         )
     return request.num_ranks
 
 
 def _endpoints(config: RunConfig, num_ranks: int) -> tuple[str, ...]:
-    """An endpoint for each rank, servers first; fewer endpoints than ranks of a role go round.
+    """One endpoint per rank, servers first; a role with fewer endpoints than ranks cycles through them.
 
     Raises:
-        ConfigError: only one of the two roles has endpoints, or a role has more of them than ranks.
+        ConfigError: only one role has endpoints, or a role has more endpoints than ranks.
     """
     servers, workers = config.server_endpoints, config.worker_endpoints
     if not servers and not workers:
@@ -298,57 +286,57 @@ def _endpoints(config: RunConfig, num_ranks: int) -> tuple[str, ...]:
 
 
 def _start(words: Sequence[str], environ: Mapping[str, str], *, saves: bool = False) -> tuple[int, bool]:
-    """Run a child to its end, hand it the signals that come.
-
-    Returns: its exit code, and whether that end is what somebody wanted.
+    """Run a child process to completion, and forward signals to it.
 
     Args:
         words: its command line.
         environ: its environment.
-        saves: the job saves itself and ends at USR1, which every launcher hands to its ranks; so the first signal that
-            would end the launcher becomes that.
+        saves: the job checkpoints and exits on SIGUSR1, which every launcher forwards to its ranks. The first
+            terminating signal is therefore forwarded as SIGUSR1.
+
+    Returns: its exit code, and whether the exit was intended.
     """
     from hpcps.telemetry.console import is_terminal, relay
 
     print(f"hpcps launch: {shlex.join(words)}", file=sys.stderr, flush=True)
-    # A signal that comes before the child waits for it. What is ignored (nohup) stays so.
+    # Signals that arrive before the child exists are queued. Ignored signals (nohup) stay ignored.
     handlers = {number: signal.getsignal(number) for number in _SIGNALS}
     passed = [number for number, handler in handlers.items() if handler != signal.SIG_IGN]
-    came: list[int] = []
+    received: list[int] = []
     waiting: list[int] = []
     child: subprocess.Popen[bytes] | None = None
 
-    def hand_on() -> None:
+    def forward() -> None:
         while child is not None and waiting:
             number = waiting.pop()
-            if saves and len(came) == 1 and number in _ENDS:
-                os.write(2, f"hpcps launch: {signal.Signals(number).name}: asks the job to save itself\n".encode())
+            if saves and len(received) == 1 and number in _TERMINATING:
+                os.write(2, f"hpcps launch: {signal.Signals(number).name}: requesting a checkpoint\n".encode())
                 child.send_signal(signal.SIGUSR1)
             elif number != signal.SIGINT or saves or not _terminal_interrupts():
                 child.send_signal(number)
 
-    def take(number: int, _frame: FrameType | None) -> None:
-        if number != signal.SIGUSR2:  # which asks for a trace, and for no end
-            came.append(number)
+    def on_signal(number: int, _frame: FrameType | None) -> None:
+        if number != signal.SIGUSR2:  # SIGUSR2 requests a trace, not an exit
+            received.append(number)
         waiting.append(number)
-        hand_on()
+        forward()
 
     def prepare() -> None:
-        _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)  # nothing trains on after its launcher was killed
+        _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)  # end the job if this process is killed
         for number in passed:
             signal.signal(number, signal.SIG_DFL)
         if saves:
-            os.setpgid(0, 0)  # Ctrl-C comes to the launcher alone
+            os.setpgid(0, 0)  # so that Ctrl-C reaches only this process
         _set_mask(mask)
 
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
     try:
         for number in passed:
-            signal.signal(number, take)
+            signal.signal(number, on_signal)
         source = subprocess.DEVNULL if saves else None
-        errors = subprocess.PIPE if is_terminal() else None  # no rank can know of the terminal
+        errors = subprocess.PIPE if is_terminal() else None  # the ranks cannot detect the terminal themselves
         child = subprocess.Popen(list(words), env=dict(environ), preexec_fn=prepare, stdin=source, stderr=errors)
-        hand_on()
+        forward()
         _set_mask(mask)
         relay(child)
         code = child.wait()
@@ -361,7 +349,7 @@ def _start(words: Sequence[str], environ: Mapping[str, str], *, saves: bool = Fa
         _set_mask(mask)
     was_killed = code < 0
     code = 128 - code if was_killed else code
-    ends = [number for number in came if number in _ENDS]
+    ends = [number for number in received if number in _TERMINATING]
     if code == REQUEUE:
         return code, True
     if ends and code:
@@ -369,11 +357,11 @@ def _start(words: Sequence[str], environ: Mapping[str, str], *, saves: bool = Fa
         code = 128 + ends[-1] if code in (_FAILED, 128 + signal.SIGUSR1) else code
     elif code in _KILLED and not was_killed:
         print(
-            f"hpcps launch: a rank was ended by {signal.Signals(code - 128).name}, the line above says which and where;"
+            f"hpcps launch: a rank was ended by {signal.Signals(code - 128).name} (the line above names it);"
             f" {_KILLED[code]}",
             file=sys.stderr,
         )
-    return code, code == 0 or bool(came)
+    return code, code == 0 or bool(received)
 
 
 def _set_mask(mask: Iterable[int]) -> None:
@@ -381,7 +369,7 @@ def _set_mask(mask: Iterable[int]) -> None:
 
 
 def _terminal_interrupts() -> bool:
-    """True if Ctrl-C reaches the child by itself: both are in the terminal's foreground group."""
+    """True if Ctrl-C reaches the child directly, because both processes are in the terminal's foreground group."""
     try:
         return os.tcgetpgrp(0) == os.getpgrp()
     except OSError:

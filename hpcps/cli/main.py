@@ -1,4 +1,4 @@
-"""The ``hpcps`` command: picks the command and hands it the rest of the line. Loads nothing heavy for help."""
+"""The ``hpcps`` command: dispatches to a subcommand. Help loads no heavy dependency."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ __all__ = ["COMMANDS", "main"]
 
 COMMANDS: Mapping[str, str] = MappingProxyType(
     {
-        "run": "run a script as one rank: by hand, or under mpirun or srun",
-        "launch": "find the launcher and start a script on several ranks",
-        "sbatch": "write a script's batch job for Slurm, and submit it",
-        "doctor": "look whether all hosts are fit to train together",
-        "probe": "measure speeds, links and memory by the first steps of a script",
-        "ckpt": "list and check checkpoints, and export them for plain PyTorch",
-        "report": "say what holds a run back, and write a page of figures",
-        "top": "watch a run in the terminal",
-        "trace": "write a timeline of a dozen steps, for Perfetto",
+        "run": "run a script as one rank, directly or under mpirun or srun",
+        "launch": "start a script on several ranks",
+        "sbatch": "write and submit a Slurm batch job for a script",
+        "doctor": "check that all hosts are set up to train together",
+        "probe": "measure throughput, bandwidth and memory on the first steps of a script",
+        "ckpt": "list and verify checkpoints, and export them for plain PyTorch",
+        "report": "diagnose the bottleneck of a run, and write an HTML report",
+        "top": "monitor a run in the terminal",
+        "trace": "write a timeline of a dozen steps for Perfetto",
     }
 )
-"""A line of help for each; the module of that name has the ``main`` that takes the words after it."""
+"""One help line per command. The module of the same name has a ``main`` that takes the remaining words."""
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -38,7 +38,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="hpcps",
         usage="hpcps [--help] [--version] command ...",
-        description="Train a PyTorch script with parameter servers on workers of unlike speed.",
+        description="Train a PyTorch script on heterogeneous workers, with parameter servers over MPI.",
         epilog=f"commands:\n{listing}\n\nhpcps COMMAND --help shows the flags of a command.",
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
@@ -50,21 +50,21 @@ def _parser() -> argparse.ArgumentParser:
 def _version() -> str:
     import hpcps
 
-    return str(getattr(hpcps, "__version__", "unknown"))
+    return hpcps.__version__
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command line.
 
     Args:
-        argv: the words after ``hpcps``; None takes them from the process.
+        argv: the words after ``hpcps``; None: those of ``sys.argv``.
 
-    Returns: the exit code; 2 for a wrong command line.
+    Returns: the exit code; 2 for an invalid command line.
     """
     words = list(sys.argv[1:] if argv is None else argv)
     if words and words[0] in COMMANDS:
         run: Callable[[Sequence[str]], int] = importlib.import_module(f"hpcps.cli.{words[0]}").main
-        if words[0] == "run":  # what its script writes to is the script's own matter
+        if words[0] == "run":  # the script's own exceptions, a broken pipe included, must propagate
             return run(words[1:])
         try:
             code = run(words[1:])
@@ -76,7 +76,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         except KeyboardInterrupt:
             return 128 + signal.SIGINT
         except BrokenPipeError:
-            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python writes the rest when it ends
+            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python flushes stdout again at exit
             return 1
     parser = _parser()
     if words and not words[0].startswith("-"):

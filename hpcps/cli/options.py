@@ -27,7 +27,9 @@ from hpcps.core.settings import (
 )
 from hpcps.errors import ConfigError
 
-__all__ = ["RENAMED_FLAGS", "Request", "add_flags", "read_request", "split_arguments"]
+__all__ = ["LAUNCHER_HELP", "RENAMED_FLAGS", "Request", "add_flags", "read_request", "split_arguments"]
+
+LAUNCHER_HELP = "launcher to use; default: srun in a Slurm allocation if it supports this MPI, else mpirun"
 
 _SETTING_FLAGS = (
     ("--server-num", "server_num", "N"),

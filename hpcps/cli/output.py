@@ -1,4 +1,4 @@
-"""Files that commands write: readable by their user alone, as all of a run is."""
+"""Writes the output files of commands, readable only by their owner, like all files of a run."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ _HEAD_BYTES = 256
 
 
 def write_private(path: Path, text: str, *, replaces: bytes = b"") -> None:
-    """Write a file that ``--out`` names the place of.
+    """Write an output file with mode 0600.
 
     Args:
         path: the file.
         text: its content.
-        replaces: where the user did not choose the name, a pattern for how earlier output of this command begins.
+        replaces: for a default file name, a pattern that the start of an existing file must match to be overwritten.
 
     Raises:
-        StorageError: it cannot be written, or another program's file has that name.
+        StorageError: the file cannot be written, or another program's file has that name.
     """
     try:
         if replaces and path.is_file():
@@ -30,9 +30,9 @@ def write_private(path: Path, text: str, *, replaces: bytes = b"") -> None:
                 head = old.read(_HEAD_BYTES)
             if head and not re.match(replaces, head):
                 raise StorageError(
-                    f"cannot write {path}: it exists and hpcps did not write it; name another place by --out"
+                    f"cannot write {path}: it exists and hpcps did not write it; choose another path with --out"
                 )
         with open(path, "w", encoding="utf-8", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
             file.write(text)
     except OSError as error:
-        raise StorageError(f"cannot write {path}: {error.strerror}; name another place by --out") from error
+        raise StorageError(f"cannot write {path}: {error.strerror}; choose another path with --out") from error

@@ -1,4 +1,4 @@
-"""For ``hpcps doctor``: the trials by which a job would choose its transport and reduction, without a job."""
+"""Runs, for ``hpcps doctor``, the start-up trials with which a job chooses its transport and reduction."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ __all__ = ["try_paths"]
 
 
 def try_paths(world: World, config: RunConfig) -> list[PathEvent]:
-    """On rank 0, the choices for a large model. Collective: all ranks; the world is closed afterwards.
+    """Return, on rank 0, the choices for a large model. Collective: all ranks; it closes the world.
 
     Raises:
-        HpcpsError: these settings would start no job on these ranks; the same on all of them.
+        HpcpsError: these settings cannot start a job on these ranks; raised on all ranks.
     """
     from hpcps.comm.channel import Control
     from hpcps.comm.start import open_channel
@@ -41,10 +41,10 @@ def try_paths(world: World, config: RunConfig) -> list[PathEvent]:
             events.append(choose_shard_sums(client, GiB, everybody=True))
         client.leave()
     num_working = len(roles.workers) if world.rank in roles.servers else 0
-    while num_working:  # the first server is told of each choice, as in a job
+    while num_working:  # as in a job, the workers report each choice to the first server
         channel.wait(lambda: channel.num_events > 0, "the trials of the workers")
-        told = [decode_control(each.data) for each in channel.take() if isinstance(each, Control)]
-        events += [each.event for each in told if isinstance(each, Decided) and isinstance(each.event, PathEvent)]
-        num_working -= sum(isinstance(each, Done) for each in told)
+        messages = [decode_control(each.data) for each in channel.take() if isinstance(each, Control)]
+        events += [each.event for each in messages if isinstance(each, Decided) and isinstance(each.event, PathEvent)]
+        num_working -= sum(isinstance(each, Done) for each in messages)
     channel.close()
     return events

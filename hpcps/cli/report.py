@@ -1,4 +1,4 @@
-"""``hpcps report``: is a run balanced, what does it wait for, did it pay. Reads events; needs no MPI and no job."""
+"""``hpcps report``: diagnose the balance, bottleneck and speedup of a run from its events. Needs no MPI or live job."""
 
 from __future__ import annotations
 
@@ -15,21 +15,26 @@ __all__ = ["main", "make_parser"]
 _HEAD = rb'<!doctype html><html lang=en><head><meta charset="utf-8"><meta name="viewport" content="width=device-width">'
 
 MOST_STEPS = 10_000
-"""Of a rank: more change no median and no line."""
+"""Steps to read per rank; more would not change any median or plot."""
 
 
 def make_parser() -> argparse.ArgumentParser:
-    """The parser of this command's words."""
+    """The parser of this command's arguments."""
     parser = argparse.ArgumentParser(
         prog="hpcps report",
-        description="Say what holds a run back, finished or not, and write a page of figures.",
+        description="Diagnose the bottleneck of a running or finished job, and write an HTML report with figures.",
         allow_abbrev=False,
     )
     parser.add_argument(
-        "runs", metavar="RUN", nargs="*", type=Path, default=[Path(USUAL_DIR)], help="its --log-dir; two are compared"
+        "runs",
+        metavar="RUN",
+        nargs="*",
+        type=Path,
+        default=[Path(USUAL_DIR)],
+        help="the run's --log-dir; give two to compare them",
     )
-    parser.add_argument("--out", metavar="FILE", type=Path, help="the page; else report.html in the first folder")
-    parser.add_argument("--json", action="store_true", help="print the findings for a machine, and write no page")
+    parser.add_argument("--out", metavar="FILE", type=Path, help="output file; default: report.html in the first RUN")
+    parser.add_argument("--json", action="store_true", help="print the findings as JSON instead of writing the report")
     return parser
 
 
@@ -37,7 +42,7 @@ def main(arguments: Sequence[str]) -> int:
     """Run the command.
 
     Raises:
-        HpcpsError: a run cannot be read or drawn.
+        HpcpsError: a run cannot be read or plotted.
     """
     parser = make_parser()
     options = parser.parse_args(arguments)
@@ -47,9 +52,9 @@ def main(arguments: Sequence[str]) -> int:
     from hpcps.telemetry.summary import judge
 
     runs = [read_run(folder, most_steps=MOST_STEPS) for folder in options.runs]
-    verdicts = [judge(run) for run in runs]
+    diagnoses = [judge(run) for run in runs]
     if options.json:
-        found = [{"run": str(run.folder), **verdict.described()} for run, verdict in zip(runs, verdicts, strict=True)]
+        found = [{"run": str(run.folder), **each.described()} for run, each in zip(runs, diagnoses, strict=True)]
         print(json.dumps(found, indent=2))
         return 0
     from hpcps.telemetry.figures import Judged
@@ -58,11 +63,11 @@ def main(arguments: Sequence[str]) -> int:
     names = [folder.resolve().name for folder in options.runs]
     if len(set(names)) < len(names):
         names = [str(folder) for folder in options.runs]
-    judged = [Judged(name=name, run=run, verdict=each) for name, run, each in zip(names, runs, verdicts, strict=True)]
+    judged = [Judged(name=name, run=run, verdict=each) for name, run, each in zip(names, runs, diagnoses, strict=True)]
     path = options.out or options.runs[0] / "report.html"
     try:
         write_private(path, make_page(judged), replaces=b"" if options.out else _HEAD)
-    finally:  # after the page, as whoever reads this may stop; also where there is none
+    finally:  # print last, because the reader may close the pipe; print even if the file failed
         print(make_text(judged))
     print(f"\nfigures: {path}")
     return 0

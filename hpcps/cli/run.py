@@ -1,7 +1,7 @@
 """``hpcps run``: run a training script as one rank, with settings from the command line.
 
-The launcher starts it once a rank; by hand it is a world of one. An error of the script is the runtime's to
-report; this module reports only what is wrong with the command line itself.
+The launcher starts it once per rank; without a launcher it runs a single-process job. This module reports errors in the
+command line, and the runtime reports errors in the script.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 
 from hpcps.cli.options import Request, add_flags, read_request
-from hpcps.core.settings import set_pending, show
+from hpcps.core.settings import show
 from hpcps.errors import ConfigError, HpcpsError, RankLost
 
-__all__ = ["check_program", "main", "make_parser", "print_settings", "told_once"]
+__all__ = ["check_program", "main", "make_parser", "print_settings", "report_once"]
 
-_NOTE = "# What the script gives to hpcps.init(...) replaces the defaults, and only these."
+_NOTE = "# The script's arguments to hpcps.init(...) are not shown; they override only the defaults."
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -28,8 +28,8 @@ def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="hpcps run",
         usage="hpcps run [flags] script.py [arguments]\n       hpcps run [flags] -m module [arguments]",
-        description="Run a training script as one rank: by hand, or under mpirun or srun.",
-        epilog="Flags may be written with _ for -. What follows the script belongs to the script.",
+        description="Run a training script as one rank, directly or under mpirun or srun.",
+        epilog="Flags accept _ in place of -. Arguments after the script are passed to the script.",
         allow_abbrev=False,
     )
     add_flags(parser)
@@ -37,20 +37,16 @@ def make_parser() -> argparse.ArgumentParser:
 
 
 def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> int:
-    """Run the command.
+    """Run the command with the words after ``run``.
 
-    Args:
-        arguments: the words after ``run``.
-        environ: the environment.
-
-    Returns: 0, or 2 for a wrong command line. The script's own exit passes through.
+    Returns: 0, or 2 for an invalid command line. A ``SystemExit`` of the script propagates.
     """
     from hpcps.launch.environment import launcher_hint
 
     hint = launcher_hint(environ)
     is_first = hint is None or hint.size == 1 or not hint.rank
     try:
-        with told_once(is_rank=hint is not None and hint.size != 1):
+        with report_once(is_rank=hint is not None and hint.size != 1):
             request = read_request(make_parser(), arguments, environ)
             if not request.show_config:
                 check_program(request.program, "hpcps run")
@@ -61,7 +57,9 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
         if is_first:
             print_settings(request)
         return 0
-    set_pending(request.layers)
+    from hpcps.runtime.process import PROCESS
+
+    PROCESS.cli_layers = request.layers
     if request.resolved.config.checkpoint.dir:
         from hpcps.checkpoint.signals import interrupts
 
@@ -71,16 +69,17 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
 
 
 @contextlib.contextmanager
-def told_once(*, is_rank: bool) -> Iterator[None]:
-    """All ranks have the same command line: one says what is wrong with it, and ends them."""
+def report_once(*, is_rank: bool) -> Iterator[None]:
+    """Let one rank report a command-line error, which all ranks have, and end the others."""
     try:
         yield
     except HpcpsError:
         if not is_rank:
             raise
-        from hpcps.runtime.bootstrap import guard
+        from hpcps.runtime.failures import abort_on_error
+        from hpcps.runtime.process import PROCESS
 
-        with guard():
+        with abort_on_error(PROCESS):
             raise
 
 
@@ -91,41 +90,43 @@ def print_settings(request: Request) -> None:
 
 
 def check_program(program: Sequence[str], command: str) -> None:
-    """See that there is something to run.
+    """Check that the script exists.
 
     Raises:
-        ConfigError: no script is given, or there is no such file; names one that is written alike.
+        ConfigError: no script is given, or there is no such file; suggests a file with a similar name.
     """
     if not program or (program[0] == "-m" and len(program) < 2):
         raise ConfigError(f"cannot run a script: none given, need one; write {command} [flags] script.py [arguments]")
     script = program[0]
     if script == "-m" or os.path.isfile(script) or os.path.isfile(os.path.join(script, "__main__.py")):
         return
-    folder, name = os.path.split(script)
-    siblings = os.listdir(folder or ".") if os.path.isdir(folder or ".") else []
+    directory, name = os.path.split(script)
+    siblings = os.listdir(directory or ".") if os.path.isdir(directory or ".") else []
     near = difflib.get_close_matches(name, siblings, n=1, cutoff=0.6)
-    hint = f"did you mean {os.path.join(folder, near[0])!r}" if near else "give its path, or -m and a module"
+    hint = f"did you mean {os.path.join(directory, near[0])!r}" if near else "give its path, or -m and a module"
     raise ConfigError(f"cannot run {script!r}: no such file in {os.getcwd()}, need a Python script; {hint}")
 
 
 def _execute(program: Sequence[str]) -> None:
-    """Run the script or module, again each time that a rank was lost and the others go on."""
-    from hpcps.runtime.bootstrap import begin_anew, leave
+    """Run the script or module; in a fault-tolerant job, run it again whenever a rank is lost."""
+    from hpcps.runtime.bootstrap import begin_attempt
+    from hpcps.runtime.failures import exit_if_fault_tolerant
+    from hpcps.runtime.process import PROCESS
 
-    folder = os.getcwd()
-    begin_anew()
+    directory = os.getcwd()
+    begin_attempt(PROCESS)
     try:
         while not _run_once(program):
-            begin_anew()
+            begin_attempt(PROCESS)
             import multiprocessing
 
-            # what the script did to its process, and can do but once or from where it began
-            os.chdir(folder)
+            # The script expects its original directory, and may set the start method only once.
+            os.chdir(directory)
             multiprocessing.set_start_method(None, force=True)
     except BaseException as error:
-        leave(error)
+        exit_if_fault_tolerant(error)
         raise
-    leave()
+    exit_if_fault_tolerant()
 
 
 def _run_once(program: Sequence[str]) -> bool:
@@ -133,17 +134,16 @@ def _run_once(program: Sequence[str]) -> bool:
 
     Returns: False if a rank was lost.
     """
-    import hpcps
-    from hpcps.runtime.bootstrap import guard
+    from hpcps.runtime.failures import abort_on_error
+    from hpcps.runtime.process import PROCESS
 
-    hpcps._servers_left = False
     is_module = program[0] == "-m"
     target = program[1] if is_module else program[0]
     sys.argv = [target, *program[2 if is_module else 1 :]]
     if not getattr(sys.flags, "safe_path", False):
         sys.path[0] = os.getcwd() if is_module else os.path.dirname(os.path.realpath(target))
     try:
-        with guard():
+        with abort_on_error(PROCESS):
             if is_module:
                 runpy.run_module(target, run_name="__main__", alter_sys=True)
             else:

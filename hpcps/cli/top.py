@@ -1,4 +1,4 @@
-"""``hpcps top``: a run as it is now, in a terminal. Reads events, so it runs wherever the folder can be seen."""
+"""``hpcps top``: a live view of a run in the terminal. It reads events, so it only needs the log directory."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ __all__ = ["main", "make_parser"]
 
 
 def make_parser() -> argparse.ArgumentParser:
-    """The parser of this command's words."""
+    """The parser of this command's arguments."""
     parser = argparse.ArgumentParser(
         prog="hpcps top",
-        description="Watch a run, or look at one that is over: the verdict, the servers, and a row a worker.",
-        epilog="Keys: arrows and pages scroll, s sorts, q quits.",
+        description="Monitor a running or finished job: the bottleneck diagnosis, the servers, and one row per worker.",
+        epilog="Keys: arrows and page up/down scroll, s sorts, q quits.",
         allow_abbrev=False,
     )
     parser.add_argument(
-        "run", metavar="RUN", type=Path, nargs="?", default=USUAL_DIR, help=f"its --log-dir; else {USUAL_DIR}"
+        "run", metavar="RUN", type=Path, nargs="?", default=USUAL_DIR, help=f"the run's --log-dir; default: {USUAL_DIR}"
     )
-    parser.add_argument("--once", action="store_true", help="print it and end, as without a terminal")
+    parser.add_argument("--once", action="store_true", help="print one snapshot and exit; default without a terminal")
     return parser
 
 
@@ -47,7 +47,7 @@ def main(arguments: Sequence[str]) -> int:
         return 0
     has_begun = any(options.run.glob("events-r*.jsonl"))
     top = Top(
-        reader, look(reader) if has_begun else View(title=str(options.run), verdict="waits for a job to log there")
+        reader, look(reader) if has_begun else View(title=str(options.run), verdict="waiting for a job to log here")
     )
     top.run(mouse=False)
     return top.return_code or 0

@@ -1,4 +1,4 @@
-"""``hpcps trace``: a dozen steps of all ranks as a timeline for Perfetto. A running job is asked for new ones."""
+"""``hpcps trace``: a Perfetto timeline of a dozen steps on all ranks. A running job is asked for a new trace."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ if TYPE_CHECKING:
 __all__ = ["main", "make_parser"]
 
 _HEAD = rb'\{"traceEvents": \[(\]|\{"ph": "M", "name": "process_name", "pid": \d+, "args": \{"name": "rank )'
-_LOOK_S = 0.25
+_POLL_S = 0.25
 
 
 def make_parser() -> argparse.ArgumentParser:
-    """The parser of this command's words."""
+    """The parser of this command's arguments."""
     parser = argparse.ArgumentParser(
         prog="hpcps trace",
         description="Write a timeline of a dozen steps: the next ones of a running job, else the last traced ones.",
-        epilog="A job traces by itself with --trace-at STEP, and when a rank gets the signal USR2.",
+        epilog="A job also records a trace at --trace-at STEP, and when a rank receives SIGUSR2.",
         allow_abbrev=False,
     )
     parser.add_argument(
-        "run", metavar="RUN", type=Path, nargs="?", default=USUAL_DIR, help=f"its --log-dir; else {USUAL_DIR}"
+        "run", metavar="RUN", type=Path, nargs="?", default=USUAL_DIR, help=f"the run's --log-dir; default: {USUAL_DIR}"
     )
-    parser.add_argument("--name", help="a trace that is there already, such as step-100 or request-1")
-    parser.add_argument("--out", metavar="FILE", type=Path, help="the timeline; else trace.json in the folder")
+    parser.add_argument("--name", help="use an existing trace, such as step-100 or request-1")
+    parser.add_argument("--out", metavar="FILE", type=Path, help="output file; default: trace.json in RUN")
     return parser
 
 
@@ -53,12 +53,12 @@ def main(arguments: Sequence[str]) -> int:
     reader = RunReader(options.run)
     run = reader.read(most_steps=1)
     if not options.name and run.is_alive(time.time()):
-        run = _ask(reader, run)
+        run = _request_trace(reader, run)
     names = list(dict.fromkeys(part.trace for part in run.traces))
     if not names:
         raise DataError(
-            f"cannot show a trace of {str(run.folder)!r}: it has none, and makes no steps now; call this while the job"
-            " trains, or start it with --trace-at STEP"
+            f"cannot show a trace of {str(run.folder)!r}: it has none, and the job is not training; run this command"
+            " during training, or start the job with --trace-at STEP"
         )
     name = options.name or names[-1]
     if name not in names:
@@ -77,8 +77,8 @@ def main(arguments: Sequence[str]) -> int:
     return 0
 
 
-def _ask(reader: RunReader, run: RunEvents) -> RunEvents:
-    """The run once all its ranks have written a new trace, or the others will not."""
+def _request_trace(reader: RunReader, run: RunEvents) -> RunEvents:
+    """Request a trace, and return the run once all ranks have written it or the missing ones have timed out."""
     from hpcps.core.events import TRACE_REQUEST
     from hpcps.telemetry.reader import SILENT_S
 
@@ -86,15 +86,17 @@ def _ask(reader: RunReader, run: RunEvents) -> RunEvents:
     try:
         request.touch(0o600)
     except OSError as error:
-        raise DataError(f"cannot ask for a trace by {request}: {error.strerror}; let the job's owner ask") from error
-    print("hpcps trace: waits for the job's next dozen steps", file=sys.stderr)
+        raise DataError(
+            f"cannot request a trace via {request}: {error.strerror}; run this as the job's owner"
+        ) from error
+    print("hpcps trace: waiting for the job's next dozen steps", file=sys.stderr)
     try:
-        num_parts = max(2, len(run.runs))  # one process has a worker's part and a server's
+        num_parts = max(2, len(run.runs))  # a single process writes a worker part and a server part
         while run.is_alive(time.time()) and run.runs[0].began_s == began_s:
             new = [part.t_s for part in run.traces if part.trace not in before]
             if len(new) >= num_parts or (new and time.time() > new[-1] + SILENT_S):
                 break
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)
             run = reader.read(most_steps=1)
     finally:
         request.unlink(missing_ok=True)

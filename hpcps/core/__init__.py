@@ -1,1 +1,1 @@
-"""Settings, cluster facts, plans, units and event schemas that all other packages share."""
+"""Settings, cluster description, plans, units and event schemas, shared by all other packages."""

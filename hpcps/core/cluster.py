@@ -1,4 +1,4 @@
-"""What the machine is: devices, hosts, and which rank runs where. Facts only, no probing."""
+"""Describes the cluster: its hosts, their devices, and where each rank runs. Data only; it probes nothing."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ class Host:
 
     Args:
         name: host name as the launcher knows it.
-        num_cores: cores that this job may use there, at least 1.
-        memory_bytes: memory of the host.
-        gpus: one entry for each visible GPU, empty on a CPU-only host.
+        num_cores: cores that this job may use on it, at least 1.
+        memory_bytes: its total memory.
+        gpus: one entry per visible GPU; empty on a CPU-only host.
     """
 
     name: str
@@ -34,14 +34,14 @@ class Host:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostLink:
-    """The way from a host to the first server.
+    """The link from a host to the first server.
 
     Args:
-        host: its name.
-        way: shared memory or messages.
-        interface: that carried what was sent; empty: none of this host's did, so it went past the kernel.
-        bytes_per_s: what was measured; 0: nothing was sent.
-        error_frac: its standard error; 0: too little was sent to tell.
+        host: the host's name.
+        way: the transport: shared memory or messages.
+        interface: the network interface that carried the traffic; empty if the traffic bypassed the kernel.
+        bytes_per_s: measured bandwidth; 0 if nothing was sent.
+        error_frac: its relative standard error; 0 if too little was sent to estimate it.
     """
 
     host: str
@@ -57,10 +57,7 @@ class HostLink:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankPlace:
-    """Where one rank runs: its world rank, its host, and its number among the host's ranks.
-
-    In a heterogeneous Slurm job also the number of its component.
-    """
+    """Where one rank runs: world rank, host, local rank, and the component index in a heterogeneous Slurm job."""
 
     rank: int
     host: str

@@ -1,6 +1,6 @@
-"""Emulated devices: how long a batch or an update takes on a device whose speed is stated and not the real one.
+"""Emulated devices: how long a batch or an update would take on a device of a given speed.
 
-Says seconds and lets them pass; what is computed stays the same. Reads the file of a trace, once, at the start.
+Emulation only adds sleeps; it changes no computed value. A trace file is read once, at start-up.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ __all__ = [
 
 
 class EmulatedDevice:
-    """A device of a stated speed, which may change at steps.
+    """A device with a given speed, which may change from step to step.
 
     Args:
-        changes: a step, and the seconds that a unit of work takes from it on, 0: as long as it really takes; steps
-            rising. Before the first the device is the real one.
+        changes: (step, seconds per unit of work from that step on), by ascending step. 0 seconds, and any step
+            before the first entry, mean the real speed.
     """
 
     def __init__(self, changes: Sequence[tuple[int, float]]) -> None:
@@ -40,17 +40,17 @@ class EmulatedDevice:
         self._unit_s = [unit_s for _, unit_s in changes]
 
     def seconds(self, step: int, work: float) -> float:
-        """Seconds that so much work takes at a step; 0: as long as it really takes."""
+        """Seconds that this amount of work takes at a step; 0: the real time."""
         index = bisect.bisect_right(self._steps, step) - 1
         return work * self._unit_s[index] if index >= 0 else 0.0
 
 
 class Pace:
-    """Lets time pass until an emulated device would be done; what a sleep overran is taken off what follows.
+    """Sleeps until an emulated device would be done, and subtracts any oversleep from later sleeps.
 
     Args:
-        clock: seconds, rising.
-        sleep: lets so many seconds pass, or a little more.
+        clock: monotonic time in seconds.
+        sleep: sleeps for at least the given seconds.
     """
 
     def __init__(
@@ -61,40 +61,40 @@ class Pace:
         self._overslept_s = 0.0
 
     def fill(self, began_s: float, seconds: float) -> None:
-        """Return when work that began then has taken that long; at once where it really took longer.
+        """Sleep until ``seconds`` after ``began_s``; return at once if that time has passed.
 
-        No more is taken off than the work takes: after a freeze of the machine the device does not seem quick for long.
+        The oversleep carried forward is capped at ``seconds``, so the device does not look fast for long after a stall.
         """
         end_s = began_s + seconds
         left_s = end_s - self._clock()
         if left_s <= 0:
             return
-        paid_s = min(left_s, self._overslept_s)
-        if paid_s < left_s:
-            self._sleep(left_s - paid_s)
-            self._overslept_s = min(seconds, max(0.0, self._clock() - (end_s - paid_s)))
+        credit_s = min(left_s, self._overslept_s)
+        if credit_s < left_s:
+            self._sleep(left_s - credit_s)
+            self._overslept_s = min(seconds, max(0.0, self._clock() - (end_s - credit_s)))
         else:
-            self._overslept_s -= paid_s
+            self._overslept_s -= credit_s
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trace:
-    """Seconds of a sample by worker: ``unit_s[i][w]`` on worker ``w`` from step ``steps[i]`` on; steps rising."""
+    """Seconds per sample: ``unit_s[i][w]`` holds for worker ``w`` from step ``steps[i]`` on; steps ascend."""
 
     steps: tuple[int, ...]
     unit_s: tuple[tuple[float, ...], ...]
 
     @property
     def num_workers(self) -> int:
-        """Workers of the trace."""
+        """Number of workers in the trace."""
         return len(self.unit_s[0])
 
 
 def read_trace(path: str | Path) -> Trace:
-    """Read lines ``STEP SECONDS SECONDS ...``, one number a worker; empty lines and those that begin with # are notes.
+    """Read lines ``STEP SECONDS SECONDS ...`` with one number per worker; skip empty lines and # comments.
 
     Raises:
-        ConfigError: the file cannot be read or holds no step, or a line does not fit; names file and line.
+        ConfigError: the file is unreadable, has no step, or has an invalid line; names file and line.
     """
     try:
         lines = Path(path).read_text(encoding="utf-8").splitlines()
@@ -121,11 +121,11 @@ def read_trace(path: str | Path) -> Trace:
 
 
 def _problem(words: Sequence[str], *, after: int, num_workers: int) -> str:
-    """What is wrong with a line of a trace; empty: nothing."""
+    """What is wrong with a line of a trace; empty if it is valid."""
     if not (words[0].isascii() and words[0].isdigit()):
-        return f"got step {words[0]!r}, need a whole number"
+        return f"got step {words[0]!r}, need an integer"
     if int(words[0]) <= after:
-        return f"got step {words[0]} after step {after}, need rising steps"
+        return f"got step {words[0]} after step {after}, need ascending steps"
     for word in words[1:]:
         try:
             fits = 0 < float(word) < math.inf
@@ -135,23 +135,19 @@ def _problem(words: Sequence[str], *, after: int, num_workers: int) -> str:
             return f"got {word!r}, need seconds above 0"
     wanted = num_workers or max(1, len(words) - 1)
     if len(words) - 1 != wanted:
-        return f"got {len(words) - 1} numbers after the step, need {wanted}, one a worker"
+        return f"got {len(words) - 1} numbers after the step, need {wanted}, one per worker"
     return ""
 
 
 def worker_device(config: EmulateConfig, worker: int) -> EmulatedDevice | None:
-    """The device of a worker, whose unit of work is a sample; None: the real one.
-
-    Args:
-        config: the run's settings.
-        worker: its number among the workers.
+    """The emulated device of the worker with this index, or None. Its unit of work is a sample.
 
     Raises:
         ConfigError: the trace cannot be read.
     """
     if config.trace:
         trace = read_trace(config.trace)
-        # what the file says first holds from the beginning
+        # The first line of the trace applies from step 0.
         steps = (0, *trace.steps[1:])
         return EmulatedDevice([(step, row[worker]) for step, row in zip(steps, trace.unit_s, strict=True)])
     changes = [(0, config.sample_s / config.speeds[worker])] if config.speeds else []
@@ -164,12 +160,7 @@ def worker_device(config: EmulateConfig, worker: int) -> EmulatedDevice | None:
 
 
 def server_device(config: EmulateConfig, server: int) -> EmulatedDevice | None:
-    """The device of a server, whose unit of work is a byte of gradients before a codec; None: the real one.
-
-    Args:
-        config: the run's settings.
-        server: its number among the servers.
-    """
+    """The emulated device of the server with this index, or None. Its unit of work is an uncompressed gradient byte."""
     changes = [(0, config.server_bytes_per_s[server])] if config.server_bytes_per_s else []
     changes += [
         (change.step, change.speed) for change in config.parsed_script() if change.is_server and change.index == server
@@ -178,15 +169,15 @@ def server_device(config: EmulateConfig, server: int) -> EmulatedDevice | None:
 
 
 def check_emulation(config: EmulateConfig, roles: Roles) -> None:
-    """Check that what is emulated fits the ranks of the job, before anything starts.
+    """Check at start-up that the emulation settings fit the ranks of the job.
 
     Raises:
         ConfigError: the trace cannot be read.
-        LaunchError: a list has not one number a rank, or the script names a rank that there is not.
+        LaunchError: a list does not have one number per rank, or the script names a rank that does not exist.
     """
     num_workers, num_servers = len(roles.workers), len(roles.servers)
-    _check_count("speeds", config.speeds, num_workers, "a worker", "--emulate-speeds")
-    _check_count("server rates", config.server_bytes_per_s, num_servers, "a server", "--emulate-server-bytes-per-s")
+    _check_count("speeds", config.speeds, num_workers, "per worker", "--emulate-speeds")
+    _check_count("server rates", config.server_bytes_per_s, num_servers, "per server", "--emulate-server-bytes-per-s")
     for change in config.parsed_script():
         role, count = ("server", num_servers) if change.is_server else ("worker", num_workers)
         if change.index >= count:

@@ -1,6 +1,6 @@
-"""How much memory this process may still use: what the host has left, within the limits of its control groups.
+"""Host memory that this process can still use, within its cgroup limits.
 
-Only reads /proc and /sys. Where they say nothing, as on other systems than Linux, the answer is 0: unknown.
+Reads only /proc and /sys. Where those are missing, as on systems other than Linux, the result is 0 (unknown).
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ __all__ = ["free_memory", "peak_memory", "released_memory"]
 
 
 def free_memory(root: Path = Path("/"), *, parts: int = 1) -> int:
-    """Bytes that may still be used, 0: unknown.
+    """Bytes that can still be used; 0 if unknown.
 
     Args:
-        root: folder that holds ``proc`` and ``sys``.
-        parts: processes of the host that need as much, this one included; each is told its part.
+        root: the directory that holds ``proc`` and ``sys``.
+        parts: number of processes on this host, including this one, that divide the memory equally.
     """
-    bounds = [*_available(root), *_left_in_groups(root)]
+    bounds = [*_available(root), *_left_in_cgroups(root)]
     return max(1, min(bounds) // parts) if bounds else 0
 
 
 def peak_memory() -> int:
-    """The most bytes that this process has had in memory."""
+    """Peak resident memory of this process, in bytes."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * KiB
 
 
@@ -37,7 +37,7 @@ def released_memory() -> int:
 
 
 def _available(root: Path) -> Iterator[int]:
-    """What the kernel would give out without swapping."""
+    """Bytes that the kernel can provide without swapping."""
     for line in _read(root / "proc" / "meminfo").splitlines():
         name, _, rest = line.partition(":")
         words = rest.split()
@@ -45,31 +45,31 @@ def _available(root: Path) -> Iterator[int]:
             yield int(words[0]) * KiB
 
 
-def _left_in_groups(root: Path) -> Iterator[int]:
-    """What is left under the limit of each control group around this process, of version 1 or 2.
+def _left_in_cgroups(root: Path) -> Iterator[int]:
+    """Bytes left under the limit of each enclosing cgroup, version 1 or 2.
 
-    File pages that the kernel may drop count as used in these numbers; they are taken off.
+    A cgroup counts reclaimable file pages as used; here they count as free.
     """
     mounted = root / "sys" / "fs" / "cgroup"
     for line in _read(root / "proc" / "self" / "cgroup").splitlines():
         controllers, _, path = line.partition(":")[2].partition(":")
         if controllers == "":
-            folder, names = mounted, ("memory.max", "memory.current", "inactive_file")
+            directory, names = mounted, ("memory.max", "memory.current", "inactive_file")
         elif "memory" in controllers.split(","):
-            folder = mounted / "memory"
+            directory = mounted / "memory"
             names = ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file")
         else:
             continue
-        inner = folder / path.strip("/")
+        inner = directory / path.strip("/")
         for group in (inner, *inner.parents):
             limit, used = (_read(group / name).strip() for name in names[:2])
             if limit.isdigit() and used.isdigit():
-                yield int(limit) - int(used) + _of_stat(group, names[2])
-            if group == folder:
+                yield int(limit) - int(used) + _stat_value(group, names[2])
+            if group == directory:
                 break
 
 
-def _of_stat(group: Path, name: str) -> int:
+def _stat_value(group: Path, name: str) -> int:
     for line in _read(group / "memory.stat").splitlines():
         words = line.split()
         if len(words) == 2 and words[0] == name and words[1].isdigit():
@@ -78,7 +78,7 @@ def _of_stat(group: Path, name: str) -> int:
 
 
 def _read(path: Path) -> str:
-    """A small file; empty where there is none, or none that may be read."""
+    """The text of a small file; empty if it is missing or unreadable."""
     try:
         return path.read_text(encoding="utf-8", errors="replace")
     except OSError:

@@ -1,9 +1,8 @@
-"""What was decided: roles, shards, routes, groups, codecs. Frozen values with a digest, no decisions.
+"""Plans as frozen values with a digest: roles, shards, routes and groups. The policies create them.
 
-Flat space: the trainable tensors of one wire dtype, one codec rule, one server of the user's choice (mostly none) and
-one optimizer, laid end to end in registration order.
-A shard is one range of that space. It is the unit of allreduce, push, window, version and pull,
-so a shard is also the bucket of the data path.
+A flat space is the concatenation, in registration order, of the trainable tensors that have the same wire dtype, codec
+rule, pinned server (usually none) and optimizer. A shard is one range of a flat space. It is the unit of all-reduce,
+push, window, version and pull, so it is also the gradient bucket.
 
     tensors   |--a--|------b------|-c-|
     shards    |---0----|----1----|--2-|      pieces of shard 0: a[0:], b[:3]
@@ -22,29 +21,26 @@ from hpcps.errors import PlanError
 __all__ = ["Group", "Grouping", "Piece", "Roles", "Route", "Shard", "Space", "TensorSpec", "WIRE_DTYPES", "digest"]
 
 Space: TypeAlias = tuple[str, str, int, int]
-"""Wire dtype, codec rule, the server that the user chose or -1, and the optimizer."""
+"""Identifies a flat space: wire dtype, codec rule, pinned server or -1, and optimizer index."""
 
 WIRE_DTYPES = {"float32": 4, "float64": 8}
-"""Dtypes that gradients and parameters have on the wire and on servers, with their bytes."""
+"""Item size in bytes of each dtype that gradients and parameters can have on the wire and on servers."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Roles:
-    """World ranks of servers and of workers, each in ascending order.
-
-    In a world of one, rank 0 is both: the embedded form.
-    """
+    """World ranks of the servers and of the workers, each ascending. In a single-process job, rank 0 is both."""
 
     servers: tuple[int, ...]
     workers: tuple[int, ...]
 
     @property
     def embedded(self) -> bool:
-        """True where one process is server and worker."""
+        """True if one process is both server and worker."""
         return self.servers == self.workers
 
     def is_server(self, rank: int) -> bool:
-        """True if the rank serves."""
+        """True if the rank is a server."""
         return rank in self.servers
 
 
@@ -57,10 +53,10 @@ class TensorSpec:
         numel: number of real elements (a complex element counts twice), may be 0.
         dtype: wire dtype, a key of ``WIRE_DTYPES``.
         param_group: index of the optimizer's parameter group.
-        codec: the codec that its rule names, in its one spelling (``str`` of a ``CodecSpec``), or ``auto``.
-        server: index of the server that the user chose for it, -1: any.
-        part: index of the optimizer that moves it; a script may have several.
-        shape: of a tensor that its optimizer needs whole; empty: it may be cut anywhere.
+        codec: the codec of its compression rule in canonical form (``str`` of a ``CodecSpec``), or ``auto``.
+        server: index of the server that the user pinned it to; -1: any.
+        part: index of the optimizer that updates it; a script may have several.
+        shape: its shape if the optimizer needs the whole tensor; empty if it may be split anywhere.
     """
 
     name: str
@@ -74,13 +70,13 @@ class TensorSpec:
 
     @property
     def space(self) -> Space:
-        """The flat space that it lies in."""
+        """The flat space that contains the tensor."""
         return self.dtype, self.codec, self.server, self.part
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Piece:
-    """Elements ``start:stop`` of a tensor, standing at ``offset`` in a shard."""
+    """Elements ``start:stop`` of a tensor, stored at ``offset`` in a shard."""
 
     tensor: int
     start: int
@@ -103,11 +99,11 @@ class Shard:
         dtype: wire dtype.
         begin: first element in its flat space.
         numel: elements, at least 1.
-        pieces: what the range holds, in order of offset.
-        codec: the rule of that space, see ``TensorSpec``.
-        pinned: the user chose its server, so it never moves.
-        epoch: epoch of the route in which it came to this server.
-        part: index of the optimizer that moves it.
+        pieces: the parts of tensors in the range, by ascending offset.
+        codec: the compression rule of its flat space, see ``TensorSpec``.
+        pinned: the user chose its server, so it never migrates.
+        epoch: the route epoch in which it was placed on this server.
+        part: index of the optimizer that updates it.
     """
 
     key: int
@@ -123,7 +119,7 @@ class Shard:
 
     @property
     def space(self) -> Space:
-        """The flat space that it is cut from."""
+        """The flat space that contains the shard."""
         return self.dtype, self.codec, self.server if self.pinned else -1, self.part
 
     @property
@@ -154,7 +150,7 @@ class Route:
                 )
 
     def moved(self, key: int, *, server: int, epoch: int) -> Route:
-        """The route in which a shard is elsewhere."""
+        """A copy of the route with one shard on another server."""
         shards = list(self.shards)
         shards[key] = dataclasses.replace(shards[key], server=server, epoch=epoch)
         return Route(epoch=max(epoch, self.epoch), num_servers=self.num_servers, shards=tuple(shards))
@@ -190,7 +186,7 @@ class Grouping:
                 return group
         raise PlanError(
             f"cannot find the group of rank {rank}: generation {self.generation} has"
-            f" {[group.workers for group in self.groups]}; the rank is no worker",
+            f" {[group.workers for group in self.groups]}; the rank is not a worker",
             rank=rank,
         )
 

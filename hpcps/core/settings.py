@@ -50,10 +50,8 @@ __all__ = [
     "names",
     "nested_layer",
     "parse_assignment",
-    "pending",
     "reference",
     "resolve",
-    "set_pending",
     "show",
 ]
 
@@ -423,25 +421,3 @@ def _literal(value: object) -> str:
     if isinstance(value, str):
         return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
     return json.dumps(value)
-
-
-_pending: tuple[Layer, ...] | None = None
-
-
-def set_pending(layers: Sequence[Layer] | None) -> None:
-    """Keep the layers that stand over the script's own, for the ``hpcps.init`` of a script run in this process.
-
-    Args:
-        layers: lowest first; None forgets them.
-    """
-    global _pending
-    _pending = None if layers is None else tuple(layers)
-
-
-def pending() -> tuple[Layer, ...]:
-    """The layers over the script's own: those that were set, else the file that ``HPCPS_CONFIG`` names.
-
-    Raises:
-        ConfigError: that file cannot be read.
-    """
-    return file_layers(None, os.environ) if _pending is None else _pending

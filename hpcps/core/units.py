@@ -1,4 +1,4 @@
-"""Byte and second constants, and the printing and parsing of sizes. No I/O."""
+"""Size constants, and the parsing and formatting of sizes, rates and durations. No I/O."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ _SIZE = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([A-Za-z]*)\s*")
 
 
 def parse_bytes(text: str) -> int:
-    """Read a size such as ``4MiB``, ``1.5 GB`` or ``4096``.
+    """Parse a size such as ``4MiB``, ``1.5 GB`` or ``4096``.
 
     Raises:
-        ConfigError: the text is no size, or its unit is unknown.
+        ConfigError: the text is not a size, or its unit is unknown.
     """
     match = _SIZE.fullmatch(text)
     if match is None or match[2].lower() not in _FACTORS:
@@ -40,7 +40,7 @@ def parse_bytes(text: str) -> int:
 
 
 def format_bytes(num_bytes: int) -> str:
-    """Print a size in the largest binary unit that leaves a number of at least one."""
+    """Format a size in the largest binary unit that gives a number of at least 1."""
     for unit, factor in (("GiB", GiB), ("MiB", MiB), ("KiB", KiB)):
         if abs(num_bytes) >= factor:
             return f"{num_bytes / factor:.1f} {unit}"
@@ -48,13 +48,13 @@ def format_bytes(num_bytes: int) -> str:
 
 
 def format_bit_rate(bytes_per_s: float) -> str:
-    """Print the rate of a link as networks are named: ``94 Mb/s`` or ``25 Gb/s``."""
+    """Format a bandwidth in network units: ``94 Mb/s`` or ``25 Gb/s``."""
     megabits = 8e-6 * bytes_per_s
     return f"{megabits / 1000:.3g} Gb/s" if megabits >= 999.5 else f"{megabits:.3g} Mb/s"
 
 
 def format_seconds(duration_s: float) -> str:
-    """Print a duration: ``1.2 ms``, ``3.4 s``, ``5m 06s`` or ``2h 05m``."""
+    """Format a duration: ``1.2 ms``, ``3.4 s``, ``5m 06s`` or ``2h 05m``."""
     if duration_s < 1:
         return f"{duration_s * 1e3:.1f} ms"
     if duration_s < 60:

@@ -1,4 +1,4 @@
-"""Launch room: which launcher started us, which one to start, and with what flags. Needs the standard library only."""
+"""Detects and starts launchers (mpirun, Slurm), and checks hosts for the doctor. Needs only the standard library."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The doctor's report as text: a verdict, then a table for all hosts that are alike, what is not well first."""
+"""Formats the doctor's report: a summary line, then one table per group of identical hosts, failures first."""
 
 from __future__ import annotations
 
@@ -10,46 +10,38 @@ from hpcps.launch.health import Finding, RankHealth, by_host, format_rate, num_t
 __all__ = ["fold_names", "report"]
 
 _WIDTH = 12
-"""Of the column of names."""
+"""Width of the first column."""
 _Ranks = Sequence[RankHealth]
 
 
 def report(ranks: _Ranks, findings: Sequence[Finding]) -> str:
-    """The whole text.
-
-    Args:
-        ranks: all of the job, in rank order.
-        findings: what is not well.
-    """
+    """The text of the report, for all ranks of the job in rank order."""
     hosts = by_host(ranks)
     numbers = {host: [number for number, rank in enumerate(ranks) if rank.host == host] for host in hosts}
-    alike: dict[object, list[str]] = {}
+    groups: dict[object, list[str]] = {}
     for host, here in hosts.items():
         wrong = tuple((each.line, each.remedy) for each in findings if each.host == host)
-        alike.setdefault((not wrong, wrong, tuple(_words(here).items())), []).append(host)
+        groups.setdefault((not wrong, wrong, tuple(_text_rows(here).items())), []).append(host)
     size = f"{_count(len(ranks), 'rank')} on {_count(len(hosts), 'host')}"
-    sick = dict.fromkeys(each.host for each in findings)
+    failed = dict.fromkeys(each.host for each in findings)
     lines = [
-        f"NOT WELL: {_count(len({(each.line, each.remedy) for each in findings}), 'thing')} on"
-        f" {fold_names(sick)}, of {size}"
+        f"FAIL: {_count(len({(each.line, each.remedy) for each in findings}), 'problem')} on"
+        f" {fold_names(failed)} ({size})"
         if findings
-        else f"All is well: {size}"
+        else f"OK: {size}"
     ]
-    for names in sorted(alike.values(), key=lambda names: names[0] not in sick):
+    for names in sorted(groups.values(), key=lambda names: names[0] not in failed):
         of_ranks = fold_names(str(number) for host in names for number in numbers[host])
-        who = f"{len(names)} hosts alike: " if len(names) > 1 else ""
+        who = f"{len(names)} identical hosts: " if len(names) > 1 else ""
         lines += ["", f"{who}{fold_names(names)} (rank {of_ranks})"]
         lines += _table([hosts[name] for name in names], [each for each in findings if each.host in names])
     if len(ranks) == 1:
-        lines += [
-            "",
-            "Not looked at: what lies between hosts. Start it by mpirun or srun, or with -n 4.",
-        ]
+        lines += ["", "Not checked: links between hosts. Run the doctor under mpirun or srun, or with -n 4."]
     return "\n".join(lines)
 
 
 def fold_names(names: Iterable[str]) -> str:
-    """Names with numbers at their ends in short: ``gn[1-3,7] login``."""
+    """Abbreviate names that end in numbers: ``gn[1-3,7] login``."""
     families: dict[str, list[str]] = {}
     for name in names:
         stem = name.rstrip("0123456789")
@@ -68,8 +60,8 @@ def fold_names(names: Iterable[str]) -> str:
 
 
 def _table(hosts: Sequence[_Ranks], findings: Sequence[Finding]) -> Iterator[str]:
-    rows = _words(hosts[0])
-    for name, (get, write, rest) in _NUMBERS.items():
+    rows = _text_rows(hosts[0])
+    for name, (get, write, rest) in _NUMERIC_ROWS.items():
         values = sorted(get(ranks) for ranks in hosts)
         span = " to ".join(dict.fromkeys(write(value) for value in (values[0], values[-1])))
         if values[-1]:
@@ -81,13 +73,12 @@ def _table(hosts: Sequence[_Ranks], findings: Sequence[Finding]) -> Iterator[str
         for each in findings:
             if each.line == line and each.remedy not in seen:
                 seen.add(each.remedy)
-                need = f"; need {each.need}" if each.need else ""
-                yield f"  {'' if rows.get(line) else line:<{_WIDTH}}NOT WELL: {each.got}{need}"
-                yield f"  {'':<{_WIDTH}}mend it:  {each.remedy}"
+                need = f" ({each.need})" if each.need else ""
+                yield f"  {'' if rows.get(line) else line:<{_WIDTH}}FAIL: {each.got}{need}. Fix: {each.remedy}"
 
 
-def _words(ranks: _Ranks) -> dict[str, str]:
-    """What is the same on hosts that are alike."""
+def _text_rows(ranks: _Ranks) -> dict[str, str]:
+    """The rows that must be equal for hosts to share a table."""
     first = ranks[0]
     versions = [f"{name} {text}" for name, text in first.versions.items() if text and name != "MPI"]
     mpi = " ".join(first.versions.get("MPI", "").split()) or "none"
@@ -114,10 +105,10 @@ def _count(number: int, what: str) -> str:
     return f"{number} {what}{'' if number == 1 else 's'}"
 
 
-_NUMBERS: Mapping[str, tuple[Callable[[_Ranks], float], Callable[[float], str], str]] = {
+_NUMERIC_ROWS: Mapping[str, tuple[Callable[[_Ranks], float], Callable[[float], str], str]] = {
     "network": (lambda ranks: max(ranks[0].rates.values(), default=0.0), format_rate, ""),
     "memory": (lambda ranks: ranks[0].memory_bytes, lambda number: format_bytes(int(number)), " free"),
     "/dev/shm": (lambda ranks: ranks[0].shared_bytes, lambda number: format_bytes(int(number)), " free"),
     "clock": (lambda ranks: abs(ranks[0].clock_ahead_s), format_seconds, " from the first host's"),
 }
-"""What differs a little between hosts that are alike: how to find it, how to write it, and what follows."""
+"""The rows that vary slightly between identical hosts: (getter, formatter, suffix)."""

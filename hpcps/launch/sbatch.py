@@ -1,6 +1,6 @@
-"""The text of a batch script that starts a job, saves it in time, and lets it come back. Writes no file.
+"""Generates the batch script of a job that checkpoints, requeues and resumes. Writes no file.
 
-What Slurm gives to the job, ``hpcps launch`` reads from the environment there, so the script says nothing twice.
+``hpcps launch`` reads the allocation from the environment, so the script does not repeat it.
 """
 
 from __future__ import annotations
@@ -9,18 +9,18 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-__all__ = ["JobSpec", "script_of", "tasks_of"]
+__all__ = ["JobSpec", "script_of", "has_task_count"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobSpec:
-    """What a batch job is to run, and where.
+    """What a batch job runs, and where.
 
     Args:
-        name: of the job, in Slurm's lists.
-        components: flags of sbatch for each kind of node; the first one serves where there are several.
-        command: the words that start hpcps.
-        flags: of ``hpcps launch``, each as one word.
+        name: the Slurm job name.
+        components: the sbatch flags of each kind of node; with several, the first one runs the servers.
+        command: the command that starts hpcps.
+        flags: flags for ``hpcps launch``, one word each.
         program: the script or ``-m module``, and its arguments.
     """
 
@@ -32,7 +32,7 @@ class JobSpec:
 
 
 def script_of(job: JobSpec) -> str:
-    """The whole script."""
+    """The text of the batch script."""
     lines = ["#!/usr/bin/env bash", f"#SBATCH {shlex.quote(f'--job-name={job.name}')}"]
     for index, component in enumerate(job.components):
         lines += ["#SBATCH hetjob"] if index else []
@@ -42,6 +42,6 @@ def script_of(job: JobSpec) -> str:
     return "\n".join([*lines, f"exec {words}", ""])
 
 
-def tasks_of(component: Sequence[str]) -> bool:
-    """True if the flags say how many ranks there are to be."""
+def has_task_count(component: Sequence[str]) -> bool:
+    """True if the flags give the number of tasks."""
     return any(flag.startswith("--ntasks") for flag in component)

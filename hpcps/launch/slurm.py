@@ -1,6 +1,6 @@
-"""What Slurm says of the job that this process is in: its components, their tasks, and how it comes back.
+"""Queries the enclosing Slurm job (components, tasks, remaining time), and requeues it.
 
-Facts are taken from the mapping given and from Slurm's own commands. An ordinary job is one component.
+The facts come from the given environment and from Slurm's commands. An ordinary job has one component.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ __all__ = [
     "component_of",
     "components",
     "is_requeued",
-    "job_of",
-    "put_back",
+    "job_id",
+    "requeue",
     "seconds_left",
     "settings_of",
 ]
@@ -28,11 +28,11 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Component:
-    """A part of an allocation with nodes of its own kind.
+    """One component of a Slurm allocation.
 
     Args:
-        num_tasks: ranks that it is for; one a node where nothing was said.
-        cpus_per_task: as the user asked; 0: nothing was said.
+        num_tasks: its number of ranks; one per node if the user gave none.
+        cpus_per_task: as the user requested; 0 if not given.
     """
 
     num_tasks: int
@@ -40,7 +40,7 @@ class Component:
 
 
 def components(environ: Mapping[str, str]) -> tuple[Component, ...]:
-    """The parts of this allocation, in Slurm's order; none outside of Slurm."""
+    """The components of this allocation, in Slurm's order; empty outside Slurm."""
     if not environ.get("SLURM_JOB_ID"):
         return ()
     size = _number(environ, "SLURM_HET_SIZE")
@@ -58,20 +58,20 @@ def is_requeued(environ: Mapping[str, str]) -> bool:
     return environ.get("SLURM_RESTART_COUNT", "0") != "0"
 
 
-def job_of(environ: Mapping[str, str]) -> str:
-    """The job's name for Slurm's commands: by its number alone a task of an array would mean all of them."""
+def job_id(environ: Mapping[str, str]) -> str:
+    """The job id for Slurm's commands. An array task needs its index, because the bare id means the whole array."""
     array = environ.get("SLURM_ARRAY_JOB_ID", "")
     return f"{array}_{environ.get('SLURM_ARRAY_TASK_ID', '')}" if array else environ.get("SLURM_JOB_ID", "")
 
 
 def settings_of(environ: Mapping[str, str]) -> dict[str, int]:
-    """What a heterogeneous job says by its shape: the ranks of its first component serve."""
+    """The settings that a heterogeneous job implies: the ranks of its first component are the servers."""
     parts = components(environ)
     return {"server_num": parts[0].num_tasks} if len(parts) > 1 else {}
 
 
 def component_of(environ: Mapping[str, str]) -> int:
-    """Number of the component that this rank runs in; 0 in a step that does not span all of them."""
+    """Index of this rank's component; 0 in a step that does not span all components."""
     ends = list(accumulate(part.num_tasks for part in components(environ)))
     if len(ends) < 2 or not in_slurm_step(environ) or _number(environ, "SLURM_STEP_NUM_TASKS") != ends[-1]:
         return 0
@@ -80,10 +80,10 @@ def component_of(environ: Mapping[str, str]) -> int:
 
 
 def check_step(environ: Mapping[str, str]) -> None:
-    """See that a rank of a heterogeneous job was started together with those of the other components.
+    """Check that srun started all components of a heterogeneous job together.
 
     Raises:
-        LaunchError: srun started one component, as it does unless told.
+        LaunchError: srun started only one component, which is its default.
     """
     need = sum(part.num_tasks for part in components(environ))
     got = _number(environ, "SLURM_STEP_NUM_TASKS")
@@ -97,33 +97,31 @@ def check_step(environ: Mapping[str, str]) -> None:
         )
 
 
-def put_back(environ: Mapping[str, str], run: Callable[[Sequence[str]], str] = output_of) -> str:
-    """Put this job back into Slurm's queue; returns why it could not be, empty where all went well.
-
-    A job that somebody cancelled stays so.
+def requeue(environ: Mapping[str, str], run: Callable[[Sequence[str]], str] = output_of) -> str:
+    """Requeue this job unless it was cancelled. Returns the reason for a failure, or an empty string.
 
     Args:
         environ: the environment.
-        run: gives the text that a command prints.
+        run: runs a command and returns its output.
     """
-    job = job_of(environ)
+    job = job_id(environ)
     if not job:
-        return "this is no Slurm job"
+        return "this is not a Slurm job"
     found = re.search(r"\bJobState=(\w+)", run(["scontrol", "show", "job", job]))
     if found is None or found[1] != "RUNNING":
-        ended = f"Slurm has ended it ({found[1]}) and starts it again if that was a requeue" if found else ""
-        return ended or "scontrol says nothing of it"
+        ended = f"Slurm has ended it ({found[1]}), and restarts it only if that was a requeue" if found else ""
+        return ended or "scontrol does not know the job"
     return run(["scontrol", "requeue", job]).strip()
 
 
 def seconds_left(environ: Mapping[str, str], run: Callable[[Sequence[str]], str] = output_of) -> float:
-    """Seconds until Slurm ends the job; 0 where there is none, or it has no end.
+    """Seconds until Slurm's time limit; 0 outside Slurm or without a limit.
 
     Args:
         environ: the environment.
-        run: gives the text that a command prints.
+        run: runs a command and returns its output.
     """
-    job = job_of(environ)
+    job = job_id(environ)
     text = run(["squeue", "-h", "-j", job, "-o", "%L"]).strip() if job else ""
     found = re.fullmatch(r"(?:(?:(\d+)-)?(\d+):)?(\d+):(\d+)", text)
     if found is None:

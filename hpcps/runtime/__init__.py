@@ -1,1 +1,1 @@
-"""The runtime joins protocol, channel, rules and files. It carries out; it decides nothing."""
+"""Starts and ends a rank: bootstrap, assembly of a server or worker, and failure detection and handling."""

@@ -1,11 +1,11 @@
-"""Whether all ranks are alive and get on: the first server sees it over sockets of its own.
+"""Detects dead ranks and hangs: the first server monitors all ranks over TCP connections of its own.
 
-MPI says nothing of a rank that died or hangs elsewhere. The system closes the sockets of a process that dies, and a
-lost host leaves keepalives without an answer.
+MPI does not report a rank that dies or hangs. The kernel closes the sockets of a dead process, and a lost host stops
+answering TCP keepalives.
 
-    every rank      follows ── where it is, when asked ──▶ the first server   watches
-    its socket ends without a word                      ──▶ says who is gone, and ends the job
-    the server's ends                                   ──▶ each rank ends itself
+    the first server polls                    ──▶ every rank replies with its position
+    a rank's connection closes without "bye"  ──▶ the first server names the rank and ends the job
+    the first server's connection closes      ──▶ each rank ends itself
 """
 
 from __future__ import annotations
@@ -31,281 +31,289 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+import msgspec
+
 from hpcps.checkpoint.signals import interrupts
 from hpcps.policy.hang_detection import HangDetector, HangStatus, Position
 
-__all__ = ["FailureDetector", "RankStatus", "position"]
+__all__ = ["FailureDetector", "JobHooks", "position"]
 
 logger = logging.getLogger(__name__)
 
-_LOOK_S = 2.0
+_POLL_S = 2.0
 _LAUNCHER_S = 3.0
-"""Launchers that end the job by themselves do so within this, with the exit code that tells why."""
-_HEARD_S = 0.5
-"""What a rank says reaches the user through the launcher, within this."""
+"""A launcher that ends the job itself does so within this time, with a more informative exit code than ours."""
+_OUTPUT_S = 0.5
+"""A rank's output reaches the user through the launcher within this time."""
 _END_S = 15.0
-"""All ranks of a job that is over leave within this."""
+"""All ranks of a finished job exit within this time."""
 _CONNECT_S = 3.0
-_ANSWER_S = 30.0
-"""The watching rank may be slow to begin."""
+_HELLO_S = 30.0
+"""Timeout for the monitor's greeting; its rank may be slow to start."""
 _LINE_BYTES = 1 << 20
-_MOST_THREADS, _MOST_FRAMES = 50, 40
-"""That a rank tells of."""
+_MAX_THREADS, _MAX_FRAMES = 50, 40
+"""Limits on the stacks that a rank reports."""
 _HELLO = b"hpcps\n"
 _HERE = b"here\n"
 _BYE = b"bye\n"
 _LOST = b"lost\n"
-"""A rank is gone, and the others begin again."""
+"""A rank was lost, and the others restart."""
 _WHERE = b"where\n"
-_GONE = "%s is gone, killed or lost with its host; the job ends: %s"
-_ANEW = "%s is gone, killed or lost with its host; the others run the script again without it: %s"
+_ABORTING = "%s was lost (killed, or its host failed); the job ends: %s"
+_RESTARTING = "%s was lost (killed, or its host failed); the others run the script again without it: %s"
 _SIOCGIFADDR = 0x8915
-_NO_SCRIPT = (str(Path(__file__).parents[1]), *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")))
+_LIBRARIES = (str(Path(__file__).parents[1]), *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RankStatus:
-    """What the watch asks of a job.
+class JobHooks:
+    """The timeouts and callbacks that the failure detector needs from a job.
 
     Args:
-        deadline_s: seconds for which all ranks may stand still while one waits for others.
-        silence_s: seconds after which a host that answers nothing is lost.
-        serves: this rank runs no script.
-        waits_for: tells what this rank waits for from others; empty: nothing.
-        goes_on: says from where the job can go on, should it be lost.
-        end: ends the job; told whether it lost a rank, so that its launcher may wait for that.
-        begin_anew: lets this rank begin again without the one that is lost; None: the job ends then.
+        deadline_s: how long a rank may wait for others while no rank makes progress.
+        heartbeat_timeout_s: time after which an unresponsive host counts as lost.
+        is_server: this rank runs no script.
+        waits_for: returns what this rank is waiting for from other ranks; empty: nothing.
+        resume_hint: returns a sentence that says from where the job can resume.
+        end: aborts the job; its argument is True if a rank was lost, for which the launcher might wait.
+        restart: makes this rank restart without the lost one; None: end the job instead.
     """
 
     deadline_s: float
-    silence_s: float
-    serves: bool
+    heartbeat_timeout_s: float
+    is_server: bool
     waits_for: Callable[[], str]
-    goes_on: Callable[[], str]
+    resume_hint: Callable[[], str]
     end: Callable[[bool], None]
-    begin_anew: Callable[[], None] | None = None
+    restart: Callable[[], None] | None = None
+
+
+class _Address(msgspec.Struct):
+    """Where the monitor listens; ``token`` is the secret that a rank must present."""
+
+    hosts: list[str]
+    port: int
+    token: str
 
 
 class FailureDetector:
-    """A rank's end. Each rank makes one, shows the others its address, and joins.
+    """One rank's part of the failure detector. Every rank creates one, gets the monitor's address, and joins.
 
     Args:
-        rank: this one.
-        names: what users call the ranks, in their order.
-        hosts: theirs.
-        first: the rank that watches.
+        rank: this rank.
+        names: the name of each rank in messages.
+        hosts: the host of each rank.
+        first: the rank that runs the monitor.
     """
 
     def __init__(self, rank: int, names: Sequence[str], *, hosts: Sequence[str], first: int) -> None:
         self._rank = rank
         self._names = names
         self._first = first
-        self._speaker = next((each for each, host in enumerate(hosts) if host != hosts[first]), int(first == 0))
-        """Who says it if the watching rank is gone: one of another host, if there is any."""
-        self._watcher = _Watcher(names, local=len(set(hosts)) == 1) if rank == first else None
+        self._reporter = next((each for each, host in enumerate(hosts) if host != hosts[first]), int(first == 0))
+        """The rank that reports the loss of the monitor's rank: one on another host, if there is any."""
+        self._monitor = _Monitor(names, local=len(set(hosts)) == 1) if rank == first else None
         self._socket: socket.socket | None = None
-        self._over = False
-        self.address = self._watcher.address if self._watcher is not None else ""
-        """What the others need, from the rank that watches."""
+        self._done = False
+        self.address = self._monitor.address if self._monitor is not None else ""
+        """The address that the other ranks need; empty except on the monitor's rank."""
 
-    def join(self, address: str, job: RankStatus) -> None:
-        """Watch, or be watched, from now on.
-
-        Args:
-            address: of the rank that watches.
-            job: what is watched.
+    def join(self, address: str, job: JobHooks) -> None:
+        """Connect to the monitor at ``address``; on the monitor's rank, start it first.
 
         Raises:
-            OSError: the rank that watches cannot be reached.
+            OSError: the monitor is unreachable.
         """
-        if self._watcher is not None:
-            self._watcher.start(job)
-        place = json.loads(address)
-        self._socket = _connect(place["hosts"], place["port"], f"{place['word']} {self._rank}\n".encode())
-        _keep_alive(self._socket, job.silence_s)
-        os.register_at_fork(after_in_child=partial(_let_go, self._socket))
-        threading.Thread(target=self._follow, args=[self._socket, job], name="hpcps-follow", daemon=True).start()
+        if self._monitor is not None:
+            self._monitor.start(job)
+        monitor = msgspec.json.decode(address, type=_Address)
+        self._socket = _connect(monitor.hosts, monitor.port, f"{monitor.token} {self._rank}\n".encode())
+        _keep_alive(self._socket, job.heartbeat_timeout_s)
+        os.register_at_fork(after_in_child=partial(_close_in_child, self._socket))
+        threading.Thread(target=self._follow, args=[self._socket, job], name="hpcps-detector", daemon=True).start()
 
     def leave(self) -> None:
-        """This rank ends, and has said why."""
-        self._over = True
+        """Announce that this rank is exiting and has reported why, so that it does not count as lost."""
+        self._done = True
         if self._socket is not None:
             with contextlib.suppress(OSError):
                 self._socket.sendall(_BYE)
 
-    def close(self, *, anew: bool = False) -> None:
-        """All ranks have come to their end, or begin again because one is gone."""
-        self._over = True
+    def close(self, *, restart: bool = False) -> None:
+        """Disconnect, because all ranks have finished or, with ``restart``, because one was lost."""
+        self._done = True
         if self._socket is not None:
             with contextlib.suppress(OSError):
-                self._socket.sendall(_LOST if anew else _BYE)
-        if self._watcher is not None:
-            self._watcher.close(anew=anew)
+                self._socket.sendall(_LOST if restart else _BYE)
+        if self._monitor is not None:
+            self._monitor.close(restart=restart)
 
-    def _follow(self, end: socket.socket, job: RankStatus) -> None:
+    def _follow(self, connection: socket.socket, job: JobHooks) -> None:
+        """Answer the monitor's polls until the connection ends, then restart or end this rank."""
         line, ends = b"", False
-        with contextlib.suppress(OSError), end, end.makefile("rb") as lines:
+        with contextlib.suppress(OSError), connection, connection.makefile("rb") as lines:
             while (line := lines.readline()) not in (b"", _LOST):
                 ends |= line == _BYE
-                if line == _WHERE:
-                    end.sendall(json.dumps(dataclasses.asdict(position(job))).encode() + b"\n")
-        if job.begin_anew is not None and not (self._over or ends):
-            if self._rank == self._speaker and line != _LOST:
-                logger.error(_ANEW, self._names[self._first], job.goes_on())
-            job.begin_anew()
-        elif not self._over:
+                if line == _WHERE:  # json, not msgspec.json, which rejects file names that are not UTF-8
+                    connection.sendall(json.dumps(dataclasses.asdict(position(job))).encode() + b"\n")
+        if job.restart is not None and not (self._done or ends):
+            if self._rank == self._reporter and line != _LOST:
+                logger.error(_RESTARTING, self._names[self._first], job.resume_hint())
+            job.restart()
+        elif not self._done:
             self._end_soon(job, _END_S if ends else _LAUNCHER_S)
-            if self._rank == self._speaker and not ends:
-                logger.error(_GONE, self._names[self._first], job.goes_on())
+            if self._rank == self._reporter and not ends:
+                logger.error(_ABORTING, self._names[self._first], job.resume_hint())
 
-    def _end_soon(self, job: RankStatus, seconds: float) -> None:
-        """End this rank, unless it does so by itself."""
-        _after(seconds, lambda: None if self._over else job.end(True))
+    def _end_soon(self, job: JobHooks, seconds: float) -> None:
+        """End this rank after a delay, unless it has finished by then."""
+        _after(seconds, lambda: None if self._done else job.end(True))
 
 
-class _Watcher:
-    """Hears all ranks, on a thread of its own.
+class _Monitor:
+    """Monitors all ranks from a background thread.
 
     Args:
-        names: what users call the ranks.
-        local: all are on this host.
+        names: the name of each rank in messages.
+        local: all ranks are on this host, so listen on loopback only.
     """
 
     def __init__(self, names: Sequence[str], *, local: bool) -> None:
         self._names = names
         self._socket = socket.create_server(("127.0.0.1" if local else "", 0), backlog=len(names))
-        self._word = secrets.token_hex(16)
+        self._token = secrets.token_hex(16)
         hosts = ["127.0.0.1"] if local else _addresses()
-        self.address = json.dumps({"hosts": hosts, "port": self._socket.getsockname()[1], "word": self._word})
+        address = _Address(hosts=hosts, port=self._socket.getsockname()[1], token=self._token)
+        self.address = msgspec.json.encode(address).decode()
         self._positions: dict[int, Position] = {}
-        """Of the ranks that have answered since they were asked last."""
+        """The replies to the latest poll, by rank."""
         self._writers: dict[int, asyncio.StreamWriter] = {}
         self._loop = asyncio.new_event_loop()
-        self._over = asyncio.Event()
-        self._ends = False
-        """A rank has said that it ends: so do all others."""
+        self._done = asyncio.Event()
+        self._is_ending = False
+        """A rank has announced its exit, so all others will exit too."""
         self._is_lost = False
-        """A rank is gone, and all others leave to begin again."""
+        """A rank was lost, and all others disconnect to restart."""
 
-    def start(self, job: RankStatus) -> None:
-        """Begin to hear."""
+    def start(self, job: JobHooks) -> None:
+        """Start the monitor thread."""
         self._job = job
         self._hang_detector = HangDetector(len(self._names), job.deadline_s)
         self._thread = threading.Thread(
-            target=self._loop.run_until_complete, args=[self._watch()], name="hpcps-watch", daemon=True
+            target=self._loop.run_until_complete, args=[self._run()], name="hpcps-monitor", daemon=True
         )
         self._thread.start()
 
-    def close(self, *, anew: bool) -> None:
-        """All ranks have come to their end, or begin again."""
-        self._is_lost |= anew
-        self._loop.call_soon_threadsafe(self._over.set)
+    def close(self, *, restart: bool) -> None:
+        """Stop, because all ranks have finished or restart."""
+        self._is_lost |= restart
+        self._loop.call_soon_threadsafe(self._done.set)
         self._thread.join(_CONNECT_S)
 
-    async def _watch(self) -> None:
-        server = await asyncio.start_server(self._meet, sock=self._socket, limit=_LINE_BYTES)
-        over = asyncio.create_task(self._over.wait())
-        while not (await asyncio.wait([over], timeout=_LOOK_S))[0]:
-            self._judge(self._hang_detector.look(self._positions, time.monotonic()))
+    async def _run(self) -> None:
+        server = await asyncio.start_server(self._accept, sock=self._socket, limit=_LINE_BYTES)
+        done = asyncio.create_task(self._done.wait())
+        while not (await asyncio.wait([done], timeout=_POLL_S))[0]:
+            self._report_waits(self._hang_detector.look(self._positions, time.monotonic()))
             self._positions = {}
-            self._tell(_WHERE)
-        self._tell(_LOST if self._is_lost else _BYE)
+            self._broadcast(_WHERE)
+        self._broadcast(_LOST if self._is_lost else _BYE)
         server.close()
         while self._writers:
             await asyncio.sleep(0.001)
 
-    async def _meet(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Hear one rank to its end; whoever does not know the word is let go."""
+    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Serve one rank until it disconnects; drop a connection that does not present the token."""
         try:
-            word, rank = (await asyncio.wait_for(reader.readline(), _CONNECT_S)).split()
-            if secrets.compare_digest(word, self._word.encode()):
-                await self._hear(int(rank), reader, writer)
+            token, rank = (await asyncio.wait_for(reader.readline(), _CONNECT_S)).split()
+            if secrets.compare_digest(token, self._token.encode()):
+                await self._serve(int(rank), reader, writer)
         except (OSError, ValueError, asyncio.TimeoutError):
-            logger.debug("somebody else came to the port of the watch")
+            logger.debug("the failure detector dropped a connection that is not from a rank")
         finally:
             writer.close()
 
-    async def _hear(self, rank: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        _keep_alive(writer.get_extra_info("socket"), self._job.silence_s)
+    async def _serve(self, rank: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        _keep_alive(writer.get_extra_info("socket"), self._job.heartbeat_timeout_s)
         writer.write(_HELLO)
         if await reader.readline() != _HERE:
-            return  # it has given up to wait for this
+            return  # the rank timed out waiting for the greeting
         self._writers[rank] = writer
         line, launcher_s = b"", _LAUNCHER_S
         try:
             while (line := await reader.readline()) not in (b"", _BYE, _LOST):
-                self._positions[rank] = _read(line)
-        except OSError:  # its host is silent, and so is a launcher that waits for it
-            launcher_s = _HEARD_S
+                self._positions[rank] = msgspec.convert(json.loads(line), Position)
+        except OSError:  # the host is unresponsive, so the launcher will not end the job
+            launcher_s = _OUTPUT_S
         del self._writers[rank]
-        if self._over.is_set() or self._is_lost:
+        if self._done.is_set() or self._is_lost:
             return
         if line == _BYE:
-            if not self._ends:
-                self._tell(_BYE)
-            self._ends = True
-        elif self._job.begin_anew is not None and not self._ends:
+            if not self._is_ending:
+                self._broadcast(_BYE)
+            self._is_ending = True
+        elif self._job.restart is not None and not self._is_ending:
             self._is_lost = True
-            self._tell(_LOST)
+            self._broadcast(_LOST)
             if line != _LOST:
-                logger.error(_ANEW, self._names[rank], self._job.goes_on())
+                logger.error(_RESTARTING, self._names[rank], self._job.resume_hint())
         else:
             interrupts.forget()
-            _after(_END_S if self._ends else launcher_s, self._end_lost)
-            if not self._ends:
-                logger.error(_GONE, self._names[rank], self._job.goes_on())
+            _after(_END_S if self._is_ending else launcher_s, self._end_lost)
+            if not self._is_ending:
+                logger.error(_ABORTING, self._names[rank], self._job.resume_hint())
 
     def _end_lost(self) -> None:
-        if not self._over.is_set():
+        if not self._done.is_set():
             self._job.end(True)
 
-    def _tell(self, line: bytes) -> None:
+    def _broadcast(self, line: bytes) -> None:
         for writer in self._writers.values():
             writer.write(line)
 
-    def _judge(self, verdict: HangStatus) -> None:
-        """Say who waits for long, and where the others are; end a job that hangs."""
-        if not verdict.waits_s:
+    def _report_waits(self, status: HangStatus) -> None:
+        """Log which rank has waited long and where the others are; end the job if it hangs."""
+        if not status.waits_s:
             return
-        at_work = [rank for rank, each in self._positions.items() if each.place and not each.waits_for]
-        where = [f"{self._names[rank]} is at {self._positions[rank].place}" for rank in at_work[:3]]
-        silent = [f"{name} does not answer" for rank, name in enumerate(self._names) if rank not in self._positions]
+        busy = [rank for rank, each in self._positions.items() if each.place and not each.waits_for]
+        where = [f"{self._names[rank]} is at {self._positions[rank].place}" for rank in busy[:3]]
+        silent = [f"{name} does not respond" for rank, name in enumerate(self._names) if rank not in self._positions]
         logger.warning(
             "%s has waited %.0f s for %s; %s",
-            self._names[verdict.waiting],
-            verdict.waits_s,
-            self._positions[verdict.waiting].waits_for,
+            self._names[status.waiting],
+            status.waits_s,
+            self._positions[status.waiting].waits_for,
             ", ".join([*where, *silent[:3]]) or "all ranks wait",
         )
-        if verdict.hangs:
+        if status.hangs:
             _after(_LAUNCHER_S, partial(self._job.end, False))
             for rank, each in sorted(self._positions.items()):
                 logger.error("%s:\n%s", self._names[rank], "\n".join(each.stacks))
             logger.error(
-                "cannot go on: no rank has worked for %.0f s, need one that does; the stacks above say where each is:"
-                " mend what hangs, or raise comm.deadline_s. The job ends: %s",
-                verdict.waits_s,
-                self._job.goes_on(),
+                "cannot continue: no rank has made progress for %.0f s; fix the hang that the stacks above show, or"
+                " raise comm.deadline_s. The job ends: %s",
+                status.waits_s,
+                self._job.resume_hint(),
             )
 
 
-def position(job: RankStatus) -> Position:
-    """Where this process is."""
+def position(job: JobHooks) -> Position:
+    """What this process is waiting for, its stacks, and its CPU and disk use."""
     frames = sys._current_frames()
     main = threading.main_thread()
     stacks = {
         thread.name: traceback.StackSummary.extract(
-            traceback.walk_stack(frames[thread.ident]), limit=_MOST_FRAMES, lookup_lines=False
+            traceback.walk_stack(frames[thread.ident]), limit=_MAX_FRAMES, lookup_lines=False
         )
-        for thread in (main, *(each for each in threading.enumerate()[:_MOST_THREADS] if each is not main))
+        for thread in (main, *(each for each in threading.enumerate()[:_MAX_THREADS] if each is not main))
         if thread.ident in frames
     }
     script = next(iter(stacks.values()))
-    own = next((frame for frame in script if not frame.filename.startswith((*_NO_SCRIPT, "<"))), script[0])
+    own = next((frame for frame in script if not frame.filename.startswith((*_LIBRARIES, "<"))), script[0])
     used = resource.getrusage(resource.RUSAGE_SELF)
     return Position(
         waits_for=job.waits_for(),
-        place="" if job.serves else f"{own.filename}:{own.lineno} in {own.name}",
+        place="" if job.is_server else f"{own.filename}:{own.lineno} in {own.name}",
         stacks=tuple(
             f"  {name}: " + " < ".join(f"{frame.name} ({Path(frame.filename).name}:{frame.lineno})" for frame in stack)
             for name, stack in stacks.items()
@@ -316,7 +324,7 @@ def position(job: RankStatus) -> Position:
 
 
 def _children_s(process: str) -> float:
-    """Processor time of the processes that one started, and that they did, as far as they are still there."""
+    """CPU seconds of the descendants of a process that still exist."""
     seconds = 0.0
     for tasks in Path(f"/proc/{process}/task").glob("*/children"):
         with contextlib.suppress(OSError):
@@ -327,42 +335,37 @@ def _children_s(process: str) -> float:
 
 
 def _after(seconds: float, function: Callable[[], None]) -> None:
-    """Call a function later, whatever this thread does until then."""
+    """Call a function after a delay, from a daemon thread."""
     timer = threading.Timer(seconds, function)
     timer.daemon = True
     timer.start()
 
 
-def _let_go(connection: socket.socket) -> None:
-    """In a process that was forked: the connection ends with the rank, not with its loading processes."""
+def _close_in_child(connection: socket.socket) -> None:
+    """Close the connection in a forked child, so that DataLoader workers do not keep it open after the rank dies."""
     descriptor = connection.detach()
     if descriptor >= 0:
         os.close(descriptor)
 
 
-def _read(line: bytes) -> Position:
-    fields = json.loads(line)
-    return Position(**{**fields, "stacks": tuple(fields["stacks"])})
-
-
 def _addresses() -> list[str]:
-    """Of this host's interfaces, its loopback last."""
+    """The IPv4 addresses of this host, loopback last."""
     found = []
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in reversed(socket.if_nameindex()):
-            with contextlib.suppress(OSError):  # it has none
-                answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("256s", name.encode()[:15]))
-                found.append(socket.inet_ntoa(answer[20:24]))
+            with contextlib.suppress(OSError):  # the interface has no address
+                reply = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("256s", name.encode()[:15]))
+                found.append(socket.inet_ntoa(reply[20:24]))
     return found
 
 
 def _connect(hosts: Sequence[str], port: int, greeting: bytes) -> socket.socket:
-    """The first connection to who answers as it should: an address may be that of another host too."""
+    """Connect to the first address that sends the monitor's greeting; another host may have the same address."""
     problem = OSError("there is no address")
     for host in hosts:
         try:
             found = socket.create_connection((host, port), timeout=_CONNECT_S)
-            found.settimeout(_ANSWER_S)
+            found.settimeout(_HELLO_S)
             found.sendall(greeting)
             if found.recv(len(_HELLO), socket.MSG_WAITALL) == _HELLO:
                 found.settimeout(None)
@@ -374,11 +377,11 @@ def _connect(hosts: Sequence[str], port: int, greeting: bytes) -> socket.socket:
     raise problem
 
 
-def _keep_alive(connection: socket.socket, silence_s: float) -> None:
-    """Let the system end a connection to a host that is silent, whether something was sent to it or not."""
+def _keep_alive(connection: socket.socket, heartbeat_timeout_s: float) -> None:
+    """Let the kernel close the connection to an unresponsive host, whether the connection is idle or not."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in (
-        (socket.TCP_USER_TIMEOUT, int(1000 * silence_s)),
+        (socket.TCP_USER_TIMEOUT, int(1000 * heartbeat_timeout_s)),
         (socket.TCP_KEEPIDLE, 2),
         (socket.TCP_KEEPINTVL, 2),
     ):

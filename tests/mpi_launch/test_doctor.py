@@ -1,4 +1,4 @@
-"""``hpcps doctor`` on several ranks: one report, and what is wrong with one rank alone."""
+"""``hpcps doctor`` on several ranks: a single report, and faults of a single rank."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SILENT = """
 import os, sys, time
 from hpcps.cli import doctor
 from hpcps.transport import world
-doctor._PATIENCE_S = 5.0
+doctor._TIMEOUT_S = 5.0
 if os.environ.get("PMIX_RANK", os.environ.get("PMI_RANK")) == "1":
     world.gather_texts = lambda *_: time.sleep(50)
 sys.exit(doctor.main([]))
@@ -30,8 +30,8 @@ sys.exit(doctor.main([]))
 def test_two_ranks_give_one_report_and_leave_nothing(run_mpi: RunMpi) -> None:
     job = run_mpi.finish(*run_mpi.start([sys.executable, "-m", "hpcps", "doctor", "-n", "2"]))
     lines = job.output.splitlines()
-    (verdict,) = (line for line in lines if "2 ranks on 1 host" in line)
-    assert job.rc == (0 if verdict.startswith("All is well: ") else 1), job.output  # this machine may be small
+    (summary,) = (line for line in lines if "2 ranks on 1 host" in line)
+    assert job.rc == (0 if summary.startswith("OK: ") else 1), job.output  # this machine may be small
     assert f"  --log-dir   {run_mpi.folder}" in lines
     assert "  transport: shared memory: all ranks share one host" in lines
     assert [path.name for path in run_mpi.folder.iterdir()] == ["output.txt"]
@@ -50,7 +50,7 @@ def test_kernels_that_one_rank_lacks_are_found(run_mpi: RunMpi) -> None:
 def test_a_rank_that_does_not_answer_is_not_waited_for_for_ever(run_mpi: RunMpi) -> None:
     job = run_mpi.mpirun(2, run_mpi.script(SILENT), timeout_s=40.0)
     assert job.rc != 0
-    assert "hpcps doctor: cannot reach all ranks: no answer for 5 s; let hosts reach each other by TCP" in job.output
+    assert "hpcps doctor: cannot reach all ranks: no response for 5 s; open all TCP ports between" in job.output
 
 
 @pytest.mark.parametrize("rank", ["0", "2"])
@@ -61,6 +61,6 @@ def test_ranks_that_do_not_see_each_other(run_mpi: RunMpi, rank: str) -> None:
         assert (job.rc, job.output) == (0, "")
         return
     assert job.rc == 1, job.output
-    assert job.output.startswith("NOT WELL: 1 thing on ")
-    assert "NOT WELL: cannot start rank 0 of 4: srun started 4 ranks" in job.output
-    assert "mend it:  start with srun --mpi=" in job.output
+    assert job.output.startswith("FAIL: 1 problem on ")
+    assert "FAIL: cannot start rank 0 of 4: srun started 4 ranks" in job.output
+    assert ". Fix: start with srun --mpi=" in job.output

@@ -1,40 +1,40 @@
 #!/usr/bin/env bash
-# Plants one fault after the other on the third of four nodes: hpcps doctor has to find it there, and nothing else.
-# As root.
+# Injects one fault at a time on the third of four nodes; hpcps doctor must report it there, and nothing else.
+# Needs root.
 #
 #   tests/net/doctor.sh STACK [FAULT...]      default: all of those below; none: a healthy lab
 #
 # Environment: that of tests/mpirun.sh and of netns.sh.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
-sick=hpcps-3
-declare -A finds=( # fault: lines of the report that say so
+faulty=hpcps-3
+declare -A finds=( # fault: the row of the report that must show it
     [none]="" [numpy]=software [core]=cores [threads]=cores [shm]=/dev/shm [clock]=clock [link]=network
     [interface]=network [readonly]=--log-dir [private]=--log-dir [locks]=--log-dir [kernels]=kernels
 )
 
-# What a rank runs: the doctor, on the sick node with the fault. Mounts and the like are the node's own.
+# What a rank runs: the doctor, with the fault on the faulty node. Mounts are private to each node.
 rank() { # rank FAULT FOLDER
     local fault=$1 folder=$2 first="import runpy, sys, time, fcntl"
     case $fault-$(hostname) in
-        numpy-$sick)
+        numpy-$faulty)
             mkdir -p "$folder.old/numpy-1.0.dist-info"
             printf 'Metadata-Version: 2.1\nName: numpy\nVersion: 1.0\n' >"$folder.old/numpy-1.0.dist-info/METADATA"
             export PYTHONPATH=$folder.old:$PYTHONPATH ;;
-        core-$sick) taskset -cp "$(taskset -cp $$ | sed 's/.*: //; s/[,-].*//')" $$ >/dev/null ;;
-        threads-$sick) export OMP_NUM_THREADS=999 ;;
-        shm-$sick) mount -o remount,size=16m /dev/shm ;;
-        clock-$sick) first+="; now = time.time; time.time = lambda: now() - 12" ;;
-        interface-$sick | interface-hpcps-2) # one alone could not use it
+        core-$faulty) taskset -cp "$(taskset -cp $$ | sed 's/.*: //; s/[,-].*//')" $$ >/dev/null ;;
+        threads-$faulty) export OMP_NUM_THREADS=999 ;;
+        shm-$faulty) mount -o remount,size=16m /dev/shm ;;
+        clock-$faulty) first+="; now = time.time; time.time = lambda: now() - 12" ;;
+        interface-$faulty | interface-hpcps-2) # a single host could not use it
             cp -a /sys/class/net "$folder.$(hostname)"
             mkdir -p "$folder.$(hostname)/ib0/device"
             echo up >"$folder.$(hostname)/ib0/operstate"
             echo 400000 >"$folder.$(hostname)/ib0/speed"
             mount --bind "$folder.$(hostname)" /sys/class/net ;;
-        readonly-$sick) mount --bind "$folder" "$folder" && mount -o remount,ro,bind "$folder" ;;
-        private-$sick) mount -t tmpfs tmpfs "$folder" ;;
-        locks-$sick) first+="; fcntl.flock = lambda *_: open('/no/locks')" ;;
-        kernels-$sick) export HPCPS_NATIVE=off ;;
+        readonly-$faulty) mount --bind "$folder" "$folder" && mount -o remount,ro,bind "$folder" ;;
+        private-$faulty) mount -t tmpfs tmpfs "$folder" ;;
+        locks-$faulty) first+="; fcntl.flock = lambda *_: open('/no/locks')" ;;
+        kernels-$faulty) export HPCPS_NATIVE=off ;;
     esac
     exec python -c "$first
 sys.argv = ['hpcps', 'doctor', '--json', '--log-dir', '$folder/log']
@@ -52,14 +52,14 @@ trap '"$here/netns.sh" down' EXIT
 trap 'exit 130' INT TERM HUP
 failed=0
 for fault; do
-    "$here/netns.sh" up 4 # each fault goes with its lab
+    "$here/netns.sh" up 4 # a new lab for each fault
     folder=$HPCPS_NET_DIR/tmp/run
     mkdir "$folder"
-    "$here/netns.sh" rate all 1gbit # without a limit ranks that wait for a processor would look like slow links
-    [ "$fault" != link ] || "$here/netns.sh" rate $sick 100mbit
+    "$here/netns.sh" rate all 1gbit # without a limit ranks that wait for a CPU would look like slow links
+    [ "$fault" != link ] || "$here/netns.sh" rate $faulty 100mbit
     TIMEOUT_S=60 "$here/netns.sh" exec hpcps-1 "$here/../mpirun.sh" "$stack" 4 --net -- \
         bash "$here/doctor.sh" rank "$fault" "$folder" >"$folder.json" 2>"$folder.err" 9>&- || true
-    wanted=${finds[$fault]:+$sick ${finds[$fault]}}
+    wanted=${finds[$fault]:+$faulty ${finds[$fault]}}
     [ "$fault" != interface ] || wanted="hpcps-2 network, $wanted"
     found=$(python3 -c "import json, sys
 print(', '.join(f\"{each['host']} {each['line']}\" for each in json.load(sys.stdin)['findings']))" <"$folder.json") ||

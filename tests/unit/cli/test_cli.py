@@ -1,4 +1,4 @@
-"""The command line: split of flags and program, refusals, what run and launch do, and what they load."""
+"""The command line: the split into flags and program, errors, what run and launch do, and what they import."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import shlex
 import signal
 import subprocess
 import sys
-import types
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,8 +16,8 @@ import pytest
 from hpcps.cli import launch, run
 from hpcps.cli.main import COMMANDS, main
 from hpcps.cli.options import Request, read_request, split_arguments
-from hpcps.core.settings import pending, set_pending
 from hpcps.errors import ConfigError
+from hpcps.runtime import process
 
 HEAVY = ("mpi4py", "torch", "cupy", "h5py", "numpy", "hpcps.launch.mpirun", "hpcps.runtime")
 
@@ -174,12 +173,12 @@ def test_a_missing_script_is_an_error(
 
 
 @pytest.fixture
-def guarded(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
-    """Stand in for the runtime's guard, keep what a run changes in the process, and list what the guard saw."""
+def guarded(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Replace abort_on_error by a stub, list what it saw, and restore the process state that a run changes."""
     seen: list[str] = []
 
     @contextlib.contextmanager
-    def guard() -> Iterator[None]:
+    def guard(_: process.ProcessState) -> Iterator[None]:
         seen.append("enter")
         try:
             yield
@@ -188,16 +187,12 @@ def guarded(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
             raise SystemExit(1) from error
         seen.append("leave")
 
-    entry = types.ModuleType("hpcps.runtime.bootstrap")
-    entry.guard = guard  # type: ignore[attr-defined]
-    entry.begin_anew = lambda: None  # type: ignore[attr-defined]
-    entry.leave = lambda error=None: None  # type: ignore[attr-defined]
-    monkeypatch.setitem(sys.modules, "hpcps.runtime", types.ModuleType("hpcps.runtime"))
-    monkeypatch.setitem(sys.modules, "hpcps.runtime.bootstrap", entry)
+    monkeypatch.setattr("hpcps.runtime.failures.abort_on_error", guard)
+    monkeypatch.setattr("hpcps.runtime.bootstrap.begin_attempt", lambda _: None)
+    monkeypatch.setattr(process, "PROCESS", process.ProcessState())
     monkeypatch.setattr(sys, "argv", ["before"])
     monkeypatch.setattr(sys, "path", ["first", *sys.path])
-    yield seen
-    set_pending(None)
+    return seen
 
 
 def test_run_gives_the_script_its_arguments_path_and_settings(
@@ -206,8 +201,8 @@ def test_run_gives_the_script_its_arguments_path_and_settings(
     (tmp_path / "beside.py").write_text("WORD = 'neighbour'\n")
     script = tmp_path / "train.py"
     script.write_text(
-        "import sys, beside\nfrom hpcps.core.settings import pending, resolve\n"
-        "print(__name__, sys.argv, beside.WORD, resolve(pending()).config.seed)\n"
+        "import sys, beside\nfrom hpcps.core.settings import resolve\nfrom hpcps.runtime.process import PROCESS\n"
+        "print(__name__, sys.argv, beside.WORD, resolve(PROCESS.overrides()).config.seed)\n"
     )
     assert main(["run", "--seed", "8", str(script), "--seed", "9"]) == 0
     assert capsys.readouterr().out == f"__main__ {[str(script), '--seed', '9']} neighbour 8\n"
@@ -238,7 +233,7 @@ def test_errors_and_exits_of_the_script_go_through_the_guard(guarded: list[str],
 
 def test_nothing_is_pending_after_a_refused_line(guarded: list[str]) -> None:
     assert main(["run", "--seed", "x", "t.py"]) == 2
-    assert (pending(), guarded) == ((), [])
+    assert (process.PROCESS.overrides(), guarded) == ((), [])
 
 
 @pytest.fixture
@@ -305,7 +300,7 @@ LAUNCH_REFUSED = [
     ("-n 2 --server-num 2 train.py", 2, "cannot launch 2 ranks: server_num is 2, need at least one rank more"),
     ("-n 3 --worker-endpoints a,b train.py", 2, "cannot place 1 servers: got 0 server_endpoints, need 1 to 1"),
     ("-n 2 --server-endpoints s train.py", 2, "cannot place 1 workers: got 0 worker_endpoints, need 1 to 1"),
-    ("--worker-num 3 --requeue train.py", 2, "cannot put the job back into a queue: this is no Slurm job; leave out"),
+    ("--worker-num 3 --requeue train.py", 2, "cannot requeue the job: this is not a Slurm job; leave out"),
     ("--worker-num 3 trian.py", 2, "cannot run 'trian.py': no such file in"),
     ("--worker-num 3", 2, "cannot run a script: none given, need one; write hpcps launch [flags] script.py"),
 ]
@@ -358,8 +353,8 @@ def test_a_script_that_fails_twice_alike_is_not_started_again(
     flags = ["--restarts", "5", f"--checkpoint-dir={tmp_path}", "--time-limit=60s"]
     assert main(["launch", "-n", "2", *flags, "train.py", "exit 2 --time-limit=7"]) == 2
     told = capsys.readouterr().err
-    assert told.count("it starts again") == 1
-    assert "the script failed again before it saved anything" in told
+    assert told.count("; restarting it") == 1
+    assert "the script failed again without a new checkpoint" in told
     first, second = (line for line in told.splitlines() if "mpirun" in line and "train.py" in line)
     assert second.split("--time-limit=")[-2].startswith(("59s", "60s"))
     assert first.endswith("'exit 2 --time-limit=7'")

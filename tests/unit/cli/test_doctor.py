@@ -1,4 +1,4 @@
-"""``hpcps doctor`` by hand: one process, what is missing there, and its exit code."""
+"""``hpcps doctor`` as a single process: missing packages, and the exit code."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ def test_one_process_is_told_what_was_not_looked_at(capsys: pytest.CaptureFixtur
     code = main(["doctor", "--log-dir", str(tmp_path)])
     text = capsys.readouterr().out
     assert code == 0, text
-    assert text.startswith("All is well: 1 rank on 1 host\n")
+    assert text.startswith("OK: 1 rank on 1 host\n")
     assert "  MPI         none, which is enough for one process\n" in text
     assert f"  --log-dir   {tmp_path}\n" in text
-    assert text.endswith("\nNot looked at: what lies between hosts. Start it by mpirun or srun, or with -n 4.\n")
+    assert text.endswith("\nNot checked: links between hosts. Run the doctor under mpirun or srun, or with -n 4.\n")
 
 
 def test_missing_parts_are_findings_and_no_traceback(
@@ -57,7 +57,7 @@ def test_an_mpi_that_does_not_load_is_a_finding(
     monkeypatch.setattr("hpcps.transport.world.load_library", fail)
     assert main(["doctor"]) == 1
     text = capsys.readouterr().out
-    assert "NOT WELL: cannot load MPI: no libmpi.so\n              mend it:  install one\n" in text
+    assert "FAIL: cannot load MPI: no libmpi.so. Fix: install one\n" in text
 
 
 def test_a_wrong_flag_is_refused_once(capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,4 +1,4 @@
-"""Emulated devices: what the settings accept, how the trace's file is read, what a device takes and when, no sleep."""
+"""Emulated devices: valid settings, trace files, and emulated times, all without real sleeps."""
 
 from __future__ import annotations
 
@@ -103,15 +103,15 @@ def test_a_trace_is_read_line_by_line(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("line", "problem"),
     [
-        ("x 1 2", "got step 'x', need a whole number"),
-        ("-1 1 2", "got step '-1', need a whole number"),
-        ("4 1 2", "got step 4 after step 5, need rising steps"),
-        ("5 1 2", "got step 5 after step 5, need rising steps"),
+        ("x 1 2", "got step 'x', need an integer"),
+        ("-1 1 2", "got step '-1', need an integer"),
+        ("4 1 2", "got step 4 after step 5, need ascending steps"),
+        ("5 1 2", "got step 5 after step 5, need ascending steps"),
         ("6 1 zwei", "got 'zwei', need seconds above 0"),
         ("6 1 0", "got '0', need seconds above 0"),
         ("6 nan 1", "got 'nan', need seconds above 0"),
-        ("6 1", "got 1 numbers after the step, need 2, one a worker"),
-        ("6 1 2 3", "got 3 numbers after the step, need 2, one a worker"),
+        ("6 1", "got 1 numbers after the step, need 2, one per worker"),
+        ("6 1 2 3", "got 3 numbers after the step, need 2, one per worker"),
     ],
 )
 def test_a_wrong_line_of_a_trace_is_named(tmp_path: Path, line: str, problem: str) -> None:
@@ -123,7 +123,7 @@ def test_a_wrong_line_of_a_trace_is_named(tmp_path: Path, line: str, problem: st
 
 def test_a_first_line_without_numbers_is_named(tmp_path: Path) -> None:
     path = write(tmp_path, "5\n")
-    with pytest.raises(ConfigError, match="line 1: got 0 numbers after the step, need 1, one a worker; correct"):
+    with pytest.raises(ConfigError, match="line 1: got 0 numbers after the step, need 1, one per worker; correct"):
         read_trace(path)
 
 
@@ -182,12 +182,13 @@ def test_a_server_takes_bytes_at_its_rate() -> None:
     [
         (
             {"speeds": (3.0, 2.5)},
-            "cannot emulate speeds 3:2.5: got 2, need 3, one a worker; change --emulate-speeds or the number of ranks",
+            "cannot emulate speeds 3:2.5: got 2, need 3, one per worker; change --emulate-speeds or the number of"
+            " ranks",
         ),
         (
             {"server_bytes_per_s": (1e8,)},
-            "cannot emulate server rates 1e+08: got 1, need 2, one a server; change --emulate-server-bytes-per-s or the"
-            " number of ranks",
+            "cannot emulate server rates 1e+08: got 1, need 2, one per server; change --emulate-server-bytes-per-s or"
+            " the number of ranks",
         ),
         (
             {"script": ("7:3=1",)},

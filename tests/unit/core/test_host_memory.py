@@ -1,4 +1,4 @@
-"""Memory that may still be used, read from made-up /proc and /sys."""
+"""Free host memory, read from mock /proc and /sys trees."""
 
 from __future__ import annotations
 

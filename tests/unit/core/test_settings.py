@@ -22,10 +22,8 @@ from hpcps.core.settings import (
     names,
     nested_layer,
     parse_assignment,
-    pending,
     reference,
     resolve,
-    set_pending,
     show,
 )
 from hpcps.errors import ConfigError
@@ -371,16 +369,3 @@ def test_a_given_file_comes_before_that_of_the_environment(tmp_path: Path) -> No
     environ = {"HPCPS_CONFIG": str(tmp_path / "b.toml")}
     chosen = [file_layers(str(tmp_path / "a.toml"), environ), file_layers(None, environ), file_layers(None, {})]
     assert [[dict(found.values) for found in layers] for layers in chosen] == [[{"seed": 1}], [{"seed": 2}], []]
-
-
-def test_pending_layers_replace_the_file_of_the_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "run.toml").write_text("seed = 9\n")
-    monkeypatch.setenv("HPCPS_CONFIG", str(tmp_path / "run.toml"))
-    try:
-        assert [dict(found.values) for found in pending()] == [{"seed": 9}]
-        set_pending([layer(seed="1")])
-        assert pending() == (layer(seed="1"),)
-        set_pending([])
-        assert pending() == ()
-    finally:
-        set_pending(None)

@@ -1,4 +1,4 @@
-"""RuleSpec: what it refuses, and its JSON text."""
+"""RuleSpec: validation and its JSON form."""
 
 from __future__ import annotations
 
@@ -51,29 +51,29 @@ def test_any_spec_survives_the_wire(data, kind, names, num_groups):
 
 FIELDS = json.loads(ADAM.to_json())
 BAD_TEXTS = [
-    ("", "JSONDecodeError"),
-    ("[" * 100_000, "need JSON|need an object"),
-    ("[]", "list, need an object of kind, option_names, options and flags"),
-    ("7", "int, need an object"),
-    ('{"kind":"sgd"}', r"\['kind'\], need an object"),
-    (json.dumps(FIELDS | {"extra": 1}), "extra.*need an object"),
-    (json.dumps(FIELDS | {"kind": 3}), "kind is 3, need text"),
+    ("", "truncated"),
+    ("[" * 100_000, "Expected `object`, got `array`"),
+    ("[]", "Expected `object`, got `array`"),
+    ("7", "Expected `object`, got `int`"),
+    ('{"kind":"sgd"}', "missing required field `option_names`"),
+    (json.dumps(FIELDS | {"extra": 1}), "unknown field `extra`"),
+    (json.dumps(FIELDS | {"kind": 3}), "Expected `str`, got `int`.*kind"),
     (json.dumps(FIELDS | {"kind": ""}), "its kind is empty"),
-    (json.dumps(FIELDS | {"option_names": "lr"}), "option_names has 'lr', need a list"),
-    (json.dumps(FIELDS | {"option_names": ["lr", 1, "eps"]}), "option_names has 1, need text"),
+    (json.dumps(FIELDS | {"option_names": "lr"}), "Expected `array`, got `str`.*option_names"),
+    (json.dumps(FIELDS | {"option_names": ["lr", 1, "eps"]}), "Expected `str`, got `int`.*option_names"),
     (json.dumps(FIELDS | {"option_names": ["lr", "lr", "eps"]}), "repeat; name each once"),
-    (json.dumps(FIELDS | {"options": {}}), "options has {}, need a list"),
-    (json.dumps(FIELDS | {"options": [1, 2]}), "options has 1, need a list"),
-    (json.dumps(FIELDS | {"options": [[1, 2, True], [1, 2, 3]]}), "options has True, need a number"),
-    (json.dumps(FIELDS | {"options": [[1, 2, "3"], [1, 2, 3]]}), "options has '3', need a number"),
-    (json.dumps(FIELDS | {"options": [[1, 2, 10**400], [1, 2, 3]]}), "too large for a float"),
-    (json.dumps(FIELDS | {"options": [[1, 2, float("nan")], [1, 2, 3]]}), "group 0 has eps = nan, need a finite"),
+    (json.dumps(FIELDS | {"options": {}}), "Expected `array`, got `object`.*options"),
+    (json.dumps(FIELDS | {"options": [1, 2]}), "Expected `array`, got `int`.*options"),
+    (json.dumps(FIELDS | {"options": [[1, 2, True], [1, 2, 3]]}), "Expected `float`, got `bool`.*options"),
+    (json.dumps(FIELDS | {"options": [[1, 2, "3"], [1, 2, 3]]}), "Expected `float`, got `str`.*options"),
+    (json.dumps(FIELDS | {"options": [[1, 2, 10**400], [1, 2, 3]]}), "out of range.*options"),
+    (json.dumps(FIELDS | {"options": [[1, 2, float("nan")], [1, 2, 3]]}), "JSON is malformed"),
     (json.dumps(FIELDS | {"options": [[1, 2, 3], [1, 2]]}), "group 1 has 2 options, need 3; give lr, beta1, eps"),
     (json.dumps(FIELDS | {"options": []}), "0 rows of options and 2 of flags"),
     (json.dumps(FIELDS | {"flags": [{}]}), "2 rows of options and 1 of flags"),
-    (json.dumps(FIELDS | {"flags": [[], {}]}), r"flags has \[\], need an object for each group"),
-    (json.dumps(FIELDS | {"flags": [{"a": [1]}, {}]}), r"flag a is \[1\], need a number, text, true"),
-    (json.dumps(FIELDS | {"flags": [{"a": float("inf")}, {}]}), "group 0 has a = inf, need a finite number"),
+    (json.dumps(FIELDS | {"flags": [[], {}]}), "Expected `object`, got `array`.*flags"),
+    (json.dumps(FIELDS | {"flags": [{"a": [1]}, {}]}), "got `array`.*flags"),
+    (json.dumps(FIELDS | {"flags": [{"a": float("inf")}, {}]}), "JSON is malformed"),
 ]
 
 
@@ -86,3 +86,10 @@ def test_bad_text_is_a_protocol_error(text, message):
 def test_a_repeated_flag_is_a_config_error():
     with pytest.raises(ConfigError, match="flags of group 0 repeat in"):
         RuleSpec(kind="sgd", option_names=(), options=((),), flags=((("a", 1), ("a", 2)),))
+
+
+def test_a_non_finite_option_or_flag_is_a_config_error():
+    with pytest.raises(ConfigError, match="group 0 has eps = nan, need a finite number"):
+        RuleSpec(kind="sgd", option_names=("eps",), options=((float("nan"),),), flags=((),))
+    with pytest.raises(ConfigError, match="group 0 has a = inf, need a finite number"):
+        RuleSpec(kind="sgd", option_names=(), options=((),), flags=((("a", float("inf")),),))

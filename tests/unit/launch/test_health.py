@@ -1,4 +1,4 @@
-"""The doctor's judgement: each fault alone gives its finding and no other, and healthy hosts give none."""
+"""The doctor's checks: each fault gives exactly its own finding, and healthy hosts give none."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ ONE_SLOW = {"rates": {"gn2": 1.1e8, "gn3": 1.1e8, "gn4": 1.2e7}}
 OTHER_SLOW = {"rates": {"gn1": 1.2e7, "gn2": 1.1e8, "gn3": 1.1e8}}
 IDLE_IB = {"speeds": {"eth0": 1000, "ib0": 100_000}}
 
-# what is planted, the hosts and the line that are found, a part of what is said, the command that mends it
+# the injected fault; then the expected hosts, table row, part of the message, and fix
 FAULTS = {
     "another torch": (
         {"gn3": {"versions": {**SOFTWARE, "torch": "2.4.1"}}},
@@ -87,11 +87,11 @@ FAULTS = {
     ),
     "more threads than cores": (
         {"gn3": {"omp_num_threads": "4"}},
-        ("gn3", "cores", "2 ranks with 8 threads, processors: 4", "export OMP_NUM_THREADS=2"),
+        ("gn3", "cores", "2 ranks with 8 threads on 4 CPUs", "export OMP_NUM_THREADS=2"),
     ),
     "more ranks than cores": (
         {"gn3": {"cpus": (0,), "cores": (0,), "num_cores": 1}},
-        ("gn3", "cores", "2 ranks with 2 threads, processors: 1", "fewer ranks on this host: srun --ntasks-per-node"),
+        ("gn3", "cores", "2 ranks with 2 threads on 1 CPU", "fewer ranks on this host: srun --ntasks-per-node"),
     ),
     "little memory": (
         {"gn3": {"memory_bytes": GiB}},
@@ -127,15 +127,15 @@ FAULTS = {
     ),
     "a folder that cannot be written": (
         {"gn3/0": {"folders": [dataclasses.replace(RUN, fault="Read-only file system")]}},
-        ("gn3", "--log-dir", "cannot write to /shared/run: Read-only file system", "--log-dir=FOLDER elsewhere"),
+        ("gn3", "--log-dir", "cannot write to /shared/run: Read-only file system", "--log-dir=DIR elsewhere"),
     ),
     "a folder of one host alone": (
         {"gn3/0": {"folders": [dataclasses.replace(BOTH, is_shared=False, fault="No such file or directory")]}},
         (
             "gn3",
             BOTH.flag,
-            "/shared/run is not the folder that the first rank has",
-            "--log-dir=FOLDER on a file system",
+            "/shared/run is not the directory that rank 0 sees",
+            "--log-dir=DIR on a file system",
         ),
     ),
     "no file locks": (
@@ -161,7 +161,7 @@ FAULTS = {
     ),
     "a torch without GPUs": (
         {"gn3": {"num_gpus": 2}},
-        ("gn3", "GPUs", "2 of 2 ranks see none of 2 GPUs", "install a torch for GPUs"),
+        ("gn3", "GPUs", "2 of 2 ranks see none of 2 GPUs", "install a GPU build of torch"),
     ),
 }
 
@@ -226,13 +226,13 @@ def test_servers_need_no_gpu(seen: list[tuple[str, ...]], num_servers: int, got:
 def test_one_rank_by_itself_is_well() -> None:
     alone = dataclasses.replace(healthy("gn1", 0), launcher="", rates={}, interface="", cores=range(4), cpus=range(4))
     assert find_faults([alone]) == ()
-    assert report([alone], ()).startswith("All is well: 1 rank on 1 host\n\ngn1 (rank 0)\n")
+    assert report([alone], ()).startswith("OK: 1 rank on 1 host\n\ngn1 (rank 0)\n")
 
 
 def test_the_report_has_what_is_not_well_first_with_its_remedy() -> None:
     ranks = job({"gn3/0": {"clock_ahead_s": -12.0}})
     assert report(ranks, find_faults(ranks)).splitlines() == [
-        "NOT WELL: 1 thing on gn3, of 8 ranks on 4 hosts",
+        "FAIL: 1 problem on gn3 (8 ranks on 4 hosts)",
         "",
         "gn3 (rank 4-5)",
         "  software    Python 3.11, torch 2.6.0, numpy 2.4.6",
@@ -243,12 +243,12 @@ def test_the_report_has_what_is_not_well_first_with_its_remedy() -> None:
         "  memory      16.0 GiB free",
         "  /dev/shm    8.0 GiB free",
         "  clock       12.0 s from the first host's",
-        "              NOT WELL: 12.0 s behind; need at most 1 s",
-        "              mend it:  sudo chronyc makestep, or sudo timedatectl set-ntp true",
+        "              FAIL: clock is 12.0 s behind (limit 1 s). Fix: sudo chronyc makestep, or"
+        " sudo timedatectl set-ntp true",
         "  kernels     avx2",
         "  --log-dir   /shared/run",
         "",
-        "3 hosts alike: gn[1-2,4] (rank 0-3,6-7)",
+        "3 identical hosts: gn[1-2,4] (rank 0-3,6-7)",
         "  software    Python 3.11, torch 2.6.0, numpy 2.4.6",
         "  MPI         Open MPI v5.0.11, by srun",
         "  network     eth0 of 1 Gb/s, measured 110 MB/s",

@@ -1,4 +1,4 @@
-"""Batch scripts: those of jobs/ and those that ``hpcps sbatch`` writes start ranks as Slurm gives them."""
+"""The batch scripts in jobs/ and those of ``hpcps sbatch`` start the ranks that Slurm allocated."""
 
 from __future__ import annotations
 
@@ -100,11 +100,11 @@ def test_components_are_one_world(slurm: Path) -> None:
 @pytest.mark.parametrize(
     ("code", "state", "flags", "requeued", "said"),
     [
-        ("85", "RUNNING", ["--requeue"], True, "the job is saved and back in Slurm's queue"),
-        ("85", "CANCELLED", ["--requeue"], False, "not put back into Slurm's queue: Slurm has ended it (CANCELLED)"),
+        ("85", "RUNNING", ["--requeue"], True, "the job was saved and requeued"),
+        ("85", "CANCELLED", ["--requeue"], False, "but not requeued: Slurm has ended it (CANCELLED)"),
         ("85", "RUNNING", [], False, ""),
         ("1", "RUNNING", ["--requeue"], False, ""),
-        ("137", "RUNNING", ["--requeue"], True, "the job is lost and back in Slurm's queue"),
+        ("137", "RUNNING", ["--requeue"], True, "the job was lost and requeued"),
     ],
     ids=["saved", "cancelled", "not asked", "failed", "lost"],
 )
@@ -134,7 +134,7 @@ def test_a_job_that_gets_nowhere_stays_away(
     for name, value in {**PART, "SLURM_RESTART_COUNT": "1"}.items():
         monkeypatch.setenv(name, value)
     assert main(["launch", "--requeue", "--checkpoint-dir", "c", "train.py"]) == 137
-    assert "lost again before it saved anything, so it does not come back" in capsys.readouterr().err
+    assert "lost again without a new checkpoint; not requeuing it" in capsys.readouterr().err
     assert not (slurm / "scontrol.log").exists()
 
 

@@ -1,4 +1,4 @@
-"""Launch: hints in the environment, the check of the world, MPI's defaults, MPI wheels."""
+"""Launcher detection, the check of the MPI world, MPI's default variables, and conflicting MPI wheels."""
 
 from __future__ import annotations
 

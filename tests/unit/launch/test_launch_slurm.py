@@ -1,4 +1,4 @@
-"""What Slurm's variables say: tasks of each component, and where a rank of one stands."""
+"""Slurm's variables and commands: tasks per component, a rank's component, requeuing, and remaining time."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from hpcps.launch.slurm import (
     check_step,
     component_of,
     components,
-    job_of,
-    put_back,
+    job_id,
+    requeue,
     seconds_left,
     settings_of,
 )
@@ -57,13 +57,13 @@ def test_a_step_of_one_component_is_refused() -> None:
 
 
 def test_what_slurm_answers_is_told() -> None:
-    assert put_back({}) == "this is no Slurm job"
+    assert requeue({}) == "this is not a Slurm job"
     responses = {
         "show": "JobId=7 JobState=RUNNING Reason=None",
         "requeue": "Requested operation is presently disabled\n",
     }
-    assert put_back(JOB, run=lambda words: responses[words[1]]) == "Requested operation is presently disabled"
-    assert put_back(JOB, run=lambda words: "") == "scontrol says nothing of it"
+    assert requeue(JOB, run=lambda words: responses[words[1]]) == "Requested operation is presently disabled"
+    assert requeue(JOB, run=lambda words: "") == "scontrol does not know the job"
 
 
 @pytest.mark.parametrize(
@@ -77,5 +77,5 @@ def test_time_that_slurm_leaves(text: str, seconds: float) -> None:
 
 def test_a_task_of_an_array_asks_for_itself() -> None:
     environ = {"SLURM_JOB_ID": "7", "SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "3"}
-    assert job_of(environ) == "7_3"
+    assert job_id(environ) == "7_3"
     assert seconds_left(environ, run=lambda words: "1:30" if "7_3" in words else "1:30\n2:30") == 90.0

@@ -1,4 +1,4 @@
-"""How many threads a rank uses: its share of the cores that it may run on, or what the user gave."""
+"""The thread count of a rank: its part of the cores that it may run on, or OMP_NUM_THREADS."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from collections.abc import Iterator
 import pytest
 import torch
 
-from hpcps.launch.threads import ThreadShare, given_threads, share_of_cores, why_few_cores
+from hpcps.launch.threads import ThreadCount, binding_warning, choose_threads, given_threads
 from hpcps.torch.devices import use_threads
 
 # cores, processors of this rank, those of the others of the host, threads, reason
 SHARES = [
-    (8, range(8), [], 8, "8 cores, its own"),
+    (8, range(8), [], 8, "8 cores, not shared"),
     (8, range(8), [range(8)] * 3, 2, "8 cores, shared by 4 ranks"),
-    (4, range(4), [range(4, 8)] * 3, 4, "4 cores, its own"),  # bound by the launcher
+    (4, range(4), [range(4, 8)] * 3, 4, "4 cores, not shared"),  # bound by the launcher
     (4, range(8), [range(8), range(8, 16)], 2, "4 cores, shared by 2 ranks"),  # two threads a core
     (4, range(4), [range(3, 6), range(4, 8)], 2, "4 cores, shared by 2 ranks"),
     (2, range(2), [range(2)] * 5, 1, "2 cores, shared by 6 ranks"),
@@ -23,13 +23,13 @@ SHARES = [
 
 @pytest.mark.parametrize(("num_cores", "cpus", "others", "number", "reason"), SHARES)
 def test_a_rank_gets_its_share(num_cores: int, cpus: range, others: list[range], number: int, reason: str) -> None:
-    share = share_of_cores({}, num_cores=num_cores, cpus=cpus, others=others)
-    assert share == ThreadShare(number=number, reason=reason)
+    share = choose_threads({}, num_cores=num_cores, cpus=cpus, others=others)
+    assert share == ThreadCount(number=number, reason=reason)
 
 
 def test_what_the_user_gave_is_used() -> None:
-    share = share_of_cores({"OMP_NUM_THREADS": "3,2"}, num_cores=8, cpus=range(8), others=[range(8)])
-    assert share == ThreadShare(number=3, reason="OMP_NUM_THREADS=3,2")
+    share = choose_threads({"OMP_NUM_THREADS": "3,2"}, num_cores=8, cpus=range(8), others=[range(8)])
+    assert share == ThreadCount(number=3, reason="OMP_NUM_THREADS=3,2")
 
 
 @pytest.mark.parametrize(("text", "number"), [("", 0), ("0", 0), ("many", 0), (" 5 ", 5), ("4,1", 4), ("-2", 0)])
@@ -58,14 +58,14 @@ STEP = {"SLURM_STEP_ID": "0"}
     [
         ({}, [range(8)] * 4, 8, ""),
         ({}, [range(2)] * 5, 2, ""),
-        ({}, [[0]] * 4, 8, "4 ranks may run on 1 of 8 processors: start them by mpirun --bind-to none,"),
+        ({}, [[0]] * 4, 8, "4 ranks may run on 1 of 8 CPUs: start them with mpirun --bind-to none,"),
         ({}, [[0], [1]], 8, ""),
-        (STEP, [[0], [1]], 8, "each rank has one of 8 processors, as srun gives it without --cpus-per-task: add that"),
+        (STEP, [[0], [1]], 8, "each rank has one of 8 CPUs, which is srun's default: add --cpus-per-task"),
         ({**STEP, "SLURM_CPUS_PER_TASK": "1"}, [[0], [1]], 8, ""),
         (STEP, [[0, 1], [2, 3]], 8, ""),
         (STEP, [[0], [1]], 2, ""),
     ],
 )
 def test_few_cores_are_told(environ: dict[str, str], ranks: list[list[int]], num_cpus: int, text: str) -> None:
-    found = why_few_cores(environ, ranks=ranks, num_cpus=num_cpus)
+    found = binding_warning(environ, ranks=ranks, num_cpus=num_cpus)
     assert found.startswith(text) and bool(found) == bool(text)

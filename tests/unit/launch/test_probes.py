@@ -1,4 +1,4 @@
-"""What the doctor reads of a host: interfaces, GPUs, processors, folders."""
+"""The facts that the doctor collects about a host: interfaces, GPUs, CPUs and directories."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from hpcps.launch import probes
-from hpcps.launch.probes import driver_version, existing_part, interfaces, num_gpus, processors, try_folders
+from hpcps.launch.probes import driver_version, interfaces, nearest_existing, num_gpus, processors, try_folders
 
 
 def test_interfaces_that_are_up_and_those_of_hardware(tmp_path: Path) -> None:
@@ -90,12 +90,12 @@ def test_a_folder_in_a_private_one(monkeypatch: pytest.MonkeyPatch, tmp_path: Pa
         return stat(path, **more)
 
     monkeypatch.setattr(os, "stat", refuse)
-    assert existing_part(private / "run" / "logs") == private
+    assert nearest_existing(private / "run" / "logs") == private
 
 
 def test_folders_are_tried_where_they_would_be_made_and_nothing_is_left(tmp_path: Path) -> None:
     wanted = {"--log-dir": tmp_path / "a" / "b", "--checkpoint-dir": tmp_path / "c"}
-    assert existing_part(wanted["--log-dir"]) == tmp_path
+    assert nearest_existing(wanted["--log-dir"]) == tmp_path
     (folder,) = try_folders(wanted, {"--log-dir": str(tmp_path)})
     assert (folder.flag, folder.path) == ("--log-dir, --checkpoint-dir", str(tmp_path))
     assert (folder.fault, folder.lock_fault, folder.is_shared) == ("", "", True)

@@ -1,4 +1,4 @@
-"""Ranks hear of each other's deaths, and nothing where all ends well."""
+"""The failure detector reports dead ranks and hangs, and stays silent when a job ends normally."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from dataclasses import replace
 
 import pytest
 
-import hpcps.runtime.failure_detector as watch_module
-from hpcps.runtime.failure_detector import FailureDetector, RankStatus, position
+import hpcps.runtime.failure_detector as detector_module
+from hpcps.runtime.failure_detector import FailureDetector, JobHooks, position
 
 NAMES = ["server 0 (rank 0 on a)", "worker 0 (rank 1 on b)", "worker 1 (rank 2 on c)"]
 
 
 made: list[FailureDetector] = []
-"""Those of the test that runs; each has threads."""
+"""The detectors of the current test; each has threads."""
 
 
 class Ranks:
@@ -29,36 +29,36 @@ class Ranks:
     def __init__(self, hosts: list[str], *, deadline_s: float = 60.0) -> None:
         self.ends = [threading.Event() for _ in NAMES]
         self.waits = ["work", "barrier 3", "barrier 4"]
-        self.watches = [FailureDetector(rank, NAMES, hosts=hosts, first=0) for rank in range(3)]
-        made.extend(self.watches)
-        for rank, watch in enumerate(self.watches):
-            watch.join(self.watches[0].address, self.job(rank, deadline_s))
+        self.detectors = [FailureDetector(rank, NAMES, hosts=hosts, first=0) for rank in range(3)]
+        made.extend(self.detectors)
+        for rank, detector in enumerate(self.detectors):
+            detector.join(self.detectors[0].address, self.job(rank, deadline_s))
 
-    def job(self, rank: int, deadline_s: float) -> RankStatus:
-        return RankStatus(
+    def job(self, rank: int, deadline_s: float) -> JobHooks:
+        return JobHooks(
             deadline_s=deadline_s,
-            silence_s=5.0,
-            serves=rank == 0,
+            heartbeat_timeout_s=5.0,
+            is_server=rank == 0,
             waits_for=lambda: self.waits[rank],
-            goes_on=lambda: "the same command goes on from step-7",
+            resume_hint=lambda: "the same command resumes from step-7",
             end=lambda lost_rank: self.ends[rank].set(),
         )
 
     def die(self, rank: int) -> None:
         """Close a rank's sockets as the system does."""
-        watch = self.watches[rank]
-        watch._over = True
-        assert watch._socket is not None
-        watch._socket.shutdown(2)
+        detector = self.detectors[rank]
+        detector._done = True
+        assert detector._socket is not None
+        detector._socket.shutdown(2)
 
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(watch_module, "_LAUNCHER_S", 0.1)
-    monkeypatch.setattr(watch_module, "_LOOK_S", 0.2)
+    monkeypatch.setattr(detector_module, "_LAUNCHER_S", 0.1)
+    monkeypatch.setattr(detector_module, "_POLL_S", 0.2)
     yield
-    for watch in reversed(made):
-        watch.close()
+    for detector in reversed(made):
+        detector.close()
     made.clear()
 
 
@@ -84,7 +84,7 @@ def test_a_dead_rank_is_named_and_the_job_ends(log: pytest.LogCaptureFixture, ho
     ranks.die(2)
     assert said(
         log,
-        "worker 1 (rank 2 on c) is gone, killed or lost with its host; the job ends: the same command goes on from"
+        "worker 1 (rank 2 on c) was lost (killed, or its host failed); the job ends: the same command resumes from"
         " step-7",
     )
     assert ranks.ends[0].wait(10.0)
@@ -92,20 +92,20 @@ def test_a_dead_rank_is_named_and_the_job_ends(log: pytest.LogCaptureFixture, ho
 
 def test_the_others_end_when_the_watching_rank_is_gone(log: pytest.LogCaptureFixture) -> None:
     ranks = Ranks(["a", "b", "c"])
-    watcher = ranks.watches[0]._watcher
-    assert watcher is not None
-    while len(watcher._writers) < len(NAMES):
+    monitor = ranks.detectors[0]._monitor
+    assert monitor is not None
+    while len(monitor._writers) < len(NAMES):
         time.sleep(0.01)
-    for writer in list(watcher._writers.values()):
-        watcher._loop.call_soon_threadsafe(writer.transport.abort)
-    assert said(log, "server 0 (rank 0 on a) is gone")
+    for writer in list(monitor._writers.values()):
+        monitor._loop.call_soon_threadsafe(writer.transport.abort)
+    assert said(log, "server 0 (rank 0 on a) was lost")
     assert all(end.wait(10.0) for end in ranks.ends[1:])
 
 
 def test_a_good_end_says_nothing(log: pytest.LogCaptureFixture) -> None:
     ranks = Ranks(["a", "a", "a"])
-    for watch in reversed(ranks.watches):
-        watch.close()
+    for detector in reversed(ranks.detectors):
+        detector.close()
     time.sleep(0.3)
     assert not log.records
     assert not any(end.is_set() for end in ranks.ends)
@@ -115,14 +115,14 @@ def test_a_hang_is_told_with_the_place_of_each_rank(
     log: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All ranks share this process with what other tests have left, so what it uses is nobody's work."""
-    monkeypatch.setattr(watch_module, "position", lambda job: replace(position(job), cpu_s=0.0, num_blocks=0))
+    monkeypatch.setattr(detector_module, "position", lambda job: replace(position(job), cpu_s=0.0, num_blocks=0))
     ranks = Ranks(["a", "a", "a"], deadline_s=12.0)
     assert ranks.ends[0].wait(30.0)
     assert said(log, ") has waited")
     assert said(log, "worker 0 (rank 1 on b):\n")
     assert said(log, "worker 1 (rank 2 on c):\n")
     assert said(log, "test_failure_detector.py")
-    assert said(log, "cannot go on: no rank has worked for")
+    assert said(log, "cannot continue: no rank has made progress for")
 
 
 def test_a_position_names_the_line_of_the_script() -> None:
@@ -134,9 +134,9 @@ def test_a_position_names_the_line_of_the_script() -> None:
 
 def test_who_gave_up_to_join_is_not_missed(log: pytest.LogCaptureFixture) -> None:
     ranks = Ranks(["a", "a", "a"])
-    place = json.loads(ranks.watches[0].address)
+    place = json.loads(ranks.detectors[0].address)
     with socket.create_connection((place["hosts"][0], place["port"])) as late:
-        late.sendall(f"{place['word']} 1\n".encode())
+        late.sendall(f"{place['token']} 1\n".encode())
     with socket.create_connection((place["hosts"][0], place["port"])) as stranger:
         stranger.sendall("é\n".encode())
     time.sleep(0.5)

@@ -1,0 +1,222 @@
+"""Assembly: builds a server, a worker, or both in one process, and connects them to torch and the failure detector.
+
+torch is imported inside the functions, so that a script under ``hpcps run`` can set its environment variables first.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import logging
+import math
+import os
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING
+
+from hpcps.checkpoint.coordinator import goes_on
+from hpcps.comm.channel import Channel
+from hpcps.comm.loopback import Hub, LoopbackChannel
+from hpcps.core.config import RunConfig
+from hpcps.core.host_memory import free_memory
+from hpcps.core.plan import Roles
+from hpcps.launch.slurm import seconds_left
+from hpcps.policy.placement import spread_devices
+from hpcps.runtime.failure_detector import FailureDetector, JobHooks
+from hpcps.runtime.failures import abort_with_error, disconnect, end_job
+from hpcps.runtime.process import ProcessState
+from hpcps.server.loop import ServerLoop
+from hpcps.telemetry.event_log import EventLog
+from hpcps.telemetry.progress import ProgressMeter
+from hpcps.worker.client import WorkerClient
+from hpcps.worker.job import Job
+from hpcps.worker.training_loop import TrainingLoop
+
+if TYPE_CHECKING:
+    from hpcps.transport.world import World
+
+__all__ = ["RankContext", "build_single_process", "build_worker", "run_server"]
+
+logger = logging.getLogger(__name__)
+
+_SAVE_POLL_S = 0.01
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RankContext:
+    """What a rank of either role has once all ranks are connected; ``detector_address`` is the first server's."""
+
+    process: ProcessState
+    config: RunConfig
+    world: World
+    roles: Roles
+    channel: Channel
+    events: EventLog
+    progress: ProgressMeter
+    detector: FailureDetector
+    detector_address: str
+
+    def memory(self) -> int:
+        """Free bytes of this host, divided by its number of ranks with the same role."""
+        rank, ranks = self.world.rank, self.world.ranks
+        peers = self.roles.servers if self.roles.is_server(rank) else self.roles.workers
+        return free_memory(parts=sum(ranks[each].host == ranks[rank].host for each in peers))
+
+
+def run_server(context: RankContext) -> None:
+    """Build this rank's server, and serve until the job ends."""
+    from hpcps.torch.devices import device_name
+    from hpcps.torch.server_device import replies_on, rules_on
+
+    config, roles = context.config, context.roles
+    gpu = _gpu_index(context.world, roles)
+    device = "cpu" if gpu is None else device_name(gpu)
+    context.channel.exchange.use_device(replies_on(device, config))
+    make_rule = rules_on(device, where=config.compression.where)
+    hosts = [context.world.ranks[rank].host for rank in roles.servers]
+    if context.world.rank == roles.servers[0]:
+        config = _with_time_limit(context.process, config)
+        if config.checkpoint.replicas >= (num_hosts := len(set(hosts))):
+            logger.warning(
+                "each server's state has %d replicas on other hosts instead of %d: the servers run on only %d hosts",
+                num_hosts - 1,
+                config.checkpoint.replicas,
+                num_hosts,
+            )
+    with contextlib.closing(context.events), contextlib.closing(context.progress):
+        server = ServerLoop(
+            context.channel,
+            config,
+            roles=roles,
+            make_rule=make_rule,
+            events=context.events,
+            hosts=hosts,
+            memory=context.memory,
+            progress=context.progress,
+        )
+        _join_detector(
+            context, waits_for=lambda: "" if server.saves else "work", checkpoint_dir=lambda: server.checkpoints
+        )
+        server.serve()
+        context.events.end()
+    disconnect(context.process, context.channel)
+
+
+def build_worker(context: RankContext) -> Job:
+    """Build this rank's worker, and return the job for the script."""
+    from hpcps.torch.devices import device_name
+
+    process, channel, events, roles = context.process, context.channel, context.events, context.roles
+    device = device_name(_gpu_index(context.world, roles) or 0)
+    client = WorkerClient(channel, context.config, roles=roles, events=events, memory=context.memory)
+    loop = TrainingLoop(client, context.config, roles=roles, events=events)
+    _join_detector(context, waits_for=lambda: channel.waits_for, checkpoint_dir=lambda: loop.checkpoints.dir)
+
+    def close() -> None:
+        events.end()
+        disconnect(process, channel)
+
+    job = Job(loop, events=events, device=device, close=close, abort=partial(abort_with_error, process))
+    return _register(process, job)
+
+
+def build_single_process(
+    process: ProcessState, config: RunConfig, *, roles: Roles, events: EventLog, progress: ProgressMeter
+) -> Job:
+    """Build a server and a worker in this process, with no MPI, thread or copy between them."""
+    from hpcps.torch.devices import device_name
+    from hpcps.torch.server_device import rules_on
+
+    hub = Hub(shared_memory=True)
+    server_end = LoopbackChannel(hub, 0, serves=True, deadline_s=config.comm.deadline_s)
+    worker_end = LoopbackChannel(hub, 0, serves=False, deadline_s=config.comm.deadline_s)
+    server = ServerLoop(
+        server_end,
+        _with_time_limit(process, config),
+        roles=roles,
+        make_rule=rules_on("cpu", where=config.compression.where),
+        events=events,
+        progress=progress,
+    )
+    hub.turn_server = server.turn
+
+    def release() -> None:
+        progress.close()
+        worker_end.close()
+        server_end.close()
+
+    def close() -> None:
+        server.turn()
+        while server.saves:
+            time.sleep(_SAVE_POLL_S)
+            server.turn()
+        server.stop_writing()
+        events.end()
+        release()
+
+    def abort(error: BaseException) -> None:
+        server.release_folder()
+        release()
+
+    client = WorkerClient(worker_end, config, roles=roles, events=events)
+    loop = TrainingLoop(client, config, roles=roles, events=events)
+    return _register(process, Job(loop, events=events, device=device_name(0), close=close, abort=abort))
+
+
+def _register(process: ProcessState, job: Job) -> Job:
+    """Make the job the current one of the process, and start measuring its device memory."""
+    from hpcps.torch.devices import memory_failures, memory_meter
+
+    process.job, process.has_joined = job, True
+    job.loop.metrics.watch_memory(memory_meter(job.device), memory_failures(job.device))
+    return job
+
+
+def _with_time_limit(process: ProcessState, config: RunConfig) -> RunConfig:
+    """The first server's settings with the time that remains of the user's time limit, or else of Slurm's."""
+    limit_s = config.checkpoint.time_limit_s
+    spent_s = time.monotonic() - process.first_attempt_s if process.attempt > 1 else 0.0
+    left_s = max(1.0, limit_s - spent_s) if limit_s else seconds_left(os.environ)
+    if not left_s:
+        return config
+    return dataclasses.replace(config, checkpoint=dataclasses.replace(config.checkpoint, time_limit=f"{left_s:.0f}s"))
+
+
+def _join_detector(context: RankContext, *, waits_for: Callable[[], str], checkpoint_dir: Callable[[], str]) -> None:
+    """Connect to the failure detector. If that fails, each wait of the channel keeps its own deadline instead."""
+    config, channel = context.config, context.channel
+    who = "the job" if config.survive else "the same command"
+    hooks = JobHooks(
+        deadline_s=config.comm.deadline_s,
+        heartbeat_timeout_s=config.comm.silence_s,
+        end=partial(end_job, channel),
+        restart=channel.lose if config.survive else None,
+        is_server=context.roles.is_server(channel.rank),
+        waits_for=waits_for,
+        resume_hint=lambda: goes_on(checkpoint_dir(), who=who, copied=config.checkpoint.replicas > 0),
+    )
+    try:
+        context.detector.join(context.detector_address, hooks)
+    except OSError as error:
+        logger.warning("the first server is unreachable over TCP (%s), so dead ranks and hangs are found late", error)
+        return
+    context.process.detector, channel.deadline_s = context.detector, math.inf
+
+
+def _gpu_index(world: World, roles: Roles) -> int | None:
+    """Index of this rank's GPU among those that it sees; None for a server without a GPU of its own."""
+    facts = world.ranks[world.rank]
+    workers, servers = (
+        [rank for rank in ranks if world.ranks[rank].host == facts.host] for ranks in (roles.workers, roles.servers)
+    )
+    taken = spread_devices([world.ranks[rank].gpus for rank in workers])
+    if roles.is_server(world.rank):
+        spare = spread_devices([world.ranks[rank].gpus for rank in servers], besides=taken)
+        own = spare[servers.index(world.rank)]
+        return facts.gpus.index(own) if own and spare.count(own) == 1 else None
+    own = taken[workers.index(world.rank)]
+    if own and taken.count(own) > 1:
+        logger.info("%d workers share GPU %s of %s", taken.count(own), own, facts.host)
+    return facts.gpus.index(own) if own else 0

@@ -1,0 +1,213 @@
+"""Failure handling: reports an uncaught error with its rank, and ends all ranks of the job.
+
+Outside the command line, this is the only module that aborts the job or exits without Python's normal shutdown.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import logging
+import os
+import signal
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Iterator
+from functools import partial
+from types import TracebackType
+from typing import TypeGuard
+
+from hpcps.comm.channel import Channel
+from hpcps.errors import ConfigError, HpcpsError, LaunchError, RankLost
+from hpcps.launch.environment import is_fault_tolerant, kill_launcher, launcher_hint, notify_launcher
+from hpcps.runtime.process import Aborter, ProcessState
+
+__all__ = [
+    "abort_on_error",
+    "abort_with_error",
+    "disconnect",
+    "end_job",
+    "exit_if_fault_tolerant",
+    "install_hooks",
+]
+
+logger = logging.getLogger(__name__)
+
+_FAILED, _MISUSED = 1, 2
+"""Exit codes for an error and for invalid settings."""
+_LOST = 128 + signal.SIGKILL
+"""Exit code after a rank died, if the launcher does not report its own."""
+_RANK_0_GRACE_S = 3.0
+"""Time that rank 0 gets to report a start-up error and abort, before another rank does."""
+
+
+@contextlib.contextmanager
+def abort_on_error(process: ProcessState) -> Iterator[None]:
+    """Run a script so that an uncaught error, even before ``init``, prints its traceback and ends all ranks.
+
+    If the script ends normally and left its job open, the job is closed.
+    """
+    hint = launcher_hint(os.environ)
+    if hint is not None and hint.size != 1 and process.aborter is None:
+        process.aborter = Aborter(hint.rank or 0, _abort_outside_job)
+    clean_exit: SystemExit | None = None
+    try:
+        try:
+            yield
+        except SystemExit as error:
+            if error.code not in (0, None):
+                raise
+            clean_exit = error
+        if process.job is not None:
+            process.job.close()
+        if process.aborter is not None and process.aborter.abort is _abort_outside_job:
+            process.aborter = None
+    except BaseException as error:
+        abort_with_error(process, error)
+        if _is_startup_error(error, process):
+            raise SystemExit(f"hpcps: {error}") from None
+        raise
+    if clean_exit is not None:
+        raise clean_exit
+
+
+def install_hooks(process: ProcessState, *, rank: int, abort: Callable[[int], None] | None) -> None:
+    """End all ranks on an uncaught error, and on an exit that leaves the job open.
+
+    Args:
+        process: the state of this process.
+        rank: its MPI rank.
+        abort: aborts the MPI world; None if MPI sees no other rank, so that only the launcher can end them.
+    """
+    process.aborter = Aborter(rank, abort or _exit_now)
+    sys.excepthook = partial(_on_uncaught, process)
+    atexit.register(_on_exit, process)
+
+
+def abort_with_error(process: ProcessState, error: BaseException) -> None:
+    """Report an error with this rank's number, then end every rank of the job. Returns if there are none to end."""
+    aborter = process.aborter
+    if aborter is None or (isinstance(error, RankLost) and process.attempt):
+        return
+    if isinstance(error, SystemExit) and process.has_joined and process.channel is None:  # an exit after the job
+        process.aborter = None
+        return
+    if _is_startup_error(error, process):
+        _abort_startup(aborter, error)
+    code = error.code if isinstance(error, SystemExit) and isinstance(error.code, int) else _FAILED
+    report = "".join(traceback.format_exception(error))
+    lines = "".join(f"[rank {aborter.rank}] {line}\n" for line in report.rstrip().split("\n"))
+    sys.stdout.flush()
+    sys.stderr.write(lines)
+    sys.stderr.flush()
+    logger.error("this rank ends the job with code %d: %r", code, error)
+    if process.detector is not None:
+        process.detector.leave()
+    aborter.abort(code or _FAILED)
+
+
+def end_job(channel: Channel, lost_rank: bool) -> None:
+    """Abort the job because the failure detector found a lost rank or a hang."""
+    if lost_rank:
+        kill_launcher()
+    channel.abort(_LOST if lost_rank else _FAILED)
+
+
+def disconnect(process: ProcessState, channel: Channel) -> None:
+    """Close the channel and the failure detector at the normal end of a job."""
+    channel.close()
+    process.channel = None
+    if process.detector is not None:
+        process.detector.close()
+        process.detector = None
+    # Under hpcps run an error must still end the other ranks: they may be waiting for this one in the next job.
+    process.aborter = Aborter(channel.rank, _abort_outside_job) if process.attempt else None
+
+
+def exit_if_fault_tolerant(error: BaseException | None = None) -> None:
+    """Under a fault-tolerant launcher, shut Python down and exit without ``MPI_Finalize``; else do nothing.
+
+    ``MPI_Finalize`` may wait forever for dead ranks.
+
+    Args:
+        error: the exception that ended the script, if any.
+    """
+    if not is_fault_tolerant(os.environ) or "mpi4py.MPI" not in sys.modules:
+        return
+    from hpcps.transport.world import leave_launcher
+
+    code = 0 if error is None else _FAILED
+    if isinstance(error, SystemExit) and (error.code is None or isinstance(error.code, int)):
+        code = error.code or 0
+    elif isinstance(error, SystemExit):
+        sys.stderr.write(f"{error.code}\n")
+    elif error is not None:
+        traceback.print_exception(error)
+    threading._shutdown()  # type: ignore[attr-defined]
+    atexit._run_exitfuncs()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    leave_launcher()
+    os._exit(code)
+
+
+def _on_uncaught(
+    process: ProcessState, kind: type[BaseException], error: BaseException, trace: TracebackType | None
+) -> None:
+    if process.aborter is None:
+        sys.__excepthook__(kind, error, trace)
+    else:
+        abort_with_error(process, error)
+
+
+def _on_exit(process: ProcessState) -> None:
+    """Abort a job that the script left open, because it would keep all other ranks waiting."""
+    if process.aborter is not None:
+        error = LaunchError(
+            f"cannot end rank {process.aborter.rank}: the script has finished, but the job is still open; write"
+            " 'with hpcps.init() as job:' or call job.close()",
+            rank=process.aborter.rank,
+        )
+        abort_with_error(process, error)
+
+
+def _is_startup_error(error: BaseException, process: ProcessState) -> TypeGuard[HpcpsError]:
+    """True for an error in the settings or the launch, for which a traceback would not help."""
+    return isinstance(error, ConfigError | LaunchError) and not process.has_joined
+
+
+def _abort_startup(aborter: Aborter, error: HpcpsError) -> None:
+    """End a job that cannot start. All ranks usually hit the same error, so rank 0 reports it while the others wait."""
+    hint = launcher_hint(os.environ)
+    rank = aborter.rank or (0 if hint is None else hint.rank or 0)  # in MPI worlds of one, every process is rank 0
+    if not rank:
+        os.write(2, f"hpcps: {error}\n".encode())
+    if hint is not None and hint.launcher == "srun":
+        from hpcps.transport.world import load_library
+
+        with contextlib.suppress(LaunchError):
+            load_library()  # srun ends the other ranks only with --kill-on-bad-exit; an MPI abort always does
+    if rank:
+        time.sleep(_RANK_0_GRACE_S)
+        os.write(2, f"hpcps: rank {rank}: {error}\n".encode())
+    aborter.abort(_MISUSED if isinstance(error, ConfigError) else _FAILED)
+
+
+def _abort_outside_job(code: int) -> None:
+    """End a rank that is not in a job, so that the launcher ends the others.
+
+    srun may leave the others in ``MPI_Init`` forever unless the abort goes through MPI.
+    """
+    hint = launcher_hint(os.environ)
+    if hint is not None and hint.launcher == "srun":
+        from hpcps.transport.world import end_world
+
+        end_world(code)
+    _exit_now(code)
+
+
+def _exit_now(code: int) -> None:
+    notify_launcher(os.environ, code)
+    os._exit(code)

@@ -1,0 +1,67 @@
+"""The state that belongs to the process rather than to one job, in a single object.
+
+A process can run several jobs in turn (``hpcps.run``), and a fault-tolerant job runs its script once per attempt.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from hpcps.core.settings import Layer, file_layers
+
+if TYPE_CHECKING:
+    from hpcps.comm.channel import Channel
+    from hpcps.runtime.failure_detector import FailureDetector
+    from hpcps.worker.job import Job
+
+__all__ = ["PROCESS", "Aborter", "ProcessState"]
+
+
+@dataclass(frozen=True, slots=True)
+class Aborter:
+    """This process's rank, and the function that ends all ranks with an exit code."""
+
+    rank: int
+    abort: Callable[[int], None]
+
+
+@dataclass(slots=True, kw_only=True)
+class ProcessState:
+    """What ``hpcps run``, ``hpcps.init`` and the exit hooks of one process share.
+
+    Args:
+        cli_layers: the settings file and flags of ``hpcps run``; None if the script was started without it.
+        aborter: how an uncaught error ends the job; None if there are no other ranks to end.
+        job: the most recent job of this worker.
+        channel: the open channel to the other ranks, if any.
+        detector: the failure detector; None if there are no other ranks, or it could not connect.
+        has_joined: this process has been part of a job.
+        servers_exited: the server processes exit with the current job, so no other job can follow.
+        attempt: how often ``hpcps run`` has started the script; 0 if the script was started without it.
+        first_attempt_s: monotonic time at which the first attempt started.
+    """
+
+    cli_layers: tuple[Layer, ...] | None = None
+    aborter: Aborter | None = None
+    job: Job | None = None
+    channel: Channel | None = None
+    detector: FailureDetector | None = None
+    has_joined: bool = False
+    servers_exited: bool = False
+    attempt: int = 0
+    first_attempt_s: float = 0.0
+
+    def overrides(self) -> tuple[Layer, ...]:
+        """The layers that override the script's settings: those of ``hpcps run``, else the ``HPCPS_CONFIG`` file.
+
+        Raises:
+            ConfigError: that file cannot be read.
+        """
+        return file_layers(None, os.environ) if self.cli_layers is None else self.cli_layers
+
+
+PROCESS = ProcessState()
+"""The only instance. The entry points (``hpcps.init``, ``hpcps.run``, ``hpcps run``) pass it to the runtime."""
