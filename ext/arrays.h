@@ -1,5 +1,5 @@
-// What the binding takes for granted of no array: dtype, shape, alignment, place in memory. Everything is checked
-// before any effect: a wrong kind of array is a TypeError, a wrong size or place in memory a ValueError.
+// Checks of array arguments: dtype, shape, alignment and overlap. All checks run before any effect. A wrong array type
+// raises TypeError; a wrong size, alignment or overlap raises ValueError.
 #pragma once
 #include <nanobind/nanobind.h>
 #include <nanobind/ndarray.h>
@@ -39,7 +39,7 @@ inline std::string dtype_name(nb::dlpack::dtype dtype) {
     return kind + std::to_string(dtype.bits);
 }
 
-// Dimensions, strides and alignment; the dtype is the caller's to check.
+// Checks dimensions, strides and alignment; the caller checks the dtype.
 template <typename Array>
 View look(const Array& array, std::string what) {
     View view{std::move(what), array.data(), static_cast<int64_t>(array.size()), array.dtype().bits};
@@ -88,7 +88,7 @@ inline void refuse_overlap(const View& view, const View& other, const std::strin
     if (overlap(view, other)) refuse_value(view, "it shares memory with " + name + "; pass separate arrays");
 }
 
-// An array must match another one in dtype and size and must not share memory with it.
+// Requires that an array has the dtype and size of another one and does not overlap it.
 inline View look_input(const Input& array, std::string what, const View& target, const std::string& name) {
     View view = look_real(array, std::move(what));
     if (view.bits != target.bits)

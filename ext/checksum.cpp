@@ -1,15 +1,15 @@
-// A checksum that finds accidental damage: flipped bits, moved, lost or torn blocks. It is no defence against
-// an adversary. The same bytes give the same value on every machine, whatever its byte order.
+// A non-cryptographic checksum that detects accidental corruption: flipped bits and moved, lost or torn blocks. The
+// value does not depend on the machine or its byte order.
 //
-//   data   |-- block 0 --|-- block 1 --|- ... -|-- tail, filled with zero bytes --|
+//   data   |-- block 0 --|-- block 1 --|- ... -|-- tail, padded with zero bytes --|
 //   block  16 bytes: two little-endian words, even and odd
 //
 //   START + sum over blocks i of fold((even ^ key_even(i)) * (odd ^ key_odd(i)))        fold(p) = high(p) ^ low(p)
 //   key_even(i) = EVEN_START + i * EVEN_STEP, key_odd(i) = ODD_START + i * ODD_STEP      (all modulo 2^64)
 //
-// The product is 128 bits wide, so a changed bit changes about half of the term; the keys tie a block to its
-// place. Length and a last mix follow. The terms are summed, so a reader may take them in any order or in
-// parallel, and array code gives the same value (the numpy reference does).
+// The product is 128 bits wide, so one changed bit changes about half of the term; the keys tie a block to its
+// position. The length is mixed in at the end. Because the terms are summed, they can be computed in any order, in
+// parallel, or with array operations as in the numpy reference.
 #include "checksum.h"
 
 #include <cstring>
@@ -18,7 +18,7 @@ namespace hpcps {
 namespace {
 
 // Arbitrary odd constants with about half of the bits set (hexadecimal digits of pi's fraction, made odd).
-constexpr uint64_t START = 0xC0AC29B7C97C50DDu;  // so that no bytes at all do not give 0
+constexpr uint64_t START = 0xC0AC29B7C97C50DDu;  // makes the checksum of empty input nonzero
 constexpr uint64_t EVEN_START = 0x243F6A8885A308D3u;
 constexpr uint64_t EVEN_STEP = 0x13198A2E03707345u;
 constexpr uint64_t ODD_START = 0xA4093822299F31D1u;

@@ -1,4 +1,4 @@
-// The codecs: cuts arrays into parts for the pool and into blocks for the cache, and calls the inner loops.
+// The codecs: splits arrays into parts for the thread pool and into blocks for the cache, and calls the inner loops.
 #include "codec.h"
 
 #include <algorithm>
@@ -13,7 +13,7 @@
 namespace hpcps {
 namespace {
 
-// Elements of acc that stay in the first-level cache while all terms are added to them; a multiple of HPCPS_BLOCK.
+// Elements of acc that stay in the L1 cache while all terms are added to them; a multiple of HPCPS_BLOCK.
 constexpr int64_t CACHED_ELEMS = 1024;
 
 template <typename Real>
@@ -30,7 +30,7 @@ Real load(const uint8_t* from) {
 
 // --- encode ---------------------------------------------------------------------------------------------------------
 
-// Finite values beyond the range become the largest float.
+// Finite values out of range saturate to the largest float.
 float sent_as_float(double v) {
     const float sent = static_cast<float>(v);
     return is_finite(sent) || !is_finite(v) ? sent : v < 0 ? -FLT_MAX : FLT_MAX;
@@ -51,7 +51,7 @@ int64_t encode_real(const Real* x, Real* residual, uint8_t* out, int64_t numel, 
     return num_not_finite;
 }
 
-// Encodes the elements from begin to end; out and numel are those of the whole payload.
+// Encodes the elements from begin to end; out and numel refer to the whole payload.
 int64_t encode_part(Codec codec, const float* x, float* residual, uint8_t* out, int64_t numel, int64_t begin,
                     int64_t end) {
     const CodecKernels& kernels = select_codec_kernels();
@@ -109,7 +109,7 @@ void add_topk(float* acc, TopkReader& reader, float weight, int64_t begin, int64
     }
 }
 
-// Adds all terms to the elements of one part, block by block. Allocates when made only: parts must not throw.
+// Adds all terms to one part, block by block. Only the constructor allocates, because parts must not throw.
 class FloatAdder {
 public:
     FloatAdder(float* acc, int64_t numel, const std::vector<Term>& terms)
@@ -157,7 +157,7 @@ private:
             kernels_.add_fp32(acc, payload + 4 * begin, weight, length, assign);
     }
 
-    // Adds the int8 payloads from one on that follow each other with one weight; returns how many.
+    // Adds a run of consecutive int8 payloads with equal weights; returns its length.
     size_t add_int8(size_t first, int64_t begin, int64_t end, bool assign) {
         const float weight = static_cast<float>(terms_[first].weight);
         scales_.clear(), values_.clear();
@@ -175,8 +175,8 @@ private:
     int64_t numel_;
     const std::vector<Term>& terms_;
     const CodecKernels& kernels_;
-    std::vector<TopkReader> readers_;                 // of the topk terms, in their order
-    std::vector<const uint8_t*> scales_, values_;     // of one run of int8 terms
+    std::vector<TopkReader> readers_;  // one per topk term, in order
+    std::vector<const uint8_t*> scales_, values_;  // for the current run of int8 terms
 };
 
 class DoubleAdder {
@@ -214,7 +214,7 @@ void add_all(Real* acc, int64_t numel, const std::vector<Term>& terms, bool assi
     });
 }
 
-// Bits of values sent as they are must not change, not even those of a signalling NaN.
+// Uncompressed values must keep their bits, even a signalling NaN.
 template <typename Real>
 void decode_as_it_is(const uint8_t* payload, Real* out, int64_t numel) {
     for_parts(num_parts_of(numel), numel, [&](int64_t, int64_t begin, int64_t end) {
@@ -239,7 +239,7 @@ int64_t wire_bytes(Codec codec, int64_t numel, int64_t itemsize, int64_t keep) {
         case INT8: return hpcps_num_blocks(numel) + numel;
         case ONEBIT: return 4 * hpcps_num_blocks(numel) + (numel + 7) / 8;
         default: {
-            const int64_t most = keep * 51 / 50;  // 2 % more than asked
+            const int64_t most = keep * 51 / 50;  // 2 % more than requested
             return HPCPS_TOPK_HEADER + std::min(HPCPS_TOPK_GAP_BYTES * most, most + numel / 127) + 2 * most;
         }
     }

@@ -1,12 +1,12 @@
-// The inner loops of the codecs for AVX2 with F16C; same bits as codec_plain.inc, which it falls back to for the ends
-// of arrays and wherever something is not finite or beyond the range. Stores go through the cache: what is written is
-// sent or read next. Nothing of the standard library may stand in here.
+// The codecs' inner loops for AVX2 with F16C. Bit-identical to codec_plain.inc, which handles array tails and values
+// that are not finite or out of range. Stores go through the cache, because the output is sent or read next. Do not use
+// the standard library here.
 
 static inline __m256 load8(const float* from) { return _mm256_loadu_ps(from); }
 static inline __m256i bits8(__m256 v) { return _mm256_castps_si256(v); }
 static inline __m256i magnitude8(__m256 v) { return _mm256_and_si256(bits8(v), _mm256_set1_epi32(0x7fffffff)); }
 
-// A place in the residual, where there is one.
+// An offset into the residual, which may be null.
 template <bool FEEDBACK>
 static inline float* at(float* residual, int64_t i) {
     return FEEDBACK ? residual + i : nullptr;
@@ -17,14 +17,14 @@ static inline __m256 sum8(const float* x, const float* residual, int64_t i) {
     return FEEDBACK ? _mm256_add_ps(load8(x + i), load8(residual + i)) : load8(x + i);
 }
 
-// True if any of 16 magnitudes is above a bound; magnitudes are never negative as integers.
+// True if any of 16 magnitudes exceeds a bound; magnitudes are non-negative as integers.
 static inline bool any_above(__m256 a, __m256 b, uint32_t bound) {
     const __m256i limit = _mm256_set1_epi32((int32_t)bound);
     const __m256i above = _mm256_cmpgt_epi32(_mm256_max_epi32(magnitude8(a), magnitude8(b)), limit);
     return _mm256_movemask_epi8(above) != 0;
 }
 
-// Elements up to the first one on a boundary of 32 bytes, at most numel: stores that cross cache lines cost twice.
+// Elements before the next 32-byte boundary, at most numel: stores that cross cache lines cost twice as much.
 static inline int64_t elems_to_boundary(const float* at, int64_t numel) {
     const int64_t number = (int64_t)(((0 - (uintptr_t)at) & 31) / sizeof(float));
     return number < numel ? number : numel;
@@ -58,7 +58,7 @@ static int64_t encode_fp16(const float* x, float* residual, uint8_t* out, int64_
                                : encode_fp16_loop<false>(x, nullptr, out, numel);
 }
 
-// Rounded to the upper 16 bits; for magnitudes within the range.
+// Rounds to the upper 16 bits; the magnitudes must be in range.
 static inline __m256i bfloat8(__m256 v) {
     const __m256i bits = bits8(v), odd = _mm256_and_si256(_mm256_srli_epi32(bits, 16), _mm256_set1_epi32(1));
     return _mm256_srli_epi32(_mm256_add_epi32(_mm256_add_epi32(bits, _mm256_set1_epi32(0x7fff)), odd), 16);
@@ -98,7 +98,7 @@ static inline uint32_t largest_of8(__m256i numbers) {
     return (uint32_t)_mm_cvtsi128_si32(_mm_max_epi32(most, _mm_shuffle_epi32(most, 0xb1)));
 }
 
-// One whole block: the largest magnitude, with v put into place.
+// Stores v for one full block and returns its largest magnitude.
 template <bool FEEDBACK>
 static inline uint32_t largest_of_block(const float* x, const float* residual, float* v) {
     __m256i most[4] = {_mm256_setzero_si256(), _mm256_setzero_si256(), _mm256_setzero_si256(), _mm256_setzero_si256()};
@@ -130,11 +130,11 @@ static inline void quantise_block(const float* v, float* residual, uint8_t* valu
     }
 }
 
-// Takes the scales of several blocks before it quantises them: neither waits for the other, and memory is read in
-// stretches long enough to be fetched ahead.
+// Computes the scales of several blocks before quantizing them, which avoids dependency stalls and reads memory in runs
+// that are long enough for the prefetcher.
 template <bool FEEDBACK>
 static int64_t encode_int8_loop(const float* x, float* residual, uint8_t* scales, uint8_t* values, int64_t numel) {
-    constexpr int64_t GROUP = 8;  // blocks, 8 KiB: they stay in the first-level cache
+    constexpr int64_t GROUP = 8;  // blocks: 8 KiB, which stay in the L1 cache
     const int64_t num_whole = numel / HPCPS_BLOCK;
     int64_t num_not_finite = 0, i = 0;
     alignas(32) float sums[GROUP][HPCPS_BLOCK];
@@ -147,7 +147,7 @@ static int64_t encode_int8_loop(const float* x, float* residual, uint8_t* scales
         }
         for (int64_t block = first; block < last; ++block, i += HPCPS_BLOCK) {
             float* const left = at<FEEDBACK>(residual, i);
-            if (__builtin_expect(scales[block] >= HPCPS_INT8_LARGEST, 0))  // cut, or not finite
+            if (__builtin_expect(scales[block] >= HPCPS_INT8_LARGEST, 0))  // clamped or not finite
                 num_not_finite += encode_int8_plain(x + i, left, scales + block, values + i, HPCPS_BLOCK);
             else
                 quantise_block<FEEDBACK>(FEEDBACK ? sums[block - first] : x + i, left, values + i, scales[block]);
@@ -162,7 +162,7 @@ static int64_t encode_int8(const float* x, float* residual, uint8_t* scales, uin
                                : encode_int8_loop<false>(x, nullptr, scales, values, numel);
 }
 
-// One whole block: the 32 partial sums of magnitudes, and the signs; v is put into place.
+// Stores v for one full block and computes the signs and the 32 partial sums of magnitudes.
 template <bool FEEDBACK>
 static inline void sum_block(const float* x, const float* residual, float* v, float* lanes, uint32_t* signs) {
     __m256 sums[4] = {_mm256_setzero_ps(), _mm256_setzero_ps(), _mm256_setzero_ps(), _mm256_setzero_ps()};
@@ -212,7 +212,7 @@ static int64_t encode_onebit(const float* x, float* residual, uint8_t* scales, u
                                : encode_onebit_loop<false>(x, nullptr, scales, bits, numel);
 }
 
-// Appends the places of bits that are set, with the elements there. Mostly none or one of 64: no branch for those.
+// Appends the indices of the set bits and their elements. Branch-free for the common case of at most one in 64.
 static inline int64_t append_hits(uint64_t hits, const float* v, uint32_t first_index, Candidate* out) {
     const int64_t number = __builtin_popcountll(hits);
     for (int64_t i = 0; i < 2; ++i, hits &= hits - 1) {

@@ -1,4 +1,4 @@
-// One table of the codecs' inner loops an instruction set, all in this translation unit.
+// One table of the codecs' inner loops per instruction set, all in this translation unit.
 #include "codec_kernels.h"
 
 #include "../hpcps/kernels/cuda_src/elements.h"
@@ -9,7 +9,7 @@
 #endif
 
 #if defined(__BYTE_ORDER__) && __BYTE_ORDER__ != __ORDER_LITTLE_ENDIAN__
-#error "payloads are little-endian; on this processor hpcps runs with numpy (HPCPS_EXT=off)"
+#error "payloads are little-endian; on this CPU hpcps runs with numpy (HPCPS_EXT=off)"
 #endif
 
 namespace hpcps {
@@ -38,7 +38,7 @@ const CodecKernels& select_codec_kernels() {
 #if HPCPS_HAS_AVX2_TABLE
     if (chosen_isa() == Isa::AVX2) return avx2::codec_table;
 #endif
-    chosen_isa();  // refuses a wrong setting
+    chosen_isa();  // throws for an invalid setting
     return portable::codec_table;
 }
 

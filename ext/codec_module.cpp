@@ -1,4 +1,4 @@
-// Binds the codecs: checks arrays, sizes and payloads, before any effect, then releases the GIL.
+// Python bindings of the codecs: they check arrays, sizes and payloads before any effect, then release the GIL.
 #include "codec_module.h"
 
 #include <nanobind/ndarray.h>
@@ -21,11 +21,11 @@ using nb::literals::operator""_a;
 Codec check_codec(int64_t number, const std::string& what) {
     if (number < 0 || number >= NUM_CODECS)
         throw nb::value_error(("cannot " + what + ": unknown codec " + std::to_string(number) + ", need 0 to " +
-                               std::to_string(NUM_CODECS - 1) + "; see hpcps.core.plan.Codec").c_str());
+                               std::to_string(NUM_CODECS - 1) + "; see hpcps.compression.spec.Codec").c_str());
     return static_cast<Codec>(number);
 }
 
-// Only values sent as they are can be float64.
+// Only none and fp32 accept float64.
 void check_dtype(const View& view, Codec codec) {
     if (view.bits == 64 && codec != NONE && codec != FP32)
         refuse_type(view, std::string("dtype float64, codec ") + codec_name(codec) +
@@ -99,7 +99,7 @@ void decode_array(int64_t number, const Input& payload, const Output& out) {
     if (!fault.empty()) refuse_payload(from, fault);
 }
 
-// Sets `wrong` to the first payload that is no valid encoding and returns what is wrong; else does the work.
+// If a payload is invalid, sets `wrong` to the first such and returns the reason; otherwise accumulates.
 template <typename Real>
 std::string run_accumulate(const View& acc, const std::vector<Term>& terms, bool assign, size_t& wrong) {
     nb::gil_scoped_release released;
@@ -120,7 +120,7 @@ void accumulate_payloads(const Output& acc, const nb::list& payloads, const std:
                                " payloads, " + std::to_string(codecs.size()) + " codecs and " +
                                std::to_string(weights.size()) +
                                " weights, need as many of each and at least 1; correct the lists").c_str());
-    std::vector<Input> arrays(payloads.size());  // holds the arrays while the kernel runs without the GIL
+    std::vector<Input> arrays(payloads.size());  // keeps the arrays alive while the GIL is released
     std::vector<View> views;
     std::vector<Term> terms;
     for (size_t i = 0; i < payloads.size(); ++i) {
@@ -140,7 +140,7 @@ void accumulate_payloads(const Output& acc, const nb::list& payloads, const std:
 }
 
 void set_num_threads_checked(int64_t number) {
-    constexpr int64_t MOST = 4096;  // far more than any processor that shares memory has
+    constexpr int64_t MOST = 4096;  // far above the cores of any shared-memory machine
     if (number < 1 || number > MOST)
         throw nb::value_error(("cannot set the number of threads: " + std::to_string(number) + ", need 1 to " +
                                std::to_string(MOST) + "; set it to the cores of this process").c_str());

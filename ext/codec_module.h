@@ -1,4 +1,4 @@
-// The codecs' part of the Python module.
+// Adds the codec functions to the Python module.
 #pragma once
 #include <nanobind/nanobind.h>
 

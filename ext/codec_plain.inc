@@ -1,7 +1,6 @@
-// The inner loops of the codecs in plain C++, element by element as cuda_src/elements.h says. Compiled for every
-// instruction set: as the portable table, and for the others what their vector code leaves over (ends, rare cases).
-// Nothing of the standard library may stand in here: an inline library function would be compiled for this
-// instruction set and could then be linked everywhere.
+// The codecs' scalar inner loops, as specified by cuda_src/elements.h. Compiled for every instruction set: as the
+// portable table, and for the tails and rare cases of the vector code. Do not use the standard library here: the linker
+// could use an inline function compiled for this instruction set everywhere.
 
 static inline uint16_t load_u16(const uint8_t* from) {
     uint16_t word;
@@ -23,7 +22,7 @@ static inline float sum_of(const float* x, const float* residual, int64_t i) {
     return residual != nullptr ? x[i] + residual[i] : x[i];
 }
 
-// What stays of a residual whose element, or block, is not finite.
+// The new residual of an element that is not finite, or whose block is not.
 static inline float kept(float residual) { return hpcps_is_finite(residual) ? residual : 0.0f; }
 
 static inline void keep_all(float* residual, int64_t numel) {
@@ -33,8 +32,7 @@ static inline void keep_all(float* residual, int64_t numel) {
 
 // --- encode ---------------------------------------------------------------------------------------------------------
 
-// fp16 and bf16. The function is compiled for both cases of the residual: one test an element keeps it from becoming
-// vector code.
+// fp16 and bf16. Instantiated with and without a residual, because a test per element would prevent vectorization.
 template <bool FEEDBACK, uint16_t (*SEND)(float), float (*READ)(uint16_t)>
 static inline int64_t encode_words(const float* __restrict x, float* __restrict residual, uint8_t* __restrict out,
                                    int64_t numel) {
@@ -105,7 +103,7 @@ static int64_t encode_int8_plain(const float* __restrict x, float* __restrict re
     return num_not_finite;
 }
 
-// One block of v, filled up with zeros to HPCPS_BLOCK elements; writes whole bytes of bits only as far as numel goes.
+// One block of v, padded with zeros to HPCPS_BLOCK elements; writes only the sign bytes that numel needs.
 static float encode_onebit_block(const float* __restrict v, float* __restrict residual, uint8_t* __restrict bits,
                                  int64_t numel) {
     float lanes[HPCPS_LANES] = {};

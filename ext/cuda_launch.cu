@@ -1,4 +1,4 @@
-// Compiles the kernels of hpcps/kernels/cuda_src and finds them by name.
+// Compiles the kernels of hpcps/kernels/cuda_src and looks them up by name.
 #include "cuda_launch.h"
 
 #include <cuda_runtime.h>

@@ -1,5 +1,5 @@
-// The cuda_* functions of hpcps._native: launch a kernel by name, plain device memory. Checks counts and kinds of
-// arguments; addresses are the caller's word. hpcps/device puts arrays and names to them.
+// The cuda_* functions of hpcps._native: kernel launch by name, and raw device memory. Argument counts and types are
+// checked; addresses are trusted. hpcps/kernels/gpu wraps these functions.
 #include "cuda_module.h"
 
 #include <nanobind/ndarray.h>
@@ -24,7 +24,7 @@ void check(int error, const std::string& what) {
         throw std::runtime_error("cannot " + what + ": " + hpcps_cuda_error(error) + "; see nvidia-smi for the device");
 }
 
-// 0 and the reason, or the number of devices and nothing.
+// Returns the number of devices and, if it is 0, the reason.
 std::pair<int, std::string> cuda_device_count() {
     char why_none[256] = "";
     const int num_devices = hpcps_cuda_device_count(why_none, sizeof why_none);
@@ -37,7 +37,7 @@ std::string cuda_arguments(const std::string& name) {
     return kinds;
 }
 
-// Room for one argument of any kind.
+// Storage for one argument of any type.
 union Value {
     void* pointer;
     int64_t wide;
@@ -45,7 +45,7 @@ union Value {
     float real;
 };
 
-// An array on a device, or an address.
+// Accepts a device array or an address.
 void* pointer_of(const nb::handle& arg, const std::string& what) {
     nb::ndarray<nb::device::cuda> array;
     if (nb::try_cast(arg, array, false)) return array.data();

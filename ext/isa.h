@@ -1,12 +1,12 @@
-// Which instruction set the kernels use. The sets differ by target pragma only: no compiler flag a file, no ifunc.
+// Selects the kernels' instruction set. The variants differ only by a target pragma: no per-file flags, no ifunc.
 #pragma once
 
 #if defined(__x86_64__)
 #define HPCPS_HAS_AVX2_TABLE 1
 #endif
 
-// Around the code of the avx2 set. avx2 and f16c without fma: even a compiler that ignores -ffp-contract cannot fuse a
-// product and a sum.
+// These macros enclose the avx2 code. They enable avx2 and f16c but not fma, so even a compiler that ignores
+// -ffp-contract cannot fuse a multiply and an add.
 #if defined(__clang__)
 #define HPCPS_AVX2_BEGIN _Pragma("clang attribute push(__attribute__((target(\"avx2,f16c\"))), apply_to = function)")
 #define HPCPS_AVX2_END _Pragma("clang attribute pop")
@@ -19,8 +19,8 @@ namespace hpcps {
 
 enum class Isa { PORTABLE, AVX2 };
 
-// The set that HPCPS_ISA (portable, avx2, auto) and the processor allow; read once.
-// Throws std::runtime_error for an unknown name or one that the processor lacks.
+// The instruction set for HPCPS_ISA (portable, avx2, auto) and this CPU; read once.
+// Throws std::runtime_error if the name is unknown or the CPU lacks the instructions.
 Isa chosen_isa();
 
 }  // namespace hpcps

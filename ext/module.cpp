@@ -1,7 +1,6 @@
-// The Python module hpcps._native. Checks everything that the kernels take for granted, then releases the GIL.
-// Arrays must be one-dimensional, contiguous, aligned, in native byte order, on the CPU, and must not overlap
-// where one of them is written. Nothing is ever converted or copied. The codecs stand in codec_module.cpp, the
-// rows of embeddings in rows_module.cpp.
+// The Python module hpcps._native. It checks the kernels' preconditions, then releases the GIL. Arrays must be
+// one-dimensional, contiguous, aligned, in native byte order and on the CPU, and must not overlap if one is written.
+// They are never converted or copied. codec_module.cpp binds the codecs, rows_module.cpp the embedding rows.
 #include <nanobind/nanobind.h>
 #include <nanobind/ndarray.h>
 #include <nanobind/stl/string.h>

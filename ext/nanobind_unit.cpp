@@ -1,2 +1,2 @@
-// The run-time part of nanobind, as one source file of this extension.
+// The nanobind runtime, compiled as one source file of this extension.
 #include <nb_combined.cpp>

@@ -15,13 +15,14 @@ namespace hpcps {
 namespace {
 
 constexpr int64_t LEAST_PART_ELEMS = int64_t{1} << 18;
-constexpr int64_t BOUNDARY_ELEMS = 4096;  // a multiple of every codec's block, and of whole bytes of bits
+constexpr int64_t BOUNDARY_ELEMS = 4096;  // a multiple of every codec's block size and of 8 sign bits
 
-std::atomic<int> threads_set{0};  // 0: none set
+std::atomic<int> threads_set{0};  // 0: not set
 
 int cores_of_affinity_mask() {
 #if defined(__linux__)
-    for (int most = CPU_SETSIZE; most <= 1 << 20; most *= 2) {  // the call fails where the machine has more cores
+    // the call fails if the mask is too small for the machine
+    for (int most = CPU_SETSIZE; most <= 1 << 20; most *= 2) {
         cpu_set_t* mask = CPU_ALLOC(static_cast<size_t>(most));
         if (mask == nullptr) break;
         const size_t num_bytes = CPU_ALLOC_SIZE(static_cast<size_t>(most));
@@ -35,7 +36,7 @@ int cores_of_affinity_mask() {
 
 class Pool {
 public:
-    // False where another call has the pool.
+    // Returns false if another call is using the pool.
     bool run(int64_t num_parts, void (*part)(void*, int64_t), void* context) {
         const std::unique_lock<std::mutex> mine(in_use_, std::try_to_lock);
         if (!mine.owns_lock()) return false;
@@ -52,7 +53,7 @@ private:
     void start_workers(int64_t number) {
         try {
             for (; num_workers_ < number; ++num_workers_) std::thread([this] { work(); }).detach();
-        } catch (const std::system_error&) {  // no more threads to be had: those that are there do it
+        } catch (const std::system_error&) {  // cannot start more threads: use the existing ones
         }
     }
 
@@ -81,7 +82,7 @@ private:
     int64_t num_parts_ = 0, next_ = 0, num_running_ = 0, num_workers_ = 0;
 };
 
-// Never freed: its threads sleep until the process ends, and a forked child must not wait for threads that it lacks.
+// Never freed: its threads sleep until exit, and a forked child must not join threads that it does not have.
 std::atomic<Pool*> the_pool{nullptr};
 
 Pool& pool() {

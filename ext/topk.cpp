@@ -1,22 +1,22 @@
-// Top-k: which elements are sent, and their coding. The wire format stands in cuda_src/elements.h.
+// Top-k selection and coding. cuda_src/elements.h has the wire format.
 //
-// Which elements are sent is defined without regard to how they are found, so neither threads nor the instruction
-// set, nor the sample below, change it:
-//   v          = x + residual, rounded to float (x where there is no residual)
-//   size(v)    = bits of |v|; infinity and NaN all count as the bits of infinity, above everything finite
-//   sent       = the first `keep` elements in the order: size descending, then index ascending; zeros are never sent,
-//                so fewer are sent only where fewer are not zero. This is exact: always within 2 % of what was asked.
+// The selection is specified independently of the algorithm, so it does not depend on threads, instruction set or
+// sampling:
+//   v          = x + residual, rounded to float (x if there is no residual)
+//   size(v)    = bits of |v|; Inf and NaN count as the bits of infinity, above all finite values
+//   sent       = the first `keep` elements by descending size, then ascending index. Zeros are never sent, so
+//                fewer are sent only if fewer are nonzero. This is exact, and thus within 2 % of the request.
 //   exponent   = hpcps_topk_exponent of the largest finite size that is sent
 //   half       = hpcps_topk_half(v, exponent)
 //   decoded    = hpcps_topk_value(half, exponent): exact and finite for every finite v
-//   residual   = v - decoded where sent, v where not; where v is not finite (sent or not) the old residual, or 0 where
-//                that is not finite either
+//   residual   = v - decoded if sent, else v; if v is not finite (sent or not) the old residual, or 0 if that
+//                is not finite either
 //
-// How they are found: a sample of v gives a threshold that somewhat more than `keep` elements should reach. One pass
-// over memory adds the residual and collects those (index, value). The exact cut among them comes from histograms of
-// the size, digit by digit: its upper bits, then the next ones in the bin that the cut falls into, and so on. The pass
-// leaves the residual of those that are likely sent as if they were; only where that turns out wrong memory is touched
-// again. Where the sample misled (too few or far too many reach the threshold), all candidates get v back and the
+// Algorithm: a sample of v gives a threshold that somewhat more than `keep` elements should reach. One pass over memory
+// adds the residual and collects these candidates (index, value). A radix select finds the exact cut among them: a
+// histogram of the size's upper bits, then of the next bits within the bin that contains the cut, and so on. The pass
+// speculatively writes the residual of likely candidates as if they were sent, so memory is touched again only for
+// mispredictions. If too few or far too many reach the threshold, the candidates' residuals are reset to v and the
 // histograms run over the whole array.
 #include "topk.h"
 
@@ -33,8 +33,8 @@
 namespace hpcps {
 namespace {
 
-constexpr int64_t CHUNK_ELEMS = 1024;    // looked at between two checks of the room left
-constexpr int64_t SAMPLE_LINES = 4096;   // places in the array, each a cache line
+constexpr int64_t CHUNK_ELEMS = 1024;  // scanned between two checks of the remaining capacity
+constexpr int64_t SAMPLE_LINES = 4096;  // sampled positions, one cache line each
 constexpr int64_t LINE_ELEMS = 16;
 constexpr int64_t SAMPLE_ELEMS = SAMPLE_LINES * LINE_ELEMS;
 
@@ -44,7 +44,7 @@ bool is_finite(const Candidate& candidate) { return hpcps_is_finite(candidate.va
 
 // --- the cut --------------------------------------------------------------------------------------------------------
 
-// Sent are all sizes above the threshold and the first so many that equal it.
+// All sizes above the threshold are sent, and a given number of the first ones that equal it.
 struct Cut {
     uint32_t threshold;
     int64_t num_ties;
@@ -54,12 +54,12 @@ struct Digit {
     int shift, width;
 };
 
-// The cut that sends `keep` of about so many sizes that for_each_size(visit) passes on; threshold 0 where they are no
-// more than that.
+// Finds the cut that sends `keep` of the sizes that for_each_size(visit) yields, given their approximate number. The
+// threshold is 0 if there are at most `keep`.
 template <typename ForEachSize>
 Cut find_cut(int64_t count, const ForEachSize& for_each_size, int64_t keep) {
-    // Narrow bins where there is much to count: magnitudes of gradients fall into few of 2048 bins, and adding to one
-    // bin again and again is slow. Wide ones where clearing the bins would take longer.
+    // Use narrow bins for large inputs: gradient magnitudes fall into few of 2048 bins, and incrementing one bin
+    // repeatedly is slow. Use wide bins if clearing the histogram would dominate.
     const std::vector<Digit> digits = count > 65536 ? std::vector<Digit>{{15, 16}, {0, 15}}
                                                     : std::vector<Digit>{{20, 11}, {10, 10}, {0, 10}};
     std::vector<uint32_t> bins;
@@ -82,11 +82,11 @@ Cut find_cut(int64_t count, const ForEachSize& for_each_size, int64_t keep) {
 
 struct Guess {
     uint32_t threshold;  // at least 1: a zero is never a candidate
-    uint32_t likely;     // about where the cut will be; at least the threshold
-    int64_t limit;       // candidates in one part beyond which the guess counts as wrong; at least keep
+    uint32_t likely;  // the estimated cut; at least the threshold
+    int64_t limit;  // with more candidates in one part, the estimate has failed; at least keep
 };
 
-// Lower edge of the bin that the element of this rank falls into, the largest being of rank 1.
+// Lower edge of the bin that contains the element of this rank; the largest has rank 1.
 uint32_t size_at_rank(const std::vector<uint32_t>& bins, int shift, int64_t rank) {
     size_t bin = bins.size() - 1;
     for (int64_t above = bins[bin]; bin > 0 && above < rank; above += bins[bin]) --bin;
@@ -98,12 +98,12 @@ Guess guess_threshold(const float* x, const float* residual, int64_t numel, int6
     const Guess none{1, HPCPS_INFINITY_BITS, numel};
     if (numel <= SAMPLE_ELEMS) return none;
     const double expected = static_cast<double>(keep) / static_cast<double>(numel) * static_cast<double>(SAMPLE_ELEMS);
-    const double rank = expected + 6.0 * std::sqrt(expected) + 3.0;  // neighbours are alike: a wide margin
+    const double rank = expected + 6.0 * std::sqrt(expected) + 3.0;  // wide margin: neighbors are correlated
     if (rank >= static_cast<double>(SAMPLE_ELEMS)) return none;
     std::vector<uint32_t> sizes(SAMPLE_ELEMS);
     const int64_t stride = numel / SAMPLE_LINES;
     for (int64_t line = 0; line < SAMPLE_LINES; ++line) {
-        const uint32_t scatter = static_cast<uint32_t>(line) * 2654435761u >> 4;  // not in step with rows of a matrix
+        const uint32_t scatter = static_cast<uint32_t>(line) * 2654435761u >> 4;  // avoids aliasing with matrix rows
         const int64_t first = line * stride + scatter % (stride - LINE_ELEMS + 1);
         uint32_t* const to = sizes.data() + line * LINE_ELEMS;
         for (int64_t i = 0; i < LINE_ELEMS; ++i)
@@ -121,13 +121,13 @@ Guess guess_threshold(const float* x, const float* residual, int64_t numel, int6
 
 // The candidates of one part of the array, in ascending order.
 struct Part {
-    Candidate* list;  // room for the limit and one chunk
+    Candidate* list;  // capacity: the limit plus one chunk
     int64_t count = 0;
     int64_t num_not_finite = 0;
-    bool overflowed = false;  // then the list holds what is not finite only, and no more than keep of that
+    bool overflowed = false;  // if set, the list holds only non-finite elements, at most keep
 };
 
-// Forgets all others, and gives them v back.
+// Drops all finite candidates and resets their residuals to v.
 void keep_not_finite(Part& part, float* residual) {
     const int64_t count = part.count;
     part.count = 0;
@@ -168,14 +168,14 @@ void collect_part(Part& part, const float* x, float* residual, int64_t begin, in
 
 // --- the choice -----------------------------------------------------------------------------------------------------
 
-// Leaves what is sent at the front of the list and returns how many that is; the others get v back.
+// Moves the elements to send to the front of the list and returns their number; resets the other residuals to v.
 int64_t choose_among(Candidate* list, int64_t count, int64_t keep, uint32_t likely, float* residual) {
     if (count <= keep) return count;
     const auto for_each_size = [&](const auto& visit) {
         for (int64_t i = 0; i < count; ++i) visit(size_of(list[i].value));
     };
     Cut cut = find_cut(count, for_each_size, keep);
-    // Neither kind of branch below is taken often; that on `sent` would be, and could not be foreseen.
+    // The branches below are rarely taken; a branch on `sent` would be frequent and unpredictable.
     const uint32_t num_wrong_sizes = residual != nullptr && cut.threshold > likely ? cut.threshold - likely : 0;
     int64_t num_sent = 0;
     for (int64_t i = 0; i < count; ++i) {
@@ -193,8 +193,8 @@ int64_t choose_among(Candidate* list, int64_t count, int64_t keep, uint32_t like
     return num_sent;
 }
 
-// The same where the candidates do not do. The list begins with what is not finite and has room for keep; v holds the
-// sums wherever they are finite.
+// The fallback if the candidates are insufficient. The list starts with the non-finite elements and has capacity keep;
+// v holds the sums wherever they are finite.
 int64_t choose_from_all(Candidate* list, int64_t num_not_finite, const float* v, int64_t numel, int64_t keep) {
     if (num_not_finite >= keep) return keep;
     const auto for_each = [&](const auto& visit) {
@@ -242,17 +242,17 @@ uint8_t* write_gaps(const Candidate* sent, int64_t num_sent, uint8_t* out) {
     for (int64_t i = 0; i < num_sent; ++i) {
         uint32_t gap = sent[i].index - next;
         for (; gap >= 1u << 14; gap >>= 7) *out++ = static_cast<uint8_t>(gap | 128);
-        const uint32_t two = gap >= 128;  // no branch: it could not be foreseen
+        const uint32_t two = gap >= 128;  // branch-free, because it is unpredictable
         out[0] = static_cast<uint8_t>(gap | two << 7);
-        out[1] = static_cast<uint8_t>(gap >> 7);  // if it is not of this gap, then a later byte overwrites it
+        out[1] = static_cast<uint8_t>(gap >> 7);  // overwritten later if the gap has only one digit
         out += 1 + two;
         next = sent[i].index + 1;
     }
     return out;
 }
 
-// hpcps_topk_half and hpcps_topk_value, by the vector loops of fp16.
-// The residual is v - rounded_to_half(v) from the likely size on, as the pass leaves it, else v.
+// Computes hpcps_topk_half and hpcps_topk_value with the fp16 vector loops.
+// The pass has left the residual at v - rounded_to_half(v) from the size `likely` upward, else at v.
 void write_halves(const Candidate* sent, int64_t num_sent, int32_t exponent, float* residual, uint32_t likely,
                   uint8_t* out) {
     constexpr int64_t BATCH = 256;
@@ -284,7 +284,7 @@ int64_t write_payload(const Candidate* sent, int64_t num_sent, float* residual, 
     return halves + 2 * num_sent - out;
 }
 
-// Moves on past one gap; false where the bytes end before it does or it is too long.
+// Reads one gap; returns false if it is truncated or too long.
 bool read_gap(const uint8_t*& at, const uint8_t* end, int64_t& gap) {
     gap = 0;
     for (int digit = 0; digit < HPCPS_TOPK_GAP_BYTES && at != end; ++digit) {
@@ -345,7 +345,7 @@ Encoded encode_topk(const float* x, float* residual, uint8_t* out, int64_t numel
     }
     const bool misled = overflowed || (count < keep && guess.threshold > 1);
     Candidate* list = lists.get();
-    for (Part& part : parts) {  // close up the lists
+    for (Part& part : parts) {  // concatenate the lists
         if (misled) keep_not_finite(part, residual);
         list = std::copy(part.list, part.list + part.count, list);
     }
@@ -379,7 +379,7 @@ TopkReader::TopkReader(const uint8_t* payload, int64_t num_bytes) {
     if (size_by_header(header) != num_bytes || !header_fault(header, TOPK_MOST_ELEMS).empty()) header = Header{};
     gap_ = payload + HPCPS_TOPK_HEADER;
     gaps_end_ = gap_ + header.gap_bytes;
-    half_ = gaps_end_ - 2;  // advance steps onto the first
+    half_ = gaps_end_ - 2;  // advance() moves to the first value
     num_left_ = int64_t{header.count} + 1;
     unit_ = hpcps_power_of_two(header.exponent);
     advance();

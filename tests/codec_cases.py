@@ -1,6 +1,6 @@
-"""Inputs that codecs must stand, and a digest of all that a set of kernels makes of them.
+"""Edge-case inputs for the codecs, and a digest of a kernel implementation's results on them.
 
-Run as a program it prints the digests of the kernels that the environment chooses, as JSON.
+As a program, it prints the digests of the kernels that the environment selects, as JSON.
 """
 
 from __future__ import annotations

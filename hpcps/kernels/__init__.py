@@ -1,13 +1,13 @@
-"""The kernels of the servers and the codecs: the built module where there is one, else the same in numpy.
+"""The CPU kernels of the servers and codecs: the C++ extension if it is built, else a bit-identical numpy fallback.
 
-Both give the same bits. Arrays of numbers are one-dimensional, contiguous, of float32 or float64, and are never
-converted or copied: a wrong kind of array is a ``TypeError``, a wrong size, misaligned or shared memory a
-``ValueError``, each before any effect. Payloads are one-dimensional, contiguous arrays of uint8, at any address.
-The built kernels release the GIL; the codecs and RowTable use several threads for large arrays.
-`hpcps.kernels.load.Kernels` describes each function, `hpcps.kernels.reference.rows` the classes.
+Numeric arrays are one-dimensional, contiguous, float32 or float64, and are never converted or copied. Payloads are
+one-dimensional, contiguous uint8 arrays with any alignment. A wrong array type raises ``TypeError``; a wrong size, or
+misaligned or overlapping memory, raises ``ValueError``; both before any effect. The extension releases the GIL, and its
+codecs and RowTable use several threads for large arrays. `hpcps.kernels.load.Kernels` documents the functions,
+`hpcps.kernels.reference.rows` the classes.
 
-Environment, read once at import: ``HPCPS_NATIVE=off`` takes numpy; ``HPCPS_ISA`` (portable, avx2, auto) chooses
-among the built kernels.
+Environment variables, read once at import: ``HPCPS_NATIVE=off`` forces numpy; ``HPCPS_ISA`` (portable, avx2, auto)
+selects the extension's instruction set.
 """
 
 from __future__ import annotations
@@ -56,15 +56,15 @@ if not TYPE_CHECKING:
 
 
 def available() -> bool:
-    """True where the built kernels are in use."""
+    """Return whether the C++ extension is in use."""
     return not _why_not
 
 
 def why_not() -> str:
-    """Why numpy is in use instead of the built kernels, with the remedy; empty where they are."""
+    """Return why the numpy fallback is in use and how to fix that; empty if the extension is in use."""
     return _why_not
 
 
 def isa() -> str:
-    """Which kernels are in use: ``avx2``, ``portable`` or ``numpy``."""
+    """Return the kernels in use: ``avx2``, ``portable`` or ``numpy``."""
     return _kernels.isa

@@ -1,4 +1,4 @@
-"""What the kernels do, and which set of them this process uses: the built module, or the same in numpy and why."""
+"""The kernel interface, and the choice between the C++ extension and the numpy fallback."""
 
 from __future__ import annotations
 
@@ -18,59 +18,55 @@ _MODULE = "hpcps._native"
 
 
 class Kernels(Protocol):
-    """What the built module and the numpy reference both offer."""
+    """The interface of both the extension and the numpy reference."""
 
     isa: str
     RowMemory: type[RowMemory]
     RowTable: type[RowTable]
 
     def checksum(self, data: Bytes) -> int:
-        """Hash bytes against accidental damage, not against an adversary.
+        """Return a non-cryptographic checksum from 0 to 2^63 - 1, which fits an int64 header field.
 
-        The value is the same on every machine and with every set of kernels; ``ext/checksum.cpp`` defines it.
+        The value is the same on every machine and in every implementation; ``ext/checksum.cpp`` defines it.
 
         Args:
-            data: one-dimensional uint8 array, any length and alignment.
-
-        Returns:
-            A number from 0 to 2^63 - 1, so that it fits an int64 header field.
+            data: one-dimensional uint8 array of any length and alignment.
         """
 
     def encode(
         self, codec: int, x: RealArray, out: Bytes, *, residual: RealArray | None = None, keep: int = 0
     ) -> tuple[int, int]:
-        """Encode ``x + residual`` and leave in the residual what the payload does not hold.
+        """Encode ``x + residual`` and store the encoding error in the residual.
 
-        Where the sum, or its block of int8 or onebit, is not finite, the residual keeps what it had (0 where that was
-        not finite either), so nothing that is not finite ever enters it.
+        The residual never becomes non-finite: where the sum, or its int8 or onebit block, is not finite, the residual
+        keeps its value (or becomes 0 if that was not finite either).
 
         Args:
-            codec: number of the codec, see `hpcps.core.plan.Codec`.
-            x: float32; none and fp32 take float64 too.
-            out: written from its start; at least `hpcps.core.plan.CodecSpec.wire_bytes` long.
-            residual: dtype and length of x, read and written; None: no error feedback.
-            keep: elements to send, for topk only: 1 to the length of x. It sends exactly so many, or all that are not
-                zero: the largest ones, of equal ones the first.
+            codec: wire number of a member of `hpcps.compression.spec.Codec`.
+            x: float32; none and fp32 also accept float64.
+            out: receives the payload; at least `hpcps.compression.spec.CodecSpec.wire_bytes` long.
+            residual: same dtype and length as x, updated in place; None for no error feedback.
+            keep: for topk only, 1 to the length of x. Exactly this many elements are sent, or all nonzero ones if there
+                are fewer: the largest magnitudes, with ties broken by index.
 
-        Returns:
-            Bytes written, and how many elements of the sum are not finite.
+        Returns: the payload size in bytes, and the number of non-finite elements in the sum.
 
         Raises:
-            TypeError: an array of another kind.
-            ValueError: unknown codec, lengths do not fit, memory is shared or misaligned.
+            TypeError: wrong array type.
+            ValueError: unknown codec, mismatched lengths, or overlapping or misaligned memory.
         """
 
     def decode(self, codec: int, payload: Bytes, out: RealArray) -> None:
-        """Write the elements that a payload holds.
+        """Decode a payload into ``out``.
 
         Args:
-            codec: the one it was encoded with.
-            payload: its bytes, no more and no less.
-            out: float32; for none the dtype of what was encoded, for fp32 either; its length says how many elements.
+            codec: the payload's codec.
+            payload: exactly the payload's bytes.
+            out: as long as the encoded array; float32, the encoded dtype for none, or either dtype for fp32.
 
         Raises:
-            TypeError: an array of another kind.
-            ValueError: the payload is no valid encoding of so many elements, or memory is shared or misaligned.
+            TypeError: wrong array type.
+            ValueError: the payload is invalid for this length, or memory is overlapping or misaligned.
         """
 
     def decode_accumulate(
@@ -82,77 +78,77 @@ class Kernels(Protocol):
         *,
         assign: bool = False,
     ) -> None:
-        """Do ``acc += sum of weights[i] * elements of payloads[i]`` in one pass over memory, in the order given.
+        """Compute ``acc += sum of weights[i] * decoded(payloads[i])`` in order, in one pass over memory.
 
-        Weights are rounded to acc's dtype first; product and sum round separately. Payloads of int8 that follow each
-        other with one weight are summed as integers first, block by block, where they share a scale.
+        Weights are first rounded to acc's dtype; product and sum are rounded separately. Consecutive int8 payloads with
+        equal weights are first summed as integers in the blocks where their scales are equal.
 
         Args:
-            acc: written; float32; float64 for none and fp32 only.
-            payloads: at least one, of acc's length.
-            codecs: one for each payload.
-            weights: one factor for each payload.
-            assign: what acc held does not matter.
+            acc: updated in place; float32, or float64 for none and fp32.
+            payloads: at least one; each encodes as many elements as acc has.
+            codecs: one per payload.
+            weights: one per payload.
+            assign: overwrite acc instead of adding to it.
 
         Raises:
-            TypeError: an array of another kind.
-            ValueError: counts differ, a payload is no valid encoding of so many elements (says which, what it has and
-                what it needs), or memory is shared or misaligned. Nothing is changed.
+            TypeError: wrong array type.
+            ValueError: the lists differ in length, a payload is invalid (the message says which and why), or memory is
+                overlapping or misaligned. acc is unchanged.
         """
 
     def unique_ids(self, ids: Ids, unique: Ids, places: Ids) -> int:
-        """Find each id of a batch once; returns how many there are.
+        """Deduplicate a batch of ids and return the number of distinct ones.
 
         Args:
-            ids: any int64.
-            unique: of the same size; they are written to its beginning, rising.
-            places: of the same size; written: where each id stands among them.
+            ids: any int64 values.
+            unique: same size; receives the distinct ids at its start, in ascending order.
+            places: same size; receives the index of each id in ``unique``.
 
         Raises:
-            TypeError: an array of another kind.
-            ValueError: sizes differ, or memory is shared.
+            TypeError: wrong array type.
+            ValueError: the sizes differ, or memory overlaps.
         """
 
     def find_ids(self, known: Ids, ids: Ids, places: Ids) -> None:
-        """Find ids among others.
+        """Look up ids in a sorted array.
 
         Args:
-            known: rising.
-            ids: any; it is quickest where they rise too.
-            places: one for each id; written: where it stands among the known ones, or -1.
+            known: in ascending order.
+            ids: in any order; ascending is fastest.
+            places: receives the index of each id in ``known``, or -1.
 
         Raises:
-            TypeError: an array of another kind.
-            ValueError: sizes differ, or memory is shared.
+            TypeError: wrong array type.
+            ValueError: the sizes differ, or memory overlaps.
         """
 
     def sum_rows(self, places: Ids, gradients: Floats, out: Floats, dim: int) -> None:
-        """Give each row of a batch the sum of its gradients, added up in the order given.
+        """Sum the gradients of each row of a batch, in the given order.
 
         Args:
-            places: of the batch's ids, rows of out.
-            gradients: float32, ``dim`` a row; each row is that of as many places, which follow each other.
-            out: float32, ``dim`` a row; written.
-            dim: values of a row.
+            places: the row of ``out`` for each id of the batch.
+            gradients: float32, ``dim`` per row; each row belongs to an equally long run of consecutive places.
+            out: float32, ``dim`` per row; receives the sums.
+            dim: elements per row.
 
         Raises:
-            TypeError: an array of another kind.
-            ValueError: sizes do not fit, a place is no row, or memory is shared.
+            TypeError: wrong array type.
+            ValueError: mismatched sizes, a place out of range, or overlapping memory.
         """
 
     def set_num_threads(self, number: int) -> None:
-        """Let one call of a codec use so many threads, at least 1; no result depends on it.
+        """Set the maximum threads per codec call. Results do not depend on it.
 
         Raises:
-            ValueError: below 1 or above 4096.
+            ValueError: the number is below 1 or above 4096.
         """
 
     def num_threads(self) -> int:
-        """Threads that one call of a codec may use: what was set, else the cores this process may run on."""
+        """Return the maximum threads per codec call; the default is the size of the process's CPU affinity mask."""
 
 
 def load_kernels() -> tuple[Kernels, str]:
-    """The kernels to use and, for numpy, the reason with its remedy."""
+    """Return the kernels to use and, if they are the numpy fallback, the reason and the fix."""
     in_numpy = cast(Kernels, reference)
     setting = os.environ.get("HPCPS_NATIVE", "").lower() or "auto"
     if setting not in ("auto", "off"):
@@ -168,6 +164,6 @@ def load_kernels() -> tuple[Kernels, str]:
         )
     except ImportError as error:
         cause = str(error.__cause__ or error)
-        if cause.startswith("cannot "):  # the module's own message, whole as it is
+        if cause.startswith("cannot "):  # the extension's message is already complete
             return in_numpy, cause
         return in_numpy, f"cannot import {_MODULE}: {cause}; install hpcps again with HPCPS_EXT=on"

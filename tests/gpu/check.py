@@ -1,9 +1,8 @@
-"""What `make gpu-check` runs: on a machine with a GPU it builds, tests and times everything there, in under 5 minutes.
+"""`make gpu-check`: builds, tests and benchmarks everything on a machine with a GPU, in under 5 minutes.
 
-Builds the extension in place with CUDA for the GPU that is there (where nvcc is), times every kernel beside a copy on
-the device, through CuPy and through the extension, whichever there are, trains whole jobs there, and runs tests/gpu and
-tests/device. Ends with lines `figure NAME VALUE BAR ok|SHORT`; one that falls short is no failure, a test that fails
-is. Without a GPU it says so and runs the tests on the CPU. Installs nothing.
+Builds the extension in place for the local GPU (if nvcc is available), times every kernel against a device copy through
+CuPy and the extension, trains whole jobs, and runs tests/gpu and tests/device. Prints lines `figure NAME VALUE BAR
+ok|SHORT` at the end; only a failed test fails the run. Without a GPU it runs the tests on the CPU. Installs nothing.
 
     python tests/gpu/check.py [--elems N] [--no-build]
 """

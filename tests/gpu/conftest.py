@@ -1,4 +1,4 @@
-"""The device room's tests run in each place that there is; the shim's order of threads is drawn by each test's seed."""
+"""Runs the GPU kernel tests on every available backend. Each test's seed determines the shim's thread order."""
 
 from __future__ import annotations
 

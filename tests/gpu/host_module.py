@@ -1,6 +1,6 @@
-"""The CUDA kernels on the CPU: a stand-in for ``cupy.RawModule`` with numpy arrays.
+"""The CUDA kernels on the CPU: a mock ``cupy.RawModule`` for numpy arrays.
 
-The library is built by g++ from the sources of the package and the shim beside this file, once for each state of them.
+g++ builds the library from the package's sources and the shim in this directory, once per version of them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Runs top-k by the shim without the barrier of a line; ends with 0 if all is right all the same.
+"""Runs top-k on the shim without the barrier at one line; exits with 0 if the result is still correct.
 
 python mutant.py LINE    (-1: with all barriers)
 """

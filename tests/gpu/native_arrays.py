@@ -1,6 +1,6 @@
-"""Arrays on the device through ``hpcps._native.cuda_*``, for machines with nvcc and a GPU but no CuPy.
+"""Device arrays through ``hpcps._native.cuda_*``, for machines with nvcc and a GPU but no CuPy.
 
-Only what the device room asks of an array module. One stream, and every read waits.
+Implements only what `hpcps.kernels.gpu` needs. It uses one stream, and every read synchronizes.
 """
 
 from __future__ import annotations

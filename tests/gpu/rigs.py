@@ -1,4 +1,4 @@
-"""The places where the device room can run: the shim on this CPU, a GPU through CuPy, a GPU through the extension."""
+"""The backends for the GPU kernel tests: the shim on the CPU, a GPU through CuPy, a GPU through the extension."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Damaged payloads through the kernels on arrays of exactly their size, for AddressSanitizer to watch.
+"""Feeds corrupted payloads in exactly sized arrays to the kernels, under AddressSanitizer.
 
 python shim_fuzz.py LIBRARY ROUNDS SEED
 """

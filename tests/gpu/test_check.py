@@ -1,4 +1,4 @@
-"""What runs on a machine with a GPU runs here too: the extension's functions are played by the shim and host memory."""
+"""Tests `make gpu-check` without a GPU: the shim and host memory mock the extension's CUDA functions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The kernels compile for GPUs, by both compilers and for the generations that each knows. Needs no GPU."""
+"""The kernels compile with nvcc and NVRTC for every GPU architecture that each supports. Needs no GPU."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The device room without kernels: finding a device and kernels, the text that CuPy compiles."""
+"""`hpcps.kernels.gpu` without running kernels: device detection, kernel loading, and the source that CuPy compiles."""
 
 from __future__ import annotations
 

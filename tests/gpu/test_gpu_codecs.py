@@ -1,4 +1,4 @@
-"""The codecs of the device: payloads, residuals and sums bit for bit as those of the CPU, in any order of threads."""
+"""The GPU codecs' payloads, residuals and sums are bit-identical to the CPU's, in any thread order."""
 
 from __future__ import annotations
 

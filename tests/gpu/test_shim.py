@@ -1,4 +1,4 @@
-"""The shim itself: it notices wrong kernels and wrong calls, and it depends on its seed only."""
+"""The CUDA shim detects faulty kernels and calls, and is deterministic for a given seed."""
 
 from __future__ import annotations
 

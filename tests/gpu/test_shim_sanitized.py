@@ -1,4 +1,4 @@
-"""The kernels under AddressSanitizer and UBSan: whatever a payload holds, nothing beyond the arrays is touched."""
+"""The kernels under AddressSanitizer and UBSan: no payload causes an out-of-bounds access."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What tests of codecs share: one body over the numpy reference and the built module."""
+"""Runs each codec test on the numpy reference and on the C++ extension."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The checksum: one definition, three ways to compute it, and the damage it must find."""
+"""Three implementations of the checksum agree, and it detects corruption."""
 
 from __future__ import annotations
 

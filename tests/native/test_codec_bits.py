@@ -1,4 +1,4 @@
-"""Payloads, residuals and sums: one body over numpy and every set of built kernels, bit for bit."""
+"""Payloads, residuals and sums are bit-identical in numpy and in every instruction set of the extension."""
 
 from __future__ import annotations
 

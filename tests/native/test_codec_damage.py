@@ -1,4 +1,4 @@
-"""Payloads that are no encoding: each is refused with its reason, or holds what it says; nothing else is touched."""
+"""A corrupted payload is rejected with a reason or decoded as written; no other memory is touched."""
 
 from __future__ import annotations
 

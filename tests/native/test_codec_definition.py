@@ -1,4 +1,4 @@
-"""Every codec against its definition, element by element in exact arithmetic: what is sent, decoded, left and added."""
+"""Every codec against its specification, per element in exact arithmetic: payload, decoded values, residual, sums."""
 
 from __future__ import annotations
 

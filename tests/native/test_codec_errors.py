@@ -1,4 +1,4 @@
-"""What codecs refuse of their arguments, with what words, and that nothing has happened before."""
+"""The codecs reject invalid arguments with the documented messages and before any effect."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def floats(numel: int = NUMEL, dtype: str = "float32") -> np.ndarray:
     return np.ones(numel, dtype=dtype)
 
 
-def room(text: str = "fp16", numel: int = NUMEL, itemsize: int = 4) -> np.ndarray:
+def buf(text: str = "fp16", numel: int = NUMEL, itemsize: int = 4) -> np.ndarray:
     return np.zeros(CodecSpec.parse(text).wire_bytes(numel, itemsize), dtype=np.uint8)
 
 
@@ -31,20 +31,20 @@ def read_only(array: np.ndarray) -> np.ndarray:
 @pytest.mark.parametrize("number", [-1, 7, 8, 255])
 def test_an_unknown_codec_is_refused_with_its_number(codecs, number):
     acc = np.zeros(NUMEL, dtype=np.float32)
-    want = rf"unknown codec {number}, need 0 to 6; see hpcps.core.plan.Codec$"
+    want = rf"unknown codec {number}, need 0 to 6; see hpcps.compression.spec.Codec$"
     with pytest.raises(ValueError, match=f"^cannot encode x: {want}"):
-        codecs.encode(number, floats(), room())
+        codecs.encode(number, floats(), buf())
     with pytest.raises(ValueError, match=f"^cannot decode payload: {want}"):
-        codecs.decode(number, room(), acc)
+        codecs.decode(number, buf(), acc)
     with pytest.raises(ValueError, match=rf"^cannot decode_accumulate payloads\[1\]: {want}"):
-        codecs.decode_accumulate(acc, [room(), room()], [2, number], [1.0, 1.0])
+        codecs.decode_accumulate(acc, [buf(), buf()], [2, number], [1.0, 1.0])
     assert not acc.any()
 
 
 # arguments of encode, the error, and its message after "cannot encode "; None where the binding has words of its own
 ENCODE = {
     "short": (
-        (2, floats(), room()[1:]),
+        (2, floats(), buf()[1:]),
         ValueError,
         "out: 599 bytes, need 600 for 300 elements with fp16; see CodecSpec",
     ),
@@ -54,39 +54,39 @@ ENCODE = {
         "out: 26 bytes, need 27 for 300 elements with topk; see CodecSpec.wire_bytes",
     ),
     "no bytes": ((2, floats(), floats()), TypeError, "out: dtype float32, need uint8; view it as uint8"),
-    "signed bytes": ((2, floats(), room().view(np.int8)), TypeError, "out: dtype int8, need uint8; view it as uint8"),
-    "out of two dimensions": ((2, floats(), room().reshape(2, -1)), TypeError, "out: 2 dimensions, need 1; flatten"),
+    "signed bytes": ((2, floats(), buf().view(np.int8)), TypeError, "out: dtype int8, need uint8; view it as uint8"),
+    "out of two dimensions": ((2, floats(), buf().reshape(2, -1)), TypeError, "out: 2 dimensions, need 1; flatten"),
     "out with holes": ((2, floats(), np.zeros(2000, np.uint8)[::2]), TypeError, "out: its elements are not contiguous"),
-    "read-only out": ((2, floats(), read_only(room())), TypeError, None),
-    "half": ((2, floats(dtype="float16"), room()), TypeError, "x: dtype float16, need float32 or float64; convert it"),
-    "integers": ((2, floats(dtype="int32"), room()), TypeError, "x: dtype int32, need float32 or float64; convert it"),
-    "double": ((2, floats(dtype="float64"), room()), TypeError, "x: dtype float64, codec fp16 needs float32; convert"),
-    "x with holes": ((2, floats(600)[::2], room()), TypeError, "x: its elements are not contiguous; pass a contiguous"),
-    "x misaligned": ((2, misaligned(), room()), ValueError, "x: its memory is not aligned to its elements; copy it"),
-    "a list": ((2, [1.0] * NUMEL, room()), TypeError, None),
-    "other byte order": ((2, floats().astype(">f4"), room()), TypeError, None),
+    "read-only out": ((2, floats(), read_only(buf())), TypeError, None),
+    "half": ((2, floats(dtype="float16"), buf()), TypeError, "x: dtype float16, need float32 or float64; convert it"),
+    "integers": ((2, floats(dtype="int32"), buf()), TypeError, "x: dtype int32, need float32 or float64; convert it"),
+    "double": ((2, floats(dtype="float64"), buf()), TypeError, "x: dtype float64, codec fp16 needs float32; convert"),
+    "x with holes": ((2, floats(600)[::2], buf()), TypeError, "x: its elements are not contiguous; pass a contiguous"),
+    "x misaligned": ((2, misaligned(), buf()), ValueError, "x: its memory is not aligned to its elements; copy it"),
+    "a list": ((2, [1.0] * NUMEL, buf()), TypeError, None),
+    "other byte order": ((2, floats().astype(">f4"), buf()), TypeError, None),
     "long residual": (
-        (2, floats(), room(), floats(301)),
+        (2, floats(), buf(), floats(301)),
         ValueError,
         "residual: 301 elements, x has 300; pass arrays of one size",
     ),
     "residual of another dtype": (
-        (2, floats(), room(), floats(dtype="float64")),
+        (2, floats(), buf(), floats(dtype="float64")),
         TypeError,
         "residual: dtype float64, x is float32; pass arrays of one dtype",
     ),
-    "residual misaligned": ((2, floats(), room(), misaligned()), ValueError, "residual: its memory is not aligned"),
-    "read-only residual": ((2, floats(), room(), read_only(floats())), TypeError, None),
-    "keep of fp16": ((2, floats(), room(), None, 3), ValueError, "x: keep is 3, codec fp16 takes none; leave it out"),
-    "no keep": ((6, floats(), room("none")), ValueError, "x: keep is 0, topk of 300 elements needs 1 to 300; see"),
+    "residual misaligned": ((2, floats(), buf(), misaligned()), ValueError, "residual: its memory is not aligned"),
+    "read-only residual": ((2, floats(), buf(), read_only(floats())), TypeError, None),
+    "keep of fp16": ((2, floats(), buf(), None, 3), ValueError, "x: keep is 3, codec fp16 takes none; leave it out"),
+    "no keep": ((6, floats(), buf("none")), ValueError, "x: keep is 0, topk of 300 elements needs 1 to 300; see"),
     "large keep": (
-        (6, floats(), room("none"), None, 301),
+        (6, floats(), buf("none"), None, 301),
         ValueError,
         "x: keep is 301, topk of 300 elements needs 1 to",
     ),
-    "negative keep": ((6, floats(), room("none"), None, -1), ValueError, "x: keep is -1, topk of 300 elements needs"),
+    "negative keep": ((6, floats(), buf("none"), None, -1), ValueError, "x: keep is -1, topk of 300 elements needs"),
     "keep of nothing": (
-        (6, floats(0), room("none"), None, 1),
+        (6, floats(0), buf("none"), None, 1),
         ValueError,
         "x: keep is 1, topk of 0 elements needs 0 to 0",
     ),
@@ -109,7 +109,7 @@ def test_encode_refuses_wrong_arguments_before_any_effect(codecs, case):
 def test_exactly_the_bytes_of_the_spec_are_enough_and_one_less_is_not(codecs, text):
     spec = CodecSpec.parse(text)
     for numel in (1, 255, 256, 257, 5000):
-        x, out = floats(numel), room(text, numel)
+        x, out = floats(numel), buf(text, numel)
         codecs.encode(int(spec.codec), x, out, keep=spec.keep(numel))
         with pytest.raises(ValueError, match=f"bytes, need {out.size} for {numel} elements"):
             codecs.encode(int(spec.codec), x, out[1:], keep=spec.keep(numel))
@@ -120,11 +120,11 @@ def test_only_values_sent_as_they_are_may_be_float64(codecs, number):
     name = Codec(number).name.lower()
     acc = floats(dtype="float64")
     with pytest.raises(TypeError, match=f"^cannot encode x: dtype float64, codec {name} needs float32; convert it"):
-        codecs.encode(number, acc, room("none"), keep=0)
+        codecs.encode(number, acc, buf("none"), keep=0)
     with pytest.raises(TypeError, match=f"^cannot decode out: dtype float64, codec {name} needs float32; convert it"):
-        codecs.decode(number, room(), acc)
+        codecs.decode(number, buf(), acc)
     with pytest.raises(TypeError, match=f"^cannot decode_accumulate acc: dtype float64, codec {name} needs float32"):
-        codecs.decode_accumulate(acc, [room()], [number], [1.0])
+        codecs.decode_accumulate(acc, [buf()], [number], [1.0])
 
 
 def test_arrays_that_share_memory_are_refused(codecs):
@@ -134,13 +134,13 @@ def test_arrays_that_share_memory_are_refused(codecs):
     with pytest.raises(ValueError, match="^cannot encode out: it shares memory with x; pass separate arrays$"):
         codecs.encode(2, x, payload)
     with pytest.raises(ValueError, match="^cannot encode residual: it shares memory with x; pass separate arrays$"):
-        codecs.encode(2, x, room(), residual=x)
+        codecs.encode(2, x, buf(), residual=x)
     with pytest.raises(ValueError, match="^cannot encode residual: it shares memory with out; pass separate arrays$"):
         codecs.encode(2, floats(), payload, residual=x)
     with pytest.raises(ValueError, match="^cannot decode payload: it shares memory with out; pass separate arrays$"):
         codecs.decode(2, payload, x)
     with pytest.raises(ValueError, match=r"^cannot decode_accumulate payloads\[1\]: it shares memory with acc; pass"):
-        codecs.decode_accumulate(x, [room(), payload], [2, 2], [1.0, 1.0])
+        codecs.decode_accumulate(x, [buf(), payload], [2, 2], [1.0, 1.0])
     assert not buffer.any()
 
 
@@ -163,7 +163,7 @@ def test_inputs_may_be_read_only(codecs):
 
 
 def test_outputs_may_not_be_read_only(codecs):
-    acc, payload = read_only(floats()), room()
+    acc, payload = read_only(floats()), buf()
     with pytest.raises(TypeError):
         codecs.decode(2, payload, acc)
     with pytest.raises(TypeError):
@@ -173,19 +173,19 @@ def test_outputs_may_not_be_read_only(codecs):
 
 DECODE = {
     "half": (
-        (2, room(), floats(dtype="float16")),
+        (2, buf(), floats(dtype="float16")),
         TypeError,
         "out: dtype float16, need float32 or float64; convert it",
     ),
-    "out with holes": ((2, room(), floats(600)[::2]), TypeError, "out: its elements are not contiguous"),
-    "out misaligned": ((2, room(), misaligned()), ValueError, "out: its memory is not aligned to its elements"),
+    "out with holes": ((2, buf(), floats(600)[::2]), TypeError, "out: its elements are not contiguous"),
+    "out misaligned": ((2, buf(), misaligned()), ValueError, "out: its memory is not aligned to its elements"),
     "payload of floats": (
         (2, floats(150), floats()),
         TypeError,
         "payload: dtype float32, need uint8; view it as uint8",
     ),
     "payload with holes": ((2, np.zeros(1200, np.uint8)[::2], floats()), TypeError, "payload: its elements are not"),
-    "two dimensions": ((2, room().reshape(2, -1), floats()), TypeError, "payload: 2 dimensions, need 1; flatten it"),
+    "two dimensions": ((2, buf().reshape(2, -1), floats()), TypeError, "payload: 2 dimensions, need 1; flatten it"),
 }
 
 
@@ -224,7 +224,7 @@ def test_decode_accumulate_names_the_wrong_payload_and_the_wrong_count(codecs):
 def test_codecs_may_be_given_by_name(codecs):
     """An IntEnum is a number too."""
     x, acc = floats(), floats()
-    out = room("int8")
+    out = buf("int8")
     codecs.encode(Codec.INT8, x, out)
     codecs.decode(Codec.INT8, out, acc)
     codecs.decode_accumulate(acc, [out], [Codec.INT8], [1.0])

@@ -1,4 +1,4 @@
-"""Which kernels a process uses, why, and that all of them give the same bits."""
+"""The choice between the extension and numpy, its reported reason, and that all choices are bit-identical."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sources that the CPU build, nvcc and CuPy compile: element functions, wire formats and CUDA kernels. No Python."""
+"""Element functions, wire formats and CUDA kernels, compiled by the CPU build, nvcc and CuPy. Contains no Python."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-// Element functions and wire formats, once for all: the CPU build, nvcc, NVRTC (CuPy's RawModule, this text as it
-// is) and the host shim of the tests. Includes nothing where NVRTC reads it. Every function gives the same bits on
-// every processor, except that the digits of a NaN may differ on a GPU. Words on the wire are little-endian and stand
-// at any address.
+// Element functions and wire formats, shared by the CPU build, nvcc, NVRTC (CuPy's RawModule compiles this text) and
+// the tests' host shim. Includes nothing under NVRTC. Every function is bit-identical on all CPUs and GPUs, except for
+// NaN payload bits on a GPU. Words on the wire are little-endian and may be unaligned.
 //
 // codec   payload of n elements                                                                  element
 // fp16    | n half |                                                                             2 B
@@ -9,12 +8,12 @@
 // int8    | ceil(n/256) scale bytes | n int8 |              value = int8 * 2^(scale byte - 127)    1.004 B
 // onebit  | ceil(n/256) float scales | ceil(n/8) bytes |    value = +-scale, bit set: minus        0.141 B
 // topk    | count, gap bytes, exponent, 0: 4 B each | gaps | count half |                         about 3.3 B a value sent
-//         a gap is the number of elements left out before this one, in base 128, low digits first, high bit set
+//         a gap is the number of elements skipped before this one, in base 128, low digits first, high bit set
 //         on all digits but the last; value = half * 2^exponent
 //
-// What is not finite stays visible: fp16 and bf16 carry it; an int8 block gets the scale byte 255 and a onebit block
-// a scale of NaN, and all of their elements then read as NaN; topk sends it. What is finite stays finite:
-// a value beyond the largest half or bfloat16 is sent as that, and the rest is the residual's.
+// Non-finite values stay visible: fp16, bf16 and topk send them; an int8 block gets the scale byte 255 and a onebit
+// block a NaN scale, so all their elements decode to NaN. Finite values stay finite: a value above the largest half or
+// bfloat16 saturates, and the excess goes into the residual.
 #pragma once
 #if defined(__CUDACC_RTC__)
 typedef signed char int8_t;
@@ -87,7 +86,7 @@ HPCPS_ELEMENT float hpcps_power_of_two(int32_t exponent) { return hpcps_float((u
 
 // --- fp16 -----------------------------------------------------------------------------------------------------------
 
-// Nearest, ties to even, as processors do; infinity and NaN are kept.
+// Rounds to nearest even, like the hardware; Inf and NaN are kept.
 HPCPS_ELEMENT uint16_t hpcps_half_of(float value) {
 #if defined(__CUDA_ARCH__)
     uint16_t half;
@@ -118,7 +117,7 @@ HPCPS_ELEMENT float hpcps_of_half(uint16_t half) {
 #endif
 }
 
-// What codecs send: finite values beyond the range become the largest half.
+// The codecs' conversion: finite values out of range saturate to the largest half.
 HPCPS_ELEMENT uint16_t hpcps_half_sent(float value) {
     const uint32_t size = hpcps_magnitude(value);
     const int beyond = size > HPCPS_HALF_MAX_BITS && size < HPCPS_INFINITY_BITS;
@@ -130,7 +129,7 @@ HPCPS_ELEMENT uint16_t hpcps_half_sent(float value) {
 
 HPCPS_ELEMENT float hpcps_of_bfloat(uint16_t bfloat) { return hpcps_float((uint32_t)bfloat << 16); }
 
-// Nearest, ties to even; finite values beyond the range become the largest bfloat16; infinity and NaN are kept.
+// Rounds to nearest even; finite values out of range saturate to the largest bfloat16; Inf and NaN are kept.
 HPCPS_ELEMENT uint16_t hpcps_bfloat_sent(float value) {
     const uint32_t bits = hpcps_bits(value), size = bits & 0x7fffffffu;
     uint32_t bfloat = (bits + 0x7fffu + ((bits >> 16) & 1u)) >> 16;
@@ -141,9 +140,9 @@ HPCPS_ELEMENT uint16_t hpcps_bfloat_sent(float value) {
 
 // --- int8 -----------------------------------------------------------------------------------------------------------
 
-// Scale byte of a block whose largest magnitude has these bits: the smallest power of two that keeps all elements
-// within 127 when they are rounded. Products with it are exact, and blocks of several senders often share it. What is
-// left is exact too: at most half a scale, or a whole one where hpcps_int8_limit cuts.
+// Scale byte of a block, given the bits of its largest magnitude: the smallest power of two that keeps all rounded
+// elements within 127. Products with it are exact, and blocks of different senders often share it. The residual is
+// exact too: at most half a scale, or a whole one if hpcps_int8_limit clamps.
 HPCPS_ELEMENT uint8_t hpcps_int8_scale_byte(uint32_t largest) {
     if (largest >= HPCPS_INFINITY_BITS) return HPCPS_INT8_NOT_FINITE;
     if (largest == 0u) return 0;
@@ -152,10 +151,10 @@ HPCPS_ELEMENT uint8_t hpcps_int8_scale_byte(uint32_t largest) {
     return (uint8_t)(byte < HPCPS_INT8_SMALLEST ? HPCPS_INT8_SMALLEST : byte);
 }
 
-// Largest magnitude of the elements of a block: at the largest scale byte 64 would already read as infinity.
+// Largest quantized magnitude in a block: with the largest scale byte, 64 would already decode to infinity.
 HPCPS_ELEMENT int32_t hpcps_int8_limit(uint8_t byte) { return byte == HPCPS_INT8_LARGEST ? 63 : 127; }
 
-// Factor of the elements; a byte that no encoder writes reads as some finite power of two or NaN.
+// The scale of a block; a byte that no encoder writes decodes to a finite power of two or NaN.
 HPCPS_ELEMENT float hpcps_int8_scale(uint8_t byte) {
     return byte == HPCPS_INT8_NOT_FINITE ? hpcps_float(HPCPS_NAN_BITS)
            : byte == 0                   ? 0.0f
@@ -165,12 +164,12 @@ HPCPS_ELEMENT float hpcps_int8_scale(uint8_t byte) {
 // 1 / scale, for bytes from HPCPS_INT8_SMALLEST to HPCPS_INT8_LARGEST.
 HPCPS_ELEMENT float hpcps_int8_inverse(uint8_t byte) { return hpcps_float((uint32_t)(254 - byte) << 23); }
 
-// Nearest, ties to even: adding and taking away 1.5 * 2^23 rounds any |x| < 2^22.
+// Rounds to nearest even: adding and subtracting 1.5 * 2^23 rounds any |x| < 2^22.
 HPCPS_ELEMENT int32_t hpcps_round(float value) {
     return (int32_t)(hpcps_bits(value + 12582912.0f) - 0x4b400000u);
 }
 
-// What is sent of a value, given its product with 1 / scale and the scale byte of its block.
+// Quantizes a value, given its product with 1 / scale and the scale byte of its block.
 HPCPS_ELEMENT int32_t hpcps_int8_sent(float scaled, uint8_t byte) {
     const int32_t level = hpcps_round(scaled), limit = hpcps_int8_limit(byte);
     return level > limit ? limit : level < -limit ? -limit : level;
@@ -178,9 +177,9 @@ HPCPS_ELEMENT int32_t hpcps_int8_sent(float scaled, uint8_t byte) {
 
 // --- onebit ---------------------------------------------------------------------------------------------------------
 
-// Scale of a block from the 32 partial sums of its magnitudes, lane l summing elements l, l + 32, ... in order. The
-// partial sums are halved pairwise: 16, 8, 4, 2, 1. An element that is missing counts as zero. A sum beyond the range
-// counts as not finite. Overwrites the lanes.
+// Scale of a block from the 32 partial sums of its magnitudes; lane l sums elements l, l + 32, ... in order. The
+// partial sums are reduced pairwise: 16, 8, 4, 2, 1. Missing elements count as zero, and an overflowing sum as not
+// finite. Overwrites the lanes.
 HPCPS_ELEMENT float hpcps_onebit_scale(float* lanes, int32_t numel) {
     for (int32_t half = HPCPS_LANES / 2; half > 0; half /= 2)
         for (int32_t lane = 0; lane < half; ++lane) lanes[lane] += lanes[lane + half];
@@ -190,20 +189,20 @@ HPCPS_ELEMENT float hpcps_onebit_scale(float* lanes, int32_t numel) {
 
 // --- topk -----------------------------------------------------------------------------------------------------------
 
-// Exponent of a payload whose largest finite magnitude has these bits (0: there is none): the halves of that magnitude
-// then lie in [2^15, 2^16), so that as many as possible of the smaller ones keep all 11 digits.
+// Exponent of a payload, given the bits of its largest finite magnitude (0 if none). It scales that magnitude into
+// [2^15, 2^16), so that as many smaller values as possible keep all 11 significant bits.
 HPCPS_ELEMENT int32_t hpcps_topk_exponent(uint32_t largest) {
     const int32_t exponent = (int32_t)(largest >> 23) - 127 - 15;
     if (largest == 0u) return 0;
     return exponent < HPCPS_TOPK_LEAST_EXPONENT ? (int32_t)HPCPS_TOPK_LEAST_EXPONENT : exponent;
 }
 
-// What is sent of a value: beyond 65504 the largest half. The product is exact unless it is far too small for a half.
+// The half that is sent; it saturates at 65504. The product is exact unless it is far too small for a half.
 HPCPS_ELEMENT uint16_t hpcps_topk_half(float value, int32_t exponent) {
     return hpcps_half_sent(value * hpcps_power_of_two(-exponent));
 }
 
-// Exact, and finite for every half that is.
+// Exact, and finite for every finite half.
 HPCPS_ELEMENT float hpcps_topk_value(uint16_t half, int32_t exponent) {
     return hpcps_of_half(half) * hpcps_power_of_two(exponent);
 }

@@ -1,12 +1,12 @@
-// The CUDA kernels of the codecs; those of top-k stand in topk.cuh. Three compilers read this text: nvcc
-// (ext/cuda_launch.cu), NVRTC (CuPy's RawModule, elements.h before it) and g++ under the shim of tests/gpu. One
-// dimension of blocks, HPCPS_THREADS threads a block, static shared memory. Payloads and residuals have the bits of
-// the CPU kernels, except for the digits of a NaN.
+// The CUDA kernels of the dense codecs; topk.cuh has top-k. Compiled by nvcc (ext/cuda_launch.cu), NVRTC (CuPy's
+// RawModule, after elements.h) and g++ with the shim of tests/gpu. The grid is one-dimensional, with HPCPS_THREADS
+// threads per block and static shared memory. Payloads and residuals are bit-identical to the CPU's, except for NaN
+// payload bits.
 //
-// What must not change bits is written as hpcps_add, hpcps_sub and hpcps_mul: the compiler may fuse a * b + c, but not
-// these. Payload bytes stand at any address: words go through hpcps_load and hpcps_store.
+// Arithmetic that must be bit-exact uses hpcps_add, hpcps_sub and hpcps_mul, which the compiler cannot fuse as it may a
+// * b + c. Payloads may be unaligned, so words go through hpcps_load and hpcps_store.
 //
-// An encoder's `state` is HPCPS_STATE_WORDS words that start as zero; the host reads the first two when all is done.
+// An encoder's `state` is HPCPS_STATE_WORDS zeroed words; the host reads the first two at the end.
 #pragma once
 #include "elements.h"
 
@@ -20,22 +20,22 @@ enum {
     HPCPS_WARP = 32,
     HPCPS_THREADS = 256,
     HPCPS_WARPS = HPCPS_THREADS / HPCPS_WARP,
-    HPCPS_ITEMS = 8,                                // elements or bytes a thread
-    HPCPS_TILE = HPCPS_THREADS * HPCPS_ITEMS,       // elements or bytes a block
+    HPCPS_ITEMS = 8,  // elements or bytes per thread
+    HPCPS_TILE = HPCPS_THREADS * HPCPS_ITEMS,  // elements or bytes per block
 };
 
 // Words of an encoder's state.
 enum {
-    HPCPS_STATE_BYTES,          // of the payload, topk only
-    HPCPS_STATE_NOT_FINITE,     // elements
-    HPCPS_STATE_LARGEST,        // finite size
+    HPCPS_STATE_BYTES,  // payload size, topk only
+    HPCPS_STATE_NOT_FINITE,  // count of non-finite elements
+    HPCPS_STATE_LARGEST,  // largest finite size
     HPCPS_STATE_DONE,           // threshold, ties and count are known
     HPCPS_STATE_THRESHOLD,      // sizes above it are sent
-    HPCPS_STATE_TIES,           // and so many, the first ones, of those that equal it
+    HPCPS_STATE_TIES,  // how many of the sizes equal to it are sent, lowest index first
     HPCPS_STATE_COUNT,          // elements sent
-    HPCPS_STATE_PREFIX,         // high bits of the size that is the keep-th largest, as far as found
+    HPCPS_STATE_PREFIX,  // known high bits of the keep-th largest size
     HPCPS_STATE_NEED,           // its rank among the sizes with that prefix
-    HPCPS_STATE_SCANNED,        // where a scan leaves a total that nobody needs
+    HPCPS_STATE_SCANNED,  // scratch word for an unused scan total
     HPCPS_STATE_GAP_BYTES,
     HPCPS_STATE_WORDS,
 };
@@ -100,14 +100,14 @@ HPCPS_DEVICE uint32_t hpcps_warp_max(uint32_t value) {
     return value;
 }
 
-// --- what goes out and what stays ------------------------------------------------------------------------------------
+// --- input and residual ----------------------------------------------------------------------------------------------
 
-// The value to encode: the gradient and what is owed of it; residual may be null.
+// The value to encode: gradient plus residual; residual may be null.
 HPCPS_DEVICE float hpcps_owed(const float* x, const float* residual, int64_t i) {
     return residual ? hpcps_add(x[i], residual[i]) : x[i];
 }
 
-// Replaces a residual by what `decoded` leaves of `value`; where the payload is not finite it stays as it was.
+// Stores value - decoded in the residual; keeps the old residual where the payload is not finite.
 HPCPS_DEVICE void hpcps_leave(float* residual, int64_t i, float value, float decoded, int finite) {
     if (!residual) return;
     const float old = residual[i];
@@ -163,7 +163,7 @@ HPCPS_KERNEL hpcps_encode_bf16_kernel(const float* x, float* residual, uint8_t* 
 
 // --- encode: int8, onebit; a warp takes a block of 256, lane l its elements l, l + 32, ... ---------------------------
 
-// The values of this warp's block; those that are missing are zero. Returns how many of the lane's are not finite.
+// Loads this warp's block, padded with zeros. Returns the number of non-finite values in this lane.
 HPCPS_DEVICE uint32_t hpcps_load_block(const float* x, const float* residual, int64_t begin, int64_t numel,
                                        float* values) {
     uint32_t not_finite = 0;
@@ -209,13 +209,13 @@ HPCPS_KERNEL hpcps_encode_onebit_kernel(const float* x, float* residual, uint8_t
     float values[HPCPS_ITEMS];
     hpcps_count_not_finite(state, hpcps_load_block(x, residual, begin, numel, values));
     float sum = 0.0f;
-    uint32_t signs = 0;                 // of the 32 elements that this lane's byte is part of
+    uint32_t signs = 0;  // of the 32 elements that include this lane's byte
     for (int item = 0; item < HPCPS_ITEMS; ++item) {
         sum = hpcps_add(sum, hpcps_float(hpcps_magnitude(values[item])));
         const uint32_t word = __ballot_sync(HPCPS_ALL_LANES, (int)(hpcps_bits(values[item]) >> 31));
         signs = item == lane / 4 ? word : signs;
     }
-    // the halves of hpcps_onebit_scale: lane 0 ends with the sum that it takes
+    // the pairwise reduction of hpcps_onebit_scale; lane 0 gets the total
     for (int half = HPCPS_LANES / 2; half > 0; half /= 2)
         sum = hpcps_add(sum, __shfl_down_sync(HPCPS_ALL_LANES, sum, half));
     const int64_t left = numel - begin;
@@ -235,7 +235,7 @@ HPCPS_KERNEL hpcps_encode_onebit_kernel(const float* x, float* residual, uint8_t
 
 // --- decode: dense ---------------------------------------------------------------------------------------------------
 
-// Numbers of the codecs on the wire (hpcps.core.plan.Codec).
+// Wire numbers of the codecs (hpcps.compression.spec.Codec).
 enum { HPCPS_NONE = 0, HPCPS_FP32 = 1, HPCPS_FP16 = 2, HPCPS_BF16 = 3, HPCPS_INT8 = 4, HPCPS_ONEBIT = 5 };
 
 // A term of a sum: address of the payload, then the codec and, in the low half, the bits of the weight.
@@ -249,7 +249,7 @@ HPCPS_DEVICE float hpcps_term_weight(const hpcps_word* terms, int32_t t) {
     return hpcps_float((uint32_t)terms[2 * t + 1]);
 }
 
-// Terms from t on that are int8 with equal weight and equal scale byte in this block.
+// The run of int8 terms starting at t with equal weights and equal scale bytes in this block.
 HPCPS_DEVICE int32_t hpcps_int8_run(const hpcps_word* terms, int32_t num_terms, int32_t t, int64_t block) {
     const uint8_t byte = hpcps_term_payload(terms, t)[block];
     int32_t end = t + 1;
@@ -258,7 +258,7 @@ HPCPS_DEVICE int32_t hpcps_int8_run(const hpcps_word* terms, int32_t num_terms, 
     return end - t;
 }
 
-// This lane's elements of a block, i and every 32nd after it, without the weight: of a run of int8 terms their sums.
+// Decodes this lane's elements of a block (i, i + 32, ...) without the weight; sums a run of int8 terms.
 HPCPS_DEVICE void hpcps_decode_block(const hpcps_word* terms, int32_t t, int32_t run, int64_t numel, int64_t i,
                                      float* values) {
     const uint8_t* const payload = hpcps_term_payload(terms, t);
@@ -292,8 +292,8 @@ HPCPS_DEVICE void hpcps_decode_block(const hpcps_word* terms, int32_t t, int32_t
     }
 }
 
-// acc += sum of the terms, in their order, acc once through memory; assign: acc = that sum. A warp takes a block of
-// 256. Runs of int8 terms are added as integers first.
+// acc += sum of the terms in order, in one pass over acc; with assign, acc = that sum. Each warp handles a block of
+// 256. Runs of int8 terms are first summed as integers.
 HPCPS_KERNEL hpcps_combine_kernel(float* acc, int64_t numel, const hpcps_word* terms, int32_t num_terms,
                                   int32_t assign) {
     const int64_t block = (int64_t)blockIdx.x * HPCPS_WARPS + hpcps_warp();

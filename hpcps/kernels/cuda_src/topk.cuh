@@ -1,14 +1,14 @@
-// The CUDA kernels of top-k: selection, coding, checking and adding; kernels.cuh has the rules and the other codecs.
+// The top-k CUDA kernels: selection, coding, validation and accumulation. kernels.cuh has the conventions.
 #pragma once
 #include "kernels.cuh"
 
 enum { HPCPS_BINS = 2048 };         // of a histogram; the three levels use 2048, 1024 and 1024
 
-// Words of the state of a top-k payload that is read.
+// Words of a decoder's state.
 enum {
-    HPCPS_READ_HEADER,          // its four words, as they are
-    HPCPS_READ_SOUND = 4,       // the gaps fit the header and the number of elements
-    HPCPS_READ_BROKEN,          // a gap that is coded too long or reaches too far
+    HPCPS_READ_HEADER,  // the four raw header words
+    HPCPS_READ_SOUND = 4,  // the gaps match the header and the number of elements
+    HPCPS_READ_BROKEN,  // a gap has too many digits or is out of range
     HPCPS_READ_COUNT,           // gaps found
     HPCPS_READ_SPAN,            // elements up to the last one sent
     HPCPS_READ_WORDS,
@@ -16,8 +16,8 @@ enum {
 
 // --- scan ------------------------------------------------------------------------------------------------------------
 
-// Sum of the values of the threads before this one; `total` gets that of all. All threads of the block call it.
-// sums: HPCPS_WARPS words of shared memory, free again when it returns.
+// Exclusive prefix sum over the block's threads; `total` receives the sum of all. All threads must call it.
+// sums: HPCPS_WARPS words of shared memory, reusable after the call.
 HPCPS_DEVICE hpcps_word hpcps_block_scan(hpcps_word value, hpcps_word* sums, hpcps_word* total) {
     hpcps_word inclusive = value;
     for (int step = 1; step < HPCPS_WARP; step *= 2) {
@@ -38,12 +38,12 @@ HPCPS_DEVICE hpcps_word hpcps_block_scan(hpcps_word value, hpcps_word* sums, hpc
 
 // --- encode: topk ----------------------------------------------------------------------------------------------------
 //
-// The elements sent are those of the CPU (ext/topk.cpp): the first `keep` in the order size descending, index
-// ascending, never a zero; size is the bits of the magnitude, with all that is not finite at infinity.
+// Selects the same elements as the CPU (ext/topk.cpp): the first `keep` nonzero ones by descending size, then ascending
+// index. Size is the bits of the magnitude; non-finite values count as infinity.
 //
 // histogram, choose    three times, 11 + 10 + 10 bits of the size: the threshold; passes after DONE do nothing
 // count, scan          elements above and at the threshold in each tile and before it
-// compact              index and half of those sent, in the order of the elements; what is left of all
+// compact              index and half of the selected elements, in index order; the residual of all
 // measure, scan        bytes of the gaps in each tile of elements sent and before it
 // write                header, gaps, halves
 
@@ -56,7 +56,7 @@ HPCPS_DEVICE int hpcps_level_shift(int level) { return level == 0 ? 20 : level =
 
 HPCPS_DEVICE int hpcps_level_bits(int level) { return level == 0 ? 11 : 10; }
 
-// Adds to `bins` how often each value of the level's bits occurs among the sizes with the prefix found before.
+// Adds to `bins` the histogram of this level's bits over the sizes that have the known prefix.
 HPCPS_KERNEL hpcps_topk_histogram_kernel(const float* x, const float* residual, int64_t numel, int32_t level,
                                          hpcps_word* state, uint32_t* bins) {
     __shared__ uint32_t own[HPCPS_BINS];
@@ -83,7 +83,7 @@ HPCPS_KERNEL hpcps_topk_histogram_kernel(const float* x, const float* residual, 
         if (own[bin]) atomicAdd(&bins[bin], own[bin]);
 }
 
-// Finds the bin of the keep-th largest size; the threshold, where the bin is sent whole or holds one size. One block.
+// Finds the bin of the keep-th largest size, and the threshold if the bin is sent whole or has one size. One block.
 HPCPS_KERNEL hpcps_topk_choose_kernel(const uint32_t* bins, int32_t level, int64_t keep, hpcps_word* state) {
     __shared__ hpcps_word sums[HPCPS_WARPS];
     if (state[HPCPS_STATE_DONE]) return;
@@ -94,7 +94,7 @@ HPCPS_KERNEL hpcps_topk_choose_kernel(const uint32_t* bins, int32_t level, int64
     hpcps_word mine = 0, total;
     for (int j = 0; j < each; ++j) mine += bins[top - j];
     hpcps_word above = hpcps_block_scan(mine, sums, &total);        // sizes in the bins above this thread's
-    if (total < need) {                                             // fewer are not zero: all of them
+    if (total < need) {  // fewer are nonzero: send them all
         if (threadIdx.x == 0) {
             state[HPCPS_STATE_COUNT] = total;                       // threshold and ties stay 0
             state[HPCPS_STATE_DONE] = 1;
@@ -103,7 +103,7 @@ HPCPS_KERNEL hpcps_topk_choose_kernel(const uint32_t* bins, int32_t level, int64
     }
     for (int j = 0; j < each; ++j) {
         const hpcps_word count = bins[top - j];
-        if (above < need && need <= above + count) {                // so in one bin of one thread
+        if (above < need && need <= above + count) {  // true for one bin of one thread
             const hpcps_word path = prefix << bits | (hpcps_word)(top - j), lowest = path << shift;
             const int whole = need == above + count;
             state[HPCPS_STATE_THRESHOLD] = whole && lowest ? lowest - 1 : lowest;
@@ -117,7 +117,7 @@ HPCPS_KERNEL hpcps_topk_choose_kernel(const uint32_t* bins, int32_t level, int64
     }
 }
 
-// Replaces values by the sum of those before; `total` gets that of all. One block.
+// Exclusive prefix sum in place; `total` receives the sum of all values. One block.
 HPCPS_KERNEL hpcps_scan_kernel(hpcps_word* values, int64_t numel, hpcps_word* total) {
     __shared__ hpcps_word sums[HPCPS_WARPS];
     hpcps_word before = 0;
@@ -154,14 +154,14 @@ HPCPS_KERNEL hpcps_topk_count_kernel(const float* x, const float* residual, int6
     if (threadIdx.x == 0) tile_counts[blockIdx.x] = total;
 }
 
-// The exponent of what is sent; all that is not finite is sent before the largest that is.
+// The payload's exponent; non-finite values are selected before the largest finite one.
 HPCPS_DEVICE int32_t hpcps_exponent_sent(const hpcps_word* state) {
     const int finite = state[HPCPS_STATE_NOT_FINITE] < state[HPCPS_STATE_COUNT];
     return hpcps_topk_exponent(finite ? (uint32_t)state[HPCPS_STATE_LARGEST] : 0u);
 }
 
-// Writes index and half of the elements sent, and what is left of all. A warp takes 256 neighbours, 32 at a time, so
-// that order is kept. room: elements that the arrays can hold, which the count never exceeds.
+// Writes the index and half of each selected element, and the residual of all. A warp handles 256 consecutive elements,
+// 32 at a time, to keep their order. room: capacity of the arrays, which the count never exceeds.
 HPCPS_KERNEL hpcps_topk_compact_kernel(const float* x, float* residual, int64_t numel, const hpcps_word* state,
                                        const hpcps_word* tile_offsets, int64_t room, uint32_t* indices,
                                        uint16_t* halves) {
@@ -203,7 +203,7 @@ HPCPS_KERNEL hpcps_topk_compact_kernel(const float* x, float* residual, int64_t 
     }
 }
 
-// Elements left out before the one that is sent as number j.
+// Elements skipped before the j-th selected one.
 HPCPS_DEVICE uint32_t hpcps_gap(const uint32_t* indices, int64_t j) {
     return j == 0 ? indices[0] : indices[j] - indices[j - 1] - 1u;
 }
@@ -250,16 +250,16 @@ HPCPS_KERNEL hpcps_topk_write_kernel(const uint32_t* indices, const uint16_t* ha
 // --- decode: topk ----------------------------------------------------------------------------------------------------
 //
 // survey, scan, scan    gaps in each tile of gap bytes and before it, elements that they span
-// check                 is the payload an encoding of numel elements? The host asks before anything is changed.
+// check                 does the payload encode numel elements? The host reads the result before any change.
 // add                   the values to their elements
 
-// Gap bytes of a payload of so many bytes; 0 if its header does not fit its size.
+// Number of gap bytes in a payload; 0 if its header does not match its size.
 HPCPS_DEVICE int64_t hpcps_topk_gap_bytes(const uint8_t* payload, int64_t num_bytes) {
     const int64_t count = hpcps_load32(payload), gap_bytes = hpcps_load32(payload + 4);
     return HPCPS_TOPK_HEADER + gap_bytes + 2 * count == num_bytes ? gap_bytes : 0;
 }
 
-// The gap whose last byte is byte `at`; -1 if it is coded too long or reaches beyond all elements.
+// The gap whose last byte is at `at`; -1 if it has too many digits or is out of range.
 HPCPS_DEVICE int64_t hpcps_gap_ending(const uint8_t* gaps, int64_t at, int64_t numel) {
     int64_t gap = gaps[at];
     int length = 1;
@@ -268,7 +268,7 @@ HPCPS_DEVICE int64_t hpcps_gap_ending(const uint8_t* gaps, int64_t at, int64_t n
     return length > HPCPS_TOPK_GAP_BYTES || gap >= numel ? -1 : gap;
 }
 
-// Gaps that end in this thread's bytes, and the elements that they span, the one sent included.
+// Counts the gaps that end in this thread's bytes and the elements that they span, including the selected ones.
 HPCPS_DEVICE int hpcps_survey(const uint8_t* gaps, int64_t gap_bytes, int64_t first, int64_t numel, hpcps_word* count,
                               hpcps_word* span) {
     int sound = 1;
@@ -299,7 +299,7 @@ HPCPS_KERNEL hpcps_topk_survey_kernel(const uint8_t* payload, int64_t num_bytes,
     }
 }
 
-// Leaves the header's words, for the host to judge, and the verdict on the gaps. One block. Payloads have a header.
+// Stores the header words, which the host checks, and whether the gaps are valid. One block. Requires a full header.
 HPCPS_KERNEL hpcps_topk_check_kernel(const uint8_t* payload, int64_t num_bytes, int64_t numel, hpcps_word* state) {
     if (threadIdx.x != 0) return;
     for (int word = 0; word < HPCPS_READ_SOUND - HPCPS_READ_HEADER; ++word)
@@ -310,7 +310,7 @@ HPCPS_KERNEL hpcps_topk_check_kernel(const uint8_t* payload, int64_t num_bytes, 
                               state[HPCPS_READ_COUNT] == state[HPCPS_READ_HEADER];
 }
 
-// Adds the values to their elements, or assigns them. For payloads that were found valid.
+// Adds or assigns the values to their elements. The payload must have been validated.
 HPCPS_KERNEL hpcps_topk_add_kernel(float* acc, int64_t numel, const uint8_t* payload, int64_t num_bytes,
                                    const hpcps_word* tile_counts, const hpcps_word* tile_spans, float weight,
                                    int32_t assign) {
@@ -334,7 +334,7 @@ HPCPS_KERNEL hpcps_topk_add_kernel(float* acc, int64_t numel, const uint8_t* pay
     }
 }
 
-// All kernels, for who finds them by name: ext/cuda_launch.cu and the shim of tests/gpu.
+// All kernels, for lookup by name in ext/cuda_launch.cu and the shim of tests/gpu.
 #define HPCPS_KERNELS(ENTRY) \
     ENTRY(hpcps_encode_fp32_kernel) ENTRY(hpcps_encode_fp16_kernel) ENTRY(hpcps_encode_bf16_kernel) \
     ENTRY(hpcps_encode_int8_kernel) ENTRY(hpcps_encode_onebit_kernel) ENTRY(hpcps_combine_kernel) \

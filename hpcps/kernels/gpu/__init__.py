@@ -1,8 +1,7 @@
-"""Codecs on a GPU: the CUDA kernels, what launches them, and whether there is a GPU.
+"""The codecs on a GPU: kernel loading, launching and GPU detection.
 
-CuPy is imported inside functions, so this room loads without it. Everything but the probe is written against an array
-module and a kernel module handed in, and runs on numpy with a stand-in for the kernels too. Refuses to own memory and
-streams: whoever has the arrays does.
+CuPy is imported lazily. Everything except the probe takes an array module and a kernel module as arguments, so it also
+runs on numpy with mock kernels. The caller owns all memory and streams.
 """
 
 from __future__ import annotations

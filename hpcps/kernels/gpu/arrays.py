@@ -1,4 +1,4 @@
-"""What this room asks of arrays. Refuses to copy."""
+"""The array interface that this package needs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ["ArrayModule", "DeviceArray", "address_of", "to_host"]
 
 
 class DeviceArray(Protocol):
-    """The part of CuPy's and numpy's arrays that is used here."""
+    """The subset of the CuPy and numpy array interface that this package uses."""
 
     @property
     def size(self) -> int: ...
@@ -31,7 +31,7 @@ class DeviceArray(Protocol):
 
 
 class ArrayModule(Protocol):
-    """The part of ``cupy`` and ``numpy`` that is used here."""
+    """The subset of ``cupy`` and ``numpy`` that this package uses."""
 
     def empty(self, shape: int, dtype: Any) -> Any: ...
 
@@ -41,7 +41,7 @@ class ArrayModule(Protocol):
 
 
 def address_of(array: object) -> int:
-    """Address of the first element, on the device or the host."""
+    """Return the device or host address of the first element."""
     for name in ("__cuda_array_interface__", "__array_interface__"):
         interface = getattr(array, name, None)
         if interface is not None:
@@ -50,5 +50,5 @@ def address_of(array: object) -> int:
 
 
 def to_host(array: Any) -> npt.NDArray[Any]:
-    """The array in host memory, once all work on it is done; a numpy array as it is."""
+    """Copy a device array to the host after all queued work on it; return a numpy array unchanged."""
     return array if isinstance(array, np.ndarray) else np.asarray(array.get())

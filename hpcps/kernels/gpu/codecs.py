@@ -1,8 +1,7 @@
-"""The codecs on device arrays: the payloads, residuals and sums of ``hpcps.kernels``, made by the CUDA kernels.
+"""The built-in codecs on float32 device arrays, with the signatures of ``hpcps.kernels``.
 
-Arguments are those of ``native.encode``, ``decode`` and ``decode_accumulate``, with arrays on the device, of float32
-only. A whole payload is made on the device, so nothing else need cross. Bits are the CPU's, except for the digits of a
-NaN. A wrong kind of array is a ``TypeError``, a wrong size a ``ValueError``, each before any effect.
+The whole payload is built on the device, so nothing else is copied to the host. Results are bit-identical to the CPU's,
+except for NaN payload bits. A wrong array type raises ``TypeError`` and a wrong size ``ValueError``, before any effect.
 """
 
 from __future__ import annotations
@@ -16,41 +15,41 @@ import numpy as np
 
 from hpcps.kernels.gpu.arrays import ArrayModule, DeviceArray, address_of, to_host
 from hpcps.kernels.gpu.module import KernelModule, Launcher, num_tiles
-from hpcps.kernels.gpu.topk import DeviceTopk, Survey
+from hpcps.kernels.gpu.topk import DeviceTopk, PayloadScan
 
 __all__ = ["DeviceCodecs", "Encoding"]
 
 _NAMES = ("none", "fp32", "fp16", "bf16", "int8", "onebit", "topk")
-"""By the number on the wire (hpcps.core.plan.Codec)."""
+"""Indexed by wire number (`hpcps.compression.spec.Codec`)."""
 _FP32, _TOPK = 1, 6
 _BLOCK = 256
 _STATE_WORDS = 11
-_MOST_TOPK_ELEMS = 0xFFFFFFFF
+_TOPK_MAX_ELEMS = 0xFFFFFFFF
 
 
 @dataclass(frozen=True, slots=True)
 class Encoding:
-    """An encoding under way on the device.
+    """An encoding that is queued on the device.
 
     Args:
-        num_bytes: of the payload; -1 where the device will say.
-        state: what the kernels leave; the first word is the bytes, the second the elements not finite.
+        num_bytes: the payload size; -1 if the device computes it.
+        state: written by the kernels; word 0 is the payload size, word 1 the non-finite count.
     """
 
     num_bytes: int
     state: Any
 
     def wait(self) -> tuple[int, int]:
-        """Bytes of the payload and number of elements that are not finite, once the device is done."""
+        """Wait for the device; return the payload size and the non-finite count."""
         num_bytes, num_not_finite = to_host(self.state[:2]).tolist()
         return (num_bytes if self.num_bytes < 0 else self.num_bytes), num_not_finite
 
 
 class DeviceCodecs:
-    """Codecs on one device.
+    """The codecs on one device.
 
     Args:
-        xp: ``cupy``; or ``numpy``, with a module that runs the kernels on the host.
+        xp: ``cupy``, or ``numpy`` with a module that runs the kernels on the host.
         module: the kernels.
     """
 
@@ -62,42 +61,35 @@ class DeviceCodecs:
     def encode(
         self, codec: int, x: DeviceArray, out: DeviceArray, *, residual: DeviceArray | None = None, keep: int = 0
     ) -> tuple[int, int]:
-        """Encode x + residual and leave in the residual what was lost; waits for the device.
+        """Encode x + residual, update the residual, and wait for the device.
 
         Args:
-            codec: its number on the wire.
-            x: float32, on the device.
-            out: uint8, room for the largest payload.
-            residual: float32, as many as x; null for none.
+            codec: wire number.
+            x: float32 device array.
+            out: uint8, large enough for the largest payload.
+            residual: float32, same length as x; None for no error feedback.
             keep: elements that top-k sends, 1 to x.size.
 
-        Returns:
-            Bytes written to out; elements that were not finite.
+        Returns: the payload size in bytes, and the number of non-finite elements.
         """
         return self.begin(codec, x, out, residual=residual, keep=keep).wait()
 
     def begin(
         self, codec: int, x: DeviceArray, out: DeviceArray, *, residual: DeviceArray | None = None, keep: int = 0
     ) -> Encoding:
-        """Start to encode on the current stream; arguments as in `encode`."""
+        """Queue `encode` on the current stream without waiting."""
         _check_encode(codec, x, out, residual, keep)
         state = self._xp.zeros(_STATE_WORDS, np.uint64)
-        owed = np.uint64(0) if residual is None else residual
+        residual_arg = np.uint64(0) if residual is None else residual
         if codec == _TOPK:
-            self._topk.encode(x, out, owed, keep, state)
+            self._topk.encode(x, out, residual_arg, keep, state)
             return Encoding(-1, state)
-        kernel = f"encode_{_NAMES[max(codec, _FP32)]}"  # of float32, none is fp32
-        self._kernels.launch(kernel, num_tiles(x.size), x, owed, out, np.int64(x.size), state)
+        kernel = f"encode_{_NAMES[max(codec, _FP32)]}"  # for float32, none equals fp32
+        self._kernels.launch(kernel, num_tiles(x.size), x, residual_arg, out, np.int64(x.size), state)
         return Encoding(_wire_bytes(codec, x.size, keep), state)
 
     def decode(self, codec: int, payload: DeviceArray, out: DeviceArray) -> None:
-        """Write the elements that a payload holds; errors as in `decode_accumulate`.
-
-        Args:
-            codec: its number on the wire.
-            payload: uint8.
-            out: float32.
-        """
+        """Decode a uint8 payload into the float32 array ``out``; raises like `decode_accumulate`."""
         self._accumulate("decode", out, [payload], [codec], [1.0], assign=True)
 
     def decode_accumulate(
@@ -109,20 +101,19 @@ class DeviceCodecs:
         *,
         assign: bool = False,
     ) -> None:
-        """Do ``acc += sum of weights[i] * decoded(payloads[i])``, added in this order, on the current stream.
+        """Compute ``acc += sum of weights[i] * decoded(payloads[i])`` in order, on the current stream.
 
-        Neighbours that are dense go in one pass over memory. Waits for the device where a payload is top-k, to see
-        whether it is sound.
+        Consecutive dense payloads take one pass over memory. Validating a top-k payload waits for the device.
 
         Args:
             acc: float32.
             payloads: uint8, at least one.
-            codecs: their numbers on the wire.
-            weights: their factors, rounded to float32.
-            assign: assign the sum instead.
+            codecs: wire numbers.
+            weights: rounded to float32.
+            assign: overwrite acc instead of adding to it.
 
         Raises:
-            ValueError: a payload is no encoding of acc.size elements; nothing is changed.
+            ValueError: a payload is not a valid encoding of acc.size elements; acc is unchanged.
         """
         self._accumulate("decode_accumulate", acc, payloads, codecs, weights, assign=assign)
 
@@ -137,28 +128,28 @@ class DeviceCodecs:
         assign: bool,
     ) -> None:
         _check_terms(op, acc, payloads, codecs, weights)
-        surveys = {
-            index: self._topk.survey(payload, acc.size)
+        scans = {
+            index: self._topk.scan(payload, acc.size)
             for index, (payload, codec) in enumerate(zip(payloads, codecs, strict=True))
             if codec == _TOPK
         }
-        for index, survey in surveys.items():
-            fault = survey.fault()
-            if fault:
-                raise ValueError(f"cannot {op} {_which(op, index)}: {fault}; the payload or its codec is wrong")
+        for index, scan in scans.items():
+            problem = scan.problem()
+            if problem:
+                raise ValueError(f"cannot {op} {_which(op, index)}: {problem}; the payload or its codec is wrong")
         with np.errstate(over="ignore"):
             factors = [np.float32(weight) for weight in weights]
-        for sparse, group in groupby(range(len(payloads)), lambda index: index in surveys):
+        for sparse, group in groupby(range(len(payloads)), lambda index: index in scans):
             indices = list(group)
             if sparse:
-                self._add_sparse(acc, [(surveys[index], factors[index]) for index in indices], assign)
+                self._add_sparse(acc, [(scans[index], factors[index]) for index in indices], assign)
             else:
                 self._add_dense(acc, [(payloads[i], codecs[i], factors[i]) for i in indices], assign)
             assign = False
 
-    def _add_sparse(self, acc: DeviceArray, terms: list[tuple[Survey, np.float32]], assign: bool) -> None:
-        for survey, weight in terms:
-            self._topk.add(acc, survey, weight, assign=assign)
+    def _add_sparse(self, acc: DeviceArray, terms: list[tuple[PayloadScan, np.float32]], assign: bool) -> None:
+        for scan, weight in terms:
+            self._topk.add(acc, scan, weight, assign=assign)
             assign = False
 
     def _add_dense(self, acc: DeviceArray, terms: list[tuple[DeviceArray, int, np.float32]], assign: bool) -> None:
@@ -173,7 +164,7 @@ class DeviceCodecs:
 
 
 def _wire_bytes(codec: int, numel: int, keep: int) -> int:
-    """Bytes of the payload; of top-k the most that it can have."""
+    """Return the payload size; for top-k, its maximum."""
     num_blocks = -(-numel // _BLOCK)
     if codec == _TOPK:
         return 16 + min(5 * keep, keep + numel // 127) + 2 * keep
@@ -205,8 +196,8 @@ def _check_encode(codec: int, x: DeviceArray, out: DeviceArray, residual: Device
     if codec == _TOPK:
         if not min(1, x.size) <= keep <= x.size:
             raise ValueError(f"cannot encode x as topk: keep is {keep}, need {min(1, x.size)} to {x.size}; correct it")
-        if x.size > _MOST_TOPK_ELEMS:
-            raise ValueError(f"cannot encode x as topk: {x.size} elements, need at most {_MOST_TOPK_ELEMS}; split it")
+        if x.size > _TOPK_MAX_ELEMS:
+            raise ValueError(f"cannot encode x as topk: {x.size} elements, need at most {_TOPK_MAX_ELEMS}; split it")
     need = _wire_bytes(codec, x.size, keep)
     if out.size < need:
         raise ValueError(f"cannot encode out: {out.size} bytes, need {need} for {_NAMES[codec]}; make it larger")

@@ -1,7 +1,7 @@
-"""The CUDA kernels as a module with ``get_function``: by CuPy from the shipped sources, or those built by nvcc.
+"""Loads the CUDA kernels: compiled by CuPy from the shipped sources, or prebuilt by nvcc.
 
-Both are called alike: ``kernel(grid, block, args)``. Arguments are arrays and numpy scalars of the very type that the
-kernel has, because CuPy passes a scalar with the width that it comes with.
+Both are called as ``kernel(grid, block, args)``. Arguments are arrays and numpy scalars of exactly the kernel's
+parameter type, because CuPy passes a scalar with its own width.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ __all__ = [
 ]
 
 SOURCES = ("elements.h", "kernels.cuh", "topk.cuh")
-"""In the order in which each includes the one before."""
+"""Each file includes the previous one."""
 COMPILE_OPTIONS = ("--std=c++17", "--fmad=false", "--ftz=false", "--prec-div=true")
-"""For NVRTC: nothing that changes bits."""
+"""NVRTC options that keep results bit-identical to the CPU's."""
 _THREADS, _TILE = 256, 2048
-"""Threads of a block, and elements or bytes that it takes (cuda_src/kernels.cuh)."""
+"""Threads per block, and elements or bytes per block (cuda_src/kernels.cuh)."""
 _DROPPED_LINES = ("#pragma once", *(f'#include "{name}"' for name in SOURCES))
 
 
@@ -52,11 +52,7 @@ class KernelModule(Protocol):
 
 
 class Launcher:
-    """Launches the kernels of a module, and looks each up once.
-
-    Args:
-        module: the kernels.
-    """
+    """Launches the kernels of a module and caches their lookup."""
 
     def __init__(self, module: KernelModule) -> None:
         self._find = functools.cache(module.get_function)
@@ -66,24 +62,24 @@ class Launcher:
         self._find(f"hpcps_{name}_kernel")((num_blocks,), (_THREADS,), args)
 
     def scan(self, values: Any, total: Any) -> None:
-        """Put in place of each value the sum of those before it, and the sum of all into ``total``."""
+        """Queue an exclusive prefix sum in place; ``total`` receives the sum of all values."""
         self.launch("scan", 1, values, np.int64(values.size), total)
 
 
 def num_tiles(numel: int) -> int:
-    """Blocks of threads for so many elements or bytes, at least 1."""
+    """Return the number of thread blocks for ``numel`` elements or bytes, at least 1."""
     return max(1, -(-numel // _TILE))
 
 
 def kernel_source() -> str:
-    """All kernels as one text that includes nothing."""
-    folder = importlib.resources.files("hpcps.kernels") / "cuda_src"
-    lines = (line for name in SOURCES for line in (folder / name).read_text(encoding="utf-8").splitlines())
+    """Return the source of all kernels as one text without includes."""
+    directory = importlib.resources.files("hpcps.kernels") / "cuda_src"
+    lines = (line for name in SOURCES for line in (directory / name).read_text(encoding="utf-8").splitlines())
     return "\n".join(line for line in lines if line not in _DROPPED_LINES) + "\n"
 
 
 def load_module() -> KernelModule:
-    """The kernels for CuPy's current device; they are compiled at the first call and cached on disk by CuPy.
+    """Return the kernels for CuPy's current device. CuPy compiles them on first use and caches them on disk.
 
     Raises:
         NotBuiltError: CuPy is missing.
@@ -97,11 +93,11 @@ def load_module() -> KernelModule:
 
 
 class CupyModule:
-    """The kernels by CuPy, for arrays and a stream of others.
+    """The kernels compiled by CuPy, launched on external arrays and an external stream.
 
     Args:
-        device: CUDA's number of it.
-        stream: gives the stream to launch on, as a CUDA handle.
+        device: CUDA device index.
+        stream: returns the CUDA handle of the stream to launch on.
 
     Raises:
         NotBuiltError: CuPy is missing.
@@ -113,7 +109,7 @@ class CupyModule:
         self._device, self._stream = device, stream
 
     def get_function(self, name: str) -> Kernel:
-        """The kernel of that name."""
+        """Look up a kernel by name."""
         with self._cuda.Device(self._device):
             kernel = self._module.get_function(name)
 
@@ -129,10 +125,10 @@ class BuiltModule:
     """The kernels that nvcc built into ``hpcps._native``.
 
     Args:
-        stream: gives the stream to launch on, as a CUDA handle; 0 is the default stream.
+        stream: returns the CUDA handle of the stream to launch on; 0 is the default stream.
 
     Raises:
-        NotBuiltError: the extension has no CUDA part or there is no device.
+        NotBuiltError: the extension was built without CUDA, or there is no device.
     """
 
     def __init__(self, stream: Callable[[], int] = lambda: 0) -> None:
@@ -152,11 +148,7 @@ class BuiltModule:
         self._stream = stream
 
     def get_function(self, name: str) -> Kernel:
-        """The kernel of that name.
-
-        Raises:
-            KeyError: there is none.
-        """
+        """Look up a kernel by name; raises KeyError if there is none."""
         kinds: str = self._native.cuda_arguments(name)
         launch, stream = self._native.cuda_launch, self._stream
 
@@ -170,21 +162,21 @@ class BuiltModule:
 
 
 def _plain(kind: str, arg: Any) -> int | float:
-    """An argument as the built launcher takes it: an address, an integer or a float."""
+    """Convert an argument for the extension's launcher to an address, an integer or a float."""
     if kind == "p" and hasattr(arg, "ndim") and arg.ndim > 0:
         return address_of(arg)
     return float(arg) if kind == "f" else int(arg)
 
 
 def find_module(device: int, stream: Callable[[], int]) -> KernelModule:
-    """The kernels for a CUDA device: those that nvcc built, or else by CuPy.
+    """Return the kernels for a CUDA device: those built by nvcc if available, else CuPy's.
 
     Args:
-        device: CUDA's number of it, the current one.
-        stream: gives the stream to launch on, as a CUDA handle.
+        device: index of the current CUDA device.
+        stream: returns the CUDA handle of the stream to launch on.
 
     Raises:
-        NotBuiltError: there are neither.
+        NotBuiltError: neither is available.
     """
     try:
         return BuiltModule(stream)

@@ -1,6 +1,6 @@
-"""Sums over the GPUs of several processes by NCCL, as CuPy has it. Refuses to choose a device or a stream.
+"""NCCL all-reduce through CuPy. The caller chooses the device and the stream.
 
-NCCL waits for ever for a process that does not take part: whoever uses this watches the time.
+NCCL waits forever for a missing process, so the caller must enforce a timeout.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ NAME_BYTES = 128
 
 
 def load_nccl() -> Any:
-    """CuPy's module of NCCL.
+    """Import CuPy's NCCL module.
 
     Raises:
         NotBuiltError: CuPy or NCCL is missing.
@@ -34,17 +34,17 @@ def load_nccl() -> Any:
 
 
 def new_name() -> bytes:
-    """What several GPUs find each other by; made by one of them."""
+    """Create an NCCL unique id. One process calls this and sends the id to the others."""
     return bytes(each % 256 for each in load_nccl().get_unique_id())  # signed numbers before CuPy 14
 
 
 class Communicator:
-    """One of several GPUs that sum: the current device. Collective over them.
+    """An NCCL communicator on the current device. Construction is collective.
 
     Args:
-        name: what ``new_name`` gave one of them.
-        size: how many there are.
-        index: of this one.
+        name: the NCCL unique id.
+        size: number of processes.
+        index: rank of this process among them.
 
     Raises:
         NotBuiltError: CuPy or NCCL is missing.
@@ -59,15 +59,15 @@ class Communicator:
             self._communicator = make(size, struct.unpack(f"{NAME_BYTES}b", name), index)
 
     def all_reduce_(self, array: DeviceArray, stream: int) -> None:
-        """Queue a sum in place; all begin theirs in the same order.
+        """Queue an in-place sum. All processes must queue theirs in the same order.
 
         Args:
-            array: of float32 or float64, as long on all.
-            stream: of the device, as a CUDA handle.
+            array: float32 or float64, the same length in all processes.
+            stream: CUDA handle of a stream of the device.
         """
         address, kind = address_of(array), getattr(self._nccl, f"NCCL_{array.dtype.name.upper()}")
         self._communicator.allReduce(address, address, array.size, kind, self._nccl.NCCL_SUM, stream)
 
     def abort(self) -> None:
-        """Leave without waiting for the others: sums that are under way are void."""
+        """Close without waiting for the other processes; all-reduces in flight are discarded."""
         self._communicator.abort()

@@ -1,4 +1,4 @@
-"""Is there a GPU that this process can use, and if not, why not and what to do. Refuses to judge MPI libraries."""
+"""Checks whether this process can use a GPU. It does not check the MPI library."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ __all__ = ["probe"]
 
 
 def probe() -> str:
-    """Look for CuPy, a device, the compiler of kernels and memory, in this order. Never raises.
+    """Check CuPy, the device, NVRTC and a memory allocation, in this order. Never raises.
 
-    Returns: why this process can use no GPU, with the remedy; empty where it can.
+    Returns: why this process cannot use a GPU and how to fix that; empty if it can.
     """
     remedy = "pip install 'hpcps[gpu]'"
     try:

@@ -1,6 +1,6 @@
-"""Top-k on the device: the sequence of kernels that makes a payload, and the one that reads it.
+"""Top-k on a device: the kernel sequences that encode and decode a payload.
 
-``cuda_src/topk.cuh`` says what each kernel does. Nothing is read back between the kernels of an encoding.
+``cuda_src/topk.cuh`` describes the kernels. Encoding reads nothing back to the host between kernels.
 """
 
 from __future__ import annotations
@@ -13,28 +13,28 @@ import numpy as np
 from hpcps.kernels.gpu.arrays import ArrayModule, DeviceArray, to_host
 from hpcps.kernels.gpu.module import Launcher, num_tiles
 
-__all__ = ["DeviceTopk", "Survey"]
+__all__ = ["DeviceTopk", "PayloadScan"]
 
 _BINS, _NUM_LEVELS = 2048, 3
 _HEADER_BYTES = 16
 _HISTOGRAM_BLOCKS = 512
-"""Most blocks of the histogram, each of which adds up 2048 bins at its end: about 4 a multiprocessor of large GPUs."""
+"""Maximum histogram blocks, about 4 per multiprocessor of a large GPU; each merges 2048 bins when it ends."""
 _STATE_SCANNED, _STATE_GAP_BYTES = 9, 10
 _READ_SOUND, _READ_COUNT, _READ_SPAN, _READ_WORDS = 4, 6, 7, 8
-"""Words of the states in ``cuda_src``."""
+"""Word indices in the kernel states; see ``cuda_src``."""
 _SMALLEST_EXPONENT, _LARGEST_EXPONENT = -126, 112
 
 
 @dataclass(frozen=True, slots=True)
-class Survey:
-    """What the device found in a payload, before anything is done with it.
+class PayloadScan:
+    """The result of validating a payload on the device.
 
     Args:
         payload: uint8.
-        numel: elements that it should encode.
-        tile_counts: gaps before each tile of gap bytes.
-        tile_spans: elements before each tile.
-        state: the header's words and the verdict.
+        numel: the expected number of encoded elements.
+        tile_counts: number of gaps before each tile of gap bytes.
+        tile_spans: number of elements before each tile.
+        state: the header words and the validity flag.
     """
 
     payload: DeviceArray
@@ -43,8 +43,8 @@ class Survey:
     tile_spans: Any
     state: Any
 
-    def fault(self) -> str:
-        """What is wrong with the payload, empty where nothing is; waits for the device."""
+    def problem(self) -> str:
+        """Wait for the device; return why the payload is invalid, or an empty string."""
         what = f"topk payload of {self.payload.size} bytes"
         if self.payload.size < _HEADER_BYTES:
             return f"{what}, need at least {_HEADER_BYTES} for its header"
@@ -70,8 +70,8 @@ class DeviceTopk:
     """Top-k on one device.
 
     Args:
-        xp: ``cupy``; or ``numpy``, with a module that runs the kernels on the host.
-        kernels: those of ``cuda_src``.
+        xp: ``cupy``, or ``numpy`` with a module that runs the kernels on the host.
+        kernels: launches the kernels of ``cuda_src``.
     """
 
     def __init__(self, xp: ArrayModule, kernels: Launcher) -> None:
@@ -79,14 +79,14 @@ class DeviceTopk:
         self._kernels = kernels
 
     def encode(self, x: DeviceArray, out: DeviceArray, residual: Any, keep: int, state: Any) -> None:
-        """Start an encoding; the caller has checked all sizes.
+        """Queue an encoding. The caller has checked all sizes.
 
         Args:
             x: float32.
-            out: uint8, room for the largest payload.
-            residual: float32, as many as x, or a null address.
-            keep: elements to send, 1 to x.size, or 0 of none.
-            state: words of zero, which the kernels fill.
+            out: uint8, large enough for the largest payload.
+            residual: float32, same length as x, or a null address.
+            keep: elements to send, 1 to x.size; 0 if x is empty.
+            state: zeroed words that the kernels fill in.
         """
         xp, kernels, numel = self._xp, self._kernels, np.int64(x.size)
         tiles, sent_tiles = num_tiles(x.size), num_tiles(keep)
@@ -100,20 +100,15 @@ class DeviceTopk:
         kernels.launch("topk_count", tiles, x, residual, numel, state, tile_counts)
         kernels.scan(tile_counts, state[_STATE_SCANNED : _STATE_SCANNED + 1])
         indices, halves = xp.empty(keep, np.uint32), xp.empty(keep, np.uint16)
-        tile_bytes = xp.empty(sent_tiles, np.uint64)  # all memory is there before the residual changes
+        tile_bytes = xp.empty(sent_tiles, np.uint64)  # allocate everything before the residual changes
         found = (tile_counts, np.int64(keep), indices, halves)
         kernels.launch("topk_compact", tiles, x, residual, numel, state, *found)
         kernels.launch("topk_measure", sent_tiles, indices, state, tile_bytes)
         kernels.scan(tile_bytes, state[_STATE_GAP_BYTES : _STATE_GAP_BYTES + 1])
         kernels.launch("topk_write", sent_tiles, indices, halves, tile_bytes, state, out)
 
-    def survey(self, payload: DeviceArray, numel: int) -> Survey:
-        """Start to look through a payload of any bytes.
-
-        Args:
-            payload: uint8.
-            numel: elements that it should encode.
-        """
+    def scan(self, payload: DeviceArray, numel: int) -> PayloadScan:
+        """Queue the validation of an untrusted uint8 payload that should encode ``numel`` elements."""
         tiles = num_tiles(payload.size - _HEADER_BYTES)
         counts, spans = self._xp.empty(tiles, np.uint64), self._xp.empty(tiles, np.uint64)
         state = self._xp.zeros(_READ_WORDS, np.uint64)
@@ -123,20 +118,20 @@ class DeviceTopk:
             self._kernels.scan(counts, state[_READ_COUNT : _READ_COUNT + 1])
             self._kernels.scan(spans, state[_READ_SPAN : _READ_SPAN + 1])
             self._kernels.launch("topk_check", 1, *sizes, state)
-        return Survey(payload, numel, counts, spans, state)
+        return PayloadScan(payload, numel, counts, spans, state)
 
-    def add(self, acc: DeviceArray, survey: Survey, weight: np.float32, *, assign: bool) -> None:
-        """Add weight times the values of a sound payload to their elements, or assign that.
+    def add(self, acc: DeviceArray, scan: PayloadScan, weight: np.float32, *, assign: bool) -> None:
+        """Add the weighted values of a valid payload to ``acc``.
 
         Args:
             acc: float32.
-            survey: of the payload; it found no fault.
-            weight: the factor.
-            assign: what acc holds does not matter; elements that the payload does not hold become +0.
+            scan: the payload's validation result, without errors.
+            weight: multiplies the values.
+            assign: overwrite acc; elements that are not in the payload become +0.
         """
         if assign:
             acc.fill(0)
-        payload = survey.payload
-        sizes = (acc, np.int64(survey.numel), payload, np.int64(payload.size))
-        args = (*sizes, survey.tile_counts, survey.tile_spans, weight, np.int32(assign))
+        payload = scan.payload
+        sizes = (acc, np.int64(scan.numel), payload, np.int64(payload.size))
+        args = (*sizes, scan.tile_counts, scan.tile_spans, weight, np.int32(assign))
         self._kernels.launch("topk_add", num_tiles(payload.size - _HEADER_BYTES), *args)

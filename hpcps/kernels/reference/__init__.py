@@ -1,7 +1,6 @@
-"""The kernels of ``hpcps.kernels`` in numpy: same arguments, same checks, same bits as the built ones.
+"""The numpy implementation of ``hpcps.kernels``: the fallback without a compiler, and the reference for tests.
 
-Stands in where the package was built without a compiler, and tells the tests what is right.
-It refuses what the built kernels refuse, with the same exception types and messages.
+Its arguments, results (bit for bit), exception types and error messages are those of the C++ extension.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Kinds of arrays, and what the reference refuses of one: the types, and the messages, of ``ext/arrays.h``.
+"""Array types and argument checks, with the same exception types and messages as ``ext/arrays.h``.
 
-A wrong kind of array is a ``TypeError``, a wrong size or place in memory a ``ValueError``; both before any effect.
+A wrong array type raises ``TypeError``; a wrong size, alignment or overlap raises ``ValueError``.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ RealArray: TypeAlias = npt.NDArray[np.floating[Any]]
 Floats: TypeAlias = npt.NDArray[np.float32]
 
 Bytes: TypeAlias = npt.NDArray[np.uint8]
-"""A payload, or room for one."""
+"""A payload or a buffer for one."""
 
 
 def check_real(array: object, what: str) -> None:
-    """Refuse what is no aligned one-dimensional array of float32 or float64."""
+    """Require an aligned one-dimensional float32 or float64 array."""
     if not isinstance(array, np.ndarray):
         raise TypeError(f"cannot {what}: it is no array; pass a list of arrays")
     if array.dtype not in (np.float32, np.float64):
@@ -42,7 +42,7 @@ def check_real(array: object, what: str) -> None:
 
 
 def check_bytes(array: object, what: str) -> None:
-    """Refuse what is no one-dimensional array of uint8."""
+    """Require a one-dimensional uint8 array."""
     if not isinstance(array, np.ndarray):
         raise TypeError(f"cannot {what}: it is no array; pass a list of arrays")
     if array.dtype != np.uint8:
@@ -51,7 +51,7 @@ def check_bytes(array: object, what: str) -> None:
 
 
 def check_typed(array: object, what: str, dtype: type[np.generic]) -> None:
-    """Refuse what is no aligned one-dimensional array of this dtype."""
+    """Require an aligned one-dimensional array of this dtype."""
     if not isinstance(array, np.ndarray):
         raise TypeError(f"cannot {what}: it is no array; pass a list of arrays")
     if array.dtype != dtype:
@@ -69,25 +69,25 @@ def _check_layout(array: npt.NDArray[Any], what: str) -> None:
 
 
 def check_writable(array: npt.NDArray[Any], what: str) -> None:
-    """Refuse an array that is read-only."""
+    """Require a writable array."""
     if not array.flags.writeable:
         raise TypeError(f"cannot {what}: it is read-only; pass an array that may be written")
 
 
 def check_written(array: RealArray, what: str) -> None:
-    """Refuse what is no array of real numbers that may be written."""
+    """Require a writable array that passes `check_real`."""
     check_real(array, what)
     check_writable(array, what)
 
 
 def check_apart(array: npt.NDArray[Any], what: str, other: npt.NDArray[Any], name: str) -> None:
-    """Refuse an array that shares memory with another one."""
+    """Require that two arrays do not overlap."""
     if np.may_share_memory(array, other):
         raise ValueError(f"cannot {what}: it shares memory with {name}; pass separate arrays")
 
 
 def check_input(array: RealArray, what: str, other: RealArray, name: str) -> None:
-    """Refuse an array that differs in dtype or size from another one or shares memory with it."""
+    """Require that an array has the dtype and size of another one and does not overlap it."""
     check_real(array, what)
     if array.dtype != other.dtype:
         raise TypeError(f"cannot {what}: dtype {array.dtype}, {name} is {other.dtype}; pass arrays of one dtype")

@@ -14,9 +14,9 @@ __all__ = ["checksum"]
 Words: TypeAlias = npt.NDArray[np.uint64]
 
 _CHUNK_ELEMS = 1 << 14
-"""Elements handled at a time, so that temporaries stay in the second-level cache (at most 128 KiB)."""
+"""Elements per pass, so that temporaries (at most 128 KiB) stay in the L2 cache."""
 
-# Constants of the checksum; ext/checksum.cpp defines the algorithm and has the same ones.
+# The same constants as in ext/checksum.cpp, which specifies the algorithm.
 _START = 0xC0AC29B7C97C50DD
 _EVEN_START, _EVEN_STEP = 0x243F6A8885A308D3, 0x13198A2E03707345
 _ODD_START, _ODD_STEP = 0xA4093822299F31D1, 0x082EFA98EC4E6C89
@@ -27,7 +27,7 @@ _LOW_HALF, _HALF_BITS = np.uint64(0xFFFFFFFF), np.uint64(32)
 
 
 def checksum(data: npt.NDArray[np.uint8]) -> int:
-    """The 63-bit checksum of bytes."""
+    """Return the 63-bit checksum of a byte array."""
     check_bytes(data, "checksum data")
     num_blocks, num_tail = divmod(data.size, _BLOCK_BYTES)
     whole = data[: num_blocks * _BLOCK_BYTES].view("<u8")

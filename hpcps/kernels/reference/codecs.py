@@ -1,4 +1,4 @@
-"""The codecs in numpy, in one thread; ``cuda_src/elements.h`` and ``ext/codec.h`` define them."""
+"""The built-in codecs in single-threaded numpy; ``cuda_src/elements.h`` and ``ext/codec.h`` specify them."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ from hpcps.kernels.reference.arrays import (
     check_written,
 )
 from hpcps.kernels.reference.dense import BLOCK, ENCODERS, int8_scales, num_blocks, read_int8, read_term
-from hpcps.kernels.reference.topk import decode_topk, encode_topk, most_bytes, topk_fault
+from hpcps.kernels.reference.topk import decode_topk, encode_topk, max_bytes, topk_error
 
 __all__ = ["decode", "decode_accumulate", "encode", "num_threads", "set_num_threads"]
 
 _NAMES = ("none", "fp32", "fp16", "bf16", "int8", "onebit", "topk")
 _NONE, _FP32, _FP16, _BF16, _INT8, _ONEBIT, _TOPK = range(len(_NAMES))
 _CHUNK_ELEMS = 1 << 14
-"""Elements handled at a time, whole blocks, so that temporaries stay in the second-level cache."""
-_TOPK_MOST_ELEMS = 0xFFFFFFFF
-_MOST_THREADS = 4096
+"""Elements per pass: whole blocks, and few enough that temporaries stay in the L2 cache."""
+_TOPK_MAX_ELEMS = 0xFFFFFFFF
+_MAX_THREADS = 4096
 
 _num_threads = 1
 
@@ -38,7 +38,7 @@ _num_threads = 1
 def encode(
     codec: int, x: RealArray, out: Bytes, *, residual: RealArray | None = None, keep: int = 0
 ) -> tuple[int, int]:
-    """Encode x + residual, leave what was lost in the residual; returns bytes written and elements not finite."""
+    """Encode x + residual and update the residual; return the payload size and the non-finite count."""
     _check_encode(codec, x, out, residual, keep)
     with np.errstate(all="ignore"):
         if codec == _TOPK:
@@ -51,24 +51,24 @@ def encode(
             decoded = ENCODERS[codec](v, out, begin, x.size)
             num_not_finite += v.size - int(np.count_nonzero(np.isfinite(v)))
             if residual is not None:
-                _leave(residual[begin : begin + v.size], v - decoded)
+                _store_residual(residual[begin : begin + v.size], v - decoded)
     return _payload_bytes(codec, x.size, x.itemsize), num_not_finite
 
 
-def _leave(residual: RealArray, rest: RealArray) -> None:
-    """Store what was not sent; where that is not finite, keep the old residual, or 0 where that is not finite."""
-    lost = ~np.isfinite(rest)
+def _store_residual(residual: RealArray, error: RealArray) -> None:
+    """Store the encoding error. Where it is not finite, keep the old residual, or 0 if that is not finite either."""
+    lost = ~np.isfinite(error)
     if lost.any():
         old = residual[lost]
-        rest[lost] = np.where(np.isfinite(old), old, 0)
-    residual[:] = rest
+        error[lost] = np.where(np.isfinite(old), old, 0)
+    residual[:] = error
 
 
 def decode(codec: int, payload: Bytes, out: RealArray) -> None:
-    """Write the elements that a payload holds."""
+    """Decode a payload into ``out``."""
     _check_decode(codec, payload, out)
     if codec == _NONE or (codec == _FP32 and out.dtype == np.float32):
-        out.view(np.uint8)[:] = payload  # as it is: a product with 1 would change the bits of some NaNs
+        out.view(np.uint8)[:] = payload  # multiplying by 1 would change the bits of some NaNs
         return
     with np.errstate(all="ignore"):
         _accumulate(out, [payload], [codec], [out.dtype.type(1)], True)
@@ -77,7 +77,7 @@ def decode(codec: int, payload: Bytes, out: RealArray) -> None:
 def decode_accumulate(
     acc: RealArray, payloads: list[Any], codecs: Sequence[int], weights: Sequence[float], *, assign: bool = False
 ) -> None:
-    """Do ``acc += sum of weights[i] * decoded(payloads[i])``, added in this order, or assign that sum."""
+    """Compute ``acc += sum of weights[i] * decoded(payloads[i])`` in order, or assign that sum."""
     _check_accumulate(acc, payloads, codecs, weights)
     with np.errstate(all="ignore"):
         _accumulate(acc, payloads, codecs, [acc.dtype.type(weight) for weight in weights], assign)
@@ -105,14 +105,14 @@ def _add_sparse(acc: Floats, payload: Bytes, weight: np.float32, assign: bool) -
 
 
 def _add_dense(acc: RealArray, terms: list[tuple[int, Bytes, Any]], assign: bool) -> None:
-    # payloads of int8 with the same bits of weight are summed as integers where their scales allow it
+    # int8 payloads with bit-equal weights are summed as integers where their scales are equal
     keys = [term[2].tobytes() if term[0] == _INT8 else index for index, term in enumerate(terms)]
     runs = [[term for _, term in run] for _, run in groupby(zip(keys, terms, strict=True), lambda each: each[0])]
     for begin in range(0, acc.size, _CHUNK_ELEMS):
         part = acc[begin : begin + _CHUNK_ELEMS]
         stop = begin + part.size
         if assign:
-            part.fill(-0.0)  # adding to -0 gives the term itself, also where that is +0 or -0
+            part.fill(-0.0)  # -0 + x is x, also for x = +0 and x = -0
         for run in runs:
             codec, payload, weight = run[0]
             if codec == _INT8:
@@ -122,7 +122,7 @@ def _add_dense(acc: RealArray, terms: list[tuple[int, Bytes, Any]], assign: bool
 
 
 def _add_int8(part: Floats, payloads: Iterator[tuple[Bytes, npt.NDArray[np.int32]]], weight: np.float32) -> None:
-    """Add the payloads of a run; in each block those that follow each other with one scale byte go in together."""
+    """Add a run of int8 payloads; in each block, consecutive ones with equal scales are summed as integers first."""
     scale, total = next(payloads)
     for next_scale, elements in payloads:
         changed = scale != next_scale
@@ -141,7 +141,7 @@ def _int8_term(scale: Bytes, total: npt.NDArray[np.int32], weight: np.float32, n
 
 
 def _payload_bytes(codec: int, numel: int, itemsize: int) -> int:
-    """Bytes of a payload of any codec but top-k."""
+    """Return the payload size of a dense codec."""
     blocks = num_blocks(numel)
     return (itemsize * numel, 4 * numel, 2 * numel, 2 * numel, blocks + numel, 4 * blocks + -(-numel // 8))[codec]
 
@@ -149,7 +149,7 @@ def _payload_bytes(codec: int, numel: int, itemsize: int) -> int:
 def _check_codec(codec: int, what: str) -> None:
     if not 0 <= codec < len(_NAMES):
         raise ValueError(
-            f"cannot {what}: unknown codec {int(codec)}, need 0 to {len(_NAMES) - 1}; see hpcps.core.plan.Codec"
+            f"cannot {what}: unknown codec {int(codec)}, need 0 to {len(_NAMES) - 1}; see hpcps.compression.spec.Codec"
         )
 
 
@@ -163,10 +163,8 @@ def _check_keep(codec: int, numel: int, keep: int) -> None:
         if keep:
             raise ValueError(f"cannot encode x: keep is {keep}, codec {_NAMES[codec]} takes none; leave it out")
         return
-    if numel > _TOPK_MOST_ELEMS:
-        raise ValueError(
-            f"cannot encode x: {numel} elements, topk takes at most {_TOPK_MOST_ELEMS}; cut it into shards"
-        )
+    if numel > _TOPK_MAX_ELEMS:
+        raise ValueError(f"cannot encode x: {numel} elements, topk takes at most {_TOPK_MAX_ELEMS}; cut it into shards")
     if not min(1, numel) <= keep <= numel:
         raise ValueError(
             f"cannot encode x: keep is {keep}, topk of {numel} elements needs {min(1, numel)} to {numel};"
@@ -181,7 +179,7 @@ def _check_encode(codec: int, x: RealArray, out: Bytes, residual: RealArray | No
     _check_keep(codec, x.size, keep)
     check_bytes(out, "encode out")
     check_writable(out, "encode out")
-    need = most_bytes(x.size, keep) if codec == _TOPK else _payload_bytes(codec, x.size, x.itemsize)
+    need = max_bytes(x.size, keep) if codec == _TOPK else _payload_bytes(codec, x.size, x.itemsize)
     if out.size < need:
         raise ValueError(
             f"cannot encode out: {out.size} bytes, need {need} for {x.size} elements with {_NAMES[codec]};"
@@ -196,13 +194,13 @@ def _check_encode(codec: int, x: RealArray, out: Bytes, residual: RealArray | No
 
 def _check_payload(payload: Bytes, what: str, codec: int, written: RealArray) -> None:
     if codec == _TOPK:
-        fault = topk_fault(payload, written.size)
+        problem = topk_error(payload, written.size)
     else:
         need = _payload_bytes(codec, written.size, written.itemsize)
-        fault = f"{_NAMES[codec]} payload of {payload.size} bytes, need {need} for {written.size} elements"
-        fault = "" if payload.size == need else fault
-    if fault:
-        raise ValueError(f"cannot {what}: {fault}; the payload is damaged or of another array")
+        problem = f"{_NAMES[codec]} payload of {payload.size} bytes, need {need} for {written.size} elements"
+        problem = "" if payload.size == need else problem
+    if problem:
+        raise ValueError(f"cannot {what}: {problem}; the payload is damaged or of another array")
 
 
 def _check_decode(codec: int, payload: Bytes, out: RealArray) -> None:
@@ -232,16 +230,15 @@ def _check_accumulate(acc: RealArray, payloads: list[Any], codecs: Sequence[int]
 
 
 def set_num_threads(number: int) -> None:
-    """Only kept: numpy works in one thread."""
+    """Store the number; the numpy kernels always use one thread."""
     global _num_threads
-    if not 1 <= number <= _MOST_THREADS:
+    if not 1 <= number <= _MAX_THREADS:
         raise ValueError(
-            f"cannot set the number of threads: {number}, need 1 to {_MOST_THREADS};"
-            " set it to the cores of this process"
+            f"cannot set the number of threads: {number}, need 1 to {_MAX_THREADS}; set it to the cores of this process"
         )
     _num_threads = number
 
 
 def num_threads() -> int:
-    """The number that was set last, 1 before."""
+    """Return the number that was last set, initially 1."""
     return _num_threads

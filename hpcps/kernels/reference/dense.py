@@ -1,6 +1,6 @@
-"""The dense codecs in numpy, one chunk of elements at a time; ``cuda_src/elements.h`` defines the formats.
+"""The dense codecs in numpy, one chunk at a time; ``cuda_src/elements.h`` specifies the formats.
 
-A chunk begins at a whole number of blocks. Nothing is checked here: `codecs` has done it.
+Chunks start at block boundaries. `codecs` has already checked all arguments.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ BLOCK = 256
 _LANES = 32
 _NONE, _FP32, _FP16, _BF16, _INT8, _ONEBIT = range(6)
 _INT8_LARGEST = 249
-"""Largest scale byte: of blocks that reach beyond 63.5 * 2^122."""
+"""The largest scale byte, used by blocks with magnitudes above 63.5 * 2^122."""
 _HALF_MAX = np.float32(65504)
 _FLOAT_MAX = np.finfo(np.float32).max
 _SIZE_BITS = np.uint32(0x7FFFFFFF)
@@ -41,31 +41,31 @@ _BFLOAT_MAX_BITS = np.uint32(0x7F7F0000)
 
 
 def num_blocks(numel: int) -> int:
-    """Blocks of so many elements; the last may be short."""
+    """Return the number of blocks; the last one may be partial."""
     return -(-numel // BLOCK)
 
 
 def _as_blocks(v: Floats) -> Floats:
-    """The elements of a chunk in rows of a block; zeros fill the last row."""
+    """Reshape a chunk to one block per row, padded with zeros."""
     missing = -v.size % BLOCK
     return (np.concatenate([v, np.zeros(missing, np.float32)]) if missing else v).reshape(-1, BLOCK)
 
 
 def _put(out: Bytes, begin: int, values: npt.NDArray[Any]) -> None:
-    """Write values as bytes from ``begin`` on, at any alignment."""
+    """Write values as bytes at offset ``begin``, with any alignment."""
     out[begin : begin + values.nbytes] = values.view(np.uint8)
 
 
 def _get(payload: Bytes, begin: int, num: int, dtype: str) -> npt.NDArray[Any]:
-    """Read ``num`` values from ``begin`` on, at any alignment."""
+    """Read ``num`` values at offset ``begin``, with any alignment."""
     return payload[begin : begin + num * np.dtype(dtype).itemsize].view(dtype)
 
 
-# --- encode: each writes the part of one chunk and returns what the decoder will read there ---------------------------
+# --- encode: each function writes one chunk and returns its decoded values --------------------------------------------
 
 
 def half_bits(v: Floats) -> npt.NDArray[np.uint16]:
-    """The halves that are sent: nearest, ties to even; a finite value beyond the range is the largest half."""
+    """Convert to fp16 bits, rounding to nearest even; finite values out of range saturate."""
     half = np.clip(v, -_HALF_MAX, _HALF_MAX).astype(np.float16).view(np.uint16)
     not_finite = ~np.isfinite(v)
     if not_finite.any():
@@ -77,10 +77,10 @@ def half_bits(v: Floats) -> npt.NDArray[np.uint16]:
 
 
 def of_half(half: npt.NDArray[np.uint16]) -> Floats:
-    """The numbers that half precision holds."""
+    """Convert fp16 bits to float32."""
     value = half.view(np.float16).astype(np.float32)
     nan = np.isnan(value)
-    if nan.any():  # a processor makes NaNs quiet, numpy keeps them as they are
+    if nan.any():  # the CPU instruction quiets NaNs, numpy does not
         value.view(np.uint32)[nan] |= np.uint32(0x00400000)
     return value
 
@@ -109,7 +109,7 @@ def _scale_bytes(largest: Bits) -> npt.NDArray[np.uint8]:
 
 
 def int8_scales(byte: Bytes) -> Floats:
-    """Steps of blocks, by their scale bytes."""
+    """Convert the scale bytes of blocks to their quantization steps."""
     bits = byte.astype(np.uint32) << np.uint32(23)
     return np.where(byte == 255, _NAN_BITS, bits).view(np.float32)
 
@@ -132,7 +132,7 @@ def _encode_int8(v: Floats, out: Bytes, begin: int, numel: int) -> Floats:
 
 
 def _onebit_scales(blocks: Floats, numel: int) -> Floats:
-    """Scales of blocks that hold ``numel`` elements in all; `hpcps_onebit_scale` gives the order of the sums."""
+    """Return the scales of blocks with ``numel`` elements in total, summed in the order of `hpcps_onebit_scale`."""
     sizes = np.abs(blocks)
     lanes = sizes[:, :_LANES].copy()
     for at in range(_LANES, BLOCK, _LANES):
@@ -158,7 +158,7 @@ def _encode_onebit(v: Floats, out: Bytes, begin: int, numel: int) -> Floats:
 
 
 def _signed(scale: Floats, minus: npt.NDArray[np.bool_] | Bytes) -> Floats:
-    """Elements of onebit blocks: the scale of the block with the sign of the element."""
+    """Decode onebit blocks: each element is its block's scale with its own sign."""
     sign = minus.astype(np.uint32) << np.uint32(31)
     return (np.repeat(scale.view(np.uint32), BLOCK)[: sign.size] ^ sign).view(np.float32)
 
@@ -196,9 +196,9 @@ ENCODERS: tuple[Callable[[Any, Bytes, int, int], Any], ...] = (
     _encode_int8,
     _encode_onebit,
 )
-"""By the codec's number: writes the part of one chunk and returns what a decoder will read there.
+"""Encoders by wire number. Each writes one chunk into the payload and returns the chunk's decoded values.
 
-Arguments are the chunk, the whole payload, the chunk's first element and the number of elements in all.
+The arguments are the chunk, the whole payload, the chunk's start index and the total number of elements.
 """
 
 
@@ -206,7 +206,7 @@ Arguments are the chunk, the whole payload, the chunk's first element and the nu
 
 
 def read_term(codec: int, payload: Bytes, begin: int, stop: int, numel: int, weight: Any) -> RealArray:
-    """Weight times the decoded elements ``begin`` to ``stop`` of ``numel``, in the dtype of the weight; not int8."""
+    """Return the weighted, decoded elements ``begin:stop`` of ``numel``, in the weight's dtype; not for int8."""
     num = stop - begin
     if codec == _ONEBIT:
         first = begin // BLOCK
@@ -226,7 +226,7 @@ def read_term(codec: int, payload: Bytes, begin: int, stop: int, numel: int, wei
 
 
 def read_int8(payload: Bytes, begin: int, stop: int, numel: int) -> tuple[Bytes, npt.NDArray[np.int32]]:
-    """Scale bytes of the blocks of a chunk and their elements, one block a row; zeros fill the last row."""
+    """Return a chunk's scale bytes and its elements, one block per row, padded with zeros."""
     first, last = begin // BLOCK, num_blocks(stop)
     elements = np.zeros((last - first) * BLOCK, dtype=np.int32)
     elements[: stop - begin] = _get(payload, num_blocks(numel) + begin, stop - begin, "i1")

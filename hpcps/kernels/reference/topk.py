@@ -1,7 +1,7 @@
-"""Top-k in numpy: which elements are sent, and their coding; ``ext/topk.cpp`` defines both.
+"""Top-k selection and coding in numpy; ``ext/topk.cpp`` specifies both.
 
-Sent are the first ``keep`` elements in the order size descending, index ascending, without zeros. Infinity and NaN
-have the same size, above all others. That is exact, so it does not matter how they are found.
+The first ``keep`` nonzero elements by descending magnitude, then ascending index, are sent. Inf and NaN have equal
+magnitudes above all finite ones. The selection is exact, so it does not depend on the search algorithm.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import numpy.typing as npt
 from hpcps.kernels.reference.arrays import Bytes, Floats
 from hpcps.kernels.reference.dense import half_bits, of_half
 
-__all__ = ["decode_topk", "encode_topk", "most_bytes", "topk_fault"]
+__all__ = ["decode_topk", "encode_topk", "max_bytes", "topk_error"]
 
 Indices: TypeAlias = npt.NDArray[np.int64]
 
@@ -26,21 +26,21 @@ _SMALLEST_EXPONENT, _LARGEST_EXPONENT = -126, 112
 _SIZE_BITS, _INFINITY_BITS = np.uint32(0x7FFFFFFF), np.uint32(0x7F800000)
 _CHUNK_ELEMS = 1 << 14
 _SAMPLE_ELEMS = 1 << 15
-"""Elements that the first threshold is guessed from; more make the guess better, not the result."""
+"""Sample size for the threshold estimate; it affects only the speed, not the result."""
 
 
-def most_bytes(numel: int, keep: int) -> int:
-    """Largest payload where ``keep`` of ``numel`` elements are asked for; the same as `CodecSpec.wire_bytes`."""
-    most = keep * 51 // 50
-    return _HEADER_BYTES + min(_GAP_BYTES * most, most + numel // 127) + 2 * most
+def max_bytes(numel: int, keep: int) -> int:
+    """Return the maximum payload size for ``keep`` of ``numel`` elements; equals `CodecSpec.wire_bytes`."""
+    max_count = keep * 51 // 50
+    return _HEADER_BYTES + min(_GAP_BYTES * max_count, max_count + numel // 127) + 2 * max_count
 
 
 def encode_topk(x: Floats, out: Bytes, residual: Floats | None, keep: int) -> tuple[int, int]:
-    """Write the payload, leave the residual; returns bytes written and elements that are not finite."""
-    least = _guess(x, residual, keep)
-    index, not_finite, old = _add_residual(x, residual, least)
-    v = x if residual is None else residual  # from here on it holds the sum
-    if index.size < keep and least > 1:  # the sample misled
+    """Write the payload and update the residual; return the payload size and the non-finite count."""
+    threshold = _estimate_threshold(x, residual, keep)
+    index, not_finite, old = _add_residual(x, residual, threshold)
+    v = x if residual is None else residual  # now holds x + residual
+    if index.size < keep and threshold > 1:  # the estimated threshold was too high
         index = np.flatnonzero(v)
     index = _largest(index, v[index], keep)
     sent = v[index]
@@ -53,7 +53,7 @@ def encode_topk(x: Floats, out: Bytes, residual: Floats | None, keep: int) -> tu
 
 
 def decode_topk(payload: Bytes) -> tuple[Indices, Floats]:
-    """Which elements a valid payload holds, in ascending order, and their values."""
+    """Return the ascending indices and the values in a valid payload."""
     gap_bytes = int(payload[4:8].view("<u4")[0])
     exponent = int(payload[8:12].view("<i4")[0])
     gaps = _read_gaps(payload[_HEADER_BYTES : _HEADER_BYTES + gap_bytes])
@@ -64,33 +64,33 @@ def decode_topk(payload: Bytes) -> tuple[Indices, Floats]:
 # --- selection --------------------------------------------------------------------------------------------------------
 
 
-def _sizes(v: Floats) -> npt.NDArray[np.uint32]:
-    sizes: npt.NDArray[np.uint32] = np.minimum(v.view(np.uint32) & _SIZE_BITS, _INFINITY_BITS)
-    return sizes
+def _magnitudes(v: Floats) -> npt.NDArray[np.uint32]:
+    magnitudes: npt.NDArray[np.uint32] = np.minimum(v.view(np.uint32) & _SIZE_BITS, _INFINITY_BITS)
+    return magnitudes
 
 
-def _guess(x: Floats, residual: Floats | None, keep: int) -> int:
-    """A size that rather more than ``keep`` elements reach, at least 1, from elements at equal distances."""
+def _estimate_threshold(x: Floats, residual: Floats | None, keep: int) -> int:
+    """Estimate from a strided sample a magnitude (as bits, at least 1) that somewhat over ``keep`` elements reach."""
     step = max(1, x.size // _SAMPLE_ELEMS)
     sample = x[::step] if residual is None else x[::step] + residual[::step]
     expected = keep / step
     rank = math.ceil(1.2 * expected + 4 * math.sqrt(expected)) + 8
     if step == 1 or rank >= sample.size:
         return 1
-    return max(1, int(np.partition(_sizes(np.ascontiguousarray(sample)), sample.size - rank)[sample.size - rank]))
+    return max(1, int(np.partition(_magnitudes(np.ascontiguousarray(sample)), sample.size - rank)[sample.size - rank]))
 
 
-def _add_residual(x: Floats, residual: Floats | None, least: int) -> tuple[Indices, Indices, Floats]:
-    """Turn the residual into x + residual, in one pass.
+def _add_residual(x: Floats, residual: Floats | None, threshold: int) -> tuple[Indices, Indices, Floats]:
+    """Add x to the residual in one pass.
 
-    Returns: indices of the elements of at least that size; of those that are not finite, and the residuals there.
+    Returns: the indices whose magnitude reaches the threshold, the non-finite indices, and the old residuals at those.
     """
     reached, not_finite, old = [np.empty(0, np.int64)], [np.empty(0, np.int64)], [np.empty(0, np.float32)]
     for begin in range(0, x.size, _CHUNK_ELEMS):
         v = x[begin : begin + _CHUNK_ELEMS]
         if residual is not None:
             v = v + residual[begin : begin + _CHUNK_ELEMS]
-        index = np.flatnonzero((v.view(np.uint32) & _SIZE_BITS) >= least)
+        index = np.flatnonzero((v.view(np.uint32) & _SIZE_BITS) >= threshold)
         reached.append(index + begin)
         wrong = index[~np.isfinite(v[index])]
         if wrong.size:
@@ -102,22 +102,22 @@ def _add_residual(x: Floats, residual: Floats | None, least: int) -> tuple[Indic
 
 
 def _largest(index: Indices, values: Floats, keep: int) -> Indices:
-    """The ``keep`` largest of some elements; the first ones of those that are equally large."""
+    """Return the indices of the ``keep`` largest magnitudes, breaking ties by index."""
     if index.size <= keep:
         return index
-    sizes = _sizes(values)
-    cut = np.partition(sizes, sizes.size - keep)[sizes.size - keep]
-    taken = sizes > cut
-    equal = np.flatnonzero(sizes == cut)
+    magnitudes = _magnitudes(values)
+    cut = np.partition(magnitudes, magnitudes.size - keep)[magnitudes.size - keep]
+    taken = magnitudes > cut
+    equal = np.flatnonzero(magnitudes == cut)
     taken[equal[: keep - np.count_nonzero(taken)]] = True
     chosen: Indices = index[taken]
     return chosen
 
 
 def _exponent(sent: Floats) -> int:
-    """Power of two that brings the largest finite element to 2^15 or just above."""
-    sizes = _sizes(sent)
-    largest = int(sizes[sizes < _INFINITY_BITS].max(initial=0))
+    """Return the exponent that scales the largest finite magnitude into [2^15, 2^16)."""
+    magnitudes = _magnitudes(sent)
+    largest = int(magnitudes[magnitudes < _INFINITY_BITS].max(initial=0))
     return max(_SMALLEST_EXPONENT, (largest >> 23) - 127 - 15) if largest else 0
 
 
@@ -149,7 +149,7 @@ def _write(out: Bytes, index: Indices, half: npt.NDArray[np.uint16], exponent: i
 
 
 def _read_gaps(coded: Bytes) -> Indices:
-    """Gaps that are coded whole, each in at most 5 digits."""
+    """Decode complete index gaps of at most 5 digits each."""
     last = np.flatnonzero(coded < _MORE)
     first = np.concatenate([np.zeros(min(1, last.size), np.int64), last[:-1] + 1])
     num_digits = last - first + 1
@@ -160,8 +160,8 @@ def _read_gaps(coded: Bytes) -> Indices:
     return gaps
 
 
-def topk_fault(payload: Bytes, numel: int) -> str:
-    """What is wrong with a payload of ``numel`` elements; empty where nothing is."""
+def topk_error(payload: Bytes, numel: int) -> str:
+    """Return why a payload is invalid for ``numel`` elements, or an empty string."""
     what = f"topk payload of {payload.size} bytes"
     if payload.size < _HEADER_BYTES:
         return f"{what}, need at least {_HEADER_BYTES} for its header"
@@ -177,15 +177,15 @@ def topk_fault(payload: Bytes, numel: int) -> str:
     need = _HEADER_BYTES + gap_bytes + 2 * count
     if payload.size != need:
         return f"{what}, need {need} for {count} values in {gap_bytes} gap bytes"
-    return _gap_fault(payload[_HEADER_BYTES : _HEADER_BYTES + gap_bytes], count, numel, damaged)
+    return _gap_error(payload[_HEADER_BYTES : _HEADER_BYTES + gap_bytes], count, numel, damaged)
 
 
-def _gap_fault(coded: Bytes, count: int, numel: int, damaged: str) -> str:
+def _gap_error(coded: Bytes, count: int, numel: int, damaged: str) -> str:
     not_gaps = f"{damaged}its {coded.size} gap bytes are not {count} gaps"
     last = np.flatnonzero(coded < _MORE)[:count]
     num_digits = np.diff(last, prepend=-1)
     too_long = np.flatnonzero(num_digits > _GAP_BYTES)
-    whole = int(too_long[0]) if too_long.size else last.size  # gaps that can be read, from the first on
+    whole = int(too_long[0]) if too_long.size else last.size  # number of leading gaps that are decodable
     gaps = _read_gaps(coded[: int(last[whole - 1]) + 1] if whole else coded[:0])
     elements: npt.NDArray[Any] = np.cumsum(gaps.astype(np.uint64) + np.uint64(1)) - np.uint64(1)
     beyond = np.flatnonzero(elements >= numel)
