@@ -1,11 +1,12 @@
-"""Settings of compression."""
+"""The compression settings."""
 
 from __future__ import annotations
 
 import difflib
 from dataclasses import dataclass
 
-from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.compression.registry import CODECS
+from hpcps.compression.spec import CodecSpec, codec_names
 from hpcps.core.fields import require, setting
 from hpcps.errors import ConfigError
 
@@ -13,19 +14,21 @@ __all__ = ["CompressionConfig"]
 
 
 def _codec_text(key: str, text: str, *, auto: bool) -> str:
-    """A codec in its one spelling; ``auto`` where it is legal."""
+    """Return the canonical spelling of a codec; accept ``auto`` only if the argument allows it."""
     word = text.strip().lower()
     if word == "auto" and auto:
         return word
     try:
         return str(CodecSpec.parse(word))
     except ConfigError as error:
-        names = [codec.name.lower() for codec in Codec] + ["auto"] * auto
-        name, _, part = word.partition(":")
+        codecs = codec_names()
+        names = [*codecs] + ["auto"] * auto
+        name, _, fraction = word.partition(":")
         near = [] if name in names else difflib.get_close_matches(name, names, n=1)
         if not near:
             raise ConfigError(f"cannot accept {key}: {error}") from None
-        fixed = f"{near[0]}:{part}" if near[0] == "topk" and part else near[0]
+        is_sparse = near[0] in codecs and CODECS[codecs[near[0]]].default_keep_frac
+        fixed = f"{near[0]}:{fraction}" if is_sparse and fraction else near[0]
         raise ConfigError(
             f"cannot accept {key}: got codec {text.strip()!r}, nearest is {near[0]!r}; write {fixed}"
         ) from None
@@ -33,35 +36,39 @@ def _codec_text(key: str, text: str, *, auto: bool) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CompressionConfig:
-    """How gradients are encoded on their way to other hosts."""
+    """Compression of the gradients and parameter updates that are sent between hosts."""
 
     rules: tuple[str, ...] = setting(
         (),
-        "PATTERN=CODEC by parameter name, the first that fits wins: none, fp32, fp16, bf16, int8, onebit, topk:0.01"
-        " or auto; a parameter that none fits is sent as it is",
+        "PATTERN=CODEC rules on parameter names; the first match wins and unmatched parameters are not compressed."
+        f" CODEC is auto or one of {', '.join(codec_names())}; topk:0.01 sends the largest 1 %",
     )
-    error_feedback: bool = setting(True, "what a lossy codec leaves out of one step is added to the next")
+    error_feedback: bool = setting(True, "add the compression error of each step to the next step's gradient")
     where: str = setting(
         "auto",
-        "gradients on a GPU are encoded there (device), by the host, or by who was quicker at the start (auto); so are"
-        " replies, and the sums and steps of a server that has a GPU for itself",
+        "where GPU gradients are encoded: device, host, or auto (whichever is faster at startup); also applies to"
+        " replies, and to the sums and optimizer steps of a server with a dedicated GPU",
     )
     replies: str = setting(
         "auto",
-        "a server's optimizer replies to a compressed push with the compressed change of the parameters: on, off, or"
-        " auto: where the job has links between hosts",
+        "with the optimizer on the servers, respond to a compressed push with a compressed parameter delta: on, off,"
+        " or auto (on if the job spans several hosts)",
     )
     auto_codecs: tuple[str, ...] = setting(
-        ("none", "fp16", "int8", "topk:0.01"), "codecs that auto chooses among, in order of preference; none is needed"
+        ("none", "fp16", "int8", "topk:0.01"), "candidates of the auto codec, in order of preference; must include none"
     )
     max_error: float = setting(
-        0.0, "without error feedback, largest relative L2 error of a codec that auto takes, 0 or more; 0: no bound"
+        0.0, "maximum relative L2 error of a codec that auto may choose without error feedback, 0 or more; 0: no limit"
     )
-    min_gain_frac: float = setting(0.1, "auto leaves none only to save more than this part of an exchange, 0 to 1")
+    min_gain_frac: float = setting(
+        0.1, "fraction of the exchange time that a codec must save before auto starts to compress, 0 to below 1"
+    )
     switch_gain_frac: float = setting(
-        0.05, "auto leaves one codec for another only to save more than this part of an exchange, 0 to 1"
+        0.05, "fraction of the exchange time that a codec must save before auto switches from another, 0 to below 1"
     )
-    hold_steps: int = setting(20, "steps between two switches of auto, at least 1; it goes back to none at any time")
+    hold_steps: int = setting(
+        20, "minimum steps between two codec switches of auto, at least 1; it can return to none at any time"
+    )
 
     def __post_init__(self) -> None:
         self.parsed_rules()
@@ -89,7 +96,7 @@ class CompressionConfig:
         require(self.hold_steps >= 1, "compression.hold_steps", self.hold_steps, "at least 1", "raise it")
 
     def parsed_rules(self) -> tuple[tuple[str, str], ...]:
-        """Pattern and codec of each rule; the codec in its one spelling, or ``auto``."""
+        """Return the pattern and the codec of each rule; the codec is ``auto`` or in its canonical spelling."""
         key = "compression.rules"
         pairs = []
         for rule in self.rules:

@@ -1,4 +1,4 @@
-"""What a codec costs on this rank with this gradient, by trying it. Changes nothing that training uses."""
+"""Benchmarks a codec on a gradient on this rank, without changing any training state."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcps import kernels
+from hpcps.compression import dispatch
 from hpcps.compression.spec import CodecSpec
 from hpcps.kernels import RealArray
 
 __all__ = ["Trial", "try_codec"]
 
 _ROUNDS = 2
-"""The first round pays for cold memory, the better one counts."""
+"""The first round touches cold memory; the faster round counts."""
 
 
 class Trial(NamedTuple):
-    """Seconds and bytes of one shard, and the relative L2 error of what is decoded."""
+    """Timings and payload size for one shard, and the relative L2 error after decoding."""
 
     encode_s: float
     decode_s: float
@@ -28,12 +28,12 @@ class Trial(NamedTuple):
 
 
 def try_codec(spec: CodecSpec, gradient: RealArray, *, clock: Callable[[], float] = time.perf_counter) -> Trial:
-    """Encode a gradient with feedback and decode it again.
+    """Encode a gradient with error feedback and decode it again.
 
     Args:
         spec: a codec that fits the shard.
-        gradient: finite or not; it is not written.
-        clock: seconds, rising.
+        gradient: may have non-finite elements; it is not modified.
+        clock: monotonic seconds.
     """
     keep = spec.keep(gradient.size)
     out = np.empty(spec.wire_bytes(gradient.size, gradient.itemsize), np.uint8)
@@ -42,9 +42,9 @@ def try_codec(spec: CodecSpec, gradient: RealArray, *, clock: Callable[[], float
     for _ in range(_ROUNDS):
         residual[:] = 0
         began_s = clock()
-        num_bytes, _ = kernels.encode(spec.codec, gradient, out, residual=residual, keep=keep)
+        num_bytes, _ = dispatch.encode(spec.codec, gradient, out, residual=residual, keep=keep)
         encoded_s = clock()
-        kernels.decode_accumulate(decoded, [out[:num_bytes]], [spec.codec], [1.0], assign=True)
+        dispatch.decode_accumulate(decoded, [out[:num_bytes]], [spec.codec], [1.0], assign=True)
         encode_s, decode_s = min(encode_s, encoded_s - began_s), min(decode_s, clock() - encoded_s)
     size = float(np.linalg.norm(gradient))
     error = float(np.linalg.norm(residual)) / size if size > 0 else 0.0

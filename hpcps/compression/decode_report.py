@@ -1,4 +1,4 @@
-"""What decoding takes on this server, told to the workers, who choose the codecs."""
+"""Reports a server's decoding times to the workers, which choose the codecs."""
 
 from __future__ import annotations
 
@@ -11,30 +11,30 @@ from hpcps.server.accumulator import Accumulator, DecodeTime
 __all__ = ["DecodeReport"]
 
 _MIN_ELEMS = 1 << 16
-"""Elements of a codec before its time is worth telling: below it, the call itself rules."""
+"""Minimum decoded elements for a report; below that, call overhead dominates."""
 _CHANGE_FRAC = 0.25
-"""Smaller changes are not told again."""
+"""Minimum relative change of a cost for a new report."""
 
 
 class DecodeReport:
-    """Decides when the workers should hear of new costs.
+    """Decides when to send new decoding costs.
 
     Args:
         server: index of this server.
-        interval_windows: windows between two looks.
+        interval_windows: aggregation windows between two polls.
     """
 
     def __init__(self, server: int, *, interval_windows: int = 64) -> None:
         self._server = server
         self._interval = interval_windows
-        self._next_look = interval_windows
-        self._told: dict[Codec, float] = {}
+        self._next_poll = interval_windows
+        self._reported: dict[Codec, float] = {}
 
     def look(self, num_windows: int, totals: Iterable[Accumulator]) -> DecodeCosts | None:
-        """What there is to tell after so many windows; None for nothing new."""
-        if num_windows < self._next_look:
+        """Return the costs to report after ``num_windows`` windows, or None if nothing has changed."""
+        if num_windows < self._next_poll:
             return None
-        self._next_look = num_windows + self._interval
+        self._next_poll = num_windows + self._interval
         spent: dict[Codec, DecodeTime] = {}
         for total in totals:
             for codec, time in total.times.items():
@@ -43,10 +43,12 @@ class DecodeReport:
                 sum_.busy_s += time.busy_s
             total.times.clear()
         fresh = {codec: time.busy_s / time.num_elems for codec, time in spent.items() if time.num_elems >= _MIN_ELEMS}
-        if not any(abs(cost - self._told.get(codec, 0.0)) > _CHANGE_FRAC * cost for codec, cost in fresh.items()):
+        if not any(abs(cost - self._reported.get(codec, 0.0)) > _CHANGE_FRAC * cost for codec, cost in fresh.items()):
             return None
-        self._told.update(fresh)
-        codecs = sorted(self._told)
+        self._reported.update(fresh)
+        codecs = sorted(self._reported)
         return DecodeCosts(
-            server=self._server, codecs=[int(codec) for codec in codecs], elem_s=[self._told[codec] for codec in codecs]
+            server=self._server,
+            codecs=[int(codec) for codec in codecs],
+            elem_s=[self._reported[codec] for codec in codecs],
         )

@@ -1,6 +1,6 @@
-"""What encoding on a device needs of it: the kernels are in ``hpcps.kernels.gpu``, memory and streams are torch's.
+"""The interface for encoding on a device. `hpcps.kernels.gpu` has the kernels; torch owns memory and streams.
 
-Payloads have the bits of the host's codecs, so nothing but time tells where one was made.
+Payloads are bit-identical to those of the host codecs.
 """
 
 from __future__ import annotations
@@ -14,13 +14,17 @@ from hpcps.kernels import Bytes, RealArray
 __all__ = ["DEVICE_CODECS", "Device", "Task"]
 
 DEVICE_CODECS = frozenset({Codec.FP16, Codec.BF16, Codec.INT8, Codec.ONEBIT, Codec.TOPK})
-"""Those whose payload is shorter than a gradient of float32."""
+"""The codecs that are worth running on a GPU: they have kernels there and shrink a float32 gradient."""
 
 
 class Task(NamedTuple):
-    """A gradient to encode: it and its residual are arrays on the device; no residual: what is lost is lost.
+    """A gradient to encode on a device.
 
-    A payload that stays is left there too, in memory of its own.
+    Args:
+        spec: the codec.
+        gradient: device array.
+        residual: device array, or None for no error feedback.
+        stays: keep the payload in its own device buffer instead of copying it to the host.
     """
 
     spec: CodecSpec
@@ -30,17 +34,17 @@ class Task(NamedTuple):
 
 
 class Device(Protocol):
-    """Encodes gradients where they are."""
+    """Encodes gradients on their device."""
 
     @property
     def enter(self) -> Callable[[Bytes], Any]:
-        """Copies bytes there; the device is the thread's current one from then on. Other processes can have it too."""
+        """A picklable function that makes the device current in the calling thread and copies bytes to it."""
 
     def put(self, residual: RealArray) -> Any:
-        """A copy on the device."""
+        """Copy a residual to the device."""
 
     def fetch(self, residual: Any) -> RealArray:
-        """The reverse, once all work on it is done."""
+        """Copy a residual to the host after all queued work on it."""
 
     def encode(self, tasks: Mapping[int, Task]) -> dict[int, tuple[Any, int]]:
-        """The payload of each shard, valid until its next one if on the host, and how many elements were not finite."""
+        """Return each shard's payload and non-finite count. A host payload is valid until the shard's next call."""

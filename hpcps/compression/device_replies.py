@@ -2,7 +2,7 @@
 
     parts ──pinned memory──▶ decode and add ──▶ encode with the residual ──pinned memory──▶ reply
 
-Work is queued on a stream of its own, and the progress thread polls for its end. Only top-k payloads make it wait.
+Work is queued on a dedicated stream and the progress thread polls for completion. Only top-k payloads block it.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from hpcps import kernels
+from hpcps.compression import dispatch
 from hpcps.compression.device import Task
 from hpcps.compression.device_encoder import DeviceEncoder, DeviceMemory, kernels_of
 from hpcps.compression.spec import Codec, CodecSpec
@@ -34,17 +34,17 @@ logger = logging.getLogger(__name__)
 
 _TRIAL_ROUNDS = 3
 _FIRST_SHAPE = ReplyShape(256, [Codec.NONE], CodecSpec(codec=Codec.INT8))
-_MOST_SPARE_FRAC = 0.5
-"""Of the memory that is free at the peak, what the residuals of replies may take."""
+_MAX_FREE_FRAC = 0.5
+"""Fraction of the memory that is free at peak usage that reply residuals may occupy."""
 
 
 class _StagedMemory(DeviceMemory):
-    """Uploads without a wait, through pinned memory that torch keeps until the copy is done."""
+    """Uploads asynchronously through pinned memory, which torch keeps alive until the copy has finished."""
 
     def asarray(self, a: RealArray) -> DeviceArray:
         try:
             staged = torch.empty(a.size, dtype=AS_TORCH[a.dtype.name], device="cpu", pin_memory=True)
-        except RuntimeError:  # the host has no more to pin
+        except RuntimeError:  # out of pinned memory
             return super().asarray(a)
         staged.numpy().view(a.dtype)[:] = a
         array = self.empty(a.size, a.dtype)
@@ -53,48 +53,49 @@ class _StagedMemory(DeviceMemory):
 
 
 class DeviceDecoder:
-    """Decodes payloads of the host on a device, on its current stream."""
+    """Decodes host payloads on a device, on its current stream."""
 
     def __init__(self, device: torch.device) -> None:
         self.memory = _StagedMemory(device)
         self._codecs = DeviceCodecs(self.memory, kernels_of(device))
 
     def assign_sum(self, total: DeviceArray, payloads: Sequence[Any], codecs: Sequence[int]) -> None:
-        """Write the sum of some payloads, added in this order; they may be reused at once."""
-        near = [self.memory.asarray(payload) for payload in payloads]
-        self._codecs.decode_accumulate(total, near, codecs, [1.0] * len(near), assign=True)
+        """Assign the sum of the payloads, added in order, to ``total``. The payloads may be reused immediately."""
+        payloads, codecs = dispatch.to_builtin(list(payloads), codecs, total.size)
+        uploaded = [self.memory.asarray(payload) for payload in payloads]
+        self._codecs.decode_accumulate(total, uploaded, codecs, [1.0] * len(uploaded), assign=True)
 
 
 class DeviceReplies:
-    """See `ReplyEncoder`.
+    """Implements `ReplyEncoder` on a torch device.
 
     Args:
-        device: which.
-        is_forced: accept every plan, without a look at speed or memory.
+        device: the device.
+        is_forced: accept every plan without checking speed or memory.
 
     Attributes:
-        residual_bytes: what the residuals of the plan that it last accepted take on the device.
+        residual_bytes: device memory for the residuals of the last accepted plan.
 
     Raises:
-        NotBuiltError: there are no kernels. A driver or a compiler may raise anything.
+        NotBuiltError: no kernels are available. The driver and the compiler may raise other errors.
     """
 
     def __init__(self, device: torch.device, *, is_forced: bool) -> None:
         self._device = device
         self._is_forced = is_forced
         self._module: Any = accelerator(device)
-        self._stream = self._module.Stream(device=device, priority=-1)  # all workers wait for it: before a backward
+        self._stream = self._module.Stream(device=device, priority=-1)  # overtakes backward: all workers wait
         self._decoder = DeviceDecoder(device)
         self._encoder = DeviceEncoder(device, kernels_of(device))
-        self._is_quicker: dict[tuple[int, int, str], bool] = {}
-        """By size class, number of parts and codec."""
+        self._is_faster: dict[tuple[int, int, str], bool] = {}
+        """Indexed by size class, number of parts and codec."""
         self.residual_bytes = 0
-        self.start(-1, _FIRST_SHAPE, [np.zeros(4 * _FIRST_SHAPE.numel, np.uint8)], None)  # CuPy compiles only now
+        self.start(-1, _FIRST_SHAPE, [np.zeros(4 * _FIRST_SHAPE.numel, np.uint8)], None)  # triggers CuPy's compilation
         self._stream.synchronize()
 
     def accepts(self, shapes: Sequence[ReplyShape]) -> bool:
         num_bytes = 4 * sum(shape.numel for shape in shapes)
-        accepts = self._is_forced or self._suits(shapes, num_bytes)
+        accepts = self._is_forced or self._is_worthwhile(shapes, num_bytes)
         self.residual_bytes = num_bytes * accepts
         return accepts
 
@@ -123,39 +124,39 @@ class DeviceReplies:
         except torch.OutOfMemoryError as error:
             raise MemoryError(str(error)) from error
 
-    def _suits(self, shapes: Sequence[ReplyShape], num_bytes: int) -> bool:
+    def _is_worthwhile(self, shapes: Sequence[ReplyShape], num_bytes: int) -> bool:
         with self._module.device(self._device):
             spare_bytes = spare_memory(self._device, lambda: 0, at_peak=True)
-        if spare_bytes is not None and num_bytes > _MOST_SPARE_FRAC * spare_bytes:
+        if spare_bytes is not None and num_bytes > _MAX_FREE_FRAC * spare_bytes:
             return False
         largest = max(shapes, key=lambda shape: shape.numel)
         kind = largest.numel.bit_length(), len(largest.codecs), str(largest.reply)
-        if kind not in self._is_quicker:
+        if kind not in self._is_faster:
             try:
-                self._is_quicker[kind] = self._compare(largest)
-            except Exception as error:  # whatever a driver or CuPy may raise
+                self._is_faster[kind] = self._compare(largest)
+            except Exception as error:  # the driver and CuPy raise arbitrary types
                 logger.info("the host encodes replies: %s", error)
-        return self._is_quicker.get(kind, False)
+        return self._is_faster.get(kind, False)
 
     def _compare(self, shape: ReplyShape) -> bool:
-        """Whether the device makes the host's reply to such a chunk, and sooner."""
+        """Return whether the device produces the same reply as the host for this shape, and faster."""
         spec, keep = shape.reply, shape.reply.keep(shape.numel)
         total = np.random.default_rng(0).standard_normal(shape.numel, np.float32)
         part, out = (np.empty(spec.wire_bytes(shape.numel), np.uint8) for _ in range(2))
-        parts = [part[: kernels.encode(spec.codec, total, part, keep=keep)[0]]] * len(shape.codecs)
+        parts = [part[: dispatch.encode(spec.codec, total, part, keep=keep)[0]]] * len(shape.codecs)
         shape = shape._replace(codecs=[int(spec.codec)] * len(parts))
         residual = np.zeros_like(total)
-        there, taken_s, is_same = self.put(residual), [], True
+        on_device, times_s, is_same = self.put(residual), [], True
         for _ in range(_TRIAL_ROUNDS):
             began_s = time.perf_counter()
-            kernels.decode_accumulate(total, parts, shape.codecs, [1.0] * len(parts), assign=True)
-            num_bytes, _ = kernels.encode(spec.codec, total, out, residual=residual, keep=keep)
+            dispatch.decode_accumulate(total, parts, shape.codecs, [1.0] * len(parts), assign=True)
+            num_bytes, _ = dispatch.encode(spec.codec, total, out, residual=residual, keep=keep)
             between_s = time.perf_counter()
-            pending = self.start(-1, shape, parts, there)
+            pending = self.start(-1, shape, parts, on_device)
             self._stream.synchronize()
-            taken_s.append((between_s - began_s, time.perf_counter() - between_s))
+            times_s.append((between_s - began_s, time.perf_counter() - between_s))
             is_same &= np.array_equal(pending.payload(), out[:num_bytes])
-        host_s, device_s = np.min(taken_s, axis=0).tolist()
+        host_s, device_s = np.min(times_s, axis=0).tolist()
         if not is_same:
             logger.warning("the host encodes replies: the %s payloads of %s differ from its own", spec, self._device)
             return False
@@ -170,20 +171,20 @@ class DeviceReplies:
 
 
 def choose_reply_encoder(device: torch.device, *, where: str) -> DeviceReplies | None:
-    """What may sum and encode a rank's chunks on its device; None: the host does.
+    """Return the encoder that may sum and encode a rank's chunks on its device, or None to use the host.
 
     Args:
-        device: of the rank.
-        where: host, device, or auto: the quicker one for each plan.
+        device: the rank's device.
+        where: host, device, or auto for the faster one per plan.
 
     Raises:
-        ConfigError: the device is asked for and cannot.
+        ConfigError: ``where`` is device, but the device cannot encode.
     """
     if where == "host" or device.type == "cpu":
         return None
     try:
         return DeviceReplies(device, is_forced=where == "device")
-    except Exception as error:  # whatever a driver, a compiler or CuPy may raise
+    except Exception as error:  # the driver, the compiler and CuPy raise arbitrary types
         if where == "device":
             raise ConfigError(f"cannot encode replies on {device}: {error}; or set compression.where auto") from error
         logger.info("the host encodes replies: %s", error)

@@ -1,7 +1,4 @@
-"""How the owner of a shard turns its gradient into a payload: codec, error feedback, buffer.
-
-Refuses to choose a codec: `ShardEncoder.use` is told.
-"""
+"""The gradient encoder of one shard: codec, error feedback and payload buffer. The caller chooses the codec."""
 
 from __future__ import annotations
 
@@ -9,42 +6,42 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcps import kernels
+from hpcps.compression import dispatch
 from hpcps.compression.device import DEVICE_CODECS, Device, Task
 from hpcps.compression.error_feedback import ErrorFeedback
 from hpcps.compression.spec import Codec, CodecSpec
 from hpcps.core.plan import WIRE_DTYPES
 from hpcps.errors import ConfigError
-from hpcps.kernels import RealArray
+from hpcps.kernels import Bytes, RealArray
 
-__all__ = ["Encoded", "ShardEncoder", "fits", "nothing", "plain"]
+__all__ = ["Encoded", "ShardEncoder", "fits", "empty_payload", "plain"]
 
-_NOTHING: kernels.Bytes = np.zeros(16, np.uint8)
+_EMPTY_TOPK: Bytes = np.zeros(16, np.uint8)
 """The header of a top-k payload with a count of 0."""
 
 
 class Encoded(NamedTuple):
-    """A payload. ``num_not_finite`` counts the elements that were infinite or undefined, where they were looked at."""
+    """A payload. ``num_not_finite`` counts Inf and NaN elements; it is 0 if no codec read the input."""
 
     codec: Codec
-    payload: kernels.Bytes
+    payload: Bytes
     num_not_finite: int
 
 
 def plain(values: RealArray) -> Encoded:
-    """The values as they are, in their own memory."""
+    """Wrap values as an uncompressed payload without copying them."""
     return Encoded(Codec.NONE, values.view(np.uint8), 0)
 
 
-def nothing(values: RealArray) -> Encoded:
-    """A payload for values that do not count: top-k of no elements; of float64, or if smaller, the values."""
-    if values.dtype != np.float32 or values.nbytes <= _NOTHING.size:
+def empty_payload(values: RealArray) -> Encoded:
+    """Return a minimal payload for a gradient of weight 0: an empty top-k, or the values if float64 or smaller."""
+    if values.dtype != np.float32 or values.nbytes <= _EMPTY_TOPK.size:
         return plain(values)
-    return Encoded(Codec.TOPK, _NOTHING, 0)
+    return Encoded(Codec.TOPK, _EMPTY_TOPK, 0)
 
 
 def fits(spec: CodecSpec, *, numel: int, dtype: str) -> bool:
-    """True if a codec can encode a shard and never needs more bytes than the shard has."""
+    """Return whether a codec supports the dtype and its payload never exceeds the uncompressed size."""
     itemsize = WIRE_DTYPES[dtype]
     if dtype != "float32" and spec.codec not in (Codec.NONE, Codec.FP32):
         return False
@@ -52,27 +49,27 @@ def fits(spec: CodecSpec, *, numel: int, dtype: str) -> bool:
 
 
 class ShardEncoder:
-    """Encoder of one shard.
+    """Encodes the gradients of one shard.
 
     Args:
         numel: elements of the shard, at least 1.
-        dtype: its dtype.
-        feedback: add to each gradient what the last payload left out.
+        dtype: dtype of the shard.
+        feedback: enable error feedback.
     """
 
     def __init__(self, numel: int, dtype: str, *, feedback: bool) -> None:
         self._numel = numel
         self._dtype = dtype
         self._wants_feedback = feedback
-        self._buffer: kernels.Bytes = np.empty(0, np.uint8)
+        self._buffer: Bytes = np.empty(0, np.uint8)
         self.spec = CodecSpec(codec=Codec.NONE)
         self.feedback = ErrorFeedback(numel, dtype)
 
     def use(self, spec: CodecSpec) -> None:
-        """Encode with this codec from now on; what is owed stays owed.
+        """Switch to another codec; the residual is kept.
 
         Raises:
-            ConfigError: the codec cannot encode this shard in the shard's bytes.
+            ConfigError: the codec does not fit the shard; see `fits`.
         """
         if not fits(spec, numel=self._numel, dtype=self._dtype):
             raise ConfigError(
@@ -84,38 +81,29 @@ class ShardEncoder:
         self.spec = CodecSpec(codec=Codec.NONE) if plain else spec
 
     def encode(self, gradient: RealArray) -> Encoded:
-        """Encode a gradient.
+        """Encode a gradient of the shard's size and dtype without modifying it.
 
-        The payload is the gradient's own memory where nothing need be done, else this encoder's: it is valid until
-        the next call.
-
-        Args:
-            gradient: of the shard's size and dtype; it is not written.
+        The payload is a view of the gradient if nothing needs encoding, else of a buffer that the next call overwrites.
         """
         codec = self.spec.codec
-        if codec is Codec.NONE and not self.feedback.owes:
+        if codec is Codec.NONE and not self.feedback.has_residual:
             return plain(gradient)
         need = self.spec.wire_bytes(self._numel, gradient.itemsize)
         if self._buffer.size < need:
             self._buffer = np.empty(need, np.uint8)
-        if self._wants_feedback or self.feedback.owes:
+        if self._wants_feedback or self.feedback.has_residual:
             num_bytes, num_not_finite = self.feedback.encode(self.spec, gradient, self._buffer)
         else:
             keep = self.spec.keep(self._numel)
-            num_bytes, num_not_finite = kernels.encode(codec, gradient, self._buffer, keep=keep)
+            num_bytes, num_not_finite = dispatch.encode(codec, gradient, self._buffer, keep=keep)
         return Encoded(codec, self._buffer[:num_bytes], num_not_finite)
 
     @property
     def fits_device(self) -> bool:
-        """True if a device could encode the gradient where it is."""
+        """Whether the current codec has GPU kernels."""
         return self.spec.codec in DEVICE_CODECS
 
     def begin(self, gradient: Any, device: Device) -> Task:
-        """What a device has to do for `encode`.
-
-        Args:
-            gradient: an array there.
-            device: where the residual goes too.
-        """
-        owes = self._wants_feedback or self.feedback.owes
-        return Task(self.spec, gradient, self.feedback.on_device(device) if owes else None)
+        """Return the task that does `encode` for a gradient on a device; the residual moves to that device."""
+        has_feedback = self._wants_feedback or self.feedback.has_residual
+        return Task(self.spec, gradient, self.feedback.on_device(device) if has_feedback else None)

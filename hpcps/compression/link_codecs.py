@@ -1,7 +1,7 @@
-"""Which codec each link of the two-hop exchange uses under the rule ``auto``: the least lossy one that is quick enough.
+"""Chooses the ``auto`` codec of each link in the two-hop exchange: the least lossy one that is fast enough.
 
-The reply has one codec, because all members must apply the same sum, and it is the one that the slowest link needs.
-Nodes with quicker links then push with less loss where that costs no time.
+All members must apply the same sum, so replies use one codec: the one that the slowest link needs. Nodes with faster
+links push with a less lossy codec if that costs no time.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from hpcps.policy.racks import place_in_racks
 
 __all__ = ["Candidate", "LinkCodecChoice", "LinkCodecs", "LinkFacts"]
 
-LEAST_STEP_FRAC = 0.03
-"""A lossier codec must save at least this part of a step."""
+MIN_STEP_FRAC = 0.03
+"""A lossier codec must save at least this fraction of the step time."""
 FREE_STEP_FRAC = 0.005
-"""A less lossy push may cost this part of a step."""
+"""A less lossy push codec may cost this fraction of the step time."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Candidate:
-    """A codec, and its payload bytes and seconds of encoding and decoding for all tensors under ``auto``."""
+    """A codec with its payload size and its encode plus decode time, summed over all ``auto`` tensors."""
 
     name: str
     num_bytes: float
@@ -40,16 +40,16 @@ class LinkCodecs:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinkFacts:
-    """What a choice rests on.
+    """The inputs of `LinkCodecChoice`.
 
     Args:
-        hosts: the nodes of workers, then the hosts of servers.
-        others: volume of the gradient; of its payloads only those under a fixed rule.
+        hosts: the worker nodes, then the server hosts.
+        others: volume of the gradient; its payload sizes cover only tensors with a fixed codec.
         candidates: in order of preference.
-        backlog: for each moment at which chunks became ready, the seconds left to the end of backward and the fraction
-            of the gradient that was still to be sent.
-        compute_s: of a step, without its wait for the exchange.
-        current: the codec of the replies now.
+        backlog: for each time at which chunks became ready, the seconds until the end of backward and the fraction of
+            the gradient still unsent.
+        compute_s: step time without the wait for the exchange.
+        current: the current reply codec.
     """
 
     hosts: Sequence[HostRates]
@@ -61,21 +61,21 @@ class LinkFacts:
 
 
 class LinkCodecChoice:
-    """Choose by the time that a step would wait after backward."""
+    """Chooses codecs by the predicted wait after backward."""
 
     def __init__(self, config: CompressionConfig) -> None:
         self._config = config
 
     def decide(self, facts: LinkFacts) -> tuple[LinkCodecs, str]:
-        """The codecs, and the reason with its numbers."""
+        """Return the codecs and the reason for the choice."""
         num_nodes = len(facts.others.push_bytes)
         times = {each.name: _seconds(facts, [each] * num_nodes, each) for each in facts.candidates}
         chosen = next(each for each in facts.candidates if each.name == "none")
         for other in facts.candidates:
             transfer_s, wait_s = times[chosen.name]
             gain_frac = self._config.min_gain_frac if chosen.name == "none" else self._config.switch_gain_frac
-            least_s = max(gain_frac * transfer_s, LEAST_STEP_FRAC * (facts.compute_s + wait_s))
-            if wait_s - times[other.name][1] > least_s * (0.5 if other.name == facts.current else 1.0):
+            min_gain_s = max(gain_frac * transfer_s, MIN_STEP_FRAC * (facts.compute_s + wait_s))
+            if wait_s - times[other.name][1] > min_gain_s * (0.5 if other.name == facts.current else 1.0):
                 chosen = other
         push = self._relax(facts, chosen, limit_s=times[chosen.name][1] + FREE_STEP_FRAC * facts.compute_s)
         waits = ", ".join(f"{name} {1e3 * wait_s:.3g} ms" for name, (_, wait_s) in times.items())
@@ -84,7 +84,7 @@ class LinkCodecChoice:
 
     @staticmethod
     def _relax(facts: LinkFacts, reply: Candidate, *, limit_s: float) -> list[Candidate]:
-        """The pushes: nodes that are quicker than the slowest take a preferred codec, the quickest first."""
+        """Return the push codecs: all but the slowest nodes try a preferred codec, starting with the fastest."""
         rates = [host.link_bytes_per_s for host in facts.hosts[: len(facts.others.push_bytes)]]
         push = [reply] * len(rates)
         for rate in sorted(set(rates), reverse=True)[:-1]:
@@ -97,7 +97,7 @@ class LinkCodecChoice:
 
 
 def _seconds(facts: LinkFacts, push: Sequence[Candidate], reply: Candidate) -> tuple[float, float]:
-    """What the exchange takes in all, and what of it is left after backward."""
+    """Return the total exchange time and the part of it that remains after backward."""
     volume = Volume(
         raw_bytes=facts.others.raw_bytes,
         push_bytes=tuple(fixed + each.num_bytes for fixed, each in zip(facts.others.push_bytes, push, strict=True)),

@@ -1,8 +1,8 @@
-"""Compressed replies: a group gets the difference between a shard's values and those that it holds.
+"""Compressed pull responses: a group receives the delta between a shard's values and its own copy.
 
-The server tracks what each group holds by adding up the same payloads. So what a codec leaves out of one reply is part
-of the next difference, which is error feedback, and the master weights are never rounded. A stream opens with full
-values, and does so again whenever it was reset; the other end is ``worker/pull_responses.py``.
+The server mirrors each group's copy by applying the same payloads. The compression error of one response is thus part
+of the next delta (error feedback), and the master weights are never rounded. A stream starts with full values, and
+again after each reset. ``worker/pull_responses.py`` is the receiver.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcps import kernels
 from hpcps.comm.channel import Array
+from hpcps.compression import dispatch
 from hpcps.compression.encoder import fits
 from hpcps.compression.rules import codec_of_replies
 from hpcps.compression.spec import Codec, CodecSpec
@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 
 class Body(NamedTuple):
-    """What a reply carries, with the fields of its `ResponseHeader`."""
+    """The data of a pull response and the matching fields of its `ResponseHeader`."""
 
     data: Array
     codec: Codec = Codec.NONE
@@ -36,18 +36,18 @@ class Body(NamedTuple):
 
 @dataclass(slots=True)
 class _Stream:
-    """What a group holds of a shard."""
+    """The server's mirror of one group's copy of a shard."""
 
     values: Array
     version: int
 
 
 class ReplyStreams:
-    """Of all shards of one server. A group is named by the rank that pushes the shard for it.
+    """The response streams of one server. A group is identified by the rank that pushes the shard for it.
 
     Args:
-        memory: tells the bytes that this server may still use, 0: unknown. Streams take at most half of the first
-            answer; groups beyond that get full values.
+        memory: returns the server's free bytes, 0 if unknown. It is called once; the mirrors use at most half of that,
+            and further groups receive full values.
     """
 
     def __init__(self, memory: Callable[[], int]) -> None:
@@ -55,12 +55,12 @@ class ReplyStreams:
         self._spare_bytes: float | None = None
         self._codecs: dict[int, dict[int, Codec]] = {}
         self._streams: dict[int, dict[int, _Stream]] = {}
-        """Both by shard and rank."""
+        """Both are indexed by shard key, then rank."""
         self._generation = 0
         self._has_warned = False
 
     def note_push(self, header: PushHeader) -> None:
-        """A frame has come: replies follow the codec of its sender's gradients."""
+        """Record a push: the codec of a rank's responses depends on the codec of its gradients."""
         if header.generation > self._generation:
             self._generation, self._codecs = header.generation, {}
             for key in list(self._streams):
@@ -71,15 +71,15 @@ class ReplyStreams:
             self._codecs.setdefault(header.key, {})[header.sender] = codec_of_replies(header.codec)
 
     def reset(self, key: int) -> None:
-        """The next reply of a shard to each group has full values."""
+        """Send full values in the next response of this shard to every group."""
         for rank in list(self._streams.get(key, ())):
             self._close(key, rank)
 
     def encode(self, key: int, rank: int, values: Array, *, version: int, is_new: bool) -> Body:
-        """The reply to a gradient; full values are the array itself.
+        """Encode the response to a gradient; full values are returned without a copy.
 
-        Only a version that no reply has had yet (``is_new``) opens a stream. So a base version names one set of values,
-        also where a shard has moved.
+        Only a version that no earlier response carried (``is_new``) opens a stream. A base version therefore identifies
+        one set of values, even after the shard has migrated.
         """
         codec, stream = self._codecs.get(key, {}).get(rank, Codec.NONE), self._streams.get(key, {}).get(rank)
         spec = CodecSpec(codec=codec)
@@ -89,9 +89,9 @@ class ReplyStreams:
         if stream is not None and version > stream.version:
             payload = np.empty(spec.wire_bytes(values.size), np.uint8)
             with np.errstate(all="ignore"):
-                num_bytes, num_not_finite = kernels.encode(codec, values - stream.values, payload)
+                num_bytes, num_not_finite = dispatch.encode(codec, values - stream.values, payload)
             if not num_not_finite:
-                kernels.decode_accumulate(stream.values, [payload[:num_bytes]], [codec], [1.0])
+                dispatch.decode_accumulate(stream.values, [payload[:num_bytes]], [codec], [1.0])
                 base, stream.version = stream.version, version
                 return Body(payload[:num_bytes], codec, base)
         self._close(key, rank)
@@ -102,7 +102,7 @@ class ReplyStreams:
             self._spare_bytes = self._memory() / 2 or float("inf")
         if values.nbytes > self._spare_bytes:
             if not self._has_warned:
-                logger.warning("some replies stay uncompressed: each group needs a copy of the shards; add a server")
+                logger.warning("some responses are not compressed: no memory for a shard copy per group; add a server")
             self._has_warned = True
             return False
         self._spare_bytes -= values.nbytes

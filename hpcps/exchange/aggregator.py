@@ -1,7 +1,7 @@
-"""The middle of the two hops, the same on servers and workers: take every node's part of a chunk, reply with the sum.
+"""The aggregator of the two-hop exchange, on servers and workers: it sums the nodes' parts of a chunk and replies.
 
-Parts come in the plan's order from each sender, and replies leave in it, so no message needs a header. Reads for the
-next gradient are posted while this one ends: an aggregator does not know where steps begin. Progress thread only.
+Each sender's parts and all replies follow plan order, so messages need no header. The aggregator does not know where
+steps begin: it posts reads for the next gradient while the current one finishes. Runs on the progress thread only.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcps import kernels
+from hpcps.compression import dispatch
 from hpcps.compression.device import DEVICE_CODECS
 from hpcps.exchange.devices import PendingReply, ReplyEncoder, ReplyShape
-from hpcps.exchange.payload import Format, push_format, reply_format
+from hpcps.exchange.payload import AGGREGATOR_HOP, Format, push_format, reply_format
 from hpcps.exchange.plan import Chunk, ExchangePlan
 from hpcps.exchange.traffic import Traffic
 from hpcps.transport.base import NO_BYTES, Array, Bytes, Transport
@@ -29,31 +29,31 @@ from hpcps.transport.timeline import Timeline
 __all__ = ["Aggregator", "Slot"]
 
 _READS_AHEAD = 10
-"""Reads that are posted for each sender. It shares its bytes in flight among all aggregators, so more gain nothing."""
+"""Reads posted per sender. A sender splits its in-flight bytes among all aggregators, so more would not help."""
 
 
 @dataclass(slots=True, eq=False)
 class Slot:
-    """A chunk that is summed here."""
+    """A chunk that this rank sums."""
 
     number: int
     chunk: Chunk
     dtype: np.dtype[np.floating]
     sources: list[int]
-    """World ranks that have a part, in the order of the sum; this rank may be one."""
+    """World ranks that contribute a part, in summation order; may include this rank."""
     formats: list[Format]
     codecs: list[int]
     reply: Format
     targets: list[int]
-    """The other sources, beginning with another one for each chunk."""
+    """The other sources, rotated by chunk number."""
     parts: list[Bytes]
-    """By source."""
+    """Indexed like ``sources``."""
     borrowed: list[Bytes]
     num_missing: int
     residual: Any = None
-    """An array of the host, or of the device once that has encoded a reply; None: there is none."""
+    """A host array, a device array once the device has encoded a reply, or None."""
     device: ReplyEncoder | None = None
-    """Sums and encodes it; None: the host does."""
+    """Sums and encodes the chunk; None for the host."""
 
     @property
     def raw_bytes(self) -> int:
@@ -64,7 +64,7 @@ class Slot:
         return ReplyShape(self.chunk.end - self.chunk.begin, self.codecs, self.reply.spec)
 
     def host_residual(self) -> Array:
-        """Zeros where there is none."""
+        """Return the residual on the host, or zeros if there is none."""
         if self.residual is None:
             return np.zeros(self.chunk.end - self.chunk.begin, self.dtype)
         if self.device is None or isinstance(self.residual, np.ndarray):
@@ -72,31 +72,29 @@ class Slot:
         return self.device.fetch(self.residual)
 
 
-class _Line(NamedTuple):
-    """What comes from one rank: its place in the sums, and the chunks that it has a part of, over and over."""
+class _Sender(NamedTuple):
+    """One sender: its position in the sums, and an endless cycle over the chunks that it contributes to."""
 
-    place: int
+    position: int
     source: int
     stream: Stream
-    turns: Iterator[Slot]
+    slots: Iterator[Slot]
 
 
 class Aggregator:
-    """One rank's share of the sums.
+    """Sums the chunks that the plan assigns to this rank.
 
     Args:
-        transport: this rank's end.
-        traffic: counts its bytes.
-        timeline: notes its work.
-        on_reply: takes number and payload of a chunk's sum where this rank has a part itself.
+        transport: this rank's transport.
+        traffic: byte counters.
+        timeline: records the summation times.
+        on_reply: receives the number and payload of a chunk's sum if this rank contributes to it.
 
     Attributes:
-        device: may sum and encode the compressed chunks of the next plans.
+        device: may sum and encode the compressed chunks of later plans.
     """
 
-    streams = Stream.PUSH, Stream.PUT
-    """Of parts that come as messages, and through a window."""
-    reply_stream = Stream.REPLY
+    hop = AGGREGATOR_HOP
 
     def __init__(
         self, transport: Transport, *, traffic: Traffic, timeline: Timeline, on_reply: Callable[[int, Bytes], None]
@@ -108,7 +106,7 @@ class Aggregator:
         self._replies = InOrder(transport)
         self.device: ReplyEncoder | None = None
         self._slots: dict[int, Slot] = {}
-        self._turns: Iterator[Slot] = iter(())
+        self._slot_cycle: Iterator[Slot] = iter(())
         self._next: Slot | None = None
         self._feedback = True
         self._free: list[Bytes] = []
@@ -116,8 +114,8 @@ class Aggregator:
         self._total: Bytes = NO_BYTES
 
     def configure(self, plan: ExchangePlan) -> None:
-        """Follow another plan; no gradient is under way, and residuals begin at zero."""
-        for stream in self.streams:
+        """Switch to a new plan and reset the residuals. No gradient may be in flight."""
+        for stream in (self.hop.push, self.hop.put):
             self._transport.cancel_reads(stream)
         self._plan, self._feedback = plan, plan.error_feedback
         self._slots = {number: self._make_slot(plan, number) for number in self._numbers(plan)}
@@ -126,50 +124,50 @@ class Aggregator:
         if encoded and self.device is not None and self.device.accepts([slot.shape for slot in encoded]):
             for slot in encoded:
                 slot.device = self.device
-        self._turns = itertools.cycle(slots)
-        self._next = next(self._turns, None)
+        self._slot_cycle = itertools.cycle(slots)
+        self._next = next(self._slot_cycle, None)
         self._buffer_bytes = max((each.num_bytes for slot in slots for each in (*slot.formats, slot.reply)), default=0)
         self._total = np.empty(max((slot.raw_bytes for slot in slots), default=0), np.uint8)
         self._free = []
         rank, expected = self._transport.rank, dict[tuple[int, int], list[Slot]]()
         for slot in slots:
-            for place, source in enumerate(slot.sources):
+            for position, source in enumerate(slot.sources):
                 if source != rank:
-                    expected.setdefault((place, source), []).append(slot)
-        for (place, source), coming in expected.items():
-            line = _Line(place, source, self.streams[plan.is_put(source, rank)], itertools.cycle(coming))
-            for _ in coming[:_READS_AHEAD]:
-                self._expect(line)
+                    expected.setdefault((position, source), []).append(slot)
+        for (position, source), sender_slots in expected.items():
+            sender = _Sender(position, source, self.hop.push_stream(plan, source, rank), itertools.cycle(sender_slots))
+            for _ in sender_slots[:_READS_AHEAD]:
+                self._post_read(sender)
 
     def add_own(self, number: int, payload: Bytes) -> None:
-        """Take the part of this rank's node, which stays as it is until the reply."""
+        """Add the part of this rank's node. The payload must not change until the reply."""
         slot = self._slots[number]
         self._add(slot, slot.sources.index(self._transport.rank), payload)
 
     def residuals(self, segment: int) -> Bytes:
-        """The residuals of this rank's chunks of a segment, one after the other; empty: there are none."""
-        slots = self._of(segment)
+        """Return the concatenated residuals of this rank's chunks of a segment; empty if there are none."""
+        slots = self._slots_of(segment)
         if all(slot.residual is None for slot in slots):
             return NO_BYTES
         return np.concatenate([slot.host_residual() for slot in slots]).view(np.uint8)
 
     def set_residuals(self, segment: int, values: Bytes) -> None:
-        """The reverse."""
+        """Restore what `residuals` returned."""
         at = 0
-        for slot in self._of(segment):
+        for slot in self._slots_of(segment):
             own = values[at : at + slot.raw_bytes]
             slot.residual = own.copy().view(slot.dtype) if own.any() else None
             at += own.size
 
-    def _of(self, segment: int) -> list[Slot]:
+    def _slots_of(self, segment: int) -> list[Slot]:
         return [slot for slot in self._slots.values() if slot.chunk.segment == segment]
 
     def _numbers(self, plan: ExchangePlan) -> list[int]:
-        """Of the chunks that are summed here."""
+        """Return the numbers of the chunks that this rank sums."""
         return plan.aggregated_by(self._transport.rank)
 
     def _parts(self, plan: ExchangePlan, number: int) -> dict[int, Format]:
-        """By world rank, in the order of the sum: how its part of a chunk comes."""
+        """Return the format of each part of a chunk, by world rank in summation order."""
         chunk = plan.chunks[number]
         if chunk.relays:
             return dict.fromkeys(chunk.relays, reply_format(plan, chunk))
@@ -195,21 +193,23 @@ class Aggregator:
     def _borrow(self) -> Bytes:
         return self._free.pop() if self._free else np.empty(self._buffer_bytes, np.uint8)
 
-    def _expect(self, line: _Line) -> None:
+    def _post_read(self, sender: _Sender) -> None:
         buffer = self._borrow()
-        self._transport.read(line.source, line.stream, buffer, partial(self._came, line, next(line.turns), buffer))
+        self._transport.read(
+            sender.source, sender.stream, buffer, partial(self._on_received, sender, next(sender.slots), buffer)
+        )
 
-    def _came(self, line: _Line, slot: Slot, buffer: Bytes, size: int) -> None:
+    def _on_received(self, sender: _Sender, slot: Slot, buffer: Bytes, size: int) -> None:
         self._traffic.received_bytes += size
         slot.borrowed.append(buffer)
-        self._add(slot, line.place, slot.formats[line.place].open(buffer[:size], line.source))
-        self._expect(line)
+        self._add(slot, sender.position, slot.formats[sender.position].open(buffer[:size], sender.source))
+        self._post_read(sender)
 
-    def _add(self, slot: Slot, place: int, payload: Bytes) -> None:
-        slot.parts[place] = payload
+    def _add(self, slot: Slot, position: int, payload: Bytes) -> None:
+        slot.parts[position] = payload
         slot.num_missing -= 1
         while self._next is not None and self._next.num_missing == 0:
-            complete, self._next = self._next, next(self._turns)
+            complete, self._next = self._next, next(self._slot_cycle)
             self._reply(complete)
 
     def _reply(self, slot: Slot) -> None:
@@ -233,17 +233,17 @@ class Aggregator:
         self._send(slot, payload, buffer)
 
     def _send(self, slot: Slot, payload: Bytes, buffer: Bytes) -> None:
-        """Reply to all nodes; the buffer is free when they have the payload."""
+        """Send the reply to all nodes and free the buffer once they have received it."""
         free, num_left = self._free, len(slot.targets)
 
-        def taken() -> None:
+        def on_sent() -> None:
             nonlocal num_left
             num_left -= 1
             if num_left == 0:
                 free.append(buffer)
 
         for target in slot.targets:
-            self._transport.write(target, self.reply_stream, payload, taken)
+            self._transport.write(target, self.hop.reply, payload, on_sent)
         self._traffic.note_sent(len(slot.targets) * payload.size, raw_bytes=len(slot.targets) * slot.raw_bytes)
         if len(slot.targets) < len(slot.sources):
             self._on_reply(slot.number, payload)
@@ -251,10 +251,11 @@ class Aggregator:
             free.append(buffer)
 
     def _sum(self, slot: Slot, out: Bytes) -> Bytes:
-        """The payload of the reply."""
+        """Sum the parts and return the reply payload."""
         in_place = slot.reply.is_plain and slot.residual is None
         total = (out if in_place else self._total)[: slot.raw_bytes]
-        kernels.decode_accumulate(total.view(slot.dtype), slot.parts, slot.codecs, [1.0] * len(slot.parts), assign=True)
+        weights = [1.0] * len(slot.parts)
+        dispatch.decode_accumulate(total.view(slot.dtype), slot.parts, slot.codecs, weights, assign=True)
         if in_place:
             return total
         payload, _ = slot.reply.encode(total.view(slot.dtype), out, slot.residual)
@@ -264,7 +265,7 @@ class Aggregator:
 
 
 def _start_on(device: ReplyEncoder, slot: Slot) -> PendingReply | None:
-    """None: the device is full. The host makes this reply, with the same bits, and the next one tries again."""
+    """Return None if the device is out of memory: the host makes this reply, bit-identical, and the next retries."""
     try:
         if isinstance(slot.residual, np.ndarray):
             slot.residual = device.put(slot.residual)

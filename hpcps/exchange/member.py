@@ -1,12 +1,11 @@
-"""A worker's end of the two hops: its gradient goes in chunk by chunk, and the group's sum comes back in its place.
+"""The worker side of the two-hop exchange: it pushes the gradient in chunks and replaces it with the group's sum.
 
-    backward    chunks become ready in the plan's order; the other workers of the node are told how many
-    delegate    adds the node's gradients in shared memory, in rank order; encodes; pushes to the aggregator
-    reply       the delegate decodes it and copies it into the gradient of every worker of the node, or hands it
-                to its device
+    backward    chunks become ready in plan order; each worker sends its ready count to the others on its node
+    delegate    sums the node's gradients in shared memory in rank order, encodes, and pushes to the aggregator
+    reply       the delegate decodes it and copies it into every gradient of the node, or passes it to its device
 
-With one node the first step is all there is; in a collective plan MPI sums each chunk in place.
-Progress thread only.
+With one node there is only the intra-node sum. In a collective plan MPI sums each chunk in place. Runs on the progress
+thread only.
 """
 
 from __future__ import annotations
@@ -21,9 +20,9 @@ from typing import TypeAlias
 
 import numpy as np
 
-from hpcps import kernels
+from hpcps.compression import dispatch
 from hpcps.exchange.devices import ReplyTarget
-from hpcps.exchange.payload import Format, push_format, reply_format
+from hpcps.exchange.payload import AGGREGATOR_HOP, RELAY_HOP, Format, push_format, reply_format
 from hpcps.exchange.plan import ExchangePlan
 from hpcps.exchange.traffic import Traffic
 from hpcps.transport.base import NO_BYTES, Array, Bytes, Message, Transport
@@ -33,15 +32,15 @@ from hpcps.transport.tags import Stream, Tag
 __all__ = ["Batch", "Member", "NodeMemory", "Payloads", "Round"]
 
 Payloads: TypeAlias = Mapping[int, Callable[[], tuple[Bytes, int]]]
-"""By number of a chunk that a device has encoded: gives its payload and how many elements were not finite."""
+"""For each chunk encoded on a device, by number: a function that returns its payload and non-finite count."""
 
 _PROGRESS = struct.Struct("<qq")
-"""Since the plan began: chunks that the sender had ready, and gradients whose delegated chunks it has finished."""
+"""The sender's counts since the plan began: ready chunks, and gradients whose delegated chunks it has finished."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeMemory:
-    """A segment as a node has it: the gradient of each worker in rank order, and the node's residual, if any."""
+    """A node's memory for one segment: each worker's gradient in rank order, and the node's residual, if any."""
 
     gradients: Sequence[Array]
     residual: Array | None
@@ -53,9 +52,9 @@ class Batch:
 
     Args:
         stop: all chunks below this number are ready.
-        is_there: tells whether a device has copied them to the host; None: they are there.
-        payloads: of those that a device has encoded.
-        on_device: by number, those of a collective plan that MPI sums in a device's memory.
+        is_there: returns whether the device has copied them to the host; None if they are on the host already.
+        payloads: for the chunks that were encoded on a device.
+        on_device: by number, the chunks of a collective plan that MPI sums in device memory.
     """
 
     stop: int
@@ -69,12 +68,12 @@ class Round:
     """The exchange of one gradient.
 
     Args:
-        finish: called when the sum stands in this worker's gradient.
-        is_node_sum: the devices have added up the node's gradients, and each delegate holds its chunks of that.
-        target: takes this delegate's sums, which the devices of the node then share; None: the hosts get them.
-        ready: when chunks were there, and up to which number.
-        ended_s: when it ended.
-        num_not_finite: by segment, elements that this delegate's codec found so.
+        finish: called when this worker's gradient holds the sum.
+        is_node_sum: the devices have already summed the node's gradients, and each delegate holds its chunks.
+        target: receives this delegate's sums, which the node's devices then share; None to deliver them on the host.
+        ready: the time and ``stop`` of each batch.
+        ended_s: end time.
+        num_not_finite: by segment, the non-finite elements that this delegate's codec found.
     """
 
     finish: Callable[[], None]
@@ -87,17 +86,17 @@ class Round:
 
 @dataclass(slots=True, eq=False)
 class _Task:
-    """A chunk that this worker is the delegate of."""
+    """A chunk for which this worker is the delegate."""
 
     number: int
     segment: int
     aggregator: int
-    """Or the relay of this worker's rack."""
+    """The relay of this worker's rack, if the plan has racks."""
     push_stream: Stream
     reply_stream: Stream
     gradients: list[Array]
     raw: list[Bytes]
-    """The same memory as bytes."""
+    """Byte views of ``gradients``."""
     residual: Array | None
     push: Format
     reply: Format
@@ -106,12 +105,12 @@ class _Task:
 
 
 class Member:
-    """One worker.
+    """One worker's side of the exchange.
 
     Args:
-        transport: its end.
-        traffic: counts its bytes.
-        add_own: gives number and payload of a chunk to this rank's own aggregator.
+        transport: this rank's transport.
+        traffic: byte counters.
+        add_own: passes a chunk's number and payload to the aggregator on this rank.
     """
 
     def __init__(self, transport: Transport, *, traffic: Traffic, add_own: Callable[[int, Bytes], None]) -> None:
@@ -119,13 +118,13 @@ class Member:
         self._traffic = traffic
         self._add_own = add_own
         self._tasks: dict[int, _Task] = {}
-        self._num_chunks = self._place = 0
+        self._num_chunks = self._local_index = 0
         self._is_only_node = True
         self._collective_size = 0
-        """Workers of a collective plan; 0: it is none."""
+        """Number of workers in a collective plan, else 0."""
         self._on_device: dict[int, Array] = {}
         self._peers: dict[int, tuple[int, int]] = {}
-        """By other worker of the node: what it last said of its progress."""
+        """The last progress report of each other worker on the node."""
         self._num_ready = self._num_finished = self._num_rounds = self._num_open = 0
         self._round: Round | None = None
         self._batches = InOrder(transport)
@@ -134,10 +133,10 @@ class Member:
         transport.handlers[Tag.PROGRESS] = self._on_progress
 
     def configure(self, plan: ExchangePlan, memory: Sequence[NodeMemory]) -> None:
-        """Follow another plan; no worker of the node has a gradient under way."""
+        """Switch to a new plan. No worker on the node may have a gradient in flight."""
         rank = self._transport.rank
         node = plan.node_of(rank)
-        self._place, self._is_only_node = plan.nodes[node].index(rank), len(plan.nodes) == 1
+        self._local_index, self._is_only_node = plan.nodes[node].index(rank), len(plan.nodes) == 1
         self._num_chunks, self._collective_size = len(plan.chunks), len(plan.nodes) * plan.is_collective
         self._peers = {peer: (0, 0) for peer in plan.nodes[node] if peer != rank}
         self._num_ready = self._num_finished = self._num_rounds = 0
@@ -145,22 +144,22 @@ class Member:
         self._tasks = {number: _make_task(plan, number, node, memory) for number in numbers}
 
     def begin(self, round_: Round) -> None:
-        """The next gradient begins."""
+        """Start the exchange of the next gradient."""
         self._round, self._waiting, self._num_open = round_, deque(self._tasks.values()), len(self._tasks)
 
     def submit(self, batch: Batch) -> None:
-        """More of its chunks are ready, or on their way from a device."""
+        """Submit chunks that are ready or are being copied from a device."""
         self._batches.call(partial(self._take_batch, batch), when=batch.is_there)
 
     def on_reply(self, number: int, payload: Bytes) -> None:
-        """Take the sum of a chunk, whose memory may be reused afterwards."""
+        """Receive the sum of a chunk. The caller may reuse the payload afterwards."""
         task, target = self._tasks[number], self._target
         payload = task.reply.open(payload, task.aggregator)
         if target is not None and target.decode(number, payload):
             self._close_task()
         else:
-            kernels.decode(task.reply.codec, payload, task.gradients[self._holder])
-            self._hand_out(task)
+            dispatch.decode(task.reply.codec, payload, task.gradients[self._holder])
+            self._distribute(task)
 
     @property
     def _target(self) -> ReplyTarget | None:
@@ -168,19 +167,19 @@ class Member:
 
     @property
     def _holder(self) -> int:
-        """Place in the node of the worker in whose gradient the node's sums stand."""
-        return self._place if self._round is not None and self._round.is_node_sum else 0
+        """Index in the node of the worker whose gradient holds the node's sums."""
+        return self._local_index if self._round is not None and self._round.is_node_sum else 0
 
     def _take_batch(self, batch: Batch) -> None:
-        assert self._round is not None  # `begin` came first
+        assert self._round is not None  # set by `begin`
         self._payloads.update(batch.payloads)
         self._on_device.update(batch.on_device)
         self._round.ready.append((time.monotonic(), batch.stop))
         self._num_ready = self._num_rounds * self._num_chunks + batch.stop
-        self._tell_peers()
+        self._send_progress()
         self._advance()
 
-    def _tell_peers(self) -> None:
+    def _send_progress(self) -> None:
         for peer in self._peers:
             self._transport.send(peer, Tag.PROGRESS, _PROGRESS.pack(self._num_ready, self._num_finished))
 
@@ -190,7 +189,7 @@ class Member:
         self._advance()
 
     def _advance(self) -> None:
-        """Push every chunk that all workers of the node have ready."""
+        """Push every chunk that is ready on all workers of the node."""
         round_ = self._round
         if round_ is None:
             return
@@ -202,31 +201,32 @@ class Member:
 
     def _push(self, task: _Task, round_: Round) -> None:
         if self._collective_size:
-            self._give_to_mpi(task)
+            self._all_reduce(task)
             return
         if self._peers and not round_.is_node_sum:
             others = task.raw[1:]
-            kernels.decode_accumulate(task.gradients[0], others, [0] * len(others), [1.0] * len(others))
+            dispatch.decode_accumulate(task.gradients[0], others, [0] * len(others), [1.0] * len(others))
         if self._is_only_node:
-            self._hand_out(task)
+            self._distribute(task)
             return
         payload, raw = self._encode(task, round_), task.raw[self._holder]
         if task.aggregator == self._transport.rank:
             self._add_own(task.number, task.push.open(payload, task.aggregator))
             return
-        # the reply cannot come before the aggregator has the whole push, so both may use the gradient's memory
+        # The reply cannot arrive before the aggregator has the whole push, so both can use the gradient's memory.
         into = raw if task.reply.is_plain else task.incoming
-        self._transport.read(task.aggregator, task.reply_stream, into, partial(self._came, task))
+        self._transport.read(task.aggregator, task.reply_stream, into, partial(self._on_received, task))
         self._transport.write(task.aggregator, task.push_stream, payload)
         self._traffic.note_sent(payload.size, raw_bytes=raw.size)
 
-    def _give_to_mpi(self, task: _Task) -> None:
-        there = self._on_device.pop(task.number, None)
-        if there is None:
-            self._transport.reduce(task.gradients[0], partial(self._hand_out, task))
+    def _all_reduce(self, task: _Task) -> None:
+        on_device = self._on_device.pop(task.number, None)
+        if on_device is None:
+            self._transport.reduce(task.gradients[0], partial(self._distribute, task))
         else:
-            self._transport.reduce(there, self._close_task)
-        moved = 2 * task.raw[0].size * (self._collective_size - 1) // self._collective_size  # the least that MPI can
+            self._transport.reduce(on_device, self._close_task)
+        # lower bound for all-reduce
+        moved = 2 * task.raw[0].size * (self._collective_size - 1) // self._collective_size
         self._traffic.note_sent(moved, raw_bytes=moved)
         self._traffic.received_bytes += moved
 
@@ -238,21 +238,21 @@ class Member:
             payload = task.push.seal(payload, task.outgoing)
         else:
             payload, num_not_finite = task.push.encode(task.gradients[self._holder], task.outgoing, task.residual)
-        if not task.push.is_lossy:  # what an earlier codec left out has been sent
+        if not task.push.is_lossy:  # the residual of an earlier codec has now been sent
             task.residual = None
         if num_not_finite:
             round_.num_not_finite[task.segment] = round_.num_not_finite.get(task.segment, 0) + num_not_finite
         return payload
 
-    def _came(self, task: _Task, size: int) -> None:
+    def _on_received(self, task: _Task, size: int) -> None:
         self._traffic.received_bytes += size
         if task.reply.is_plain:
-            self._hand_out(task)
+            self._distribute(task)
         else:
             self.on_reply(task.number, task.incoming[:size])
 
-    def _hand_out(self, task: _Task) -> None:
-        """The sum of a chunk is there: give it to all workers of the node."""
+    def _distribute(self, task: _Task) -> None:
+        """Copy the sum of a chunk to all workers of the node."""
         if self._target is not None:
             self._target.upload(task.number)
         elif self._peers:
@@ -273,10 +273,10 @@ class Member:
             return
         if self._num_finished < following:
             self._num_finished = following
-            self._tell_peers()
+            self._send_progress()
         if all(finished >= following for _, finished in self._peers.values()):
             self._round, self._num_rounds, round_.ended_s = None, following, time.monotonic()
-            round_.target = None  # who keeps the round for its times must not keep the device's buffers
+            round_.target = None  # the round is kept for its timings and must not keep device buffers alive
             round_.finish()
 
 
@@ -288,13 +288,13 @@ def _make_task(plan: ExchangePlan, number: int, node: int, memory: Sequence[Node
     if residual is not None and not (push.is_lossy or residual.any()):
         residual = None
     target = plan.first_hop(node, number)
-    streams = (Stream.RACK_PUSH, Stream.RACK_PUT) if plan.racks else (Stream.PUSH, Stream.PUT)
+    hop = RELAY_HOP if plan.racks else AGGREGATOR_HOP
     return _Task(
         number=number,
         segment=chunk.segment,
         aggregator=target,
-        push_stream=streams[plan.is_put(plan.delegate(node, number), target)],
-        reply_stream=Stream.RACK_REPLY if plan.racks else Stream.REPLY,
+        push_stream=hop.push_stream(plan, plan.delegate(node, number), target),
+        reply_stream=hop.reply,
         gradients=gradients,
         raw=[gradient.view(np.uint8) for gradient in gradients],
         residual=residual,

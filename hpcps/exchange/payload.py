@@ -1,36 +1,55 @@
-"""A chunk on the wire: its codec, its size, and an optional checksum behind it. Chooses nothing."""
+"""The wire format of a chunk (codec, size, optional trailing checksum) and the streams that carry it."""
 
 from __future__ import annotations
 
 import functools
+from typing import NamedTuple
 
 import numpy as np
 
 from hpcps import kernels
+from hpcps.compression import dispatch
 from hpcps.compression.encoder import fits
 from hpcps.compression.spec import Codec, CodecSpec
 from hpcps.core.plan import WIRE_DTYPES
 from hpcps.errors import ProtocolError
 from hpcps.exchange.plan import Chunk, ExchangePlan
 from hpcps.transport.base import Array, Bytes
+from hpcps.transport.tags import Stream
 
-__all__ = ["Format", "push_format", "reply_format"]
+__all__ = ["AGGREGATOR_HOP", "RELAY_HOP", "Format", "Hop", "push_format", "reply_format"]
 
 _CHECKSUM_BYTES = 8
 
 
+class Hop(NamedTuple):
+    """The streams to and from a rank that sums chunks: two-sided pushes, one-sided pushes and replies."""
+
+    push: Stream
+    put: Stream
+    reply: Stream
+
+    def push_stream(self, plan: ExchangePlan, source: int, target: int) -> Stream:
+        """Return the stream for pushes between two world ranks."""
+        return self.put if plan.is_put(source, target) else self.push
+
+
+AGGREGATOR_HOP = Hop(Stream.PUSH, Stream.PUT, Stream.REPLY)
+RELAY_HOP = Hop(Stream.RACK_PUSH, Stream.RACK_PUT, Stream.RACK_REPLY)
+
+
 class Format:
-    """How so many elements travel. A codec that would not make them smaller is not used.
+    """The wire format of a chunk. A codec that would not shrink the chunk is replaced by ``none``.
 
     Args:
-        codec: as the plan names it.
+        codec: the codec in the plan.
         numel: elements of the chunk.
-        dtype: its dtype.
-        checksum: the payload carries one.
+        dtype: dtype of the chunk.
+        checksum: append a checksum to the payload.
 
     Attributes:
-        num_bytes: of the largest payload.
-        is_plain: the payload is the elements themselves, so it can be sent and received in place.
+        num_bytes: maximum payload size.
+        is_plain: the payload is the raw elements, so it can be sent and received in place.
     """
 
     def __init__(self, codec: str, numel: int, dtype: str, checksum: bool) -> None:
@@ -46,30 +65,30 @@ class Format:
         self._checksum = checksum
 
     def encode(self, values: Array, out: Bytes, residual: Array | None) -> tuple[Bytes, int]:
-        """The payload, which lies in ``out``, and how many elements were not finite; those never enter the residual."""
-        num_bytes, num_not_finite = kernels.encode(self.codec, values, out, residual=residual, keep=self._keep)
+        """Return the payload, a view of ``out``, and the number of non-finite elements, which skip the residual."""
+        num_bytes, num_not_finite = dispatch.encode(self.codec, values, out, residual=residual, keep=self._keep)
         return self.seal(out[:num_bytes], out), num_not_finite
 
     def seal(self, payload: Bytes, out: Bytes) -> Bytes:
-        """A payload with its checksum, in ``out``; itself where it needs none."""
+        """Return the payload plus its checksum in ``out``, or the payload itself if checksums are off."""
         if not self._checksum:
             return payload
         out[: payload.size] = payload
         out[payload.size :][:_CHECKSUM_BYTES] = np.array([kernels.checksum(payload)], "<i8").view(np.uint8)
         return out[: payload.size + _CHECKSUM_BYTES]
 
-    def open(self, came: Bytes, source: int) -> Bytes:
-        """The payload without its checksum.
+    def open(self, received: Bytes, source: int) -> Bytes:
+        """Verify the checksum and return the payload without it.
 
         Raises:
-            ProtocolError: it is damaged.
+            ProtocolError: the payload is corrupted.
         """
         if not self._checksum:
-            return came
-        payload = came[:-_CHECKSUM_BYTES]
-        if kernels.checksum(payload) != int.from_bytes(came[-_CHECKSUM_BYTES:].tobytes(), "little"):
+            return received
+        payload = received[:-_CHECKSUM_BYTES]
+        if kernels.checksum(payload) != int.from_bytes(received[-_CHECKSUM_BYTES:].tobytes(), "little"):
             raise ProtocolError(
-                f"cannot accept a gradient chunk from rank {source}: its checksum does not fit its payload; look for"
+                f"cannot accept a gradient chunk from rank {source}: its checksum does not match its payload; check for"
                 " faulty memory or network hardware",
                 op="exchange",
             )
@@ -80,12 +99,12 @@ _format = functools.lru_cache(maxsize=1024)(Format)
 
 
 def push_format(plan: ExchangePlan, chunk: Chunk, node: int) -> Format:
-    """Of a node's part of a chunk."""
+    """Return the format in which a node pushes a chunk."""
     segment = plan.segments[chunk.segment]
     return _format(segment.push[node], chunk.end - chunk.begin, segment.dtype, plan.checksum)
 
 
 def reply_format(plan: ExchangePlan, chunk: Chunk) -> Format:
-    """Of the sum of a chunk."""
+    """Return the format of a chunk's sum."""
     segment = plan.segments[chunk.segment]
     return _format(segment.reply, chunk.end - chunk.begin, segment.dtype, plan.checksum)

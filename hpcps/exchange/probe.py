@@ -1,7 +1,7 @@
-"""The rate of one rank's link, measured by letting several others send to it at once for a moment.
+"""Measures the bandwidth of one rank's link by having several ranks send to it at once.
 
-One sender would show the slower of two links; several together saturate a link that is quicker than each of theirs.
-Progress thread only.
+A single sender would measure the slower of two links; several can saturate a link that is faster than each of theirs.
+Runs on the progress thread only.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from functools import partial
 
 import numpy as np
 
-from hpcps import kernels
+from hpcps.compression import dispatch
 from hpcps.core.units import MiB
 from hpcps.transport.base import NO_BYTES, Bytes, Transport
 from hpcps.transport.tags import Stream
@@ -20,38 +20,38 @@ from hpcps.transport.tags import Stream
 __all__ = ["LinkProbe", "flood", "measure_summing"]
 
 _IN_FLIGHT = 3
-"""Pieces of each sender."""
+"""Messages in flight per sender."""
 _BURST_FRAC = 0.25
-"""First part of the time, in which connections open and switches let a burst through."""
+"""Initial fraction of the time that is ignored: connections open and switches absorb a burst."""
 
 
 def flood(transport: Transport, target: int, stream: Stream, *, piece_bytes: int, seconds: float) -> None:
-    """Send pieces to a rank for some time, then an empty one."""
-    piece, end_s, num_flying = np.zeros(piece_bytes, np.uint8), time.monotonic() + seconds, _IN_FLIGHT
+    """Send messages to a rank for the given time, then an empty one."""
+    piece, end_s, num_in_flight = np.zeros(piece_bytes, np.uint8), time.monotonic() + seconds, _IN_FLIGHT
 
-    def taken() -> None:
-        nonlocal num_flying
+    def on_sent() -> None:
+        nonlocal num_in_flight
         if time.monotonic() < end_s:
-            transport.write(target, stream, piece, taken)
+            transport.write(target, stream, piece, on_sent)
             return
-        num_flying -= 1
-        if num_flying == 0:
+        num_in_flight -= 1
+        if num_in_flight == 0:
             transport.write(target, stream, NO_BYTES)
 
     for _ in range(_IN_FLIGHT):
-        transport.write(target, stream, piece, taken)
+        transport.write(target, stream, piece, on_sent)
 
 
 class LinkProbe:
-    """Takes in what `flood` sends.
+    """Receives what `flood` sends.
 
     Args:
-        transport: this rank's end.
-        senders: ranks that are told to flood this one.
-        stream: on which they do.
-        piece_bytes: of their pieces.
-        seconds: for how long they do.
-        done: told the bytes a second once all have ended.
+        transport: this rank's transport.
+        senders: the ranks that flood this one.
+        stream: the stream that they use.
+        piece_bytes: their message size.
+        seconds: how long they send.
+        done: called with the bytes per second once all have finished.
     """
 
     def __init__(
@@ -74,16 +74,16 @@ class LinkProbe:
         self._num_sending = len(senders)
         for sender in senders:
             for _ in range(_IN_FLIGHT):
-                self._expect(sender, np.empty(piece_bytes, np.uint8))
+                self._post_read(sender, np.empty(piece_bytes, np.uint8))
 
-    def _expect(self, sender: int, piece: Bytes) -> None:
-        self._transport.read(sender, self._stream, piece, partial(self._came, sender, piece))
+    def _post_read(self, sender: int, piece: Bytes) -> None:
+        self._transport.read(sender, self._stream, piece, partial(self._on_received, sender, piece))
 
-    def _came(self, sender: int, piece: Bytes, size: int) -> None:
+    def _on_received(self, sender: int, piece: Bytes, size: int) -> None:
         if size:
             self._arrivals_s.append(time.monotonic())
             if self._num_sending:
-                self._expect(sender, piece)
+                self._post_read(sender, piece)
             return
         self._num_sending -= 1
         if self._num_sending == 0:
@@ -93,7 +93,7 @@ class LinkProbe:
     def _rate(self) -> float:
         first_s = self._arrivals_s[0]
         steady = [each for each in self._arrivals_s if _BURST_FRAC <= (each - first_s) / self._seconds <= 1]
-        if len(steady) > 2 * _IN_FLIGHT:  # by least squares: pieces of several senders arrive in bunches
+        if len(steady) > 2 * _IN_FLIGHT:  # least squares, because messages of several senders arrive in bursts
             return self._piece_bytes / max(
                 1e-9, float(np.polyfit(np.arange(len(steady)), np.subtract(steady, first_s), 1)[0])
             )
@@ -101,11 +101,11 @@ class LinkProbe:
 
 
 def measure_summing() -> float:
-    """Bytes of parts that this rank adds up in a second, the best of a few trials."""
+    """Return this rank's summation throughput in input bytes per second, the best of a few trials."""
     parts = [np.ones(MiB // 4, np.float32).view(np.uint8) for _ in range(2)]
     total, best_s = np.empty(MiB // 4, np.float32), np.inf
     for _ in range(3):
         began_s = time.perf_counter()
-        kernels.decode_accumulate(total, parts, [0, 0], [1.0, 1.0], assign=True)
+        dispatch.decode_accumulate(total, parts, [0, 0], [1.0, 1.0], assign=True)
         best_s = min(best_s, time.perf_counter() - began_s)
     return 2 * MiB / max(best_s, 1e-9)

@@ -1,9 +1,9 @@
-"""The hop within a rack: a chunk's relay sums the rack's parts, so that one copy crosses the uplink each way.
+"""The intra-rack hop: a chunk's relay sums the rack's parts, so only one copy crosses the uplink in each direction.
 
     delegates of the rack ──▶ relay ──▶ aggregator, the relay of some rack ──▶ relay ──▶ delegates of the rack
 
-The relay encodes its sum as an aggregator would its reply, with a residual of its own, and passes the reply on as it
-is. Progress thread only.
+The relay encodes its sum like an aggregator's reply, with its own residual, and forwards the reply unchanged. Runs on
+the progress thread only.
 """
 
 from __future__ import annotations
@@ -14,17 +14,16 @@ from dataclasses import dataclass
 from functools import partial
 
 from hpcps.exchange.aggregator import Aggregator, Slot
-from hpcps.exchange.payload import Format, push_format
+from hpcps.exchange.payload import AGGREGATOR_HOP, RELAY_HOP, Format, push_format
 from hpcps.exchange.plan import ExchangePlan
 from hpcps.transport.base import Bytes
-from hpcps.transport.tags import Stream
 
 __all__ = ["Relay"]
 
 
 @dataclass(slots=True, eq=False)
-class _Crossing:
-    """A rack's sum on its way; the reply comes into the same buffer."""
+class _PendingSum:
+    """A rack's sum that was pushed to the aggregator; the reply is received into the same buffer."""
 
     slot: Slot
     buffer: Bytes
@@ -32,27 +31,26 @@ class _Crossing:
 
 
 class Relay(Aggregator):
-    """One rank's share of its rack's sums.
+    """Sums the chunks of its rack that the plan assigns to this rank.
 
     Attributes:
-        add_above: gives number and payload of a chunk to this rank's own aggregator.
+        add_above: passes a chunk's number and payload to the aggregator on this rank.
     """
 
-    streams = Stream.RACK_PUSH, Stream.RACK_PUT
-    reply_stream = Stream.RACK_REPLY
+    hop = RELAY_HOP
     add_above: Callable[[int, Bytes], None]
 
     def configure(self, plan: ExchangePlan) -> None:
-        self._crossing: deque[_Crossing] = deque()
-        self._own: deque[_Crossing] = deque()
-        """Those of them that this rank's own aggregator sums, which replies in order."""
+        self._pending: deque[_PendingSum] = deque()
+        self._own: deque[_PendingSum] = deque()
+        """The subset that goes to the aggregator on this rank, which replies in order."""
         super().configure(plan)
 
     def on_reply(self, _: int, payload: Bytes) -> None:
-        """Take the next reply of this rank's own aggregator, whose memory may be reused afterwards."""
-        crossing = self._own.popleft()
-        crossing.buffer[: payload.size] = payload
-        self._pass_on(crossing, payload.size)
+        """Receive the next reply of the aggregator on this rank. The caller may reuse the payload afterwards."""
+        pending = self._own.popleft()
+        pending.buffer[: payload.size] = payload
+        self._forward(pending, payload.size)
 
     def _numbers(self, plan: ExchangePlan) -> list[int]:
         return [number for number, chunk in enumerate(plan.chunks) if self._transport.rank in chunk.relays]
@@ -63,23 +61,23 @@ class Relay(Aggregator):
         return {plan.delegate(node, number): push_format(plan, chunk, node) for node in nodes}
 
     def _on_sum(self, slot: Slot, payload: Bytes, buffer: Bytes) -> None:
-        crossing, rank, target = _Crossing(slot, buffer), self._transport.rank, slot.chunk.aggregator
-        self._crossing.append(crossing)
+        pending, rank, target = _PendingSum(slot, buffer), self._transport.rank, slot.chunk.aggregator
+        self._pending.append(pending)
         if target == rank:
-            self._own.append(crossing)
+            self._own.append(pending)
             self.add_above(slot.number, slot.reply.open(payload, rank))
             return
-        self._transport.read(target, Stream.REPLY, buffer, partial(self._came_back, crossing))
-        self._transport.write(target, Aggregator.streams[self._plan.is_put(rank, target)], payload)
+        self._transport.read(target, AGGREGATOR_HOP.reply, buffer, partial(self._on_reply_received, pending))
+        self._transport.write(target, AGGREGATOR_HOP.push_stream(self._plan, rank, target), payload)
         self._traffic.note_sent(payload.size, raw_bytes=slot.raw_bytes)
 
-    def _came_back(self, crossing: _Crossing, size: int) -> None:
+    def _on_reply_received(self, pending: _PendingSum, size: int) -> None:
         self._traffic.received_bytes += size
-        self._pass_on(crossing, size)
+        self._forward(pending, size)
 
-    def _pass_on(self, crossing: _Crossing, size: int) -> None:
-        """Replies of several aggregators come in any order, and delegates read them in the plan's."""
-        crossing.reply = crossing.buffer[:size]
-        while self._crossing and (reply := self._crossing[0].reply) is not None:
-            first = self._crossing.popleft()
+    def _forward(self, pending: _PendingSum, size: int) -> None:
+        """Forward replies in plan order, which delegates expect; different aggregators reply in any order."""
+        pending.reply = pending.buffer[:size]
+        while self._pending and (reply := self._pending[0].reply) is not None:
+            first = self._pending.popleft()
             self._send(first.slot, reply, first.buffer)

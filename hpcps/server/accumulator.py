@@ -1,13 +1,13 @@
-"""The weighted mean of the gradients that one window of one shard collects.
+"""The weighted mean of the gradients in one aggregation window of one shard.
 
-The newest payloads are only referred to, because a window often holds just one, and because several are decoded in
-one pass over memory. `Accumulator.settle` frees the caller's memory by folding them in.
+The newest payloads are kept by reference, because a window often holds only one and several can be decoded in one pass
+over memory. `Accumulator.settle` adds them to the sum, which releases the caller's memory.
 
-    add(a)     pending a                      own memory: -
-    add(b)     pending a, b                   own memory: -
-    settle()   pending -                      own memory: wa*a + wb*b          (a's and b's memory is free)
-    add(c)     pending c                      own memory: wa*a + wb*b
-    mean(w)    result                         own memory: (wa*a + wb*b + wc*c) * 1/w
+    add(a)     pending a        sum: -
+    add(b)     pending a, b     sum: -
+    settle()   pending -        sum: wa*a + wb*b                  (a and b are released)
+    add(c)     pending c        sum: wa*a + wb*b
+    mean(w)    result           sum: (wa*a + wb*b + wc*c) * 1/w
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from hpcps import kernels
+from hpcps.compression.dispatch import to_builtin
 from hpcps.compression.spec import Codec
 from hpcps.errors import ProtocolError
 from hpcps.kernels import Bytes, RealArray
@@ -31,22 +32,22 @@ __all__ = ["Accumulator", "DecodeTime"]
 
 @dataclass(slots=True)
 class DecodeTime:
-    """Time that was spent on payloads of one codec."""
+    """The time spent decoding payloads of one codec."""
 
     num_elems: int = 0
     busy_s: float = 0.0
 
 
 class Arithmetic(Protocol):
-    """Where sums are made."""
+    """The host or device that computes the sums."""
 
     def empty(self, numel: int, dtype: Any) -> Any:
-        """Memory for a sum."""
+        """Allocate an array for a sum."""
 
     def decode_accumulate(
         self, acc: Any, payloads: Sequence[Bytes], codecs: Sequence[int], weights: Sequence[float], *, assign: bool
     ) -> None:
-        """As `native.decode_accumulate`."""
+        """Like `hpcps.kernels.decode_accumulate`; only built-in codecs reach it."""
 
 
 class _Host:
@@ -58,27 +59,27 @@ class _Host:
 
 
 class Accumulator:
-    """Sums payloads with weights, in the order they come.
+    """Computes a weighted sum of payloads in arrival order.
 
     Args:
         numel: elements of the shard, at least 1.
-        dtype: its dtype, ``float32`` or ``float64``; sums are in this dtype.
-        place: where sums are made; None: on the host.
+        dtype: ``float32`` or ``float64``; the dtype of the shard and of the sum.
+        place: computes the sums; None for the host.
 
     Attributes:
-        times: by codec, what folding took; passes over payloads of several codecs are not counted.
+        times: decoding time by codec; passes that mix codecs are not counted.
     """
 
     max_pending = 8
-    """Payloads that one pass takes; one more folds them first."""
+    """Maximum payloads per pass; adding one more sums the pending ones first."""
 
     def __init__(self, numel: int, dtype: str, place: Arithmetic | None = None) -> None:
         self._place: Arithmetic = place or _Host()
         self._numel = numel
         self._dtype = np.dtype(dtype)
         self._smallest_total = float(np.finfo(self._dtype).tiny)
-        self._own: RealArray | None = None
-        self._has_folded = False
+        self._sum: RealArray | None = None
+        self._has_sum = False
         self._payloads: list[Bytes] = []
         self._codecs: list[Codec] = []
         self._weights: list[float] = []
@@ -86,19 +87,19 @@ class Accumulator:
 
     @property
     def num_pending(self) -> int:
-        """Payloads whose memory is still needed."""
+        """The number of payloads whose memory is still in use."""
         return len(self._payloads)
 
     def add(self, payload: Bytes, weight: float, *, codec: Codec = Codec.NONE) -> None:
-        """Add a payload; its memory must stay as it is until `settle` or `mean` returns.
+        """Add a payload. Its memory must not change until `settle` or `mean` returns.
 
         Args:
-            payload: contiguous bytes; it is not written.
+            payload: contiguous bytes; not modified.
             weight: its weight in the mean, 0 or more.
-            codec: how it is encoded.
+            codec: its codec.
 
         Raises:
-            ProtocolError: the payload cannot be of this shard, or the weight is not finite or below 0.
+            ProtocolError: the payload size does not match the shard, or the weight is negative or not finite.
         """
         whole = self._numel * self._dtype.itemsize
         if codec is Codec.NONE and not (payload.size == whole and payload.flags.c_contiguous):
@@ -119,99 +120,97 @@ class Accumulator:
         self._weights.append(weight)
 
     def settle(self) -> None:
-        """Fold the pending payloads into own memory, so that the caller may use their memory again.
+        """Add the pending payloads to the sum, so that the caller can reuse their memory.
 
         Raises:
-            ProtocolError: one of them is no encoding of this shard; nothing was changed.
+            ProtocolError: a payload is not a valid encoding of this shard; the sum is unchanged.
         """
-        self._fold(self._weights)
+        self._add_pending(self._weights)
 
     def take_sum(self) -> RealArray | None:
-        """The weighted sum so far, None where nothing was added; the accumulator is then empty.
+        """Remove and return the weighted sum, or None if nothing was added.
 
         Raises:
-            ProtocolError: as `settle`.
+            ProtocolError: see `settle`.
         """
         self.settle()
-        total = np.asarray(self._own) if self._has_folded else None
-        self._own, self._has_folded = None, False
+        total = np.asarray(self._sum) if self._has_sum else None
+        self._sum, self._has_sum = None, False
         return total
 
     def put_sum(self, total: RealArray) -> None:
-        """Go on from a sum that another accumulator gave.
+        """Continue from the sum that `take_sum` of another accumulator returned.
 
         Raises:
-            ProtocolError: it does not fit, or something was added here before.
+            ProtocolError: its shape or dtype differs, or this accumulator is not empty.
         """
-        if total.shape != (self._numel,) or total.dtype != self._dtype or self._has_folded or self._payloads:
+        if total.shape != (self._numel,) or total.dtype != self._dtype or self._has_sum or self._payloads:
             raise ProtocolError(
-                f"cannot go on from a sum: {total.shape} {total.dtype} into an accumulator of {self._numel} elements of"
-                f" {self._dtype}, which has to be empty; run the same plan on every rank",
+                f"cannot restore a sum: got {total.shape} {total.dtype}, need {self._numel} elements of {self._dtype}"
+                " and an empty accumulator; run the same plan on every rank",
                 op="accumulate",
             )
-        self._own, self._has_folded = self._place.empty(self._numel, self._dtype), True
-        self._own[:] = total
+        self._sum, self._has_sum = self._place.empty(self._numel, self._dtype), True
+        self._sum[:] = total
 
-    def _fold(self, weights: list[float]) -> None:
+    def _add_pending(self, weights: list[float]) -> None:
         if not self._payloads:
             return
-        if self._own is None:
-            self._own = self._place.empty(self._numel, self._dtype)
+        if self._sum is None:
+            self._sum = self._place.empty(self._numel, self._dtype)
         began_s = time.perf_counter()
         try:
-            self._place.decode_accumulate(self._own, self._payloads, self._codecs, weights, assign=not self._has_folded)
+            payloads, codecs = to_builtin(self._payloads, self._codecs, self._numel)
+            self._place.decode_accumulate(self._sum, payloads, codecs, weights, assign=not self._has_sum)
         except ValueError as error:
             raise ProtocolError(f"{error}; run the same hpcps on every rank", op="accumulate") from error
         if len(set(self._codecs)) == 1:
             spent = self.times.setdefault(self._codecs[0], DecodeTime())
             spent.num_elems += self._numel * len(self._payloads)
             spent.busy_s += time.perf_counter() - began_s
-        self._has_folded = True
-        self._forget()
+        self._has_sum = True
+        self._clear_pending()
 
     def mean(self, total_weight: float) -> RealArray:
-        """Give the weighted sum over the total weight, and start anew.
+        """Return the weighted sum divided by the total weight, and reset the accumulator.
 
-        A single payload that is not encoded and carries the whole weight is returned itself, uncopied. Otherwise the
-        result stands in own memory and is valid until the next `settle`, or until `add` calls it.
+        A single uncompressed payload with the whole weight is returned without a copy, so treat the result as
+        read-only. Otherwise the result is valid until the next `settle`, which `add` may call.
 
         Args:
             total_weight: at least the smallest normal number of the dtype.
 
-        Returns:
-            The mean; a caller that changes it may change a payload, so it should only read.
-
         Raises:
-            ProtocolError: nothing was added, or the total weight is out of range; nothing was changed.
+            ProtocolError: nothing was added, or the total weight is out of range; the sum is unchanged.
         """
-        if not (self._payloads or self._has_folded) or not self._smallest_total <= total_weight < math.inf:
+        if not (self._payloads or self._has_sum) or not self._smallest_total <= total_weight < math.inf:
             raise ProtocolError(
                 f"cannot take a mean: {len(self._payloads)} payloads pending, total weight {total_weight}; need at"
                 f" least 1 and a finite weight from {self._smallest_total:.3g}; close a window only when it holds"
                 " weight",
                 op="accumulate",
             )
-        single = not self._has_folded and len(self._payloads) == 1 and self._weights[0] == total_weight
+        single = not self._has_sum and len(self._payloads) == 1 and self._weights[0] == total_weight
         if single and self._codecs[0] is Codec.NONE and self._is_aligned(self._payloads[0]):
             result: RealArray = self._payloads[0].view(self._dtype)
         else:
-            self._settle_for(total_weight, single=single)
-            assert self._own is not None  # something was added, so something was folded
-            result = self._own
-        self._forget()
-        self._has_folded = False
+            self._finish_mean(total_weight, single=single)
+            assert self._sum is not None  # at least one payload was added
+            result = self._sum
+        self._clear_pending()
+        self._has_sum = False
         return result
 
-    def _settle_for(self, total_weight: float, *, single: bool) -> None:
-        """Fold, and divide by the total; what is single and has the whole weight is decoded as it is."""
-        self._fold([1.0] if single else self._weights)
+    def _finish_mean(self, total_weight: float, *, single: bool) -> None:
+        """Sum and divide by the total weight; a single payload with the whole weight is only decoded."""
+        self._add_pending([1.0] if single else self._weights)
         if not single:
-            assert self._own is not None
+            assert self._sum is not None
             with np.errstate(all="ignore"):
-                self._own *= self._own.dtype.type(1.0 / total_weight)
+                self._sum *= self._sum.dtype.type(1.0 / total_weight)
 
     def _is_aligned(self, payload: Bytes) -> bool:
         return address_of(payload) % self._dtype.itemsize == 0
 
-    def _forget(self) -> None:
+    def _clear_pending(self) -> None:
         self._payloads, self._codecs, self._weights = [], [], []

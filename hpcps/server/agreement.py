@@ -1,12 +1,11 @@
-"""How well the groups' gradients agree: a cheap sample on one small shard of a server.
+"""Measures the cosine similarity of the groups' gradients cheaply, on one small shard per server.
 
-About one window in sixteen of that shard is looked at. Of a window with pushes of several groups, the mean cosine
-between two of their gradients is
+About one in sixteen windows of that shard is sampled. For a window with m pushes, the mean pairwise cosine is
 
-    (|u_1 + ... + u_m|^2 - m) / (m (m - 1))        u_i: gradient i over its length
+    (|u_1 + ... + u_m|^2 - m) / (m (m - 1))        u_i: gradient i, normalized
 
-so one sum is all that is kept. It reads payloads and writes only its own memory: no update depends on it. Groups that
-pull in one direction have a cosine above 0; gradients of parameters that overshoot to both sides have one below.
+so only one sum is stored. The meter only reads payloads; no update depends on it. The cosine is positive if the groups
+agree on a direction, and negative if the parameters oscillate.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from hpcps import kernels
+from hpcps.compression import dispatch
 from hpcps.compression.spec import Codec
 from hpcps.core.plan import Shard
 from hpcps.kernels import Bytes, RealArray
@@ -24,17 +23,17 @@ from hpcps.protocol.messages import PushHeader
 
 __all__ = ["AgreementMeter"]
 
-_EVERY = 16
+_SAMPLE_INTERVAL = 16
 """Windows between two samples."""
 
 _TRIES = 3
-"""Windows that are looked at for one sample, where the first ones have the push of one group only."""
+"""Windows to try per sample, in case the first ones hold only one group's push."""
 
-_ENOUGH_ELEMS = 4096
-"""A shard of so many elements tells enough: the cosine of unrelated gradients is then within 0.05 of 0."""
+_MIN_ELEMS = 4096
+"""Minimum shard size for a useful sample: the cosine of unrelated gradients is then within 0.05 of 0."""
 
-_MOST_ELEMS = 1 << 14
-"""Elements of the shard that are compared, the first ones: about 15 us a push that is looked at."""
+_MAX_ELEMS = 1 << 14
+"""Only this many leading elements are compared, which takes about 15 us per sampled push."""
 
 
 class AgreementMeter:
@@ -49,17 +48,17 @@ class AgreementMeter:
         self._decoded: RealArray | None = None
 
     def watch(self, shards: Iterable[Shard]) -> None:
-        """Choose among the shards that the server holds now: the smallest that tells enough, else the largest."""
+        """Choose the shard to sample among the server's current ones: the smallest large enough, else the largest."""
         held = sorted(shards, key=lambda shard: (shard.numel, shard.key))
-        enough = [shard for shard in held if shard.numel >= _ENOUGH_ELEMS]
+        enough = [shard for shard in held if shard.numel >= _MIN_ELEMS]
         chosen = next(iter(enough or held[-1:]), None)
         if chosen != self._shard:
             self._shard, self._decoded = chosen, None
-            self._sum = np.zeros(min(chosen.numel, _MOST_ELEMS) if chosen else 0)
+            self._sum = np.zeros(min(chosen.numel, _MAX_ELEMS) if chosen else 0)
             self._num_windows = self._tries_left = self._num_summed = 0
 
     def add(self, header: PushHeader, payload: Bytes) -> None:
-        """A push is let into its window; its payload is read before this returns."""
+        """Record a push that was admitted to its window. The payload is not used after the call."""
         shard = self._shard
         if shard is None or header.key != shard.key or not self._tries_left or header.num_groups < 2:
             return
@@ -75,7 +74,7 @@ class AgreementMeter:
             self._num_summed += 1
 
     def close(self, key: int) -> float | None:
-        """A window closes: the mean cosine between two of its gradients, None where there is nothing to tell."""
+        """Close a window; return the mean pairwise cosine of its gradients, or None if it yields no sample."""
         if self._shard is None or key != self._shard.key:
             return None
         self._num_windows += 1
@@ -83,14 +82,14 @@ class AgreementMeter:
         self._tries_left = max(0, self._tries_left - 1)
         if num > 1:
             self._tries_left = 0
-        if self._num_windows % _EVERY == 0:
+        if self._num_windows % _SAMPLE_INTERVAL == 0:
             self._tries_left = _TRIES
         return (float(np.dot(self._sum, self._sum)) - num) / (num * (num - 1)) if num > 1 else None
 
     def _decode(self, shard: Shard, codec: Codec, payload: Bytes) -> RealArray | None:
-        """The gradient that a payload holds: itself where it is one as it stands; None: it is none of this shard.
+        """Return the gradient in a payload, without a copy if it is uncompressed.
 
-        That is an error, which the window's sum finds and tells.
+        Returns None for an invalid payload; the window's accumulator reports that error.
         """
         dtype = np.dtype(shard.dtype)
         if codec is Codec.NONE and payload.ctypes.data % dtype.itemsize == 0:
@@ -98,7 +97,7 @@ class AgreementMeter:
         if self._decoded is None:
             self._decoded = np.empty(shard.numel, dtype)
         try:
-            kernels.decode(codec, payload, self._decoded)
+            dispatch.decode(codec, payload, self._decoded)
         except ValueError:
             return None
         return self._decoded

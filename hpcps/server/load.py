@@ -1,7 +1,7 @@
-"""What a server can do, and what it did: one measurement at the start, counters while it serves.
+"""Measures a server's throughput at startup and counts its load while it runs.
 
-The hot path only adds to counters; `LoadMeter.report` makes a message of them once an interval. It judges nothing:
-that is the coordinator's part (`hpcps.coordinator.router`, `hpcps.policy.rebalance`).
+The hot path only updates counters; `LoadMeter.report` turns them into a message once per interval. The coordinator
+evaluates the reports (`hpcps.coordinator.router`, `hpcps.policy.rebalance`).
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 
 import numpy as np
 
-from hpcps import kernels
+from hpcps.compression import dispatch
 from hpcps.compression.spec import Codec
 from hpcps.core.host_memory import free_memory
 from hpcps.core.units import MiB
@@ -21,24 +21,22 @@ from hpcps.protocol.control import ServerLoad
 __all__ = ["LoadMeter", "measure_rate"]
 
 _TRIAL_ELEMS = 4 * MiB // 4
-"""Elements of the shard that is tried: the default shard, larger than most caches hold with its sum."""
+"""Size of the benchmark shard: the default shard size, which with its sum exceeds most caches."""
 _TRIAL_S = 0.03
-"""The trial ends after this; what has begun is finished."""
-_MOST_PASSES = 12
-_MOST_OFFSETS = 512
-"""Arrival offsets kept for a median: the newest of an interval."""
+"""Time limit of the benchmark; a pass that has started runs to its end."""
+_MAX_PASSES = 12
+_MAX_OFFSETS = 512
+"""Arrival offsets kept for the median: the newest of an interval."""
 
 
 def measure_rate(emulated_bytes_per_s: float = 0.0) -> float:
-    """Gradient bytes that this server takes in a second: decode into a sum, then update the values with it.
+    """Return the server's throughput in float32 gradient bytes per second, for decoding, summing and updating.
 
-    The quickest of a few passes counts, after one that only touches the memory: what else runs on the host while all
-    ranks start can only slow a pass down, and a slowness that stays is seen by the `LoadMeter`.
+    The fastest of a few passes counts, after one warm-up pass: other processes starting on the host can only slow a
+    pass down, and `LoadMeter` detects a lasting slowdown. Takes less than 50 ms on an idle core.
 
     Args:
-        emulated_bytes_per_s: the stated rate of an emulated server, which is believed; 0: measure.
-
-    Returns: bytes of float32 gradients a second, above 0. It takes less than 50 ms on an idle core.
+        emulated_bytes_per_s: the throughput of an emulated server, which is returned unchanged; 0 to measure.
     """
     if emulated_bytes_per_s > 0:
         return emulated_bytes_per_s
@@ -46,27 +44,26 @@ def measure_rate(emulated_bytes_per_s: float = 0.0) -> float:
     payload = gradient.view(np.uint8)
     passes: list[float] = []
     end_s = time.perf_counter() + _TRIAL_S
-    while len(passes) < 2 or (len(passes) < _MOST_PASSES and time.perf_counter() < end_s):
+    while len(passes) < 2 or (len(passes) < _MAX_PASSES and time.perf_counter() < end_s):
         began_s = time.perf_counter()
-        kernels.decode_accumulate(total, [payload], [int(Codec.NONE)], [0.5], assign=True)
-        kernels.decode_accumulate(values, [total.view(np.uint8)], [int(Codec.NONE)], [-1e-3])
+        dispatch.decode_accumulate(total, [payload], [int(Codec.NONE)], [0.5], assign=True)
+        dispatch.decode_accumulate(values, [total.view(np.uint8)], [int(Codec.NONE)], [-1e-3])
         passes.append(time.perf_counter() - began_s)
     return gradient.nbytes / min(passes[1:])
 
 
 class LoadMeter:
-    """Counters of one server between two reports.
+    """The load counters of one server between two reports.
 
-    A server is busy while it works on what has come: also while it waits for a processor that others use or that
-    a quota holds back, or for its own communication thread, for that is what slows its shards. It is not busy while it
-    moves shards.
+    Busy time is the wall time spent on incoming messages. It includes waiting for a shared or throttled CPU and for the
+    progress thread, because both slow the shards down. It excludes shard migration.
 
     Args:
         server: index of the server.
         interval_steps: versions of its newest shard between two reports, at least 1.
-        memory: tells the bytes that may still be used, 0: unknown.
-        clock: seconds, rising.
-        cpu_clock: seconds of processor that this process had.
+        memory: returns the free bytes, 0 if unknown.
+        clock: monotonic seconds.
+        cpu_clock: CPU seconds of this process.
     """
 
     def __init__(
@@ -84,74 +81,74 @@ class LoadMeter:
         self._clock = clock
         self._cpu_clock = cpu_clock
         self._version = -1
-        self._turn_began_s = 0.0
+        self._iteration_began_s = 0.0
         self._clear()
 
     def _clear(self) -> None:
         self._began_s = self._clock()
         self._cpu_began_s = self._cpu_clock()
-        self._busy_s = self._left_out_s = 0.0
+        self._busy_s = self._excluded_s = 0.0
         self._raw_bytes = self._queue = 0
         self._pushes: dict[int, int] = {}
         self._num_pushes = self._num_late = self._staleness_sum = 0
         self._offsets_s: list[float] = []
         self._agreement_sum, self._num_compared = 0.0, 0
 
-    # --- what the server loop tells ------------------------------------------------------------------
+    # --- called by the server loop ---------------------------------------------------------------------
 
     def turn_began(self) -> None:
-        """A turn begins."""
-        self._turn_began_s = self._clock()
-        self._left_out_s = 0.0
+        """Start timing an iteration of the server loop."""
+        self._iteration_began_s = self._clock()
+        self._excluded_s = 0.0
 
     def turn_ended(self, *, worked: bool) -> None:
-        """The turn is over; one that found nothing to do is no work."""
+        """End the iteration; it counts as busy only if it found work."""
         if worked:
-            self._busy_s += max(0.0, self._clock() - self._turn_began_s - self._left_out_s)
+            self._busy_s += max(0.0, self._clock() - self._iteration_began_s - self._excluded_s)
 
     def leave_out(self, seconds: float) -> None:
-        """So much of this turn says nothing of how quickly gradients are taken."""
-        self._left_out_s += seconds
+        """Exclude time of this iteration that was not spent on gradients."""
+        self._excluded_s += seconds
 
     def queued(self, num_frames: int) -> None:
-        """A turn found so many frames waiting."""
+        """Record the number of frames that an iteration found waiting."""
         self._queue = max(self._queue, num_frames)
 
     def arrived(self, key: int, raw_bytes: int, *, times: int = 1) -> None:
-        """A push of a shard came in, bytes as they were before a codec; -1 times: it goes on to another server."""
+        """Record a push and its uncompressed size; ``times=-1`` undoes that for a push forwarded to another server."""
         self._raw_bytes += times * raw_bytes
         self._pushes[key] = self._pushes.get(key, 0) + times
 
     def admitted(self, *, staleness: int, offset_s: float, late: bool) -> None:
-        """A push was let into a window.
+        """Record a push that was admitted to a window.
 
         Args:
             staleness: versions between the gradient's parameters and the shard's.
-            offset_s: seconds since that window opened, 0 for the push that opens it.
-            late: it missed the window of its own step.
+            offset_s: time since the window opened; 0 for the push that opens it.
+            late: the push missed the window of its own step.
         """
         self._num_pushes += 1
         self._num_late += late
         self._staleness_sum += staleness
-        if len(self._offsets_s) < _MOST_OFFSETS:
+        if len(self._offsets_s) < _MAX_OFFSETS:
             self._offsets_s.append(offset_s)
         else:
-            self._offsets_s[self._num_pushes % _MOST_OFFSETS] = offset_s
+            self._offsets_s[self._num_pushes % _MAX_OFFSETS] = offset_s
 
     def compared(self, cosine: float) -> None:
-        """Two gradients of one window have this cosine."""
+        """Record a cosine similarity between gradients of one window."""
         self._agreement_sum += cosine
         self._num_compared += 1
 
-    # --- what it makes of it -------------------------------------------------------------------------
+    # --- reporting -------------------------------------------------------------------------------------
 
     def report(self, version: int, keys: Iterable[int]) -> ServerLoad | None:
-        """The load since the last report, once an interval of versions is full, else None.
+        """Return the load since the last report if an interval is complete, else None.
 
-        The first version that a server has is where its first interval begins; so does one that was without shards.
+        The first interval starts at the first version that the server has, and again after it had no shards.
 
         Args:
-            version: newest version of any of its shards, -1: it has none.
+            version: newest version of any of its shards; -1 if it has none.
             keys: the shards that it holds.
         """
         if version < 0 or self._version < 0:
@@ -159,7 +156,7 @@ class LoadMeter:
                 self._version = version
                 self._clear()
             return None
-        self._version = min(self._version, version)  # the newest shard may have left
+        self._version = min(self._version, version)  # the newest shard may have migrated
         if version < self._version + self._interval_steps:
             return None
         held = sorted(keys)

@@ -1,4 +1,4 @@
-"""What holds of every codec for any input: nothing is lost, bounds bound, damage is refused."""
+"""Properties of every codec for any input: nothing is lost, size bounds hold, and corrupted payloads are rejected."""
 
 from __future__ import annotations
 

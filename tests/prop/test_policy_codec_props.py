@@ -1,4 +1,4 @@
-"""The chooser never predicts worse than none, says the same again, and finds its way on links that it must measure."""
+"""`CodecChoice` never predicts worse than none, is stable, and converges on links that it must measure."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpcps.compression.choice import ChoiceMemory, CodecChoice, CodecCost, CodecFacts, SetBack
+from hpcps.compression.choice import Backoff, ChoiceState, CodecChoice, CodecCost, CodecFacts
 from hpcps.compression.config import CompressionConfig
 from hpcps.compression.spec import CodecSpec
 from hpcps.policy.link_estimate import LinkEstimate, LinkFacts
@@ -27,12 +27,12 @@ links = st.builds(
     num_changes=st.integers(0, 1),
 )
 memories = st.builds(
-    ChoiceMemory,
+    ChoiceState,
     spec=st.sampled_from(SPECS),
     before=st.one_of(st.none(), st.sampled_from(SPECS)),
     switched_step=st.one_of(st.none(), st.integers(0, 100)),
-    set_backs=st.lists(
-        st.builds(SetBack, spec=st.sampled_from(SPECS), until_step=st.integers(0, 200), count=st.integers(1, 30)),
+    backoffs=st.lists(
+        st.builds(Backoff, spec=st.sampled_from(SPECS), until_step=st.integers(0, 200), count=st.integers(1, 30)),
         max_size=3,
         unique_by=lambda back: back.spec,
     ).map(tuple),
@@ -64,7 +64,7 @@ def cases(draw: st.DrawFn) -> tuple[CompressionConfig, CodecFacts]:
         density=draw(st.floats(0, 1)),
         measured_s=draw(st.one_of(st.none(), times_s)),
         measured_before_s=draw(st.one_of(st.none(), times_s)),
-        memory=draw(memories),
+        state=draw(memories),
     )
     config = CompressionConfig(
         min_gain_frac=draw(st.sampled_from([0.0, 0.03, 0.5])),
@@ -85,14 +85,14 @@ def test_the_choice_is_never_predicted_to_be_worse_than_none(case: tuple[Compres
     assert next(iter(costs)) == NONE
     assert set(costs) == {cost.spec for cost in facts.costs}
     assert costs[decision.spec].seconds <= costs[NONE].seconds
-    assert not costs[decision.spec].barred
-    assert decision.memory.spec == decision.spec
-    assert decision.switched == (decision.spec != facts.memory.spec)
+    assert not costs[decision.spec].excluded
+    assert decision.state.spec == decision.spec
+    assert decision.switched == (decision.spec != facts.state.spec)
     assert not (decision.probe and (decision.spec == NONE or decision.switched or facts.link.trusted))
-    if decision.switched and decision.spec != NONE and decision.memory.before is not None:
+    if decision.switched and decision.spec != NONE and decision.state.before is not None:
         gain_s = costs[NONE].seconds - costs[decision.spec].seconds
         assert gain_s > max(config.min_gain_frac * costs[NONE].seconds, 50e-6)
-        since = facts.memory.switched_step
+        since = facts.state.switched_step
         assert facts.link.trusted
         assert since is None or facts.now_step - since >= config.hold_steps
 
@@ -125,7 +125,7 @@ class Exchange:
     latency_s: float = 30e-6
     bias: dict[CodecSpec, float] = field(default_factory=dict)
     """Seconds that a codec really takes on top of what was measured beforehand."""
-    memory: ChoiceMemory = field(default_factory=ChoiceMemory)
+    state: ChoiceState = field(default_factory=ChoiceState)
     estimate: LinkEstimate = field(default_factory=LinkEstimate)
     seen_s: list[float] = field(default_factory=list)
     before_s: float | None = None
@@ -153,14 +153,14 @@ class Exchange:
                 costs=self.costs(),
                 measured_s=statistics.median(self.seen_s[-8:]) if len(self.seen_s) >= 5 else None,
                 measured_before_s=self.before_s,
-                memory=self.memory,
+                state=self.state,
             )
         )
         if decision.switched:
             self.switches += 1
             self.before_s = statistics.median(self.seen_s[-8:]) if len(self.seen_s) >= 3 else None
             self.seen_s = []
-        self.memory = decision.memory
+        self.state = decision.state
         sent = NONE if decision.probe else decision.spec
         noise = 1.0 + 0.05 * abs(self.rng.gauss(0, 1)) + (2.0 if self.rng.random() < 0.03 else 0.0)
         num_bytes = sent.wire_bytes(self.numel)
@@ -183,8 +183,8 @@ def test_on_a_link_that_it_measures_auto_is_close_to_the_best(numel: int, codecs
         spent_s = [exchange.step(policy, step) for step in range(500)]
         steady_s = statistics.fmean(spent_s[20:])
         best_s = min(exchange.real_s(spec) for spec in specs)
-        assert steady_s <= 1.02 * exchange.real_s(NONE), (rate, exchange.memory)
-        assert steady_s <= 1.05 * best_s + 50e-6, (rate, exchange.memory)
+        assert steady_s <= 1.02 * exchange.real_s(NONE), (rate, exchange.state)
+        assert steady_s <= 1.05 * best_s + 50e-6, (rate, exchange.state)
         assert exchange.switches <= 6, rate
 
 
@@ -197,7 +197,7 @@ def test_it_follows_a_link_that_changes(first: float, then: float) -> None:
     exchange.bytes_per_s = then / 8
     spent_s = [exchange.step(policy, step) for step in range(100, 400)]
     best_s = min(exchange.real_s(spec) for spec in exchange.specs)
-    assert statistics.fmean(spent_s[60:]) <= 1.05 * best_s, exchange.memory
+    assert statistics.fmean(spent_s[60:]) <= 1.05 * best_s, exchange.state
 
 
 def test_a_codec_that_is_slower_than_it_was_measured_costs_little_in_the_long_run() -> None:
@@ -207,4 +207,4 @@ def test_a_codec_that_is_slower_than_it_was_measured_costs_little_in_the_long_ru
     policy = CodecChoice(CompressionConfig())
     spent_s = [exchange.step(policy, step) for step in range(2000)]
     assert statistics.fmean(spent_s) <= 1.02 * exchange.real_s(NONE)
-    assert exchange.memory.set_backs[0].count >= 4
+    assert exchange.state.backoffs[0].count >= 4

@@ -1,4 +1,4 @@
-"""The chooser by tables: costs like the measured ones, one shard of 4 MiB, links from 50 Mb/s to 40 Gb/s."""
+"""`CodecChoice` with realistic costs: one shard of 4 MiB, links from 50 Mb/s to 40 Gb/s."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from hpcps.compression.choice import ChoiceMemory, CodecChoice, CodecCost, CodecDecision, CodecFacts, SetBack
+from hpcps.compression.choice import Backoff, ChoiceState, CodecChoice, CodecCost, CodecDecision, CodecFacts
 from hpcps.compression.config import CompressionConfig
 from hpcps.compression.spec import CodecSpec
 from hpcps.errors import PlanError
@@ -54,8 +54,8 @@ def decide(given: CodecFacts, **settings: object) -> CodecDecision:
     return CodecChoice(CompressionConfig(**{"min_gain_frac": 0.03, **settings})).decide(given)
 
 
-def using(text: str, **others: object) -> ChoiceMemory:
-    return ChoiceMemory(spec=spec(text), **others)
+def using(text: str, **others: object) -> ChoiceState:
+    return ChoiceState(spec=spec(text), **others)
 
 
 # rate, best of none, fp16 and int8, best of these and top-k
@@ -105,10 +105,10 @@ def test_predicted_costs_and_reasons() -> None:
     expected_s = [LATENCY_S + num * 8e-9 + sum(NS[name]) * 1e-9 * NUMEL for num, name in zip(wire, DENSE, strict=True)]
     assert [each.seconds for each in decision.costs] == pytest.approx(expected_s)
     assert decision.switched
-    assert decision.memory.spec == decision.spec
-    assert decision.reason == "int8: 9.49 ms against 33.6 ms of none at 1.0 Gb/s"
+    assert decision.state.spec == decision.spec
+    assert decision.reason == "int8: 9.49 ms vs. 33.6 ms uncompressed at 1.0 Gb/s"
     assert decide(facts(40e9, DENSE)).reason == (
-        "none: the best other, int8, would take 1.28 ms against 0.859 ms at 40.0 Gb/s"
+        "none: the best alternative, int8, would take 1.28 ms vs. 0.859 ms at 40.0 Gb/s"
     )
     assert decide(facts(50e6, ("none",))).reason == "none: 671 ms at 50.0 Mb/s, and there is no other candidate"
 
@@ -163,7 +163,7 @@ def test_a_codec_in_use_is_kept_unless_another_gains_enough(
     now: str, none_us: int, fp16_us: int, int8_us: int, expected: str
 ) -> None:
     costs = (timed("none", none_us), timed("fp16", fp16_us), timed("int8", int8_us))
-    decision = decide(facts(costs=costs, memory=using(now)))
+    decision = decide(facts(costs=costs, state=using(now)))
     assert str(decision.spec) == expected
     assert decision.switched == (now != expected)
 
@@ -178,95 +178,95 @@ def test_a_gain_is_held_against_the_whole_exchange(measured_s: float | None, exp
 def test_one_switch_in_a_hold_but_back_to_none_at_once() -> None:
     quick = (timed("none", 1000), timed("fp16", 800), timed("int8", 300))
     since = using("fp16", switched_step=90)
-    held = decide(facts(costs=quick, memory=since, now_step=109))
+    held = decide(facts(costs=quick, state=since, now_step=109))
     assert (str(held.spec), held.switched) == ("fp16", False)
-    assert held.reason == "fp16: 0.82 ms against 1.02 ms of none at 1.0 Gb/s; held since step 90"
-    freed = decide(facts(costs=quick, memory=since, now_step=110))
-    assert (str(freed.spec), freed.memory.switched_step, str(freed.memory.before)) == ("int8", 110, "fp16")
+    assert held.reason == "fp16: 0.82 ms vs. 1.02 ms uncompressed at 1.0 Gb/s; held since step 90"
+    freed = decide(facts(costs=quick, state=since, now_step=110))
+    assert (str(freed.spec), freed.state.switched_step, str(freed.state.before)) == ("int8", 110, "fp16")
     slow = (timed("none", 700), timed("fp16", 800), timed("int8", 300))
-    retreat = decide(facts(costs=slow, memory=since, now_step=91))
-    assert (str(retreat.spec), retreat.switched, retreat.memory.before) == ("none", True, None)
-    again = decide(facts(costs=quick, memory=retreat.memory, now_step=110))
+    retreat = decide(facts(costs=slow, state=since, now_step=91))
+    assert (str(retreat.spec), retreat.switched, retreat.state.before) == ("none", True, None)
+    again = decide(facts(costs=quick, state=retreat.state, now_step=110))
     assert (str(again.spec), again.switched) == ("none", False)
 
 
 def test_a_switch_that_turned_out_slower_is_undone_and_kept_away_for_longer_each_time() -> None:
     given = facts(1e9, DENSE, now_step=0)
-    memory, until = ChoiceMemory(), []
+    state, until = ChoiceState(), []
     for _ in range(3):
-        taken = decide(replace(given, memory=memory))
-        assert (str(taken.spec), str(taken.memory.before)) == ("int8", "none")
-        early = decide(replace(given, now_step=given.now_step + 4, memory=taken.memory))
+        taken = decide(replace(given, state=state))
+        assert (str(taken.spec), str(taken.state.before)) == ("int8", "none")
+        early = decide(replace(given, now_step=given.now_step + 4, state=taken.state))
         assert not early.switched
         judged_step = given.now_step + 5
         judged = decide(
-            replace(given, now_step=judged_step, memory=early.memory, measured_s=0.05, measured_before_s=0.034)
+            replace(given, now_step=judged_step, state=early.state, measured_s=0.05, measured_before_s=0.034)
         )
         assert (str(judged.spec), judged.switched) == ("none", True)
         assert judged.reason == (
-            "none: the best other, fp16, would take 17.8 ms against 33.6 ms at 1.0 Gb/s;"
+            "none: the best alternative, fp16, would take 17.8 ms vs. 33.6 ms at 1.0 Gb/s;"
             " int8 took 50 ms, more than the 34 ms before it"
         )
-        (back,) = judged.memory.set_backs
+        (back,) = judged.state.backoffs
         until.append(back.until_step - judged_step)
-        barred = {str(each.spec): each.barred for each in judged.costs}
-        assert barred["int8"] == f"it was slower than predicted, kept away until step {back.until_step}"
-        away = decide(replace(given, now_step=back.until_step - 1, memory=judged.memory))
+        excluded = {str(each.spec): each.excluded for each in judged.costs}
+        assert excluded["int8"] == f"it was slower than predicted, retry at step {back.until_step}"
+        away = decide(replace(given, now_step=back.until_step - 1, state=judged.state))
         assert str(away.spec) == "fp16"
-        memory, given = judged.memory, replace(given, now_step=back.until_step)
+        state, given = judged.state, replace(given, now_step=back.until_step)
     assert until == [40, 80, 160]
 
 
 def test_a_switch_that_held_its_promise_clears_the_codec() -> None:
-    memory = using("int8", before=spec("none"), set_backs=(SetBack(spec=spec("int8"), until_step=90, count=3),))
-    decision = decide(facts(1e9, DENSE, memory=memory, measured_s=0.01, measured_before_s=0.034))
-    assert (str(decision.spec), decision.memory.before, decision.memory.set_backs) == ("int8", None, ())
+    state = using("int8", before=spec("none"), backoffs=(Backoff(spec=spec("int8"), until_step=90, count=3),))
+    decision = decide(facts(1e9, DENSE, state=state, measured_s=0.01, measured_before_s=0.034))
+    assert (str(decision.spec), decision.state.before, decision.state.backoffs) == ("int8", None, ())
 
 
 @pytest.mark.parametrize(("measured_s", "undone"), [(0.0101, False), (0.01019, False), (0.01021, True)])
 def test_a_switch_is_undone_beyond_the_noise_of_medians(measured_s: float, undone: bool) -> None:
-    memory = using("int8", before=spec("none"), switched_step=95)
-    decision = decide(facts(1e9, DENSE, memory=memory, measured_s=measured_s, measured_before_s=0.01))
-    assert (decision.switched, len(decision.memory.set_backs)) == (undone, int(undone))
+    state = using("int8", before=spec("none"), switched_step=95)
+    decision = decide(facts(1e9, DENSE, state=state, measured_s=measured_s, measured_before_s=0.01))
+    assert (decision.switched, len(decision.state.backoffs)) == (undone, int(undone))
 
 
 def test_after_a_bad_switch_the_codec_before_comes_back_if_it_beats_none() -> None:
     costs = (timed("none", 1000), timed("fp16", 800), timed("int8", 300))
-    memory = using("int8", before=spec("fp16"), switched_step=95)
-    decision = decide(facts(costs=costs, memory=memory, measured_s=9e-4, measured_before_s=8e-4))
-    assert (str(decision.spec), decision.switched, decision.memory.before) == ("fp16", True, None)
-    unsure = facts(costs=costs, memory=memory, measured_s=9e-4, measured_before_s=8e-4, link=link(1e9, trusted=False))
+    state = using("int8", before=spec("fp16"), switched_step=95)
+    decision = decide(facts(costs=costs, state=state, measured_s=9e-4, measured_before_s=8e-4))
+    assert (str(decision.spec), decision.switched, decision.state.before) == ("fp16", True, None)
+    unsure = facts(costs=costs, state=state, measured_s=9e-4, measured_before_s=8e-4, link=link(1e9, trusted=False))
     assert (str(decide(unsure).spec), decide(unsure).probe) == ("fp16", False)
     costs = (timed("none", 700), *costs[1:])
-    decision = decide(facts(costs=costs, memory=memory, measured_s=9e-4, measured_before_s=8e-4))
+    decision = decide(facts(costs=costs, state=state, measured_s=9e-4, measured_before_s=8e-4))
     assert str(decision.spec) == "none"
 
 
 def test_a_change_of_the_link_voids_verdicts() -> None:
-    backs = (
-        SetBack(spec=spec("int8"), until_step=5000, count=7),
-        SetBack(spec=spec("topk:0.01"), until_step=50, count=1),
+    backoffs = (
+        Backoff(spec=spec("int8"), until_step=5000, count=7),
+        Backoff(spec=spec("topk:0.01"), until_step=50, count=1),
     )
-    memory = using("fp16", before=spec("none"), switched_step=95, set_backs=backs)
-    given = facts(memory=memory, measured_s=2.0, measured_before_s=1.0, link=link(1e9, num_changes=1))
+    state = using("fp16", before=spec("none"), switched_step=95, backoffs=backoffs)
+    given = facts(state=state, measured_s=2.0, measured_before_s=1.0, link=link(1e9, num_changes=1))
     decision = decide(given)
-    assert (str(decision.spec), decision.memory.before, decision.memory.num_changes) == ("fp16", None, 1)
-    assert [(back.until_step, back.count) for back in decision.memory.set_backs] == [(120, 7), (50, 1)]
+    assert (str(decision.spec), decision.state.before, decision.state.num_changes) == ("fp16", None, 1)
+    assert [(back.until_step, back.count) for back in decision.state.backoffs] == [(120, 7), (50, 1)]
 
 
 def test_a_link_that_is_not_known_changes_nothing_and_asks_for_probes() -> None:
     unsure = link(1e9, trusted=False)
     start = decide(facts(link=unsure))
     assert (str(start.spec), start.switched, start.probe) == ("none", False, False)
-    assert start.reason.endswith("at 1.0 Gb/s; the link is not known well enough to switch")
-    memory = decide(facts(now_step=0, costs=(timed("none", 1980), timed("fp16", 980)))).memory
-    assert (str(memory.spec), memory.probe_step) == ("fp16", 100)
+    assert start.reason.endswith("at 1.0 Gb/s; too few link measurements to switch")
+    state = decide(facts(now_step=0, costs=(timed("none", 1980), timed("fp16", 980)))).state
+    assert (str(state.spec), state.probe_step) == ("fp16", 100)
     probes = []
     for now_step in range(1, 2000):
         decision = decide(
-            facts(now_step=now_step, costs=(timed("none", 1980), timed("fp16", 980)), link=unsure, memory=memory)
+            facts(now_step=now_step, costs=(timed("none", 1980), timed("fp16", 980)), link=unsure, state=state)
         )
-        memory = decision.memory
+        state = decision.state
         assert str(decision.spec) == "fp16"
         if decision.probe:
             probes.append(now_step)
@@ -275,20 +275,20 @@ def test_a_link_that_is_not_known_changes_nothing_and_asks_for_probes() -> None:
 
 def test_a_trusted_link_needs_no_probe_and_a_changed_one_is_probed_within_a_hold() -> None:
     costs = (timed("none", 1980), timed("fp16", 980))
-    memory = using("fp16", probe_step=5000, probe_steps=9000)
-    known = decide(facts(costs=costs, memory=replace(memory, probe_step=0)))
+    state = using("fp16", probe_step=5000, probe_steps=9000)
+    known = decide(facts(costs=costs, state=replace(state, probe_step=0)))
     assert not known.probe
-    changed = decide(facts(costs=costs, memory=memory, link=link(1e9, trusted=False, num_changes=1)))
-    assert (changed.probe, changed.memory.probe_step, changed.memory.probe_steps) == (False, 120, 100)
-    due = decide(facts(costs=costs, memory=changed.memory, link=link(1e9, trusted=False, num_changes=1), now_step=120))
-    assert (due.probe, due.memory.probe_step, due.memory.probe_steps) == (True, 220, 200)
+    changed = decide(facts(costs=costs, state=state, link=link(1e9, trusted=False, num_changes=1)))
+    assert (changed.probe, changed.state.probe_step, changed.state.probe_steps) == (False, 120, 100)
+    due = decide(facts(costs=costs, state=changed.state, link=link(1e9, trusted=False, num_changes=1), now_step=120))
+    assert (due.probe, due.state.probe_step, due.state.probe_steps) == (True, 220, 200)
 
 
 def test_an_unmeasured_link_is_measured_with_none() -> None:
     nothing = LinkFacts(latency_s=0.0, bytes_per_s=float("inf"), trusted=False)
-    decision = decide(facts(link=nothing, memory=using("int8")))
+    decision = decide(facts(link=nothing, state=using("int8")))
     assert (str(decision.spec), decision.probe) == ("none", False)
-    assert "at an unmeasured rate; the link is not known" in decision.reason
+    assert "at an unmeasured rate; too few link measurements" in decision.reason
 
 
 # density, measured bytes, expected payload of top-k, 10486 elements of 1048576
@@ -329,22 +329,22 @@ def test_a_bound_on_the_error_counts_without_feedback(
 
 def test_a_codec_out_of_bounds_is_left_at_once_and_an_unknown_error_is_out() -> None:
     bound = {"max_error": 0.005, "error_feedback": False}
-    given = facts(codecs=("none", "int8"), memory=using("int8", switched_step=99))
+    given = facts(codecs=("none", "int8"), state=using("int8", switched_step=99))
     decision = decide(given, **bound)
     assert (str(decision.spec), decision.switched) == ("none", True)
-    assert decision.reason.startswith("none: int8 is out, its error is 0.01, the bound 0.005")
+    assert decision.reason.startswith("none: int8 is excluded, its error is 0.01, the limit is 0.005")
     unknown = (cost("none"), replace(cost("fp16"), error=None), replace(cost("topk:0.01"), error=None))
     decision = decide(facts(costs=unknown), **bound)
-    assert [each.barred for each in decision.costs[1:]] == ["its error is not measured, the bound 0.005"] * 2
+    assert [each.excluded for each in decision.costs[1:]] == ["its error is not measured, the limit is 0.005"] * 2
     assert str(decide(facts(costs=unknown, density=0.001), **bound).spec) == "topk:0.01"
 
 
 def test_fp32_is_lossless_for_float32_only() -> None:
     bound = {"max_error": 1e-9, "error_feedback": False}
     costs = (cost("none"), cost("fp32", error=1e-8))
-    assert [each.barred for each in decide(facts(costs=costs), **bound).costs] == ["", ""]
+    assert [each.excluded for each in decide(facts(costs=costs), **bound).costs] == ["", ""]
     of_float64 = decide(facts(costs=costs, itemsize=8), **bound)
-    assert of_float64.costs[1].barred == "its error is 1e-08, the bound 1e-09"
+    assert of_float64.costs[1].excluded == "its error is 1e-08, the limit is 1e-09"
     assert str(decide(facts(costs=costs, itemsize=8)).spec) == "fp32"
 
 
@@ -369,5 +369,5 @@ def test_wrong_facts_are_refused(others: dict[str, object], text: str) -> None:
     "others", [{"encode_s": -1.0}, {"decode_s": float("nan")}, {"wire_bytes": -1}, {"error": -0.5}]
 )
 def test_wrong_costs_are_refused(others: dict[str, object]) -> None:
-    with pytest.raises(PlanError, match="cannot weigh codec fp16: got .* need finite values of 0 or more"):
+    with pytest.raises(PlanError, match="cannot evaluate codec fp16: got .* need finite values of 0 or more"):
         replace(cost("fp16"), **others)

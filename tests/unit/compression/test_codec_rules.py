@@ -1,4 +1,4 @@
-"""Which rule each parameter gets, by tables."""
+"""The matching of compression rules to parameters."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ def test_a_pattern_that_fits_nothing_is_an_error_with_near_names() -> None:
     with pytest.raises(ConfigError) as caught:
         decide("*.bias=none", "embeding.weight=fp16")
     assert str(caught.value) == (
-        "cannot use rule 'embeding.weight=fp16' of compression.rules: its pattern fits none of 5 trainable parameters;"
-        " correct it, the nearest are 'embedding.weight', 'head.weight', 'layers.0.weight'"
+        "cannot use rule 'embeding.weight=fp16' of compression.rules: its pattern matches none of 5 trainable"
+        " parameters; correct it, the nearest are 'embedding.weight', 'head.weight', 'layers.0.weight'"
     )
-    with pytest.raises(ConfigError, match="fits none of 5 .*'embedding.weight'"):
+    with pytest.raises(ConfigError, match="matches none of 5 .*'embedding.weight'"):
         decide("Embedding.*=fp16")
-    with pytest.raises(ConfigError, match=r"fits none of 0 trainable parameters; remove it"):
+    with pytest.raises(ConfigError, match=r"matches none of 0 trainable parameters; remove it"):
         decide("*=fp16", specs=[])
 
 

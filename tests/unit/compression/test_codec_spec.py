@@ -1,4 +1,4 @@
-"""CodecSpec: how codecs are written, what each payload needs at most, and what is refused."""
+"""`CodecSpec`: parsing, maximum payload sizes and errors."""
 
 from __future__ import annotations
 
@@ -52,21 +52,22 @@ def test_a_part_out_of_range_is_refused(part):
     with pytest.raises(ConfigError) as caught:
         CodecSpec.parse(f"topk:{part}")
     assert str(caught.value) == (
-        f"cannot use codec topk with part {float(part):g}: need above 0 to 1 for topk and none for the others;"
-        " write for example topk:0.01"
+        f"cannot use codec topk with fraction {float(part):g}: need one in (0, 1] for a sparse codec and none for a"
+        " dense one; write for example topk:0.01"
     )
 
 
 @pytest.mark.parametrize("name", [name for name in NAMES if name != "topk"])
 def test_a_part_of_another_codec_is_refused(name):
     with pytest.raises(
-        ConfigError, match=f"cannot use codec {name} with part 0.5: need above 0 to 1 for topk and none"
+        ConfigError,
+        match=rf"cannot use codec {name} with fraction 0.5: need one in \(0, 1\] for a sparse codec and none",
     ):
         CodecSpec.parse(f"{name}:0.5")
 
 
 def test_a_topk_without_its_part_is_refused():
-    with pytest.raises(ConfigError, match="cannot use codec topk with part 0: need above 0 to 1"):
+    with pytest.raises(ConfigError, match=r"cannot use codec topk with fraction 0: need one in \(0, 1\]"):
         CodecSpec(codec=Codec.TOPK)
 
 

@@ -1,4 +1,4 @@
-"""Replies of the servers' optimizer as differences: both ends agree in any order; master weights are exact."""
+"""Pull responses as compressed deltas: both ends agree in any arrival order, and master weights stay exact."""
 
 from __future__ import annotations
 
@@ -185,11 +185,11 @@ def test_several_groups_end_with_the_master_weights(mode: str, monkeypatch: pyte
     faults = Faults(seed=2, delay_s=0.002, drop_frac=0.2)
     outcome = run_ranks(train, num_workers=4, num_servers=2, config=config, faults=faults)
     assert mode == "async" or len(outcome.of_event("grouping")) > 2
-    owed = torch.from_numpy(sum(residual for *_, residual in outcome.results))
+    residual = torch.from_numpy(sum(each for *_, each in outcome.results))
     for seen, final, _ in outcome.results:
         assert torch.equal(final, outcome.results[0][1])
         assert (seen[-1] - final).abs().mean() < 0.4 * final.abs().mean(), "the model follows the servers"
-    assert (outcome.results[0][1] / RATE - owed + DATA.sum(0) / BATCH).abs().mean() < (
+    assert (outcome.results[0][1] / RATE - residual + DATA.sum(0) / BATCH).abs().mean() < (
         1e-4 if mode == "async" else 0.02
     )
 

@@ -1,4 +1,4 @@
-"""What a worker feeds to the choice of codecs: costs as measured, exchanges that count, one link's frames as one."""
+"""The measurements that a worker passes to `CodecChoice`: codec costs, exchange times and link traffic."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from ranks import as_read
 
 from hpcps.comm.channel import Counters
-from hpcps.compression import worker_encoders as compression
+from hpcps.compression import auto
 from hpcps.compression.choice import CodecChoice, CodecFacts
 from hpcps.compression.config import CompressionConfig
 from hpcps.compression.costs import Trial
@@ -54,7 +54,7 @@ class Bench:
         config = RunConfig(compression=CompressionConfig(**given))  # type: ignore[arg-type]
         self.compression = Compression(channel, config, events=events, clock=self.clock)  # type: ignore[arg-type]
         self.gradient = np.random.default_rng(0).standard_normal(NUMEL).astype(np.float32)
-        monkeypatch.setattr(compression, "try_codec", self._try)
+        monkeypatch.setattr(auto, "try_codec", self._try)
         decide = CodecChoice.decide
 
         def note(policy: CodecChoice, facts: CodecFacts) -> object:
@@ -213,19 +213,19 @@ def test_a_pinned_codec_holds_whatever_was_under_way(monkeypatch: pytest.MonkeyP
 
 
 def test_a_shard_on_another_server_is_chosen_for_by_that_servers_link(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is owed stays; how long exchanges took with the old server says nothing of the new one."""
+    """The residual is kept; exchange times with the old server are discarded."""
     bench = Bench(monkeypatch, bytes_per_s=200e6)
     for _ in range(30):
         bench.step([shard(0), shard(1)], plain_s=0.010, encoded_s=0.006)
     state = bench.compression._states[0]
-    owed = state.encoder.feedback._residual
-    assert owed is not None
-    assert np.abs(owed).max() > 0
-    owed = owed.copy()
+    residual = state.encoder.feedback._residual
+    assert residual is not None
+    assert np.abs(residual).max() > 0
+    residual = residual.copy()
     moved = dataclasses.replace(shard(0), server=1)
     bench.compression.reroute(moved)
     bench.compression.reroute(dataclasses.replace(shard(9), server=2))  # pushed by another worker
-    assert np.array_equal(owed, state.encoder.feedback._residual)  # type: ignore[arg-type]
+    assert np.array_equal(residual, state.encoder.feedback._residual)  # type: ignore[arg-type]
     num_choices = len(bench.facts)
     bench.compression.on_decode_costs(DecodeCosts(server=1, codecs=[int(Codec.FP16)], elem_s=[5e-9]))
     for _ in range(4):

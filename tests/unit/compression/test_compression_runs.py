@@ -1,4 +1,4 @@
-"""Compression in whole jobs: nothing is lost, what is reported was sent, rules and choices act where they should."""
+"""Compression in whole jobs: no gradient is lost, byte counts are correct, and rules and ``auto`` take effect."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def constant_gradients(seed: int, num_samples: int) -> torch.Tensor:
 
 
 def train(job: Job, x: torch.Tensor, *, epochs: int, pins: tuple[str, ...] = ()) -> tuple[np.ndarray, np.ndarray]:
-    """Parameters at the end, and what this worker's group still owes of them; ``pins``: codec of each epoch."""
+    """Return the final parameters and the group's residual; ``pins`` has the codec of each epoch."""
     model = torch.nn.Linear(NUM_FEATURES, WIDTH, bias=False)
     torch.nn.init.zeros_(model.weight)
     factors = torch.linspace(0.01, 3.0, WIDTH)
@@ -49,8 +49,8 @@ def train(job: Job, x: torch.Tensor, *, epochs: int, pins: tuple[str, ...] = ())
             optimizer.zero_grad()
             (model(inputs) * factors).sum(1).mean().backward()
             optimizer.step()
-    owed = [job.loop.client.compression.take_residual(shard) for shard in job.loop.client.route.shards]
-    return model.weight.detach().numpy().reshape(-1).copy(), np.concatenate(owed)
+    residual = [job.loop.client.compression.take_residual(shard) for shard in job.loop.client.route.shards]
+    return model.weight.detach().numpy().reshape(-1).copy(), np.concatenate(residual)
 
 
 def expected(x: torch.Tensor, epochs: int) -> np.ndarray:
@@ -60,11 +60,11 @@ def expected(x: torch.Tensor, epochs: int) -> np.ndarray:
 
 
 def check_all_arrived(outcome: Outcome, x: torch.Tensor, epochs: int) -> None:
-    owed = sum(owed.astype(np.float64) for _, owed in outcome.results)
+    residual = sum(each.astype(np.float64) for _, each in outcome.results)
     want = expected(x, epochs)
     for values, _ in outcome.results:
-        assert np.abs(values - RATE * owed - want).max() < 2e-4 * np.abs(want).max()
-    assert np.abs(owed).max() > 0
+        assert np.abs(values - RATE * residual - want).max() < 2e-4 * np.abs(want).max()
+    assert np.abs(residual).max() > 0
 
 
 @pytest.mark.parametrize("mode", ["sync", "async", "hybrid"])
@@ -91,7 +91,7 @@ def test_what_was_not_sent_is_owed_in_every_mode(mode: str, codec: str) -> None:
 
 @pytest.mark.parametrize("codec", ["int8", "onebit", "topk:0.05"])
 def test_what_a_group_owed_every_group_after_it_owes(codec: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Speeds are measured in one group, which owes something by the time that it is split in two."""
+    """Speeds are measured in one group, which has a residual by the time it is split in two."""
     before: list[dict[int, np.ndarray]] = []
     after: list[dict[int, np.ndarray]] = []
     pool = WorkerClient._pool_residuals
@@ -120,11 +120,11 @@ def test_what_a_group_owed_every_group_after_it_owes(codec: str, monkeypatch: py
     shards = outcome.jobs[0].loop.client.route.shards
     assert [job.loop.client.grouping.generation for job in outcome.jobs] == [1] * 4
     for shard in shards:
-        (owed,) = (each[shard.key] for each in before if shard.key in each)  # the one group has one owner a shard
-        assert owed.any(), "there was nothing to carry over"
+        (residual,) = (each[shard.key] for each in before if shard.key in each)  # the one group has one owner a shard
+        assert residual.any(), "there was nothing to carry over"
         now = [each[shard.key] for each in after if shard.key in each]
         assert len(now) == 2
-        assert all(np.array_equal(each, owed) for each in now)
+        assert all(np.array_equal(each, residual) for each in now)
 
 
 def test_switches_at_run_time_carry_over_what_is_owed() -> None:
@@ -145,7 +145,7 @@ def test_a_switch_to_none_pays_everything() -> None:
         num_workers=2,
         config=RunConfig(compression=CompressionConfig(rules=("*=auto",))),
     )
-    assert all(not owed.any() for _, owed in outcome.results)
+    assert all(not residual.any() for _, residual in outcome.results)
     for values, _ in outcome.results:
         np.testing.assert_allclose(values, expected(x, 3), rtol=1e-4, atol=1e-4)
 
@@ -155,8 +155,8 @@ def test_without_feedback_nothing_is_owed_and_something_is_lost() -> None:
     config = CompressionConfig(rules=("*=topk:0.01",), error_feedback=False)
     outcome = run_ranks(lambda job: train(job, x, epochs=2), num_workers=2, config=RunConfig(compression=config))
     want = expected(x, 2)
-    for values, owed in outcome.results:
-        assert not owed.any()
+    for values, residual in outcome.results:
+        assert not residual.any()
         assert np.linalg.norm(values - want) > 0.5 * np.linalg.norm(want)
 
 
@@ -240,7 +240,7 @@ def test_the_reported_volume_is_what_the_servers_got(arrivals: list[tuple[PushHe
 
 def test_a_rule_that_fits_nothing_is_an_error_before_training() -> None:
     config = RunConfig(compression=CompressionConfig(rules=("embeding.*=fp16",)))
-    with pytest.raises(ConfigError, match=r"pattern fits none of 3 trainable parameters; .*'embedding\.weight'"):
+    with pytest.raises(ConfigError, match=r"pattern matches none of 3 trainable parameters; .*'embedding\.weight'"):
         run_ranks(train_mixed, num_workers=1, config=config)
 
 
@@ -267,10 +267,10 @@ def test_what_is_not_finite_is_reported_reaches_the_servers_and_is_never_owed(co
     x[5, 2] = float("nan")
     config = RunConfig(comm=CommConfig(shard_bytes=1024), compression=CompressionConfig(rules=(f"*={codec}",)))
     outcome = run_ranks(lambda job: train(job, x, epochs=2), num_workers=2, config=config)
-    for values, owed in outcome.results:
+    for values, residual in outcome.results:
         there = np.isnan(values.reshape(WIDTH, NUM_FEATURES)[:, 2])
         assert there.any() if codec.startswith("topk") else there.all(), "top-k sends as many as it may"
-        assert np.isfinite(owed).all()
+        assert np.isfinite(residual).all()
     notes = outcome.of_event("not_finite")
     assert notes
     assert all(note["num_elems"] > 0 for note in notes)
@@ -366,18 +366,18 @@ def test_weights_of_zero_leave_what_is_owed_alone() -> None:
         model = torch.nn.Linear(NUM_FEATURES, WIDTH, bias=False)
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=RATE), model, job)
         shards = job.loop.client.route.shards
-        owed = []
+        residual = []
         for index, (inputs,) in enumerate(ht.DistributedLoader(torch.utils.data.TensorDataset(x), 4, job)):
             optimizer.zero_grad()
             optimizer.set_batch_weight(1.0 if index == 0 else 0.0)
             model(inputs).sum(1).mean().backward()
             optimizer.step()
             assert job.loop.client.compression.volume()["push_bytes"] < (9000 if index == 0 else 500)
-            owed.append(job.loop.client.compression.take_residual(shards[0]))
-            job.loop.client.compression.owe(shards[0], owed[-1].copy())
-        return owed
+            residual.append(job.loop.client.compression.take_residual(shards[0]))
+            job.loop.client.compression.owe(shards[0], residual[-1].copy())
+        return residual
 
     config = RunConfig(compression=CompressionConfig(rules=("*=topk:0.01",)))
-    (owed,) = run_ranks(worker, num_workers=1, config=config).results
-    assert owed[0].any()
-    assert all(np.array_equal(each, owed[0]) for each in owed[1:])
+    (residual,) = run_ranks(worker, num_workers=1, config=config).results
+    assert residual[0].any()
+    assert all(np.array_equal(each, residual[0]) for each in residual[1:])

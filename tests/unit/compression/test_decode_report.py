@@ -1,4 +1,4 @@
-"""When a server tells the workers what decoding takes."""
+"""When a server reports its decoding times to the workers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""ShardEncoder, ErrorFeedback, fits and try_codec: what is sent, what is owed, and when a codec is left out."""
+"""`ShardEncoder`, `ErrorFeedback`, `fits` and `try_codec`: payloads, residuals, and codecs that do not fit."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from hpcps import kernels
 from hpcps.compression.costs import try_codec
-from hpcps.compression.encoder import Encoded, ShardEncoder, fits, nothing, plain
+from hpcps.compression.encoder import Encoded, ShardEncoder, empty_payload, fits, plain
 from hpcps.compression.error_feedback import ErrorFeedback
 from hpcps.compression.spec import Codec, CodecSpec
 from hpcps.errors import ConfigError
@@ -81,10 +81,10 @@ def test_values_that_are_sent_as_they_are_stay_in_their_memory(text: str) -> Non
 def test_what_is_not_sent_is_owed_until_a_step_without_a_codec(text: str) -> None:
     made, xs = encoder(text), [dense(seed) for seed in range(4)]
     arrived = [decoded(made.encode(x)) for x in xs[:3]]
-    assert made.feedback.owes
+    assert made.feedback.has_residual
     made.use(CodecSpec(codec=Codec.NONE))
     arrived.append(decoded(made.encode(xs[3])))
-    assert not made.feedback.owes
+    assert not made.feedback.has_residual
     assert np.abs(np.sum(arrived, axis=0) - np.sum(xs, axis=0)).max() < 1e-5
 
 
@@ -93,7 +93,7 @@ def test_without_feedback_nothing_is_owed(text: str) -> None:
     made = encoder(text, feedback=False)
     first, second = (made.encode(dense()).payload.tobytes() for _ in range(2))
     assert first == second
-    assert not made.feedback.owes
+    assert not made.feedback.has_residual
 
 
 def test_a_switch_to_another_codec_keeps_what_is_owed() -> None:
@@ -104,7 +104,7 @@ def test_a_switch_to_another_codec_keeps_what_is_owed() -> None:
         total += dense(seed)
         arrived += decoded(made.encode(dense(seed)))
     assert np.abs(arrived - total).max() < 1e-5
-    assert not made.feedback.owes
+    assert not made.feedback.has_residual
 
 
 def test_fp32_of_float64_owes_the_digits_that_it_drops() -> None:
@@ -124,18 +124,18 @@ def test_what_is_owed_can_be_handed_over() -> None:
     feedback.encode(CodecSpec.parse("onebit"), dense(), out)
     owed = feedback.take()
     assert owed is not None and owed.any()
-    assert not feedback.owes
-    feedback.owe(owed.copy())
-    assert feedback.owes
+    assert not feedback.has_residual
+    feedback.put(owed.copy())
+    assert feedback.has_residual
     num_bytes, _ = feedback.encode(CodecSpec.parse("none"), dense(1), out)
     assert np.array_equal(out[:num_bytes].view(np.float32), dense(1) + owed)
-    assert not feedback.owes
+    assert not feedback.has_residual
 
 
 def test_owing_nothing_is_not_owing() -> None:
     feedback = ErrorFeedback(NUMEL, "float32")
-    feedback.owe(np.zeros(NUMEL, np.float32))
-    assert not feedback.owes
+    feedback.put(np.zeros(NUMEL, np.float32))
+    assert not feedback.has_residual
 
 
 # --- costs ------------------------------------------------------------------------------------------------------------
@@ -163,11 +163,11 @@ def test_a_trial_of_nothing_or_of_what_is_not_finite_has_no_error() -> None:
 
 
 def test_values_that_do_not_count_become_a_payload_of_no_elements() -> None:
-    encoded = nothing(dense())
+    encoded = empty_payload(dense())
     assert (encoded.codec, encoded.payload.size) == (Codec.TOPK, 16)
     acc = dense(1)
     kernels.decode_accumulate(acc, [encoded.payload], [encoded.codec], [2.0])
     assert acc.tobytes() == dense(1).tobytes()
     few, double = dense()[:4], dense(dtype="float64")
-    assert (nothing(few).codec, nothing(few).payload.tobytes()) == (Codec.NONE, few.tobytes())
-    assert nothing(double).codec is Codec.NONE
+    assert (empty_payload(few).codec, empty_payload(few).payload.tobytes()) == (Codec.NONE, few.tobytes())
+    assert empty_payload(double).codec is Codec.NONE

@@ -1,4 +1,4 @@
-"""Accumulator: the bits of the mean, and when it copies."""
+"""`Accumulator`: the exact bits of the mean, and when payloads are copied."""
 
 from __future__ import annotations
 

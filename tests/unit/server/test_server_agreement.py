@@ -1,4 +1,4 @@
-"""The sampled cosine between groups' gradients: what it is, how often, and that no update depends on it."""
+"""The sampled cosine similarity of the groups' gradients: its value, its frequency, and that it affects no update."""
 
 from __future__ import annotations
 
@@ -196,7 +196,7 @@ def test_a_watched_shard_that_stays_keeps_its_count() -> None:
 
 
 def test_only_the_first_elements_of_a_large_shard_are_compared(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(agreement, "_MOST_ELEMS", 2)
+    monkeypatch.setattr(agreement, "_MAX_ELEMS", 2)
     meter = ready()
     meter.add(header(0), as_bytes(E[0] + 9 * E[5]))
     meter.add(header(1), as_bytes(E[1] + 9 * E[5]))
@@ -254,7 +254,7 @@ class Plain(Rule):
 
 
 def served(num_windows: int) -> tuple[list[RealArray], LoadMeter]:
-    """What a server answers to windows with pushes of three groups, some encoded, some late."""
+    """A server's responses to windows with pushes of three groups, some encoded, some late."""
     line, meter = Line(), LoadMeter(0, interval_steps=num_windows - 1)
     store = ShardStore(line, num_options=[1], stats=ServerStats(), meter=meter)  # type: ignore[arg-type]
     store.add(shard(0), Plain())
@@ -303,9 +303,9 @@ def test_no_update_depends_on_being_looked_at(monkeypatch: pytest.MonkeyPatch) -
     load = meter.report(num_windows, [0])
     assert load is not None
     assert -1 < load.agreement < 0.9, "some windows were compared"
-    monkeypatch.setattr(agreement, "_EVERY", 1)
+    monkeypatch.setattr(agreement, "_SAMPLE_INTERVAL", 1)
     always, _ = served(num_windows)
-    monkeypatch.setattr(agreement, "_EVERY", 1 << 30)
+    monkeypatch.setattr(agreement, "_SAMPLE_INTERVAL", 1 << 30)
     never, meter = served(num_windows)
     load = meter.report(num_windows, [0])
     assert load is not None

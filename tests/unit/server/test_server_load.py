@@ -1,4 +1,4 @@
-"""What a server measures of itself: its rate at the start, and its load between two reports."""
+"""A server's throughput benchmark at startup and its load reports."""
 
 from __future__ import annotations
 
