@@ -1,17 +1,19 @@
-"""Arrays with names as bytes, for what goes from rank to rank.
+"""Serializes named arrays for transfer between ranks. Checkpoints do not store this format.
 
-    | JSON: names, dtypes, shapes | newline | the arrays, each from a multiple of 64 B on |
+    | JSON: names, dtypes, shapes | newline | the arrays, each aligned to 64 B |
 
-Every length, name and type is checked before an array is cut out. Nothing is unpickled or evaluated.
+Bulk messages carry the three lists in their own header. `pack_arrays` writes directly into a send buffer and
+`unpack_arrays` returns views. safetensors can do neither, and is over ten times slower for a 64 MiB shard with Adam
+state. Every length, name and dtype is validated; nothing is unpickled or evaluated.
 """
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Mapping
 from typing import Any, TypeAlias
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 
@@ -24,41 +26,43 @@ Bytes: TypeAlias = npt.NDArray[np.uint8]
 
 _ALIGN_BYTES = 64
 _DTYPES = ("float32", "float64", "int32", "int64", "uint8", "bool")
+_HEADER = msgspec.json.Decoder(tuple[list[str], list[str], list[list[int]]])
 
 
 def write_arrays(arrays: Mapping[str, Array]) -> bytes:
-    """Arrays and their names in one piece."""
-    *names, body = pack_arrays(arrays)
-    return json.dumps(names, separators=(",", ":")).encode() + b"\n" + body.tobytes()
+    """Serialize arrays together with their header."""
+    *header, body = pack_arrays(arrays)
+    return b"".join((msgspec.json.encode(header), b"\n", body.data))
 
 
 def read_arrays(data: bytes) -> dict[str, Array]:
-    """Read what `write_arrays` wrote; the arrays are copies.
+    """Deserialize the output of `write_arrays` into new arrays.
 
     Raises:
-        ProtocolError: it is something else, or a part of it is missing.
+        ProtocolError: the data is malformed or truncated.
     """
-    head, _, body = data.partition(b"\n")
     try:
-        names, dtypes, shapes = json.loads(head)
-        views = unpack_arrays(names, dtypes, shapes, np.frombuffer(body, np.uint8))
+        end = data.index(b"\n")
+        views = unpack_arrays(*_HEADER.decode(data[:end]), np.frombuffer(data, np.uint8)[end + 1 :])
         return {name: np.array(view) for name, view in views.items()}
-    except (ValueError, TypeError, RecursionError) as error:
-        raise ProtocolError(f"cannot read arrays of {len(data)} bytes: {error}; use one version") from error
+    except (ValueError, msgspec.DecodeError) as error:
+        raise ProtocolError(
+            f"cannot read arrays of {len(data)} bytes: {error}; run the same hpcps on every rank"
+        ) from error
 
 
 def packed_bytes(arrays: Mapping[str, Array]) -> int:
-    """Size of the bytes that `pack_arrays` gives."""
+    """Return the size of the body that `pack_arrays` writes."""
     return sum(_padded(array.nbytes) for array in arrays.values())
 
 
 def pack_arrays(
     arrays: Mapping[str, Array], out: Bytes | None = None
 ) -> tuple[list[str], list[str], list[list[int]], Bytes]:
-    """Names, dtypes and shapes of arrays, and all of their bytes, in ``out`` if that is given.
+    """Return the names, dtypes and shapes of the arrays, and a body with their bytes (``out``, if given).
 
     Raises:
-        ProtocolError: an array has a dtype that does not travel.
+        ProtocolError: an array has an unsupported dtype.
     """
     for name, array in arrays.items():
         if str(array.dtype) not in _DTYPES:
@@ -75,10 +79,10 @@ def pack_arrays(
 
 
 def unpack_arrays(names: list[str], dtypes: list[str], shapes: list[list[int]], body: Bytes) -> dict[str, Array]:
-    """Cut arrays out of their bytes.
+    """Return the arrays as views of ``body``.
 
     Raises:
-        ValueError: the lists differ in length, a name stands twice, a dtype does not travel, or the bytes do not fit.
+        ValueError: the lists differ in length, a name repeats, a dtype is unsupported, or the body has the wrong size.
     """
     if not len(set(names)) == len(names) == len(dtypes) == len(shapes):
         raise ValueError(f"{len(names)} names, {len(dtypes)} dtypes and {len(shapes)} shapes of arrays")

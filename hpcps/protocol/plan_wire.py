@@ -1,20 +1,24 @@
-"""The plan as it crosses the wire, and the frames that follow from it: the same on servers and workers."""
+"""The JSON form of the plan, used on the wire and in checkpoints, and the frame sizes that follow from the plan."""
 
 from __future__ import annotations
 
-import dataclasses
 import json
+from typing import TypeVar
 
-from hpcps.core.plan import Piece, Route, Shard, TensorSpec
+import msgspec
+
+from hpcps.core.plan import Route, Shard, TensorSpec
 from hpcps.core.update_rule import RuleSpec
 from hpcps.errors import ProtocolError
 from hpcps.protocol.messages import FrameShape
 
 __all__ = ["frame_shape", "route_from_json", "tensors_from_json", "to_json"]
 
+_T = TypeVar("_T")
+
 
 def frame_shape(shard: Shard, rule: RuleSpec) -> FrameShape:
-    """Sizes of the frames of a shard."""
+    """Return the sizes of a shard's frames."""
     return FrameShape(
         num_options=len(rule.option_names) * len(rule.options),
         num_pieces=len(shard.pieces),
@@ -23,36 +27,32 @@ def frame_shape(shard: Shard, rule: RuleSpec) -> FrameShape:
 
 
 def to_json(value: Route | tuple[TensorSpec, ...]) -> str:
-    """A route or the tensors as text."""
-    if isinstance(value, Route):
-        return json.dumps(dataclasses.asdict(value))
-    return json.dumps([dataclasses.asdict(spec) for spec in value])
+    """Serialize a route or the tensor specs."""
+    return json.dumps(msgspec.to_builtins(value))
 
 
 def route_from_json(text: str) -> Route:
-    """Read a route.
-
-    Raises:
-        ProtocolError: the text is no route.
-    """
-    try:
-        fields = json.loads(text)
-        shards = tuple(
-            Shard(**{**shard, "pieces": tuple(Piece(**piece) for piece in shard["pieces"])})
-            for shard in fields["shards"]
-        )
-        return Route(epoch=fields["epoch"], num_servers=fields["num_servers"], shards=shards)
-    except (ValueError, KeyError, TypeError) as error:
-        raise ProtocolError(f"cannot read a route: {error}; run the same hpcps on every rank") from error
+    """Parse a route; raise ProtocolError if the text is not one."""
+    return _parse(text, Route, "a route")
 
 
 def tensors_from_json(text: str) -> tuple[TensorSpec, ...]:
-    """Read the tensors.
+    """Parse the tensor specs; raise ProtocolError if the text is not a list of them."""
+    return _parse(text, tuple[TensorSpec, ...], "the tensors")
 
-    Raises:
-        ProtocolError: the text is no list of tensors.
-    """
+
+def _parse(text: str, kind: type[_T], what: str) -> _T:
     try:
-        return tuple(TensorSpec(**{**fields, "shape": tuple(fields["shape"])}) for fields in json.loads(text))
-    except (ValueError, KeyError, TypeError) as error:
-        raise ProtocolError(f"cannot read the tensors: {error}; run the same hpcps on every rank") from error
+        fields = json.loads(text)
+        value = msgspec.convert(fields, kind)
+        if unknown := _keys(fields) - _keys(msgspec.to_builtins(value)):  # msgspec ignores them in dataclasses
+            raise ValueError(f"unknown fields {sorted(unknown)}")
+        return value
+    except (ValueError, msgspec.ValidationError) as error:
+        raise ProtocolError(f"cannot read {what}: {error}; run the same hpcps on every rank") from error
+
+
+def _keys(node: object) -> set[str]:
+    if isinstance(node, dict):
+        return {*node, *_keys(list(node.values()))}
+    return {key for item in node for key in _keys(item)} if isinstance(node, list | tuple) else set()
