@@ -1,9 +1,9 @@
-"""A shard's state as a worker hands it to its server, for a checkpoint or for the optimizer to go on there.
+"""The bulk message in which a worker uploads a shard's state, for a checkpoint or to move the optimizer to the server.
 
     head   | kind, 1 B | MessagePack: worker, key, and the arrays' names, dtypes and shapes |
     body   the arrays: ``values``, the optimizer state as ``<piece>/<name>``, and ``residual/<name>``
 
-A worker that does not own the shard sends residuals alone.
+A worker that does not own the shard sends only its error-feedback residuals.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ _DECODER = msgspec.msgpack.Decoder(tuple[int, int, list[str], list[str], list[li
 
 
 def pack_deposit(rank: int, key: int, arrays: Mapping[str, Array], body: Bytes) -> bytes:
-    """Fill the body of the parcel, which has ``packed_bytes``; returns its head."""
+    """Fill ``body``, which must have ``packed_bytes(arrays)`` bytes, and return the message header."""
     *names, _ = pack_arrays(arrays, body)
     return bytes([BulkKind.STATE]) + msgspec.msgpack.encode((rank, key, *names))
 
 
 def unpack_deposit(head: bytes, body: Bytes) -> tuple[int, int, dict[str, Array]]:
-    """Worker, key and arrays, which lie in the body; the head is without its kind.
+    """Return the worker, the key, and the arrays as views of the body. ``head`` excludes the kind byte.
 
     Raises:
-        ProtocolError: the parcel is something else, or a part of it is missing.
+        ProtocolError: the message is malformed or truncated.
     """
     try:
         rank, key, names, dtypes, shapes = _DECODER.decode(head)

@@ -1,1 +1,1 @@
-"""The channel between workers and servers, on MPI or inside one process. Nothing heavy is loaded on import."""
+"""The channel between workers and servers, over MPI or within one process. Has no heavy imports."""

@@ -1,8 +1,7 @@
-"""The channel: what the runtime asks of a transport. Moves bytes, decides nothing.
+"""The channel interface, through which workers and servers communicate. It moves bytes and makes no decisions.
 
-One thread uses a channel (the rank's main thread); the transport may work on its own thread behind it.
-Calls return at once with a ticket; ``wait`` blocks without burning a core. A buffer that was handed
-over belongs to the channel until its ticket is done.
+Only the rank's main thread uses a channel; the transport may run its own thread behind it. Calls return a request
+handle immediately, and ``wait`` blocks without spinning. The channel owns a buffer until its handle is done.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from hpcps.transport.timeline import Timeline, nothing
 logger = logging.getLogger(__name__)
 
 _WARN_S = 60.0
-"""A wait as long as this is worth a line in the log."""
+"""Interval of the warnings about a long wait."""
 
 __all__ = [
     "PullResponse",
@@ -45,7 +44,7 @@ __all__ = [
 
 
 class RequestHandle:
-    """An operation under way, and what ends its span of a timeline."""
+    """A pending operation, and the function that ends its trace span."""
 
     __slots__ = ("done", "end_span")
 
@@ -56,7 +55,7 @@ class RequestHandle:
 
 @dataclass(frozen=True, slots=True)
 class Control:
-    """A control message has come."""
+    """A received control message."""
 
     source: int
     data: bytes
@@ -64,19 +63,19 @@ class Control:
 
 
 class Push(Message):
-    """A worker's frame has come to its server."""
+    """A worker's push frame, received by its server."""
 
     __slots__ = ()
 
 
 class PullResponse(Message):
-    """A server's answer to a frame of this worker's group has come."""
+    """A server's response to a frame of this worker's group."""
 
     __slots__ = ()
 
 
 class BulkMessage(Message):
-    """Something else from another rank has come."""
+    """Any other large message from another rank."""
 
     __slots__ = ()
 
@@ -86,7 +85,7 @@ Event: TypeAlias = Control | Push | PullResponse | BulkMessage
 
 @dataclass(slots=True)
 class Counters:
-    """What went over the channel since it opened."""
+    """Traffic since the channel opened."""
 
     pushes: int = 0
     pushed_bytes: int = 0
@@ -99,17 +98,17 @@ class Counters:
 
 
 class Channel(abc.ABC):
-    """A rank's end of the transport.
+    """One rank's communication endpoint.
 
     Args:
         rank: world rank.
-        deadline_s: longest time that one ``wait`` may last.
+        deadline_s: timeout of one ``wait``.
 
     Attributes:
         transport: moves this rank's bytes.
-        exchange: this rank's part in the two-hop gradient exchange.
-        put_targets: servers (world ranks) to which this worker's pushes go one-sided.
-        why_no_windows: the reason why no push can; empty: the job has windows.
+        exchange: this rank's endpoint of the two-hop gradient exchange.
+        put_targets: world ranks of the servers to which this worker pushes one-sided.
+        why_no_windows: why one-sided pushes are unavailable; empty if the job has RMA windows.
     """
 
     transport: Transport
@@ -125,24 +124,24 @@ class Channel(abc.ABC):
         self._inbox: deque[Event] = deque()
         self._changed = threading.Condition()
         self.waits_for = ""
-        """What ``wait`` waits for now."""
+        """Description of the current wait."""
         self._until: Callable[[], bool] | None = None
-        """What ``wait`` waits for: who changes something asks it, so that nobody is woken in vain."""
+        """Condition of the current wait. Notifiers test it first, which avoids spurious wakeups."""
         self._failure: BaseException | None = None
 
     @property
     def shares_memory(self) -> bool:
-        """True if arrays are handed over by reference: the worker's parameters may be the server's."""
+        """True if arrays are passed by reference, so that worker and server may share the parameters."""
         return False
 
     @property
     def slowest_link_bytes_per_s(self) -> float:
-        """Rate of the slowest link between two hosts, the same on all ranks; 0 on one host."""
+        """Bandwidth of the slowest link between hosts, the same on all ranks; 0 on one host."""
         return 0.0
 
     @property
     def host_names(self) -> Sequence[str]:
-        """In the order of their first ranks; empty in one process."""
+        """Host names, ordered by their first ranks; empty within one process."""
         return ()
 
     @property
@@ -150,29 +149,29 @@ class Channel(abc.ABC):
     def servers(self) -> Sequence[int]:
         """World ranks of the servers."""
 
-    # --- life -------------------------------------------------------------------------------------
+    # --- lifecycle -------------------------------------------------------------------------------------
 
     def allocate(self, num_bytes: int) -> Bytes:
-        """Zeros for what this rank will send much of: where ranks share a host, the others read it there."""
+        """Allocate a zeroed buffer that is sent often. Ranks of the same host read it in place."""
         return np.zeros(num_bytes, np.uint8)
 
     @abc.abstractmethod
     def close(self) -> None:
-        """Wait for all ranks, then free everything. Collective. A second call does nothing.
+        """Wait for all ranks, then free all resources. Collective and idempotent.
 
-        The wait has no deadline: one rank may evaluate the model for hours while the others are done.
+        The wait has no timeout: one rank may evaluate the model for hours after the others have finished.
         """
 
     @abc.abstractmethod
     def abort(self, code: int) -> None:
-        """End all ranks of the job with an exit code; comes back only where there is no other rank."""
+        """Terminate all ranks of the job with an exit code. Returns only if there is no other process."""
 
     def lose(self) -> None:
-        """Another rank is gone: whoever waits here, or comes to, leaves by ``RankLost``. Any thread."""
+        """Report that another rank has died: current and future waits raise ``RankLost``. Thread-safe."""
         self._fail(RankLost())
 
     def abandon(self) -> None:
-        """After that: leave everything as it is. No other call follows."""
+        """Give up the channel after ``RankLost``, without completing anything. No other call may follow."""
         self._inbox.clear()
 
     # --- control and collectives ------------------------------------------------------------------
@@ -186,7 +185,7 @@ class Channel(abc.ABC):
 
     @abc.abstractmethod
     def regroup(self, groups: Sequence[Sequence[int]]) -> None:
-        """Make the communicator of this worker's group. Collective over the workers. Blocks."""
+        """Create the communicator of this worker's group. Blocking; collective over the workers."""
 
     @abc.abstractmethod
     def sum(
@@ -198,34 +197,34 @@ class Channel(abc.ABC):
         is_there: Callable[[], bool] | None = None,
         by_mpi: bool = False,
     ) -> RequestHandle:
-        """Sum a shard over the group, into the buffer of one member (a world rank) or of all.
+        """Sum a shard over the group, into the buffer of one member or of all.
 
-        Where the sum does not go the buffer holds anything afterwards. Collective: the members start their sums in the
-        same order.
+        On members that do not get the sum, the buffer is undefined afterwards. Collective: all members start their sums
+        in the same order.
 
         Args:
-            buffer: this member's part.
-            root: who gets the sum.
-            everybody: so do all others.
-            is_there: tells whether a device has filled the buffer, from any thread; None: it is filled.
-            by_mpi: by a collective on the group's sub-communicator, else round the ring.
+            buffer: this member's contribution.
+            root: world rank of the member that gets the sum.
+            everybody: all other members get it too.
+            is_there: thread-safe; returns whether a device has filled the buffer. None if it is already filled.
+            by_mpi: use an MPI collective on the group's communicator instead of the ring.
         """
 
     @abc.abstractmethod
     def allreduce(self, buffer: Array, *, everyone: bool = False) -> RequestHandle:
-        """Sum a small float buffer in place over the group, or one of any size over all workers.
+        """Sum floats in place: a small buffer over the group, or one of any size over all workers.
 
-        Of bytes the bits are joined instead. Collective: the members start their reductions in the same order.
+        Bytes are combined by bitwise OR instead. Collective: all members start their reductions in the same order.
         """
 
     @abc.abstractmethod
     def broadcast(self, buffer: Array, root: int) -> RequestHandle:
-        """Give all workers the buffer of one worker (a world rank). Collective over the workers."""
+        """Broadcast the buffer of the worker with world rank ``root``. Collective over the workers."""
 
-    # --- frames and answers -----------------------------------------------------------------------
+    # --- pushes, pull responses and bulk messages ------------------------------------------------------
 
     def put_to(self, servers: Collection[int]) -> None:
-        """Push one-sided to these servers (world ranks) from now on; the job has windows."""
+        """Push one-sided to these servers (world ranks) from now on. Requires RMA windows."""
         self.put_targets = frozenset(servers)
 
     @property
@@ -234,41 +233,41 @@ class Channel(abc.ABC):
         return 0.0
 
     def reduces_on_device(self, enter: Callable[[Bytes], Any]) -> bool:
-        """True if the group's collectives take a device's memory; ``enter`` is that of `reach_from_device`."""
+        """Return whether the group's collectives accept device memory. For ``enter`` see `reach_from_device`."""
         return False
 
     def reach_from_device(self, enter: Callable[[Bytes], Any]) -> frozenset[int]:
-        """Servers (indices) to which payloads may go from a device's memory; it may take seconds to find out.
+        """Return the indices of the servers to which payloads can be sent from device memory. May take seconds.
 
         Args:
-            enter: copies bytes to the device, which is the thread's current one from then on; it can be pickled.
+            enter: picklable; copies bytes to the device and makes it the calling thread's current device.
         """
         return frozenset()
 
     @abc.abstractmethod
     def push(self, server: int, head: bytes, payload: Bytes) -> RequestHandle:
-        """Send a frame to a server (an index); the payload may be changed once the ticket is done."""
+        """Send a frame to a server (by index). The payload may be reused once the handle is done."""
 
     @abc.abstractmethod
     def answer(self, worker: int, head: bytes, values: Array) -> RequestHandle:
-        """Send an answer to a worker (a world rank), which hands it on to its group.
+        """Send a pull response to a worker (by world rank), which forwards it to its group.
 
-        The values may be changed once the ticket is done.
+        The values may be changed once the handle is done.
         """
 
     @abc.abstractmethod
     def bulk(self, rank: int, head: bytes, body: Array, *, then: Callable[[], None] | None = None) -> None:
-        """Send bytes of any number: servers to all ranks, workers to servers.
+        """Send a bulk message of any size, from a server to any rank or from a worker to a server.
 
-        Parcels of one pair of ranks arrive in order. The body belongs to the channel until it calls ``then``.
+        Bulk messages of one pair of ranks arrive in order. The channel owns the body until it calls ``then``.
         """
 
     def borrow(self, rank: int, num_bytes: int) -> tuple[Bytes, Callable[[], None]]:
-        """Memory for the body of one parcel to a rank, and the ``then`` that gives it back; anything stands in it."""
+        """Return an uninitialized body for one bulk message to ``rank``, and the ``then`` callback that frees it."""
         return np.empty(num_bytes, np.uint8), lambda: None
 
     def bulk_parts(self, rank: int, head: bytes, parts: Sequence[Array]) -> None:
-        """Send a parcel whose body is these arrays, one after the other; they may be changed at once."""
+        """Send the concatenation of ``parts`` as a bulk message. They are copied, so they may be reused at once."""
         flat = [part.reshape(-1).view(np.uint8) for part in parts]
         body, then = self.borrow(rank, sum(part.size for part in flat))
         if flat:
@@ -277,16 +276,16 @@ class Channel(abc.ABC):
 
     @abc.abstractmethod
     def link_use(self, server: int) -> LinkUse:
-        """What this worker pushed to a server (an index) so far, and in what time."""
+        """Return the size and duration of this worker's pushes to a server (by index) so far."""
 
     @abc.abstractmethod
     def response_use(self, server: int) -> LinkUse:
-        """What a server (an index) answered to this worker so far, and in what time it came."""
+        """Return the size and duration of the pull responses from a server (by index) so far."""
 
     # --- waiting -----------------------------------------------------------------------------------
 
     def take(self) -> list[Event]:
-        """All events that have come, oldest first.
+        """Remove and return all received events, oldest first.
 
         Raises:
             ChannelError: the transport failed; the cause is chained.
@@ -298,15 +297,15 @@ class Channel(abc.ABC):
         return events
 
     def wait(self, until: Callable[[], bool], what: str, *, deadline_s: float | None = None) -> None:
-        """Block until a condition on tickets or on the inbox holds.
+        """Block until a condition on request handles or on the inbox holds.
 
         Args:
-            until: the condition; called under the channel's lock, so it must be quick.
-            what: what is waited for, for the error.
-            deadline_s: longest time, the channel's own by default.
+            until: the condition; it runs under the channel's lock, so it must be fast.
+            what: describes the wait in warnings and errors.
+            deadline_s: overrides the channel's timeout.
 
         Raises:
-            DeadlineError: it took too long; names rank, wait and time.
+            DeadlineError: the wait timed out; names the rank, the wait and the timeout.
         """
         began_s = time.monotonic()
         limit_s = self.deadline_s if deadline_s is None else deadline_s
@@ -322,11 +321,11 @@ class Channel(abc.ABC):
 
     @property
     def num_events(self) -> int:
-        """How many ``take`` would give."""
+        """Number of events that ``take`` would return."""
         return len(self._inbox)
 
     def wait_events(self, timeout_s: float) -> None:
-        """Block until an event has come or the time is over."""
+        """Block until an event arrives or the timeout expires."""
         with self._changed:
             if not self._inbox and self._failure is None:
                 began_s = time.monotonic()
@@ -334,11 +333,11 @@ class Channel(abc.ABC):
                 self.timeline.add("wait", began_s, what="a message")
 
     def _sleep(self, what: str, began_s: float, limit_s: float) -> None:
-        """Sleep until something changed; for a minute at most, for then somebody may want to know."""
+        """Sleep until notified, but at most until the next warning is due."""
         waited_s = time.monotonic() - began_s
         if waited_s >= limit_s:
             raise DeadlineError(
-                f"cannot go on at rank {self.rank}: waited {self.deadline_s:g} s for {what}; look at the other"
+                f"cannot continue at rank {self.rank}: waited {self.deadline_s:g} s for {what}; check the other"
                 " ranks' logs for the first error, or raise comm.deadline_s",
                 rank=self.rank,
                 op=what,
@@ -346,7 +345,7 @@ class Channel(abc.ABC):
         if not self._changed.wait(min(limit_s - waited_s, _WARN_S)):
             waited_s = time.monotonic() - began_s
             if waited_s >= _WARN_S:
-                logger.warning("waiting for %s since %.0f s", what, waited_s)
+                logger.warning("still waiting for %s after %.0f s", what, waited_s)
 
     def _deliver(self, *events: Event) -> None:
         with self._changed:
@@ -354,7 +353,7 @@ class Channel(abc.ABC):
             self._wake()
 
     def finish(self, handle: RequestHandle) -> None:
-        """An operation is over: wake whoever waits for it. Any thread."""
+        """Mark an operation as done and wake its waiter. Thread-safe."""
         handle.end_span()
         with self._changed:
             handle.done = True
@@ -374,7 +373,7 @@ class Channel(abc.ABC):
             raise RankLost
         if self._failure is not None:
             raise ChannelError(
-                f"cannot go on at rank {self.rank}: the transport failed with {self._failure!r};"
+                f"cannot continue at rank {self.rank}: the transport failed with {self._failure!r};"
                 " the first error of the job is in the other ranks' logs",
                 rank=self.rank,
             ) from self._failure

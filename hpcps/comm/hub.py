@@ -1,7 +1,7 @@
-"""Joins the in-process channels: what one end hands to another goes through the hub, at once or as the faults have it.
+"""Connects the in-process channels. The hub delivers their traffic immediately, or with injected faults.
 
-A dropped frame or ack is sent again later, as a reliable transport over a lossy link does, so the far
-side may see a frame late, out of order or twice; it never sees a torn one.
+A dropped frame or ack is retransmitted later, as by a reliable transport over a lossy link. The receiver may therefore
+see a frame late, out of order or twice, but never corrupted.
 """
 
 from __future__ import annotations
@@ -14,27 +14,23 @@ import time
 from bisect import insort
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from dataclasses import dataclass
 
-from hpcps.comm.channel import Array
+from hpcps.comm.channel import Array, Channel
 from hpcps.transport.loopback import Fabric
 
-if TYPE_CHECKING:
-    from hpcps.comm.loopback import LoopbackChannel
-
-__all__ = ["Faults", "Hub", "Share"]
+__all__ = ["Contribution", "Faults", "Hub"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Faults:
-    """What the hub does to frames, answers and acks.
+    """Faults that the hub injects into frames, pull responses and acks.
 
     Args:
-        seed: of the hub's random numbers.
+        seed: seed of the hub's RNG.
         delay_s: longest random delay.
-        drop_frac: part of the deliveries that are lost and sent again, 0 to below 1.
-        repeat_frac: part of the frames that arrive twice, as after a lost ack, 0 to 1.
+        drop_frac: fraction of deliveries that are dropped and retransmitted, in [0, 1).
+        repeat_frac: fraction of frames that arrive twice, as after a lost ack, in [0, 1].
     """
 
     seed: int
@@ -44,12 +40,12 @@ class Faults:
 
 
 class Hub:
-    """Joins the channels of one process.
+    """Connects the channels of one process.
 
     Args:
-        faults: what to do to the traffic; none by default.
-        shared_memory: hand arrays over by reference (a world of one); else copy as a network does.
-        hosts: by rank, a number that the ranks of one host have in common; other ranks have a host each.
+        faults: the faults to inject, if any.
+        shared_memory: pass arrays by reference (world size 1) instead of copying them like a network.
+        hosts: host id by rank; each unlisted rank has its own host.
     """
 
     def __init__(
@@ -59,39 +55,39 @@ class Hub:
         self.lock = threading.RLock()
         self.faults = faults
         self.shared_memory = shared_memory
-        self.ends: dict[tuple[str, int], LoopbackChannel] = {}
+        self.ends: dict[tuple[str, int], Channel] = {}
         self.servers: list[int] = []
         self.workers: list[int] = []
-        """World ranks, ascending; those that have left included."""
+        """World ranks in ascending order, including those that have closed their channel."""
         self.groups: list[list[int]] = [self.workers]
         self.turn_server: Callable[[], bool] | None = None
-        self._rounds: dict[tuple[object, ...], _Round] = {}
+        self._rounds: dict[tuple[object, ...], dict[int, Contribution]] = {}
         self._pipes: dict[tuple[int, int], deque[Callable[[], None]]] = {}
-        self._line = _DelayLine(random.Random(faults.seed)) if faults else None
+        self._delay_line = _DelayLine(random.Random(faults.seed)) if faults else None
 
-    def join(self, end: LoopbackChannel, *, serves: bool) -> None:
-        """An end more; all are there before one is used."""
+    def join(self, end: Channel, *, serves: bool) -> None:
+        """Register a channel. All channels must be registered before any is used."""
         self.ends["server" if serves else "worker", end.rank] = end
         insort(self.servers if serves else self.workers, end.rank)
 
     def deliver(self, action: Callable[[], None], *, repeatable: bool = False) -> None:
-        """Run an action at the far side: now, or as the faults have it."""
-        if self.faults is None or self._line is None:
+        """Run an action at the receiver, immediately or with the injected faults."""
+        if self.faults is None or self._delay_line is None:
             action()
             return
-        rng = self._line.rng
+        rng = self._delay_line.rng
         with self.lock:
             delay_s = rng.uniform(0, self.faults.delay_s)
             while rng.random() < self.faults.drop_frac:
                 delay_s += rng.uniform(0, 2 * self.faults.delay_s)
             again = repeatable and rng.random() < self.faults.repeat_frac
             again_s = delay_s + rng.uniform(0, 2 * self.faults.delay_s)
-        self._line.at(delay_s, action)
+        self._delay_line.at(delay_s, action)
         if again:
-            self._line.at(again_s, action)
+            self._delay_line.at(again_s, action)
 
     def deliver_in_order(self, source: int, target: int, action: Callable[[], None]) -> None:
-        """The same for what never overtakes its like of the same pair of ranks and never comes twice."""
+        """Like `deliver`, but exactly once and in order for each pair of ranks."""
         with self.lock:
             pipe = self._pipes.setdefault((source, target), deque())
             pipe.append(action)
@@ -102,37 +98,31 @@ class Hub:
 
         self.deliver(run_next)
 
-    def meet(self, name: tuple[object, ...], members: Sequence[int], *, rank: int, share: Share) -> None:
-        """Join a collective; the last member to come completes it for all."""
+    def meet(self, name: tuple[object, ...], members: Sequence[int], *, rank: int, contribution: Contribution) -> None:
+        """Join a collective; the last member to arrive completes it for all."""
         with self.lock:
-            round_ = self._rounds.setdefault(name, _Round())
-            round_.shares[rank] = share
-            if len(round_.shares) < len(members):
+            joined = self._rounds.setdefault(name, {})
+            joined[rank] = contribution
+            if len(joined) < len(members):
                 return
             del self._rounds[name]
-        buffers = [round_.shares[member].buffer for member in sorted(members)]
-        round_.shares[rank].combine(buffers)
-        for each in round_.shares.values():
+        contribution.combine([joined[member].buffer for member in sorted(members)])
+        for each in joined.values():
             each.finish()
 
     def stop(self) -> None:
-        """End the delay line's thread."""
-        if self._line is not None:
-            self._line.stop()
+        """Stop the delay line's thread."""
+        if self._delay_line is not None:
+            self._delay_line.stop()
 
 
 @dataclass(slots=True)
-class Share:
-    """What one member brings to a collective."""
+class Contribution:
+    """One member's input to a collective."""
 
     buffer: Array
     combine: Callable[[list[Array]], None]
     finish: Callable[[], None]
-
-
-@dataclass(slots=True)
-class _Round:
-    shares: dict[int, Share] = field(default_factory=dict)
 
 
 class _DelayLine:

@@ -1,7 +1,7 @@
-"""The in-process channel: a hub joins the channels of one process, one a role and rank.
+"""The in-process channel. A hub connects the channels of one process, one per role and rank.
 
-It is the channel of a world of one (no thread, no copy: whoever waits turns the server), and the test
-bench of everything above: ranks are threads, and the hub can delay, drop, repeat and reorder frames and answers.
+It serves world size 1, without threads or copies: a waiting worker runs the server loop itself. It is also the test bed
+for all higher layers: ranks are threads, and the hub can delay, drop, repeat and reorder frames and responses.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from hpcps.comm.channel import Array, BulkMessage, Bytes, Channel, Control, PullResponse, Push, RequestHandle
-from hpcps.comm.hub import Faults, Hub, Share
+from hpcps.comm.hub import Contribution, Faults, Hub
 from hpcps.errors import ChannelError, DeadlineError
 from hpcps.exchange.endpoint import Endpoint
 from hpcps.exchange.ring import Ring
@@ -25,46 +25,46 @@ from hpcps.transport.loopback import LoopbackTransport
 
 __all__ = ["Faults", "Hub", "LoopbackChannel"]
 
-_PUSHES_AT_ONCE = 2
-"""Frames of one worker that a server takes in before it is done with them."""
+_MAX_INFLIGHT_PUSHES = 2
+"""Unreleased frames that a server may hold from one worker."""
 
 
 @dataclass(slots=True)
-class _Line:
-    """Frames of a worker to one server."""
+class _PushQueue:
+    """A worker's frames to one server."""
 
     waiting: deque[Callable[[], None]] = field(default_factory=deque)
-    num_there: int = 0
+    num_held: int = 0
     use: LinkUse = NO_USE
 
 
 class LoopbackChannel(Channel):
-    """One end in a hub.
+    """One channel of a hub.
 
     Args:
-        hub: the hub that joins the ends.
+        hub: connects the channels.
         rank: world rank.
-        serves: True for the server's end; in a world of one rank 0 has one of each.
-        deadline_s: longest wait.
+        serves: True for a server's channel. At world size 1, rank 0 has one channel of each role.
+        deadline_s: timeout of one wait.
     """
 
     def __init__(self, hub: Hub, rank: int, *, serves: bool, deadline_s: float = 60.0) -> None:
         super().__init__(rank, deadline_s=deadline_s)
         self._hub = hub
         self._serves = serves
-        self._lines: dict[int, _Line] = {}
+        self._queues: dict[int, _PushQueue] = {}
         self._sequence: dict[object, itertools.count[int]] = {}
         self._generation = 0
         self.transport = LoopbackTransport(hub.fabric, rank, reduce=self._reduce)
         self.exchange = Endpoint(self.transport, timeline=self.timeline)
         self._sums = Sums(self.transport)
         self._ring_of: tuple[int, list[int]] = -1, []
-        """Generation and members of the group that the sums go round."""
+        """Generation and members of the group that the current ring was built for."""
         hub.join(self, serves=serves)
 
     @property
     def shares_memory(self) -> bool:
-        """True in a world of one."""
+        """True at world size 1."""
         return self._hub.shared_memory
 
     @property
@@ -76,7 +76,9 @@ class LoopbackChannel(Channel):
 
     def abort(self, code: int) -> None:
         for end in list(self._hub.ends.values()):
-            end._fail(ChannelError(f"cannot go on: rank {self.rank} ended the job with code {code}", rank=self.rank))
+            end._fail(
+                ChannelError(f"cannot continue: rank {self.rank} aborted the job with code {code}", rank=self.rank)
+            )
 
     # --- control and collectives -----------------------------------------------------------------------
 
@@ -95,8 +97,8 @@ class LoopbackChannel(Channel):
         def adopt(_: list[Array]) -> None:
             self._hub.groups = [list(group) for group in groups]
 
-        share = Share(np.empty(0), adopt, lambda: self.finish(handle))
-        self._hub.meet(("regroup", self._next("regroup")), self._hub.workers, rank=self.rank, share=share)
+        contribution = Contribution(np.empty(0), adopt, lambda: self.finish(handle))
+        self._hub.meet(("regroup", self._next("regroup")), self._hub.workers, rank=self.rank, contribution=contribution)
         self.wait(lambda: handle.done, "the other workers to regroup")
         self._generation += 1
 
@@ -109,7 +111,7 @@ class LoopbackChannel(Channel):
         is_there: Callable[[], bool] | None = None,
         by_mpi: bool = False,
     ) -> RequestHandle:
-        """Where the sum does not go, the buffer is spoilt: nobody may read it."""
+        """Members that do not get the sum find NaN in their buffer, which exposes invalid reads."""
         self.counters.reduced_bytes += buffer.nbytes
         handle, members = RequestHandle(), self._group()
 
@@ -142,14 +144,14 @@ class LoopbackChannel(Channel):
         members = self._hub.workers
         place = members.index(root)
 
-        def spread(buffers: list[Array]) -> None:
+        def copy_root(buffers: list[Array]) -> None:
             for each in buffers:
                 if each is not buffers[place]:
                     each[...] = buffers[place]
 
-        return self._collective(("everyone",), members, buffer, spread)
+        return self._collective(("everyone",), members, buffer, copy_root)
 
-    # --- frames and answers ----------------------------------------------------------------------------
+    # --- pushes, pull responses and bulk messages ------------------------------------------------------
 
     def push(self, server: int, head: bytes, payload: Bytes) -> RequestHandle:
         handle = RequestHandle()
@@ -157,23 +159,23 @@ class LoopbackChannel(Channel):
         shared = self._hub.shared_memory
         body = _bytes(payload if shared else payload.copy())
         num_bytes = len(head) + payload.nbytes
-        line = self._lines.setdefault(server, _Line())
+        queue = self._queues.setdefault(server, _PushQueue())
         rank = self._hub.servers[server]
 
-        def go() -> None:
+        def transmit() -> None:
             end = self._hub.ends.get(("server", rank))
-            if end is not None:  # a late ack: the server has left, so nothing waits any more
-                push = Push(self.rank, head, body, lambda: self._hub.deliver(lambda: self._took(line, handle)))
+            if end is not None:  # after a late ack the server may have exited; nothing waits for this frame then
+                push = Push(self.rank, head, body, lambda: self._hub.deliver(lambda: self._on_released(queue, handle)))
                 self._hub.deliver(lambda: end._deliver(push), repeatable=True)
 
         with self._hub.lock:
-            frames, total_bytes, busy_s = line.use
-            line.use = LinkUse(frames + 1, total_bytes + num_bytes, busy_s + time.monotonic() - began_s)
-            line.waiting.append(go)
+            frames, total_bytes, busy_s = queue.use
+            queue.use = LinkUse(frames + 1, total_bytes + num_bytes, busy_s + time.monotonic() - began_s)
+            queue.waiting.append(transmit)
         self.counters.pushes += 1
         self.counters.pushed_bytes += num_bytes
         handle.done = not shared
-        self._go_on(line)
+        self._send_queued(queue)
         return handle
 
     def answer(self, worker: int, head: bytes, values: Array) -> RequestHandle:
@@ -182,7 +184,7 @@ class LoopbackChannel(Channel):
         group = next(group for group in self._hub.groups if worker in group)
         for rank in group:
             body = _bytes(values if self._hub.shared_memory else values.copy())
-            self._hub.deliver(lambda rank=rank, body=body: self._reach(rank, head, body))  # type: ignore[misc]
+            self._hub.deliver(lambda rank=rank, body=body: self._deliver_response(rank, head, body))  # type: ignore[misc]
         return handle
 
     def bulk(self, rank: int, head: bytes, body: Array, *, then: Callable[[], None] | None = None) -> None:
@@ -200,7 +202,7 @@ class LoopbackChannel(Channel):
         self._hub.deliver_in_order(self.rank, rank, arrive)
 
     def link_use(self, server: int) -> LinkUse:
-        return self._lines[server].use if server in self._lines else NO_USE
+        return self._queues[server].use if server in self._queues else NO_USE
 
     def response_use(self, server: int) -> LinkUse:
         return NO_USE
@@ -213,9 +215,9 @@ class LoopbackChannel(Channel):
         end_s = time.monotonic() + (self.deadline_s if deadline_s is None else deadline_s)
         while not until():
             if not turn() and time.monotonic() > end_s:
-                raise DeadlineError(f"cannot go on: waited for {what}; the only process has nothing to do", op=what)
+                raise DeadlineError(f"cannot continue: waited for {what}; the only process has nothing to do", op=what)
 
-    # --- inside ----------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------
 
     def _reduce(self, buffer: Array, root: int | None, done: Callable[[], None]) -> None:
         members = self._group()
@@ -227,29 +229,29 @@ class LoopbackChannel(Channel):
                 if root in (None, member):
                     each[:] = total
 
-        self._hub.meet((*name, self._next(name)), members, rank=self.rank, share=Share(buffer, add, done))
+        self._hub.meet((*name, self._next(name)), members, rank=self.rank, contribution=Contribution(buffer, add, done))
 
-    def _reach(self, rank: int, head: bytes, body: Bytes) -> None:
+    def _deliver_response(self, rank: int, head: bytes, body: Bytes) -> None:
         end = self._hub.ends.get(("worker", rank))
         if end is not None:
             end._deliver(PullResponse(self.rank, head, body))
 
-    def _go_on(self, line: _Line) -> None:
-        """Let frames leave while the server takes some."""
+    def _send_queued(self, queue: _PushQueue) -> None:
+        """Send queued frames while the server is below its limit."""
         while True:
             with self._hub.lock:
-                if not line.waiting or line.num_there >= _PUSHES_AT_ONCE:
+                if not queue.waiting or queue.num_held >= _MAX_INFLIGHT_PUSHES:
                     return
-                go = line.waiting.popleft()
-                line.num_there += 1
-            go()
+                transmit = queue.waiting.popleft()
+                queue.num_held += 1
+            transmit()
 
-    def _took(self, line: _Line, handle: RequestHandle) -> None:
-        """The server is done with a frame."""
+    def _on_released(self, queue: _PushQueue, handle: RequestHandle) -> None:
+        """Handle the server's release of a frame."""
         with self._hub.lock:
-            line.num_there -= 1
+            queue.num_held -= 1
         self.finish(handle)
-        self._go_on(line)
+        self._send_queued(queue)
 
     def _collective(
         self, name: tuple[object, ...], members: Sequence[int], buffer: Array, combine: Callable[[list[Array]], None]
@@ -258,8 +260,8 @@ class LoopbackChannel(Channel):
         if len(members) == 1:
             handle.done = True
             return handle
-        share = Share(buffer, combine, lambda: self.finish(handle))
-        self._hub.meet((*name, self._next(name)), members, rank=self.rank, share=share)
+        contribution = Contribution(buffer, combine, lambda: self.finish(handle))
+        self._hub.meet((*name, self._next(name)), members, rank=self.rank, contribution=contribution)
         return handle
 
     def _next(self, name: object) -> int:

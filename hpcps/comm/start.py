@@ -1,28 +1,25 @@
-"""Open the MPI channel: find out which ranks of this host can read each other's memory, and create the windows."""
+"""Opens the MPI channel: finds the ranks that share memory, measures the links, and creates the RMA windows."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping, Sequence
 from typing import Protocol
-
-import numpy as np
-from mpi4py import MPI
 
 from hpcps.comm.mpi import MpiChannel
 from hpcps.core.cluster import HostLink
 from hpcps.errors import ChannelError
-from hpcps.transport.network import SURE_PIECES, measure_links
-from hpcps.transport.shared_memory import Place, SharedMemory
+from hpcps.transport.intra_node import find_intra_node, gather_memory_ids
+from hpcps.transport.network import PRECISE_PIECES, measure_links
+from hpcps.transport.shared_memory import SharedMemory
 from hpcps.transport.wakeup import PeerWakeups, WakeupPipe
 from hpcps.transport.windows import open_windows
 from hpcps.transport.world import World
 
-__all__ = ["CommSettings", "find_intra_node", "open_channel"]
+__all__ = ["CommSettings", "open_channel"]
 
 
 class CommSettings(Protocol):
-    """What is read of the run's settings."""
+    """The ``comm`` settings that the channel reads."""
 
     @property
     def mode(self) -> str:
@@ -30,15 +27,15 @@ class CommSettings(Protocol):
 
     @property
     def deadline_s(self) -> float:
-        """Longest wait."""
+        """Timeout of one wait."""
 
     @property
     def poll_max_s(self) -> float:
-        """Longest sleep of the communication thread."""
+        """Longest sleep of the progress thread."""
 
     @property
     def pushes_at_once(self) -> int:
-        """Bodies of one worker's frames that a server takes in at once."""
+        """Unreleased push bodies that a server may hold from one worker."""
 
 
 def open_channel(
@@ -50,43 +47,43 @@ def open_channel(
     survives: bool = False,
     is_probe: bool = False,
 ) -> MpiChannel:
-    """Make this rank's channel. Collective: all ranks, same arguments.
+    """Create this rank's channel. Collective: all ranks, same arguments.
 
     Args:
         world: the opened world.
         workers: world ranks of the workers.
-        settings: of the data path.
-        link_bytes_per_s: rate of an emulated link; 0: the real one.
-        survives: the job goes on when a rank dies.
-        is_probe: links are measured for as long as it takes to know how well.
+        settings: the ``comm`` settings.
+        link_bytes_per_s: emulated link bandwidth; 0 disables emulation.
+        survives: the job continues when a rank dies.
+        is_probe: measure the links long enough to estimate the error.
 
     Raises:
-        ChannelError: one-sided pushes are asked for, and there can be no windows.
+        ChannelError: one-sided pushes are requested, but RMA windows are unavailable.
     """
     memory, wakeup = SharedMemory(), WakeupPipe()
-    near = find_intra_node(world, memory, wakeup.rope) if settings.mode != "messages" else {}
+    local_peers = find_intra_node(world, memory, wakeup.write_fd) if settings.mode != "messages" else {}
     server = next(rank for rank in range(world.size) if rank not in workers)
-    links = measure_links(world, server, shares_memory=bool(near), least_pieces=SURE_PIECES if is_probe else 1)
-    is_rung = _all_ring(world, near, links)
-    if is_rung:
+    links = measure_links(world, server, shares_memory=bool(local_peers), min_pieces=PRECISE_PIECES if is_probe else 1)
+    has_wakeups = _has_wakeups(world, local_peers, links)
+    if has_wakeups:
         wakeup.add(world.event_loops)
-    memories = _memories(world, near)
-    slots = _why_no_windows(settings.mode, memories, survives=survives) or open_windows(world, workers)
+    memory_ids = gather_memory_ids(world, local_peers)
+    slots = _why_no_windows(settings.mode, memory_ids, fault_tolerant=survives) or open_windows(world, workers)
     if isinstance(slots, str) and settings.mode == "rma":
-        raise ChannelError(f"cannot accept comm.mode=rma: {slots}; write --comm-mode auto", rank=world.rank)
+        raise ChannelError(f"cannot accept comm.mode=rma: {slots}; use --comm-mode auto", rank=world.rank)
     channel = MpiChannel(
         world,
         workers,
         memory=memory,
-        neighbours=PeerWakeups(near),
+        local_peers=PeerWakeups(local_peers),
         deadline_s=settings.deadline_s,
         longest_sleep_s=settings.poll_max_s,
         wakeup=wakeup,
-        is_rung=is_rung,
+        has_wakeups=has_wakeups,
         pushes_at_once=settings.pushes_at_once,
         link_bytes_per_s=link_bytes_per_s,
-        survives=survives,
-        memories=memories,
+        fault_tolerant=survives,
+        memory_ids=memory_ids,
         slots=None if isinstance(slots, str) else slots,
     )
     channel.links, channel.why_no_windows = links, slots if isinstance(slots, str) else ""
@@ -95,67 +92,19 @@ def open_channel(
     return channel
 
 
-def _why_no_windows(mode: str, memories: Sequence[int], *, survives: bool) -> str:
+def _why_no_windows(mode: str, memory_ids: Sequence[int], *, fault_tolerant: bool) -> str:
     if mode in ("p2p", "messages"):
         return f"comm.mode={mode}"
-    if survives:
-        return "--survive rules out windows, as a flush towards a dead server never returns"
-    return "all ranks share one host" if mode == "auto" and len(set(memories)) == 1 else ""
+    if fault_tolerant:
+        return "--fault-tolerant rules out windows, because a flush to a dead server never returns"
+    return "all ranks share one host" if mode == "auto" and len(set(memory_ids)) == 1 else ""
 
 
-def _memories(world: World, near: Mapping[int, tuple[int, int]]) -> list[int]:
-    """By rank, the first rank whose memory it can read. Collective: all ranks."""
-    firsts = np.empty(world.size, np.int64)
-    world.control.Allgather([np.array([min([world.rank, *near])], np.int64), MPI.INT64_T], [firsts, MPI.INT64_T])
-    return [int(first) for first in firsts]
+def _has_wakeups(world: World, local_peers: Mapping[int, tuple[int, int]], links: Sequence[HostLink]) -> bool:
+    """Return whether every arrival wakes this rank: local peers notify it, and the kernel does for other hosts.
 
-
-def _all_ring(world: World, near: Mapping[int, tuple[int, int]], links: Sequence[HostLink]) -> bool:
-    """True if this rank's bell rings for all that comes: neighbours ring it, and the kernel does for other hosts.
-
-    A network that goes past the kernel rings no bell, and neither does an MPI without event loops.
+    A kernel-bypass network triggers no wakeup, nor does an MPI library without event loops.
     """
-    host = world.ranks[world.rank].host
-    elsewhere = {facts.host for facts in world.ranks} - {host}
-    num_here = sum(facts.host == host for facts in world.ranks)
-    by_kernel = sum(bool(link.interface) for link in links) == len(elsewhere) and bool(world.event_loops)
-    return len(near) == num_here - 1 and (by_kernel or not elsewhere)
-
-
-def find_intra_node(world: World, memory: SharedMemory, rope: int) -> dict[int, tuple[int, int]]:
-    """The other ranks of this host, if all of them can read each other's memory; else none.
-
-    A host name may be that of several containers, and a process number that of another process there: so each rank
-    shows a word that nobody can guess. Collective: all ranks.
-
-    Args:
-        world: the opened world.
-        memory: this rank's.
-        rope: file of this process that rings its bell.
-
-    Returns:
-        By rank, its process and the file there that rings its bell.
-    """
-    word = memory.allocate(8)
-    word[:] = np.frombuffer(os.urandom(8), np.uint8)
-    place = memory.place_of(word)
-    assert place is not None  # it was just allocated there
-    shown = np.array([*place, int(word.view(np.int64)[0]), rope], np.int64)
-    words = np.empty((world.size, shown.size), np.int64)
-    world.control.Allgather([shown, MPI.INT64_T], [words, MPI.INT64_T])
-    host = world.ranks[world.rank].host
-    here = [rank for rank, facts in enumerate(world.ranks) if facts.host == host]
-    sees = np.array([all(_reads(memory, words[rank].tolist()) for rank in here)], np.int64)
-    all_see = np.empty(world.size, np.int64)
-    world.control.Allgather([sees, MPI.INT64_T], [all_see, MPI.INT64_T])
-    if not all_see[here].all():
-        return {}
-    return {rank: (int(words[rank, 0]), int(words[rank, -1])) for rank in here if rank != world.rank}
-
-
-def _reads(memory: SharedMemory, shown: Sequence[int]) -> bool:
-    """True if a rank's word is where it says."""
-    try:
-        return int(memory.read(Place(*shown[:3]), 8).view(np.int64)[0]) == shown[3]
-    except (ChannelError, OSError, ValueError):
-        return False
+    num_other_hosts = len(world.host_leaders) - 1
+    by_kernel = sum(bool(link.interface) for link in links) == num_other_hosts and bool(world.event_loops)
+    return len(local_peers) == len(world.local_ranks) - 1 and (by_kernel or num_other_hosts == 0)

@@ -1,1 +1,1 @@
-"""Who sends which gradient bytes to whom. Runs on any transport, so in-process jobs run the same code."""
+"""Decides which rank sends which gradient bytes to which. Runs on any transport, including the in-process one."""

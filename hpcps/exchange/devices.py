@@ -1,4 +1,4 @@
-"""What the second hop asks of a GPU. `hpcps.torch` implements it; payloads and sums have the bits of the host's."""
+"""The GPU interface of the second hop. `hpcps.torch` implements it, bit-identical to the host's payloads and sums."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ __all__ = ["PendingReply", "ReplyEncoder", "ReplyShape", "ReplyTarget"]
 
 
 class ReplyShape(NamedTuple):
-    """A chunk of float32 to sum: its elements, the wire number of each part's codec, and the codec of the reply."""
+    """A float32 chunk to sum: its element count, the wire id of each part's codec, and the codec of the reply."""
 
     numel: int
     codecs: Sequence[int]
@@ -20,36 +20,36 @@ class ReplyShape(NamedTuple):
 
 
 class PendingReply(NamedTuple):
-    """Once ``is_done`` says so, ``payload`` gives the reply; it stays valid until the chunk's next one begins."""
+    """Once ``is_done`` returns True, ``payload`` returns the reply. It is valid until the chunk's next reply starts."""
 
     is_done: Callable[[], bool]
     payload: Callable[[], Bytes]
 
 
 class ReplyEncoder(Protocol):
-    """Sums and encodes an aggregator's chunks. Progress thread only.
+    """Sums and encodes an aggregator's chunks on a device. Progress thread only.
 
-    `put` and `start` raise MemoryError, with the residual unchanged, while a backward has filled the device.
+    `put` and `start` raise MemoryError, leaving the residual unchanged, while a backward pass has filled the device.
     """
 
     def accepts(self, shapes: Sequence[ReplyShape]) -> bool:
-        """Whether it takes these chunks of a new plan: it has room for their residuals, and is quicker."""
+        """Return whether the device has memory for the residuals of a new plan's chunks, and is faster than the CPU."""
 
     def put(self, residual: Array) -> Any:
-        """A copy on the device."""
+        """Copy a residual to the device."""
 
     def fetch(self, residual: Any) -> Array:
-        """The reverse; no reply is pending."""
+        """Copy a residual back to the host. No reply may be pending."""
 
     def start(self, number: int, shape: ReplyShape, parts: Sequence[Bytes], residual: Any) -> PendingReply:
-        """Queue the work for a chunk, with a residual that `put` gave or None. The parts may be reused at once."""
+        """Queue the work for a chunk, with a residual from `put` or None. The parts may be reused immediately."""
 
 
 class ReplyTarget(Protocol):
-    """A worker's device that takes each sum as it arrives. Progress thread only."""
+    """A worker's device, which receives each sum as it arrives. Progress thread only."""
 
     def decode(self, number: int, payload: Bytes) -> bool:
-        """Queue the decoding of a reply, which may be reused at once; False: the host must decode it."""
+        """Queue the decoding of a reply, which may be reused immediately. Return False if the host must decode it."""
 
     def upload(self, number: int) -> None:
-        """Queue the copy of a chunk's sum from this worker's gradient on the host."""
+        """Queue the copy of a chunk's sum from this worker's host gradient."""

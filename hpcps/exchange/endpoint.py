@@ -1,6 +1,6 @@
-"""One rank's part in the two-hop exchange, and the requests by which the group's first worker sets up all of them.
+"""One rank's endpoint of the two-hop exchange, and the requests with which a group's first worker configures them.
 
-Servers need nothing else: their progress thread answers requests and sums chunks, whatever their main thread does.
+Servers need nothing else: their progress thread serves requests and sums chunks, independently of the main thread.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ __all__ = ["Endpoint", "GetResiduals", "Install", "Measure", "Request", "SetResi
 
 
 class Install(msgspec.Struct, frozen=True, tag=True):
-    """Aggregate by this plan from now on."""
+    """Aggregate according to this plan from now on."""
 
     plan: ExchangePlan
 
 
 class Measure(msgspec.Struct, frozen=True, tag=True):
-    """Respond with two float64: bytes a second that your link takes from these senders, and that you add up."""
+    """Request two float64 rates in bytes per second: receive bandwidth from these senders, and summing throughput."""
 
     senders: tuple[int, ...]
     piece_bytes: int
@@ -44,14 +44,14 @@ class Measure(msgspec.Struct, frozen=True, tag=True):
 
 
 class GetResiduals(msgspec.Struct, frozen=True, tag=True):
-    """Respond with the residuals of your replies for a segment, or of your rack's sums."""
+    """Request the error-feedback residuals of a segment: those of the replies, or those of the rack's sums."""
 
     segment: int
     of_relay: bool = False
 
 
 class SetResiduals(msgspec.Struct, frozen=True, tag=True):
-    """The body holds them from now on; empty: there are none."""
+    """Replace the residuals by the message body; an empty body clears them."""
 
     segment: int
     of_relay: bool = False
@@ -64,7 +64,7 @@ class _Flood(msgspec.Struct, frozen=True, tag=True):
 
 
 class _Response(msgspec.Struct, frozen=True, tag=True):
-    """Its body is the result."""
+    """The response to a request; the message body is the result."""
 
 
 Request: TypeAlias = Install | Measure | GetResiduals | SetResiduals
@@ -76,8 +76,8 @@ class Endpoint:
     """The exchange on one rank.
 
     Args:
-        transport: its end.
-        timeline: notes its work.
+        transport: this rank's transport.
+        timeline: records trace spans.
     """
 
     def __init__(self, transport: Transport, *, timeline: Timeline) -> None:
@@ -91,15 +91,15 @@ class Endpoint:
         self._numbers = itertools.count()
         self._waiting: dict[int, _Respond] = {}
         self._summed = 0, 0.0
-        """The counters of sums at the last measurement."""
+        """The summing counters at the last measurement."""
         transport.handlers[Tag.REQUEST] = self._on_incoming
 
     def use_device(self, device: ReplyEncoder | None) -> None:
-        """Offer it the chunks that this rank sums, from the next plan on. Any thread."""
+        """Offer the device the chunks that this rank sums, starting with the next plan. Thread-safe."""
         self._sums.device = device
 
     def ask(self, rank: int, request: Request, body: Bytes, respond: _Respond) -> None:
-        """Send a request to any rank, this one too. Any thread; ``respond`` runs on the progress thread."""
+        """Send a request to any rank, including this one. Thread-safe; ``respond`` runs on the progress thread."""
         if rank == self._transport.rank:
             self._transport.call(partial(self._serve, request, body, respond))
             return
@@ -170,7 +170,7 @@ class Endpoint:
             self._send(sender, 0, _Flood(size, request.seconds, stream))
 
     def _summing_rate(self) -> float:
-        """By the real sums since the last call, which show what else this processor has to do; else by a trial."""
+        """Return the throughput of real sums since the last call, which reflects CPU contention; else benchmark it."""
         (num_bytes, seconds), self._summed = self._summed, (self.traffic.summed_bytes, self.traffic.summing_s)
         seconds = self._summed[1] - seconds
         return (self._summed[0] - num_bytes) / seconds if seconds > 0 else measure_summing()

@@ -1,11 +1,11 @@
-"""The plan of a two-hop exchange: how the gradient is cut, in which order chunks leave, who sums each, and the codecs.
+"""The plan of a two-hop exchange: the gradient's chunks, their send order, their aggregators, and the codecs.
 
-A *node* is a set of workers that share memory. They add up their gradients first, and one of them, the chunk's
-*delegate*, speaks for the node. The chunk's *aggregator*, a server or a delegate, adds the nodes' parts in node order
-and replies with the sum. So the sum depends neither on where a chunk is placed nor on when its parts arrive.
+A *node* is a set of workers that share memory. They sum their gradients first, and one of them, the chunk's *delegate*,
+sends the result. The chunk's *aggregator*, a server or a delegate, adds the nodes' parts in node order and replies with
+the sum. The sum therefore depends neither on a chunk's placement nor on the arrival order.
 
-Where nodes share an uplink, a *relay* of each rack adds the rack's parts first, and the aggregator those of the relays.
-In a *collective* plan every worker is a node, and MPI sums each chunk.
+If nodes share an uplink, a *relay* in each rack sums the rack's parts first, and the aggregator sums those of the
+relays. In a *collective* plan every worker is a node, and MPI sums each chunk.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-__all__ = ["ALIGN_ELEMS", "Chunk", "ExchangePlan", "Segment", "cut_segment", "deal"]
+__all__ = ["ALIGN_ELEMS", "Chunk", "ExchangePlan", "Segment", "assign_chunks", "cut_segment"]
 
 ALIGN_ELEMS = 256
-"""Chunks begin at multiples of the codecs' block, so that no dense codec's result depends on the chunk size."""
+"""Chunks start at multiples of the codec block size, so that no dense codec's result depends on the chunk size."""
 
 
 class Segment(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,17 +47,17 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ExchangePlan(msgspec.Struct, frozen=True, kw_only=True):
-    """What all ranks of an exchange agree on.
+    """The plan that all ranks of an exchange agree on.
 
     Args:
         nodes: world ranks of the workers of each node, ascending.
         segments: the gradient.
-        chunks: in the order in which they leave.
-        in_flight_bytes: by world rank, how much of its writes may be in flight.
-        error_feedback: each sender adds to a chunk what its codec left out of the last one.
+        chunks: in send order.
+        in_flight_bytes: limit on the writes in flight, by world rank.
+        error_feedback: each sender adds the previous step's compression error to a chunk.
         checksum: payloads carry a checksum.
-        racks: the nodes of each; empty: there are no relays.
-        one_sided: what workers push to servers goes through windows.
+        racks: the nodes of each rack; empty if there are no relays.
+        one_sided: workers push to servers through RMA windows.
         is_collective: MPI sums all chunks.
     """
 
@@ -73,9 +73,9 @@ class ExchangePlan(msgspec.Struct, frozen=True, kw_only=True):
 
     def is_put(self, source: int, target: int) -> bool:
         """Whether a push from one rank to another is one-sided."""
-        return self.one_sided and self._works(source) and not self._works(target)
+        return self.one_sided and self._is_worker(source) and not self._is_worker(target)
 
-    def _works(self, rank: int) -> bool:
+    def _is_worker(self, rank: int) -> bool:
         return any(rank in node for node in self.nodes)
 
     def first_hop(self, node: int, chunk: int) -> int:
@@ -85,7 +85,7 @@ class ExchangePlan(msgspec.Struct, frozen=True, kw_only=True):
         return next(relay for relay, rack in zip(self.chunks[chunk].relays, self.racks, strict=True) if node in rack)
 
     def delegate(self, node: int, chunk: int) -> int:
-        """World rank that speaks for a node about a chunk."""
+        """World rank that sends and receives a chunk on behalf of a node."""
         return self.nodes[node][chunk % len(self.nodes[node])]
 
     def node_of(self, rank: int) -> int:
@@ -93,30 +93,30 @@ class ExchangePlan(msgspec.Struct, frozen=True, kw_only=True):
         return next(node for node, members in enumerate(self.nodes) if rank in members)
 
     def aggregated_by(self, rank: int) -> list[int]:
-        """Numbers of the chunks that a rank sums over the nodes; none where there is one node."""
+        """Indices of the chunks that a rank sums across nodes; empty if there is only one node."""
         return [number for number, chunk in enumerate(self.chunks) if chunk.aggregator == rank and len(self.nodes) > 1]
 
 
-def cut_segment(numel: int, most_elems: int) -> Iterator[tuple[int, int]]:
-    """Begin and end of the chunks of a segment: aligned, about equal, and no longer than allowed or one block."""
+def cut_segment(numel: int, max_elems: int) -> Iterator[tuple[int, int]]:
+    """Yield the (begin, end) of a segment's chunks: aligned, about equal, at most ``max_elems`` or one block long."""
     num_blocks = -(-numel // ALIGN_ELEMS)
-    num_chunks = -(-num_blocks // max(1, most_elems // ALIGN_ELEMS))
+    num_chunks = -(-num_blocks // max(1, max_elems // ALIGN_ELEMS))
     for number in range(num_chunks):
         begin, end = (num_blocks * each // num_chunks * ALIGN_ELEMS for each in (number, number + 1))
         yield begin, min(end, numel)
 
 
-def deal(sizes: Sequence[int], fractions: Sequence[float]) -> list[int]:
-    """Give each chunk to a taker so that every prefix is shared as the fractions say: all links are busy all the time.
+def assign_chunks(sizes: Sequence[int], fractions: Sequence[float]) -> list[int]:
+    """Assign chunks to owners so that every prefix is split according to ``fractions``, which keeps all links busy.
 
     Source: R. Tijdeman, The chairman assignment problem, Discrete Mathematics 32 (1980); its greedy variant.
     """
-    takers = [taker for taker, fraction in enumerate(fractions) if fraction > 0]
-    credit = dict.fromkeys(takers, 0.0)
-    dealt = []
+    owners = [owner for owner, fraction in enumerate(fractions) if fraction > 0]
+    credit = dict.fromkeys(owners, 0.0)
+    assigned = []
     for size in sizes:
-        for taker in takers:
-            credit[taker] += fractions[taker] * size
-        dealt.append(max(takers, key=credit.__getitem__))
-        credit[dealt[-1]] -= size
-    return dealt
+        for owner in owners:
+            credit[owner] += fractions[owner] * size
+        assigned.append(max(owners, key=credit.__getitem__))
+        credit[assigned[-1]] -= size
+    return assigned

@@ -1,7 +1,7 @@
-"""The ways of a group's shards: round the hosts, so each host talks to one other and its link carries a shard once.
+"""Routes a group's shards around a ring of hosts: each host sends to one other, and its link carries a shard once.
 
-to the root      b + c + d -> root      each host adds its parts before it sends on
-from the root    root -> b -> c -> d    in the same direction
+reduce       b + c + d -> root      each host adds its parts before it forwards the sum
+broadcast    root -> b -> c -> d    in the same direction
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ __all__ = ["Ring"]
 
 
 class Ring:
-    """The ways to and from each member of a group, the same on all of them.
+    """The reduce and broadcast routes for each root of a group, the same on all members.
 
     Args:
         members: world ranks of the group, ascending.
@@ -21,47 +21,47 @@ class Ring:
 
     def __init__(self, members: Sequence[int], hosts: Mapping[int, str]) -> None:
         self._hosts = hosts
-        self._place = {rank: place for place, rank in enumerate(members)}
-        self._heads_of: dict[int, list[int]] = {}
-        self._here: dict[str, list[int]] = {}
+        self._index = {rank: index for index, rank in enumerate(members)}
+        self._leaders_of: dict[int, list[int]] = {}
+        self._by_host: dict[str, list[int]] = {}
         for rank in members:
-            self._here.setdefault(hosts[rank], []).append(rank)
+            self._by_host.setdefault(hosts[rank], []).append(rank)
 
-    def goal(self, rank: int, root: int) -> int:
-        """Who adds a member's part to a sum that the root wants; the root itself has no use for this."""
-        heads = self._heads(root)
-        if rank in heads:
-            return heads[(heads.index(rank) + 1) % len(heads)]
-        return next(head for head in heads if self._hosts[head] == self._hosts[rank])
+    def reduce_target(self, rank: int, root: int) -> int:
+        """Return the rank to which a non-root member sends its partial sum."""
+        leaders = self._leaders(root)
+        if rank in leaders:
+            return leaders[(leaders.index(rank) + 1) % len(leaders)]
+        return next(leader for leader in leaders if self._hosts[leader] == self._hosts[rank])
 
     def sources(self, rank: int, root: int) -> tuple[int, ...]:
-        """Whose parts a member adds to its own, in the order in which it does."""
-        heads = self._heads(root)
-        if rank not in heads:
+        """Return the ranks whose partial sums a member adds to its own, in summation order."""
+        leaders = self._leaders(root)
+        if rank not in leaders:
             return ()
-        place = heads.index(rank)
-        before = () if place == 1 or len(heads) == 1 else (heads[place - 1],)
-        return (*self._others_here(rank), *before)
+        index = leaders.index(rank)
+        before = () if index == 1 or len(leaders) == 1 else (leaders[index - 1],)
+        return (*self._local_peers(rank), *before)
 
-    def following(self, rank: int, root: int) -> tuple[int, ...]:
-        """Whom a member hands on to what comes from the root: the next host first."""
-        heads = self._heads(root)
-        if rank not in heads:
+    def next_ranks(self, rank: int, root: int) -> tuple[int, ...]:
+        """Return the ranks to which a member forwards the root's broadcast, the next host first."""
+        leaders = self._leaders(root)
+        if rank not in leaders:
             return ()
-        place = heads.index(rank)
-        return (*heads[place + 1 : place + 2], *self._others_here(rank))
+        index = leaders.index(rank)
+        return (*leaders[index + 1 : index + 2], *self._local_peers(rank))
 
-    def _others_here(self, rank: int) -> tuple[int, ...]:
-        return tuple(other for other in self._here[self._hosts[rank]] if other != rank)
+    def _local_peers(self, rank: int) -> tuple[int, ...]:
+        return tuple(other for other in self._by_host[self._hosts[rank]] if other != rank)
 
-    def _heads(self, root: int) -> list[int]:
-        """The member of each host that talks to other hosts about the root's shards, in the order of the ring.
+    def _leaders(self, root: int) -> list[int]:
+        """Return each host's leader for the root's shards, in ring order. Only leaders talk to other hosts.
 
-        Roots are spread over the members of a host.
+        Different roots get different leaders, which spreads the load over a host's members.
         """
-        if root not in self._heads_of:
-            hosts = list(self._here)
+        if root not in self._leaders_of:
+            hosts = list(self._by_host)
             first = hosts.index(self._hosts[root])
-            here = [self._here[host] for host in hosts[first + 1 :] + hosts[:first]]
-            self._heads_of[root] = [root, *(members[self._place[root] % len(members)] for members in here)]
-        return self._heads_of[root]
+            per_host = [self._by_host[host] for host in hosts[first + 1 :] + hosts[:first]]
+            self._leaders_of[root] = [root, *(members[self._index[root] % len(members)] for members in per_host)]
+        return self._leaders_of[root]

@@ -1,10 +1,10 @@
-"""Sums over a group, each at the member that wants it: the parts go round the ring, inside each host first.
+"""Ring reduction over a group: partial sums are reduced within each host first, then around the ring to the root.
 
-    each member    adds the parts that come to its own, in one order, and sends on what that makes
-    the root       has the sum; where everybody wants it, it goes round once more
+    each member    adds the incoming partial sums to its own in a fixed order, and forwards the result
+    the root       has the total; for an all-reduce it broadcasts it around the ring
 
-All members begin their sums in the same order, so a number names a sum. This is the alternative to MPI's collectives
-for an optimizer on the servers: within a host it is three times faster. Communication thread only.
+All members start their sums in the same order, so a sequence number identifies a sum. With the optimizer on the servers
+this is the alternative to MPI's collectives; within a host it is three times faster. Progress thread only.
 """
 
 from __future__ import annotations
@@ -29,44 +29,40 @@ _NUMBER = struct.Struct("<q")
 
 @dataclass(slots=True, eq=False)
 class _Sum:
-    """A sum under way at this member."""
+    """A sum in progress at this member."""
 
     buffer: Array
     root: int
     everybody: bool
     finish: Callable[[], None]
     missing: deque[int]
-    """Members whose parts are not added yet, in the order in which they will be."""
+    """Members whose parts are still to be added, in summation order."""
     parts: dict[int, Message] = field(default_factory=dict)
     total: Message | None = None
-    num_leaving: int = 0
-    """Letters that still read the buffer."""
-    is_up: bool = False
-    """All parts are added, and what they make went on."""
-    is_whole: bool = False
-    """The buffer holds the sum of all members."""
+    num_sending: int = 0
+    """Pending sends that read the buffer."""
+    is_forwarded: bool = False
+    """All parts were added, and the result was forwarded."""
+    has_total: bool = False
+    """The buffer holds the sum over all members."""
 
 
 class Sums:
-    """The sums of one member.
-
-    Args:
-        transport: this rank's end.
-    """
+    """The ring reductions of one member."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
         self._rank = transport.rank
         transport.handlers |= {Tag.PART: self.on_part, Tag.TOTAL: self.on_total}
-        self._coming = InOrder(transport)
+        self._pending = InOrder(transport)
         self._ring: Ring | None = None
         self.num_begun = 0
         self._sums: dict[int, _Sum] = {}
         self._early: dict[int, dict[int, Message]] = {}
-        """By sum and member: parts that came before this member began."""
+        """By sequence number and sender: parts that arrived before this member started the sum."""
 
     def join(self, ring: Ring) -> None:
-        """Belong to another group; no sum is under way in either."""
+        """Switch to another group. No sum may be in progress in either group."""
         self._ring, self.num_begun = ring, 0
 
     def queue(
@@ -79,20 +75,20 @@ class Sums:
         finish: Callable[[], None],
         by_mpi: bool = False,
     ) -> None:
-        """`begin` a sum, or give it to MPI, once ``is_there`` says that it is filled and all before it have begun."""
+        """Start a sum, on the ring or through MPI, once its buffer is filled and all earlier sums have started."""
         begin = partial(self.begin, buffer, root, everybody=everybody, finish=finish)
         if by_mpi:
             begin = partial(self._transport.reduce, buffer, finish, root=None if everybody else root)
-        self._coming.call(begin, when=is_there)
+        self._pending.call(begin, when=is_there)
 
     def begin(self, buffer: Array, root: int, *, everybody: bool, finish: Callable[[], None]) -> None:
-        """Give this member's part; all members begin their sums in the same order.
+        """Start a ring reduction. All members start their sums in the same order.
 
         Args:
-            buffer: the part; the sum stands here at the end, or anything where this member does not get it.
-            root: member that gets the sum.
-            everybody: so do all others.
-            finish: called when the buffer is this member's again.
+            buffer: this member's contribution; receives the sum, or is undefined if this member does not get it.
+            root: the member that gets the sum.
+            everybody: all other members get it too.
+            finish: called when the buffer may be used again.
         """
         assert self._ring is not None  # `join` comes first
         number = self.num_begun
@@ -100,26 +96,26 @@ class Sums:
         sources = deque(self._ring.sources(self._rank, root))
         sum_ = _Sum(buffer, root, everybody, finish, sources, self._early.pop(number, {}))
         self._sums[number] = sum_
-        self._go_on(number, sum_)
+        self._advance(number, sum_)
 
     def on_part(self, message: Message) -> None:
-        """A part came."""
+        """Handle an incoming partial sum."""
         (number,) = _NUMBER.unpack(message.head)
         sum_ = self._sums.get(number)
         if sum_ is None:
             self._early.setdefault(number, {})[message.source] = message
             return
         sum_.parts[message.source] = message
-        self._go_on(number, sum_)
+        self._advance(number, sum_)
 
     def on_total(self, message: Message) -> None:
-        """The sum came round."""
+        """Handle the broadcast of the total."""
         (number,) = _NUMBER.unpack(message.head)
         self._sums[number].total = message
-        self._go_on(number, self._sums[number])
+        self._advance(number, self._sums[number])
 
-    def _go_on(self, number: int, sum_: _Sum) -> None:
-        """Do what can be done by now."""
+    def _advance(self, number: int, sum_: _Sum) -> None:
+        """Advance a sum as far as the received messages allow."""
         while sum_.missing and sum_.missing[0] in sum_.parts:
             part = sum_.parts.pop(sum_.missing.popleft())
             np.add(sum_.buffer, part.body.view(sum_.buffer.dtype), out=sum_.buffer)
@@ -127,30 +123,30 @@ class Sums:
         if sum_.missing:
             return
         ring = self._ring
-        assert ring is not None  # `join` came first
-        if not sum_.is_up:
-            sum_.is_up = True
-            sum_.is_whole = self._rank == sum_.root
-            if not sum_.is_whole:
-                self._send(number, sum_, Tag.PART, [ring.goal(self._rank, sum_.root)])
+        assert ring is not None  # `join` comes first
+        if not sum_.is_forwarded:
+            sum_.is_forwarded = True
+            sum_.has_total = self._rank == sum_.root
+            if not sum_.has_total:
+                self._send(number, sum_, Tag.PART, [ring.reduce_target(self._rank, sum_.root)])
             elif sum_.everybody:
-                self._send(number, sum_, Tag.TOTAL, ring.following(self._rank, sum_.root))
-        if sum_.total is not None and sum_.num_leaving == 0:
-            message, sum_.total, sum_.is_whole = sum_.total, None, True
+                self._send(number, sum_, Tag.TOTAL, ring.next_ranks(self._rank, sum_.root))
+        if sum_.total is not None and sum_.num_sending == 0:
+            message, sum_.total, sum_.has_total = sum_.total, None, True
             np.copyto(sum_.buffer, message.body.view(sum_.buffer.dtype))
             message.release()
-            self._send(number, sum_, Tag.TOTAL, ring.following(self._rank, sum_.root))
-        is_over = sum_.num_leaving == 0 and (sum_.is_whole or not sum_.everybody)
-        if is_over and self._sums.pop(number, None) is not None:
+            self._send(number, sum_, Tag.TOTAL, ring.next_ranks(self._rank, sum_.root))
+        is_done = sum_.num_sending == 0 and (sum_.has_total or not sum_.everybody)
+        if is_done and self._sums.pop(number, None) is not None:
             sum_.finish()
 
     def _send(self, number: int, sum_: _Sum, tag: Tag, ranks: Sequence[int]) -> None:
-        sum_.num_leaving += len(ranks)
+        sum_.num_sending += len(ranks)
 
-        def left(_: float) -> None:
-            sum_.num_leaving -= 1
-            self._go_on(number, sum_)
+        def on_sent(_: float) -> None:
+            sum_.num_sending -= 1
+            self._advance(number, sum_)
 
         turn = number if tag is Tag.PART else self.num_begun
         for rank in ranks:
-            self._transport.send(rank, tag, _NUMBER.pack(number), sum_.buffer.view(np.uint8), left, turn=turn)
+            self._transport.send(rank, tag, _NUMBER.pack(number), sum_.buffer.view(np.uint8), on_sent, turn=turn)

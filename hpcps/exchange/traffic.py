@@ -1,4 +1,4 @@
-"""What one rank's part in the exchange has cost so far. The progress thread counts, any thread reads."""
+"""Traffic counters of one rank's exchange. The progress thread writes them; any thread may read them."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ class Traffic:
 
     Args:
         sent_bytes: payloads written to other ranks, on both hops.
-        raw_bytes: what those would have been without a codec.
+        raw_bytes: their uncompressed size.
         received_bytes: payloads read from other ranks.
-        summed_bytes: parts that were added up here, as they are without a codec.
-        summing_s: what that took.
+        summed_bytes: uncompressed size of the parts that this rank summed.
+        summing_s: time spent summing them.
     """
 
     sent_bytes: int = 0
@@ -26,11 +26,11 @@ class Traffic:
     summing_s: float = 0.0
 
     def note_sent(self, num_bytes: int, *, raw_bytes: int) -> None:
-        """Payloads were written."""
+        """Count written payloads."""
         self.sent_bytes += num_bytes
         self.raw_bytes += raw_bytes
 
     def note_sum(self, num_bytes: int, seconds: float) -> None:
-        """A chunk was summed."""
+        """Count a summed chunk."""
         self.summed_bytes += num_bytes
         self.summing_s += seconds

@@ -1,15 +1,15 @@
-"""Fields and byte layout of what crosses the wire. Every field that comes off it is checked here.
+"""Wire formats of pushes and pull responses. Every received field is validated here.
 
 A push is one frame:
 
-    | header, 128 B | options, float64 | presence, 1 B a piece | payload |
+    | header, 128 B | options, float64 | presence, 1 B per piece | payload |
 
-The payload is the group's mean gradient of one shard (or its first values), encoded as ``codec`` says;
-``weight`` says how many samples it stands for. Every frame gets one answer:
+The payload is the group's mean gradient of one shard (or the shard's initial values), encoded with ``codec``;
+``weight`` is the number of samples behind it. Every frame gets one response:
 
-    | answer's head, 32 B | the shard's values, or their encoded difference from an earlier answer |
+    | response header, 32 B | the shard's values, or their encoded delta from an earlier response |
 
-Words are little-endian. Nothing is unpickled or evaluated.
+All fields are little-endian. Nothing is unpickled or evaluated.
 """
 
 from __future__ import annotations
@@ -35,26 +35,26 @@ __all__ = [
 ]
 
 MAGIC = 0x48505331
-"""Reads "1SPH" in memory: first field of every frame."""
+"""First field of every frame; reads "1SPH" in memory."""
 PROTOCOL_VERSION = 3
 HEADER_BYTES = 128
 FULL = -1
-"""The ``base_version`` of an answer with full values."""
+"""The ``base_version`` of a response that carries full values."""
 
 _LAYOUT = struct.Struct("<IHBB iiiii i qqq ddd qqqq")
 
 
 class Kind(enum.IntEnum):
-    """What a frame is for."""
+    """The type of a frame."""
 
     INIT = 1
     GRADIENT = 2
     ASK = 3
-    """Nothing but the wish for an answer."""
+    """A pull without a push."""
 
 
 class BulkKind(enum.IntEnum):
-    """What a parcel holds: the first byte of its head."""
+    """The type of a bulk message: the first byte of its header."""
 
     SHARD = 1
     FRAME = 2
@@ -72,24 +72,24 @@ class PushHeader:
     """The header of one frame.
 
     Args:
-        kind: first values or a gradient.
+        kind: initial values, a gradient or a pull.
         codec: encoding of the payload.
         key: shard that the payload belongs to.
-        route_epoch: epoch of the route in which the shard came to the server that the sender knows of.
+        route_epoch: route epoch in which, as far as the sender knows, the shard moved to its current server.
         generation: generation of the sender's grouping.
         group: index of the sender's group, below ``num_groups``.
-        num_groups: groups of that generation.
+        num_groups: number of groups in that generation.
         sender: world rank of the sender.
-        clock: step of the group, from 1; first values have 0, a question its number.
+        clock: step of the group, from 1; 0 for initial values, and the sequence number for a pull.
         since_clock: the group's first step in this generation, from 1.
         base_version: version of the parameters that the gradient was computed on.
-        weight: samples (or tokens) that the payload is the mean of, 0 or more.
-        share_frac: the group's part of a full global batch, 0 to 1.
-        sample_cost: mean cost of a sample of the payload, in units of a mean sample of the data; 1 where unknown.
+        weight: number of samples (or tokens) that the payload averages, 0 or more.
+        share_frac: the group's fraction of a full global batch, 0 to 1.
+        sample_cost: mean cost of the payload's samples relative to the dataset's mean; 1 if unknown.
         numel: elements of the shard.
-        meta_bytes: bytes of options and presence.
-        payload_bytes: bytes of the payload.
-        checksum: of the payload, 0 where none was asked for.
+        meta_bytes: size of options and presence.
+        payload_bytes: size of the payload.
+        checksum: checksum of the payload; 0 if checksums are off.
     """
 
     kind: Kind
@@ -112,20 +112,20 @@ class PushHeader:
     checksum: int = 0
 
     def pack(self) -> bytes:
-        """The header as ``HEADER_BYTES`` bytes."""
+        """Serialize the header to ``HEADER_BYTES`` bytes."""
         head = _LAYOUT.pack(MAGIC, PROTOCOL_VERSION, *(getattr(self, name) for name in _NAMES))
         return head.ljust(HEADER_BYTES, b"\0")
 
     @staticmethod
     def unpack(data: bytes) -> PushHeader:
-        """Read and check a header.
+        """Parse and validate a header.
 
         Raises:
-            ProtocolError: too short, wrong magic or version, or a field out of its range.
+            ProtocolError: the data is too short, has the wrong magic or version, or a field is out of range.
         """
         if len(data) < _LAYOUT.size:
             raise ProtocolError(
-                f"cannot read a push header: got {len(data)} bytes, need {_LAYOUT.size}; the sender's frame is cut"
+                f"cannot read a push header: got {len(data)} bytes, need {_LAYOUT.size}; the frame is truncated"
             )
         magic, version, *fields = _LAYOUT.unpack_from(data)
         if magic != MAGIC or version != PROTOCOL_VERSION:
@@ -144,7 +144,7 @@ class PushHeader:
 
     def _check(self) -> None:
         counts = (self.key, self.generation, self.group, self.sender, self.clock, self.numel, self.meta_bytes)
-        fine = (
+        is_valid = (
             min(counts) >= 0
             and self.group < self.num_groups
             and 0 <= self.weight < float("inf")
@@ -153,7 +153,7 @@ class PushHeader:
             and self.payload_bytes >= 0
             and (1 <= self.since_clock <= self.clock if self.kind is Kind.GRADIENT else self.codec is Codec.NONE)
         )
-        if not fine:
+        if not is_valid:
             raise ProtocolError(
                 f"cannot accept a push header: {self} has a field out of range; run the same hpcps on every rank",
                 rank=self.sender,
@@ -162,41 +162,22 @@ class PushHeader:
             )
 
 
-_NAMES = (
-    "kind",
-    "codec",
-    "key",
-    "route_epoch",
-    "generation",
-    "group",
-    "num_groups",
-    "sender",
-    "clock",
-    "since_clock",
-    "base_version",
-    "weight",
-    "share_frac",
-    "sample_cost",
-    "numel",
-    "meta_bytes",
-    "payload_bytes",
-    "checksum",
-)
-assert {field.name for field in dataclasses.fields(PushHeader)} == set(_NAMES)
+_NAMES = tuple(field.name for field in dataclasses.fields(PushHeader))
+"""The fields are declared in wire order."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResponseHeader:
-    """The head of the answer to a frame.
+    """The header of the response to a frame.
 
     Args:
-        kind: of the frame.
-        key: the shard whose values follow; the answer to first values has none.
-        clock: of the frame.
-        version: of the values.
-        codec: of a difference. With full values, any but none says that differences from them may follow.
-        base_version: of the answer that the difference is to be added to; ``FULL``: it is none.
-        is_predicted: the values are ahead of the master weights of this version (``server/lookahead.py``).
+        kind: kind of the frame.
+        key: the shard whose values follow; the response to initial values carries none.
+        clock: clock of the frame.
+        version: version of the values.
+        codec: codec of a delta. With full values, any codec but none announces that deltas from them may follow.
+        base_version: version of the response that the delta applies to; ``FULL`` for full values.
+        is_predicted: the values are extrapolated from the master weights of this version (``server/lookahead.py``).
     """
 
     kind: Kind
@@ -208,20 +189,20 @@ class ResponseHeader:
     is_predicted: bool = False
 
     def pack(self) -> bytes:
-        """The head as bytes."""
+        """Serialize the header."""
         age = 0 if self.base_version == FULL else self.version - self.base_version
         kind = self.kind | _PREDICTED * self.is_predicted
-        return _ANSWER.pack(MAGIC, PROTOCOL_VERSION, kind, self.codec, self.key, age, self.clock, self.version)
+        return _RESPONSE_LAYOUT.pack(MAGIC, PROTOCOL_VERSION, kind, self.codec, self.key, age, self.clock, self.version)
 
     @staticmethod
     def unpack(data: bytes) -> ResponseHeader:
-        """Read and check a head.
+        """Parse and validate a header.
 
         Raises:
-            ProtocolError: of another length, magic or version, or a field out of its range.
+            ProtocolError: the data has the wrong length, magic or version, or a field is out of range.
         """
         try:
-            magic, protocol_version, kind, codec, key, age, clock, version = _ANSWER.unpack(data)
+            magic, protocol_version, kind, codec, key, age, clock, version = _RESPONSE_LAYOUT.unpack(data)
             fits = min(key, clock, version - age) >= 0 and (not age or codec != Codec.NONE)
             if (magic, protocol_version) == (MAGIC, PROTOCOL_VERSION) and fits:
                 base = version - age if age else FULL
@@ -237,22 +218,22 @@ class ResponseHeader:
         except (struct.error, ValueError):
             pass
         raise ProtocolError(
-            f"cannot read the head of an answer: got {data!r}; run the same hpcps on every rank", op="answer"
+            f"cannot read a response header: got {data!r}; run the same hpcps on every rank", op="response"
         )
 
 
 _PREDICTED = 0x80
-_ANSWER = struct.Struct("<IHBB iI qq")
+_RESPONSE_LAYOUT = struct.Struct("<IHBB iI qq")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FrameShape:
-    """Sizes of the frames of one shard: all that a receiver needs to cut one up safely.
+    """The sizes that a receiver needs to parse the frames of one shard safely.
 
     Args:
-        num_options: float64 option words (parameter groups times numeric options).
-        num_pieces: pieces of the shard, one presence byte each.
-        payload_bytes: largest payload.
+        num_options: float64 option values (parameter groups times numeric options).
+        num_pieces: pieces of the shard, with one presence byte each.
+        payload_bytes: size of the largest payload.
     """
 
     num_options: int
@@ -261,23 +242,23 @@ class FrameShape:
 
     @property
     def meta_bytes(self) -> int:
-        """Bytes of options and presence."""
+        """Size of options and presence."""
         return 8 * self.num_options + self.num_pieces
 
     def pack_meta(self, options: tuple[float, ...], presence: bytes) -> bytes:
-        """Options and presence."""
+        """Serialize options and presence."""
         if len(options) != self.num_options or len(presence) != self.num_pieces:
             raise ProtocolError(
                 f"cannot pack a frame: got {len(options)} options and {len(presence)} presence bytes, need"
-                f" {self.num_options} and {self.num_pieces}; the optimizer's options changed in number"
+                f" {self.num_options} and {self.num_pieces}; the number of optimizer options changed"
             )
         return struct.pack(f"<{self.num_options}d", *options) + presence
 
     def unpack_meta(self, meta: bytes) -> tuple[tuple[float, ...], bytes]:
-        """Options and presence of a frame.
+        """Parse the options and presence of a frame.
 
         Raises:
-            ProtocolError: the bytes are fewer than this shape needs.
+            ProtocolError: ``meta`` is too short for this shape.
         """
         if len(meta) < self.meta_bytes:
             raise ProtocolError(

@@ -1,1 +1,1 @@
-"""What a server runs: it takes pushes in, updates shards and answers. Never imports the worker's room."""
+"""The parameter server: receives pushes, updates shards and sends pull responses. Never imports `hpcps.worker`."""

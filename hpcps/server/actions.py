@@ -1,4 +1,4 @@
-"""What the server's state machine asks its runtime to do, in order."""
+"""The actions that the server's state machine returns for its runtime to execute, in order."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from hpcps.protocol.messages import Kind
 __all__ = ["Accumulate", "Action", "Close", "Load", "Refuse", "Reply"]
 
 Token: TypeAlias = Any
-"""The runtime's own handle of a frame; the protocol hands it back untouched."""
+"""The runtime's handle of a frame; opaque to the state machine."""
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """Take the frame's payload as the shard's values, the first ones or others, of this version; free the frame."""
+    """Load the frame's payload as the shard's values at this version, then release the frame."""
 
     key: int
     token: Token
@@ -24,10 +24,10 @@ class Load:
 
 @dataclass(frozen=True, slots=True)
 class Accumulate:
-    """Add the frame's payload times ``weight`` to the shard's window; then free the frame.
+    """Add the frame's payload times ``weight`` to the shard's window, then release the frame.
 
-    For the metrics: ``staleness`` is the versions between the gradient's parameters and the shard's when it was let in,
-    ``offset_s`` the seconds since the window opened that it was for, ``late`` that it missed that window.
+    The other fields are metrics: ``staleness`` is how many versions the gradient lagged the shard at admission,
+    ``offset_s`` the seconds since its intended window opened, and ``late`` whether it missed that window.
     """
 
     key: int
@@ -40,10 +40,10 @@ class Accumulate:
 
 @dataclass(frozen=True, slots=True)
 class Close:
-    """Divide the window's sum by ``total_weight``, update the shard: it has this ``version`` now.
+    """Divide the window's sum by ``total_weight`` and update the shard to ``version``.
 
-    A ``total_weight`` of 0 means: nothing to learn from, the values stay as they are.
-    The update is worth ``step_frac`` of a step. ``num_pushes`` is for the metrics.
+    With a ``total_weight`` of 0 the values stay unchanged. The update counts as ``step_frac`` of a step. ``num_pushes``
+    is a metric.
     """
 
     key: int
@@ -55,10 +55,10 @@ class Close:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """Send the shard's values to who pushed, asked or loaded them.
+    """Send the shard's values to the workers that pushed, pulled or loaded them.
 
-    ``to`` names world ranks, each with the clock of its frame, which is settled by this: applied or refused. The answer
-    to values (``kind``) carries none, for the sender has them.
+    ``to`` lists world ranks, each with the clock of the frame that this response acknowledges as applied or rejected.
+    The response to a load (see ``kind``) carries no values, because the sender has them.
     """
 
     key: int
@@ -69,9 +69,9 @@ class Reply:
 
 @dataclass(frozen=True, slots=True)
 class Refuse:
-    """Free the frame without use, count and log the reason.
+    """Release the frame unused; count it and log the reason.
 
-    ``dropped_in_a_row`` is 0, or for a push over the cap of staleness how many of its group were in a row.
+    For a push above the staleness cap, ``dropped_in_a_row`` counts the group's consecutive drops; otherwise it is 0.
     """
 
     key: int

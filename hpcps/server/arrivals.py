@@ -1,6 +1,6 @@
-"""What a server notes of the pushes that come: the pace of each group, and what became of its gradients.
+"""Arrival statistics of a server: the step time of each group, and the outcome of its pushes.
 
-Refuses to judge: the window policy reads the paces, logs and reports read the counts.
+This module makes no decisions: the window policy reads the step times, and logs and reports read the counts.
 """
 
 from __future__ import annotations
@@ -12,29 +12,29 @@ from dataclasses import dataclass, field
 
 __all__ = ["GroupCounts", "Paces"]
 
-_STEPS_KEPT = 9
-"""Intervals between a group's pushes that its median is taken over: a change of pace shows after five."""
+_HISTORY = 9
+"""Push intervals in a group's median, so a change of speed shows after five."""
 
 
 @dataclass(slots=True)
 class Paces:
-    """Seconds between two pushes of one shard by the same group."""
+    """Seconds between consecutive pushes of one shard, per group."""
 
     _seen_s: dict[int, float] = field(default_factory=dict)
     _steps_s: dict[int, deque[float]] = field(default_factory=dict)
     _medians_s: dict[int, float] = field(default_factory=dict)
-    """Of the groups that were asked for since their last push."""
+    """Cached medians, invalidated by the group's next push."""
 
-    def came(self, group: int, *, now_s: float) -> None:
-        """The group's next push of the shard has come."""
+    def note_push(self, group: int, *, now_s: float) -> None:
+        """Record the arrival of a group's next push."""
         before_s = self._seen_s.get(group)
         self._seen_s[group] = now_s
         if before_s is not None:
-            self._steps_s.setdefault(group, deque(maxlen=_STEPS_KEPT)).append(now_s - before_s)
+            self._steps_s.setdefault(group, deque(maxlen=_HISTORY)).append(now_s - before_s)
             self._medians_s.pop(group, None)
 
     def of(self, groups: Iterable[int]) -> tuple[float, float]:
-        """Seconds of a step: the median over these groups, and of the slowest of them; 0 where none is known yet."""
+        """Return the median and the maximum step time of these groups, in seconds; zeros if none is known yet."""
         known_s = [self._median_s(group) for group in groups if group in self._steps_s]
         return (statistics.median(known_s), max(known_s)) if known_s else (0.0, 0.0)
 
@@ -46,14 +46,14 @@ class Paces:
 
 @dataclass(slots=True, kw_only=True)
 class GroupCounts:
-    """What became of the pushes of one group, one a shard and step.
+    """The outcomes of one group's pushes, one per shard and step.
 
     Args:
-        used: let into a window with their full weight.
-        decayed: let in with less.
-        dropped: refused, for they were over the cap of staleness.
-        late: of those let in, the ones that missed the window of their own step.
-        dropped_in_a_row: the last ones, if nothing was let in since.
+        used: admitted to a window with full weight.
+        decayed: admitted with reduced weight.
+        dropped: rejected for exceeding the staleness cap.
+        late: admitted, but after the window of their own step had closed.
+        dropped_in_a_row: consecutive drops since the last admitted push.
     """
 
     used: int = 0
@@ -63,7 +63,7 @@ class GroupCounts:
     dropped_in_a_row: int = 0
 
     def let_in(self, factor: float, *, late: bool) -> None:
-        """A push was let into a window with this factor on its weight."""
+        """Count a push that was admitted with this factor on its weight."""
         if factor < 1:
             self.decayed += 1
         else:
@@ -72,7 +72,7 @@ class GroupCounts:
         self.dropped_in_a_row = 0
 
     def drop(self) -> int:
-        """A push was dropped; returns how many in a row."""
+        """Count a dropped push, and return the number of consecutive drops."""
         self.dropped += 1
         self.dropped_in_a_row += 1
         return self.dropped_in_a_row

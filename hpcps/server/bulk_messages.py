@@ -1,28 +1,31 @@
-"""What one server sends to another, as bytes: a shard with all that belongs to it, a frame that is sent on, or a file.
+"""Wire formats of bulk messages between servers: a migrating shard, a forwarded frame, or a checkpoint file.
 
-    head   | kind, 1 B | a shard: its state, and the arrays' names, dtypes and shapes; a frame: its own; a file: facts |
-    body   a shard: the arrays, each from a multiple of 64 B on; a frame: its payload; a file: its bytes
+    kind     head, after the kind byte                                  body
+    shard    protocol state; names, dtypes and shapes of the arrays     the arrays, each aligned to 64 B
+    frame    the frame's header                                         its payload
+    file     `FileTransfer`                                             the file's bytes
 
-Every length, name and type is checked before an array is cut out. Nothing is unpickled or evaluated.
+Every length, name and dtype is validated. Nothing is unpickled or evaluated.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 import msgspec
 
 from hpcps.checkpoint.hdf5_file import FileFacts
-from hpcps.comm.channel import Bytes
+from hpcps.comm.channel import Array, Bytes
 from hpcps.errors import ProtocolError
 from hpcps.protocol.arrays import pack_arrays, unpack_arrays
 from hpcps.protocol.messages import BulkKind
 from hpcps.server.key_state import KeyState
-from hpcps.server.shard_store import ShardArrays
 
 __all__ = [
     "FileTransfer",
+    "ShardArrays",
     "ShardTransfer",
     "pack_file",
     "pack_frame",
@@ -34,15 +37,34 @@ __all__ = [
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ShardArrays:
+    """The part of a migrating shard that the state machine does not hold.
+
+    Args:
+        arrays: the values, the optimizer state, and the sum of the open window if there is one.
+        presence: for each piece, whether the open window has a gradient for it.
+        options: the latest optimizer options.
+        options_clock: clock of the push that carried them, -1 for none.
+        window_bytes: uncompressed size of the gradients in the open window.
+    """
+
+    arrays: Mapping[str, Array]
+    presence: list[int]
+    options: list[float]
+    options_clock: int
+    window_bytes: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ShardTransfer:
-    """A shard on its way.
+    """A migrating shard.
 
     Args:
         key: the shard.
-        epoch: epoch of the route in which the receiver has it.
-        began_s: seconds that the giving server spent on it before it sent it off.
-        state: what the protocol knows.
-        given: the rest.
+        epoch: route epoch in which the receiver takes it over.
+        began_s: seconds that the source server spent before sending it.
+        state: the state machine's part.
+        given: the store's part.
     """
 
     key: int
@@ -54,12 +76,12 @@ class ShardTransfer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FileTransfer:
-    """A file on its way to a host that keeps a copy.
+    """A checkpoint file sent to the host that keeps its replica.
 
     Args:
-        server: whose state is in it.
-        place: name of the copy.
-        facts: of the file.
+        server: the server whose state the file holds.
+        place: directory name of the replica.
+        facts: name, size and checksum of the file.
     """
 
     server: int
@@ -69,7 +91,7 @@ class FileTransfer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Head:
-    """What stands in the head of a shard's parcel besides the state."""
+    """The header fields of a shard message, apart from the `KeyState`."""
 
     key: int
     epoch: int
@@ -88,32 +110,32 @@ _FILES = msgspec.msgpack.Decoder(FileTransfer)
 
 
 def pack_frame(head: bytes) -> bytes:
-    """The head of a parcel that holds a frame; its body is the payload."""
+    """Return the header of a bulk message whose body is a frame's payload."""
     return bytes([BulkKind.FRAME]) + head
 
 
 def pack_file(bulk: FileTransfer) -> bytes:
-    """The head of a parcel that holds a file; its body is the file."""
+    """Return the header of a bulk message whose body is a file."""
     return bytes([BulkKind.FILE]) + msgspec.msgpack.encode(bulk)
 
 
 def unpack_file(head: bytes) -> FileTransfer:
-    """Read what `pack_file` wrote, without the kind.
+    """Parse the output of `pack_file`, without the kind byte.
 
     Raises:
-        ProtocolError: something is missing or of the wrong type, or the file would lie elsewhere.
+        ProtocolError: a field is missing or has the wrong type, or the path leaves the replica directory.
     """
     try:
         found = _FILES.decode(head)
         if "/" in found.place + found.facts.name:
-            raise ValueError(f"{found.place}/{found.facts.name} is no file of a copy")
+            raise ValueError(f"{found.place}/{found.facts.name} is not a file of a replica")
         return found
     except (ValueError, RecursionError) as error:
         raise _unreadable(head, f"{error}") from error
 
 
 def pack_shard(bulk: ShardTransfer) -> tuple[bytes, Bytes]:
-    """Head and body of a parcel that holds a shard."""
+    """Return the header and body of a shard message."""
     given = bulk.given
     names, dtypes, shapes, body = pack_arrays(given.arrays)
     head = _Head(
@@ -132,10 +154,10 @@ def pack_shard(bulk: ShardTransfer) -> tuple[bytes, Bytes]:
 
 
 def unpack_head(head: bytes) -> tuple[BulkKind, bytes]:
-    """ParcelKind of a parcel, and the rest of its head.
+    """Split a bulk message's header into its kind and the rest.
 
     Raises:
-        ProtocolError: an unknown kind.
+        ProtocolError: the kind is unknown.
     """
     try:
         return BulkKind(head[0]), head[1:]
@@ -144,16 +166,16 @@ def unpack_head(head: bytes) -> tuple[BulkKind, bytes]:
 
 
 def unpack_shard(head: bytes, body: Bytes) -> ShardTransfer:
-    """Read what `pack_shard` wrote, without the kind; the arrays are views of the body.
+    """Parse the output of `pack_shard`, without the kind byte. The arrays are views of the body.
 
     Raises:
-        ProtocolError: something is missing, extra, of the wrong type, or does not fit the body.
+        ProtocolError: a field is missing, extra, of the wrong type, or inconsistent with the body.
     """
     try:
         found, state = _HEADS.decode(head)
         arrays = unpack_arrays(found.names, found.dtypes, found.shapes, body)
-        fine = min(found.key, found.epoch, found.window_bytes, found.options_clock + 1) >= 0
-        if not fine or not all(math.isfinite(number) for number in (found.began_s, *found.options)):
+        is_valid = min(found.key, found.epoch, found.window_bytes, found.options_clock + 1) >= 0
+        if not is_valid or not all(math.isfinite(number) for number in (found.began_s, *found.options)):
             raise ValueError(f"a number is out of range in {found}")
     except (ValueError, TypeError, RecursionError) as error:
         raise _unreadable(head, f"{error}") from error
@@ -169,5 +191,6 @@ def unpack_shard(head: bytes, body: Bytes) -> ShardTransfer:
 
 def _unreadable(head: bytes, why: str) -> ProtocolError:
     return ProtocolError(
-        f"cannot read a parcel with a head of {len(head)} bytes: {why}; run the same hpcps on every rank", op="move"
+        f"cannot read a bulk message with a header of {len(head)} bytes: {why}; run the same hpcps on every rank",
+        op="move",
     )

@@ -1,11 +1,11 @@
-"""Shards that change servers while pushes go on: give one away, take one in, send frames on to where their shard went.
+"""Migrates shards between servers during training, and forwards frames to a shard's new server.
 
-    giver    takes the turn's frames in, hands over | shard | waiting frames | later frames, as they come ...
-    taker                                           | holds | applies and answers them
-                                                    ----------- one order, as the giver sent it ----------->
+    source    processes received frames, hands over | shard | waiting frames | later frames, as they arrive ...
+    target                                          | holds | applies them and responds
+                                                    ------------ in the order sent by the source ------------>
 
-A server that gave a shard away sends on for ever: to the server that it gave it to, and so along the way of the shard.
-Refuses to say which shard goes where: the coordinator does.
+A server forwards the frames of a migrated shard indefinitely, so they follow the shard's chain of servers. The
+coordinator, not this module, decides where shards go.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from hpcps.errors import ProtocolError
 from hpcps.protocol.control import Move, Moved
 from hpcps.server.actions import Action
 from hpcps.server.bulk_messages import ShardTransfer, pack_frame, pack_shard, unpack_shard
-from hpcps.server.shard_store import Frame, ShardStore
+from hpcps.server.frames import Frame
+from hpcps.server.shard_store import ShardStore
 from hpcps.server.state_machine import ServerProtocol
 from hpcps.server.stats import ServerStats
 
@@ -28,17 +29,17 @@ __all__ = ["Migration"]
 
 
 class Migration:
-    """Moves of one server.
+    """The shard migrations of one server.
 
     Args:
         channel: the server's channel.
-        route: the route at the start.
+        route: the initial route.
         server: index of this server.
         protocol: the server's state machine.
-        store: its arrays.
-        make_rule: makes the optimizer of a shard.
-        stats: where counts go.
-        clock: seconds, rising.
+        store: its shards.
+        make_rule: creates the optimizer of a shard.
+        stats: the server's counters.
+        clock: returns monotonic seconds.
     """
 
     def __init__(
@@ -65,23 +66,23 @@ class Migration:
         self._targets: dict[int, int] = {}
 
     def target(self, key: int) -> int | None:
-        """The server that got a shard from here, None for a shard that this server holds or never had."""
+        """Return the server that a shard migrated to; None if this server holds it or never did."""
         return self._targets.get(key)
 
     def give(self, move: Move, *, began_s: float) -> None:
-        """Give a shard away, and send on what waits for it.
+        """Send a shard to another server, followed by its waiting frames.
 
         Args:
-            move: the coordinator's order.
-            began_s: when it came.
+            move: the coordinator's command.
+            began_s: when the command arrived.
 
         Raises:
-            ProtocolError: the shard is not here, or there is no such other server.
+            ProtocolError: the shard is not here, or the target is not another server.
         """
         key, target = move.key, move.target
         if not self._protocol.holds(key) or target == self._server or not 0 <= target < self._num_servers:
             raise ProtocolError(
-                f"cannot give shard {key} to server {target}: server {self._server} of {self._num_servers} holds"
+                f"cannot migrate shard {key} to server {target}: server {self._server} of {self._num_servers} holds"
                 f" {sorted(self._store.keys)}; run the same hpcps on every rank",
                 rank=self._channel.rank,
                 key=key,
@@ -97,28 +98,28 @@ class Migration:
         self._stats.moved_bytes += body.nbytes
         frames: list[Frame] = waiting
         for frame in frames:
-            self._store.hand_on(frame, self._shards[key])
+            self._store.uncount(frame, self._shards[key])
             self.send_on(key, frame.head, frame.message)
 
     def send_on(self, key: int, head: bytes, message: Message) -> None:
-        """Send a frame of a shard that was given away to where it went."""
+        """Forward a frame of a migrated shard to its new server."""
         self._stats.num_relayed += 1
         target = self._channel.servers[self._targets[key]]
         self._channel.bulk(target, pack_frame(head), message.body, then=message.release)
 
     def take(self, head: bytes, body: Bytes, *, began_s: float) -> tuple[Moved, list[Action]]:
-        """Hold a shard that came in a parcel.
+        """Take over a shard that arrived in a bulk message.
 
         Args:
-            head: of the parcel, without its kind.
-            body: of the parcel.
-            began_s: when it came.
+            head: the message header, without the kind byte.
+            body: the message body.
+            began_s: when the message arrived.
 
         Returns:
-            What the coordinator is to hear, and what is to be done first.
+            The report for the coordinator, and the actions to execute before sending it.
 
         Raises:
-            ProtocolError: the parcel does not fit the plan.
+            ProtocolError: the message does not match the plan.
         """
         bulk = unpack_shard(head, body)
         before = self._shards.get(bulk.key)

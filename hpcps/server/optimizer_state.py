@@ -1,7 +1,6 @@
-"""Tells workers what optimizers remember of their shards, and takes another state of them from workers.
+"""Serves workers' requests to read or replace the optimizer state of shards.
 
-A question goes after its shard: from a server that gave it away to the one that got it, where it waits until the shard
-has come.
+A request follows a migrating shard: the old server forwards it, and the new one holds it until the shard arrives.
 """
 
 from __future__ import annotations
@@ -19,14 +18,14 @@ __all__ = ["OptimizerStateService"]
 
 
 class OptimizerStateService:
-    """Questions and wishes that came to one server.
+    """The optimizer state requests and uploads of one server.
 
     Args:
         channel: the server's channel.
         store: its shards.
         servers: world ranks of the servers.
-        target: the server (an index) that a shard was given to, None for one that was not given away.
-        renew: told of a shard that gets other values; returns their version.
+        target: returns the index of the server that a shard migrated to, or None.
+        renew: called when a shard's values are replaced; returns their version.
     """
 
     def __init__(
@@ -46,17 +45,17 @@ class OptimizerStateService:
         self._waiting: list[OptimizerStateRequest | Memory | BulkMessage] = []
 
     def take(self, message: OptimizerStateRequest | Memory | BulkMessage) -> None:
-        """Answer a message, or take a parcel with a shard's state, as soon as the shard is here."""
+        """Queue a request or a state upload until its shard is on this server."""
         self._waiting.append(message)
 
     def answer(self) -> None:
-        """Answer what can be answered."""
+        """Serve or forward the queued messages that are ready."""
         waiting, self._waiting = self._waiting, []
         for message in waiting:
-            if not (self._deposit(message) if isinstance(message, BulkMessage) else self._recall(message)):
+            if not (self._serve_upload(message) if isinstance(message, BulkMessage) else self._serve_request(message)):
                 self._waiting.append(message)
 
-    def _recall(self, message: OptimizerStateRequest | Memory) -> bool:
+    def _serve_request(self, message: OptimizerStateRequest | Memory) -> bool:
         key, store, target = message.key, self._store, self._target(message.key)
         if key not in store.keys:
             if target is not None:
@@ -73,7 +72,7 @@ class OptimizerStateService:
         self._channel.send(message.rank, encode_control(Memory(rank=message.rank, key=key, body=body)))
         return True
 
-    def _deposit(self, bulk: BulkMessage) -> bool:
+    def _serve_upload(self, bulk: BulkMessage) -> bool:
         rank, key, arrays = unpack_deposit(bulk.head[1:], bulk.body)
         if key not in self._store.keys:
             if (target := self._target(key)) is not None:

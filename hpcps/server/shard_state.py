@@ -1,4 +1,4 @@
-"""What a server remembers of one shard between pushes, and how it takes over what another server remembered."""
+"""The state that the server's state machine keeps for one shard, and its reconstruction after a migration."""
 
 from __future__ import annotations
 
@@ -11,25 +11,25 @@ from hpcps.server.actions import Token
 from hpcps.server.arrivals import Paces
 from hpcps.server.key_state import KeyState
 
-__all__ = ["ShardState", "Window", "taken"]
+__all__ = ["ShardState", "Window", "restore_shard_state"]
 
-OFFSETS_KEPT = 64
-"""Arrival offsets that the deadline's median is taken over."""
+_OFFSET_HISTORY = 64
+"""Arrival offsets in the median that sets the window deadline."""
 
-STALENESS_KEPT = 64
-"""Pushes against which a late one is judged."""
+_STALENESS_HISTORY = 64
+"""Recent pushes that define the usual staleness."""
 
-REPAY_PUSHES = 8
-"""What a late gradient loses is spread over about so many next ones."""
+_CREDIT_PUSHES = 8
+"""The weight that a stale gradient loses is spread over about this many later pushes."""
 
 
 @dataclass(slots=True)
 class Window:
-    """Pushes of one shard that will make its next version."""
+    """The pushes of one shard that will produce its next version."""
 
     opened_s: float = 0.0
     groups: dict[int, tuple[int, int]] = field(default_factory=dict)
-    """Who pushed for each group in the window, and the clock of that push."""
+    """Sender and clock of each group's push in the window."""
     weight: float = 0.0
     decayed: float = 0.0
     share_frac: float = 0.0
@@ -38,36 +38,37 @@ class Window:
 
 @dataclass(slots=True)
 class ShardState:
-    """What the server remembers of one shard."""
+    """The protocol state of one shard."""
 
     shard: Shard
     version: int = -1
-    """-1 until the first values are in."""
+    """-1 until the initial values arrive."""
     received: dict[int, int] = field(default_factory=dict)
-    """Newest clock received from each group, all before it included."""
+    """For each group, the highest clock up to which all pushes were received."""
     window: Window = field(default_factory=Window)
     missed: tuple[float, frozenset[int]] = (0.0, frozenset())
     """Opening time of the last window and the groups it closed with."""
-    offsets_s: deque[float] = field(default_factory=lambda: deque(maxlen=OFFSETS_KEPT))
-    staleness: deque[int] = field(default_factory=lambda: deque(maxlen=STALENESS_KEPT))
-    """Versions by which the last pushes were late."""
-    owed_frac: float = 0.0
-    """Part of a batch that late gradients lost, and others are still to gain: every mode moves the model as far."""
+    offsets_s: deque[float] = field(default_factory=lambda: deque(maxlen=_OFFSET_HISTORY))
+    staleness: deque[int] = field(default_factory=lambda: deque(maxlen=_STALENESS_HISTORY))
+    """Staleness of recent pushes, in versions."""
+    deficit_frac: float = 0.0
+    """Fraction of a batch lost to staleness decay and not yet credited, so that every mode moves the model equally far.
+    """
     paces: Paces = field(default_factory=Paces)
     held: deque[tuple[PushHeader, Token]] = field(default_factory=deque)
-    """Pushes of groups that have one in the window already."""
+    """Pushes of groups that already have one in the window."""
     early: dict[tuple[int, int], tuple[PushHeader, Token]] = field(default_factory=dict)
-    """By (group, clock): pushes that overtook the one before them."""
+    """By (group, clock): pushes that arrived before their predecessor."""
 
-    def repay(self, share_frac: float, *, lost_frac: float) -> float:
-        """A push gains a part of what others lost, and loses a part of itself. Returns: what to add to its factor."""
-        repaid_frac = min(self.owed_frac / REPAY_PUSHES, share_frac)  # so that none counts more than twice
-        self.owed_frac += share_frac * lost_frac - repaid_frac
-        return repaid_frac / share_frac if repaid_frac else 0.0
+    def credit(self, share_frac: float, *, lost_frac: float) -> float:
+        """Credit a push with part of the deficit, add its own loss, and return the increment to its weight factor."""
+        credit_frac = min(self.deficit_frac / _CREDIT_PUSHES, share_frac)  # no push counts more than twice
+        self.deficit_frac += share_frac * lost_frac - credit_frac
+        return credit_frac / share_frac if credit_frac else 0.0
 
 
-def taken(shard: Shard, given: KeyState, *, now_s: float) -> ShardState:
-    """A shard as another server left it, on this server's clock."""
+def restore_shard_state(shard: Shard, given: KeyState, *, now_s: float) -> ShardState:
+    """Rebuild the state of a migrated shard on this server's clock."""
     return ShardState(
         shard,
         version=given.version,
@@ -80,7 +81,7 @@ def taken(shard: Shard, given: KeyState, *, now_s: float) -> ShardState:
             share_frac=given.share_frac,
         ),
         missed=(now_s - given.missed_age_s, frozenset(given.missed)),
-        offsets_s=deque(given.offsets_s, maxlen=OFFSETS_KEPT),
-        staleness=deque(given.staleness, maxlen=STALENESS_KEPT),
-        owed_frac=given.owed_frac,
+        offsets_s=deque(given.offsets_s, maxlen=_OFFSET_HISTORY),
+        staleness=deque(given.staleness, maxlen=_STALENESS_HISTORY),
+        deficit_frac=given.deficit_frac,
     )

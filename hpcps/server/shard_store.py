@@ -1,7 +1,7 @@
-"""The arrays of the shards that a server holds: payloads into sums, sums into updates, values into answers.
+"""The arrays of a server's shards: accumulates payloads, applies updates and sends pull responses.
 
-Carries out, for one shard at a time, what the protocol decided. Decides nothing, and knows no route but the shards that
-it was given.
+The store executes the state machine's actions, one shard at a time. It makes no decisions and knows only its own
+shards, not the route.
 """
 
 from __future__ import annotations
@@ -17,90 +17,47 @@ import numpy as np
 
 from hpcps.comm.channel import Array, Bytes, Channel, Message, RequestHandle
 from hpcps.compression.replies import Body, ReplyStreams
-from hpcps.compression.spec import Codec
 from hpcps.core.emulation import EmulatedDevice, Pace
 from hpcps.core.plan import Shard
 from hpcps.core.update_rule import Rule
 from hpcps.errors import ProtocolError
-from hpcps.kernels import checksum
-from hpcps.protocol.messages import HEADER_BYTES, FrameShape, Kind, PushHeader, ResponseHeader
+from hpcps.protocol.messages import FrameShape, Kind, PushHeader, ResponseHeader
 from hpcps.server.accumulator import Accumulator
 from hpcps.server.actions import Accumulate, Close, Load, Refuse, Reply
 from hpcps.server.agreement import AgreementMeter
+from hpcps.server.bulk_messages import ShardArrays
+from hpcps.server.frames import Frame, parse_frame
 from hpcps.server.load import LoadMeter
 from hpcps.server.lookahead import Lookahead, has_momentum
 from hpcps.server.stats import ServerStats
 
-__all__ = ["Frame", "ShardArrays", "ShardStore"]
+__all__ = ["ShardStore"]
 
 logger = logging.getLogger(__name__)
 
 _PAGE_BYTES = 4096
-"""Shards of a route are alike but for an element: so each fits where another one was."""
+"""Shard sizes differ by at most one element, so after rounding to pages any shard fits a freed buffer."""
 _VALUES = "values"
 _SUM = "sum"
 _RULE = "rule/"
-"""Names of what goes with a shard; the rule's own names follow the last."""
+"""Array names of a migrating shard; the last is the prefix of the optimizer state."""
 
 _WARN_DROPPED = (8, 64, 512, 4096)
-"""Pushes of a group dropped in a row that are worth a warning: few, and then ever fewer."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Frame:
-    """A checked frame: the protocol's token.
-
-    Args:
-        header: its header.
-        head: the header and the options as they came.
-        options: numbers of the optimizer.
-        presence: a byte a piece.
-        message: that it came in, whose body is the payload.
-    """
-
-    header: PushHeader
-    head: bytes
-    options: tuple[float, ...]
-    presence: bytes
-    message: Message
-
-    @property
-    def payload(self) -> Bytes:
-        """The gradient, as its codec wrote it."""
-        return self.message.body
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ShardArrays:
-    """All of a shard that the protocol does not know, as it goes to another server.
-
-    Args:
-        arrays: the values, what the rule remembers, and the sum of the open window if there is one.
-        presence: of the open window, a number a piece.
-        options: newest numbers of the optimizer.
-        options_clock: clock of the push that brought them, -1 for none.
-        window_bytes: gradient bytes in the open window, as they would be without a codec.
-    """
-
-    arrays: Mapping[str, Array]
-    presence: list[int]
-    options: list[float]
-    options_clock: int
-    window_bytes: int
+"""Numbers of consecutive dropped pushes of a group at which to warn."""
 
 
 @dataclass(slots=True)
-class _Held:
-    """Arrays of one shard, and what its open window has gathered."""
+class _ShardData:
+    """The arrays of one shard and the contents of its open window."""
 
     shard: Shard
     rule: Rule
     total: Accumulator
     version: int = -1
     readers: list[RequestHandle] = field(default_factory=list)
-    """Answers that still read the values."""
+    """Pull responses that still read the values."""
     memory: Bytes = field(default_factory=lambda: np.empty(0, np.uint8))
-    """Where the values lie."""
+    """The buffer that backs the values."""
     pending: list[Frame] = field(default_factory=list)
     """Frames whose payloads the accumulator still refers to."""
     presence: bytearray = field(default_factory=bytearray)
@@ -108,23 +65,23 @@ class _Held:
     options_clock: int = -1
     window_bytes: int = 0
     is_new: bool = False
-    """A window has closed, and its replies have not left yet."""
+    """A window has closed, and its responses have not been sent yet."""
     lookahead: Lookahead = field(default_factory=Lookahead)
     predicted: Array | None = None
-    """What those replies carry in place of the values."""
+    """Sent in those responses instead of the values."""
 
 
 class ShardStore:
-    """Shards of one server.
+    """The shards of one server.
 
     Args:
         channel: the server's channel.
-        num_options: numbers in one row of a rule's options, by optimizer.
-        stats: where counts go.
-        meter: told what came and what was let in.
-        device: the emulated device, None: the real one.
-        replies: compresses them; None: all have full values.
-        option_names: of each optimizer, to compensate staleness where it has momentum; empty: it is not.
+        num_options: number of options per parameter group, for each optimizer.
+        stats: the server's counters.
+        meter: records arrivals and admissions.
+        device: the emulated device, if any.
+        replies: compresses pull responses; None sends full values.
+        option_names: option names of each optimizer, for staleness compensation with momentum; empty disables it.
     """
 
     def __init__(
@@ -146,97 +103,71 @@ class ShardStore:
         self._meter = meter
         self._device = device
         self._pace = Pace()
-        self._states: dict[int, _Held] = {}
-        self._owed: dict[int, dict[str, Array]] = {}
-        self._deposited: dict[int, dict[str, Array]] = {}
+        self._states: dict[int, _ShardData] = {}
+        self._restored_residuals: dict[int, dict[str, Array]] = {}
+        self._uploaded_residuals: dict[int, dict[str, Array]] = {}
         self._newest = -1
-        self._left: list[tuple[Bytes, list[RequestHandle]]] = []
-        """Memory that shards left, and the answers that read it, or did."""
+        self._retired: list[tuple[Bytes, list[RequestHandle]]] = []
+        """Retired value buffers, each with the pull responses that may still read it."""
         self._agreement = AgreementMeter()
         self.before_change: Callable[[int], None] = lambda key: None
-        """Told of a shard whose values, or what its rule remembers, are about to change."""
+        """Called with a shard's key before its values or optimizer state change."""
 
     def add(self, shard: Shard, rule: Rule) -> None:
-        """Hold a shard; its values are the rule's."""
-        state = _Held(shard, rule, rule.accumulator(), presence=bytearray(len(shard.pieces)))
+        """Add a shard, with the rule's current values."""
+        state = _ShardData(shard, rule, rule.accumulator(), presence=bytearray(len(shard.pieces)))
         if not self._channel.shares_memory:
-            self._settle_in(state)
+            self._allocate_values(state)
         self._states[shard.key] = state
-        self._watch()
+        self._update_agreement_shards()
 
     @property
     def keys(self) -> Collection[int]:
-        """Keys of the shards that are here, in no order."""
+        """Keys of the shards on this server, unordered."""
         return self._states.keys()
 
     @property
     def newest(self) -> int:
-        """Newest version of any shard that is here, -1 for none."""
+        """Highest version of any shard on this server, -1 for none."""
         return self._newest
 
     def totals(self, codec: str) -> list[Accumulator]:
-        """The accumulators of the shards under a codec rule."""
+        """Return the accumulators of the shards with this codec rule."""
         return [state.total for state in self._states.values() if state.shard.codec == codec]
 
     # --- frames ------------------------------------------------------------------------------------
 
     def frame(self, header: PushHeader, head: bytes, message: Message, *, shape: FrameShape) -> Frame:
-        """Check a frame of a shard that is here, and cut it up.
-
-        Raises:
-            ProtocolError: its sizes do not fit the shard, or its checksum does not fit its payload.
-        """
-        payload = message.body
+        """Parse and count a frame of a shard on this server; see `parse_frame`."""
         if self._replies is not None:
             self._replies.note_push(header)
         if header.kind is Kind.ASK:
             message.release()
             return Frame(header=header, head=head, options=(), presence=b"", message=message)
-        whole = self._states[header.key].shard.num_bytes
-        encoded = header.codec is not Codec.NONE and header.kind is Kind.GRADIENT
-        fits = header.payload_bytes <= whole if encoded else header.payload_bytes == whole
-        if header.payload_bytes != payload.size or not fits:
-            raise self._refused(
-                header,
-                f"{payload.size} payload bytes of codec {header.codec.name.lower()}, header says"
-                f" {header.payload_bytes}, need {'at most ' if encoded else ''}{whole}; run the same plan on every"
-                " rank",
-            )
-        if header.checksum and checksum(payload) != header.checksum:
-            raise self._refused(
-                header, "its checksum does not fit its payload; look for faulty memory or network hardware"
-            )
-        options, presence = shape.unpack_meta(head[HEADER_BYTES:])
+        raw_bytes = self._states[header.key].shard.num_bytes
+        frame = parse_frame(header, head, message, shape=shape, raw_bytes=raw_bytes, rank=self._channel.rank)
         if header.kind is Kind.GRADIENT:
-            self._stats.count_push(header, raw_bytes=whole)
-            self._meter.arrived(header.key, whole)
-        return Frame(header=header, head=head, options=options, presence=presence, message=message)
+            self._stats.count_push(header, raw_bytes=raw_bytes)
+            self._meter.arrived(header.key, raw_bytes)
+        return frame
 
-    def hand_on(self, frame: Frame, shard: Shard) -> None:
-        """A frame that was counted here goes to another server with its shard, and counts there."""
+    def uncount(self, frame: Frame, shard: Shard) -> None:
+        """Undo the counts of a frame that migrates with its shard; the new server counts it."""
         self._stats.count_push(frame.header, raw_bytes=shard.num_bytes, times=-1)
         self._meter.arrived(shard.key, shard.num_bytes, times=-1)
 
-    def _refused(self, header: PushHeader, got: str) -> ProtocolError:
-        return ProtocolError(
-            f"cannot accept a push of shard {header.key} from rank {header.sender}: {got}",
-            rank=self._channel.rank,
-            key=header.key,
-            op="push",
-        )
-
     def load(self, action: Load) -> None:
-        """Take values from a worker."""
+        """Load a shard's values from a worker's frame."""
         self.before_change(action.key)
         state, frame = self._states[action.key], action.token
         values = frame.payload.view(state.shard.dtype)
         if self._channel.shares_memory:
             state.rule.adopt(values)
         else:
-            self._leave_to_readers(state)
+            self._copy_on_write(state)
             state.rule.load(values)
         frame.message.release()
-        self._note(state, action.version)
+        self._set_version(state, action.version)
 
     def accumulate(self, action: Accumulate) -> None:
         """Add a payload to the open window."""
@@ -260,17 +191,17 @@ class ShardStore:
         self._agreement.add(header, frame.payload)
 
     def close(self, action: Close) -> None:
-        """Update the shard; a window without weight only counts on."""
+        """Update the shard. A window without weight only advances the version."""
         state = self._states[action.key]
         began_s = time.monotonic()
         self._stats.num_windows += 1
-        self._owed.pop(action.key, None)
+        self._restored_residuals.pop(action.key, None)
         agreement = self._agreement.close(action.key)
         if agreement is not None:
             self._meter.compared(agreement)
         if action.total_weight > 0:
             self.before_change(action.key)
-            self._leave_to_readers(state)
+            self._copy_on_write(state)
             gradient = state.total.mean(action.total_weight)
             width = self._num_options[state.shard.part]
             rows = [state.options[at : at + width] for at in range(0, len(state.options), width)]
@@ -287,11 +218,11 @@ class ShardStore:
         self._free_pending(state)
         state.window_bytes, state.is_new = 0, True
         state.presence = bytearray(len(state.shard.pieces))
-        self._note(state, action.version)
+        self._set_version(state, action.version)
         self._channel.timeline.add("apply", began_s, what=f"shard {action.key}")
 
     def reply(self, action: Reply) -> None:
-        """Send the values to those who wait for them."""
+        """Send the values to the workers that wait for them."""
         state = self._states[action.key]
         values = state.rule.values[:0] if action.kind is Kind.INIT else state.rule.values
         predicted, state.predicted = state.predicted, None
@@ -316,17 +247,17 @@ class ShardStore:
         state.is_new = False
 
     def refuse(self, action: Refuse) -> None:
-        """Free a frame without use."""
+        """Release a frame unused."""
         header = action.token.header
         if header.kind is Kind.GRADIENT:
             self._stats.num_refused += 1
             self._stats.refused_weight += header.weight
         quiet = action.dropped_in_a_row > 0 or math.isclose(header.weight, 0.0)
         level = logging.DEBUG if quiet else logging.WARNING
-        logger.log(level, "refused a push of shard %d from rank %d: %s", header.key, header.sender, action.reason)
+        logger.log(level, "rejected a push of shard %d from rank %d: %s", header.key, header.sender, action.reason)
         if action.dropped_in_a_row in _WARN_DROPPED:
             logger.warning(
-                "nothing that rank %d pushed counted any more: its last %d pushes were dropped, the last for %s; raise"
+                "rank %d no longer contributes to training: its last %d pushes were dropped, the last for %s; raise"
                 " staleness.cap, or set staleness.over_cap to clamp",
                 header.sender,
                 action.dropped_in_a_row,
@@ -335,7 +266,7 @@ class ShardStore:
         action.token.message.release()
 
     def settle(self) -> None:
-        """Decode what this turn brought and no window has closed on, so that its memory is free for the next."""
+        """Decode the pending payloads of open windows, which frees their receive buffers for the next pushes."""
         for state in self._states.values():
             if state.pending:
                 began_s = time.monotonic()
@@ -343,25 +274,25 @@ class ShardStore:
                 self._free_pending(state)
                 self._channel.timeline.add("apply", began_s, what=f"a sum of shard {state.shard.key}")
 
-    # --- what the optimizer remembers --------------------------------------------------------------
+    # --- optimizer state ---------------------------------------------------------------------------
 
     def shard(self, key: int) -> Shard:
-        """A shard as it is cut."""
+        """Return the layout of a shard."""
         return self._states[key].shard
 
     def values(self, key: int) -> Array:
-        """The parameters of a shard, as they are until the next update."""
+        """Return the parameters of a shard, valid until the next update."""
         return self._states[key].rule.values
 
     def memory(self, key: int) -> Mapping[str, Array]:
-        """What the rule of a shard remembers; the arrays are its own, as they are until the next update."""
+        """Return the optimizer state of a shard without copying it, valid until the next update."""
         return self._states[key].rule.state()
 
     def remember(self, key: int, arrays: Mapping[str, Array]) -> None:
-        """Let the rule of a shard go on from what another one remembered.
+        """Replace the optimizer state of a shard.
 
         Raises:
-            ProtocolError: an array does not fit the shard; nothing was changed.
+            ProtocolError: an array does not match the shard; nothing was changed.
         """
         self.before_change(key)
         self._states[key].rule.restore(arrays)
@@ -375,38 +306,38 @@ class ShardStore:
         owed: Mapping[str, Array] = MappingProxyType({}),
         version: int,
     ) -> None:
-        """Let a shard go on from another state; ``owed`` are residuals of a checkpoint, by name, for who asks."""
+        """Replace a shard's values and optimizer state. ``owed`` holds a checkpoint's residuals by name."""
         self.before_change(key)
         state = self._states[key]
-        self._leave_to_readers(state)
+        self._copy_on_write(state)
         state.rule.load(values)
         state.rule.restore(memory)
         self._reset_replies(key)
-        self._owed[key] = {name: residual for name, residual in owed.items() if residual.any()}
-        self._note(state, version)
+        self._restored_residuals[key] = {name: residual for name, residual in owed.items() if residual.any()}
+        self._set_version(state, version)
 
     def owed(self, key: int, name: str = "owed") -> dict[str, Array]:
-        """Until the first update, a residual of the checkpoint that the job resumed from; ``owed`` is their sum."""
-        return {name: self._owed[key][name]} if name in self._owed.get(key, {}) else {}
+        """Return a residual of the resumed checkpoint, until the first update. The name ``owed`` selects their sum."""
+        return {name: self._restored_residuals[key][name]} if name in self._restored_residuals.get(key, {}) else {}
 
     def deposit_residuals(self, key: int, residuals: Mapping[str, Array]) -> None:
-        """Keep residuals of the two-hop exchange, by name, for the next checkpoint."""
+        """Store named residuals of the two-hop exchange for the next checkpoint."""
         self.before_change(key)
-        self._deposited.setdefault(key, {}).update(residuals)
+        self._uploaded_residuals.setdefault(key, {}).update(residuals)
 
     def take_residuals(self, key: int) -> dict[str, Array]:
-        """Those that were deposited; they are kept no longer."""
-        return self._deposited.pop(key, {})
+        """Remove and return the stored residuals."""
+        return self._uploaded_residuals.pop(key, {})
 
-    # --- moving ------------------------------------------------------------------------------------
+    # --- migration ---------------------------------------------------------------------------------
 
     def take_out(self, key: int) -> ShardArrays:
-        """Give up a shard, and all frames of it; its arrays stay as they are until the store is used again."""
+        """Remove a shard and release its frames. The returned arrays are valid until the store is used again."""
         state = self._states.pop(key)
         self._reset_replies(key)
-        self._left.append((state.memory, state.readers))
+        self._retired.append((state.memory, state.readers))
         self._newest = max((each.version for each in self._states.values()), default=-1)
-        self._watch()
+        self._update_agreement_shards()
         total = state.total.take_sum()
         self._free_pending(state)
         arrays: dict[str, Array] = {_VALUES: state.rule.values}
@@ -422,16 +353,16 @@ class ShardStore:
         )
 
     def put_in(self, shard: Shard, rule: Rule, given: ShardArrays, *, version: int) -> None:
-        """Hold a shard as another server gave it up.
+        """Add a shard that migrated from another server.
 
         Args:
-            shard: as it is here.
-            rule: a new one.
-            given: what `take_out` gave; the arrays are copied.
-            version: of the values, -1: there are none yet.
+            shard: the shard's layout on this server.
+            rule: a new optimizer for it.
+            given: the result of `take_out`; its arrays are copied.
+            version: version of the values, -1 if there are none yet.
 
         Raises:
-            ProtocolError: an array is missing, unknown or does not fit; nothing was changed.
+            ProtocolError: an array is missing, unknown or does not match; nothing was changed.
         """
         arrays = dict(given.arrays)
         values, total = arrays.pop(_VALUES, None), arrays.pop(_SUM, None)
@@ -439,61 +370,61 @@ class ShardStore:
         fits = values is not None and (values.shape, values.dtype) == (rule.values.shape, rule.values.dtype)
         if values is None or not fits or stray or len(given.presence) != len(shard.pieces):
             raise ProtocolError(
-                f"cannot take over shard {shard.key}: got {sorted(given.arrays)} and {len(given.presence)} marks of"
-                f" presence, need values of {shard.numel} {shard.dtype} and {len(shard.pieces)} marks; run the same"
+                f"cannot take over shard {shard.key}: got {sorted(given.arrays)} and {len(given.presence)} presence"
+                f" flags, need values of {shard.numel} {shard.dtype} and {len(shard.pieces)} flags; run the same"
                 " hpcps on every rank",
                 rank=self._channel.rank,
                 key=shard.key,
                 op="move",
             )
-        state = _Held(shard, rule, rule.accumulator())
+        state = _ShardData(shard, rule, rule.accumulator())
         if total is not None:
             state.total.put_sum(total)
         rule.restore({name[len(_RULE) :]: array for name, array in arrays.items()})
         rule.load(values)
         if not self._channel.shares_memory:
-            self._settle_in(state)
+            self._allocate_values(state)
         state.presence = bytearray(bool(mark) for mark in given.presence)
         state.options, state.options_clock = tuple(given.options), given.options_clock
         state.window_bytes = given.window_bytes
         self._states[shard.key] = state
-        self._watch()
-        self._note(state, version)
+        self._update_agreement_shards()
+        self._set_version(state, version)
 
-    # --- inside ------------------------------------------------------------------------------------
+    # --- internals ---------------------------------------------------------------------------------
 
     def _reset_replies(self, key: int) -> None:
         if self._replies is not None:
             self._replies.reset(key)
 
-    def _watch(self) -> None:
+    def _update_agreement_shards(self) -> None:
         self._agreement.watch(state.shard for state in self._states.values())
 
-    def _settle_in(self, state: _Held) -> None:
-        """Let the values lie where other ranks can read them: in memory that nobody reads any more, or new."""
+    def _allocate_values(self, state: _ShardData) -> None:
+        """Move the values to a buffer that other ranks can read: a retired one without readers, or a new one."""
         num_bytes = state.shard.num_bytes
         size = -(-num_bytes // _PAGE_BYTES) * _PAGE_BYTES
-        for at, (memory, readers) in enumerate(self._left):
+        for at, (memory, readers) in enumerate(self._retired):
             if memory.size == size and all(handle.done for handle in readers):
-                state.memory = self._left.pop(at)[0]
+                state.memory = self._retired.pop(at)[0]
                 break
         else:
             state.memory = self._channel.allocate(size)
         state.rule.move_to(state.memory[:num_bytes].view(state.shard.dtype))
 
-    def _note(self, state: _Held, version: int) -> None:
+    def _set_version(self, state: _ShardData, version: int) -> None:
         state.version = version
         self._newest = max(self._newest, version)
 
-    def _leave_to_readers(self, state: _Held) -> None:
-        """Before an update: whoever still reads the values keeps them as they are, and the shard goes on in a copy."""
+    def _copy_on_write(self, state: _ShardData) -> None:
+        """Before an update, move the shard to another buffer if pull responses still read the current one."""
         readers = [handle for handle in state.readers if not handle.done]
         state.readers = []
         if readers:
-            self._left.append((state.memory, readers))
-            self._settle_in(state)
+            self._retired.append((state.memory, readers))
+            self._allocate_values(state)
 
-    def _free_pending(self, state: _Held) -> None:
+    def _free_pending(self, state: _ShardData) -> None:
         for frame in state.pending:
             frame.message.release()
         state.pending.clear()

@@ -1,11 +1,10 @@
-"""The server's half of the protocol: which push counts, how much, and when a shard moves on.
+"""The server's state machine: decides which pushes count, with what weight, and when a shard is updated.
 
-Refuses to hold arrays or read a clock: headers and times go in, actions come out. A shard has at most
-one push of each group in its window. A group that comes round again before the window closed either
-closes it (quorum reached: the others are the late ones) or waits, and so is held back by what it may have
-under way. Every push is answered once: when its window closes, or when it is refused. A shard may go to
-another server at any time (`hand_over`, `take_over`): what counts, what is a duplicate and who waits for an
-answer goes with it.
+It holds no arrays and reads no clock: headers and times go in, actions come out. A shard's window holds at most one
+push per group. If a group pushes again before the window closes, it either closes the window (the quorum is reached and
+the others are late) or waits, throttled by its limit on pushes in flight. Every push gets one response: when its window
+closes, or when it is rejected. A shard may migrate at any time (`hand_over`, `take_over`), together with its window,
+its duplicate detection and its pending responses.
 """
 
 from __future__ import annotations
@@ -22,25 +21,25 @@ from hpcps.protocol.messages import Kind, PushHeader
 from hpcps.server.actions import Accumulate, Action, Close, Load, Refuse, Reply, Token
 from hpcps.server.arrivals import GroupCounts, Paces
 from hpcps.server.key_state import KeyState
-from hpcps.server.shard_state import ShardState, Window, taken
+from hpcps.server.shard_state import ShardState, Window, restore_shard_state
 
 __all__ = ["ServerProtocol"]
 
 
 class ServerProtocol:
-    """State of one server's shards.
+    """The protocol state of one server's shards.
 
     Args:
         shards: the shards that this server holds.
-        window: when windows close.
-        staleness: what late pushes count.
-        num_workers: workers of the job; there are no more groups than that.
-        adaptive: optimizers that are scale-free in the gradient, so that a decay acts on the learning rate.
+        window: decides when windows close.
+        staleness: decides the weight of stale pushes.
+        num_workers: number of workers, an upper bound on the number of groups.
+        adaptive: indices of the optimizers that are invariant to gradient scale; decay scales their learning rate.
 
     Attributes:
-        num_queued: frames that have come and are still to be told of; the runtime keeps it. Nothing closes early
-            while there are some, and ``next_deadline_s`` is then due at once.
-        counts: what became of each group's pushes, by generation and group.
+        num_queued: received frames not yet passed to `on_push`; set by the runtime. While it is positive no window
+            closes early, and ``next_deadline_s`` is due immediately.
+        counts: outcomes of the pushes, by generation and group.
     """
 
     def __init__(
@@ -61,29 +60,29 @@ class ServerProtocol:
         self._since_clock = 1
         self._num_groups = 0
         self._ended: dict[tuple[int, int], int] = {}
-        """By optimizer and group."""
+        """Last clock before the end of data, by optimizer index and group."""
         self._ended_ahead: dict[tuple[int, int, int], int] = {}
-        """By generation, optimizer and group."""
-        self._guard_level = 0
+        """The same for future generations, by generation, optimizer index and group."""
+        self._sync_level = 0
         self.num_queued = 0
         self.counts: dict[tuple[int, int], GroupCounts] = {}
 
     def version(self, key: int) -> int:
-        """Version of a shard, -1 before its first values."""
+        """Return the version of a shard, -1 before its initial values."""
         return self._keys[key].version
 
     def holds(self, key: int) -> bool:
-        """True while the shard is here."""
+        """Return whether the shard is on this server."""
         return key in self._keys
 
     @property
     def next_deadline_s(self) -> float | None:
-        """When ``on_timer`` wants to be called, None for never."""
+        """When `on_timer` must be called next, or None."""
         deadlines = [state.window.deadline_s for state in self._keys.values() if state.window.deadline_s is not None]
         return min(deadlines, default=None)
 
     def on_push(self, header: PushHeader, token: Token, *, now_s: float) -> list[Action]:
-        """A frame has arrived."""
+        """Handle a received frame."""
         key = header.key
         state = self._keys.get(key)
         if state is None:
@@ -94,7 +93,7 @@ class ServerProtocol:
         if header.kind is Kind.INIT:
             return self._load(state, header, token)
         if state.version < 0:
-            return [Refuse(key, token, "no first values yet")]
+            return [Refuse(key, token, "no initial values yet")]
         if header.kind is Kind.ASK:
             return [Reply(key, state.version, ((header.sender, header.clock),), Kind.ASK)]
         if not 0 < header.num_groups <= self._num_workers:
@@ -119,40 +118,40 @@ class ServerProtocol:
         return actions
 
     def _take(self, state: ShardState, header: PushHeader, token: Token, *, now_s: float) -> list[Action]:
-        """The next push of a group: into the window, or held until there is a new one."""
+        """Admit a group's next push to the window, or hold it for the next window."""
         actions: list[Action] = []
         state.received[header.group] = header.clock
-        state.paces.came(header.group, now_s=now_s)
+        state.paces.note_push(header.group, now_s=now_s)
         if header.group in state.window.groups or any(each.group == header.group for each, _ in state.held):
             state.held.append((header, token))
         else:
             actions += self._admit(state, header, token, now_s=now_s)
-        return actions + self._settle(state, now_s=now_s)
+        return actions + self._close_due(state, now_s=now_s)
 
     def on_timer(self, *, now_s: float) -> list[Action]:
-        """Time has passed: close what is due."""
-        return [action for state in self._keys.values() for action in self._settle(state, now_s=now_s)]
+        """Close the windows that are due."""
+        return [action for state in self._keys.values() for action in self._close_due(state, now_s=now_s)]
 
     def set_sync_level(self, level: int, *, now_s: float) -> list[Action]:
-        """How close to sync windows have to be from now on, see ``policy.window``: those that are due now close."""
-        self._guard_level = level
+        """Set how close to synchronous windows must be (see ``policy.window``), and close those that are now due."""
+        self._sync_level = level
         return self.on_timer(now_s=now_s)
 
     def on_end_of_data(self, group: int, clock: int, *, generation: int, now_s: float, part: int = 0) -> list[Action]:
-        """A group sends nothing of an optimizer after ``clock`` until a later push says otherwise: wait no longer."""
+        """Stop waiting for a group's pushes of optimizer ``part`` after ``clock``, until it pushes again."""
         self._note_end(generation, part, group, clock)
         return self.on_timer(now_s=now_s) if generation == self.generation else []
 
     def renew(self, key: int) -> int:
-        """A shard has other values now, while nobody pushes; returns their version, newer than first values."""
+        """Return a new version, above the initial one, for values that were replaced while no worker pushes."""
         self._keys[key].version = max(self._keys[key].version, 0) + 1
         return self._keys[key].version
 
     def hand_over(self, key: int, *, now_s: float) -> tuple[KeyState, list[Token]]:
-        """Give a shard away; it is here no longer.
+        """Remove a shard for migration.
 
         Returns:
-            What the new server must know, and the frames of this shard that wait here: it must get them again.
+            The state for the new server, and the shard's waiting frames, which must be forwarded to it.
         """
         state = self._keys.pop(key)
         window, num_held = state.window, Counter(header.group for header, _ in state.held)
@@ -174,19 +173,19 @@ class ServerProtocol:
             missed_age_s=max(0.0, now_s - missed_since_s) if missed else 0.0,
             offsets_s=list(state.offsets_s),
             staleness=list(state.staleness),
-            owed_frac=state.owed_frac,
+            deficit_frac=state.deficit_frac,
             ended=[list(end) for end in sorted(ended)],
         )
         return given, [token for _, token in state.held] + [state.early[name][1] for name in sorted(state.early)]
 
     def take_over(self, shard: Shard, given: KeyState, *, now_s: float) -> list[Action]:
-        """Hold a shard from now on, as another server left it.
+        """Add a shard that migrated from another server.
 
-        The two may be of different generations. Workers flush before they regroup, so where this server is ahead,
-        all that the old grouping sent is settled, and the groups of the new one begin at its first clock.
+        The two servers may be in different generations. Workers flush before they regroup, so if this server is ahead,
+        all pushes of the old grouping are settled, and the new groups start at their generation's first clock.
 
         Raises:
-            ProtocolError: the shard is here already, or the servers count other groups in one generation.
+            ProtocolError: the shard is already here, or the servers disagree on the number of groups in a generation.
         """
         ahead = given.generation > self.generation
         same = given.generation == self.generation and 0 not in (given.num_groups, self._num_groups)
@@ -203,7 +202,7 @@ class ServerProtocol:
             actions += self._begin(given.generation, given.num_groups, since_clock=given.since_clock, now_s=now_s)
         elif given.generation == self.generation:
             self._num_groups = self._num_groups or given.num_groups
-        state = self._keys[shard.key] = taken(shard, given, now_s=now_s)
+        state = self._keys[shard.key] = restore_shard_state(shard, given, now_s=now_s)
         for generation, group, clock in given.ended:
             self._note_end(generation, shard.part, group, clock)
         if given.generation < self.generation:
@@ -211,23 +210,23 @@ class ServerProtocol:
         return [*actions, *self.on_timer(now_s=now_s)]
 
     def _load(self, state: ShardState, header: PushHeader, token: Token) -> list[Action]:
-        """Values from a worker: the first ones, or those that its script changed by itself between two steps."""
+        """Load a worker's values: the initial ones, or weights that the script modified between two steps."""
         if header.clock < max(state.received.values(), default=0) or state.window.groups:
-            return [Refuse(header.key, token, f"values of clock {header.clock}, and pushes came since")]
-        state.version = state.version + 1 if header.clock else 0  # before the first push all values are the first ones
+            return [Refuse(header.key, token, f"values of clock {header.clock} are older than the last push")]
+        state.version = state.version + 1 if header.clock else 0  # any load before the first push is an initial one
         return [
             Load(header.key, token, state.version),
             Reply(header.key, state.version, ((header.sender, header.clock),), Kind.INIT),
         ]
 
     def _regroup(self, header: PushHeader, *, now_s: float) -> list[Action]:
-        """A new grouping begins with this push, which need not be the first of it: it may have overtaken that."""
+        """Start the generation of this push, which may have overtaken the generation's first push."""
         return self._begin(header.generation, header.num_groups, since_clock=header.since_clock, now_s=now_s)
 
     def _begin(self, generation: int, num_groups: int, *, since_clock: int, now_s: float) -> list[Action]:
-        """A new grouping begins: what the old one left open is closed as it stands.
+        """Start a new generation, and close the windows that the old one left open.
 
-        Workers regroup together, between two steps: all groups' first push of a generation has the same clock.
+        Workers regroup together between two steps, so the first push of every group in a generation has the same clock.
         """
         self.generation, self._num_groups, self._since_clock = generation, num_groups, since_clock
         known, self._ended, self._ended_ahead = self._ended_ahead, {}, {}
@@ -236,7 +235,7 @@ class ServerProtocol:
         return [action for state in self._keys.values() for action in self._restart(state, now_s=now_s)]
 
     def _restart(self, state: ShardState, *, now_s: float) -> list[Action]:
-        """Close what an older grouping left open of a shard; its groups are those of the grouping in force."""
+        """Close a shard's windows from an older generation, and reset it to the current groups."""
         actions: list[Action] = []
         while state.window.groups:
             actions += self._close(state)
@@ -247,7 +246,7 @@ class ServerProtocol:
         return actions
 
     def _note_end(self, generation: int, part: int, group: int, clock: int) -> None:
-        """A group ends after a clock; of two such messages the later clock counts, whichever came last."""
+        """Record a group's end of data. Of two reports the higher clock wins, regardless of arrival order."""
         if generation > self.generation:
             known = self._ended_ahead.get((generation, part, group), 0)
             self._ended_ahead[generation, part, group] = max(known, clock)
@@ -257,10 +256,10 @@ class ServerProtocol:
     def _admit(
         self, state: ShardState, header: PushHeader, token: Token, *, now_s: float, waited: bool = False
     ) -> list[Action]:
-        """Let a push into the window, unless it is too stale; one that waited here for its turn tells of no arrival."""
+        """Admit a push unless it is too stale. A push that ``waited`` here records no arrival offset."""
         counts = self.counts.setdefault((header.generation, header.group), GroupCounts())
         staleness = state.version - header.base_version
-        alone = self._num_groups == 1  # late against nobody
+        alone = self._num_groups == 1  # no other group to compare with
         usual = staleness if alone else statistics.median_low(state.staleness or [0])
         decision = self._staleness_policy.decide(staleness, usual=usual)
         if not decision.accept:
@@ -276,15 +275,15 @@ class ServerProtocol:
             state.offsets_s.append(offset_s)
         counts.let_in(decision.factor, late=late)
         state.staleness.append(staleness)
-        factor = decision.factor + state.repay(header.share_frac, lost_frac=1.0 - decision.factor)
+        factor = decision.factor + state.credit(header.share_frac, lost_frac=1.0 - decision.factor)
         window.groups[header.group] = (header.sender, header.clock)
         window.weight += header.weight
         window.decayed += header.weight * factor
         window.share_frac += header.share_frac
         return [Accumulate(header.key, token, header.weight * factor, staleness, offset_s, late)]
 
-    def _settle(self, state: ShardState, *, now_s: float) -> list[Action]:
-        """Close the window if it is due, let held pushes in, and again."""
+    def _close_due(self, state: ShardState, *, now_s: float) -> list[Action]:
+        """Close the window and admit held pushes, repeatedly while a window is due."""
         actions: list[Action] = []
         while state.window.groups:
             decision = self._window_policy.decide(self._facts(state, now_s=now_s))
@@ -296,7 +295,7 @@ class ServerProtocol:
         return actions
 
     def _drain(self, state: ShardState, *, now_s: float) -> list[Action]:
-        """Let held pushes into the new window, in order of arrival, one a group."""
+        """Admit held pushes to the new window in arrival order, one per group."""
         actions: list[Action] = []
         waiting, state.held = state.held, deque()
         for header, token in waiting:
@@ -332,11 +331,11 @@ class ServerProtocol:
             slowest_s=slowest_s,
             num_queued=self.num_queued,
             lapped=any(header.group in state.window.groups for header, _ in state.held),
-            level=self._guard_level,
+            level=self._sync_level,
         )
 
     def _live(self, state: ShardState) -> list[int]:
-        """Groups in the window, and groups that still owe a push."""
+        """Return the groups that are in the window or still expected to push."""
         return [
             group
             for group in range(self._num_groups)

@@ -1,4 +1,4 @@
-"""Counts of one server since the start. Over all servers, what was pushed is what was applied or refused."""
+"""Cumulative counters of one server. Summed over all servers, every push is either applied or rejected."""
 
 from __future__ import annotations
 
@@ -17,12 +17,13 @@ __all__ = ["ServerStats"]
 logger = logging.getLogger(__name__)
 
 COST_BIAS = 0.05
-"""A larger distance between the mean cost of what was pushed and of what was applied is worth a warning."""
+"""Warn if the mean sample cost of applied gradients differs from that of pushed gradients by more than this fraction.
+"""
 
 
 @dataclass(slots=True, kw_only=True)
 class ServerStats:
-    """Counts; a push counts where the shard is, not where it was sent on."""
+    """The counters. A forwarded push counts only on the server that holds its shard."""
 
     num_pushes: int = 0
     num_windows: int = 0
@@ -30,27 +31,27 @@ class ServerStats:
     num_skipped: int = 0
     payload_bytes: int = 0
     raw_bytes: int = 0
-    """What the payloads would have been without a codec."""
+    """Uncompressed size of the payloads."""
     pushed_weight: float = 0.0
     applied_weight: float = 0.0
     refused_weight: float = 0.0
     pushed_cost: float = 0.0
-    """Weight times cost of a sample, over all pushes."""
+    """Sum of weight times sample cost over all pushes."""
     counted_weight: float = 0.0
-    """Weight times what staleness left of it, over all pushes let into windows."""
+    """Sum of the weights after staleness decay over all admitted pushes."""
     counted_cost: float = 0.0
-    """The same times cost of a sample."""
+    """The same sum, weighted by sample cost."""
     staleness_sum: int = 0
     staleness_max: int = 0
     queue_max: int = 0
     num_moves: int = 0
-    """Shards given to other servers."""
+    """Shards that migrated to other servers."""
     moved_bytes: int = 0
     num_relayed: int = 0
-    """Frames sent on to where their shard is."""
+    """Frames forwarded to their shard's new server."""
 
     def count_push(self, header: PushHeader, *, raw_bytes: int, times: int = 1) -> None:
-        """A gradient came; -1 times: it goes on to another server and counts there."""
+        """Count a received gradient; ``times=-1`` undoes that for one that is forwarded."""
         self.num_pushes += times
         self.pushed_weight += times * header.weight
         self.pushed_cost += times * header.weight * header.sample_cost
@@ -59,16 +60,16 @@ class ServerStats:
 
     @property
     def cost_bias(self) -> float:
-        """Mean cost of a sample as applied over that as pushed, less 1: below 0 where costly samples count less.
+        """Ratio of the mean sample cost applied to that pushed, minus 1; negative if costly samples are underweighted.
 
-        0 where all samples cost the same, or nothing was applied.
+        It is 0 if all samples cost the same or nothing was applied.
         """
         if not (self.pushed_cost > 0 and self.counted_weight > 0):
             return 0.0
         return self.counted_cost / self.counted_weight * self.pushed_weight / self.pushed_cost - 1.0
 
     def count_applied(self, header: PushHeader, *, staleness: int, weight: float) -> None:
-        """A gradient was let into a window, with what staleness left of its weight."""
+        """Count an admitted gradient; ``weight`` is its weight after staleness decay."""
         self.counted_weight += weight
         self.counted_cost += weight * header.sample_cost
         self.staleness_sum += staleness
@@ -76,22 +77,22 @@ class ServerStats:
         self.applied_weight += header.weight
 
     def write(self, events: EventLog, *, counts: Mapping[tuple[int, int], GroupCounts]) -> None:
-        """Tell the counts as an event.
+        """Write the counters as an event.
 
         Args:
-            events: where it goes.
-            counts: what became of each group's pushes, by generation and group.
+            events: the event log.
+            counts: outcomes of the pushes, by generation and group.
         """
         if self.payload_bytes != self.raw_bytes:
             logger.info(
-                "%d pushes brought %s for %s of gradients",
+                "%d pushes carried %s for %s of gradients",
                 self.num_pushes,
                 format_bytes(self.payload_bytes),
                 format_bytes(self.raw_bytes),
             )
         if abs(self.cost_bias) > COST_BIAS:
             logger.warning(
-                "costly samples count %.1f %% %s than they should: batches that take longer come late; raise"
+                "costly samples count %.1f %% %s than they should: slower batches arrive late; raise"
                 " window.quorum_frac or set staleness.decay to none",
                 100 * abs(self.cost_bias),
                 "less" if self.cost_bias < 0 else "more",

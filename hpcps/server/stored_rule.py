@@ -1,4 +1,4 @@
-"""What stands in for an optimizer that runs on the workers alone: it keeps a shard's state for checkpoints."""
+"""A placeholder for an optimizer that runs only on the workers. It stores a shard's state for checkpoints."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ __all__ = ["StoredRule", "stored_spec", "stored_unless"]
 
 
 class StoredRule(Rule):
-    """Holds values and optimizer state, and cannot step.
+    """Holds values and optimizer state, but cannot step.
 
     Args:
-        shard: what it holds.
-        why_not: the error for whoever wants it to step.
+        shard: the shard to hold.
+        why_not: the error message that `step` raises.
     """
 
     adaptive = False
@@ -49,12 +49,12 @@ class StoredRule(Rule):
 
 
 def stored_spec(kind: str, num_groups: int) -> RuleSpec:
-    """The spec of an optimizer that servers cannot run: it has a name and no options."""
+    """Return the spec of an optimizer that servers cannot run: a name without options."""
     return RuleSpec(kind=kind, option_names=(), options=((),) * num_groups, flags=((),) * num_groups)
 
 
 def stored_unless(make: Callable[[], Rule], shard: Shard, spec: RuleSpec) -> Rule:
-    """The optimizer that a function makes, so that the job can still move it here; where it cannot, a stored one."""
+    """Return ``make()``, so that the job can still move the optimizer here, or a `StoredRule` if it is unsupported."""
     try:
         return make() if spec.option_names else StoredRule(shard, f"cannot run {spec.kind} on servers")
     except ProtocolError as error:

@@ -1,1 +1,1 @@
-"""Bytes between ranks, by MPI or inside one process. Knows no roles, and loads nothing heavy on import."""
+"""Moves bytes between ranks, over MPI or within one process. Has no notion of roles and no heavy imports."""

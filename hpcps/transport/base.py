@@ -1,9 +1,9 @@
-"""What an exchange needs of a transport: messages, streams, collectives and shared memory.
+"""The transport interface: messages, streams, collectives and shared memory.
 
-A *letter* describes itself and may come at any time. A *stream* carries bare buffers in order between two ranks that
-both know what comes next, so each buffer costs one message and arrives where it is needed.
+A *message* is self-describing and may arrive at any time. A *stream* carries raw buffers in order between two ranks
+that both know what comes next, so each buffer costs one MPI message and is received in place.
 
-Callbacks run on the transport's progress thread. Methods are for that thread unless they say otherwise.
+Callbacks run on the progress thread. Methods must be called from that thread unless they say otherwise.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ __all__ = ["NO_BYTES", "Array", "Bytes", "Done", "Message", "Place", "Transport"
 Array: TypeAlias = npt.NDArray[Any]
 Bytes: TypeAlias = npt.NDArray[np.uint8]
 Done: TypeAlias = Callable[[float], None]
-"""Told when the body of a letter may be changed again, with the time at which it had begun to leave."""
+"""Called when the body of a message may be reused, with the time at which its send started."""
 
 NO_BYTES: Bytes = np.empty(0, np.uint8)
 
 
 class Place(NamedTuple):
-    """Where something lies: in which segment of which process, and from which byte on."""
+    """A location in shared memory: process id, segment and byte offset."""
 
     process: int
     segment: int
@@ -37,19 +37,19 @@ class Place(NamedTuple):
 
 
 class Message:
-    """What came from another rank: a head, and a body that stays as it is until ``release``.
+    """A received message. Its body stays valid until ``release``.
 
     Args:
         source: world rank of the sender.
-        head: its text.
-        body: its bytes, which may lie in the sender's memory.
-        on_release: gives the body's memory back.
+        head: the header bytes.
+        body: the payload, possibly a view of the sender's shared memory.
+        on_release: frees the body.
 
     Attributes:
-        began_s: when a body that had to be sent began to come, 0 for any other.
+        began_s: when the receive of the body started; 0 for inline and shared-memory bodies.
     """
 
-    __slots__ = ("_holders", "began_s", "body", "head", "on_release", "source")
+    __slots__ = ("_refcount", "began_s", "body", "head", "on_release", "source")
 
     def __init__(self, source: int, head: bytes, body: Bytes, on_release: Callable[[], None] | None = None) -> None:
         self.source = source
@@ -57,91 +57,87 @@ class Message:
         self.body = body
         self.on_release = on_release
         self.began_s = 0.0
-        self._holders = 1
+        self._refcount = 1
 
     def hold(self, times: int) -> None:
-        """So many more will call ``release``."""
-        with _holding:
-            self._holders += times
+        """Add references; each needs its own ``release``."""
+        with _refcount_lock:
+            self._refcount += times
 
     def release(self) -> None:
-        """The body is not needed any more; any thread."""
-        with _holding:
-            self._holders -= 1
-            is_free = self._holders == 0
+        """Drop one reference to the body. Thread-safe."""
+        with _refcount_lock:
+            self._refcount -= 1
+            is_free = self._refcount == 0
         if is_free and self.on_release is not None:
             self.on_release()
 
 
-_holding = threading.Lock()
+_refcount_lock = threading.Lock()
 
 
 class Transport(abc.ABC):
-    """One rank's end.
-
-    Args:
-        rank: world rank.
-    """
+    """The transport endpoint of one world rank."""
 
     def __init__(self, rank: int) -> None:
         self.rank = rank
         self.handlers: dict[Tag, Callable[[Message], None]] = {}
-        """Who takes the letters of each tag; set before the first one can come."""
+        """Message handler for each tag; register it before the first such message can arrive."""
 
     @abc.abstractmethod
     def memory_of(self, rank: int) -> int:
-        """A number that is the same for ranks that can map each other's memory, and for no others. Any thread."""
+        """Return an id that ranks have in common exactly if they can map each other's memory. Thread-safe."""
 
     def stated_bytes_per_s(self, senders: Sequence[int] = ()) -> float:
-        """Rate at which this rank would receive from some others, where nothing real can be measured; else 0."""
+        """Return the declared receive bandwidth from ``senders`` of a simulated transport; 0 if it must be measured."""
         return 0.0
 
     @abc.abstractmethod
     def call(self, function: Callable[[], None], *, when: Callable[[], bool] | None = None) -> None:
-        """Run a function on the progress thread, once a condition holds. Any thread; in order but for ``when``."""
+        """Run ``function`` on the progress thread once ``when`` holds, else in call order. Thread-safe."""
 
     @abc.abstractmethod
     def send(
         self, rank: int, tag: Tag, head: bytes, body: Bytes = NO_BYTES, done: Done | None = None, *, turn: int = 0
     ) -> None:
-        """Send a letter to another rank; those of one pair and tag arrive in order.
+        """Send a message to another rank. Messages with the same sender, receiver and tag arrive in order.
 
         Args:
-            rank: another rank.
-            tag: what it is for.
-            head: its text.
-            body: contiguous; it stays as it is until ``done`` is called.
-            done: called when the body may be changed again.
-            turn: of large bodies that wait, the one with the lowest leaves first.
+            rank: the receiver.
+            tag: selects the receiver's handler.
+            head: the header bytes.
+            body: contiguous; must not change until ``done`` is called.
+            done: called when the body may be reused.
+            turn: priority among queued large bodies; the lowest is sent first.
         """
 
     @abc.abstractmethod
     def write(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[], None] | None = None) -> None:
-        """Queue a buffer for another rank's next read; lower streams leave first. ``done``: it has been taken."""
+        """Queue a buffer for the peer's next read; lower streams go first. Call ``done`` once it is received."""
 
     @abc.abstractmethod
     def read(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[int], None]) -> None:
-        """Take another rank's next write, which is no longer than the buffer; ``done`` is told its bytes."""
+        """Receive the peer's next write, which must fit the buffer, and call ``done`` with its size in bytes."""
 
     @abc.abstractmethod
     def cancel_reads(self, stream: Stream) -> None:
-        """Withdraw all reads of a stream; nothing is on its way to them."""
+        """Cancel all posted reads of a stream. No write to them may be in flight."""
 
     @abc.abstractmethod
     def limit_writes(self, num_bytes: int) -> None:
-        """Keep about so many bytes of writes in flight; the others wait at this rank."""
+        """Limit the writes in flight to about ``num_bytes``; further writes queue at this rank."""
 
     @abc.abstractmethod
     def reduce(self, buffer: Array, done: Callable[[], None], *, root: int | None = None) -> None:
-        """Sum floats in place over this worker's group, for all members or for one (a world rank).
+        """Sum floats in place over this worker's group: all-reduce, or reduce to the world rank ``root``.
 
-        Collective: the members begin their sums in the same order.
+        Collective: all members start their reductions in the same order.
         """
 
     @abc.abstractmethod
     def share(self, num_bytes: int) -> tuple[Bytes, Place]:
-        """Zeros that the ranks with this rank's ``memory_of`` can map, and where they are. Any thread."""
+        """Allocate zeroed memory that ranks with the same ``memory_of`` can map, and locate it. Thread-safe."""
 
     @abc.abstractmethod
     def attach(self, place: Place, num_bytes: int) -> Bytes:
-        """What another rank shared, to read and to write. Any thread."""
+        """Map memory that another rank shared, for reading and writing. Thread-safe."""

@@ -1,4 +1,4 @@
-"""Large buffers go in pieces: a count of MPI holds 2**31 - 1, and some of its collectives take less."""
+"""Splits large buffers into pieces: MPI counts end at 2**31 - 1, and some collectives accept less."""
 
 from __future__ import annotations
 
@@ -9,24 +9,25 @@ from hpcps.transport.tags import Tag
 __all__ = ["PIECE_BYTES", "body_pieces", "pieces"]
 
 PIECE_BYTES = 64 * MiB
-"""Longest piece."""
-_UNASKED_BYTES, _ASKED_BYTES = 60 * KiB, 256 * KiB
-"""Open MPI sends up to 64 KiB over TCP without asking the receiver first."""
-_MOST_UNASKED_BYTES = 4 * MiB
-"""Of one parcel: the receiver's MPI may have to keep them for a while, and they fill the link's queue at once."""
+_EAGER_BYTES, _RENDEZVOUS_BYTES = 60 * KiB, 256 * KiB
+"""Piece sizes of bulk messages. Open MPI's eager limit over TCP is 64 KiB."""
+_MAX_EAGER_BODY_BYTES = 4 * MiB
+"""Largest bulk message that is sent eagerly: the receiver's MPI may have to buffer it, and it fills the link's queue.
+"""
 
 
 def pieces(buffer: Array, longest_bytes: int = PIECE_BYTES) -> list[Array]:
-    """A one-dimensional buffer in order, each piece a view of it; one of no elements is one piece."""
+    """Split a one-dimensional buffer into views, in order. An empty buffer gives one piece."""
     step = max(1, longest_bytes // buffer.dtype.itemsize)
     return [buffer[at : at + step] for at in range(0, max(1, buffer.size), step)]
 
 
 def body_pieces(body: Array, tag: Tag) -> list[Array]:
-    """Of a letter, the same for sender and receiver.
+    """Split the body of a message; sender and receiver get the same pieces.
 
-    Parcels cross each other, so theirs are small: what MPI says to let a piece come waits behind all that goes its way.
+    Bulk messages flow in both directions at once, so their pieces are small: a rendezvous acknowledgement queues behind
+    all data that travels in its direction.
     """
     if tag is not Tag.BULK:
         return pieces(body)
-    return pieces(body, _UNASKED_BYTES if body.nbytes <= _MOST_UNASKED_BYTES else _ASKED_BYTES)
+    return pieces(body, _EAGER_BYTES if body.nbytes <= _MAX_EAGER_BODY_BYTES else _RENDEZVOUS_BYTES)

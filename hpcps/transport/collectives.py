@@ -1,4 +1,4 @@
-"""Sums of gradient buckets by MPI's own collectives, on a sub-communicator of the sync group. Progress thread only."""
+"""Reduces gradient buckets with MPI collectives on a communicator of the sync group. Progress thread only."""
 
 from __future__ import annotations
 
@@ -16,22 +16,19 @@ from hpcps.transport.requests import Requests
 
 __all__ = ["Collectives"]
 
-_AT_ONCE = 4
+_MAX_INFLIGHT = 4
 """Collectives in flight: enough to fill the links, few enough for the first bucket to finish first."""
 _PIECE_BYTES = 8 * MiB
 _DATATYPES = {4: MPI.FLOAT, 8: MPI.DOUBLE}
-_COPIES = MPI.get_vendor()[0] == "Open MPI"
-"""For a sum in place it takes a binomial tree, which is 2.5 times slower on 4 hosts."""
+_AVOID_IN_PLACE = MPI.get_vendor()[0] == "Open MPI"
+"""Avoid MPI_IN_PLACE: Open MPI then uses a binomial tree, which is 2.5 times slower on 4 hosts."""
 
 
 class Collectives:
-    """Those of one worker.
-
-    Args:
-        requests: of this rank.
+    """The bucket reductions of one worker.
 
     Attributes:
-        reduced_bytes: all that this rank has given to a collective.
+        reduced_bytes: total bytes that this rank has passed to collectives.
     """
 
     def __init__(self, requests: Requests) -> None:
@@ -40,18 +37,19 @@ class Collectives:
         self._comm: MPI.Comm = MPI.COMM_NULL
         self._members: Sequence[int] = ()
         self._waiting: deque[tuple[Array, int | None, Callable[[], None]]] = deque()
-        self._num_flying = 0
+        self._num_inflight = 0
         self._spare: list[Bytes] = []
 
     @property
-    def moving(self) -> bool:
+    def has_inflight(self) -> bool:
         """True while a collective is in flight."""
-        return self._num_flying > 0
+        return self._num_inflight > 0
 
     def join(self, group: MPI.Comm, members: Sequence[int]) -> None:
-        """Belong to another group, with nothing in flight. Collective over its members, which are in rank order.
+        """Switch to another group while nothing is in flight. Collective over ``members``, given in rank order.
 
-        Buckets get a duplicate: they may wait for a device, so their order among the group's other collectives varies.
+        Buckets use a duplicate communicator: they may wait for a device, so their order relative to the group's other
+        collectives varies.
         """
         self.leave()
         self._comm, self._members = group.Dup(), members
@@ -66,40 +64,40 @@ class Collectives:
         parts = pieces(buffer, _PIECE_BYTES)
         num_left = len(parts)
 
-        def one_less() -> None:
+        def on_complete() -> None:
             nonlocal num_left
             num_left -= 1
             if num_left == 0:
                 done()
 
         self.reduced_bytes += buffer.nbytes
-        self._waiting += ((part, root, one_less) for part in parts)
+        self._waiting += ((part, root, on_complete) for part in parts)
         self._start_waiting()
 
     def _start_waiting(self) -> None:
-        while self._waiting and self._num_flying < _AT_ONCE:
-            self._num_flying += 1
+        while self._waiting and self._num_inflight < _MAX_INFLIGHT:
+            self._num_inflight += 1
             self._start(*self._waiting.popleft())
 
     def _start(self, part: Array, root: int | None, done: Callable[[], None]) -> None:
         own, scratch = [part, _DATATYPES[part.dtype.itemsize]], None
-        place = None if root is None else self._members.index(root)
+        root_index = None if root is None else self._members.index(root)
         source: object = MPI.IN_PLACE
-        if place in (None, self._comm.rank) and _COPIES:
+        if root_index in (None, self._comm.rank) and _AVOID_IN_PLACE:
             scratch = self._spare.pop() if self._spare else np.empty(_PIECE_BYTES, np.uint8)
             copy = scratch[: part.nbytes].view(part.dtype)
             np.copyto(copy, part)
             source = [copy, own[1]]
-        if place is None:
+        if root_index is None:
             request = self._comm.Iallreduce(source, own)
-        elif place == self._comm.rank:
-            request = self._comm.Ireduce(source, own, root=place)
+        elif root_index == self._comm.rank:
+            request = self._comm.Ireduce(source, own, root=root_index)
         else:
-            request = self._comm.Ireduce(own, None, root=place)
-        self._requests.add(request, partial(self._ended, scratch, done))
+            request = self._comm.Ireduce(own, None, root=root_index)
+        self._requests.add(request, partial(self._on_complete, scratch, done))
 
-    def _ended(self, scratch: Bytes | None, done: Callable[[], None], _: MPI.Status) -> None:
-        self._num_flying -= 1
+    def _on_complete(self, scratch: Bytes | None, done: Callable[[], None], _: MPI.Status) -> None:
+        self._num_inflight -= 1
         if scratch is not None:
             self._spare.append(scratch)
         self._start_waiting()

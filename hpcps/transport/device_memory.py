@@ -1,6 +1,6 @@
-"""Whether MPI reads a device's memory, so that payloads need not cross to the host before they leave.
+"""Detects GPU-aware MPI, which sends payloads from device memory without host staging.
 
-A library says what it was built for, not what works, and one that is wrong crashes: so another process tries it.
+A library reports how it was built, not what works, and a wrong report ends in a crash. A subprocess therefore tests it.
 """
 
 from __future__ import annotations
@@ -25,46 +25,46 @@ __all__ = ["is_built_for_devices", "reads_devices", "send_to_self"]
 
 logger = logging.getLogger(__name__)
 
-_LIMIT_S = 60.0
-"""Time to load torch and start a device, on a host whose other workers do the same."""
-_OF_A_RANK = re.compile(r"PMI|PRTE_|HYD|SLURM_|MPI_LOCAL|OMPI_(?!MCA_)|OMPI_MCA_(ess|orte)")
-"""Variables by which a process takes itself for a rank of this job; what the user set for MPI is none of them."""
+_TIMEOUT_S = 60.0
+"""Time to import torch and initialize a device while the host's other workers do the same."""
+_RANK_VARIABLES = re.compile(r"PMI|PRTE_|HYD|SLURM_|MPI_LOCAL|OMPI_(?!MCA_)|OMPI_MCA_(ess|orte)")
+"""Environment variables that make a process join this job as a rank. The user's own MPI settings do not match."""
 
 
 def is_built_for_devices() -> bool:
-    """What the library says of itself; Open MPI and MPICH have the same function for it."""
+    """Return whether the library reports CUDA support; Open MPI and MPICH export the same query."""
     query = getattr(ctypes.CDLL(MPI.__file__), "MPIX_Query_cuda_support", None)
     return query is not None and bool(query())
 
 
 def reads_devices(enter: Callable[[Bytes], Any]) -> bool:
-    """True if MPI, in a process of its own, sends what lies on a device.
+    """Return whether MPI can send device memory, tested in a subprocess.
 
     Args:
-        enter: copies bytes to the device, which is the thread's current one from then on; it can be pickled.
+        enter: picklable; copies bytes to the device and makes it the calling thread's current device.
     """
     try:
         subprocess.run(
             [sys.executable, "-c", f"import {__name__} as trial; trial.send_to_self()"],
             input=pickle.dumps(enter),
-            env={name: value for name, value in os.environ.items() if not _OF_A_RANK.match(name)},
+            env={name: value for name, value in os.environ.items() if not _RANK_VARIABLES.match(name)},
             capture_output=True,
-            timeout=_LIMIT_S,
+            timeout=_TIMEOUT_S,
             check=True,
         )
     except (OSError, subprocess.SubprocessError) as error:
         last_line = (getattr(error, "stderr", None) or b"").decode(errors="replace").strip().rpartition("\n")[2]
-        logger.info("payloads leave by way of the host, MPI cannot read the device: %s %s", error, last_line)
+        logger.info("payloads are staged through host memory, MPI cannot read device memory: %s %s", error, last_line)
         return False
-    logger.info("payloads for other hosts leave from the device's memory")
+    logger.info("payloads for other hosts are sent directly from device memory")
     return True
 
 
 def send_to_self() -> None:
-    """What the other process does."""
+    """Run the test; this is the entry point of the subprocess."""
     enter = pickle.load(sys.stdin.buffer)
     given = np.arange(MiB).astype(np.uint8)
     sent, got = enter(given), enter(np.zeros_like(given))
     MPI.COMM_SELF.Sendrecv([sent, MPI.BYTE], dest=0, recvbuf=[got, MPI.BYTE], source=0)
     if not np.array_equal(got, given):
-        raise ValueError("other bytes came than were sent")
+        raise ValueError("the received bytes differ from the sent bytes")

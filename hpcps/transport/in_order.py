@@ -1,4 +1,4 @@
-"""A queue of calls that each wait for a condition, such as the end of a device's copy, and for all earlier calls."""
+"""A FIFO queue of calls that may each wait for a condition, such as the end of a device copy."""
 
 from __future__ import annotations
 
@@ -11,18 +11,14 @@ __all__ = ["InOrder"]
 
 
 class InOrder:
-    """Progress thread only.
-
-    Args:
-        transport: polls the conditions.
-    """
+    """Runs calls in order and lets the transport poll their conditions. Progress thread only."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
         self._waiting: deque[tuple[Callable[[], None], Callable[[], bool] | None]] = deque()
 
     def call(self, function: Callable[[], None], *, when: Callable[[], bool] | None = None) -> None:
-        """Call a function after all earlier ones, once its condition holds; at once if both are so already."""
+        """Call ``function`` after all earlier calls and once ``when`` holds; immediately if possible."""
         self._waiting.append((function, when))
         if len(self._waiting) == 1:
             self._run()
@@ -33,5 +29,5 @@ class InOrder:
             if when is not None and not when():
                 self._transport.call(self._run, when=when)
                 return
-            function()  # still in the queue, so that a call from inside it waits its turn
+            function()  # still queued, so a nested call runs after it
             self._waiting.popleft()

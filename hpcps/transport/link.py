@@ -1,4 +1,4 @@
-"""One direction of a rank's link: what went over it, in what time, and how long an emulated one would take."""
+"""Usage counters and bandwidth emulation for one direction of a rank's link."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ __all__ = ["NO_USE", "LinkMeter", "LinkUse", "Throttle"]
 
 
 class LinkUse(NamedTuple):
-    """What was pushed to one server so far, or answered by it.
+    """Cumulative pushes to one server, or pull responses from it.
 
-    ``busy_s`` counts the time in which at least one body was under way, the wait for its turn left out.
+    ``busy_s`` is the time with at least one body in flight; it excludes time in the send queue.
     """
 
     num_frames: int = 0
@@ -24,41 +24,41 @@ NO_USE = LinkUse()
 
 
 class LinkMeter:
-    """Counts bodies, of which several may be under way at once."""
+    """Accumulates the `LinkUse` of transfers that may overlap."""
 
     def __init__(self) -> None:
         self.use = NO_USE
-        """Replaced as a whole: another thread reads it."""
-        self._over_s = 0.0
+        """Replaced atomically, because another thread reads it."""
+        self._last_end_s = 0.0
 
     def add(self, num_bytes: int, *, began_s: float, now_s: float) -> None:
-        """A body is over the link."""
+        """Record a completed transfer."""
         frames, total_bytes, busy_s = self.use
-        busy_s += max(0.0, now_s - max(began_s, self._over_s))
-        self._over_s = now_s
+        busy_s += max(0.0, now_s - max(began_s, self._last_end_s))
+        self._last_end_s = now_s
         self.use = LinkUse(frames + 1, total_bytes + num_bytes, busy_s)
 
 
 class Throttle:
-    """Says when bytes would be over an emulated link that carries one thing after the other.
+    """Computes completion times on an emulated link that carries one transfer at a time.
 
     Args:
-        bytes_per_s: rate of the link; 0: as fast as it goes.
+        bytes_per_s: bandwidth of the link; 0 disables emulation.
     """
 
     def __init__(self, bytes_per_s: float = 0.0) -> None:
         self._bytes_per_s = bytes_per_s
         self._free_s = 0.0
         self.waiting: deque[tuple[float, Callable[[], None]]] = deque()
-        """When each transfer of a stream is over, and what follows it."""
+        """Completion time and callback of each stream transfer."""
 
     @property
     def is_real(self) -> bool:
-        """True where nothing is emulated."""
+        """True if emulation is off."""
         return self._bytes_per_s == 0
 
     def reserve(self, num_bytes: int, *, now_s: float) -> float:
-        """Take the link for so many bytes, after all that was taken before. Returns: when they are over."""
+        """Reserve the link after all earlier reservations, and return when the transfer completes."""
         if self.is_real:
             return now_s
         self._free_s = max(now_s, self._free_s) + num_bytes / self._bytes_per_s

@@ -1,5 +1,6 @@
-"""The transport inside one process, where ranks are threads. There is no progress thread: callbacks of all ranks run
-one at a time, on whichever thread comes first.
+"""The in-process transport, in which ranks are threads.
+
+There is no progress thread: the callbacks of all ranks run one at a time, on whichever thread gets there first.
 """
 
 from __future__ import annotations
@@ -19,15 +20,15 @@ from hpcps.transport.tags import Stream, Tag
 __all__ = ["Fabric", "LoopbackTransport"]
 
 _POLL_S = 50e-6
-_USUAL_BYTES_PER_S = 1e9
+_DEFAULT_BYTES_PER_S = 1e9
 
 
 class Fabric:
-    """Joins the transports of one process.
+    """Connects the transports of one process.
 
     Args:
-        carry: runs an action for a pair of ranks, now or later, in the order of that pair.
-        hosts: by rank, a number that ranks with shared memory have in common; other ranks share none.
+        carry: runs an action for a pair of ranks, now or later, preserving the order within that pair.
+        hosts: host id by rank. Ranks with the same id share memory; unlisted ranks share none.
     """
 
     def __init__(
@@ -35,9 +36,9 @@ class Fabric:
     ) -> None:
         self.hosts = hosts
         self.rates: dict[int, float] = {}
-        """By rank: bytes a second that its link is said to carry; nothing is slowed by it."""
+        """Declared link bandwidth by rank, in bytes per second. It does not slow transfers down."""
         self.uplinks: dict[frozenset[int], float] = {}
-        """By the ranks of a rack: likewise of their shared way to all others."""
+        """Declared bandwidth of each rack's shared uplink, keyed by the rack's ranks."""
         self.ends: dict[int, LoopbackTransport] = {}
         self.shared: dict[int, Bytes] = {}
         self._carry = carry
@@ -61,17 +62,17 @@ class Fabric:
             function()
 
     def carry(self, source: int, target: int, arrive: Callable[[], None]) -> None:
-        """Let something arrive at another rank."""
+        """Run ``arrive`` as a delivery from ``source`` to ``target``."""
         self._carry(source, target, partial(self.call, arrive))
 
 
 class LoopbackTransport(Transport):
-    """One end of a fabric.
+    """One endpoint of a fabric.
 
     Args:
-        fabric: joins the ends.
+        fabric: connects the endpoints.
         rank: world rank.
-        reduce: sums a buffer over this rank's group, for all or for a root, and then calls a function.
+        reduce: sums a buffer over this rank's group, to all members or to a root, then runs a callback.
     """
 
     def __init__(
@@ -93,7 +94,7 @@ class LoopbackTransport(Transport):
             for rack, rate in self._fabric.uplinks.items()
             if senders and all((sender in rack) != (self.rank in rack) for sender in senders)
         )
-        return min([self._fabric.rates.get(self.rank, _USUAL_BYTES_PER_S), *shared])
+        return min([self._fabric.rates.get(self.rank, _DEFAULT_BYTES_PER_S), *shared])
 
     def call(self, function: Callable[[], None], *, when: Callable[[], bool] | None = None) -> None:
         if when is None or when():
@@ -116,11 +117,11 @@ class LoopbackTransport(Transport):
             self._fabric.call(partial(done, time.monotonic()))
 
     def write(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[], None] | None = None) -> None:
-        end, line = self._fabric.ends[rank], (self.rank, stream)
+        end, route = self._fabric.ends[rank], (self.rank, stream)
 
         def arrive() -> None:
-            end._writes[line].append((buffer, done))
-            end._match(line)
+            end._writes[route].append((buffer, done))
+            end._match(route)
 
         self._fabric.carry(self.rank, rank, arrive)
 
@@ -134,7 +135,7 @@ class LoopbackTransport(Transport):
                 reads.clear()
 
     def limit_writes(self, num_bytes: int) -> None:
-        """A write stays in its sender's memory until it is read, so there is nothing to bound."""
+        """Do nothing: a write stays in the sender's memory until it is read."""
 
     def reduce(self, buffer: Array, done: Callable[[], None], *, root: int | None = None) -> None:
         self._reduce(buffer, root, partial(self._fabric.call, done))
@@ -147,11 +148,11 @@ class LoopbackTransport(Transport):
     def attach(self, place: Place, num_bytes: int) -> Bytes:
         return self._fabric.shared[place.segment][:num_bytes]
 
-    def _match(self, line: tuple[int, Stream]) -> None:
-        reads, writes = self._reads[line], self._writes[line]
+    def _match(self, route: tuple[int, Stream]) -> None:
+        reads, writes = self._reads[route], self._writes[route]
         while reads and writes:
-            (into, came), (buffer, taken) = reads.popleft(), writes.popleft()
+            (into, on_read), (buffer, on_written) = reads.popleft(), writes.popleft()
             into[: buffer.size] = buffer
-            self._fabric.call(partial(came, buffer.size))
-            if taken is not None:
-                self._fabric.call(taken)
+            self._fabric.call(partial(on_read, buffer.size))
+            if on_written is not None:
+                self._fabric.call(on_written)

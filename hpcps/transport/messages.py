@@ -1,13 +1,13 @@
-"""Letters between ranks: a head, and a body of any size that goes the quickest way there is.
+"""Point-to-point messages: a header, and a body of any size that takes the fastest available path.
 
-    small          the body stands in the envelope
-    on one host    the envelope says where the body lies; the receiver reads it there, and says when it is done with it
-    one-sided      the body of a push follows through the server's window (`windows`)
-    else           the body follows as a message, into memory that the receiver has ready; it may lie on a device
+    small        the body is inlined in the envelope
+    same host    the envelope locates the body in shared memory; the receiver reads it in place, then releases it
+    one-sided    the body of a push follows through the server's RMA window (`windows`)
+    otherwise    the body, which may be in device memory, follows as MPI messages into a buffer of the receiver
 
-Letters of one pair and tag are handed on in the order in which they were sent. Large bodies leave a rank in one order,
-few at a time, so that the first ones are at work elsewhere while the last are still under way; one that is not taken
-holds the others up for a moment only. Communication thread only, but for ``Message.release``.
+Messages with the same sender, receiver and tag are delivered in order. A rank sends only a few large bodies at a time,
+so that receivers can process the first while the last are in flight. A body that is not received blocks the others only
+briefly. Progress thread only, except for ``Message.release``.
 """
 
 from __future__ import annotations
@@ -35,22 +35,23 @@ from hpcps.transport.windows import Windows
 __all__ = ["Done", "Messenger"]
 
 ENVELOPE_BYTES = 4000
-"""Below the size from which on any MPI asks the receiver first."""
+"""Below the eager limit of every MPI."""
 _LAYOUT = struct.Struct("<qqqqqq")
-"""Number, bytes of head and body, and the place of the body: its process, or one of the three below."""
-_INSIDE, _FOLLOWS, _PUT = -1, -2, -3
+"""Sequence number, header size, body size, and the body's `Place`, whose process may be one of the three codes below.
+"""
+_INLINE, _FOLLOWS, _PUT = -1, -2, -3
 _ROOM_BYTES = ENVELOPE_BYTES - _LAYOUT.size
-_MOST_NUMBERS = _ROOM_BYTES // 8
+_MAX_RELEASES = _ROOM_BYTES // 8
 _ALIGN_BYTES = 64
 _LARGE_BYTES = 32 * 1024
-"""Bodies from this size on wait for their turn."""
-_NUM_AT_ONCE = 4
-_PATIENCE_S = 0.05
-"""A body that takes longer to leave holds nobody up any more: its receiver may be at work, or gone."""
-_LOOK_AGAIN_S = 0.01
-"""After this time the letters that wait are looked at although nothing changed."""
-_LONGEST_BYTES = {Tag.CONTROL: GiB}
-"""A longer one was never sent; all others are checked against the shard that they name."""
+"""Bodies of at least this size queue for a send slot."""
+_MAX_INFLIGHT = 4
+_STALL_S = 0.05
+"""A send that takes longer stops blocking others: its receiver may be busy or dead."""
+_RECHECK_S = 0.01
+"""Interval at which queued messages are rechecked even if nothing changed."""
+_MAX_BODY_BYTES = {Tag.CONTROL: GiB}
+"""A larger size means a corrupt envelope. Sizes of other tags are checked against the shard that they name."""
 
 
 @dataclass(slots=True, eq=False)
@@ -66,7 +67,7 @@ class _Outgoing:
 
     @property
     def fits_envelope(self) -> bool:
-        """True if the body is small, and in the host's memory."""
+        """True if the body is small and in host memory."""
         is_small = len(self.head) + self.body.size <= _ROOM_BYTES
         return is_small and not self.is_put and isinstance(self.body, np.ndarray)
 
@@ -76,26 +77,23 @@ class _Incoming:
     message: Message
     head_bytes: int
     missing_bytes: int
-    """Of the message that follows, until it is here."""
+    """Size of the body that is still to arrive; 0 once it has."""
 
 
 class Messenger:
-    """Letters of one rank.
+    """Sends and receives the messages of one rank.
 
     Args:
-        envelopes: communicator of the envelopes.
-        bodies: communicator of the bodies.
-        requests: of this rank.
+        envelopes: communicator for envelopes.
+        bodies: communicator for bodies.
+        requests: this rank's pending MPI requests.
         memory: this rank's shared memory.
-        neighbours: ranks that can read it, and whose memory this one can read.
-        at_once: by tag, bodies that a receiver may hold of one sender at a time; the others wait at the sender.
-        kinds: by tag, the class of its letters where it is not `Message`.
-        deliver: takes each letter.
-        call: lets the communication thread carry something out soon (any thread).
-        windows: of the job; None: it has none.
-
-    Attributes:
-        put_targets: servers to which the bodies of this worker's pushes go one-sided.
+        local_peers: the ranks that share memory with this one.
+        max_inflight: by tag, how many unreleased bodies a receiver may hold from one sender; the rest queue here.
+        kinds: by tag, the message class if it is not `Message`.
+        deliver: receives each complete message.
+        call: schedules a function on the progress thread; thread-safe.
+        windows: the job's RMA windows, if it has any.
     """
 
     def __init__(
@@ -105,179 +103,179 @@ class Messenger:
         *,
         requests: Requests,
         memory: SharedMemory,
-        neighbours: PeerWakeups,
-        at_once: Mapping[Tag, int],
+        local_peers: PeerWakeups,
+        max_inflight: Mapping[Tag, int],
         kinds: Mapping[Tag, type[Message]],
         deliver: Callable[[Tag, Message], None],
         call: Callable[[Callable[[], None]], None],
         windows: Windows | None = None,
     ) -> None:
-        self.put_targets: frozenset[int] = frozenset()
         self._windows = windows
         self._envelopes = envelopes
         self._bodies = bodies
         self._requests = requests
         self._memory = memory
         self.buffers = Buffers(memory)
-        self._neighbours = neighbours
-        self._near = neighbours.ranks
-        self._at_once = at_once
+        self._local_peers = local_peers
+        self._local_ranks = local_peers.ranks
+        self._max_inflight = max_inflight
         self._kinds = kinds
         self._deliver = deliver
         self._call = call
         self.sent = np.zeros(envelopes.size, np.int64)
-        """Envelopes sent to each rank."""
+        """Number of envelopes sent to each rank."""
         self.received = np.zeros(envelopes.size, np.int64)
         self._number = 0
         self._waiting: dict[tuple[int, Tag], deque[_Outgoing]] = {}
-        self._stuck_until_s = 0.0
-        """No letter that waits can leave before, unless something changes."""
-        self._leaving: list[_Outgoing] = []
+        self._blocked_until_s = 0.0
+        """Until this time no queued message can be sent, unless the state changes."""
+        self._sending: list[_Outgoing] = []
         self._num_envelopes = 0
-        """Those that MPI has not taken yet."""
-        self._lent: dict[int, _Outgoing] = {}
-        """By number: letters whose bodies are read where they lie."""
+        """Envelope sends that have not completed."""
+        self._shared: dict[int, _Outgoing] = {}
+        """By sequence number: messages whose bodies the receiver reads in shared memory."""
         self._held: dict[int, tuple[int, Tag]] = {}
-        """By number: whom a letter went to whose body counts until the receiver is done with it."""
+        """By sequence number: receiver and tag of each body that counts against ``max_inflight``."""
         self._num_held: Counter[tuple[int, Tag]] = Counter()
         self._incoming: dict[tuple[int, Tag], deque[_Incoming]] = {}
-        self._num_coming = 0
-        self._done_with: dict[int, list[int]] = {}
+        self._num_receiving = 0
+        self._released: dict[int, list[int]] = {}
         for peer in range(envelopes.size):
             if peer != envelopes.rank:
-                self._expect(peer, np.empty(ENVELOPE_BYTES, np.uint8))
+                self._post_receive(peer, np.empty(ENVELOPE_BYTES, np.uint8))
 
     @property
-    def moving(self) -> bool:
-        """True while something is on its way, which each look moves on."""
-        return bool(self._leaving or self._waiting or self._num_coming or self._num_envelopes)
+    def has_inflight(self) -> bool:
+        """True while a transfer needs polling to advance."""
+        return bool(self._sending or self._waiting or self._num_receiving or self._num_envelopes)
 
     @property
-    def at_rest(self) -> bool:
-        """True if all that was sent has left, and all that was lent is back."""
-        return not (self._leaving or self._waiting or self._lent or self._held or self._num_envelopes)
+    def is_idle(self) -> bool:
+        """True if all sends have completed and receivers have released all bodies."""
+        return not (self._sending or self._waiting or self._shared or self._held or self._num_envelopes)
 
-    # --- out -------------------------------------------------------------------------------------------
+    # --- sending ---------------------------------------------------------------------------------------
 
     def send(
-        self, rank: int, tag: Tag, head: bytes, body: Bytes = NO_BYTES, done: Done | None = None, *, turn: int = 0
+        self,
+        rank: int,
+        tag: Tag,
+        head: bytes,
+        body: Bytes = NO_BYTES,
+        done: Done | None = None,
+        *,
+        turn: int = 0,
+        one_sided: bool = False,
     ) -> None:
-        """Send a letter.
+        """See `Transport.send`. A body for another host may be in device memory.
 
-        Args:
-            rank: another rank.
-            tag: what it is for.
-            head: its text.
-            body: contiguous; it stays as it is until ``done`` is called. For another host it may be on a device.
-            done: called when the body may be changed again.
-            turn: of large bodies that wait, the one with the lowest leaves first.
+        With ``one_sided``, a body in host memory goes through the receiving server's window.
         """
         if len(head) > _ROOM_BYTES:
             body = np.concatenate([np.frombuffer(head, np.uint8), np.zeros(-len(head) % _ALIGN_BYTES, np.uint8), body])
-        is_put = tag is Tag.PUSH and rank in self.put_targets and body.size > 0 and isinstance(body, np.ndarray)
+        is_put = one_sided and body.size > 0 and isinstance(body, np.ndarray)
         message = _Outgoing(rank, tag, head, body, done, turn, is_put)
-        line = rank, tag
-        if is_put or line in self._waiting or not (rank in self._near or message.fits_envelope):
-            self._waiting.setdefault(line, deque()).append(message)
-            self._stuck_until_s = 0.0
+        route = rank, tag
+        if is_put or route in self._waiting or not (rank in self._local_ranks or message.fits_envelope):
+            self._waiting.setdefault(route, deque()).append(message)
+            self._blocked_until_s = 0.0
             self.send_waiting()
         else:
-            self._go(message)
+            self._start(message)
 
     def send_waiting(self) -> bool:
-        """Let the next large bodies leave if it is their turn; True if one did."""
-        if not self._waiting or (now_s := time.monotonic()) < self._stuck_until_s:
+        """Start the queued messages that may go now; return whether there were any."""
+        if not self._waiting or (now_s := time.monotonic()) < self._blocked_until_s:
             return False
-        self._stuck_until_s = now_s + _LOOK_AGAIN_S
-        busy = {message.rank for message in self._leaving if message.began_s > now_s - _PATIENCE_S}
-        one_left = False
-        for line in sorted(self._waiting, key=lambda line: self._waiting[line][0].turn):
-            queue = self._waiting[line]
+        self._blocked_until_s = now_s + _RECHECK_S
+        busy = {message.rank for message in self._sending if message.began_s > now_s - _STALL_S}
+        any_started = False
+        for route in sorted(self._waiting, key=lambda route: self._waiting[route][0].turn):
+            queue = self._waiting[route]
             while queue and self._may_leave(queue[0], busy):
                 message = queue.popleft()
                 if message.body.size >= _LARGE_BYTES:
                     busy.add(message.rank)
-                self._go(message)
-                one_left = True
+                self._start(message)
+                any_started = True
             if not queue:
-                del self._waiting[line]
-        return one_left
+                del self._waiting[route]
+        return any_started
 
     def _may_leave(self, message: _Outgoing, busy: Collection[int]) -> bool:
-        if message.tag in self._at_once and self._num_held[message.rank, message.tag] >= self._at_once[message.tag]:
+        if (
+            message.tag in self._max_inflight
+            and self._num_held[message.rank, message.tag] >= self._max_inflight[message.tag]
+        ):
             return False
-        return message.body.size < _LARGE_BYTES or (message.rank not in busy and len(busy) < _NUM_AT_ONCE)
+        return message.body.size < _LARGE_BYTES or (message.rank not in busy and len(busy) < _MAX_INFLIGHT)
 
-    def _go(self, message: _Outgoing) -> None:
-        """Send a letter whose turn it is, the way that is quickest for it."""
+    def _start(self, message: _Outgoing) -> None:
+        """Send a message by its fastest path."""
         if message.fits_envelope:
-            self._send_envelope(message, _INSIDE)
+            self._send_envelope(message, _INLINE)
             self._finish_soon(message)
-        elif message.rank in self._near and not message.is_put:
-            self._lend(message)
+        elif message.rank in self._local_ranks and not message.is_put:
+            self._send_shared(message)
         else:
             self._send_envelope(message, _PUT if message.is_put else _FOLLOWS)
-            self._leaving.append(message)
-            if message.tag in self._at_once:
+            self._sending.append(message)
+            if message.tag in self._max_inflight:
                 self._held[self._number] = message.rank, message.tag
                 self._num_held[message.rank, message.tag] += 1
             if message.is_put and self._windows is not None:
-                self._windows.write(message.rank, Stream.BODY_PUT, message.body, partial(self._left, message))
+                self._windows.write(message.rank, Stream.BODY_PUT, message.body, partial(self._on_sent, message))
             else:
                 self._send_pieces(message, self._number % NUM_BODIES)
 
-    def is_near(self, rank: int) -> bool:
-        """True for a rank of this host, which reads bodies where they lie."""
-        return rank in self._near
-
     def _send_pieces(self, message: _Outgoing, tag: int) -> None:
-        """Send a body, few pieces at a time; until they have left no other one may have its tag, see ``NUM_BODIES``."""
+        """Send a body a few pieces at a time. Its tag must stay unique until they complete; see ``NUM_BODIES``."""
         parts = body_pieces(message.body, message.tag)
         sends = [partial(self._bodies.Isend, [piece, MPI.BYTE], dest=message.rank, tag=tag) for piece in parts]
-        self._requests.add_in_turn(sends, lambda: self._left(message), at_once=_NUM_AT_ONCE, are_sends=True)
+        self._requests.add_batch(sends, lambda: self._on_sent(message), max_inflight=_MAX_INFLIGHT, are_sends=True)
 
-    def _send_envelope(self, message: _Outgoing, way: int, place: Place | None = None) -> None:
+    def _send_envelope(self, message: _Outgoing, path: int, place: Place | None = None) -> None:
         self._number += 1
         message.began_s = time.monotonic()
-        where = place or (way, 0, 0)
-        text = _LAYOUT.pack(self._number, len(message.head), message.body.size, *where)
+        where = place or (path, 0, 0)
+        envelope = _LAYOUT.pack(self._number, len(message.head), message.body.size, *where)
         if len(message.head) <= _ROOM_BYTES:
-            text += message.head
-        if way == _INSIDE and place is None:
-            text += message.body.tobytes()
+            envelope += message.head
+        if path == _INLINE and place is None:
+            envelope += message.body.tobytes()
         self.sent[message.rank] += 1
-        words = np.frombuffer(text, np.uint8)
-        request = self._envelopes.Isend([words, MPI.BYTE], dest=message.rank, tag=message.tag)
-        if not self._requests.has_left(request):
+        data = np.frombuffer(envelope, np.uint8)
+        request = self._envelopes.Isend([data, MPI.BYTE], dest=message.rank, tag=message.tag)
+        if not self._requests.test_send(request):
             self._num_envelopes += 1
-            self._requests.add_send(request, lambda _, kept=words: self._envelope_left(message.rank))  # type: ignore[misc]
-        self._neighbours.ring(message.rank)
+            self._requests.add_send(request, lambda _, kept=data: self._on_envelope_sent(message.rank))  # type: ignore[misc]
+        self._local_peers.notify(message.rank)
 
-    def _envelope_left(self, rank: int) -> None:
+    def _on_envelope_sent(self, rank: int) -> None:
         self._num_envelopes -= 1
-        self._neighbours.ring(rank)
+        self._local_peers.notify(rank)
 
-    def _lend(self, message: _Outgoing) -> None:
-        """Let the receiver read the body here; one that lies elsewhere is copied first."""
+    def _send_shared(self, message: _Outgoing) -> None:
+        """Let the receiver read the body in shared memory; copy it there first if necessary."""
         place = self._memory.place_of(message.body)
         if place is None:
-            whole = self.buffers.take(message.body.size)
-            copy = whole[: message.body.size]
+            buffer = self.buffers.take(message.body.size)
+            copy = buffer[: message.body.size]
             np.copyto(copy, message.body)
             self._finish_soon(message)
-            message.body, message.done = copy, lambda began_s: self.buffers.give(whole)
+            message.body, message.done = copy, lambda began_s: self.buffers.give(buffer)
             place = self._memory.place_of(copy)
-        self._send_envelope(message, _INSIDE, place)
-        self._lent[self._number] = message
+        self._send_envelope(message, _INLINE, place)
+        self._shared[self._number] = message
 
-    def _left(self, message: _Outgoing) -> None:
-        self._leaving.remove(message)
-        self._stuck_until_s = 0.0
+    def _on_sent(self, message: _Outgoing) -> None:
+        self._sending.remove(message)
+        self._blocked_until_s = 0.0
         self._finish(message)
         self.send_waiting()
 
     def _finish_soon(self, message: _Outgoing) -> None:
-        """Later, for whoever hears of it may send more."""
+        """Defer the callback, because it may send more messages."""
         if message.done is not None:
             self._call(partial(message.done, time.monotonic()))
 
@@ -286,53 +284,53 @@ class Messenger:
         if message.done is not None:
             message.done(message.began_s)
 
-    def _take_back(self, number: int) -> None:
-        """The receiver is done with a letter's body."""
-        line = self._held.pop(number, None)
-        if line is None:
-            self._finish(self._lent.pop(number))
+    def _on_released(self, number: int) -> None:
+        """Handle the receiver's release of a body."""
+        route = self._held.pop(number, None)
+        if route is None:
+            self._finish(self._shared.pop(number))
         else:
-            self._num_held[line] -= 1
-            self._stuck_until_s = 0.0
+            self._num_held[route] -= 1
+            self._blocked_until_s = 0.0
 
-    # --- in --------------------------------------------------------------------------------------------
+    # --- receiving -------------------------------------------------------------------------------------
 
-    def _expect(self, source: int, text: Bytes) -> None:
-        """Be ready for the next envelope of a rank."""
+    def _post_receive(self, source: int, envelope: Bytes) -> None:
+        """Post the receive of the next envelope from a rank."""
 
-        def came(status: MPI.Status) -> None:
-            tag, words = Tag(status.Get_tag()), text[: status.Get_count(MPI.BYTE)].tobytes()
-            self._expect(source, text)
+        def on_envelope(status: MPI.Status) -> None:
+            tag, data = Tag(status.Get_tag()), envelope[: status.Get_count(MPI.BYTE)].tobytes()
+            self._post_receive(source, envelope)
             self.received[source] += 1
-            self._open_envelope(source, tag, words)
+            self._open_envelope(source, tag, data)
 
-        self._requests.add(self._envelopes.Irecv([text, MPI.BYTE], source=source, tag=MPI.ANY_TAG), came)
+        self._requests.add(self._envelopes.Irecv([envelope, MPI.BYTE], source=source, tag=MPI.ANY_TAG), on_envelope)
 
-    def _open_envelope(self, source: int, tag: Tag, text: bytes) -> None:
-        number, head_bytes, body_bytes, *where = _LAYOUT.unpack_from(text)
-        if min(head_bytes, body_bytes) < 0 or body_bytes > _LONGEST_BYTES.get(tag, 1024 * GiB):
+    def _open_envelope(self, source: int, tag: Tag, envelope: bytes) -> None:
+        number, head_bytes, body_bytes, *where = _LAYOUT.unpack_from(envelope)
+        if min(head_bytes, body_bytes) < 0 or body_bytes > _MAX_BODY_BYTES.get(tag, 1024 * GiB):
             raise ProtocolError(
-                f"cannot take a letter from rank {source}: got sizes of {head_bytes} and {body_bytes} bytes for"
+                f"cannot receive a message from rank {source}: got sizes of {head_bytes} and {body_bytes} bytes for"
                 f" {tag.name}; run the same hpcps on every rank",
                 rank=self._envelopes.rank,
                 op=tag.name.lower(),
             )
-        rest = text[_LAYOUT.size :]
-        if tag is Tag.DONE_WITH:
-            for (done_with,) in struct.iter_unpack("<q", rest):
-                self._take_back(done_with)
+        rest = envelope[_LAYOUT.size :]
+        if tag is Tag.RELEASE:
+            for (released,) in struct.iter_unpack("<q", rest):
+                self._on_released(released)
             self.send_waiting()
             return
         follows = where[0] in (_FOLLOWS, _PUT)
         if follows:
             body = NO_BYTES
-        elif where[0] == _INSIDE:
+        elif where[0] == _INLINE:
             body = np.frombuffer(rest, np.uint8)[head_bytes:].copy()
         else:
             body = self._memory.read(Place(*where), body_bytes)
         message = self._kinds.get(tag, Message)(source, rest[:head_bytes], body)
         if where[0] >= 0:
-            message.on_release = lambda: self._call(lambda: self._give_back(source, number))
+            message.on_release = lambda: self._call(lambda: self._queue_release(source, number))
         missing_bytes = body_bytes if follows else 0
         message.began_s = time.monotonic() if missing_bytes else 0.0
         incoming = _Incoming(message, head_bytes, missing_bytes)
@@ -340,10 +338,10 @@ class Messenger:
         if missing_bytes:
             self._receive(incoming, number, (source, tag), is_put=where[0] == _PUT)
         else:
-            self._hand_on((source, tag))
+            self._deliver_ready((source, tag))
 
-    def _hand_on(self, name: tuple[int, Tag]) -> None:
-        """Deliver what is here of one sender and tag, in order."""
+    def _deliver_ready(self, name: tuple[int, Tag]) -> None:
+        """Deliver the complete messages of one sender and tag, in order."""
         queue = self._incoming[name]
         while queue and not queue[0].missing_bytes:
             incoming = queue.popleft()
@@ -355,38 +353,38 @@ class Messenger:
 
     def _receive(self, incoming: _Incoming, number: int, name: tuple[int, Tag], *, is_put: bool) -> None:
         source, tag = name
-        whole = self.buffers.take(incoming.missing_bytes)
-        body = incoming.message.body = whole[: incoming.missing_bytes]
-        self._num_coming += 1
+        buffer = self.buffers.take(incoming.missing_bytes)
+        body = incoming.message.body = buffer[: incoming.missing_bytes]
+        self._num_receiving += 1
 
-        def here() -> None:
+        def on_body() -> None:
             incoming.missing_bytes = 0
-            self._num_coming -= 1
-            self._hand_on(name)
+            self._num_receiving -= 1
+            self._deliver_ready(name)
 
-        def done_with() -> None:
-            self.buffers.give(whole)
-            if tag in self._at_once:
-                self._give_back(source, number)
+        def release() -> None:
+            self.buffers.give(buffer)
+            if tag in self._max_inflight:
+                self._queue_release(source, number)
 
-        incoming.message.on_release = lambda: self._call(done_with)
+        incoming.message.on_release = lambda: self._call(release)
         if is_put and self._windows is not None:
-            self._windows.read(source, Stream.BODY_PUT, body, lambda _: here())
+            self._windows.read(source, Stream.BODY_PUT, body, lambda _: on_body())
             return
         place = number % NUM_BODIES
         parts = body_pieces(body, tag)
         receives = [partial(self._bodies.Irecv, [piece, MPI.BYTE], source=source, tag=place) for piece in parts]
-        self._requests.add_in_turn(receives, here, at_once=_NUM_AT_ONCE)
+        self._requests.add_batch(receives, on_body, max_inflight=_MAX_INFLIGHT)
 
-    def _give_back(self, source: int, number: int) -> None:
-        """Tell the sender of a letter that nobody here needs its body; several are told of together."""
-        numbers = self._done_with.setdefault(source, [])
+    def _queue_release(self, source: int, number: int) -> None:
+        """Notify the sender that a body was released. Notifications are batched."""
+        numbers = self._released.setdefault(source, [])
         numbers.append(number)
         if len(numbers) == 1:
-            self._call(lambda: self._tell_done(source))
+            self._call(lambda: self._send_releases(source))
 
-    def _tell_done(self, source: int) -> None:
-        numbers = self._done_with.pop(source)
-        for at in range(0, len(numbers), _MOST_NUMBERS):
-            some = numbers[at : at + _MOST_NUMBERS]
-            self.send(source, Tag.DONE_WITH, struct.pack(f"<{len(some)}q", *some))
+    def _send_releases(self, source: int) -> None:
+        numbers = self._released.pop(source)
+        for at in range(0, len(numbers), _MAX_RELEASES):
+            batch = numbers[at : at + _MAX_RELEASES]
+            self.send(source, Tag.RELEASE, struct.pack(f"<{len(batch)}q", *batch))

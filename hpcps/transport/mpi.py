@@ -1,11 +1,16 @@
-"""The transport of an MPI job: one progress thread, which alone calls MPI, moves letters, streams and collectives."""
+"""The MPI transport. One progress thread makes all MPI calls for messages, streams and collectives."""
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
+import numpy as np
+from mpi4py import MPI
+
+from hpcps.errors import ChannelError
 from hpcps.transport.backoff import Backoff
 from hpcps.transport.base import NO_BYTES, Array, Bytes, Done, Message, Place, Transport
 from hpcps.transport.collectives import Collectives
@@ -20,26 +25,35 @@ from hpcps.transport.wakeup import PeerWakeups, WakeupPipe
 from hpcps.transport.windows import Slots, Windows
 from hpcps.transport.world import World
 
-__all__ = ["MpiTransport"]
+__all__ = ["MpiError", "MpiTransport"]
+
+MpiError = MPI.Exception
+
+_STOP_S = 10.0
+"""Time allowed for the progress thread to stop."""
+_ABORT_S = 1.0
+"""Time allowed for the progress thread to call Abort. If it has exited, the caller does; if it hangs, no thread may."""
+_abandoned: list[MPI.Request] = []
+"""Kept alive because MPI may still write into their buffers."""
 
 
 class MpiTransport(Transport):
-    """This rank's end. Nothing moves before ``actor.start()``.
+    """The transport endpoint of this rank. Nothing is transferred before ``progress.start()``.
 
     Args:
         world: the opened world.
         memory: this rank's shared memory.
-        memories: by rank, what `Transport.memory_of` says.
-        neighbours: the ranks of this host that can read it.
+        memory_ids: the result of `Transport.memory_of` for each rank.
+        local_peers: the ranks that share memory with this one.
         wakeup: wakes the progress thread.
-        backoff: how long that sleeps.
-        at_once: by tag, bodies that a receiver may hold of one sender at a time.
-        kinds: by tag, the class of its letters where it is not `Message`.
-        link_bytes_per_s: rate of this rank's emulated link for streams, in each direction; 0: the real one.
-        survives: the job goes on when a rank dies.
-        slots: the windows of the job; None: it has none.
-        is_awaited: tells whether the script's thread is waiting.
-        on_error: called once with what ended the progress thread.
+        backoff: sleep schedule of the progress thread.
+        max_inflight: by tag, how many unreleased bodies a receiver may hold from one sender.
+        kinds: by tag, the message class if it is not `Message`.
+        link_bytes_per_s: emulated bandwidth for streams, per direction; 0 disables emulation.
+        fault_tolerant: the job continues when a rank dies.
+        slots: the job's RMA windows, if it has any.
+        is_awaited: returns whether the training thread is blocked in a wait.
+        on_error: called once with the exception that ended the progress thread.
     """
 
     def __init__(
@@ -47,73 +61,73 @@ class MpiTransport(Transport):
         world: World,
         *,
         memory: SharedMemory,
-        memories: Sequence[int],
-        neighbours: PeerWakeups,
+        memory_ids: Sequence[int],
+        local_peers: PeerWakeups,
         wakeup: WakeupPipe,
         backoff: Backoff,
-        at_once: Mapping[Tag, int],
+        max_inflight: Mapping[Tag, int],
         kinds: Mapping[Tag, type[Message]],
         link_bytes_per_s: float,
-        survives: bool,
+        fault_tolerant: bool,
         slots: Slots | None,
         is_awaited: Callable[[], bool],
         on_error: Callable[[BaseException], None],
     ) -> None:
         super().__init__(world.rank)
+        self._world = world
+        self._wakeup = wakeup
+        self._local_peers = local_peers
         self._memory = memory
-        self._memories = memories
+        self._memory_ids = memory_ids
         self._up, self._down = Throttle(link_bytes_per_s), Throttle(link_bytes_per_s)
         self._is_real = self._up.is_real
-        self.requests = Requests(survives=survives)
+        self.requests = Requests(fault_tolerant=fault_tolerant)
         self.collectives = Collectives(self.requests)
-        self._has_neighbours = bool(neighbours.ranks)
-        self.actor = ProgressThread(
+        self._has_local_peers = bool(local_peers.ranks)
+        self.progress = ProgressThread(
             f"hpcps-comm-{world.rank}",
-            lambda: self.requests.look() | self.letters.send_waiting(),
-            is_moving=lambda: self.letters.moving or self.moving,
+            lambda: self.requests.poll() | self.messenger.send_waiting(),
+            has_inflight=lambda: self.messenger.has_inflight or self.collectives.has_inflight or self._is_writing(),
             is_polled=self._is_polled,
-            # within a host MPI moves a collective by small fragments, a few for each look
-            is_urgent=lambda: self._has_neighbours and self.collectives.moving and is_awaited(),
+            # within a host, each poll advances a collective by only a few small fragments
+            is_urgent=lambda: self._has_local_peers and self.collectives.has_inflight and is_awaited(),
             wakeup=wakeup,
             backoff=backoff,
             on_error=on_error,
         )
         windows = None
         if slots is not None:
-            windows = Windows(slots, world.data, requests=self.requests, neighbours=neighbours, call=self.actor.call)
+            windows = Windows(
+                slots, world.data, requests=self.requests, local_peers=local_peers, call=self.progress.call
+            )
         self.windows: Windows | None = windows
-        self.streams: Streams = Streams(world.data, requests=self.requests, neighbours=neighbours, windows=windows)
-        self.letters: Messenger = Messenger(
+        self.streams: Streams = Streams(world.data, requests=self.requests, local_peers=local_peers, windows=windows)
+        self.messenger: Messenger = Messenger(
             world.control,
             world.data,
             requests=self.requests,
             memory=memory,
-            neighbours=neighbours,
-            at_once=at_once,
+            local_peers=local_peers,
+            max_inflight=max_inflight,
             kinds=kinds,
             deliver=lambda tag, message: self.handlers[tag](message),
-            call=self.actor.call,
+            call=self.progress.call,
             windows=windows,
         )
 
-    @property
-    def moving(self) -> bool:
-        """True while a write, a put or a collective is in flight."""
-        return self.streams.moving or self.collectives.moving or (self.windows is not None and self.windows.moving)
-
     def memory_of(self, rank: int) -> int:
-        return self._memories[rank]
+        return self._memory_ids[rank]
 
     def call(self, function: Callable[[], None], *, when: Callable[[], bool] | None = None) -> None:
         if when is None:
-            self.actor.call(function)
+            self.progress.call(function)
         else:
-            self.actor.submit(_once(when, function))
+            self.progress.submit(_once(when, function))
 
     def send(
         self, rank: int, tag: Tag, head: bytes, body: Bytes = NO_BYTES, done: Done | None = None, *, turn: int = 0
     ) -> None:
-        self.letters.send(rank, tag, head, body, done, turn=turn)
+        self.messenger.send(rank, tag, head, body, done, turn=turn)
 
     def write(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[], None] | None = None) -> None:
         if self._is_real:
@@ -143,17 +157,77 @@ class MpiTransport(Transport):
     def attach(self, place: Place, num_bytes: int) -> Bytes:
         return self._memory.read(place, num_bytes)
 
+    def drain(self, discard_messages: Callable[[], None]) -> Operation:
+        """Wait until all messages have arrived and all bodies are released. Collective: all ranks.
+
+        Args:
+            discard_messages: called once all ranks are shutting down; must release all current and future messages.
+        """
+        control = self._world.control
+        yield from _completion(control.Ibarrier())
+        self.streams.close()
+        discard_messages()
+        if self.windows is not None:
+            self.windows.drain()
+        while not self.messenger.is_idle or self._is_writing():
+            yield False
+        yield from _completion(control.Ibarrier())
+        # A message that arrives after its receive was cancelled stays in the MPI library, where it disturbs the next
+        # communicator that reuses the freed one's id. So receive everything that was sent first.
+        expected = np.zeros_like(self.messenger.sent)
+        yield from _completion(control.Ialltoall([self.messenger.sent, 1, MPI.INT64_T], [expected, 1, MPI.INT64_T]))
+        while (self.messenger.received < expected).any():
+            yield False
+        self.requests.cancel()
+        if self.windows is not None:
+            self.windows.free()
+
+    def close(self) -> None:
+        """Stop the progress thread and free the communicators, after `drain`. Main thread."""
+        self._close_wakeups(has_stopped=self.progress.stop(_STOP_S))
+        self.collectives.leave()
+        self._world.control.Free()
+        self._world.data.Free()
+
+    def abandon(self) -> None:
+        """Stop the progress thread after a rank died, and leave all requests pending. Main thread."""
+        self._close_wakeups(has_stopped=self.progress.abandon(_STOP_S))
+        _abandoned.extend(self.requests.pending)
+
+    def abort(self, code: int) -> None:
+        """Terminate all ranks of the job with an exit code. Any thread."""
+        self.progress.call(lambda: MPI.COMM_WORLD.Abort(code))
+        if self.progress.stop(_ABORT_S):
+            MPI.COMM_WORLD.Abort(code)
+        os._exit(code)
+
+    def _close_wakeups(self, *, has_stopped: bool) -> None:
+        if not has_stopped:
+            raise ChannelError(
+                f"cannot shut down rank {self.rank}: the progress thread hangs; see its stack", rank=self.rank
+            )
+        self._wakeup.close()
+        self._local_peers.close()
+
+    def _is_writing(self) -> bool:
+        return self.streams.has_inflight or (self.windows is not None and self.windows.has_inflight)
+
     def _is_polled(self) -> bool:
-        """What MPI does within a host rings no bell."""
+        """Return whether intra-node MPI traffic is in flight; it triggers no wakeup."""
         is_putting = self.windows is not None and self.windows.is_polled
-        return self.streams.num_local > 0 or is_putting or (self._has_neighbours and self.collectives.moving)
+        return self.streams.num_local > 0 or is_putting or (self._has_local_peers and self.collectives.has_inflight)
 
     def _delay(self, link: Throttle, then: Callable[[], None], num_bytes: int) -> None:
-        """Go on when an emulated link has carried so many bytes, and all before them."""
+        """Call ``then`` once the emulated link has carried these bytes and all earlier ones."""
         is_first = not link.waiting
         link.waiting.append((link.reserve(num_bytes, now_s=time.monotonic()), then))
         if is_first:
-            self.actor.submit(_release(link))
+            self.progress.submit(_release(link))
+
+
+def _completion(request: MPI.Request) -> Operation:
+    while not request.Test():
+        yield False
 
 
 def _once(when: Callable[[], bool], function: Callable[[], None]) -> Operation:

@@ -1,4 +1,4 @@
-"""All requests of a rank that are under way, looked at by one call of MPI: each call costs as much."""
+"""Pending MPI requests of a rank. One MPI call tests them all, because the cost is per call."""
 
 from __future__ import annotations
 
@@ -11,35 +11,35 @@ __all__ = ["Requests"]
 
 
 class Requests:
-    """Requests of one rank. Communication thread only.
+    """The pending requests of one rank and their callbacks. Progress thread only.
 
     Args:
-        survives: the job goes on when a rank dies.
+        fault_tolerant: the job continues when a rank dies.
     """
 
-    def __init__(self, *, survives: bool = False) -> None:
-        self._survives = survives
+    def __init__(self, *, fault_tolerant: bool = False) -> None:
+        self._fault_tolerant = fault_tolerant
         self._requests: list[MPI.Request] = []
-        self._then: list[Callable[[MPI.Status], None]] = []
+        self._callbacks: list[Callable[[MPI.Status], None]] = []
         self._statuses: list[MPI.Status] = []
         self._sends: list[tuple[MPI.Request, Callable[[MPI.Status], None]]] = []
-        """Those that are looked at one by one."""
+        """Sends that are tested individually, in fault-tolerant mode."""
 
     def add(self, request: MPI.Request, then: Callable[[MPI.Status], None]) -> None:
-        """Call a function once a request is done."""
+        """Call ``then`` when the request completes."""
         self._requests.append(request)
-        self._then.append(then)
+        self._callbacks.append(then)
 
     @property
-    def under_way(self) -> list[MPI.Request]:
-        """All of them."""
+    def pending(self) -> list[MPI.Request]:
+        """All pending requests."""
         return [*self._requests, *(send for send, _ in self._sends)]
 
-    def has_left(self, send: MPI.Request) -> bool:
-        """True if a message is on its way, and its memory free."""
-        if not self._survives:
+    def test_send(self, send: MPI.Request) -> bool:
+        """Return whether a send has completed, so that its buffer may be reused."""
+        if not self._fault_tolerant:
             return bool(send.Test())
-        # Open MPI ends the job for a send that fails after it was given back, as Test does
+        # Open MPI aborts the job if a send fails after its request was freed, which Test does
         status = MPI.Status()
         if not send.Get_status(status):
             return False
@@ -48,64 +48,64 @@ class Requests:
         return bool(send.Test())
 
     def add_send(self, request: MPI.Request, then: Callable[[MPI.Status], None]) -> None:
-        """The same for a message to another rank."""
-        if self._survives:
+        """Like `add`, for a send to another rank."""
+        if self._fault_tolerant:
             self._sends.append((request, then))
         else:
             self.add(request, then)
 
-    def add_in_turn(
+    def add_batch(
         self,
         starts: Iterable[Callable[[], MPI.Request]],
         then: Callable[[], None],
         *,
-        at_once: int,
+        max_inflight: int,
         are_sends: bool = False,
     ) -> None:
-        """Start one request or more, few at a time, and call a function once all are done."""
+        """Start one or more requests, ``max_inflight`` at a time, and call ``then`` when all have completed."""
         waiting = deque(starts)
         num_left = len(waiting)
         add = self.add_send if are_sends else self.add
 
-        def one_less(_: MPI.Status) -> None:
+        def on_complete(_: MPI.Status) -> None:
             nonlocal num_left
             num_left -= 1
             if waiting:
-                add(waiting.popleft()(), one_less)
+                add(waiting.popleft()(), on_complete)
             elif num_left == 0:
                 then()
 
-        for _ in range(min(at_once, num_left)):
-            add(waiting.popleft()(), one_less)
+        for _ in range(min(max_inflight, num_left)):
+            add(waiting.popleft()(), on_complete)
 
-    def look(self) -> bool:
-        """Go on with what is done; True if anything was."""
-        # the first call that finds nothing may be the one that takes it in
-        places = MPI.Request.Testsome(self._requests, self._statuses) or MPI.Request.Testsome(
+    def poll(self) -> bool:
+        """Run the callbacks of completed requests; return whether there were any."""
+        # a call that reports nothing may itself receive a message, so test twice
+        indices = MPI.Request.Testsome(self._requests, self._statuses) or MPI.Request.Testsome(
             self._requests, self._statuses
         )
-        sent = self._look_at_sends() if self._sends else False
-        if not places:
+        sent = self._poll_sends() if self._sends else False
+        if not indices:
             return sent
-        done = [self._then[place] for place in places]
-        for place in sorted(places, reverse=True):
-            del self._requests[place], self._then[place]
+        done = [self._callbacks[index] for index in indices]
+        for index in sorted(indices, reverse=True):
+            del self._requests[index], self._callbacks[index]
         for then, status in zip(done, self._statuses, strict=False):
             then(status)
         return True
 
-    def _look_at_sends(self) -> bool:
-        left = [pair for pair in self._sends if self.has_left(pair[0])]
-        for pair in left:
+    def _poll_sends(self) -> bool:
+        completed = [pair for pair in self._sends if self.test_send(pair[0])]
+        for pair in completed:
             self._sends.remove(pair)
             pair[1](MPI.Status())
-        return bool(left)
+        return bool(completed)
 
     def cancel(self, chosen: Callable[[Callable[[MPI.Status], None]], bool] = lambda then: True) -> None:
-        """Take back receives of what nobody sends: all that are left, or those whose callback is chosen."""
-        for place in reversed(range(len(self._requests))):
-            if chosen(self._then[place]):
-                request = self._requests.pop(place)
-                del self._then[place]
+        """Cancel receives that no send will match: all of them, or those whose callback ``chosen`` selects."""
+        for index in reversed(range(len(self._requests))):
+            if chosen(self._callbacks[index]):
+                request = self._requests.pop(index)
+                del self._callbacks[index]
                 request.Cancel()
                 request.Wait()

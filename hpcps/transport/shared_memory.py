@@ -1,8 +1,8 @@
-"""Memory that all processes of a host can read: what lies in it need not be sent, it is enough to say where.
+"""Memory that all processes of a host can map, so that a sender passes a location instead of the data.
 
-Each process makes segments of its own: files in memory without a name, which another process of the same user opens
-through /proc. So /dev/shm may be small, and nothing is left behind however a process ends. Never given back while the
-process lives: whoever needs memory now and then keeps it (`Buffers`).
+Each process creates its own segments as memfd files, which other processes of the same user open through /proc.
+/dev/shm may therefore be small, and nothing leaks however a process exits. Segments are never freed while the process
+runs; `Buffers` recycles temporary buffers.
 """
 
 from __future__ import annotations
@@ -21,26 +21,26 @@ from hpcps.transport.base import Array, Bytes, Place
 __all__ = ["Buffers", "Place", "SharedMemory"]
 
 _SEGMENT_BYTES = 64 * MiB
-"""Small arrays share a segment of this size; pages that nobody touches cost nothing."""
+"""Small arrays share a segment of this size; untouched pages cost nothing."""
 _ALIGN_BYTES = 64
 _PAGE_BYTES = 4096
 
 
 class SharedMemory:
-    """Own segments, and those of other processes as far as they were read. Any thread."""
+    """This process's segments, and the segments of other processes that it has mapped. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._segments: dict[tuple[int, int], Bytes] = {}
         self._starts: list[int] = []
         self._names: list[tuple[int, int]] = []
-        """Addresses of the segments, ascending, and which ones they are."""
+        """Segment ids, parallel to the ascending start addresses in ``_starts``."""
         self._newest = (0, 0)
         self._used_bytes = _SEGMENT_BYTES
-        """Of the newest segment for small arrays."""
+        """Bytes used in the newest segment for small arrays."""
 
     def allocate(self, num_bytes: int) -> Bytes:
-        """Zeros that other processes of this host can read."""
+        """Allocate zeroed memory that other processes of this host can map."""
         with self._lock:
             if num_bytes > _SEGMENT_BYTES // 4:
                 return self._segments[self._create(num_bytes)][:num_bytes]
@@ -51,7 +51,7 @@ class SharedMemory:
             return self._segments[self._newest][begin : begin + num_bytes]
 
     def place_of(self, array: Array) -> Place | None:
-        """Where a contiguous array lies; None: in no segment that is known here."""
+        """Locate a contiguous array; return None if it is in no known segment."""
         address = array.__array_interface__["data"][0]
         with self._lock:
             at = bisect_right(self._starts, address) - 1
@@ -60,10 +60,10 @@ class SharedMemory:
             return Place(*self._names[at], address - self._starts[at])
 
     def read(self, place: Place, num_bytes: int) -> Bytes:
-        """What lies there, itself and not a copy.
+        """Return a view of the bytes at ``place``.
 
         Raises:
-            ChannelError: there is no such segment, or it is shorter.
+            ChannelError: the segment does not exist or is too short.
         """
         name = (place.process, place.segment)
         with self._lock:
@@ -80,7 +80,7 @@ class SharedMemory:
             segment = self._segments[name]
         if not 0 <= place.offset <= place.offset + num_bytes <= segment.size:
             raise ChannelError(
-                f"cannot read {num_bytes} bytes from byte {place.offset} on of process {place.process}: its segment has"
+                f"cannot read {num_bytes} bytes at offset {place.offset} of process {place.process}: its segment has"
                 f" {segment.size}; run the same hpcps on every rank"
             )
         return segment[place.offset : place.offset + num_bytes]
@@ -101,24 +101,20 @@ class SharedMemory:
 
 
 class Buffers:
-    """Memory for what comes and goes, used again and again. Any thread.
-
-    Args:
-        memory: where it comes from.
-    """
+    """A pool of reusable send and receive buffers in shared memory. Thread-safe."""
 
     def __init__(self, memory: SharedMemory) -> None:
         self._memory = memory
         self._free: dict[int, list[Bytes]] = {}
 
     def take(self, num_bytes: int) -> Bytes:
-        """Memory of at least this size; what stands in it is anything."""
-        pages = 1 << (-(-num_bytes // _PAGE_BYTES) - 1).bit_length()  # few sizes, so that payloads of any size find one
+        """Return an uninitialized buffer of at least ``num_bytes``."""
+        pages = 1 << (-(-num_bytes // _PAGE_BYTES) - 1).bit_length()  # powers of two make reuse likely
         try:
             return self._free.setdefault(pages, []).pop()
         except IndexError:
             return self._memory.allocate(pages * _PAGE_BYTES)
 
     def give(self, buffer: Bytes) -> None:
-        """Nobody uses it any more."""
+        """Return a buffer to the pool."""
         self._free.setdefault(buffer.size // _PAGE_BYTES, []).append(buffer)

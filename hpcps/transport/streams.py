@@ -1,7 +1,7 @@
-"""Streams over MPI: one synchronous send or put a buffer, and a bounded number of bytes in flight.
+"""Streams over MPI: one synchronous send or put per buffer, with a limit on the bytes in flight.
 
-A send is done when its receiver has matched it, so the bound is what lies in socket buffers and switch queues. With
-less the link idles between acknowledgements; with much more, urgent bytes wait behind others. Progress thread only.
+A send completes when the receiver has matched it, so the limit bounds the data in socket buffers and switch queues. If
+it is too low, the link idles between acknowledgements; if too high, urgent data waits. Progress thread only.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from hpcps.transport.windows import Windows
 
 __all__ = ["Streams"]
 
-_FIRST_LIMIT_BYTES = 16 * MiB
+_DEFAULT_LIMIT_BYTES = 16 * MiB
 
 
 class Streams:
@@ -29,38 +29,38 @@ class Streams:
 
     Args:
         comm: their communicator.
-        requests: of this rank.
-        neighbours: ranks of this host, which no network wakes.
-        windows: carry the one-sided streams; None: the job has none.
+        requests: this rank's pending MPI requests.
+        local_peers: the ranks of this host, which need an explicit wakeup.
+        windows: carry the one-sided streams, if the job has RMA windows.
     """
 
     def __init__(
-        self, comm: MPI.Intracomm, *, requests: Requests, neighbours: PeerWakeups, windows: Windows | None = None
+        self, comm: MPI.Intracomm, *, requests: Requests, local_peers: PeerWakeups, windows: Windows | None = None
     ) -> None:
         self._windows = windows
-        self.limit_bytes = _FIRST_LIMIT_BYTES
+        self.limit_bytes = _DEFAULT_LIMIT_BYTES
         self.num_local = 0
         """Writes in flight to ranks of this host."""
         self._comm = comm
         self._requests = requests
-        self._neighbours = neighbours
-        self._near = neighbours.ranks
+        self._local_peers = local_peers
+        self._local_ranks = local_peers.ranks
         self._queues: dict[Stream, deque[tuple[int, Stream, Bytes, Callable[[], None] | None]]] = {
             stream: deque() for stream in sorted(Stream)
         }
-        self._flying_bytes = self._num_flying = 0
+        self._inflight_bytes = self._num_inflight = 0
         self._is_closed = False
 
     @property
-    def moving(self) -> bool:
+    def has_inflight(self) -> bool:
         """True while a write is in flight."""
-        return self._num_flying > 0
+        return self._num_inflight > 0
 
     def write(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[], None] | None) -> None:
         """See `Transport.write`."""
         if self._is_closed:
             return
-        if self._flying_bytes < self.limit_bytes:  # so nothing is queued
+        if self._inflight_bytes < self.limit_bytes:  # implies that the queues are empty
             self._start(rank, stream, buffer, done)
         else:
             self._queues[ONE_SIDED.get(stream, stream)].append((rank, stream, buffer, done))
@@ -79,29 +79,31 @@ class Streams:
         self._requests.cancel(lambda then: isinstance(then, partial) and then.func is _count and then.args[1] is stream)
 
     def close(self) -> None:
-        """Start no more writes."""
+        """Drop queued writes and ignore new ones."""
         self._is_closed = True
         for queue in self._queues.values():
             queue.clear()
 
     def _start(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[], None] | None) -> None:
-        self._flying_bytes += buffer.size
-        self._num_flying += 1
-        taken = partial(self._taken, rank, buffer, done)
+        self._inflight_bytes += buffer.size
+        self._num_inflight += 1
+        on_matched = partial(self._on_matched, rank, buffer, done)
         if self._windows is not None and stream in ONE_SIDED:
-            self._windows.write(rank, stream, buffer, taken)
+            self._windows.write(rank, stream, buffer, on_matched)
         else:
-            self._requests.add_send(self._comm.Issend(buffer, rank, stream), taken)
-        if rank in self._near:
+            self._requests.add_send(self._comm.Issend(buffer, rank, stream), on_matched)
+        if rank in self._local_ranks:
             self.num_local += 1
-            self._neighbours.ring(rank)
+            self._local_peers.notify(rank)
 
-    def _taken(self, rank: int, buffer: Bytes, done: Callable[[], None] | None, _: MPI.Status | None = None) -> None:
-        self._flying_bytes -= buffer.size
-        self._num_flying -= 1
-        self.num_local -= rank in self._near
+    def _on_matched(
+        self, rank: int, buffer: Bytes, done: Callable[[], None] | None, _: MPI.Status | None = None
+    ) -> None:
+        self._inflight_bytes -= buffer.size
+        self._num_inflight -= 1
+        self.num_local -= rank in self._local_ranks
         for queue in self._queues.values():
-            while queue and self._flying_bytes < self.limit_bytes:
+            while queue and self._inflight_bytes < self.limit_bytes:
                 self._start(*queue.popleft())
         if done is not None:
             done()

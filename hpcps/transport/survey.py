@@ -1,7 +1,7 @@
-"""What hosts can find out only together: how their clocks differ, and how quick the links between them are.
+"""Measures the clock offsets of hosts and the bandwidth between each pair of them.
 
-One rank a host takes part while the others sleep. In a round each host has one partner, so that many links are measured
-side by side and none shares an interface.
+One rank per host takes part while the others sleep. Each host has one partner per round, so that many links are
+measured in parallel and no two share an interface.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ from hpcps.transport.world import World
 
 __all__ = ["HostSurvey", "partner", "survey_hosts"]
 
-_LEAST_S, _MOST_S = 1.0, 5.0
-"""Of measuring: few hosts repeat it, of many some pairs are left out."""
+_MIN_S, _MAX_S = 1.0, 5.0
+"""Bounds of the measuring time. Small jobs repeat the rounds; large jobs skip some pairs."""
 _FEW_HOSTS = 8
-"""They are measured pair by pair, for they may share a machine."""
-_NUM_QUESTIONS = 8
+"""Up to this many hosts are measured one pair at a time, because they may share a physical machine."""
+_NUM_PINGS = 8
 _SLEEP_S = 0.002
 
 
 @dataclass(slots=True, kw_only=True)
 class HostSurvey:
-    """What the first rank of a host learned; other ranks learn nothing.
+    """The measurements of a host's first rank; other ranks get the defaults.
 
     Args:
-        clock_ahead_s: of the first host's.
-        interface: that carried what was sent; empty: none did.
-        rates: bytes a second to other hosts, by name.
+        clock_ahead_s: clock offset relative to the first host.
+        interface: the interface that carried the probes; empty if none did.
+        rates: bytes per second to each other host, by name.
     """
 
     clock_ahead_s: float = 0.0
@@ -44,9 +44,7 @@ class HostSurvey:
 
 def survey_hosts(world: World) -> HostSurvey:
     """Compare clocks and measure links. Collective: all ranks."""
-    hosts: dict[str, int] = {}
-    for rank, facts in enumerate(world.ranks):
-        hosts.setdefault(facts.host, rank)
+    hosts = world.host_leaders
     leads = world.rank in hosts.values()
     leaders = world.control.Split(0 if leads else MPI.UNDEFINED)
     found = HostSurvey()
@@ -58,32 +56,32 @@ def survey_hosts(world: World) -> HostSurvey:
 
 
 def partner(index: int, turn: int, number: int) -> int | None:
-    """Whom a host measures with in a round; in ``number`` rounds, one after the other, it meets all others once."""
+    """Return a host's partner in round ``turn``. In ``number`` consecutive rounds it meets every other host once."""
     other = (turn - index) % number
     return None if other == index else other
 
 
 def _compare_clocks(leaders: MPI.Comm) -> float:
-    """Seconds that this host's clock is ahead of the first one's: the answer that came soonest is the best."""
+    """Return how many seconds this host's clock is ahead of the first host's, from the fastest round trip."""
     clock = np.zeros(1)
-    soonest_s, ahead_s = math.inf, 0.0
+    fastest_s, ahead_s = math.inf, 0.0
     for other in range(1, leaders.size):
-        for _ in range(_NUM_QUESTIONS):
+        for _ in range(_NUM_PINGS):
             if leaders.rank == 0:
                 leaders.Recv([clock, MPI.DOUBLE], source=other, tag=Tag.PROBE)
                 clock[0] = time.time()
                 leaders.Send([clock, MPI.DOUBLE], dest=other, tag=Tag.PROBE)
             elif leaders.rank == other:
-                asked_s, began_s = time.time(), time.monotonic()
+                sent_s, began_s = time.time(), time.monotonic()
                 leaders.Sendrecv([clock, MPI.DOUBLE], 0, Tag.PROBE, [clock, MPI.DOUBLE], 0, Tag.PROBE)
                 took_s = time.monotonic() - began_s
-                if took_s < soonest_s:
-                    soonest_s, ahead_s = took_s, asked_s + took_s / 2 - float(clock[0])
+                if took_s < fastest_s:
+                    fastest_s, ahead_s = took_s, sent_s + took_s / 2 - float(clock[0])
     return ahead_s
 
 
 def _measure(world: World, leaders: MPI.Comm, hosts: dict[str, int], found: HostSurvey) -> None:
-    """The quickest piece tells the link's rate: others were late because a rank had no processor."""
+    """Measure each link by its fastest piece; slower pieces were delayed by CPU scheduling."""
     names, began_s, turn = list(hosts), time.monotonic(), 0
     one_by_one = len(names) <= _FEW_HOSTS
     is_over = np.zeros(1, np.int8)
@@ -92,15 +90,15 @@ def _measure(world: World, leaders: MPI.Comm, hosts: dict[str, int], found: Host
         for first in range(len(names) if one_by_one else 1):
             if other is not None and (not one_by_one or first == min(leaders.rank, other)):
                 sends = (leaders.rank < other) == ((leaders.rank + other + turn // len(names)) % 2 == 0)
-                _try_link(world, hosts[names[other]], names[other], found, sends=sends)
+                _measure_link(world, hosts[names[other]], names[other], found, sends=sends)
             _wait_for_all(leaders)
         turn += 1
         spent_s = time.monotonic() - began_s
-        is_over[0] = spent_s > _MOST_S or (spent_s > _LEAST_S and turn >= len(names))
+        is_over[0] = spent_s > _MAX_S or (spent_s > _MIN_S and turn >= len(names))
         leaders.Bcast([is_over, MPI.INT8_T], root=0)
 
 
-def _try_link(world: World, rank: int, name: str, found: HostSurvey, *, sends: bool) -> None:
+def _measure_link(world: World, rank: int, name: str, found: HostSurvey, *, sends: bool) -> None:
     if sends:
         found.interface, seconds = send_probe(world, rank)
         found.rates[name] = max(PROBE_BYTES / min(seconds), found.rates.get(name, 0.0))
@@ -109,7 +107,7 @@ def _try_link(world: World, rank: int, name: str, found: HostSurvey, *, sends: b
 
 
 def _wait_for_all(comm: MPI.Comm) -> None:
-    """A barrier that leaves the processor to others."""
+    """Run a barrier that sleeps instead of spinning."""
     end = comm.Ibarrier()
     while not end.Test():
         time.sleep(_SLEEP_S)

@@ -1,4 +1,4 @@
-"""All tags of hpcps, far below the smallest tag bound (32767) that MPI allows."""
+"""All MPI tags of hpcps. They stay below 32767, the smallest tag bound that MPI allows."""
 
 from __future__ import annotations
 
@@ -8,32 +8,32 @@ __all__ = ["NOTICE_TAG", "NUM_BODIES", "ONE_SIDED", "Stream", "Tag"]
 
 
 class Tag(enum.IntEnum):
-    """What a letter is for; on a communicator of their own bodies have tags from 0 on."""
+    """The type of a message. Bodies use a separate communicator, with tags from 0."""
 
     CONTROL = 10
     PUSH = 11
     RESPONSE = 12
     BULK = 13
     PART = 14
-    """A member's part of a sum."""
+    """A member's partial sum in a ring reduction."""
     TOTAL = 15
-    """The sum, for all members."""
-    DONE_WITH = 16
-    """Numbers of letters whose bodies the receiver read and needs no more."""
+    """The result of a ring reduction, for all members."""
+    RELEASE = 16
+    """Sequence numbers of the messages whose bodies the receiver has released."""
     PROBE = 17
-    """A measurement of the network, before there are letters."""
+    """A network measurement, before messaging starts."""
     REQUEST = 18
     """A request to the two-hop exchange of a rank, or its response."""
     PROGRESS = 19
-    """How far a rank of this host is with a gradient."""
+    """A local rank's progress through its gradient."""
 
 
 NUM_BODIES = 32_000
-"""Bodies of one sender that may be under way at once, each with a tag of its own."""
+"""Maximum number of bodies that one sender has in flight, each with its own tag."""
 
 
 NOTICE_TAG = NUM_BODIES
-"""Of the message that announces a piece in a server's window."""
+"""Tag of the message that announces a piece in a server's window."""
 
 
 class Stream(enum.IntEnum):
@@ -48,7 +48,7 @@ class Stream(enum.IntEnum):
     PROBE = enum.auto()
     PROBE_PUT = enum.auto()
     BODY_PUT = enum.auto()
-    """Bodies of letters."""
+    """Message bodies."""
 
 
 ONE_SIDED = {
@@ -57,4 +57,4 @@ ONE_SIDED = {
     Stream.PROBE_PUT: Stream.PROBE,
     Stream.BODY_PUT: Stream.BODY_PUT,
 }
-"""Streams from a worker into a server's window, each with the stream in whose queue its writes wait."""
+"""Maps each stream into a server's window to the stream whose send queue it shares."""

@@ -1,4 +1,4 @@
-"""What a rank does from when to when, noted by any of its threads while somebody traces; else it costs a test."""
+"""Records the trace spans of a rank from any thread. With tracing off, a call costs one flag test."""
 
 from __future__ import annotations
 
@@ -10,28 +10,28 @@ from hpcps.core.events import Span
 
 __all__ = ["Timeline", "nothing"]
 
-MOST_SPANS = 200_000
-"""A server traces for as long as its slowest worker takes; what comes after so many is left out."""
+_MAX_SPANS = 200_000
+"""A server traces for as long as its slowest worker runs; further spans are dropped."""
 
 
 def nothing() -> None:
-    """Ends a span that nobody notes."""
+    """Do nothing; ends a span while tracing is off."""
 
 
 class Timeline:
-    """The spans of one rank, by its own rising clock."""
+    """The spans of one rank, on its monotonic clock."""
 
     def __init__(self) -> None:
         self.is_on = False
         self.spans: list[Span] = []
 
     def add(self, kind: str, began_s: float, *, what: str = "", num_bytes: int = 0) -> None:
-        """Something ends now."""
-        if self.is_on and len(self.spans) < MOST_SPANS:
+        """Record a span that ends now."""
+        if self.is_on and len(self.spans) < _MAX_SPANS:
             self.spans.append(Span(kind, began_s, time.monotonic(), what, num_bytes))
 
     def begin(self, kind: str, *, to: int, num_bytes: int) -> Callable[[], None]:
-        """Bytes set out for a rank, or for -1: the group; returns what to call when they are there."""
+        """Start the span of a transfer to a rank (-1: the whole group), and return the function that ends it."""
         if not self.is_on:
             return nothing
         return partial(

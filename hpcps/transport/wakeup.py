@@ -1,6 +1,6 @@
-"""The bell that wakes the communication thread.
+"""The pipe that wakes the progress thread.
 
-This rank's other threads ring it, its neighbours on the host, and the kernel for an MPI that waits for its sockets.
+Wakeups come from this rank's other threads, from other ranks of the host, and from the kernel if MPI waits on sockets.
 """
 
 from __future__ import annotations
@@ -11,105 +11,105 @@ import select
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
-__all__ = ["WakeupPipe", "PeerWakeups", "find_event_loops"]
+__all__ = ["PeerWakeups", "WakeupPipe", "find_event_loops"]
 
 _SELECT_FILES = 1024
 _SHORT_S = 0.001
-"""Below it only this process and its neighbours ring."""
-_MOST_FILES = 8
+"""Shorter sleeps watch only the pipe, not MPI's event loops."""
+_MAX_EVENTS = 8
 
 
 def find_event_loops() -> frozenset[int]:
-    """Files of this process that are readable while one of its event loops has something to do."""
+    """Return this process's epoll descriptors. Each is readable while its event loop has work."""
     found = set()
     for link in Path("/proc/self/fd").iterdir():
-        with contextlib.suppress(OSError):  # the folder's own file is closed by now
+        with contextlib.suppress(OSError):  # the directory's own descriptor is already closed
             if "[eventpoll]" in os.readlink(link):
                 found.add(int(link.name))
     return frozenset(found)
 
 
 class WakeupPipe:
-    """One thread listens, any may ring, and so may other processes of the same user."""
+    """One thread waits; any thread, or any process of the same user, may notify it."""
 
     def __init__(self) -> None:
-        self._sound, self.rope = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        """The second file is for those who ring: whatever is written there is heard."""
-        self._all = select.epoll()
-        self.add([self._sound])
-        self._is_heard = False
+        self._read_fd, self.write_fd = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        """Any write to ``write_fd`` is a notification."""
+        self._epoll = select.epoll()
+        self.add([self._read_fd])
+        self._is_waiting = False
 
     def add(self, files: Iterable[int]) -> None:
-        """From now on these ring too, as long as they can be read."""
+        """Also wake up while one of these descriptors is readable."""
         for file in files:
-            self._all.register(file, select.EPOLLIN)
+            self._epoll.register(file, select.EPOLLIN)
 
-    def ring(self) -> None:
-        """There is something to do."""
-        if self._is_heard:
-            self._is_heard = False
-            _pull(self.rope)
+    def notify(self) -> None:
+        """Wake the waiting thread, if there is one."""
+        if self._is_waiting:
+            self._is_waiting = False
+            _notify(self.write_fd)
 
-    def listen(self, longest_s: float, *, unless: Callable[[], object]) -> bool:
-        """Sleep until it rings; True if it did.
+    def wait(self, longest_s: float, *, unless: Callable[[], object]) -> bool:
+        """Sleep until a notification arrives; return False on timeout.
 
         Args:
-            longest_s: longest sleep.
-            unless: tells whether there is something to do; who made it so may have rung already.
+            longest_s: the timeout.
+            unless: returns whether work is pending, whose notification may have come before this call.
         """
-        self._is_heard = True
-        rang = unless() or self._sleep(longest_s)
-        self._is_heard = False
-        return bool(rang)
+        self._is_waiting = True
+        woken = unless() or self._sleep(longest_s)
+        self._is_waiting = False
+        return bool(woken)
 
     def _sleep(self, longest_s: float) -> bool:
-        """True if anything rang; select sleeps for less than a millisecond, but not for files with high numbers."""
-        if longest_s < _SHORT_S and self._sound < _SELECT_FILES:
-            found = select.select([self._sound], [], [], longest_s)[0]
+        """Return False on timeout. select has sub-millisecond timeouts, but cannot watch high descriptors."""
+        if longest_s < _SHORT_S and self._read_fd < _SELECT_FILES:
+            found = select.select([self._read_fd], [], [], longest_s)[0]
         else:
-            found = [file for file, _ in self._all.poll(longest_s, _MOST_FILES)]
-        if self._sound in found:
-            os.read(self._sound, 1 << 16)
+            found = [file for file, _ in self._epoll.poll(longest_s, _MAX_EVENTS)]
+        if self._read_fd in found:
+            os.read(self._read_fd, 1 << 16)
         return bool(found)
 
     def close(self) -> None:
-        """Nobody listens any more."""
-        self._is_heard = False
-        self._all.close()
-        os.close(self._sound)
-        os.close(self.rope)
+        """Close the pipe."""
+        self._is_waiting = False
+        self._epoll.close()
+        os.close(self._read_fd)
+        os.close(self.write_fd)
 
 
 class PeerWakeups:
-    """The bells of other ranks of this host, opened through /proc as their memory is.
+    """The wakeup pipes of the other ranks of this host, opened through /proc like their shared memory.
 
     Args:
-        ropes: by rank, its process and the file there that rings its bell.
+        pipes: by rank, its process id and the write descriptor of its pipe in that process.
     """
 
-    def __init__(self, ropes: Mapping[int, tuple[int, int]]) -> None:
-        self._ropes = {
-            rank: os.open(f"/proc/{process}/fd/{rope}", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-            for rank, (process, rope) in ropes.items()
+    def __init__(self, pipes: Mapping[int, tuple[int, int]]) -> None:
+        self._write_fds = {
+            rank: os.open(f"/proc/{process}/fd/{write_fd}", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+            for rank, (process, write_fd) in pipes.items()
         }
 
     @property
     def ranks(self) -> frozenset[int]:
-        """Whose bells these are."""
-        return frozenset(self._ropes)
+        """The ranks that can be notified."""
+        return frozenset(self._write_fds)
 
-    def ring(self, rank: int) -> None:
-        """There is something to do for a rank; nothing happens if it is of another host, or gone."""
-        if rank in self._ropes:
-            _pull(self._ropes[rank])
+    def notify(self, rank: int) -> None:
+        """Wake a rank; do nothing if it is on another host or has exited."""
+        if rank in self._write_fds:
+            _notify(self._write_fds[rank])
 
     def close(self) -> None:
-        """Nobody rings any more."""
-        for rope in self._ropes.values():
-            os.close(rope)
-        self._ropes.clear()
+        """Close all pipes."""
+        for write_fd in self._write_fds.values():
+            os.close(write_fd)
+        self._write_fds.clear()
 
 
-def _pull(rope: int) -> None:
-    with contextlib.suppress(BlockingIOError, BrokenPipeError):  # it rings already, or nobody is there any more
-        os.write(rope, b"!")
+def _notify(write_fd: int) -> None:
+    with contextlib.suppress(BlockingIOError, BrokenPipeError):  # the pipe is full, or its reader has exited
+        os.write(write_fd, b"!")

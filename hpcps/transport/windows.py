@@ -1,11 +1,11 @@
 """One-sided streams from workers to servers: ``Rput`` into bounded slots of the server's windows, passive target.
 
     worker   Rput a piece into slot n mod K; when that is complete, Flush; then send notice n (Issend, 24 bytes)
-    server   receives the notice, Sync, copies the piece out, and only then posts the receive of the next notice
+    server   receive the notice, Sync, copy the piece out, and only then post the receive of the next notice
 
-So a piece is complete before it is read. A matched notice n + 1 proves that slot n was copied out, and no slot is
-written before that proof. Each slot has a window of its own, because Flush blocks until all puts of its window are
-complete. Only workers flush, and only towards servers; nothing is fetched. Progress thread only, except `open_windows`.
+A piece is therefore complete before it is read. A matched notice n + 1 proves that slot n was copied out, and no slot
+is reused before that. Each slot has its own window, because Flush blocks until all puts of its window are complete.
+Only workers flush, and only to servers; there are no gets. Progress thread only, except `open_windows`.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from hpcps.transport.world import World, gather_texts
 __all__ = ["NUM_SLOTS", "Slots", "Windows", "open_windows"]
 
 NUM_SLOTS = 8
-"""Of each worker on each server."""
+"""Slots per worker on each server."""
 _SERVER_BYTES = 64 * MiB
-"""Of all slots of a server, unless that would make one smaller than the least below."""
-_LEAST_SLOT_BYTES, _MOST_SLOT_BYTES = 64 * KiB, 2 * MiB
+"""Total size of a server's slots, unless that would make a slot smaller than the minimum below."""
+_MIN_SLOT_BYTES, _MAX_SLOT_BYTES = 64 * KiB, 2 * MiB
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,10 +48,10 @@ class Slots:
 
 
 def open_windows(world: World, workers: Sequence[int]) -> Slots | str:
-    """Allocate the slots and lock them for life, or say why that fails; the same on all ranks. Collective."""
+    """Allocate the slots and lock them until shutdown, or return the reason for failure, on all ranks. Collective."""
     servers = tuple(sorted(set(range(world.size)) - set(workers)))
-    fitting = _SERVER_BYTES // (NUM_SLOTS * len(workers)) // _LEAST_SLOT_BYTES * _LEAST_SLOT_BYTES
-    slot_bytes = min(_MOST_SLOT_BYTES, max(_LEAST_SLOT_BYTES, fitting))
+    fitting = _SERVER_BYTES // (NUM_SLOTS * len(workers)) // _MIN_SLOT_BYTES * _MIN_SLOT_BYTES
+    slot_bytes = min(_MAX_SLOT_BYTES, max(_MIN_SLOT_BYTES, fitting))
     window_bytes = slot_bytes * len(workers)
     if problem := _first_problem(world, _shared_memory_problem(world, servers, NUM_SLOTS * window_bytes)):
         return problem
@@ -62,7 +62,7 @@ def open_windows(world: World, workers: Sequence[int]) -> Slots | str:
     except MPI.Exception as error:
         problem = f"{world.library} cannot create a window: {error.Get_error_string()}"
     if problem := _first_problem(world, problem):
-        return problem  # freeing is collective, and not all ranks may have the same windows
+        return problem  # not freed: freeing is collective, and ranks may hold different windows
     for window in windows:
         for server in _locked_by(world.rank, servers):
             window.Lock(server, MPI.LOCK_SHARED, MPI.MODE_NOCHECK)
@@ -74,7 +74,7 @@ def _allocate(world: World, num_bytes: int) -> MPI.Win:
 
 
 def _locked_by(rank: int, servers: Sequence[int]) -> Sequence[int]:
-    """One lock for each target, as Open MPI flushes all targets of a ``Lock_all``. A server needs its own for Sync."""
+    """Lock targets individually, as Open MPI flushes all targets of a ``Lock_all``. A server locks itself for Sync."""
     return (rank,) if rank in servers else servers
 
 
@@ -83,15 +83,14 @@ def _first_problem(world: World, own: str) -> str:
 
 
 def _shared_memory_problem(world: World, servers: Sequence[int], server_bytes: int) -> str:
-    """Windows of ranks that share a host lie in /dev/shm; MPICH dies with a bus error where that is full."""
-    host = world.ranks[world.rank].host
-    here = [rank for rank, facts in enumerate(world.ranks) if facts.host == host]
-    needed = server_bytes * len(set(here) & set(servers))
+    """Check the free space in /dev/shm, which backs intra-node windows. MPICH dies with a bus error if it is full."""
+    host, local = world.ranks[world.rank].host, world.local_ranks
+    needed = server_bytes * len(set(local) & set(servers))
     try:
         free = shutil.disk_usage("/dev/shm").free
     except OSError:
         return ""
-    if len(here) == 1 or needed <= free // 2:
+    if len(local) == 1 or needed <= free // 2:
         return ""
     return f"the windows need {format_bytes(needed)}, over half of what /dev/shm of {host} has ({format_bytes(free)})"
 
@@ -100,7 +99,7 @@ def _shared_memory_problem(world: World, servers: Sequence[int], server_bytes: i
 class _Piece:
     data: Bytes
     notice: np.ndarray[tuple[int], np.dtype[np.int64]]
-    """Stream, bytes, and whether it is the last piece of its buffer."""
+    """Stream, size in bytes, and whether this is the last piece of its buffer."""
     done: Callable[[], None] | None
     is_put: bool = False
 
@@ -110,7 +109,7 @@ class _Outbound:
     """A worker's pieces for one server, and how many have been put, announced and matched since the start."""
 
     waiting: deque[_Piece] = field(default_factory=deque)
-    flying: deque[_Piece] = field(default_factory=deque)
+    inflight: deque[_Piece] = field(default_factory=deque)
     num_started: int = 0
     num_announced: int = 0
     num_matched: int = 0
@@ -124,23 +123,23 @@ class _Inbound:
     notice: np.ndarray[tuple[int], np.dtype[np.int64]] = field(default_factory=lambda: np.zeros(3, np.int64))
     reads: dict[int, deque[tuple[Bytes, Callable[[int], None]]]] = field(default_factory=lambda: defaultdict(deque))
     has_notice: bool = False
-    num_taken: int = 0
+    num_copied: int = 0
     filled_bytes: int = 0
 
 
 class Windows:
-    """One rank's end of the one-sided streams.
+    """One rank's endpoint of the one-sided streams.
 
     Args:
         slots: the opened windows.
         comm: carries the notices.
-        requests: of this rank.
-        neighbours: ranks of this host, which no network wakes.
-        call: lets the progress thread carry something out soon.
+        requests: this rank's pending MPI requests.
+        local_peers: the ranks of this host, which need an explicit wakeup.
+        call: schedules a function on the progress thread.
 
     Attributes:
-        put_bytes: all that this rank has put.
-        flush_s: time for which Flush has blocked its progress thread.
+        put_bytes: total bytes that this rank has put.
+        flush_s: total time for which Flush has blocked the progress thread.
     """
 
     def __init__(
@@ -149,7 +148,7 @@ class Windows:
         comm: MPI.Intracomm,
         *,
         requests: Requests,
-        neighbours: PeerWakeups,
+        local_peers: PeerWakeups,
         call: Callable[[Callable[[], None]], None],
     ) -> None:
         self._call = call
@@ -157,61 +156,61 @@ class Windows:
         self._slots = slots
         self._comm = comm
         self._requests = requests
-        self._neighbours = neighbours
+        self._local_peers = local_peers
         self._is_closing = False
         self._out: dict[int, _Outbound] = {}
         self._in: dict[int, _Inbound] = {}
         self._num_open = self._num_local = 0
-        """Pieces whose notice is not matched yet: all, and those for this host."""
+        """Pieces whose notice is not matched yet: in total, and to servers on this host."""
         if comm.rank in slots.servers:
             memories = [np.asarray(window.tomemory()).view(np.uint8) for window in slots.windows]
             for place, worker in enumerate(slots.workers):
                 self._in[worker] = _Inbound([each[place * slots.slot_bytes :][: slots.slot_bytes] for each in memories])
-                self._expect(worker)
+                self._post_receive(worker)
         else:
             self._offset = slots.workers.index(comm.rank) * slots.slot_bytes
             self._out = {server: _Outbound() for server in slots.servers}
 
     @property
-    def moving(self) -> bool:
+    def has_inflight(self) -> bool:
         """True until the servers have matched all notices."""
         return self._num_open > 0
 
     @property
     def is_polled(self) -> bool:
-        """True while this rank waits for a server of its own host, which rings no bell for a match."""
+        """True while this rank waits for a server on its own host; such a match triggers no wakeup."""
         return self._num_local > 0
 
     def write(self, server: int, stream: Stream, buffer: Bytes, done: Callable[[], None] | None) -> None:
-        """Queue a buffer for a server's next read of a stream; ``done``: it has arrived in the slots."""
+        """Queue a buffer for a server's next read of a stream, and call ``done`` once it is in the slots."""
         parts = pieces(buffer, self._slots.slot_bytes)
         for number, part in enumerate(parts, 1):
             is_last = number == len(parts)
             notice = np.array([stream, part.size, is_last], np.int64)
             self._out[server].waiting.append(_Piece(part, notice, done if is_last else None))
         self._num_open += len(parts)
-        self._num_local += len(parts) * (server in self._neighbours.ranks)
+        self._num_local += len(parts) * (server in self._local_peers.ranks)
         self._start(server)
 
     def read(self, worker: int, stream: Stream, buffer: Bytes, done: Callable[[int], None]) -> None:
-        """Take a worker's next write of a stream, which is no longer than the buffer; ``done`` is told its bytes."""
+        """See `Transport.read`."""
         self._in[worker].reads[stream].append((buffer, done))
-        if self._in[worker].has_notice:  # never from inside this call: the caller may have more to set up
-            self._call(partial(self._take, worker))
+        if self._in[worker].has_notice:  # deferred, because the caller may not have finished its set-up
+            self._call(partial(self._copy_out, worker))
 
     def cancel_reads(self, stream: Stream) -> None:
-        """Withdraw all reads of a stream; nothing is on its way to them."""
-        for line in self._in.values():
-            line.reads.pop(stream, None)
+        """See `Transport.cancel_reads`."""
+        for peer in self._in.values():
+            peer.reads.pop(stream, None)
 
     def drain(self) -> None:
-        """The job ends: discard pieces that nobody reads, so that their senders can finish."""
+        """At shutdown, discard pieces without a posted read, so that their senders can finish."""
         self._is_closing = True
         for worker in self._in:
-            self._take(worker)
+            self._copy_out(worker)
 
     def free(self) -> None:
-        """Collective, once nothing is `moving` on any rank: a server needs its lock for as long as pieces come."""
+        """Free the windows. Collective, once no rank has pieces in flight: a server needs its lock until then."""
         self._in.clear()
         for window in self._slots.windows:
             for server in _locked_by(self._comm.rank, self._slots.servers):
@@ -221,61 +220,61 @@ class Windows:
     # --- worker ----------------------------------------------------------------------------------------
 
     def _start(self, server: int) -> None:
-        line = self._out[server]
-        while line.waiting and line.num_started < max(0, line.num_matched - 1) + NUM_SLOTS:
-            piece, window = line.waiting.popleft(), self._slots.windows[line.num_started % NUM_SLOTS]
-            line.num_started += 1
-            line.flying.append(piece)
+        peer = self._out[server]
+        while peer.waiting and peer.num_started < max(0, peer.num_matched - 1) + NUM_SLOTS:
+            piece, window = peer.waiting.popleft(), self._slots.windows[peer.num_started % NUM_SLOTS]
+            peer.num_started += 1
+            peer.inflight.append(piece)
             self.put_bytes += piece.data.size
             put = window.Rput([piece.data, MPI.BYTE], server, (self._offset, piece.data.size, MPI.BYTE))
             self._requests.add(put, partial(self._on_put, server, piece))
 
     def _on_put(self, server: int, piece: _Piece, _: MPI.Status) -> None:
-        """Completion of an Rput is local, and in any order; notices leave in order, each after its Flush."""
-        line, piece.is_put = self._out[server], True
-        while line.flying and line.flying[0].is_put:
-            first, began_s = line.flying.popleft(), time.monotonic()
-            self._slots.windows[line.num_announced % NUM_SLOTS].Flush(server)
+        """Flush and announce pieces in order; Rput completion is only local, and may be out of order."""
+        peer, piece.is_put = self._out[server], True
+        while peer.inflight and peer.inflight[0].is_put:
+            first, began_s = peer.inflight.popleft(), time.monotonic()
+            self._slots.windows[peer.num_announced % NUM_SLOTS].Flush(server)
             self.flush_s += time.monotonic() - began_s
-            line.num_announced += 1
+            peer.num_announced += 1
             notice = self._comm.Issend([first.notice, MPI.INT64_T], server, NOTICE_TAG)
-            self._requests.add_send(notice, partial(self._on_match, server, line.num_announced))
-            self._neighbours.ring(server)
+            self._requests.add_send(notice, partial(self._on_match, server, peer.num_announced))
+            self._local_peers.notify(server)
             if first.done is not None:
                 first.done()
 
     def _on_match(self, server: int, count: int, _: MPI.Status) -> None:
-        line = self._out[server]
-        line.num_matched = max(line.num_matched, count)
+        peer = self._out[server]
+        peer.num_matched = max(peer.num_matched, count)
         self._num_open -= 1
-        self._num_local -= server in self._neighbours.ranks
+        self._num_local -= server in self._local_peers.ranks
         self._start(server)
 
     # --- server ----------------------------------------------------------------------------------------
 
-    def _expect(self, worker: int) -> None:
-        def came(_: MPI.Status) -> None:
+    def _post_receive(self, worker: int) -> None:
+        def on_notice(_: MPI.Status) -> None:
             self._in[worker].has_notice = True
-            self._take(worker)
+            self._copy_out(worker)
 
-        self._requests.add(self._comm.Irecv([self._in[worker].notice, MPI.INT64_T], worker, NOTICE_TAG), came)
+        self._requests.add(self._comm.Irecv([self._in[worker].notice, MPI.INT64_T], worker, NOTICE_TAG), on_notice)
 
-    def _take(self, worker: int) -> None:
+    def _copy_out(self, worker: int) -> None:
         """Copy the announced piece out if its read is posted; until then the worker's later pieces wait."""
-        line = self._in.get(worker)
-        if line is None:  # the windows were freed meanwhile
+        peer = self._in.get(worker)
+        if peer is None:  # the windows were freed meanwhile
             return
-        stream, size, is_last = line.notice.tolist()
-        is_unwanted = self._is_closing and stream != Stream.BODY_PUT  # a body's envelope may still be on its way
-        if not line.has_notice or not (line.reads[stream] or is_unwanted):
+        stream, size, is_last = peer.notice.tolist()
+        is_unwanted = self._is_closing and stream != Stream.BODY_PUT  # a body's envelope may still be in flight
+        if not peer.has_notice or not (peer.reads[stream] or is_unwanted):
             return
-        reads, slot = line.reads[stream], line.num_taken % NUM_SLOTS
-        filled = line.filled_bytes + size
+        reads, slot = peer.reads[stream], peer.num_copied % NUM_SLOTS
+        filled = peer.filled_bytes + size
         if reads:
             self._slots.windows[slot].Sync()
-            reads[0][0][line.filled_bytes : filled] = line.slots[slot][:size]
-        line.has_notice, line.filled_bytes = False, 0 if is_last else filled
-        line.num_taken += 1
-        self._expect(worker)
+            reads[0][0][peer.filled_bytes : filled] = peer.slots[slot][:size]
+        peer.has_notice, peer.filled_bytes = False, 0 if is_last else filled
+        peer.num_copied += 1
+        self._post_receive(worker)
         if reads and is_last:
             reads.popleft()[1](filled)

@@ -1,7 +1,6 @@
-"""Start of MPI: thread level, own communicators, who runs where. Loads mpi4py, and only here first.
+"""Initializes MPI: thread level, private communicators, and the placement of ranks. First to import mpi4py.
 
-Must be opened on the main thread before the communication thread starts; afterwards only that thread
-calls MPI.
+Open the world on the main thread before the progress thread starts; from then on only that thread calls MPI.
 """
 
 from __future__ import annotations
@@ -15,8 +14,9 @@ import struct
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, TypeVar, cast
 
+import msgspec
 import numpy as np
 
 from hpcps.errors import LaunchError
@@ -30,59 +30,62 @@ __all__ = [
     "World",
     "end_world",
     "gather_texts",
+    "gather_values",
     "leave_launcher",
     "leave_out_dead",
     "load_library",
     "open_world",
 ]
 
+_T = TypeVar("_T")
+
 _COLLECT_DATA = struct.pack("=512sI4xH6x?23x", b"pmix.collect", 0, 1, True)
 """A pmix_info_t of PMIx 2 to 5: key, flags, type of the value (1 is bool), value."""
 
 
-_living: MPI.Intracomm | None = None
-"""After a death: all ranks but the dead."""
+_survivors: MPI.Intracomm | None = None
+"""The surviving ranks, after a rank has died."""
 _event_loops: frozenset[int] | None = None
-"""Files of the MPI library that was loaded."""
+"""The epoll descriptors of the loaded MPI library."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankFacts:
-    """What a rank says of itself at the start."""
+    """What a rank reports about itself at start-up."""
 
     host: str
     local_rank: int
     cpus: tuple[int, ...]
-    """Processors that it may run on, as its system numbers them."""
+    """Its CPU affinity, in the operating system's numbering."""
     memory_bytes: int
     gpus: tuple[str, ...]
-    """Those that it sees, in its order, by a name that is the same on all ranks of the host."""
+    """Its visible GPUs in device order, by names that all ranks of the host agree on."""
     versions: str
     settings: Mapping[str, str]
-    """Those that are not the defaults, with their places."""
+    """Its non-default settings, each with its source."""
     began_s: float
-    """When it began, by the wall clock."""
+    """Its start time on the wall clock."""
     component: int = 0
-    """Of a heterogeneous Slurm job."""
+    """Its component in a heterogeneous Slurm job."""
 
     @property
     def num_cores(self) -> int:
-        """How many they are."""
+        """Number of CPUs that the rank may run on."""
         return len(self.cpus)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class World:
-    """The job's processes.
+    """The processes of the job.
 
     Args:
-        rank: this process.
+        rank: rank of this process.
         size: number of processes.
-        control: own duplicate of the world for messages and barriers.
-        data: own duplicate of the world for large bodies.
+        control: private duplicate of the world communicator, for messages and barriers.
+        data: private duplicate for large bodies.
         ranks: facts of every rank, in rank order.
         library: name and version of the MPI library.
-        event_loops: files that can be read while the MPI library has something to do; empty: it tells nobody.
+        event_loops: descriptors that are readable while the MPI library has work; empty if it exposes none.
     """
 
     rank: int
@@ -93,24 +96,37 @@ class World:
     library: str
     event_loops: frozenset[int] = frozenset()
 
+    @property
+    def host_leaders(self) -> dict[str, int]:
+        """The first rank of each host, in rank order."""
+        leaders: dict[str, int] = {}
+        for rank, facts in enumerate(self.ranks):
+            leaders.setdefault(facts.host, rank)
+        return leaders
+
+    @property
+    def local_ranks(self) -> list[int]:
+        """The ranks with this rank's host name, including itself."""
+        return [rank for rank, facts in enumerate(self.ranks) if facts.host == self.ranks[self.rank].host]
+
     def abort(self, code: int) -> None:
-        """End all ranks of the job with an exit code; only while no other thread calls MPI."""
+        """Terminate all ranks of the job with an exit code. No other thread may be calling MPI."""
         self.control.Abort(code)
 
 
 def open_world(
     *, versions: str, gpus: tuple[str, ...] = (), settings: Mapping[str, str] | None = None, component: int = 0
 ) -> World:
-    """Load MPI and learn who is there. Collective: all ranks.
+    """Load MPI and gather the facts of all ranks. Collective: all ranks.
 
     Args:
-        versions: what must be alike on all ranks, as text.
-        gpus: those that this rank sees, by a name that is the same on all ranks of the host.
-        settings: by name, those that are not the defaults; they must be alike too.
-        component: that this rank runs in.
+        versions: software versions, which must be equal on all ranks.
+        gpus: this rank's visible GPUs, by names that all ranks of the host agree on.
+        settings: the non-default settings by name, which must be equal too.
+        component: this rank's component in a heterogeneous Slurm job.
 
     Raises:
-        LaunchError: no MPI library, or one without the thread level that is needed.
+        LaunchError: there is no MPI library, or it lacks the required thread level.
     """
     global _event_loops
     others = find_event_loops()
@@ -119,34 +135,30 @@ def open_world(
 
     if MPI.Query_thread() < MPI.THREAD_SERIALIZED:
         raise LaunchError(
-            f"cannot use MPI from the communication thread: {library} gives thread level {MPI.Query_thread()}, need"
+            f"cannot use MPI from the progress thread: {library} gives thread level {MPI.Query_thread()}, need"
             f" {MPI.THREAD_SERIALIZED} (serialized); unset MPI4PY_RC_THREAD_LEVEL or use another MPI"
         )
-    if _event_loops is None:  # before 5 its event loop uses poll, which has no file
+    if _event_loops is None:  # before version 5, Open MPI uses poll, which has no descriptor
         _event_loops = find_event_loops() - others if library.startswith("Open MPI v5") else frozenset()
-    if _living is None:
+    if _survivors is None:
         _wait_for_all()
-    everyone = _living or MPI.COMM_WORLD
+    everyone = _survivors or MPI.COMM_WORLD
     control, data = everyone.Dup(), everyone.Dup()
     host = control.Split_type(MPI.COMM_TYPE_SHARED, key=control.rank)
-    facts = {
-        "host": socket.gethostname(),
-        "local_rank": host.rank,
-        "cpus": sorted(os.sched_getaffinity(0)),
-        "memory_bytes": os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
-        "gpus": list(gpus),
-        "versions": versions,
-        "settings": dict(settings or {}),
-        "began_s": time.time(),
-        "component": component,
-    }
-    host.Free()
-    texts = gather_texts(control, json.dumps(facts))
-    ranks = tuple(
-        RankFacts(**{**entry, "gpus": tuple(entry["gpus"]), "cpus": tuple(entry["cpus"])})
-        for entry in map(json.loads, texts)
+    facts = RankFacts(
+        host=socket.gethostname(),
+        local_rank=host.rank,
+        cpus=tuple(sorted(os.sched_getaffinity(0))),
+        memory_bytes=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
+        gpus=gpus,
+        versions=versions,
+        settings=dict(settings or {}),
+        began_s=time.time(),
+        component=component,
     )
-    _check_alike(ranks)
+    host.Free()
+    ranks = tuple(gather_values(control, facts, RankFacts))
+    _check_consistent(ranks)
     return World(
         rank=control.rank,
         size=control.size,
@@ -159,13 +171,13 @@ def open_world(
 
 
 def load_library(*, begins: bool = True) -> str:
-    """Load MPI; returns the name and version of the library.
+    """Load MPI and return the name and version of the library.
 
     Args:
-        begins: this process joins its job, too.
+        begins: also initialize MPI, so that this process joins its job.
 
     Raises:
-        LaunchError: there is none.
+        LaunchError: there is no MPI library.
     """
     try:
         import mpi4py
@@ -182,29 +194,29 @@ def load_library(*, begins: bool = True) -> str:
 
 
 def leave_out_dead() -> None:
-    """The next world is that of the ranks that live. Collective over them, while no other thread calls MPI.
+    """Restrict the next world to the surviving ranks. Collective over them; no other thread may be calling MPI.
 
     Raises:
-        LaunchError: all do.
+        LaunchError: no rank has died.
     """
     from mpi4py import MPI
 
-    global _living
-    before = _living or MPI.COMM_WORLD
-    _living = cast("MPI.Intracomm", before.Shrink())
-    if _living.size == before.size:
-        raise LaunchError("cannot go on: MPI failed although no rank died; the logs of the ranks say how")
+    global _survivors
+    before = _survivors or MPI.COMM_WORLD
+    _survivors = cast("MPI.Intracomm", before.Shrink())
+    if _survivors.size == before.size:
+        raise LaunchError("cannot recover: MPI failed although no rank died; see the logs of the ranks")
 
 
 def leave_launcher() -> None:
-    """Tell the launcher that this process is done, without MPI_Finalize, which may wait for the dead for ever."""
+    """Report completion to the launcher without MPI_Finalize, which may wait forever for dead ranks."""
     pmix = ctypes.CDLL("libpmix.so.2", mode=os.RTLD_NOLOAD)
-    while pmix.PMIx_Initialized():  # as often as MPI began to use it
+    while pmix.PMIx_Initialized():  # once for each PMIx_Init by the MPI library
         pmix.PMIx_Finalize(None, ctypes.c_size_t(0))
 
 
 def end_world(code: int) -> None:
-    """End all ranks of the job from one that has not opened the world; returns where there is no MPI."""
+    """Terminate all ranks of the job from a rank that has not opened the world. Returns only if MPI is missing."""
     with contextlib.suppress(ImportError, RuntimeError):
         from mpi4py import MPI
 
@@ -212,11 +224,11 @@ def end_world(code: int) -> None:
 
 
 def _wait_for_all() -> None:
-    """Return when every rank has left MPI_Init, without a message of MPI. Collective: all ranks.
+    """Wait until every rank has left MPI_Init, without sending an MPI message. Collective: all ranks.
 
-    Open MPI dies in MPI_Init when a message comes too early. The PMIx fence at its end is to prevent that, but it
-    carries no data, and Slurm lets ranks pass such a fence alone. One that collects data holds them. Where the MPI
-    library does not use PMIx, as MPICH's wheel, nothing is done.
+    Open MPI crashes in MPI_Init if a message arrives too early. Its final PMIx fence should prevent that, but it
+    carries no data, and Slurm lets ranks pass such a fence independently. A fence that collects data blocks them. This
+    does nothing if the MPI library does not use PMIx, like the MPICH wheel.
     """
     try:
         pmix = ctypes.CDLL("libpmix.so.2", mode=os.RTLD_NOLOAD)
@@ -225,8 +237,15 @@ def _wait_for_all() -> None:
     pmix.PMIx_Fence(None, ctypes.c_size_t(0), _COLLECT_DATA, ctypes.c_size_t(1))
 
 
+def gather_values(comm: MPI.Comm, value: _T, kind: type[_T]) -> list[_T]:
+    """All-gather one value of type ``kind`` per rank, without pickling."""
+    # json, unlike msgspec.json, accepts the surrogate escapes of paths that are not UTF-8
+    texts = gather_texts(comm, json.dumps(msgspec.to_builtins(value)))
+    return [msgspec.convert(json.loads(text), kind) for text in texts]
+
+
 def gather_texts(comm: MPI.Comm, text: str) -> list[str]:
-    """One text from every rank, without pickling."""
+    """All-gather one string per rank, without pickling."""
     data = np.frombuffer(text.encode(), np.uint8)
     sizes = np.zeros(comm.size, np.int32)
     comm.Allgather(np.array([data.size], np.int32), sizes)
@@ -238,7 +257,7 @@ def gather_texts(comm: MPI.Comm, text: str) -> list[str]:
     ]
 
 
-def _check_alike(ranks: tuple[RankFacts, ...]) -> None:
+def _check_consistent(ranks: tuple[RankFacts, ...]) -> None:
     for rank, facts in enumerate(ranks):
         if facts.versions != ranks[0].versions:
             raise LaunchError(

@@ -1,4 +1,4 @@
-"""The MPI channel between real ranks, by shared memory and by messages: everything arrives, once, whole, in order."""
+"""The MPI channel between real ranks, over shared memory and messages: all data arrives once, intact and in order."""
 
 from __future__ import annotations
 
@@ -18,16 +18,17 @@ import pytest
 from mpi4py import MPI
 from mpi_ranks import DEADLINE_S, Inbox, Ranks, all_done, free_world
 
-from hpcps.comm import mpi, start
+from hpcps.comm import mpi
 from hpcps.comm.channel import BulkMessage, Bytes, Channel, Control, PullResponse, Push
 from hpcps.comm.mpi import MpiChannel
-from hpcps.comm.start import find_intra_node, open_channel
+from hpcps.comm.start import open_channel
 from hpcps.core.config import CommConfig
 from hpcps.core.units import MiB
 from hpcps.errors import ChannelError, DeadlineError
 from hpcps.transport import chunking as pieces
-from hpcps.transport import device_memory
+from hpcps.transport import device_memory, intra_node
 from hpcps.transport.device_memory import is_built_for_devices
+from hpcps.transport.intra_node import find_intra_node
 from hpcps.transport.messages import ENVELOPE_BYTES
 from hpcps.transport.shared_memory import SharedMemory
 from hpcps.transport.world import open_world
@@ -76,9 +77,9 @@ def test_world_knows_every_rank(ranks: Ranks) -> None:
 def test_ranks_of_a_host_read_each_others_memory_or_none_does(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
     world = open_world(versions="test")
     near = find_intra_node(world, SharedMemory(), 0)
-    reads = start._reads
+    reads = intra_node._reads
     # to rank 1 every word looks wrong, as that of a process with the same number in another container would
-    monkeypatch.setattr(start, "_reads", lambda memory, shown: world.rank != 1 and reads(memory, shown))
+    monkeypatch.setattr(intra_node, "_reads", lambda memory, shown: world.rank != 1 and reads(memory, shown))
     none = find_intra_node(world, SharedMemory(), 0)
     free_world(world)
 
@@ -155,7 +156,7 @@ class OnDevice:
 
 
 def push_all(channel: Channel, servers: int, from_device: Collection[int] = ()) -> None:
-    """Payloads are overwritten as soon as their tickets are done."""
+    """Payloads are overwritten as soon as their request handles are done."""
     under_way: deque[tuple[object, Bytes]] = deque()
     handles = []
     for number in range(NUM_PUSHES):
@@ -256,14 +257,14 @@ class Hang:
     [
         (Crash(), "died with <Signals.SIGABRT: 6>"),
         (Hang(), "timed out after 3 seconds"),
-        (np.zeros_like, "ValueError: other bytes came than were sent"),
+        (np.zeros_like, "ValueError: the received bytes differ from the sent bytes"),
     ],
     ids=["crash", "hang", "wrong"],
 )
 def test_an_mpi_that_cannot_read_a_device_harms_nobody(
     ranks: Ranks, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, enter: Any, reason: str
 ) -> None:
-    monkeypatch.setattr(device_memory, "_LIMIT_S", 3)
+    monkeypatch.setattr(device_memory, "_TIMEOUT_S", 3)
 
     def check() -> None:
         if ranks.rank == 0:
@@ -300,7 +301,7 @@ def test_messages_wait_at_their_sender_while_a_server_holds_as_many_as_it_takes_
     ranks.play("messages", 1, body)
 
 
-# --- answers ---------------------------------------------------------------------------------------------
+# --- responses -------------------------------------------------------------------------------------------
 
 
 @pytest.mark.mpi(min_size=2)
@@ -322,20 +323,20 @@ def test_an_answer_reaches_each_member_of_the_pushers_group_once(ranks: Ranks, m
                 for worker, all_values in zip(workers, values, strict=True)
                 for each in all_values
             ]
-            all_done(channel, handles, "the answers to be read")
+            all_done(channel, handles, "the responses to be read")
             return
         channel.regroup(groups)
         channel.send(0, b"")
         group = next(group for group in groups if ranks.rank in group)
         came: dict[bytes, list[PullResponse]] = {b"from %d" % worker: [] for worker in group}
         while sum(map(len, came.values())) < len(sizes) * len(group):
-            answer = inbox.take(PullResponse, "answers")
-            came[answer.head].append(answer)
+            response = inbox.take(PullResponse, "responses")
+            came[response.head].append(response)
         for head, responses in came.items():
-            assert sorted(answer.body.size for answer in responses) == sorted(sizes)
-            for answer in responses:
-                assert (answer.body == int(head.split()[1])).all()
-                answer.release()
+            assert sorted(response.body.size for response in responses) == sorted(sizes)
+            for response in responses:
+                assert (response.body == int(head.split()[1])).all()
+                response.release()
         assert channel.counters.pushes == 0
 
     ranks.play(mode, 1, body, hosts=hosts)
@@ -470,7 +471,7 @@ def test_regrouped_workers_reduce_in_their_groups(ranks: Ranks, mode: str) -> No
     ranks.play(mode, 1, body)
 
 
-# --- parcels ---------------------------------------------------------------------------------------------
+# --- bulk messages ---------------------------------------------------------------------------------------
 
 
 def parcel_of(source: int, number: int) -> tuple[bytes, Bytes]:
@@ -491,7 +492,7 @@ def test_parcels_of_all_sizes_come_whole_and_in_order_both_ways(ranks: Ranks, mo
             channel.bulk(1 - ranks.rank, head, contents, then=left.release)
         inbox = Inbox(channel)
         for number in range(len(PARCEL_SIZES)):
-            bulk = inbox.take(BulkMessage, "a parcel")
+            bulk = inbox.take(BulkMessage, "a bulk message")
             head, contents = parcel_of(1 - ranks.rank, number)
             assert (bulk.source, bulk.head) == (1 - ranks.rank, head)
             assert bulk.body.size == contents.size and zlib.crc32(bulk.body) == zlib.crc32(contents)
@@ -518,7 +519,7 @@ def test_what_a_parcel_was_made_of_may_change_at_once(ranks: Ranks, mode: str) -
                 channel.bulk_parts(1 - ranks.rank, b"", parts)
                 for part in parts:
                     part.fill(-1)
-                held.append(inbox.take(BulkMessage, "a parcel"))
+                held.append(inbox.take(BulkMessage, "a bulk message"))
             if number >= 3:
                 bulk = held.popleft()
                 first, second = np.split(bulk.body, [4000 * ((number - 3) % 5)])
@@ -543,7 +544,7 @@ def test_what_follows_a_long_head_can_be_read_as_numbers(ranks: Ranks, mode: str
             if ranks.rank == 1:
                 channel.bulk(0, b"x" * length, np.arange(1000))
             elif ranks.rank == 0:
-                bulk = inbox.take(BulkMessage, "a parcel")
+                bulk = inbox.take(BulkMessage, "a bulk message")
                 assert bulk.head == b"x" * length
                 assert bulk.body.ctypes.data % 8 == 0
                 assert (bulk.body.view(np.int64) == np.arange(1000)).all()
@@ -556,12 +557,18 @@ def test_what_follows_a_long_head_can_be_read_as_numbers(ranks: Ranks, mode: str
 def test_misuse_is_refused_before_anything_happens(ranks: Ranks) -> None:
     def body(channel: Channel) -> None:
         if ranks.rank == 2:
-            with pytest.raises(ChannelError, match="cannot send a parcel from rank 2 to rank 2: both work"):
+            with pytest.raises(
+                ChannelError, match="cannot send a bulk message from rank 2 to rank 2: both are workers"
+            ):
                 channel.bulk(2, b"", np.zeros(0))
-            with pytest.raises(ChannelError, match="cannot send a control message from rank 2 to rank 2: both work"):
+            with pytest.raises(
+                ChannelError, match="cannot send a control message from rank 2 to rank 2: both are workers"
+            ):
                 channel.send(2, b"")
         if ranks.rank == 0:
-            with pytest.raises(ChannelError, match="cannot send a parcel from rank 0 to rank 0: both work, or it"):
+            with pytest.raises(
+                ChannelError, match="cannot send a bulk message from rank 0 to rank 0: both are workers, or the same"
+            ):
                 channel.bulk(0, b"", np.zeros(0))
 
     ranks.play("auto", 2, body)
@@ -571,7 +578,7 @@ def test_misuse_is_refused_before_anything_happens(ranks: Ranks) -> None:
 def test_deadline_error_names_rank_and_wait(ranks: Ranks) -> None:
     def body(channel: Channel) -> None:
         text = (
-            f"cannot go on at rank {ranks.rank}: waited 0.2 s for a message that nobody sends; look at the other"
+            f"cannot continue at rank {ranks.rank}: waited 0.2 s for a message that nobody sends; check the other"
             " ranks' logs for the first error, or raise comm.deadline_s"
         )
         channel.deadline_s = 0.2

@@ -1,4 +1,4 @@
-"""Starting together: the first message waits for the last rank."""
+"""Start-up: no MPI message is sent before the last rank has initialized."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What hosts find out together: each meets all others, and clocks are those of one machine."""
+"""The host survey: every pair of hosts is measured, and clock offsets on one machine are near zero."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The in-process channel: what comes is whole, answers reach the group, and a server is never flooded."""
+"""The in-process channel: data arrives intact, pull responses reach the group, and servers apply backpressure."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def test_a_server_has_two_frames_of_a_worker_until_it_releases_one(job: Job) -> 
     assert [push.head for push in gather(job.servers[0], Push, bool)] == [b"3", b"4"]
 
 
-# --- answers --------------------------------------------------------------------------------------------
+# --- responses ------------------------------------------------------------------------------------------
 
 
 def test_an_answer_reaches_every_member_of_the_pushers_group(faulty: Job) -> None:
@@ -110,11 +110,11 @@ def test_an_answer_reaches_every_member_of_the_pushers_group(faulty: Job) -> Non
     faulty.servers[1].wait(lambda: handle.done, "the values")
     values[:] = np.nan
     for worker in (faulty.workers[0], faulty.workers[2]):
-        [answer] = gather(worker, PullResponse, bool)
-        assert (answer.head, numbers(answer)) == (b"head", [0.0, 1.0, 2.0, 3.0])
-        answer.release()
+        [response] = gather(worker, PullResponse, bool)
+        assert (response.head, numbers(response)) == (b"head", [0.0, 1.0, 2.0, 3.0])
+        response.release()
     faulty.servers[1].answer(3, b"alone", values)
-    assert [answer.head for answer in gather(faulty.workers[1], PullResponse, bool)] == [b"alone"]
+    assert [response.head for response in gather(faulty.workers[1], PullResponse, bool)] == [b"alone"]
     assert not faulty.workers[0].num_events
 
 
@@ -153,7 +153,7 @@ def test_reductions_and_broadcasts_of_all_workers_do_not_mind_groups(job: Job) -
     assert [float(buffer[0]) for buffer in buffers] == [5.0] * 3
 
 
-# --- parcels and control --------------------------------------------------------------------------------
+# --- bulk messages and control --------------------------------------------------------------------------
 
 
 def test_parcels_of_a_pair_come_once_whole_and_in_order_whatever_the_line_does(faulty: Job) -> None:
@@ -177,7 +177,7 @@ def test_parcels_of_a_pair_come_once_whole_and_in_order_whatever_the_line_does(f
         assert faulty.servers[source].counters.bulk_messages == num_parcels
         assert faulty.servers[source].counters.bulk_bytes == sum(len(each.head) + each.body.size for each in got)
     faulty.hub.stop()
-    with faulty.hub.lock:  # the last body is given back just after its parcel has come
+    with faulty.hub.lock:  # the last body is given back just after its bulk message has come
         assert free == [list(range(num_parcels))] * 2
 
 
@@ -202,12 +202,12 @@ def test_servers_send_control_messages_to_each_other_and_to_workers(job: Job) ->
 
 def test_who_waits_in_vain_gets_an_error() -> None:
     end = LoopbackChannel(Hub(), 3, serves=False, deadline_s=0.01)
-    with pytest.raises(DeadlineError, match=r"cannot go on at rank 3: waited 0\.01 s for nothing at all; look at the"):
+    with pytest.raises(DeadlineError, match=r"cannot continue at rank 3: waited 0\.01 s for nothing at all; check the"):
         end.wait(lambda: False, "nothing at all")
 
 
 def test_an_abort_reaches_all_ranks(job: Job) -> None:
     job.workers[0].abort(4)
     for end in (*job.servers, *job.workers):
-        with pytest.raises(ChannelError, match="cannot go on at rank .*rank 2 ended the job with code 4"):
+        with pytest.raises(ChannelError, match="cannot continue at rank .*rank 2 aborted the job with code 4"):
             end.take()

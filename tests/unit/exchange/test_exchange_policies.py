@@ -1,4 +1,4 @@
-"""The pure parts of the two-hop exchange: placement, chunks, codecs per link, when links are measured."""
+"""The pure parts of the two-hop exchange: placement, chunking, per-link codecs, and when links are measured."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from hpcps.compression.link_codecs import Candidate, LinkCodecChoice, LinkCodecs
 from hpcps.core.config import EmulateConfig, RunConfig
 from hpcps.core.units import KiB, MiB
 from hpcps.errors import ConfigError
-from hpcps.exchange.plan import ALIGN_ELEMS, Segment, cut_segment, deal
+from hpcps.exchange.plan import ALIGN_ELEMS, Segment, assign_chunks, cut_segment
 from hpcps.exchange.planner import Topology, find_topology, make_plan
 from hpcps.policy.chunk_placement import HostRates, Volume, chunk_bytes, in_flight_bytes, place_chunks
 from hpcps.policy.link_monitor import KEPT_ROUNDS, RemeasureLinks, RoundTimes
@@ -78,7 +78,7 @@ def test_chunks_cover_a_segment_once(numel: int, most: int) -> None:
 
 
 def test_every_prefix_is_dealt_by_the_fractions() -> None:
-    assert deal([1] * 8, [0.5, 0.25, 0.0, 0.25]) == [0, 1, 3, 0, 0, 1, 3, 0]
+    assert assign_chunks([1] * 8, [0.5, 0.25, 0.0, 0.25]) == [0, 1, 3, 0, 0, 1, 3, 0]
 
 
 def test_servers_beside_workers_sum_nothing() -> None:

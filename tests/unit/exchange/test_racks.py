@@ -1,4 +1,4 @@
-"""Hosts behind a shared uplink: they are found from rates, and sum among themselves before anything crosses it."""
+"""Hosts behind a shared uplink are detected from bandwidths, and reduce within their rack before using the uplink."""
 
 from __future__ import annotations
 

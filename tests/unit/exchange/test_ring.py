@@ -1,4 +1,4 @@
-"""How a group sums and passes on a shard: everybody takes part once, and each host's link carries it once."""
+"""Ring routes for reduce and broadcast: each member takes part once, and each host's link carries a shard once."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def test_everybody_is_reached_once_and_each_foreign_host_entered_once(hosts: dic
     for root in members:
         reached, entered = [root], Counter[str]()
         for rank in reached:  # grows while it is read
-            for other in ring.following(rank, root):
+            for other in ring.next_ranks(rank, root):
                 entered[hosts[other]] += hosts[other] != hosts[rank]
                 reached.append(other)
             assert len(reached) <= len(members), "somebody is reached twice"
@@ -37,7 +37,7 @@ def test_every_part_is_in_the_sum_once(hosts: dict[int, str]) -> None:
         added = [root]
         for rank in added:  # grows while it is read
             for other in ring.sources(rank, root):
-                assert ring.goal(other, root) == rank
+                assert ring.reduce_target(other, root) == rank
                 added.append(other)
             assert len(added) <= len(members), "a part is added twice"
         assert sorted(added) == members
@@ -46,14 +46,14 @@ def test_every_part_is_in_the_sum_once(hosts: dict[int, str]) -> None:
 def test_two_hosts_by_hand() -> None:
     hosts = {1: "a", 2: "a", 3: "a", 4: "b", 5: "b"}
     ring = Ring([1, 2, 3, 4, 5], hosts)
-    assert [ring.following(rank, 1) for rank in hosts] == [(4, 2, 3), (), (), (5,), ()]
-    assert [ring.following(rank, 2) for rank in hosts] == [(), (5, 1, 3), (), (), (4,)]
+    assert [ring.next_ranks(rank, 1) for rank in hosts] == [(4, 2, 3), (), (), (5,), ()]
+    assert [ring.next_ranks(rank, 2) for rank in hosts] == [(), (5, 1, 3), (), (), (4,)]
 
 
 def test_each_host_talks_to_the_next_alone() -> None:
     hosts = {rank: "abcd"[rank] for rank in range(4)}
     ring = Ring(range(4), hosts)
     for rank in hosts:
-        others = {other for root in hosts for other in ring.following(rank, root)}
-        goals = {ring.goal(rank, root) for root in hosts if root != rank}
+        others = {other for root in hosts for other in ring.next_ranks(rank, root)}
+        goals = {ring.reduce_target(rank, root) for root in hosts if root != rank}
         assert others == goals == {(rank + 1) % 4}

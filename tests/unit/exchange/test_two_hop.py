@@ -1,4 +1,4 @@
-"""Whole jobs in one process over the two-hop exchange: what it sums, wherever it does, and what the codecs keep."""
+"""In-process jobs over the two-hop exchange: the sums under any placement, and the codecs' residuals."""
 
 from __future__ import annotations
 
@@ -247,16 +247,16 @@ def linear(job: Job, epochs: int = 2) -> tuple[torch.Tensor, Any]:
             optimizer.step()
     steps, client = job.loop.stepper, job.loop.client
     if steps.site.on_servers:
-        owed = [client.compression.take_residual(shard) for shard in client.route.shards]
-        return model.weight.detach()[0], np.concatenate(owed)
+        residual = [client.compression.take_residual(shard) for shard in client.route.shards]
+        return model.weight.detach()[0], np.concatenate(residual)
     residuals = steps.gradients.reducer.residuals()
     return model.weight.detach()[0], residuals.push.get(0, 0) + residuals.reply.get(0, 0)
 
 
 def check_conserved(results: list[Any], epochs: int = 2) -> None:
-    weight, owed = results[0][0], torch.from_numpy(sum(each for _, each in results))
-    assert owed.abs().max() > 0.1
-    torch.testing.assert_close(owed - weight, epochs * POINTS.view(6, 12, -1).mean(1).sum(0), rtol=0, atol=1e-4)
+    weight, residual = results[0][0], torch.from_numpy(sum(each for _, each in results))
+    assert residual.abs().max() > 0.1
+    torch.testing.assert_close(residual - weight, epochs * POINTS.view(6, 12, -1).mean(1).sum(0), rtol=0, atol=1e-4)
 
 
 @pytest.mark.parametrize("hosts", ["apart", "two nodes"])

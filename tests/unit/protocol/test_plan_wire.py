@@ -1,4 +1,4 @@
-"""The plan as text: it comes back as it was, and anything else is refused; the frames that follow from it."""
+"""The plan's JSON form round-trips and rejects other text; frame sizes follow from the plan."""
 
 from __future__ import annotations
 

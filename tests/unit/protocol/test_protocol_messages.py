@@ -1,4 +1,4 @@
-"""Headers and frames: what fits comes back as it was, what does not is refused before it is used."""
+"""Headers and frames: valid ones round-trip, and invalid ones are rejected before use."""
 
 from __future__ import annotations
 
@@ -108,22 +108,22 @@ def test_the_head_of_an_answer_comes_back_as_it_was() -> None:
 
 @pytest.mark.parametrize("change", [{"key": -1}, {"clock": -1}, {"version": -1}])
 def test_an_answer_out_of_range_is_refused(change: dict[str, int]) -> None:
-    with pytest.raises(ProtocolError, match="cannot read the head of an answer: got .*; run the same hpcps") as caught:
+    with pytest.raises(ProtocolError, match="cannot read a response header: got .*; run the same hpcps") as caught:
         ResponseHeader.unpack(dataclasses.replace(RESPONSE, **change).pack())  # type: ignore[arg-type]
-    assert caught.value.op == "answer"
+    assert caught.value.op == "response"
 
 
 @pytest.mark.parametrize(("at", "value"), [(0, MAGIC + 1), (4, PROTOCOL_VERSION + 1), (6, 9), (6, 0)])
 def test_magic_version_and_kind_of_an_answer_are_checked(at: int, value: int) -> None:
     data = bytearray(RESPONSE.pack())
     struct.pack_into("<H" if at else "<I", data, at, value)
-    with pytest.raises(ProtocolError, match="cannot read the head of an answer"):
+    with pytest.raises(ProtocolError, match="cannot read a response header"):
         ResponseHeader.unpack(bytes(data))
 
 
 @pytest.mark.parametrize("data", [b"", RESPONSE.pack()[:-1], RESPONSE.pack() + b"\0", HEADER.pack()])
 def test_an_answers_head_of_another_length_is_refused(data: bytes) -> None:
-    with pytest.raises(ProtocolError, match="cannot read the head of an answer"):
+    with pytest.raises(ProtocolError, match="cannot read a response header"):
         ResponseHeader.unpack(data)
 
 

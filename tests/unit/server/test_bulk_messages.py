@@ -1,4 +1,4 @@
-"""Parcels between servers: what was packed comes out, and damage is an error that says so, never another array."""
+"""Bulk messages between servers round-trip, and corruption raises an error instead of yielding wrong arrays."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from hpcps.errors import ProtocolError
 from hpcps.server.bulk_messages import (
     BulkKind,
     FileTransfer,
+    ShardArrays,
     ShardTransfer,
     pack_file,
     pack_frame,
@@ -24,7 +25,6 @@ from hpcps.server.bulk_messages import (
     unpack_shard,
 )
 from hpcps.server.key_state import KeyState
-from hpcps.server.shard_store import ShardArrays
 
 STATE = KeyState(
     version=3,
@@ -88,7 +88,7 @@ def test_a_frame_keeps_its_head() -> None:
 
 @pytest.mark.parametrize("head", [b"", b"\0", b"\x7f{}"])
 def test_an_unknown_kind_is_refused(head: bytes) -> None:
-    with pytest.raises(ProtocolError, match="cannot read a parcel"):
+    with pytest.raises(ProtocolError, match="cannot read a bulk message"):
         unpack_head(head)
 
 
@@ -99,7 +99,7 @@ def test_a_file_keeps_its_facts() -> None:
     assert (kind, unpack_file(head)) == (BulkKind.FILE, sent)
     astray = dataclasses.replace(sent, place="../elsewhere")
     for damaged in (head[:-1], b"{}", pack_file(astray)[1:]):
-        with pytest.raises(ProtocolError, match="cannot read a parcel"):
+        with pytest.raises(ProtocolError, match="cannot read a bulk message"):
             unpack_file(damaged)
 
 
@@ -144,7 +144,7 @@ def test_damage_is_refused(field: str, value: Any, message: str) -> None:
 
 @pytest.mark.parametrize("text", [b"", b"[]", b"{}", b"[1, 2]", b"\xff\xfe", b"[" * 100_000])
 def test_a_head_that_is_none_is_refused(text: bytes) -> None:
-    with pytest.raises(ProtocolError, match="cannot read a parcel"):
+    with pytest.raises(ProtocolError, match="cannot read a bulk message"):
         unpack_shard(text, np.zeros(64, np.uint8))
 
 
@@ -152,7 +152,7 @@ def test_a_head_that_is_none_is_refused(text: bytes) -> None:
 def test_a_body_of_another_length_is_refused(change: int) -> None:
     head, body = pack_shard(parcel_of(ARRAYS))
     other = np.resize(body, body.size + change)
-    with pytest.raises(ProtocolError, match="cannot read a parcel"):
+    with pytest.raises(ProtocolError, match="cannot read a bulk message"):
         unpack_shard(head[1:], other)
 
 

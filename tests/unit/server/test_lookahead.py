@@ -1,4 +1,4 @@
-"""Staleness compensation: replies are ahead of the master weights, which do not change by it."""
+"""Staleness compensation: pull responses are extrapolated, and the master weights are unaffected."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""Whole jobs whose shards move all the time: nothing is lost, and one group computes what it computes without moves.
+"""Jobs whose shards migrate constantly: no push is lost, and a single group gets the same result as without moves.
 
-The real router carries out moves that a policy draws at random; delays, lost and repeated frames come from the
-in-process channel.
+The real router executes random moves; the in-process channel injects delayed, dropped and repeated frames.
 """
 
 from __future__ import annotations
@@ -212,16 +211,16 @@ def test_what_a_codec_left_out_is_owed_wherever_the_shard_goes(mode: str, wander
     )
     check_counts(outcome)
     assert count_of(outcome, "num_moves") > 5
-    owed = torch.zeros(900, dtype=torch.float64)
+    residual = torch.zeros(900, dtype=torch.float64)
     for job in outcome.jobs:
         for shard in job.loop.client.route.shards:
-            owed[shard.begin : shard.begin + shard.numel] += torch.from_numpy(
+            residual[shard.begin : shard.begin + shard.numel] += torch.from_numpy(
                 job.loop.client.compression.take_residual(shard)
             )
     exact = (-rate * epochs / batch) * x.sum(0).repeat(300)
     got = outcome.results[0].reshape(-1)
     assert float((got - exact).abs().max()) > 1e-10, "the codec lost nothing, so nothing is seen"
-    torch.testing.assert_close(got - rate * owed, exact, rtol=0, atol=1e-12)
+    torch.testing.assert_close(got - rate * residual, exact, rtol=0, atol=1e-12)
 
 
 def test_codecs_are_chosen_while_shards_wander(wandering: None) -> None:

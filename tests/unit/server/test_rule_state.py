@@ -1,4 +1,4 @@
-"""What optimizers and sums remember, taken out here and put in there: the same bits as without."""
+"""Optimizer state and partial sums give bit-identical results after an export and import."""
 
 from __future__ import annotations
 

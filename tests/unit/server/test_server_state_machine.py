@@ -1,4 +1,4 @@
-"""The server's state machine as scripts: events on the left, the actions they must give on the right."""
+"""The server's state machine, tested as tables of events and their expected actions."""
 
 from __future__ import annotations
 
@@ -240,7 +240,9 @@ def test_duplicates_are_refused_wherever_the_first_one_is() -> None:
         actions = protocol.on_push(push("a", 0, clock, groups=4), "again", now_s=0.0)
         assert short(actions) == [("no", "again", f"duplicate: clock {clock}")], where
     init = dataclasses.replace(push("-", 0, 0), kind=Kind.INIT)
-    assert short(protocol.on_push(init, "i", now_s=0.0)) == [("no", "i", "values of clock 0, and pushes came since")]
+    assert short(protocol.on_push(init, "i", now_s=0.0)) == [
+        ("no", "i", "values of clock 0 are older than the last push")
+    ]
 
 
 def test_a_push_that_overtakes_waits_for_the_one_before() -> None:
@@ -362,7 +364,7 @@ def test_a_gradient_before_the_first_values_is_refused() -> None:
     protocol = ServerProtocol(
         [shard], window=WindowPolicy(WINDOW), staleness=StalenessPolicy(NO_DECAY), num_workers=8, adaptive=()
     )
-    assert short(protocol.on_push(push("a", 0, 1), "a", now_s=0.0)) == [("no", "a", "no first values yet")]
+    assert short(protocol.on_push(push("a", 0, 1), "a", now_s=0.0)) == [("no", "a", "no initial values yet")]
 
 
 def test_a_push_on_a_version_that_does_not_exist_is_an_error() -> None:

@@ -1,4 +1,4 @@
-"""A shard from one state machine to another, as scripts: what it had done there is not done again here."""
+"""Shard handover between two state machines: the new server repeats nothing that the old one did."""
 
 from __future__ import annotations
 
@@ -262,7 +262,7 @@ FINE = KeyState(
     missed_age_s=1.0,
     offsets_s=[0.25],
     staleness=[1, 0],
-    owed_frac=0.25,
+    deficit_frac=0.25,
     ended=[[1, 0, 5]],
 )
 WRONG: list[tuple[str, Any]] = [
@@ -285,7 +285,7 @@ WRONG: list[tuple[str, Any]] = [
     ("missed_age_s", -1.0),
     ("offsets_s", [0.1, -0.1]),
     ("staleness", [1, -1]),
-    ("owed_frac", -0.5),
+    ("deficit_frac", -0.5),
     ("ended", [[1, 0]]),
     ("ended", [[1, 0, -1]]),
 ]

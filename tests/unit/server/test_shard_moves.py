@@ -1,4 +1,4 @@
-"""Two servers' arrays and moves over a channel that only notes what it is asked: order, frames, and what is refused."""
+"""Shard migration between two stores over a recording channel: ordering, forwarded frames, and rejected input."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from hpcps.protocol.control import Move
 from hpcps.protocol.messages import HEADER_BYTES, FrameShape, PushHeader, ResponseHeader
 from hpcps.protocol.messages import Kind as FrameKind
 from hpcps.server.actions import Accumulate, Action, Close, Load, Reply
-from hpcps.server.bulk_messages import BulkKind, unpack_head, unpack_shard
+from hpcps.server.bulk_messages import BulkKind, ShardArrays, unpack_head, unpack_shard
 from hpcps.server.load import LoadMeter
 from hpcps.server.migration import Migration
-from hpcps.server.shard_store import ShardArrays, ShardStore
+from hpcps.server.shard_store import ShardStore
 from hpcps.server.state_machine import ServerProtocol
 from hpcps.server.stats import ServerStats
 from hpcps.torch.server_optim import TorchRule
@@ -58,7 +58,7 @@ def make_rule(shard: Shard) -> Rule:
 
 
 class NotingChannel:
-    """Does nothing at once; the test says when a parcel has left."""
+    """Does nothing at once; the test says when a bulk message has left."""
 
     shares_memory = False
     timeline = Timeline()
@@ -77,12 +77,12 @@ class NotingChannel:
 
     def answer(self, worker: int, head: bytes, values: np.ndarray) -> RequestHandle:
         header = ResponseHeader.unpack(head)
-        self.calls.append(("answer", worker, header.clock, header.version, values.tolist()))
+        self.calls.append(("response", worker, header.clock, header.version, values.tolist()))
         self.responses.append((values, RequestHandle()))
         return self.responses[-1][1]
 
     def bulk(self, server: int, head: bytes, body: np.ndarray, *, then: Callable[[], None] | None = None) -> None:
-        self.calls.append(("parcel", server, unpack_head(head)[0].name))
+        self.calls.append(("bulk", server, unpack_head(head)[0].name))
         self.bulk_messages.append((server, head, body, then))
 
 
@@ -191,7 +191,7 @@ def loaded() -> tuple[Server, Server]:
 
 
 def deliver(source: Server, target: Server) -> list[Any]:
-    """Parcels arrive in order; returns what the coordinator is told."""
+    """Bulk messages arrive in order; returns what the coordinator is told."""
     told = []
     sent, source.channel.bulk_messages = source.channel.bulk_messages, []
     for server, head, body, then in sent:
@@ -209,8 +209,8 @@ def deliver(source: Server, target: Server) -> list[Any]:
 
 
 def responses(server: Server) -> list[tuple[Any, ...]]:
-    """Worker, clock, version and values of each answer."""
-    return [call[1:] for call in server.channel.calls if call[0] == "answer"]
+    """Worker, clock, version and values of each response."""
+    return [call[1:] for call in server.channel.calls if call[0] == "response"]
 
 
 MOVE = Move(key=0, epoch=3, target=1)
@@ -228,7 +228,7 @@ def test_a_shard_moves_with_its_sum_its_momentum_and_its_values() -> None:
     giver.channel.calls.clear()
     giver.now_s, taker.now_s = 7.5, 100.0
     giver.migration.give(MOVE, began_s=7.25)
-    assert [call for call in giver.channel.calls if call[0] != "release"] == [("parcel", 1, "SHARD")]
+    assert [call for call in giver.channel.calls if call[0] != "release"] == [("bulk", 1, "SHARD")]
     assert not giver.protocol.holds(0)
     assert not giver.store.keys
     assert giver.store.newest == -1
@@ -236,7 +236,7 @@ def test_a_shard_moves_with_its_sum_its_momentum_and_its_values() -> None:
     [moved] = deliver(giver, taker)
     assert (moved.key, moved.epoch, moved.server, moved.seconds) == (0, 3, 1, 0.25)
     assert moved.num_bytes == giver.stats.moved_bytes > 2 * 4 * NUMEL
-    assert taker.channel.calls == [], "whoever pushed is answered when the window closes"
+    assert taker.channel.calls == [], "a push gets its response when the window closes"
     for server in (taker, alone):
         server.push(*frame(2, group=1, groups=2, value=0.0, presence=b"\0"), 9)
     # momentum 0.9 * 2.5 and the mean of 3 and 0
@@ -258,9 +258,9 @@ def test_a_frame_is_kept_until_it_has_left() -> None:
     # the first one is in the sum, so it is free before anything leaves
     assert giver.channel.calls == [
         ("release", 1),
-        ("parcel", 1, "SHARD"),
-        ("parcel", 1, "FRAME"),
-        ("parcel", 1, "FRAME"),
+        ("bulk", 1, "SHARD"),
+        ("bulk", 1, "FRAME"),
+        ("bulk", 1, "FRAME"),
     ]
     deliver(giver, taker)
     assert giver.channel.calls[4:] == [("release", 2), ("release", 3)]
@@ -283,7 +283,7 @@ def test_a_shard_that_comes_back_is_held_again() -> None:
     deliver(taker, giver)
     assert giver.migration.target(0) is None
     assert taker.migration.target(0) == 0
-    assert [answer[:3] for answer in responses(giver)] == [(2, 1, 1)]
+    assert [response[:3] for response in responses(giver)] == [(2, 1, 1)]
     assert (giver.stats.num_pushes, giver.stats.num_relayed, taker.stats.num_relayed) == (1, 1, 1)
 
 
@@ -297,12 +297,12 @@ def test_an_answer_on_its_way_keeps_its_values_while_the_shard_goes_on() -> None
     taker.push(*frame(4), 4)
     sent = [*giver.channel.responses[-3:], *taker.channel.responses[-1:]]
     told = [values for *_, values in responses(giver) + responses(taker)]
-    assert [values.tolist() for values, _ in sent] == told, "an answer was overwritten"
+    assert [values.tolist() for values, _ in sent] == told, "a response was overwritten"
     assert len({tuple(values) for values in told}) == 4
 
 
 def test_memory_is_used_again_once_nobody_reads_it() -> None:
-    """One answer takes for ever, all others leave at once."""
+    """One response takes for ever, all others leave at once."""
     server, _ = loaded()
     server.push(*frame(1), 1)
     slow, _ = server.channel.responses[-1]
@@ -331,7 +331,7 @@ def test_moves_of_what_is_not_here_are_refused(move: Move) -> None:
     giver, _ = loaded()
     if move is MOVE:
         giver.migration.give(move, began_s=0.0)
-    with pytest.raises(ProtocolError, match=f"cannot give shard {move.key} to server {move.target}"):
+    with pytest.raises(ProtocolError, match=f"cannot migrate shard {move.key} to server {move.target}"):
         giver.migration.give(move, began_s=0.0)
 
 
@@ -364,7 +364,7 @@ def test_arrays_that_do_not_fit_the_shard_are_refused() -> None:
         (dataclasses.replace(good, arrays={"values": values[1:]}), "need values of 4 float32"),
         (dataclasses.replace(good, arrays={"values": np.zeros(NUMEL)}), "need values of 4 float32"),
         (dataclasses.replace(good, arrays={"values": values, "other": values}), r"got \['other', 'values'\]"),
-        (dataclasses.replace(good, presence=[]), "0 marks of presence"),
+        (dataclasses.replace(good, presence=[]), "0 presence flags"),
         (dataclasses.replace(good, arrays={"values": values, "sum": values[1:]}), "cannot go on from a sum"),
         (dataclasses.replace(good, arrays={"values": values, "rule/7/x": values}), "cannot restore an optimizer"),
     ]

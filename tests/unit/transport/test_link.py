@@ -1,4 +1,4 @@
-"""What a link carried and in what time, and the link that is emulated."""
+"""Link usage counters and bandwidth emulation."""
 
 from __future__ import annotations
 

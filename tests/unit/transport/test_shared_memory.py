@@ -1,4 +1,4 @@
-"""Memory for what comes and goes."""
+"""The pool of shared-memory buffers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The bell of the communication thread."""
+"""The wakeup pipe of the progress thread."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-import hpcps.transport.wakeup as bell_module
+import hpcps.transport.wakeup as wakeup_module
 from hpcps.transport.wakeup import PeerWakeups, WakeupPipe, find_event_loops
 
 LONG_S = 30.0
@@ -27,44 +27,44 @@ def loop() -> Iterator[tuple[select.epoll, int]]:
 
 def test_who_listens_hears_another_thread() -> None:
     wakeup = WakeupPipe()
-    thread = threading.Thread(target=wakeup.ring)
-    # `unless` is called once the listener is registered; a sleep that times out returns False
-    assert wakeup.listen(LONG_S, unless=thread.start)
+    thread = threading.Thread(target=wakeup.notify)
+    # `unless` is called once the waiter is registered; a sleep that times out returns False
+    assert wakeup.wait(LONG_S, unless=thread.start)
     thread.join()
-    assert not wakeup.listen(0.001, unless=lambda: False), "one ring is heard once"
+    assert not wakeup.wait(0.001, unless=lambda: False), "one notification wakes once"
     wakeup.close()
 
 
 def test_what_came_before_anybody_listened_is_not_slept_over() -> None:
     wakeup, work = WakeupPipe(), [1]
-    wakeup.ring()
-    assert wakeup.listen(LONG_S, unless=lambda: work)
-    assert not wakeup.listen(0.001, unless=lambda: False), "nobody listened, so nothing rings on"
+    wakeup.notify()
+    assert wakeup.wait(LONG_S, unless=lambda: work)
+    assert not wakeup.wait(0.001, unless=lambda: False), "no thread waited, so no notification is pending"
     wakeup.close()
 
 
 def test_another_process_rings_and_one_that_is_gone_is_not_missed() -> None:
     wakeup = WakeupPipe()
     if (child := os.fork()) == 0:
-        neighbours = PeerWakeups({3: (os.getppid(), wakeup.rope)})
+        peers = PeerWakeups({3: (os.getppid(), wakeup.write_fd)})
         for rank in (2, 3):
-            neighbours.ring(rank)
+            peers.notify(rank)
         os._exit(0)
-    assert wakeup.listen(LONG_S, unless=lambda: False)
+    assert wakeup.wait(LONG_S, unless=lambda: False)
     os.waitpid(child, 0)
-    assert not wakeup.listen(0.001, unless=lambda: False), "who is of another host has no rope here"
-    neighbours = PeerWakeups({3: (os.getpid(), wakeup.rope)})
-    assert neighbours.ranks == {3}
+    assert not wakeup.wait(0.001, unless=lambda: False), "a rank on another host has no pipe here"
+    peers = PeerWakeups({3: (os.getpid(), wakeup.write_fd)})
+    assert peers.ranks == {3}
     for _ in range(1 << 17):
-        neighbours.ring(3)
-    assert wakeup.listen(LONG_S, unless=lambda: False)
+        peers.notify(3)
+    assert wakeup.wait(LONG_S, unless=lambda: False)
     wakeup.close()
-    neighbours.ring(3)
-    neighbours.close()
+    peers.notify(3)
+    peers.close()
 
 
 def test_files_with_high_numbers_ring_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bell_module, "_SELECT_FILES", 0)
+    monkeypatch.setattr(wakeup_module, "_SELECT_FILES", 0)
     test_who_listens_hears_another_thread()
 
 
@@ -72,12 +72,12 @@ def test_an_event_loop_rings_as_long_as_it_has_something_to_do(loop: tuple[selec
     files, word = loop
     wakeup = WakeupPipe()
     wakeup.add([files.fileno()])
-    assert not wakeup.listen(0.001, unless=lambda: False)
+    assert not wakeup.wait(0.001, unless=lambda: False)
     os.eventfd_write(word, 1)
-    assert wakeup.listen(LONG_S, unless=lambda: False)
-    assert wakeup.listen(LONG_S, unless=lambda: False)
+    assert wakeup.wait(LONG_S, unless=lambda: False)
+    assert wakeup.wait(LONG_S, unless=lambda: False)
     os.eventfd_read(word)
-    assert not wakeup.listen(0.001, unless=lambda: False)
+    assert not wakeup.wait(0.001, unless=lambda: False)
     wakeup.close()
 
 

@@ -1,4 +1,4 @@
-"""Opening the world: what must come before the first message."""
+"""Opening the world: the checks and the fence that precede the first message."""
 
 from __future__ import annotations
 
@@ -46,11 +46,11 @@ def facts(**settings: str) -> world.RankFacts:
 
 def test_unlike_settings_are_named_with_their_places() -> None:
     script, flag = facts(seed="1 (script)"), facts(seed="1 (command line)")
-    world._check_alike((script, flag))
+    world._check_consistent((script, flag))
     message = (
         r"cannot start: seed is 2 \(file run.toml\) at rank 1 on gpu-02, and 1 \(script\) at rank 0; give all ranks"
     )
     with pytest.raises(LaunchError, match=message):
-        world._check_alike((script, facts(seed="2 (file run.toml)")))
+        world._check_consistent((script, facts(seed="2 (file run.toml)")))
     with pytest.raises(LaunchError, match=r"sync_mode is the default at rank 1 .*, and \"async\" \(script\) at rank 0"):
-        world._check_alike((facts(sync_mode='"async" (script)'), facts()))
+        world._check_consistent((facts(sync_mode='"async" (script)'), facts()))

@@ -1,0 +1,60 @@
+"""Finds the ranks that can map each other's memory."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Sequence
+
+import numpy as np
+from mpi4py import MPI
+
+from hpcps.errors import ChannelError
+from hpcps.transport.shared_memory import Place, SharedMemory
+from hpcps.transport.world import World
+
+__all__ = ["find_intra_node", "gather_memory_ids"]
+
+
+def find_intra_node(world: World, memory: SharedMemory, write_fd: int) -> dict[int, tuple[int, int]]:
+    """Return the other ranks of this host if all of them can read each other's memory, else none.
+
+    Containers may share a host name, and a process id may mean another process in each. Every rank therefore
+    publishes a random token for the others to read. Collective: all ranks.
+
+    Args:
+        world: the opened world.
+        memory: this rank's shared memory.
+        write_fd: write descriptor of this rank's wakeup pipe.
+
+    Returns:
+        By rank, its process id and the write descriptor of its wakeup pipe.
+    """
+    token = memory.allocate(8)
+    token[:] = np.frombuffer(os.urandom(8), np.uint8)
+    place = memory.place_of(token)
+    assert place is not None  # it was just allocated there
+    published = _allgather(world, [*place, int(token.view(np.int64)[0]), write_fd])
+    local = world.local_ranks
+    reads_all = _allgather(world, [all(_reads(memory, published[rank]) for rank in local)])
+    if not all(reads_all[rank][0] for rank in local):
+        return {}
+    return {rank: (published[rank][0], published[rank][-1]) for rank in local if rank != world.rank}
+
+
+def gather_memory_ids(world: World, local_peers: Iterable[int]) -> list[int]:
+    """Return for each rank the lowest rank whose memory it can read. Collective: all ranks."""
+    return [first for (first,) in _allgather(world, [min([world.rank, *local_peers])])]
+
+
+def _allgather(world: World, row: Sequence[int]) -> list[list[int]]:
+    rows = np.empty((world.size, len(row)), np.int64)
+    world.control.Allgather([np.array(row, np.int64), MPI.INT64_T], [rows, MPI.INT64_T])
+    return [each.tolist() for each in rows]
+
+
+def _reads(memory: SharedMemory, published: Sequence[int]) -> bool:
+    """Return whether a rank's token is at the place that it published."""
+    try:
+        return int(memory.read(Place(*published[:3]), 8).view(np.int64)[0]) == published[3]
+    except (ChannelError, OSError, ValueError):
+        return False
