@@ -25,17 +25,17 @@ override VENV := $(abspath $(VENV))
 override MPI_DIR := $(abspath $(MPI_DIR))
 PY := $(VENV)/bin/python
 INSTALLED := $(VENV)/.installed
-# a rank a core or more: threads of numpy and torch only take the cores from each other
+# there are at least as many ranks as cores, so more threads would only compete
 ONE_THREAD := OMP_NUM_THREADS=1 OPENBLAS_NUM_THREADS=1
 # tests without MPI, two at a time
 SIDE_BY_SIDE := -n 2 --dist worksteal
 # tests that mostly wait for a late device
 WAITING := -n 4 --dist worksteal
-# the rooms that decide and compute without MPI, torch or a network
-PURE := hpcps/errors.py,hpcps/core/units.py,hpcps/core/config.py,hpcps/core/cluster.py,hpcps/core/plan.py,hpcps/policy/*,hpcps/protocol/*
+# state machines, policies and settings, as tests/arch/layers.py lists them
+PURE = $(shell $(PY) tests/arch/layers.py)
 COVERAGE_MIN := 99
 # tests that run whole jobs in one process: tracing would make them, and tests/prop, twice as slow; the others cover the
-# pure rooms
+# pure modules
 JOBS := $(shell grep -rl --include='test_*.py' run_ranks tests/unit | sort)
 # the folders of test-pure beside tests/unit
 WITHOUT_MPI := tests/arch tests/prop tests/native tests/gpu $(wildcard tests/release)
@@ -45,93 +45,117 @@ endif
 QUICK := $(if $(filter quick,$(TIER)),--quick)
 # the checks that need no root and no compiler beyond that of the build
 CHECKS := lint type test-pure test-device test-scripts test-mpi test-launch examples
+SUITES := pure device scripts mpi launch package net slurm
+BENCHES := $(shell sed -nE 's/^bench-([a-z]+):.*\x23> .*/\1/p' Makefile)
+COMMA := ,
+PARTS := $(subst $(COMMA), ,$(ONLY))
+COLUMNS_AWK := awk -F'|' '{ printf "%-11s %s\n", $$1, $$2 }'
 export PYTHON VENV MPI_DIR FUZZ_SECONDS TIER
 # many containers set it: then each of the hundreds of ranks that the checks start compiles the package anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv demo test test-full test-pure test-device test-scripts test-mpi test-launch test-net test-slurm chaos sanitize asan tsan fuzz bench bench-codecs bench-rows bench-chooser bench-quality bench-adaptive bench-large bench-net bench-race bench-converge bench-stale gpu-compile gpu-check bench-idle bench-checkpoint bench-embeddings bench-events bench-verdicts pictures lint format type build native examples clean .mpi/openmpi .mpi/mpich
+.PHONY: help venv demo docs test test-full $(SUITES:%=test-%) chaos sanitize asan tsan fuzz bench $(BENCHES:%=bench-%) \
+    bench-verdicts gpu-compile gpu-check pictures lint format type build native examples clean .mpi/openmpi .mpi/mpich
 
 help: ## list the verbs
-	@grep -hE '^[a-z-]+:.*## ' Makefile | sed -E 's/^([a-z-]+):.*## /\1|/' | column -t -s '|'
+	@sed -nE 's/^([a-z-]+):.*## /\1|/p' Makefile | $(COLUMNS_AWK)
 
-venv: $(INSTALLED) ## the environment of all checks: CPU torch, the package in place, an MPI when none is found
+venv: $(INSTALLED) ## create .venv with CPU torch, an editable install, and an MPI if none is found
 
 $(INSTALLED): setup.py pyproject.toml constraints.txt tests/make_venv.sh
 	@tests/make_venv.sh $(VENV) $(MPI)
 	@touch $@
 
-demo: venv ## the main job on uneven workers, with and without hpcps' balancing, as one table
-	$(PY) tests/bench/demo.py
+demo: venv ## set up, then compare hpcps with torch DDP on four emulated workers (hpcps demo)
+	$(PY) -m hpcps demo --out out/demo
 
-bench: venv ## one-host figures, as ratios measured in one run
+docs: venv ## regenerate docs/reference and the README's picture
+	$(PY) docs/generate.py
+
+bench: ## benchmarks: ONLY=race or ONLY=race,net chooses parts, ONLY=help lists them
+ifeq ($(ONLY),help)
+	@sed -nE 's/^bench-([a-z]+):.*#> /\1|/p' Makefile | $(COLUMNS_AWK)
+else
+	$(if $(filter-out $(BENCHES),$(PARTS)),$(error cannot run ONLY=$(ONLY): need some of $(BENCHES)))
+	@$(MAKE) --no-print-directory $(addprefix bench-,$(or $(PARTS),host))
+endif
+
+bench-host: build #> one-host figures against plain torch and DDP (the default)
 	$(PY) tests/bench/bench.py
 
-bench-codecs: build ## the codecs beside torch's way of doing the same, one thread
+bench-flights: build #> each mode against DDP on 327,346 flights and four emulated workers; 6 minutes
+	$(PY) tests/bench/flights.py $(ARGS)
+
+bench-race: build #> as root: throughput on uneven clusters against plain and tuned DDP; about two hours (ARGS=--help)
+	$(PY) tests/bench/race.py $(ARGS)
+
+bench-converge: build #> as root: time to a validation loss against DDP and its hooks (ARGS=--help)
+	$(PY) tests/bench/converge.py $(ARGS)
+
+bench-stale: build #> as root: time to a validation loss in hybrid and async mode (ARGS=--help)
+	$(PY) tests/bench/stale.py $(ARGS)
+
+bench-net: build #> as root: communication alone against DDP on the same links
+	$(PY) tests/bench/net.py
+
+bench-codecs: build #> codec kernels against the same operations in torch
 	$(ONE_THREAD) $(PY) tests/bench/codecs.py
 
-bench-rows: build ## the rows of embeddings beside torch's way of doing the same, one thread
+bench-rows: build #> embedding row kernels against the same operations in torch
 	$(PY) tests/bench/rows.py
 
-bench-chooser: build ## auto beside each codec, three models over links of 50 Mb/s to 40 Gb/s, about 10 minutes
+bench-chooser: build #> the codec auto against each fixed codec, on links of 50 Mb/s to 40 Gb/s; 10 minutes
 	$(PY) tests/bench/chooser.py
 
-bench-quality: build ## what codecs, and workers of unlike precision, do to what is learned
+bench-quality: build #> effect of codecs and mixed precision on model quality
 	$(PY) tests/bench/quality.py
 	$(PY) tests/bench/precision.py
 	$(PY) tests/bench/safeguards.py
 
-bench-adaptive: build ## speeds, data and servers that change: what adaptation makes of it, about 20 minutes (HPCPS_DATA)
+bench-adaptive: build #> adaptation to changing speeds, data and servers; 20 minutes (HPCPS_DATA)
 	$(PY) tests/bench/adaptive.py
 
-bench-net: build ## as root: a step over a network beside torch DDP on the same links, in network namespaces
-	$(PY) tests/bench/net.py
-
-bench-race: build ## as root: a step on uneven clusters beside plain and tuned DDP, about two hours (ARGS=--help)
-	$(PY) tests/bench/race.py $(ARGS)
-
-bench-converge: build ## as root: time to a validation loss on text and flights beside DDP and its hooks (ARGS=--help)
-	$(PY) tests/bench/converge.py $(ARGS)
-
-bench-stale: build ## as root: time to sync mode's validation loss in hybrid and async mode, beside DDP (ARGS=--help)
-	$(PY) tests/bench/stale.py $(ARGS)
-bench-large: build ## a model of 2.2 GB in one tensor: two workers and a server, 18 GB of memory
+bench-large: build #> a model of 2.2 GB in one tensor; needs 18 GB of memory
 	$(PY) -m hpcps launch -n 3 --server-num 1 tests/bench/large.py
 
-bench-embeddings: build ## tables on servers: beside torch's own and a peer, over links (as root), cache, budget, 1e8 rows
+bench-embeddings: build #> server-side tables: against torch, over links (as root), cache, memory limit, 1e8 rows
 	$(PY) tests/bench/embeddings.py
 
-bench-checkpoint: build ## what a checkpoint costs: steps with one beside steps without, its files beside plain h5py's
+bench-checkpoint: build #> step time and file size with checkpoints
 	$(PY) tests/bench/checkpoint.py
 
-bench-events: build ## what events cost a step of 10 ms, and the report of 200 ranks of 10,000 steps
+bench-events: build #> overhead of events, and the report of 200 ranks
 	PYTHONPATH=tests $(PY) tests/bench/events.py
 
-bench-verdicts: build ## as root: jobs with one planted trouble each, over a network, and what the report says of them
+bench-diagnosis: build #> as root: the bottleneck diagnosis on jobs with one planted bottleneck each
 	$(PY) tests/bench/verdicts.py
 
-pictures: build ## report and top at 2, 8 and 200 ranks as PNG files in out/pictures, to be looked at; needs Chromium
+bench-idle: build #> CPU use of waiting ranks
+	$(PY) tests/bench/idle.py
+
+bench-verdicts: bench-diagnosis
+
+pictures: build # report and top at 2, 8 and 200 ranks as PNG files in out/pictures, to be looked at; needs Chromium
 	$(PY) tests/pictures.py
 
-gpu-compile: build ## the CUDA sources by nvcc, where there is one, and by NVRTC, a wheel of 90 MB that this installs
+gpu-compile: build # the CUDA sources by nvcc, where there is one, and by NVRTC, a wheel of 90 MB that this installs
 	$(PY) -m pip --disable-pip-version-check install -q -c constraints.txt nvidia-cuda-nvrtc-cu12
 	$(PY) -m pytest $(SIDE_BY_SIDE) tests/gpu/test_compile.py
 
 # the machine's own torch, which knows its GPU: that of `make venv` is for the CPU
-gpu-check: ## on a machine with a GPU and a torch for it: build, test and time everything there, under 5 minutes
+gpu-check: ## on a GPU machine, with its own torch: build, test and time the GPU code, under 5 minutes
 	$(PYTHON) tests/gpu/check.py
 
-bench-idle: build ## what waiting ranks cost: 8 on this machine, at a pause and at a barrier
-	$(PY) tests/bench/idle.py
-
-test: ## lint, types and the quick tier of the tests: every feature, real MPI included, under 8 minutes on two cores
-	@$(MAKE) --no-print-directory TIER=quick $(CHECKS)
+test: ## lint, types and the quick tier of the tests, real MPI included; ONLY=mpi or ONLY=pure,scripts chooses suites
+	$(if $(filter-out $(SUITES),$(PARTS)),$(error cannot run ONLY=$(ONLY): need some of $(SUITES)))
+	@$(MAKE) --no-print-directory TIER=quick $(or $(PARTS:%=test-%),$(CHECKS))
 
 test-full: ## every test and case, coverage, sanitizers, as root the labs, and chaos (CHAOS=no leaves that out)
 	@[ "$$(id -u)" = 0 ] || echo "make: test-net and test-slurm are left out: they need root"
 	@$(MAKE) --no-print-directory TIER=full $(CHECKS) $$([ "$$(id -u)" != 0 ] || echo test-net test-slurm) \
-	    sanitize gpu-compile $(if $(filter no,$(CHAOS)),,chaos)
+	    test-package sanitize gpu-compile $(if $(filter no,$(CHAOS)),,chaos)
 
-test-pure: build ## tests without MPI; in the full tier also the coverage of the pure packages
+test-pure: build # tests without MPI; in the full tier also the coverage of the pure packages
 	@mkdir -p $(REPORTS)
 ifeq ($(TIER),quick)
 	$(ONE_THREAD) $(PY) -m pytest --quick $(SIDE_BY_SIDE) tests/unit $(WITHOUT_MPI) --junitxml=$(REPORTS)/pure.xml
@@ -142,7 +166,7 @@ else
 	$(ONE_THREAD) $(PY) -m pytest $(SIDE_BY_SIDE) $(JOBS) $(WITHOUT_MPI) --junitxml=$(REPORTS)/jobs.xml
 endif
 
-test-device: build ## tests on a GPU or the mock device; in the full tier with three delays of its streams
+test-device: build # tests on a GPU or the mock device; in the full tier with three delays of its streams
 	@mkdir -p $(REPORTS)
 	$(ONE_THREAD) $(PY) -m pytest $(QUICK) $(WAITING) tests/device --junitxml=$(REPORTS)/device.xml
 ifeq ($(TIER),full)
@@ -150,47 +174,51 @@ ifeq ($(TIER),full)
 	STANDIN_DELAY_US=2000 $(ONE_THREAD) $(PY) -m pytest -q $(WAITING) tests/device -k 'int8 or overlap'
 endif
 
-test-scripts: build ## scripts as people write them, beside plain PyTorch: one process, two workers and three, every mode
+test-scripts: build # scripts as people write them, beside plain PyTorch: one process, two workers and three, every mode
 	@mkdir -p $(REPORTS)
 	$(ONE_THREAD) $(PY) -m pytest $(QUICK) $(SIDE_BY_SIDE) tests/scripts --junitxml=$(REPORTS)/scripts.xml
 
-test-mpi: build ## tests/mpi under mpirun with 1, 2 and 4 ranks (SIZES, STACK)
+test-mpi: build # tests/mpi under mpirun with 1, 2 and 4 ranks (SIZES, STACK)
 	$(ONE_THREAD) $(PY) tests/mpi_suite.py run --stack $(STACK) --sizes $(SIZES) --reports $(REPORTS) -- $(QUICK)
 
-test-launch: build ## whole jobs by mpirun: good ends, deaths, launch mistakes, what they leave behind
+test-launch: build # whole jobs by mpirun: good ends, crashes, launch mistakes, leftovers
 	@mkdir -p $(REPORTS)
 	$(PY) -m pytest $(QUICK) tests/mpi_launch --junitxml=$(REPORTS)/launch.xml
 
-chaos: build ## 200 ranks killed at any moment of jobs in all modes: each job ends as if nothing had happened (40 min)
+test-package: build # the wheel and the sdist, installed outside the checkout, run hpcps demo
+	@mkdir -p $(REPORTS)
+	$(PY) -m pytest $(QUICK) tests/package --junitxml=$(REPORTS)/package.xml
+
+chaos: build # 200 ranks killed at any moment of jobs in all modes: each job ends as if nothing had happened (40 min)
 	HPCPS_CHAOS_KILLS=200 $(PY) -m pytest tests/mpi_launch/test_chaos.py tests/mpi_launch/test_survive.py
 
-test-net: build .mpi/openmpi .mpi/mpich ## as root: a network namespace a rank, on Open MPI and on MPICH
+test-net: build .mpi/openmpi .mpi/mpich # as root: a network namespace a rank, on Open MPI and on MPICH
 	tests/net/suite.sh openmpi mpich
 
-test-slurm: build ## as root: jobs on a Slurm of six nodes in network namespaces: starts, preemption, limits, lost nodes
+test-slurm: build # as root: jobs on a Slurm of six nodes in network namespaces: starts, preemption, limits, lost nodes
 	@mkdir -p $(REPORTS)
 	PATH=$(VENV)/bin:$$PATH $(ONE_THREAD) tests/slurm/lab.sh $(PY) -m pytest $(QUICK) tests/slurm \
 	    --junitxml=$(REPORTS)/slurm.xml
 
-sanitize: asan tsan fuzz ## memory, undefined behaviour and races in the kernels: asan, tsan and fuzz
+sanitize: asan tsan fuzz ## sanitizers and fuzzers on the C++ kernels
 
-asan: build ## the tests of the kernels with the address and undefined-behaviour sanitizers
+asan: build # the tests of the kernels with the address and undefined-behaviour sanitizers
 	tests/sanitize/asan.sh
 ifeq ($(TIER),quick) # the full tier has it in test-pure
 	$(PY) -m pytest -q tests/gpu/test_shim_sanitized.py
 endif
 
-tsan: ## the thread pool and the codecs with the thread sanitizer
+tsan: # the thread pool and the codecs with the thread sanitizer
 	tests/sanitize/tsan.sh
 
-fuzz: build ## the codecs with any bytes and any numbers, for FUZZ_SECONDS; needs clang++ with libFuzzer
+fuzz: build # the codecs with any bytes and any numbers, for FUZZ_SECONDS; needs clang++ with libFuzzer
 	tests/fuzz/run.sh
 
 lint: venv ## ruff: rules and format
 	$(PY) -m ruff check .
 	$(PY) -m ruff format --check .
 
-format: venv ## put the sources into ruff's format
+format: venv ## format the sources with ruff
 	$(PY) -m ruff check --fix-only --exit-zero .
 	$(PY) -m ruff format .
 
@@ -202,11 +230,11 @@ build: venv # the kernels again where their sources are newer
 	@newer=$$(find setup.py ext hpcps/kernels/cuda_src/*h -newer hpcps/_native.*.so 2>/dev/null) && [ -z "$$newer" ] || \
 	    $(PY) setup.py -q build_ext --inplace >build/build.log 2>&1 || { cat build/build.log; exit 1; }
 
-native: venv ## build the kernels, an error when they cannot be built, and test them
+native: venv # build the kernels, an error when they cannot be built, and test them
 	HPCPS_EXT=on $(PY) setup.py build_ext --inplace
 	$(PY) -m pytest tests/native
 
-examples: build ## the ten-second examples, alone and under mpirun
+examples: build # the ten-second examples, alone and under mpirun
 	$(ONE_THREAD) $(PY) examples/digits.py
 	$(ONE_THREAD) timeout 180 $(PY) -m hpcps launch -n 3 --server-num 1 --log-dir $(REPORTS)/digits examples/digits.py
 	$(ONE_THREAD) timeout 180 $(PY) -m hpcps launch -n 3 --server-num 1 --log-dir $(REPORTS)/hdf5 examples/hdf5.py \
@@ -226,7 +254,7 @@ $(MPI_DIR)/%: | $(INSTALLED)
 	    >$(@D)/setup.log 2>&1 || { cat $(@D)/setup.log; exit 1; }
 	@compgen -G '$(@D)/lib/libmpi.so.*' >/dev/null && touch $@ && echo "make: $(WHEEL) lies in $(@D)"
 
-clean: ## remove what the checks made, the environment included
-	rm -rf .venv .mpi build dist out hpcps-run *.egg-info hpcps/_native*.so .coverage
+clean: ## remove build and test output, .venv included
+	rm -rf .venv .mpi build dist out hpcps-run hpcps-demo *.egg-info hpcps/_native*.so .coverage
 	rm -rf .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -prune -exec rm -rf {} +

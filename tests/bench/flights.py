@@ -1,4 +1,4 @@
-"""The demo: train on the flights of 2013 with four uneven workers, and show what balancing is worth.
+"""Train on the flights of 2013 with four uneven workers, and show what balancing is worth.
 
 One machine with two cores plays a server and four workers whose device speeds are emulated as 3:2:1:1: a sample takes
 0.35 ms on a device of speed 1, far longer than its real computation, so that the emulated devices set the pace and not
@@ -7,7 +7,7 @@ The first run, sync with equal shares, is the baseline of every speed-up. The la
 emulated devices, with equal shares and no server. A figure that falls short is printed as SHORT and does not make this
 program fail; a run that fails does.
 
-    python tests/bench/demo.py [--out FOLDER] [--epochs N] [--rows N]
+    python tests/bench/flights.py [--out FOLDER] [--epochs N] [--rows N]
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ def run_one(setup: Setup, folder: Path, args: argparse.Namespace) -> RunEvents:
 
 def run_ddp(out: Path, args: argparse.Namespace) -> dict[str, float]:
     """Samples a second and test AUC of torch DDP."""
-    words = [sys.executable, str(Path(__file__).with_name("demo_ddp.py")), "--batch", str(GLOBAL_BATCH)]
+    words = [sys.executable, str(Path(__file__).with_name("flights_ddp.py")), "--batch", str(GLOBAL_BATCH)]
     words += ["--epochs", str(args.epochs), "--rows", str(args.rows)]
     words += ["--sample-s", *(f"{SAMPLE_S / speed:g}" for speed in SPEEDS)]
     print(f"\n$ {' '.join(words)}", flush=True)
@@ -106,9 +106,9 @@ def figure_lines(results: list[Result]) -> list[str]:
     for result in results:
         mode, heterogeneous = result.setup.mode, result.setup.heterogeneous
         if heterogeneous and mode != "async":
-            figures.append(Figure(name=f"demo_efficiency_{mode}", value=result.efficiency, bar=EFFICIENCY_BAR))
+            figures.append(Figure(name=f"flights_efficiency_{mode}", value=result.efficiency, bar=EFFICIENCY_BAR))
         suffix = mode if heterogeneous else "baseline"
-        figures.append(Figure(name=f"demo_auc_{suffix}", value=result.test_auc, bar=AUC_BAR))
+        figures.append(Figure(name=f"flights_auc_{suffix}", value=result.test_auc, bar=AUC_BAR))
     return [figure.line() for figure in figures]
 
 
@@ -137,7 +137,7 @@ def table_of(results: list[Result], ddp: dict[str, float]) -> Table:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Train on flights with four uneven workers, by hpcps and by DDP.")
-    parser.add_argument("--out", type=Path, default=ROOT / "out" / "demo", help="folder of logs, events and the figure")
+    parser.add_argument("--out", type=Path, default=ROOT / "out" / "flights", help="folder of logs, events and the figure")
     parser.add_argument("--epochs", type=int, default=2, help="epochs of each run")
     parser.add_argument("--rows", type=int, default=0, help="use only so many flights; 0: all")
     args = parser.parse_args()
