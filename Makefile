@@ -38,7 +38,7 @@ COVERAGE_MIN := 99
 # pure modules
 JOBS := $(shell grep -rl --include='test_*.py' run_ranks tests/unit | sort)
 # the folders of test-pure beside tests/unit
-WITHOUT_MPI := tests/arch tests/prop tests/native tests/gpu $(wildcard tests/release)
+WITHOUT_MPI := tests/arch tests/docs tests/prop tests/native tests/gpu $(wildcard tests/release)
 ifeq ($(filter $(TIER),quick full),)
 $(error cannot use TIER=$(TIER): need quick or full)
 endif

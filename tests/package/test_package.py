@@ -46,7 +46,9 @@ def install(package: Path, prefix: Path) -> Path:
     venv.create(prefix, symlinks=True)
     python = prefix / "bin" / "python"
     site = Path(run(python, "-c", "import site; print(site.getsitepackages()[0])", cwd=prefix).strip())
-    (site / "dependencies.pth").write_text(sysconfig.get_path("purelib"))  # its .pth files are not run: no editable hpcps
+    (site / "dependencies.pth").write_text(
+        sysconfig.get_path("purelib")
+    )  # its .pth files are not run: no editable hpcps
     for library in Path(sys.prefix, "lib").glob("libmpi*"):
         (prefix / "lib" / library.name).symlink_to(library)
     run(python, "-m", "pip", "install", "--no-deps", "--no-build-isolation", "--ignore-installed", package, cwd=prefix)
