@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from hpcps.coordinator.state_machine import Coordinator, Reply
-from hpcps.protocol.control import AssignmentRequest, BarrierEnter, BarrierLeave, BatchAssignment
+from hpcps.protocol.batch_messages import AssignmentRequest, BarrierEnter, BarrierLeave, BatchAssignment
 
 __all__ = ["Cluster", "Worker"]
 

@@ -25,7 +25,9 @@ from hpcps.comm.loopback import Faults, Hub, LoopbackChannel
 from hpcps.core.config import RunConfig
 from hpcps.core.events import Event
 from hpcps.core.plan import Roles
-from hpcps.server.loop import MakeRule, ServerLoop, ServerStats
+from hpcps.server.loop import ServerLoop
+from hpcps.server.parts import MakeRule
+from hpcps.server.stats import ServerStats
 from hpcps.telemetry.event_log import EventLog
 from hpcps.torch.server_optim import make_rule as make_torch_rule
 from hpcps.torch.worker_update import WorkerUpdate

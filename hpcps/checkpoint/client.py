@@ -18,13 +18,13 @@ from hpcps.checkpoint.loader_signals import IgnoreFirstTerm
 from hpcps.checkpoint.messages import AskEnd, AskPlace, Held, Paused, Place, Recover, Recovered, Saved
 from hpcps.checkpoint.signals import interrupts
 from hpcps.errors import ConfigError
-from hpcps.protocol.arrays import read_arrays, write_arrays
-from hpcps.protocol.control import BatchAssignment
+from hpcps.protocol.arrays import write_arrays
+from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.worker.client import Array
 from hpcps.worker.interfaces import LoopHooks, WorkerInit
 from hpcps.worker.training_loop import TrainingLoop
 
-__all__ = ["CheckpointClient", "WorkerState", "read_arrays", "write_arrays"]
+__all__ = ["CheckpointClient", "WorkerState"]
 
 logger = logging.getLogger(__name__)
 
@@ -94,7 +94,6 @@ class CheckpointClient(LoopHooks):
             keep=given.keep if given.keep != default.keep else keep or default.keep,
         )
         self.objects = objects
-        self._loop.checkpoints = self.config  # SHIM
         if not self.config.dir:
             logger.info("nothing is saved: neither job.checkpoint nor --checkpoint-dir names a directory")
 

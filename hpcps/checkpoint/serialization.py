@@ -14,8 +14,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from hpcps.checkpoint.client import read_arrays, write_arrays
 from hpcps.errors import ConfigError
+from hpcps.protocol.arrays import read_arrays, write_arrays
 from hpcps.worker.client import Array
 
 __all__ = ["pack_tree", "unpack_tree"]

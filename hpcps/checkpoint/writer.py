@@ -169,7 +169,7 @@ class CheckpointWriter:
         loaded, self._loaded = self._loaded, {}
         for key, shard in loaded.items():
             residuals, version = {"owed": shard.residual_sum, **shard.residuals}, self._parts.protocol.renew(key)
-            self._store.resume_from(key, shard.values, shard.memory, owed=residuals, version=version)
+            self._store.resume_from(key, shard.values, shard.memory, residuals=residuals, version=version)
 
     def _report(self, location: str, facts: FileFacts | None = None, *, problem: str = "") -> FileWritten:
         fields = asdict(facts) if facts is not None else {}

@@ -196,7 +196,9 @@ def _command(
     from hpcps.launch.environment import installed_wheels_conflict, launcher_hint, usable_cores
     from hpcps.launch.mpirun import build_command, find_launcher, hosts_from_endpoints
     from hpcps.launch.slurm import components
+    from hpcps.telemetry.console import RELAY_VARIABLE, is_terminal
 
+    relayed = {RELAY_VARIABLE: "1"} if is_terminal() and not request.dry_run else {}
     hint = launcher_hint(environ)
     if hint is not None and hint.size != 1:
         raise LaunchError(
@@ -217,14 +219,14 @@ def _command(
         as_root=os.geteuid() == 0,
         num_cores=usable_cores(),
         hosts=hosts,
-        forward=[name for name in _FORWARD if name in environ],
+        forward=[*(name for name in _FORWARD if name in environ), *relayed],
         parts=parts,
         saves=bool(request.resolved.config.checkpoint.dir),
         fault_tolerant=request.resolved.config.survive,
     )
     for reason in command.reasons:
         print(f"hpcps launch: {reason}", file=sys.stderr)
-    return command.argv, command.env
+    return command.argv, {**command.env, **relayed}
 
 
 def _num_ranks(request: Request, *, num_tasks: int = 0) -> int:

@@ -114,7 +114,7 @@ class MpiChannel(Channel):
             memory_ids=memory_ids or range(world.size),
             local_peers=local_peers,
             wakeup=wakeup,
-            backoff=Backoff(longest_sleep_s, is_rung=has_wakeups),
+            backoff=Backoff(longest_sleep_s, has_wakeups=has_wakeups),
             max_inflight={Tag.PUSH: pushes_at_once, Tag.PART: _MAX_INFLIGHT_PARTS},
             kinds={Tag.PUSH: Push, Tag.RESPONSE: PullResponse, Tag.BULK: BulkMessage},
             link_bytes_per_s=link_bytes_per_s if is_worker else 0.0,

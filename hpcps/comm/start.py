@@ -44,7 +44,7 @@ def open_channel(
     settings: CommSettings,
     *,
     link_bytes_per_s: float = 0.0,
-    survives: bool = False,
+    fault_tolerant: bool = False,
     is_probe: bool = False,
 ) -> MpiChannel:
     """Create this rank's channel. Collective: all ranks, same arguments.
@@ -54,7 +54,7 @@ def open_channel(
         workers: world ranks of the workers.
         settings: the ``comm`` settings.
         link_bytes_per_s: emulated link bandwidth; 0 disables emulation.
-        survives: the job continues when a rank dies.
+        fault_tolerant: the job continues when a rank dies.
         is_probe: measure the links long enough to estimate the error.
 
     Raises:
@@ -68,7 +68,7 @@ def open_channel(
     if has_wakeups:
         wakeup.add(world.event_loops)
     memory_ids = gather_memory_ids(world, local_peers)
-    slots = _why_no_windows(settings.mode, memory_ids, fault_tolerant=survives) or open_windows(world, workers)
+    slots = _why_no_windows(settings.mode, memory_ids, fault_tolerant=fault_tolerant) or open_windows(world, workers)
     if isinstance(slots, str) and settings.mode == "rma":
         raise ChannelError(f"cannot accept comm.mode=rma: {slots}; use --comm-mode auto", rank=world.rank)
     channel = MpiChannel(
@@ -82,7 +82,7 @@ def open_channel(
         has_wakeups=has_wakeups,
         pushes_at_once=settings.pushes_at_once,
         link_bytes_per_s=link_bytes_per_s,
-        fault_tolerant=survives,
+        fault_tolerant=fault_tolerant,
         memory_ids=memory_ids,
         slots=None if isinstance(slots, str) else slots,
     )

@@ -95,6 +95,10 @@ class CompressionConfig:
         require(self.max_error >= 0, "compression.max_error", self.max_error, "0 or more", "try 0.01")
         require(self.hold_steps >= 1, "compression.hold_steps", self.hold_steps, "at least 1", "raise it")
 
+    def may_be_lossy(self) -> bool:
+        """Whether any rule names a lossy codec or ``auto``."""
+        return any(codec == "auto" or not CodecSpec.parse(codec).lossless for _, codec in self.parsed_rules())
+
     def parsed_rules(self) -> tuple[tuple[str, str], ...]:
         """Return the pattern and the codec of each rule; the codec is ``auto`` or in its canonical spelling."""
         key = "compression.rules"

@@ -17,7 +17,8 @@ from hpcps.core.events import SharesEvent
 from hpcps.core.plan import Grouping
 from hpcps.errors import PlanError
 from hpcps.policy.partition import Partition, equal_shares, least_cap, warmup_shares
-from hpcps.protocol.control import AssignmentRequest, Done, LoaderOpen
+from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen
+from hpcps.protocol.control import Done
 
 __all__ = ["Progress", "BatchSizer"]
 

@@ -17,7 +17,7 @@ from hpcps.errors import DataError, ProtocolError
 from hpcps.policy.capacity import CapacityFit, TimedStep
 from hpcps.policy.config import CapacityConfig
 from hpcps.policy.learn_cost import CostRow, LearnCost
-from hpcps.protocol.control import AssignmentRequest, BatchAssignment, LoaderOpen
+from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
 
 __all__ = ["CostTerms", "Costs", "KnownTerms"]
 

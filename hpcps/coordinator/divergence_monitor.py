@@ -22,7 +22,8 @@ from hpcps.coordinator.speeds import Report
 from hpcps.core.config import RunConfig
 from hpcps.core.events import GuardEvent, StaleEvent
 from hpcps.policy.divergence import TOP_LEVEL, DivergenceFacts, DivergencePolicy, DivergenceState
-from hpcps.protocol.control import AssignmentRequest, ServerLoad
+from hpcps.protocol.batch_messages import AssignmentRequest
+from hpcps.protocol.control import ServerLoad
 
 __all__ = ["CHECK_STEPS", "DivergenceMonitor", "is_together", "ssp_bound"]
 

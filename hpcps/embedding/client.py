@@ -31,7 +31,7 @@ from hpcps.embedding.protocol import (
 )
 from hpcps.embedding.row_codec import decode_rows, encode_ids, encode_rows, gradient_codec, rows_bytes
 from hpcps.embedding.table_spec import TableSpec
-from hpcps.protocol.control import AskMove
+from hpcps.protocol.batch_messages import AskMove
 from hpcps.worker.client import WorkerClient
 
 __all__ = ["Ids", "Rows"]

@@ -28,7 +28,7 @@ Ids: TypeAlias = npt.NDArray[np.int64]
 _Prefetches: TypeAlias = Mapping[int, Mapping[int, Ids]]
 """By prefetch request and table: the sorted ids whose rows are needed after this step."""
 
-_TURN_S, _MAX_ROUNDS = 0.004, 4
+_ROUND_S, _MAX_ROUNDS = 0.004, 4
 """A round must occupy the link this long to be worth its messages; measured by `make bench-embeddings`."""
 _NEEDED_FRAC = 0.4
 """The approximate fraction of a member's rows that the next batch needs, for Zipf-distributed ids."""
@@ -63,7 +63,7 @@ class PushScheduler:
     def __init__(self, client: WorkerClient, tables: Sequence[TableSpec]) -> None:
         self._client = client
         self._tables = tables
-        self._round_bytes = _TURN_S * client.channel.slowest_link_bytes_per_s
+        self._round_bytes = _ROUND_S * client.channel.slowest_link_bytes_per_s
         tracks_accesses = any(spec.tracks_accesses for spec in tables)  # then any step may change any row
         self._is_enabled = self._round_bytes > 0 and not tracks_accesses
         self._generation = -1

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcps import kernels
+from hpcps.compression import dispatch
 from hpcps.compression.spec import Codec
 from hpcps.kernels import Bytes
 from hpcps.kernels.reference.arrays import Floats
@@ -53,7 +53,7 @@ def encode_rows(codec: Codec, rows: Floats, dim: int) -> Bytes:
         return rows.view(np.uint8)
     out = np.zeros(rows_bytes(codec, rows.size // dim, dim), np.uint8)
     if codec is not Codec.INT8:
-        kernels.encode(codec, rows, out)
+        dispatch.encode(codec, rows, out)
         return out
     matrix = rows.reshape(-1, dim)
     scales = np.abs(matrix).max(axis=1, initial=0.0) / np.float32(_INT8_MAX)
@@ -75,5 +75,5 @@ def decode_rows(codec: Codec, payload: Bytes, num_rows: int, dim: int) -> Floats
             matrix: Floats = quantized * scales[:, None]
         return matrix.reshape(-1)
     out = np.empty(num_rows * dim, np.float32)
-    kernels.decode(codec, payload[: 2 * out.size], out)
+    dispatch.decode(codec, payload[: 2 * out.size], out)
     return out

@@ -22,6 +22,7 @@ from hpcps.embedding.cache import CachedRows
 from hpcps.embedding.client import Ids
 from hpcps.embedding.gradients import RowGradients
 from hpcps.embedding.modules import ANY_ID, ServerTable
+from hpcps.embedding.optimizers import state_dim
 from hpcps.embedding.specs import TrainedTable, check_settings, refuse_optimizer_state
 from hpcps.embedding.staging import RowStaging
 from hpcps.embedding.table_spec import TableSpec
@@ -132,7 +133,7 @@ class Tables(StepHooks):
         if self._loop.worker.worker_index == 0:
             self._write(table, matrix)
             if not self._steps.num_gradients:  # a further optimizer would reset the servers
-                module.begin_with(matrix)
+                module.initialize_from(matrix)
         self._rows.meet()
         self._rows.forget()
         self._metrics.resume()
@@ -294,7 +295,7 @@ class Tables(StepHooks):
         refuse_optimizer_state(module, state)
 
     def before_state_dict(self, optimizer_index: int) -> None:
-        if any(table.spec.rule != "sgd" for table in self._of(optimizer_index).values()):
+        if any(state_dim(table.spec) for table in self._of(optimizer_index).values()):
             self.warn("the optimizer's state_dict lacks the state of embedding tables; --checkpoint-dir saves that too")
 
     def push(self, optimizer_index: int, *, share_frac: float, num_steps: int) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from hpcps.compression.spec import CodecSpec
 from hpcps.core.config import RunConfig
 from hpcps.errors import ConfigError
 
@@ -82,8 +81,7 @@ def place_optimizer(config: RunConfig, facts: OptimizerFacts) -> OptimizerPlace:
 
 def _preference(config: RunConfig, facts: OptimizerFacts) -> str:
     """Return why the servers are preferable although the workers could run the optimizer; empty: they are not."""
-    codecs = [codec for _, codec in config.compression.parsed_rules()]
-    is_lossy = facts.num_workers > 1 and any(each == "auto" or not CodecSpec.parse(each).lossless for each in codecs)
+    is_lossy = facts.num_workers > 1 and config.compression.may_be_lossy()
     emulate = config.emulate
     reasons = {
         "its state would not fit in a worker's memory": facts.lacks_memory and not facts.is_embedded,

@@ -6,30 +6,9 @@ from dataclasses import dataclass, field
 
 from hpcps.core.events import ExchangeEvent, OptimizerEvent, PathEvent, TopologyEvent
 from hpcps.embedding.table_spec import TableSpec
-from hpcps.protocol.batch_messages import (
-    STREAM_SAMPLES,
-    AskMove,
-    AssignmentRequest,
-    BarrierEnter,
-    BarrierLeave,
-    BatchAssignment,
-    LoaderOpen,
-    StepDropped,
-    Waypoint,
-)
 from hpcps.protocol.control_base import ControlMessage, Sender
 
 __all__ = [
-    "STREAM_SAMPLES",
-    "ControlMessage",
-    "LoaderOpen",
-    "AssignmentRequest",
-    "BatchAssignment",
-    "Waypoint",
-    "StepDropped",
-    "BarrierEnter",
-    "BarrierLeave",
-    "AskMove",
     "AskTrace",
     "Decided",
     "DecodeCosts",

@@ -112,13 +112,13 @@ def build_worker(context: RankContext) -> Job:
     device = device_name(_gpu_index(context.world, roles) or 0)
     client = WorkerClient(channel, context.config, roles=roles, events=events, memory=context.memory)
     loop = TrainingLoop(client, context.config, roles=roles, events=events)
-    _join_detector(context, waits_for=lambda: channel.waits_for, checkpoint_dir=lambda: loop.checkpoints.dir)
 
     def close() -> None:
         events.end()
         disconnect(process, channel)
 
     job = Job(loop, events=events, device=device, close=close, abort=partial(abort_with_error, process))
+    _join_detector(context, waits_for=lambda: channel.waits_for, checkpoint_dir=lambda: job.checkpoints.config.dir)
     return _register(process, job)
 
 

@@ -190,7 +190,7 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
         roles.workers,
         config.comm,
         link_bytes_per_s=config.emulate.link_bytes_per_s,
-        survives=config.survive,
+        fault_tolerant=config.survive,
         is_probe=config.capacity.probe,
     )
     process.aborter = Aborter(rank, channel.abort)

@@ -46,7 +46,7 @@ from hpcps.telemetry.event_log import EventLog
 from hpcps.telemetry.progress import ProgressMeter
 from hpcps.telemetry.tracing import ServerTraces
 
-__all__ = ["MakeRule", "ServerLoop", "ServerStats"]
+__all__ = ["ServerLoop"]
 
 _IDLE_S = 1.0
 """Longest sleep of a server without a deadline; an incoming message wakes it immediately."""

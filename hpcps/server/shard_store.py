@@ -303,17 +303,17 @@ class ShardStore:
         values: Array,
         memory: Mapping[str, Array],
         *,
-        owed: Mapping[str, Array] = MappingProxyType({}),
+        residuals: Mapping[str, Array] = MappingProxyType({}),
         version: int,
     ) -> None:
-        """Replace a shard's values and optimizer state. ``owed`` holds a checkpoint's residuals by name."""
+        """Replace a shard's values and optimizer state. ``residuals`` holds a checkpoint's residuals by name."""
         self.before_change(key)
         state = self._states[key]
         self._copy_on_write(state)
         state.rule.load(values)
         state.rule.restore(memory)
         self._reset_replies(key)
-        self._restored_residuals[key] = {name: residual for name, residual in owed.items() if residual.any()}
+        self._restored_residuals[key] = {name: residual for name, residual in residuals.items() if residual.any()}
         self._set_version(state, version)
 
     def owed(self, key: int, name: str = "owed") -> dict[str, Array]:

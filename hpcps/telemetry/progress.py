@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from hpcps.coordinator.batch_sizes import Progress
 from hpcps.core.config import RunConfig
 from hpcps.core.events import ProgressEvent
-from hpcps.protocol.control import AssignmentRequest
+from hpcps.protocol.batch_messages import AssignmentRequest
 from hpcps.telemetry.console import Console
 from hpcps.telemetry.diagnosis import STEP_FIELDS, Diagnosis, Evidence
 from hpcps.telemetry.displays import Display

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import numpy as np
 import torch
 
-from hpcps.worker.training_loop import TrainingLoop
+from hpcps.worker.context import WorkerContext
 
 __all__ = ["BufferKeeper"]
 
@@ -20,9 +20,9 @@ __all__ = ["BufferKeeper"]
 class BufferKeeper:
     """The buffers and frozen parameters of a model, that is, everything outside ``trained``."""
 
-    def __init__(self, model: torch.nn.Module, trained: Sequence[torch.nn.Parameter], loop: TrainingLoop) -> None:
+    def __init__(self, model: torch.nn.Module, trained: Sequence[torch.nn.Parameter], worker: WorkerContext) -> None:
         skip = {id(param) for param in trained}
-        self._loop = loop
+        self._worker = worker
         self._model = model
         self._frozen = [param for param in model.parameters() if id(param) not in skip]
 
@@ -39,8 +39,8 @@ class BufferKeeper:
     @torch.no_grad()
     def finish(self) -> None:
         """Merge the buffers according to ``data.buffers``. Collective over the workers."""
-        policy = self._loop.config.data.buffers
-        if policy == "none" or self._loop.num_workers == 1:
+        policy = self._worker.config.data.buffers
+        if policy == "none" or self._worker.num_workers == 1:
             return
         for buffer in self._model.buffers():
             if policy == "mean" and buffer.is_floating_point():
@@ -53,12 +53,12 @@ class BufferKeeper:
     def _broadcast_one(self, tensor: torch.Tensor) -> None:
         if tensor.numel():
             host = tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().copy()
-            self._loop.client.broadcast(host)
+            self._worker.client.broadcast(host)
             tensor.copy_(torch.from_numpy(host).view(tensor.dtype).view(tensor.shape))
 
     def _mean(self, buffer: torch.Tensor) -> None:
         """Average over the workers in float64, weighted by sample count."""
-        weight = float(self._loop.metrics.num_samples)
+        weight = float(self._worker.metrics.num_samples)
         total = np.append(buffer.detach().double().cpu().reshape(-1).numpy() * weight, weight)
         self._sum(total)
         if total[-1] > 0:
@@ -66,11 +66,11 @@ class BufferKeeper:
 
     def _largest(self, buffer: torch.Tensor) -> None:
         """Take the maximum over the workers, each of which fills one row of a sum; exact up to 2**53."""
-        rows = np.zeros((self._loop.num_workers, buffer.numel()))
-        rows[self._loop.worker_index] = buffer.detach().cpu().reshape(-1).numpy()
+        rows = np.zeros((self._worker.num_workers, buffer.numel()))
+        rows[self._worker.worker_index] = buffer.detach().cpu().reshape(-1).numpy()
         self._sum(rows.reshape(-1))
         buffer.copy_(torch.from_numpy(rows.max(axis=0)).view(buffer.shape))
 
     def _sum(self, values: np.ndarray[tuple[int], np.dtype[np.float64]]) -> None:
-        handle = self._loop.client.allreduce(values, everyone=True)
-        self._loop.client.control.wait("the buffers of the other workers", handles=(handle,))
+        handle = self._worker.client.allreduce(values, everyone=True)
+        self._worker.client.control.wait("the buffers of the other workers", handles=(handle,))

@@ -16,7 +16,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
 
 from hpcps.errors import DataError
-from hpcps.protocol.control import STREAM_SAMPLES, BatchAssignment
+from hpcps.protocol.batch_messages import STREAM_SAMPLES, BatchAssignment
 from hpcps.torch.costs import Cost, Numbers, read_costs
 from hpcps.torch.devices import on_host
 from hpcps.torch.hooks import StepHooks

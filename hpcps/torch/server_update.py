@@ -130,7 +130,8 @@ class ServerUpdate:
         pushes = self._client.push(
             reducer.shards, contribution, part=optimizer_index, number=number, encoded=encoded, wait=wait
         )
-        plain = [each for each in pushes if each not in self._client.encoded_pushes]
+        encoded_handles = set(self._client.encoded_pushes)
+        plain = [each for each in pushes if each not in encoded_handles]
         reducer.pushes = [each for each in reducer.pushes if not each.done] + edits + plain
         for hook in self._hooks:
             hook.push(optimizer_index, share_frac=contribution.share_frac, num_steps=num_steps)

@@ -20,8 +20,8 @@ from hpcps.torch.intra_node_allreduce import IntraNodeAllReduce
 from hpcps.torch.reducer import Reducer
 from hpcps.worker.buckets import Buckets
 from hpcps.worker.client import RequestHandle
+from hpcps.worker.context import WorkerContext
 from hpcps.worker.step_state import GroupSum
-from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["ShardReducer"]
 
@@ -31,7 +31,7 @@ class ShardReducer(Reducer):
 
     Args:
         flat: the model's flat buffers.
-        loop: this worker's training loop.
+        worker: this worker.
         owned: whether gradients are sharded, so that only the member that pushes a shard gets its sum.
 
     Attributes:
@@ -40,24 +40,24 @@ class ShardReducer(Reducer):
         pushes: the pushes that may still read the flat gradients.
     """
 
-    def __init__(self, flat: FlatTensors, loop: TrainingLoop, *, owned: bool) -> None:
-        super().__init__(flat.params, loop.client)
+    def __init__(self, flat: FlatTensors, worker: WorkerContext, *, owned: bool) -> None:
+        super().__init__(flat.params, worker.client)
         self.shards = flat.shard_grads()
         self.sums: dict[int, RequestHandle] = {}
         self.pushes: list[RequestHandle] = []
         self._flat = flat
-        self._metrics = loop.metrics
+        self._metrics = worker.metrics
         self._sharded = owned
         self._push_wait_s = 0.0
         self._is_read_by_mpi = False
         """Whether MPI sums in device memory."""
         self._last = len(self.shards) - 1
         self.buckets = Buckets(len(self.shards), [self._last - max(keys, default=-1) for keys in flat.keys_of])
-        self.decisions: ShardedDecisions = ShardedDecisions(loop.client, flat, self.shards)
-        config, keys = loop.config, range(len(self.shards))
-        on_hosts = owned or config.survive or config.comm.sums == "host" or loop.num_workers == 1
+        self.decisions: ShardedDecisions = ShardedDecisions(worker.client, flat, self.shards)
+        config, keys = worker.config, range(len(self.shards))
+        on_hosts = owned or config.survive or config.comm.sums == "host" or worker.num_workers == 1
         self._on_device = [] if on_hosts else [flat.near_gradient(key) for key in keys]
-        self._intra_node = IntraNodeAllReduce(loop.client, [] if config.comm.reduce == "mpi" else self._on_device)
+        self._intra_node = IntraNodeAllReduce(worker.client, [] if config.comm.reduce == "mpi" else self._on_device)
 
     @property
     def may_overlap(self) -> bool:

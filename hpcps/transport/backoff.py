@@ -27,13 +27,13 @@ class Backoff:
 
     Args:
         longest_s: longest sleep of a rank that is not idle.
-        is_rung: every arrival triggers a wakeup, so polling for arrivals is unnecessary.
+        has_wakeups: every arrival triggers a wakeup, so polling for arrivals is unnecessary.
     """
 
-    def __init__(self, longest_s: float, *, is_rung: bool = False) -> None:
+    def __init__(self, longest_s: float, *, has_wakeups: bool = False) -> None:
         self._longest_s = longest_s
-        self._has_wakeups = is_rung
-        self._free_polls = 0 if is_rung else _FREE_POLLS
+        self._has_wakeups = has_wakeups
+        self._free_polls = 0 if has_wakeups else _FREE_POLLS
         self._polls = 0
         self._sleep_s = _FIRST_S
 
@@ -41,25 +41,25 @@ class Backoff:
         """Record a poll that made progress."""
         self._polls, self._sleep_s = 0, _FIRST_S
 
-    def look_again(self) -> None:
+    def on_wakeup(self) -> None:
         """Record a wakeup."""
         self._polls = min(self._polls, max(0, self._free_polls - 1))
 
-    def next_s(self, *, under_way: bool, moving: bool) -> float:
+    def next_s(self, *, needs_polling: bool, has_inflight: bool) -> float:
         """Return the seconds to sleep after a poll without progress.
 
         Args:
-            under_way: some operations advance only when they are polled.
-            moving: data is in flight, so the rank never counts as idle.
+            needs_polling: some operations advance only when they are polled.
+            has_inflight: data is in flight, so the rank never counts as idle.
         """
         self._polls += 1
         if self._polls <= self._free_polls:
             return 0.0
-        if self._has_wakeups and not under_way:
-            longest_s = _WAKEUP_INFLIGHT_S if moving else _WAKEUP_LONGEST_S
+        if self._has_wakeups and not needs_polling:
+            longest_s = _WAKEUP_INFLIGHT_S if has_inflight else _WAKEUP_LONGEST_S
             return min(_WAKEUP_FIRST_S * 2.0 ** min(self._polls - self._free_polls - 1, 7), longest_s)
-        if self._polls > _IDLE_AFTER and not moving:
+        if self._polls > _IDLE_AFTER and not has_inflight:
             self._sleep_s = min(self._sleep_s * _IDLE_GROWTH, _LONGEST_IDLE_S)
         else:
-            self._sleep_s = min(self._sleep_s * _GROWTH, _BUSY_S if under_way or moving else self._longest_s)
+            self._sleep_s = min(self._sleep_s * _GROWTH, _BUSY_S if needs_polling or has_inflight else self._longest_s)
         return self._sleep_s

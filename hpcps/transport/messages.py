@@ -40,8 +40,8 @@ _LAYOUT = struct.Struct("<qqqqqq")
 """Sequence number, header size, body size, and the body's `Place`, whose process may be one of the three codes below.
 """
 _INLINE, _FOLLOWS, _PUT = -1, -2, -3
-_ROOM_BYTES = ENVELOPE_BYTES - _LAYOUT.size
-_MAX_RELEASES = _ROOM_BYTES // 8
+_INLINE_BYTES = ENVELOPE_BYTES - _LAYOUT.size
+_MAX_RELEASES = _INLINE_BYTES // 8
 _ALIGN_BYTES = 64
 _LARGE_BYTES = 32 * 1024
 """Bodies of at least this size queue for a send slot."""
@@ -68,7 +68,7 @@ class _Outgoing:
     @property
     def fits_envelope(self) -> bool:
         """True if the body is small and in host memory."""
-        is_small = len(self.head) + self.body.size <= _ROOM_BYTES
+        is_small = len(self.head) + self.body.size <= _INLINE_BYTES
         return is_small and not self.is_put and isinstance(self.body, np.ndarray)
 
 
@@ -171,7 +171,7 @@ class Messenger:
 
         With ``one_sided``, a body in host memory goes through the receiving server's window.
         """
-        if len(head) > _ROOM_BYTES:
+        if len(head) > _INLINE_BYTES:
             body = np.concatenate([np.frombuffer(head, np.uint8), np.zeros(-len(head) % _ALIGN_BYTES, np.uint8), body])
         is_put = one_sided and body.size > 0 and isinstance(body, np.ndarray)
         message = _Outgoing(rank, tag, head, body, done, turn, is_put)
@@ -192,7 +192,7 @@ class Messenger:
         any_started = False
         for route in sorted(self._waiting, key=lambda route: self._waiting[route][0].turn):
             queue = self._waiting[route]
-            while queue and self._may_leave(queue[0], busy):
+            while queue and self._may_start(queue[0], busy):
                 message = queue.popleft()
                 if message.body.size >= _LARGE_BYTES:
                     busy.add(message.rank)
@@ -202,7 +202,7 @@ class Messenger:
                 del self._waiting[route]
         return any_started
 
-    def _may_leave(self, message: _Outgoing, busy: Collection[int]) -> bool:
+    def _may_start(self, message: _Outgoing, busy: Collection[int]) -> bool:
         if (
             message.tag in self._max_inflight
             and self._num_held[message.rank, message.tag] >= self._max_inflight[message.tag]
@@ -239,7 +239,7 @@ class Messenger:
         message.began_s = time.monotonic()
         where = place or (path, 0, 0)
         envelope = _LAYOUT.pack(self._number, len(message.head), message.body.size, *where)
-        if len(message.head) <= _ROOM_BYTES:
+        if len(message.head) <= _INLINE_BYTES:
             envelope += message.head
         if path == _INLINE and place is None:
             envelope += message.body.tobytes()
@@ -346,7 +346,7 @@ class Messenger:
         while queue and not queue[0].missing_bytes:
             incoming = queue.popleft()
             message = incoming.message
-            if incoming.head_bytes > _ROOM_BYTES:
+            if incoming.head_bytes > _INLINE_BYTES:
                 message.head = message.body[: incoming.head_bytes].tobytes()
                 message.body = message.body[incoming.head_bytes + -incoming.head_bytes % _ALIGN_BYTES :]
             self._deliver(name[1], message)

@@ -110,9 +110,11 @@ class ProgressThread:
                 if self._is_urgent() and time.monotonic() < progressed_s + _URGENT_S:
                     os.sched_yield()
                     continue
-                sleep_s = self._backoff.next_s(under_way=bool(active) or self._is_polled(), moving=self._has_inflight())
+                sleep_s = self._backoff.next_s(
+                    needs_polling=bool(active) or self._is_polled(), has_inflight=self._has_inflight()
+                )
                 if sleep_s > 0 and self._wakeup.wait(sleep_s, unless=self._has_new):
-                    self._backoff.look_again()
+                    self._backoff.on_wakeup()
         except BaseException as error:  # the main thread must learn of every failure
             self._on_error(error)
 

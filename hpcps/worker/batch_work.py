@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 from hpcps.policy.assign import AssignSamples
 from hpcps.policy.config import PartitionConfig
-from hpcps.protocol.control import BatchAssignment
+from hpcps.protocol.batch_messages import BatchAssignment
 
 __all__ = ["BatchWork", "SampleSelector"]
 

@@ -25,17 +25,8 @@ from hpcps.embedding.table_spec import TableSpec
 from hpcps.errors import PlanMismatchError, ProtocolError
 from hpcps.kernels import checksum
 from hpcps.policy.pull_wait import PullWait
-from hpcps.protocol.control import (
-    BarrierEnter,
-    BatchAssignment,
-    DecodeCosts,
-    Done,
-    DrainTo,
-    EndOfData,
-    Register,
-    RouteChange,
-    StepDropped,
-)
+from hpcps.protocol.batch_messages import BarrierEnter, BatchAssignment, StepDropped
+from hpcps.protocol.control import DecodeCosts, Done, DrainTo, EndOfData, Register, RouteChange
 from hpcps.protocol.messages import Kind
 from hpcps.protocol.plan_wire import frame_shape, to_json
 from hpcps.telemetry.event_log import EventLog

@@ -15,19 +15,9 @@ from hpcps.comm.channel import BulkMessage, Channel, Control, PullResponse, Requ
 from hpcps.coordinator.costs import KnownTerms
 from hpcps.core.plan import Roles
 from hpcps.errors import ProtocolError
-from hpcps.protocol.control import (
-    AskTrace,
-    BarrierLeave,
-    BatchAssignment,
-    ControlMessage,
-    DecodeCosts,
-    Memory,
-    RegisterReply,
-    RouteChange,
-    ServerFacts,
-    StepDropped,
-    Tick,
-)
+from hpcps.protocol.batch_messages import BarrierLeave, BatchAssignment, StepDropped
+from hpcps.protocol.control import AskTrace, DecodeCosts, Memory, RegisterReply, RouteChange, ServerFacts, Tick
+from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
 from hpcps.telemetry.tracing import WorkerTraces
 

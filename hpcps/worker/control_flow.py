@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable, Sequence
 
 from hpcps.errors import DataError
-from hpcps.protocol.control import Waypoint
+from hpcps.protocol.batch_messages import Waypoint
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.current_batch import CurrentBatch
 from hpcps.worker.step_metrics import StepMetrics

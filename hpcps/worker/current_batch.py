@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TypeAlias
 
-from hpcps.protocol.control import BatchAssignment
+from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.worker.batch_work import BatchWork
 from hpcps.worker.epoch import Epoch
 

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias
 
-from hpcps.protocol.control import BatchAssignment
+from hpcps.protocol.batch_messages import BatchAssignment
 
 __all__ = ["Contribution", "LoopHooks", "Stepper", "WorkerInit"]
 

@@ -14,8 +14,6 @@ from functools import partial
 import msgspec
 import numpy as np
 
-from hpcps.compression.rules import AUTO
-from hpcps.compression.spec import CodecSpec
 from hpcps.core.events import ONE_HOST, SHARED_MEMORY, PathEvent
 from hpcps.core.units import KiB, MiB
 from hpcps.exchange.planner import find_topology
@@ -71,7 +69,7 @@ def choose_exchange(client: WorkerClient, model_bytes: int, *, on_gpu: bool = Fa
     if compared:
         reduction, why_reduction = choose_path(compared)
     events.append(PathEvent(what="reduction", chosen=reduction, bytes_per_s=compared, reason=why_reduction))
-    if reduction == "mpi" and _is_compressed(client) and client.rank == roles.workers[0]:
+    if reduction == "mpi" and client.config.compression.may_be_lossy() and client.rank == roles.workers[0]:
         logger.warning(
             "gradients are sent uncompressed while the workers run the optimizer, because MPI cannot sum encoded"
             " payloads; comm.reduce=auto would compress them"
@@ -176,14 +174,9 @@ def _trial_bytes(client: WorkerClient, model_bytes: int) -> int:
     return int(min(max(4, model_bytes), most)) // 4 * 4
 
 
-def _is_compressed(client: WorkerClient) -> bool:
-    rules = client.config.compression.parsed_rules()
-    return any(codec == AUTO or not CodecSpec.parse(codec).lossless for _, codec in rules)
-
-
 def _why_not_mpi(client: WorkerClient, place: str) -> str:
     reasons = {
-        "MPI cannot sum compressed gradients": place == "workers" and _is_compressed(client),
+        "MPI cannot sum compressed gradients": place == "workers" and client.config.compression.may_be_lossy(),
         "--fault-tolerant cannot abort a large collective that includes a failed rank": client.config.survive,
         "emulated links do not slow MPI's collectives": client.config.emulate.link_bytes_per_s > 0,
     }

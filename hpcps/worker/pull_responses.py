@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from hpcps import kernels
 from hpcps.comm.channel import Array, PullResponse
+from hpcps.compression import dispatch
 from hpcps.compression.spec import Codec
 from hpcps.kernels.gpu.arrays import address_of
 from hpcps.protocol.messages import FULL, Kind, ResponseHeader
@@ -112,7 +112,7 @@ class PullResponses:
     def _apply_delta(self, header: ResponseHeader, answer: PullResponse) -> Array:
         """Add a delta to its base, and return the result."""
         values = self._bases[header.key][1]
-        kernels.decode_accumulate(values, [answer.body], [header.codec], [1.0])
+        dispatch.decode_accumulate(values, [answer.body], [header.codec], [1.0])
         self._bases[header.key] = header.version, values
         self._inexact.add(header.key)
         return values

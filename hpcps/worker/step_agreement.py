@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 
 from hpcps.errors import DataError
-from hpcps.protocol.control import StepDropped
+from hpcps.protocol.batch_messages import StepDropped
 
 __all__ = ["StepAgreement"]
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from hpcps.core.emulation import EmulatedDevice, Pace
 from hpcps.core.events import StepEvent
-from hpcps.protocol.control import BatchAssignment
+from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.telemetry.diagnosis import STEP_FIELDS
 from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.client import WorkerClient
@@ -87,8 +87,6 @@ class StepMetrics:
         self._group_work = self._group_samples = 0.0
 
     # --- batches ---------------------------------------------------------------------------------------
-
-    order = property(lambda self: self._batch.assignment)  # SHIM
 
     @property
     def sample_cost(self) -> float:

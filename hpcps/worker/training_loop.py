@@ -14,7 +14,7 @@ from dataclasses import replace
 
 from hpcps.core.config import RunConfig
 from hpcps.core.plan import Roles
-from hpcps.protocol.control import AssignmentRequest, BatchAssignment, LoaderOpen
+from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
 from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.batch_work import BatchWork
 from hpcps.worker.client import Array, WorkerClient
@@ -48,7 +48,6 @@ class TrainingLoop:
         self.hooks: list[LoopHooks] = []
         self.num_epochs = self.num_loaders = 0
         self.location = ""
-        self.checkpoints = config.checkpoint  # SHIM
         self._epochs = worker.batch.open_epochs
         self._warned_peek = False
         self._latest_groups: tuple[int, list[list[int]]] = -1, []

@@ -24,12 +24,12 @@ from torch import nn
 from torch.distributed import rpc
 
 import hpcps
-from hpcps.checkpoint.client import load
 from hpcps.core.plan import TensorSpec
 from hpcps.core.update_rule import RuleSpec
 from hpcps.embedding.client import Rows
 from hpcps.embedding.table_spec import TableSpec
 from hpcps.worker.job import Job
+from hpcps.worker.server_state import init_servers
 
 LR = 0.01
 NUM_WARMUP, NUM_ROUNDS = 5, 30
@@ -79,7 +79,7 @@ def ours(job: Job, width: int, *, stored: bool) -> Round:
     table = TableSpec(name="table", num_rows=NUM_ROWS, dim=width, seed=0, scale=1.0, rule="adagrad", first_state=0.0)
     route = client.place(tensors, num_moments=0)
     client.register(route, tensors, rules=[RULE], tables=[table])
-    load(client, [np.zeros(1, np.float32)], [RULE.options[0]], {})
+    init_servers(client, [np.zeros(1, np.float32)], [RULE.options[0]], {})
     rows = Rows(client, [table])
     for some in np.array_split(np.arange(NUM_ROWS), 32) if stored else ():
         rows.load(0, some, rows.look_up({0: some})[0])

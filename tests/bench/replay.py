@@ -27,7 +27,7 @@ from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import RunConfig
 from hpcps.core.events import Event
 from hpcps.policy.policies import Policies
-from hpcps.protocol.control import AssignmentRequest, BatchAssignment, LoaderOpen
+from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
 
 Times: TypeAlias = npt.NDArray[np.float64]
 """Time of a mini-batch by moment and worker."""

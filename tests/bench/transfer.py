@@ -15,12 +15,12 @@ import numpy as np
 from runs import write_result
 
 import hpcps
-from hpcps.checkpoint.client import load
 from hpcps.core.plan import TensorSpec
 from hpcps.core.update_rule import RuleSpec
-from hpcps.protocol.control import BatchAssignment
+from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.worker.interfaces import Contribution
 from hpcps.worker.job import Job
+from hpcps.worker.server_state import init_servers
 
 LR = 2.0**-10  # a power of two, so that the check is exact
 RULE = RuleSpec(
@@ -47,7 +47,7 @@ class Exchange:
         self.values = np.zeros(numel, np.float32)
         cuts = [(shard.begin, shard.begin + shard.numel) for shard in route.shards]
         self.value_shards = [self.values[begin:end] for begin, end in cuts]
-        load(self.client, self.value_shards, [RULE.options[0]], {})
+        init_servers(self.client, self.value_shards, [RULE.options[0]], {})
         self.alone = grouping == "each"
         if self.alone:
             self.client.adopt(_order([[rank] for rank in job.loop.roles.workers]))

@@ -54,7 +54,7 @@ def test_shards_of_one_model_with_unlike_codecs() -> None:
 
 def test_what_auto_switches_to_owes_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every few steps a shard is tried on the host, which then needs what is owed."""
-    monkeypatch.setattr("hpcps.compression.worker_encoders._TRIAL_STEPS", 2)
+    monkeypatch.setattr("hpcps.compression.auto._TRIAL_STEPS", 2)
     expected, got = both(config("0.*=auto", "*=topk:0.2"), CHANGES["nothing"], num_workers=1)
     assert len(got[0]) == len(expected[0])
     assert all(torch.isfinite(each).all() for each in got[0])
@@ -86,7 +86,7 @@ def from_device(made_up: None, monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
     monkeypatch.setattr(LoopbackChannel, "push", push_from_device)
     monkeypatch.setattr(LoopbackChannel, "reach_from_device", lambda self, enter: frozenset({0}))
-    monkeypatch.setattr("hpcps.compression.worker_encoders._STRAIGHT_BYTES", 100)
+    monkeypatch.setattr("hpcps.compression.worker_encoders._DIRECT_BYTES", 100)
     return sizes
 
 
@@ -202,5 +202,5 @@ def test_the_host_encodes_where_there_are_no_kernels(monkeypatch: pytest.MonkeyP
 
 def test_the_host_encodes_where_kernels_are_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DeviceEncoder, "encode", lambda self, tasks: {key: (np.zeros(3, np.uint8), 0) for key in tasks})
-    with pytest.raises(ConfigError, match="are not those of the host"):
+    with pytest.raises(ConfigError, match="payloads differ from the host's"):
         encoding.choose_encoder(torch.device(KIND, 0), where="device", numel=100)

@@ -85,7 +85,7 @@ def test_state_from_before_the_first_batch_goes_to_the_servers_if_both_do_not_fi
     how: str, fits: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The device has 1024 MiB; parameters and the gradient's buffer take 32 of them."""
-    monkeypatch.setattr(offloaded_state, "_LEAST_DEVICE_FRAC", 0.01)
+    monkeypatch.setattr(offloaded_state, "_MIN_DEVICE_FRAC", 0.01)
     gc.collect()
     for index in range(2):
         torch.accelerator.reset_peak_memory_stats(index)
@@ -114,7 +114,7 @@ def test_state_tensors_stay_the_same_objects_and_small_ones_stay_in_place(
             optimizer.step()
         assert [(each.device.type, float(each.sum())) for each in held] == [("standin", 9.0)] * 2
 
-    monkeypatch.setattr(offloaded_state, "_LEAST_DEVICE_FRAC", least_frac)
+    monkeypatch.setattr(offloaded_state, "_MIN_DEVICE_FRAC", least_frac)
     run_ranks(worker, num_workers=2)
 
 

@@ -123,7 +123,7 @@ def test_a_sum_that_one_member_skips_is_an_error(skipped: int) -> None:
                 optimizer.step()
                 optimizer.zero_grad()
 
-    with pytest.raises(DataError, match="rank 2 skipped the last batch of those|one of them skipped a batch after"):
+    with pytest.raises(DataError, match="rank 2 skipped the last batch of a|one skipped the first or the last batch"):
         run_ranks(worker, num_workers=2, timeout_s=10)
     collectives.end_processes()
 
@@ -194,7 +194,9 @@ def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch, what: str
         monkeypatch.setattr(IntraNodeAllReduce, "begin", begin_late)
     if not waits:
         place = (
-            "standin.Stream.wait_stream" if what == "gradients" else "hpcps.torch.intra_node_allreduce.NearSums.wait"
+            "standin.Stream.wait_stream"
+            if what == "gradients"
+            else "hpcps.torch.intra_node_allreduce.IntraNodeAllReduce.wait"
         )
         monkeypatch.setattr(place, lambda *_: None, raising=False)
     expected, got = both(SMALL, CHANGES["nothing"])
@@ -225,7 +227,7 @@ def test_trouble_of_one_member_lets_all_use_their_hosts(
             return getattr(collectives, name)
 
     monkeypatch.setitem(sys.modules, "cupy.cuda.nccl", Faulty())
-    monkeypatch.setattr("hpcps.torch.intra_node_allreduce._TRY_S", 1.0)
+    monkeypatch.setattr("hpcps.torch.intra_node_allreduce._TRIAL_TIMEOUT_S", 1.0)
     with caplog.at_level("INFO"):
         expected, got = both(SMALL, CHANGES["nothing"])
     torch.testing.assert_close(got, expected, rtol=0, atol=0)

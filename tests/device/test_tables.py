@@ -90,7 +90,7 @@ def test_gradients_that_are_thrown_away_keep_no_memory() -> None:
         for _ in range(20):
             model(IDS[:12]).square().mean().backward()
             model.zero_grad()
-        (staging,) = job.loop.stepper._tables._ferries.values()
+        (staging,) = job.loop.stepper.hooks[0]._stagings.values()
         return len(staging._slots)
 
     assert run_ranks(worker, num_workers=1).results[0] < 12

@@ -221,7 +221,7 @@ def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch, missing: 
             self._host_grads[begin:end].copy_(self.grads[begin:end], non_blocking=True)
             event = self._module.Event()
             event.record(self._stream)
-        self.is_told = True
+        self.is_host_current = True
         return None if "copy" in missing else event.query
 
     monkeypatch.setattr(Bridge, "leave", leave)

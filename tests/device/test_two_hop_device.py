@@ -58,7 +58,7 @@ def test_each_host_sums_by_itself_first(
     """With new plans on the way, which move the residuals off the devices and back."""
     request.getfixturevalue(sums)
     monkeypatch.setattr(RemeasureLinks, "decide", lambda *_, **__: True)
-    monkeypatch.setattr("hpcps.torch.intra_node_allreduce.NearSums._describe", on_two_hosts)
+    monkeypatch.setattr("hpcps.torch.intra_node_allreduce.IntraNodeAllReduce._describe", on_two_hosts)
     with caplog.at_level("INFO"):
         got = run(KIND, config_of(codec), hosts=TWO_NODES)
     assert caplog.text.count("2 GPUs of this host sum gradients by NCCL") == 2 * (sums == "nccl")
@@ -110,7 +110,7 @@ def test_workers_sum_and_encode_their_chunks_on_their_devices() -> None:
 
 @pytest.mark.usefixtures("nccl")
 def test_a_sum_crosses_once_for_a_node_and_keeps_every_bit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("hpcps.torch.intra_node_allreduce.NearSums._describe", on_two_hosts)
+    monkeypatch.setattr("hpcps.torch.intra_node_allreduce.IntraNodeAllReduce._describe", on_two_hosts)
     factors = torch.tensor([-0.0, 0.0, 1e-42, -3.0]).repeat(1000)
 
     def worker(job: Any, kind: str) -> torch.Tensor:
@@ -234,7 +234,7 @@ def test_nothing_crosses_where_nccl_sums_over_all_workers() -> None:
 @pytest.mark.usefixtures("late")
 def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch) -> None:
     """The tests above can fail."""
-    monkeypatch.setattr("hpcps.torch.device_stage.has_happened", lambda *_: True)
+    monkeypatch.setattr("hpcps.torch.devices.has_happened", lambda *_: True)
     assert not all(map(torch.equal, run(KIND, SMALL)[0], run("cpu", SMALL)[0]))
 
 

@@ -62,7 +62,7 @@ def train(folder: Path, *, num_epochs: int, **settings: object) -> torch.Tensor 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("mode", ["auto", "messages", "rma"])
 def test_they_train_as_in_one_process(ranks: Ranks, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str) -> None:
-    monkeypatch.setattr("hpcps.embedding.priority._TURN_S", 1e-7)  # over any network, these few rows go in turns
+    monkeypatch.setattr("hpcps.embedding.priority._ROUND_S", 1e-7)  # over any network, these few rows go in turns
     folder = Path(ranks.comm.bcast(str(tmp_path)))
     got = train(folder, num_epochs=2, server_num=ranks.size // 2, comm={"mode": mode, "deadline_s": 40.0})
 

@@ -43,7 +43,7 @@ def train(folder: Path, **settings: object) -> tuple[list[list[int]], np.ndarray
             for _ in job.epochs(EPOCHS):
                 used.append([])
                 for numbers, x in loader:
-                    used[-1] += numbers[: job.loop.metrics.order.count].tolist()
+                    used[-1] += numbers[: job.loop.batch.assignment.count].tolist()
                     optimizer.zero_grad()
                     (model(x) ** 2).mean().backward()
                     optimizer.step()

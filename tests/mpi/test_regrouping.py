@@ -16,7 +16,7 @@ from scripted_groups import Groups, cycle, follow
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.transport import messages as letters
+from hpcps.transport import messages
 from hpcps.transport.tags import Tag
 
 SAMPLES, EPOCHS, SHARE, FEATURES = 600, 2, 2, 6
@@ -61,7 +61,7 @@ def train(num_workers: int, folder: Path, **settings: object) -> tuple[list[list
             for _ in job.epochs(EPOCHS):
                 seen.append([])
                 for numbers, batch, wanted in loader:
-                    seen[-1] += numbers[: job.loop.metrics.order.count].tolist()
+                    seen[-1] += numbers[: job.loop.batch.assignment.count].tolist()
                     dist.zero_grad()
                     torch.nn.functional.mse_loss(model(batch), wanted).backward()
                     dist.step()
@@ -81,17 +81,17 @@ def events(folder: Path, name: str) -> list[dict[str, float]]:
 def hand_on_late(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let answers wait at the first worker, which hands them on, as if its link were slower than the others'."""
     since_s: dict[int, float] = {}
-    may_leave = letters.Messenger._may_leave
+    may_start = messages.Messenger._may_start
 
-    def later(self: letters.Messenger, message: letters._Outgoing, busy: Collection[int]) -> bool:
+    def later(self: messages.Messenger, message: messages._Outgoing, busy: Collection[int]) -> bool:
         waited_s = time.monotonic() - since_s.setdefault(id(message), time.monotonic())
         if message.tag is Tag.RESPONSE and self._envelopes.rank == 1 and waited_s < 0.02:
             return False
         since_s.pop(id(message))
-        return may_leave(self, message, busy)
+        return may_start(self, message, busy)
 
-    monkeypatch.setattr(letters, "_ROOM_BYTES", 512)  # so that the bodies of this small model follow as messages
-    monkeypatch.setattr(letters.Messenger, "_may_leave", later)
+    monkeypatch.setattr(messages, "_INLINE_BYTES", 512)  # so that the bodies of this small model follow as messages
+    monkeypatch.setattr(messages.Messenger, "_may_start", later)
 
 
 @pytest.mark.mpi(min_size=4)

@@ -76,7 +76,7 @@ def train(ranks: Ranks, optimizer: str, folder: Path, **settings: object) -> Out
             loader = ht.DistributedLoader(everything, global_batch=BATCH, job=job)
             for epoch in job.epochs(EPOCHS):
                 for numbers, batch, wanted in loader:
-                    seen[epoch, job.num_steps] = numbers[: job.loop.metrics.order.count].tolist()
+                    seen[epoch, job.num_steps] = numbers[: job.loop.batch.assignment.count].tolist()
                     dist.zero_grad()
                     torch.nn.functional.mse_loss(model(batch), wanted).backward()
                     dist.step()

@@ -49,7 +49,7 @@ def test_exception_shows_its_traceback_and_ends_all(run_mpi: RunMpi, place: str,
 def test_a_killed_rank_is_named(run_mpi: RunMpi, rank: int, name: str) -> None:
     job = run_mpi.launch(3, SCRIPT, "killed", str(rank))
     expect_end(job)
-    gone = f"{name} (rank {rank} on {socket.gethostname()}) is gone, killed or lost with its host; the job ends"
+    gone = f"{name} (rank {rank} on {socket.gethostname()}) was lost (killed, or its host failed); the job ends"
     assert gone in job.output
     if mpi_family(os.environ) != "mpich":  # its exit code tells of no signal
         assert job.rc == 128 + signal.SIGKILL
@@ -61,7 +61,7 @@ def test_a_hang_ends_with_the_place_of_each_rank(run_mpi: RunMpi) -> None:
     assert job.rc != 0 and job.wait_until_gone(GONE_S) == []
     told = r"worker 1 \(rank 2 on \S+\) has waited \d+ s for .*; worker 0 \(.*\) is at \S*failing.py:\d+ in fail"
     assert re.search(told, job.output), job.output
-    assert "cannot go on: no rank has worked for" in job.output
+    assert "cannot continue: no rank has made progress for" in job.output
 
 
 @pytest.mark.parametrize("place", ["before_init", "open_logs"])
@@ -104,7 +104,8 @@ def test_datasets_that_differ_are_refused_by_rank(run_mpi: RunMpi) -> None:
     job = run_mpi.launch(4, SCRIPT, "other_dataset", "2")
     assert job.rc != 0 and job.wait_until_gone(GONE_S) == []
     assert re.search(
-        r"DataError: cannot share out loader 0: rank \d has (4000|4001) samples and global batch 20, others"
+        r"DataError: cannot split the batches of loader 0:"
+        r" rank \d has (4000|4001) samples and global batch 20, others"
         r" (4000|4001) and 20; build the same dataset on every worker, from one seed",
         job.output,
     ), job.output

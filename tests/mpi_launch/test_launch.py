@@ -95,7 +95,7 @@ def test_jobs_one_after_the_other(run_mpi: RunMpi) -> None:
     assert job.output.count("trained -1.6\n") == 6
     assert job.output.count("trained None\n") == 3, "the server goes on"
     assert job.output.count("last -1.6\n") == 2
-    assert "LaunchError: cannot begin another job: the servers of the last one have left" in job.output
+    assert "LaunchError: cannot start another job: the server processes exited" in job.output
     assert job.rc != 0 and job.wait_until_gone(10.0) == []
     assert len([path for path in (run_mpi.folder / "hpcps-run").iterdir() if path.is_dir()]) == 3
 
@@ -129,5 +129,5 @@ def test_typo_is_refused_before_anything_starts(run_mpi: RunMpi) -> None:
 def test_speeds_that_do_not_fit_the_workers_end_every_rank(run_mpi: RunMpi) -> None:
     job = run_mpi.launch(3, "--emulate-speeds", "3:2:1", DIGITS)
     assert job.rc != 0
-    assert "hpcps: cannot emulate speeds 3:2:1: got 3, need 2, one a worker" in job.output
+    assert "hpcps: cannot emulate speeds 3:2:1: got 3, need 2, one per worker" in job.output
     assert job.wait_until_gone(10.0) == []

@@ -133,9 +133,9 @@ def test_a_probe_measures_saves_nothing_else_and_gives_a_prior(
         (
             SCRIPT.replace("ht.DistributedLoader(data, 120, job)", "[data[:9]]"),
             10000,
-            "batches that it reads by itself",
+            "steps without a DistributedLoader",
         ),
-        ("", 0, "it began no job"),
+        ("", 0, "it started no job"),
     ],
     ids=["short", "no loader", "no job"],
 )

@@ -83,7 +83,7 @@ def kill_in_turn(run_mpi: RunMpi, victims: list[int], *flags: str, num_ranks: in
     for number, (victim, more_s) in enumerate(zip(victims, later_s, strict=True)):
         while child.poll() is None and time.monotonic() < end_s:
             there = {path.name for path in run_mpi.folder.glob("saved/step-*[0-9]")}
-            if there - known and run_mpi.output().count("hpcps: goes on from") == number:
+            if there - known and run_mpi.output().count("hpcps: resuming from") == number:
                 break
             time.sleep(0.05)
         known = {path.name for path in run_mpi.folder.glob("saved/step-*")}
@@ -100,8 +100,8 @@ def test_the_others_go_on(run_mpi: RunMpi, victims: list[int]) -> None:
     job = kill_in_turn(run_mpi, victims, num_ranks=4, later_s=[0.0] * len(victims))
     assert job.rc == 0, job.output
     assert f"result {3 - len(victims)} -3.000000 -3.000000 -3.000000" in job.output
-    assert job.output.count("is gone, killed or lost with its host; the others run the script again") == len(victims)
-    assert job.output.count("hpcps: goes on from") == len(victims)
+    assert job.output.count("was lost (killed, or its host failed); the others run the script") == len(victims)
+    assert job.output.count("hpcps: resuming from") == len(victims)
     begun = [line.split()[1] for line in job.output.splitlines() if line.startswith("begins ")]
     assert len(begun) > len(set(begun)), "none began again in its own process"
     assert job.wait_until_gone(5.0) == []
@@ -137,7 +137,7 @@ def test_copies_in_memory_save_what_no_checkpoint_has(run_mpi: RunMpi) -> None:
     job = run_mpi.finish(child, mark, timeout_s=100.0)
     assert job.rc == 0, job.output
     assert homes
-    assert re.search(r"goes on from \S+/saved/step-0+[1-9]\d*, after", job.output), job.output
+    assert re.search(r"resuming from \S+/saved/step-0+[1-9]\d*, after", job.output), job.output
     assert "result 1 -6.000000 -6.000000 -6.000000" in job.output, "there are two servers again"
     assert not copies_of(run_mpi.folder), "nobody needs them any more"
 
@@ -146,4 +146,4 @@ def test_where_the_others_cannot_go_on_it_is_said_at_once(run_mpi: RunMpi) -> No
     script = run_mpi.script(SCRIPT)
     job = run_mpi.mpirun(2, "-m", "hpcps", "run", "--survive", script)
     assert job.rc != 0
-    assert "cannot survive the death of a rank: need mpirun of Open MPI 5" in job.output
+    assert "cannot run a fault-tolerant job: need Open MPI 5's mpirun" in job.output

@@ -14,7 +14,7 @@ import hpcps
 with hpcps.init() as job:
     job.barrier()
 """
-SHARE = re.compile(r"(\d+) threads, torch (\d+) \((\d+) cores, (?:its own|shared by (\d+) ranks)\)")
+SHARE = re.compile(r"(\d+) threads, torch (\d+) \((\d+) cores, (?:not shared|shared by (\d+) ranks)\)")
 
 
 @pytest.mark.parametrize("given", ["", "3"])

@@ -22,8 +22,8 @@ log=$HPCPS_NET_DIR/tmp/log
 TIMEOUT_S=60 "$here/netns.sh" exec hpcps-1 "$here/../mpirun.sh" "$1" 3 --net -- \
     python -m hpcps run --log-dir "$HPCPS_NET_DIR/tmp/run" examples/digits.py >"$log" 2>&1 9>&- &
 for _ in $(seq 600); do
-    ! grep -q 'does not answer; let the nodes reach' "$log" || break
+    ! grep -q 'does not respond; open the ports' "$log" || break
     sleep 0.1
 done
-grep -E 'hpcps: rank [12] on hpcps-[23] has waited 20 s for [0-9.]+\.[23]:[0-9]+, which does not answer;' "$log" ||
+grep -E 'hpcps: rank [12] on hpcps-[23] has waited 20 s for [0-9.]+\.[23]:[0-9]+, which does not respond;' "$log" ||
     { tail -n 20 "$log" && exit 1; }

@@ -20,7 +20,7 @@ from hpcps.policy.config import CapacityConfig, GroupingConfig, PartitionConfig,
 from hpcps.policy.grouping import GroupingDecision
 from hpcps.policy.policies import Policies
 from hpcps.policy.regroup import RegroupFacts
-from hpcps.protocol.control import LoaderOpen
+from hpcps.protocol.batch_messages import LoaderOpen
 
 
 class RandomGroups:

@@ -14,7 +14,7 @@ from hpcps.core.config import RunConfig
 from hpcps.policy.assign import AssignSamples
 from hpcps.policy.config import CapacityConfig, PartitionConfig
 from hpcps.policy.policies import Policies
-from hpcps.protocol.control import AssignmentRequest, BatchAssignment, LoaderOpen
+from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
 from hpcps.protocol.control_wire import decode_control, encode_control
 
 

@@ -94,7 +94,7 @@ def train(job: Job, *, noise: float = 0.0, habit: str = "") -> dict[str, Any]:
                 while len(list(copies._MEMORY.glob("*/*/*/index.json"))) < len(job.loop.roles.servers):
                     time.sleep(0.01)
                 raise Died
-            if job.loop.metrics.order.count:
+            if job.loop.batch.assignment.count:
                 seen += [(epoch, int(each)) for each in index]
     return {
         "state": model.state_dict(),
@@ -149,8 +149,8 @@ def test_a_copy_in_memory_is_newer_than_the_newest_checkpoint(
     memory, folder = tmp_path / "memory", tmp_path / "saved"
     memory.mkdir()
     monkeypatch.setattr(copies, "_MEMORY", memory)
-    for name in ("_COPY_S", "_COPY_REST"):
-        monkeypatch.setattr(f"hpcps.checkpoint.coordinator.{name}", 0.0)
+    for name in ("_REPLICA_INTERVAL_S", "_REPLICA_BACKOFF"):
+        monkeypatch.setattr(f"hpcps.checkpoint.schedule.{name}", 0.0)
     run = partial(run_ranks, num_workers=num_workers, num_servers=num_servers)
     whole = run(train, config=config_of(tmp_path / "whole")).results
     config = config_of(folder, every="1000")
@@ -176,12 +176,12 @@ def test_where_memory_is_full_checkpoints_alone_are_written(
 ) -> None:
     monkeypatch.setattr(copies, "_MEMORY", tmp_path)
     monkeypatch.setattr(copies.ReplicaStore, "folder", lambda _, place: Path("/proc/none", place))
-    for name in ("_COPY_S", "_COPY_REST"):
-        monkeypatch.setattr(f"hpcps.checkpoint.coordinator.{name}", 0.0)
+    for name in ("_REPLICA_INTERVAL_S", "_REPLICA_BACKOFF"):
+        monkeypatch.setattr(f"hpcps.checkpoint.schedule.{name}", 0.0)
     config = config_of(tmp_path / "saved", every="10")
     config = dataclasses.replace(config, checkpoint=dataclasses.replace(config.checkpoint, replicas=1))
     run_ranks(train, num_workers=2, num_servers=2, config=config)
-    assert caplog.text.count("cannot keep copies in the memory of hosts: No such file or directory; from now on") == 1
+    assert caplog.text.count("cannot keep in-memory checkpoints: No such file or directory; they are disabled") == 1
     assert (tmp_path / "saved" / "step-00000033").exists()
 
 
@@ -242,7 +242,7 @@ def steps(job: Job, loader: ht.DistributedLoader, optimizer: ht.DistributedOptim
         optimizer.zero_grad()
         (model(x).squeeze(1) - y).square().mean().backward()
         optimizer.step()
-        seen += job.loop.metrics.order.count
+        seen += job.loop.batch.assignment.count
     return seen
 
 
@@ -344,7 +344,7 @@ def test_whatever_a_script_does_it_stops_and_goes_on(
     """A stop file in the third epoch ends the first life, one before its first batch the second, one soon after it the
     third; all together see every sample of an epoch once.
     """
-    monkeypatch.setattr("hpcps.checkpoint.coordinator._LOOK_S", 0.0)
+    monkeypatch.setattr("hpcps.checkpoint.schedule._STOP_POLL_S", 0.0)
     num_loaders = 1 + (habit in ("in turns", "one after the other", "anew each epoch"))
     endless = 10**6
 
@@ -367,7 +367,7 @@ def test_whatever_a_script_does_it_stops_and_goes_on(
                     optimizer.zero_grad()
                     (model(x).squeeze(1) - y).square().mean().backward()
                     optimizer.step()
-                    has_own = job.is_first if habit == "own loader" else job.loop.metrics.order.count > 0
+                    has_own = job.is_first if habit == "own loader" else job.loop.batch.assignment.count > 0
                     if has_own:
                         seen += [(epoch, number, int(each)) for each in index]
         except SystemExit as end:
@@ -470,7 +470,9 @@ def test_a_checkpoint_that_one_host_cannot_read_is_no_damaged_one(
         return read(saving, path, saved) if saved is not None else "cannot read it: Stale file handle"
 
     monkeypatch.setattr(CheckpointWriter, "read", read_or_not)
-    with pytest.raises(ConfigError, match=r"cannot go on from .*33: cannot read it: Stale file handle; let the hosts"):
+    with pytest.raises(
+        ConfigError, match=r"cannot resume from .*33: cannot read it: Stale file handle; make it readable"
+    ):
         run_ranks(train, config=config_of(tmp_path), num_workers=1, num_servers=2)
     assert sorted(tmp_path.iterdir()) == before
 
@@ -517,19 +519,19 @@ def test_a_disk_in_trouble_ends_no_job(
         assert [path.name for path in (disk / "saved").iterdir()] == [f"step-{num_steps:08d}"]
     finally:
         subprocess.run(["umount", disk], check=True)
-    assert not problem or f"{problem}; training goes on, the next one may do" in caplog.text
+    assert not problem or f"{problem}; training continues, and the next one may succeed" in caplog.text
 
 
 def test_another_model_optimizer_or_seed_is_refused(tmp_path: Path) -> None:
     run_ranks(train, config=config_of(tmp_path), num_workers=1)
-    with pytest.raises(ConfigError, match=r"order of seed 0, now it is 7"):
+    with pytest.raises(ConfigError, match=r"shuffled with seed 0, now 7"):
         run_ranks(train, config=config_of(tmp_path, seed=7), num_workers=1)
 
     def worker(job: Job) -> None:
         made(job)
         job.checkpoint()
 
-    with pytest.raises(ConfigError, match=r"0\.bias is too much.*use another folder"):
+    with pytest.raises(ConfigError, match=r"0\.bias is unexpected.*use another directory"):
         run_ranks(worker, config=config_of(tmp_path), num_workers=1)
 
 
@@ -569,7 +571,7 @@ def test_the_end_that_could_not_be_saved_is_not_told_of_the_next(tmp_path: Path)
             folder.rename(tmp_path / "moved")
             folder.touch()
         job.barrier()
-        return job.loop.client.control._saved
+        return job.checkpoints._saved
 
     assert run_ranks(worker, num_workers=1).results == [{}]
 
@@ -579,7 +581,7 @@ def test_a_folder_that_cannot_be_made_is_refused() -> None:
         made(job)
         job.checkpoint("/proc/nowhere")
 
-    with pytest.raises(ConfigError, match="cannot write checkpoints to /proc/nowhere: .*; name a folder"):
+    with pytest.raises(ConfigError, match="cannot write checkpoints to /proc/nowhere: .*; choose a directory"):
         run_ranks(worker, num_workers=1)
 
 
@@ -604,7 +606,7 @@ def test_an_end_that_is_not_saved_is_told(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, habit: str, num_told: int
 ) -> None:
     told: list[str] = []
-    monkeypatch.setattr("hpcps.worker.training_loop.logger.warning", lambda text, *_: told.append(text))
+    monkeypatch.setattr("hpcps.checkpoint.client.logger.warning", lambda text, *_: told.append(text))
 
     def worker(job: Job) -> None:
         loader, optimizer, model = made(job)

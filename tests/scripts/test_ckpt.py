@@ -94,7 +94,7 @@ def test_the_newest_of_a_folder_is_the_end_of_the_job(tmp_path: Path, capsys: py
     (folder / "step-00000011-3.partial").mkdir()
     out.write_text("mine")
     assert main(["ckpt", "export", str(folder), str(out)]) == 1
-    assert f"cannot export to {out}: it is there already; give another name, or --force" in capsys.readouterr().err
+    assert f"cannot export to {out}: it already exists; give another name, or --force" in capsys.readouterr().err
     assert out.read_text() == "mine"
     assert main(["ckpt", "export", str(folder), str(out), "--force"]) == 0
     found = torch.load(out, weights_only=True)
@@ -144,12 +144,12 @@ def test_damages_are_found(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -
     (middle / "server-0.h5").unlink()
     assert main(["ckpt", "verify", str(folder)]) == 1
     assert capsys.readouterr().out.splitlines() == [
-        f"{folder}/step-00000011-3.partial: partial: it is being written, or its job was killed",
+        f"{folder}/step-00000011-3.partial: partial: still being written, or its job was killed",
         f"{newest}: damaged",
-        f"    cannot use {newest}/server-1.h5: its bytes are not those that were written",
+        f"    cannot use {newest}/server-1.h5: its checksum does not match",
         f"{middle}: damaged",
         f"    cannot read {middle}/server-0.h5: No such file or directory",
-        f"{oldest}: sound",
+        f"{oldest}: intact",
     ]
     assert [main(["ckpt", "verify", str(path)]) for path in (newest, middle, oldest)] == [1, 1, 0]
     assert main(["ckpt", "export", str(folder), str(tmp_path / "a.pt")]) == 1
@@ -158,21 +158,24 @@ def test_damages_are_found(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -
     assert main(["ckpt", "list", str(folder)]) == 0
     lines = [line.split(maxsplit=5) for line in capsys.readouterr().out.splitlines()]
     assert [(line[0], line[5]) for line in lines] == [
-        ("step-00000011-3.partial", "partial: it is being written, or its job was killed"),
-        ("step-00000010", "10 global batches, after epoch 1  sound at a quick look"),
+        ("step-00000011-3.partial", "partial: still being written, or its job was killed"),
+        ("step-00000010", "10 global batches, after epoch 1  intact (quick check)"),
         ("step-00000008", f"damaged: cannot read {middle}/server-0.h5: No such file or directory"),
-        ("step-00000004", "4 global batches, in epoch 1, 48 of 120 samples  sound at a quick look"),
+        ("step-00000004", "4 global batches, in epoch 1, 48 of 120 samples  intact (quick check)"),
     ]
 
 
 @pytest.mark.parametrize(
     ("line", "said"),
     [
-        ("list {0}/none", "cannot find checkpoints in {0}/none: there is no such folder; give what --checkpoint-dir"),
-        ("verify {0}", "cannot find checkpoints in {0}: it has none; give what --checkpoint-dir was, or one in it"),
+        ("list {0}/none", "cannot find checkpoints in {0}/none: there is no such directory; pass the job's"),
+        (
+            "verify {0}",
+            "cannot find checkpoints in {0}: it has none; pass the job's --checkpoint-dir, or one checkpoint",
+        ),
         ("export {0} {0}/a.pt", "cannot find checkpoints in {0}: it has none"),
         ("export {0} {0}/a.onnx", "cannot export to {0}/a.onnx: it ends in '.onnx', need one of .safetensors, .pt"),
-        ("export {0} {0}/b/a.pt", "cannot export to {0}/b/a.pt: there is no folder {0}/b; make it"),
+        ("export {0} {0}/b/a.pt", "cannot export to {0}/b/a.pt: directory {0}/b does not exist; create it"),
     ],
 )
 def test_wrong_paths_are_told(line: str, said: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -21,7 +21,7 @@ import hpcps
 import hpcps.torch as ht
 from hpcps.core.config import CommConfig, EmulateConfig, RunConfig
 from hpcps.policy.config import StalenessConfig
-from hpcps.protocol.control import BatchAssignment
+from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.torch.inflight_gradient import InflightGradient
 from hpcps.torch.rng import WorkerRng
 from hpcps.torch.stream import Stream
@@ -339,7 +339,7 @@ def test_all_workers_count_alike_in_steps_outside_of_a_loop(breaks: bool, kind: 
                     break
             before = model.weight.item()
             optimizer.zero_grad()
-            (model.weight.sum() * (1 + job.loop.worker_index)).backward()
+            (model.weight.sum() * (1 + job.worker_index)).backward()
             optimizer.step()
             moved.append(before - model.weight.item())
         return moved
@@ -459,7 +459,7 @@ def test_a_stream_is_shared_out_once_and_ends_for_all_together(mode: str, num_sa
         num_steps = num_used = 0
         for _ in job.epochs(2):
             for x, y in loader:
-                num_used += job.loop.metrics.order.count if job.loop.metrics.order else 0
+                num_used += job.loop.batch.assignment.count if job.loop.batch.assignment else 0
                 optimizer.zero_grad()
                 loss(model, x, y).backward()
                 optimizer.step()

@@ -145,7 +145,7 @@ def test_optimizers_that_do_not_go_together_are_refused() -> None:
         made(job, sgd)
 
     for worker, message in (
-        (lambda job: made(job, sgd, sgd, gradients="owned"), "gradients='owned' is for one alone"),
+        (lambda job: made(job, sgd, sgd, gradients="owned"), "gradients='sharded' needs a single optimizer"),
         (shared, "cannot train a parameter by two optimizers"),
         (late, "the job trains already; make all of them before the first gradient"),
     ):

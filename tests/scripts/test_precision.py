@@ -196,7 +196,7 @@ def test_a_device_computes_in_what_it_is_quick_with(
 def test_precisions_that_fit_no_job_are_refused() -> None:
     with pytest.raises(ConfigError, match="precision: got .*int8.* need fp32, bf16 or fp16"):
         RunConfig(precision=("int8",))
-    with pytest.raises(ConfigError, match="got 2 for 3 workers, need one, or one each"):
+    with pytest.raises(ConfigError, match="got 2 for 3 workers, need one, or one per worker"):
         run_ranks(train, num_workers=3, config=RunConfig(precision=("fp32", "bf16")))
     with pytest.raises(ConfigError, match=r"cannot use job\.autocast: there is no DistributedOptimizer yet"):
         run_ranks(lambda job: job.autocast(), num_workers=1)

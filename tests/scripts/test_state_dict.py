@@ -169,5 +169,5 @@ def test_it_is_told_that_the_job_is_over() -> None:
     with ht.init() as job:
         model, adam = made(OPTIMIZERS["adamw"])
         optimizer = ht.DistributedOptimizer(adam, model, job)
-    with pytest.raises(ConfigError, match="the job is over, and its servers have gone"):
+    with pytest.raises(ConfigError, match="the job is over, and its servers have shut down"):
         optimizer.state_dict()

@@ -17,7 +17,7 @@ import hpcps.torch as ht
 from hpcps.core.config import CommConfig, RunConfig
 from hpcps.errors import DataError, PlanError
 from hpcps.policy.config import CapacityConfig, PartitionConfig, StalenessConfig
-from hpcps.protocol.control import StepDropped
+from hpcps.protocol.batch_messages import StepDropped
 from hpcps.worker.job import Job
 
 pytestmark = pytest.mark.usefixtures("both_places")
@@ -169,7 +169,7 @@ def test_one_worker_may_skip_a_batch_that_the_others_accumulate() -> None:
 
 
 def test_the_first_batch_that_is_accumulated_tells_nobody_that_others_will_follow() -> None:
-    with pytest.raises(DataError, match="cannot sum gradients .* workers are at different batches"):
+    with pytest.raises(DataError, match="cannot reduce gradients .* workers are at different batches"):
         skip_alone(skipped=0, num_batches=4)
 
 
@@ -180,9 +180,7 @@ def test_the_first_batch_that_is_accumulated_tells_nobody_that_others_will_follo
 def test_a_batch_that_one_worker_skips_and_the_others_step_after_is_an_error(
     skipped: int, num_batches: int, options: dict[str, Any]
 ) -> None:
-    with pytest.raises(
-        DataError, match="rank 2 skipped the last batch of those|one of them skipped a batch after which"
-    ):
+    with pytest.raises(DataError, match="rank 2 skipped the last batch of a|one skipped the first or the last batch"):
         skip_alone(skipped, num_batches, **options)
 
 
@@ -244,10 +242,10 @@ def test_a_step_that_one_member_dropped_is_an_error_also_when_that_is_told_late(
             model(x).mean().backward()
             optimizer.step()
             optimizer.zero_grad()
-        generation, number = client._pushed[1]
+        generation, number = client._agreement._committed[1]
         with pytest.raises(DataError, match="cannot make this step at rank 1: rank 9 dropped it after backward"):
             client._on_news(StepDropped(member=9, generation=generation, number=number))
-        client._dropped = None
+        client._agreement._dropped = None
 
     run_ranks(worker, num_workers=1)
 
@@ -378,7 +376,9 @@ def test_a_worker_that_ends_early_is_named(mode: str) -> None:
             if epoch == 1 and job.worker_index == 1:
                 break
 
-    with pytest.raises(DataError, match=r"cannot go on at rank .*(while rank 2 ends the job|it ends the job, while)"):
+    with pytest.raises(
+        DataError, match=r"cannot continue at rank .*(while rank 2 ends the job|it ends the job, while)"
+    ):
         run_ranks(worker, num_workers=3, config=RunConfig(sync_mode=mode), timeout_s=10)
 
 
@@ -516,7 +516,7 @@ def test_one_process_shows_its_progress(capsys: pytest.CaptureFixture[str]) -> N
 @pytest.mark.parametrize(
     ("config", "said"),
     [
-        (RunConfig(sync_mode="hybrid", heterogeneous=True), "heterogeneous, sync_mode=hybrid: nothing of it happens"),
+        (RunConfig(sync_mode="hybrid", heterogeneous=True), "heterogeneous, sync_mode=hybrid: no effect without"),
         (RunConfig(), ""),
     ],
 )
@@ -556,7 +556,7 @@ def test_workers_that_split_their_data_differently_are_told_apart() -> None:
         ht.DistributedLoader(train, 10, job)
         job.barrier()
 
-    with pytest.raises(DataError, match="not those of the others; seed all workers alike"):
+    with pytest.raises(DataError, match="differ from those of the other workers; call torch.manual_seed"):
         run_ranks(worker, num_workers=2)
 
 

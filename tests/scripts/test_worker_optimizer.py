@@ -200,7 +200,10 @@ def test_a_compiled_step() -> None:
 
 def test_a_lazy_module_is_refused_with_the_remedy() -> None:
     model = nn.LazyLinear(1)
-    with ht.init() as job, pytest.raises(DataError, match="'weight': it is of a lazy module .* call the model on one"):
+    with (
+        ht.init() as job,
+        pytest.raises(DataError, match="'weight': it belongs to a lazy module .* call the model on one"),
+    ):
         ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
 
 

@@ -107,8 +107,7 @@ MISTAKES = [
     ),
     (
         "srun -p gpu -n2 --mpi=pmix hpcps run --log-dir /proc/no SCRIPT",
-        "cannot write logs to '/proc/no' on slurm-4: No such file or directory; choose another folder by --log-dir, one"
-        " that all hosts see",
+        "cannot write logs to '/proc/no' on slurm-4: No such file or directory; pass a --log-dir that all hosts share",
     ),
 ]
 
@@ -152,7 +151,7 @@ def test_a_preempted_job_comes_back(slurm: Slurm) -> None:
     (slurm.run.folder / "hurry").touch()
     assert slurm.wait(job) == "COMPLETED", slurm.output(job)
     assert slurm.facts(job)["Restarts"] == "1"
-    assert "back in Slurm's queue" in slurm.output(job)
+    assert " and requeued;" in slurm.output(job)
     assert is_done_once(slurm.run.folder) and slurm.leaves_nothing(job)
 
 
@@ -179,8 +178,8 @@ def test_a_lost_node_is_named_and_the_job_goes_on(slurm: Slurm) -> None:
     (slurm.run.folder / "hurry").touch()
     assert slurm.wait(job) == "COMPLETED", slurm.output(job)
     output = slurm.output(job)
-    assert "on slurm-5) is gone" in output and "the job is lost and back in Slurm's queue" in output
-    assert "hpcps: goes on from" in output and slurm.leaves_nothing(job), output
+    assert "on slurm-5) was lost" in output and "the job was lost and requeued" in output
+    assert "hpcps: resuming from" in output and slurm.leaves_nothing(job), output
     start_node("slurm-5")
 
 
@@ -191,9 +190,9 @@ def test_a_lost_rank_is_named_and_the_job_goes_on(slurm: Slurm) -> None:
     (slurm.run.folder / "hurry").touch()
     assert slurm.wait(job) == "COMPLETED", slurm.output(job)
     output = slurm.output(job)
-    assert re.search(r"\) is gone, killed|srun: error: slurm-\d: task \d: Killed", output), output
-    assert "the job is lost and back in Slurm's queue" in output
-    assert "hpcps: goes on from" in output and slurm.leaves_nothing(job)
+    assert re.search(r"\) was lost \(killed|srun: error: slurm-\d: task \d: Killed", output), output
+    assert "the job was lost and requeued" in output
+    assert "hpcps: resuming from" in output and slurm.leaves_nothing(job)
 
 
 def test_a_job_that_is_out_of_time_comes_back(short: tuple[Slurm, str]) -> None:
@@ -201,5 +200,5 @@ def test_a_job_that_is_out_of_time_comes_back(short: tuple[Slurm, str]) -> None:
     slurm.wait_for_start(job, number=2)
     (slurm.run.folder / "hurry").touch()
     assert slurm.wait(job) == "COMPLETED", slurm.output(job)
-    assert "the job is saved and back in Slurm's queue" in slurm.output(job)
+    assert "the job was saved and requeued" in slurm.output(job)
     assert is_done_once(slurm.run.folder) and slurm.leaves_nothing(job)

@@ -139,7 +139,7 @@ def test_a_default_output_replaces_only_earlier_output(
     folder = recorded("balanced", tmp_path / "run")
     own = put(folder / name, '{"traceEvents": [{"ph": "X"}]}')
     assert main([command, str(folder)]) == 1
-    assert "it exists and hpcps did not write it; name another place by --out" in capsys.readouterr().err
+    assert "it exists and hpcps did not write it; choose another path with --out" in capsys.readouterr().err
     assert own.read_text() == '{"traceEvents": [{"ph": "X"}]}'
     assert main([command, str(folder), "--out", str(own)]) == 0
     assert main([command, str(folder)]) == 0

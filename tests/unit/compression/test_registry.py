@@ -162,7 +162,7 @@ def test_a_job_trains_with_error_feedback(mode: str, place: str) -> None:
     assert 0 < errors[0] < 0.5 * errors[1] < 0.1
 
 
-@pytest.mark.parametrize("response", ["int8"])
+@pytest.mark.parametrize("response", ["int8", "nibbles"])
 def test_responses_are_compressed(response: str) -> None:
     with registered(response_codec=codec_names().get(response, ENTRY.number)):
         full, compressed = (

@@ -15,7 +15,7 @@ from hpcps.core.config import RunConfig
 from hpcps.errors import PlanError
 from hpcps.policy.config import CapacityConfig, PartitionConfig
 from hpcps.policy.policies import Policies
-from hpcps.protocol.control import AssignmentRequest, BatchAssignment, LoaderOpen
+from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
 
 Events = list[tuple[str, dict[str, object]]]
 

@@ -14,7 +14,7 @@ from hpcps.core.config import RunConfig
 from hpcps.errors import DataError, ProtocolError
 from hpcps.policy.config import CapacityConfig, PartitionConfig
 from hpcps.policy.policies import Policies
-from hpcps.protocol.control import (
+from hpcps.protocol.batch_messages import (
     AssignmentRequest,
     BarrierEnter,
     BarrierLeave,

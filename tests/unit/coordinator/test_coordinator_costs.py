@@ -19,7 +19,7 @@ from hpcps.policy.change_point import DetectChange
 from hpcps.policy.config import CapacityConfig, PartitionConfig
 from hpcps.policy.learn_cost import LearnCost
 from hpcps.policy.policies import Policies
-from hpcps.protocol.control import AssignmentRequest, BatchAssignment, LoaderOpen
+from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
 
 Events = list[tuple[str, dict[str, object]]]
 FITS = (CapacityFit(fixed_s=0.5, per_sample_s=0.1), CapacityFit(fixed_s=0.0, per_sample_s=0.3))

@@ -11,7 +11,8 @@ from hpcps.core.config import RunConfig
 from hpcps.core.plan import Roles, Route, Shard
 from hpcps.errors import ProtocolError
 from hpcps.policy.policies import Policies
-from hpcps.protocol.control import ControlMessage, Done, DrainTo, Move, Moved, Register, RouteChange, ServerFacts
+from hpcps.protocol.control import Done, DrainTo, Move, Moved, Register, RouteChange, ServerFacts
+from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import decode_control
 from hpcps.telemetry.event_log import EventLog
 

@@ -22,7 +22,7 @@ from hpcps.errors import DataError
 from hpcps.policy.config import CapacityConfig, PartitionConfig, StalenessConfig, WindowConfig
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy
-from hpcps.protocol.control import AssignmentRequest
+from hpcps.protocol.batch_messages import AssignmentRequest
 from hpcps.protocol.messages import Kind, PushHeader
 from hpcps.server.actions import Accumulate
 from hpcps.server.state_machine import ServerProtocol
@@ -117,7 +117,7 @@ def trains(cost: Any, *, tokens: bool = False, epochs: int = 2, loading: int = 0
         for _ in job.epochs(epochs):
             used.append([])
             for batch in loader:
-                used[-1].append(batch[3][: job.loop.metrics.order.count].tolist())
+                used[-1].append(batch[3][: job.loop.batch.assignment.count].tolist())
                 optimizer.zero_grad()
                 if tokens:
                     optimizer.set_batch_weight(float(batch[1].sum()))

@@ -15,7 +15,8 @@ from hpcps.policy.config import GuardConfig, StalenessConfig, WindowConfig
 from hpcps.policy.divergence import DivergencePolicy
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy
-from hpcps.protocol.control import AssignmentRequest, ServerLoad
+from hpcps.protocol.batch_messages import AssignmentRequest
+from hpcps.protocol.control import ServerLoad
 from hpcps.protocol.messages import Kind, PushHeader
 from hpcps.server.actions import Accumulate, Action, Close, Refuse
 from hpcps.server.arrivals import GroupCounts, Paces
@@ -312,7 +313,7 @@ def test_a_loss_that_explodes_is_told_with_its_numbers() -> None:
     assert job.guard.level == 3
     fields = job.events[0]
     # The median worker's step triggers the check, so one step of the last worker, at loss 20, counts in the next.
-    assert str(fields.pop("reason")).startswith("loss 195.5 of the last look, best 2; staleness 0.0, late 0%")
+    assert str(fields.pop("reason")).startswith("latest loss 195.5, best 2; staleness 0.0, late 0%")
     assert fields == {
         "step": 120,
         "level": 3,

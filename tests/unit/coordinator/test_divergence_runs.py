@@ -21,7 +21,9 @@ from hpcps.core.plan import Roles
 from hpcps.policy.config import CapacityConfig, GuardConfig, RoutingConfig, StalenessConfig, WindowConfig
 from hpcps.policy.divergence import DivergenceDecision, DivergenceFacts, DivergencePolicy, DivergenceState
 from hpcps.policy.policies import Policies
-from hpcps.protocol.control import AssignmentRequest, BatchAssignment, ControlMessage, LoaderOpen, SyncLevel
+from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
+from hpcps.protocol.control import SyncLevel
+from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import decode_control
 from hpcps.telemetry.config import LogConfig
 from hpcps.telemetry.event_log import EventLog
@@ -153,7 +155,7 @@ def run_job(
         for epoch in job.epochs(4):
             used.append([])
             for ids, inputs in loader:
-                used[-1] += ids[: job.loop.metrics.order.count].tolist()
+                used[-1] += ids[: job.loop.batch.assignment.count].tolist()
                 optimizer.zero_grad()
                 loss = (model(inputs) ** 2).mean()
                 loss.backward()
@@ -271,9 +273,9 @@ def test_a_worker_whose_pushes_are_always_dropped_is_warned_of(caplog: pytest.Lo
     assert total == event["num_pushes"]
     assert sum(event["num_dropped"]) == event["num_refused"]
     assert sum(event["num_late"]) > 0
-    warnings = [record.getMessage() for record in caplog.records if "nothing that rank" in record.getMessage()]
+    warnings = [record.getMessage() for record in caplog.records if "no longer contributes" in record.getMessage()]
     assert any(
-        warning.startswith("nothing that rank 4 pushed counted any more: its last 8 pushes were dropped, the last for")
+        warning.startswith("rank 4 no longer contributes to training: its last 8 pushes were dropped, the last for")
         for warning in warnings
     )
     assert len(warnings) < event["num_refused"] / 4, "and not at every push"
@@ -335,11 +337,11 @@ def test_a_level_goes_to_all_servers_and_into_the_progress_line(
     coordination.idle()
     shown = capsys.readouterr().err
     assert "loss 0.5000, staleness up to 3" in shown
-    assert "guard level" not in shown
+    assert "sync level" not in shown
     assert coordination.take_own_level() is None
     work(9)
     coordination.idle()
-    assert "staleness up to 1, guard level 2, ETA" in capsys.readouterr().err
+    assert "staleness up to 1, sync level 2, ETA" in capsys.readouterr().err
     assert coordination.take_own_level() == 2
     assert coordination.take_own_level() is None, "it is taken once"
     levels = [(rank, message) for rank, message in line.sent if isinstance(message, SyncLevel)]

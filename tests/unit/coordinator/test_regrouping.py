@@ -20,7 +20,7 @@ from hpcps.policy.config import CapacityConfig, GroupingConfig, PartitionConfig,
 from hpcps.policy.grouping import GroupingDecision
 from hpcps.policy.policies import Policies
 from hpcps.policy.regroup import STAND_STEPS, Regroup, RegroupFacts
-from hpcps.protocol.control import AskMove, AssignmentRequest, BarrierEnter, BatchAssignment, LoaderOpen
+from hpcps.protocol.batch_messages import AskMove, AssignmentRequest, BarrierEnter, BatchAssignment, LoaderOpen
 
 Events = list[tuple[str, dict[str, object]]]
 

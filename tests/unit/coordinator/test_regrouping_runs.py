@@ -22,7 +22,7 @@ from hpcps.coordinator import regrouping
 from hpcps.core.config import CommConfig, RunConfig
 from hpcps.errors import DataError, ProtocolError
 from hpcps.policy.config import PartitionConfig, StalenessConfig, WindowConfig
-from hpcps.protocol.control import BatchAssignment
+from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.job import Job
 
@@ -79,7 +79,7 @@ def train(
     for _ in job.epochs(epochs):
         used.append([])
         for ids, batch in loader:
-            used[-1] += ids[: job.loop.metrics.order.count].tolist()
+            used[-1] += ids[: job.loop.batch.assignment.count].tolist()
             dist.zero_grad()
             model(batch).sum(1).mean().backward()
             dist.step()
@@ -239,7 +239,7 @@ def test_accumulated_steps_are_never_torn(script: Script) -> None:
             used.append([])
             left = 0
             for ids, batch in loader:
-                used[-1] += ids[: job.loop.metrics.order.count].tolist()
+                used[-1] += ids[: job.loop.batch.assignment.count].tolist()
                 left = (left + 1) % 3
                 if left:
                     with dist.no_sync():
@@ -266,7 +266,9 @@ def test_groups_that_would_tear_a_step_are_refused() -> None:
             model(torch.ones(1, 3)).sum().backward()
         job.loop.adopt(order(job.loop.client.grouping.generation + 1, groups=((1,), (2,))))
 
-    with pytest.raises(DataError, match=r"cannot change groups at rank [12]: gradients .* set grouping.regroup off"):
+    with pytest.raises(
+        DataError, match=r"cannot change groups at rank [12]: gradient accumulation .* set grouping.regroup=false"
+    ):
         run_ranks(worker, num_workers=2)
 
 
@@ -276,7 +278,7 @@ def test_a_worker_never_goes_back_to_older_groups() -> None:
         assert not job.loop.adopt(order(1))
         job.loop.adopt(order(0))
 
-    with pytest.raises(ProtocolError, match="cannot go back to grouping 0 at rank 1: it is in grouping 1 already"):
+    with pytest.raises(ProtocolError, match="cannot go back to grouping 0 at rank 1: it is already in grouping 1"):
         run_ranks(worker, num_workers=1)
 
 
@@ -379,7 +381,7 @@ def test_loading_processes_and_a_bound_on_being_ahead() -> None:
         data = torch.utils.data.TensorDataset(torch.arange(len(x)), x)
         used: list[int] = []
         for ids, batch in ht.DistributedLoader(data, BATCH, job, num_workers=2):
-            used += ids[: job.loop.metrics.order.count].tolist()
+            used += ids[: job.loop.batch.assignment.count].tolist()
             dist.zero_grad()
             model(batch).sum(1).mean().backward()
             dist.step()

@@ -180,7 +180,7 @@ def test_draining_empties_a_server_and_adding_one_relieves_the_others() -> None:
     cluster.events.clear()
     assert cluster.finish_all(cluster.router.on_drain(DrainTo(rank=5, servers=[2, 0]))) == 4
     assert cluster.counts() == [6, 0, 6]
-    assert cluster.events[0][1]["reason"] == "only servers [0, 2] shall hold shards; to [0, 2]"
+    assert cluster.events[0][1]["reason"] == "only servers [0, 2] may hold shards; moving to [0, 2]"
     for _ in range(4):
         assert cluster.look(1, 1, 1) == []
 

@@ -164,7 +164,7 @@ def test_a_value_out_of_range_names_its_source() -> None:
     with pytest.raises(ConfigError) as caught:
         resolve(layers)
     assert str(caught.value) == (
-        "cannot accept partition.max_share: got 3, need 0 or at least partition.min_share = 5; raise it"
+        "cannot accept partition.max_batch_size: got 3, need 0 or at least partition.min_batch_size = 5; raise it"
         " (partition.min_batch_size is set by the script, partition.max_batch_size is set by the file run.toml)"
     )
 
@@ -241,8 +241,8 @@ COMPRESSION = [
     ({"rules": ("*=topc:0.1",)}, "got codec 'topc:0.1', nearest is 'topk'; write topk:0.1"),
     ({"rules": ("*=atuo",)}, "got codec 'atuo', nearest is 'auto'; write auto"),
     ({"rules": ("*=zzz",)}, "cannot accept compression.rules: cannot read codec 'zzz': need one of none, fp32"),
-    ({"rules": ("*=fp16:2",)}, "cannot accept compression.rules: cannot use codec fp16 with part 2"),
-    ({"rules": ("*=topk:2",)}, "cannot accept compression.rules: cannot use codec topk with part 2"),
+    ({"rules": ("*=fp16:2",)}, "cannot accept compression.rules: cannot use codec fp16 with fraction 2"),
+    ({"rules": ("*=topk:2",)}, "cannot accept compression.rules: cannot use codec topk with fraction 2"),
     ({"auto_codecs": ("fp16",)}, "cannot accept compression.auto_codecs: got ('fp16',), need none among them"),
     ({"auto_codecs": ("none", "auto")}, "cannot accept compression.auto_codecs: cannot read codec 'auto'"),
     ({"auto_codecs": ("none", "topk", "topk:0.01")}, "need each codec once; leave one out"),

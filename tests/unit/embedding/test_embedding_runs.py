@@ -181,7 +181,7 @@ def test_members_agree_on_the_turn_of_each_row(monkeypatch: pytest.MonkeyPatch, 
             for index, ids in enumerate(loader):
                 table(ids).sum(1).square().mean().backward()
                 if habit == "announces late" and is_silent:
-                    job.loop.stepper.expect_rows({table: data})
+                    job.loop.stepper.hooks[0].prefetch({table: data})
                 if habit == "accumulates" and index == 2:
                     continue
                 if habit != "drops" or index != 2:
@@ -443,8 +443,8 @@ def test_a_job_that_died_goes_on_with_the_tables_in_memory(tmp_path: Path, monke
     memory = tmp_path / "memory"
     memory.mkdir()
     monkeypatch.setattr("hpcps.checkpoint.replicas._MEMORY", memory)
-    for name in ("_COPY_S", "_COPY_REST"):
-        monkeypatch.setattr(f"hpcps.checkpoint.coordinator.{name}", 0.0)
+    for name in ("_REPLICA_INTERVAL_S", "_REPLICA_BACKOFF"):
+        monkeypatch.setattr(f"hpcps.checkpoint.schedule.{name}", 0.0)
     train = partial(resume_from, num_epochs=20)
     whole = run_ranks(train, num_workers=2, num_servers=2).results[0]
     config = RunConfig(checkpoint=CheckpointConfig(dir=str(tmp_path / "saved"), every="1000", replicas=1))
@@ -615,7 +615,7 @@ def test_what_a_loader_expects_may_be_more_and_of_any_kind() -> None:
                 loss = table(ids[:, :3]).sum() + table(ids[:, 3:]).square().sum()
                 (loss + other(IDS[batch] % 9).sum() if number % 2 else loss).backward()
                 optimizer.step()
-        assert len(job.loop.stepper._tables._expected) <= 2
+        assert len(job.loop.stepper.hooks[0]._prefetches) <= 2
 
     run_ranks(worker, num_workers=2, num_servers=2)
 

@@ -160,11 +160,11 @@ def test_a_state_that_lacks_something_says_so_once(warnings: list[str]) -> None:
     config = RunConfig(tables=TablesConfig(state_dict_bytes=4 * NUM_ROWS * DIM))
     run_ranks(worker, num_workers=1, config=config).results[0].state_dict()
     reasons = [
-        "what it remembers",
+        "lacks the state of embedding tables",
         "state_dict_bytes is",
         "takes any id",
         "expire",
-        "is loaded lacks",
+        "loaded state lacks",
         "shares its embedding tables",
         "a copy",
         "the job is over",

@@ -94,7 +94,7 @@ def test_a_collective_gives_the_mean_uncompressed(hosts: str, codec: str, caplog
     for seen, _ in outcome.results:
         torch.testing.assert_close(seen.double(), true_means(), rtol=0, atol=1e-6)
     assert [plan["is_collective"] for plan in outcome.of_event("exchange")] == [True]
-    assert caplog.text.count("gradients travel uncompressed") == (codec != "none")
+    assert caplog.text.count("gradients are sent uncompressed") == (codec != "none")
 
 
 @pytest.mark.parametrize("hosts", ["apart", "two nodes"])
@@ -181,7 +181,7 @@ def test_scaled_gradients_travel_as_bf16(caplog: pytest.LogCaptureFixture) -> No
         config=config_of("fp16"),
     )
     torch.testing.assert_close(outcome.results[0][0].double() / 2**18, true_means(), rtol=0, atol=0.03)
-    assert "gradients travel as bf16: gradients are scaled" in caplog.text
+    assert "gradients are sent as bf16: gradients are scaled" in caplog.text
 
 
 def test_a_script_that_discards_every_other_gradient_gets_a_dense_codec(caplog: pytest.LogCaptureFixture) -> None:
@@ -197,7 +197,7 @@ def test_a_script_that_discards_every_other_gradient_gets_a_dense_codec(caplog: 
 
     for seen in run_ranks(worker, num_workers=2, config=config_of("topk:0.1")).results:
         torch.testing.assert_close(seen, gradient_of(0, 0), rtol=0, atol=0.1)
-    assert "gradients travel as int8: topk:0.1 needs its residuals" in caplog.text
+    assert "gradients are sent as int8: topk:0.1 needs its residuals" in caplog.text
 
 
 def test_a_damaged_payload_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -208,7 +208,7 @@ def test_a_damaged_payload_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
         write(self, rank, stream, buffer, done)
 
     monkeypatch.setattr(LoopbackTransport, "write", damage)
-    with pytest.raises(ProtocolError, match=r"gradient chunk from rank .: its checksum does not fit"):
+    with pytest.raises(ProtocolError, match=r"gradient chunk from rank .: its checksum does not match"):
         run_ranks(exchange, num_workers=2, config=config_of(comm=CommConfig(checksum=True)), timeout_s=10)
 
 

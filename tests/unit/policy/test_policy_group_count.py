@@ -194,5 +194,5 @@ def test_a_patience_of_the_users_own_is_bounded_only_if_the_user_says_so() -> No
 
 @pytest.mark.parametrize(("comm", "name"), [({"mode": "rma"}, "comm.mode"), ({"reduce": "mpi"}, "comm.reduce")])
 def test_a_path_that_cannot_survive_a_death_is_refused(comm: dict[str, str], name: str) -> None:
-    with pytest.raises(ConfigError, match=f"{name}: .*--survive.*auto"):
+    with pytest.raises(ConfigError, match=f"{name}: .*--fault-tolerant.*auto"):
         RunConfig(survive=True, comm=CommConfig(**comm))

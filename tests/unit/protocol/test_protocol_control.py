@@ -11,23 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hpcps.errors import ProtocolError
-from hpcps.protocol.control import (
-    AssignmentRequest,
-    BarrierEnter,
-    BarrierLeave,
-    BatchAssignment,
-    ControlMessage,
-    DecodeCosts,
-    Done,
-    EndOfData,
-    LoaderOpen,
-    Move,
-    Register,
-    RegisterReply,
-    RouteChange,
-    SyncLevel,
-)
-from hpcps.protocol.control_base import MESSAGE_TYPES, Sender
+from hpcps.protocol.batch_messages import AssignmentRequest, BarrierEnter, BarrierLeave, BatchAssignment, LoaderOpen
+from hpcps.protocol.control import DecodeCosts, Done, EndOfData, Move, Register, RegisterReply, RouteChange, SyncLevel
+from hpcps.protocol.control_base import MESSAGE_TYPES, ControlMessage, Sender
 from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
 
 MESSAGES: list[ControlMessage] = [

@@ -190,7 +190,7 @@ def test_a_sum_goes_on_elsewhere(settled: bool) -> None:
 
 @pytest.mark.parametrize("total", [np.zeros(3, np.float32), np.zeros(2), np.zeros((2, 1), np.float32)])
 def test_a_sum_that_does_not_fit_is_refused(total: np.ndarray) -> None:
-    with pytest.raises(ProtocolError, match="cannot go on from a sum"):
+    with pytest.raises(ProtocolError, match="cannot restore a sum"):
         Accumulator(2, "float32").put_sum(total)
 
 
@@ -200,6 +200,6 @@ def test_a_sum_goes_only_where_there_is_none(settled: bool) -> None:
     total.add(payload(1.0, 2.0), 1.0)
     if settled:
         total.settle()
-    with pytest.raises(ProtocolError, match="which has to be empty"):
+    with pytest.raises(ProtocolError, match="and an empty accumulator"):
         total.put_sum(np.zeros(2, np.float32))
     assert total.mean(1.0).tolist() == [1.0, 2.0]

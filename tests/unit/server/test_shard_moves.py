@@ -365,7 +365,7 @@ def test_arrays_that_do_not_fit_the_shard_are_refused() -> None:
         (dataclasses.replace(good, arrays={"values": np.zeros(NUMEL)}), "need values of 4 float32"),
         (dataclasses.replace(good, arrays={"values": values, "other": values}), r"got \['other', 'values'\]"),
         (dataclasses.replace(good, presence=[]), "0 presence flags"),
-        (dataclasses.replace(good, arrays={"values": values, "sum": values[1:]}), "cannot go on from a sum"),
+        (dataclasses.replace(good, arrays={"values": values, "sum": values[1:]}), "cannot restore a sum"),
         (dataclasses.replace(good, arrays={"values": values, "rule/7/x": values}), "cannot restore an optimizer"),
     ]
     for given, message in cases:

@@ -122,12 +122,12 @@ def test_without_a_folder_nothing_is_written(tmp_path: Path, monkeypatch: pytest
 SLEEPS = [(False, False, 0.001, 0.010), (True, False, 200e-6, 0.010), (False, True, 200e-6, 200e-6)]
 
 
-@pytest.mark.parametrize(("under_way", "moving", "working_s", "last_s"), SLEEPS)
+@pytest.mark.parametrize(("needs_polling", "has_inflight", "working_s", "last_s"), SLEEPS)
 def test_sleeps_grow_while_nothing_comes_and_snap_back(
-    under_way: bool, moving: bool, working_s: float, last_s: float
+    needs_polling: bool, has_inflight: bool, working_s: float, last_s: float
 ) -> None:
     backoff = Backoff(0.001)
-    sleeps = [backoff.next_s(under_way=under_way, moving=moving) for _ in range(1000)]
+    sleeps = [backoff.next_s(needs_polling=needs_polling, has_inflight=has_inflight) for _ in range(1000)]
     assert sleeps[:15] == [0.0] * 15
     working = sleeps[15:400]
     assert 0 < working[0] < 50e-6
@@ -135,27 +135,27 @@ def test_sleeps_grow_while_nothing_comes_and_snap_back(
     assert working[-1] == working_s
     assert sleeps[-1] == last_s, "an idle rank sleeps longer, and none is idle while data moves"
     backoff.reset()
-    assert [backoff.next_s(under_way=under_way, moving=moving) for _ in range(32)] == sleeps[:32]
+    assert [backoff.next_s(needs_polling=needs_polling, has_inflight=has_inflight) for _ in range(32)] == sleeps[:32]
 
 
 def test_where_a_bell_rings_for_all_that_comes_nobody_looks_for_it() -> None:
-    backoff = Backoff(0.001, is_rung=True)
+    backoff = Backoff(0.001, has_wakeups=True)
 
-    def sleeps(number: int, *, under_way: bool = False, moving: bool = True) -> list[float]:
-        return [backoff.next_s(under_way=under_way, moving=moving) for _ in range(number)]
+    def sleeps(number: int, *, needs_polling: bool = False, has_inflight: bool = True) -> list[float]:
+        return [backoff.next_s(needs_polling=needs_polling, has_inflight=has_inflight) for _ in range(number)]
 
     assert sleeps(3) == [0.001, 0.002, 0.004]
-    backoff.look_again()
+    backoff.on_wakeup()
     assert sleeps(2) == [0.001, 0.002]
     assert sleeps(10)[-1] == 0.010
-    assert sleeps(10, moving=False)[-1] == 0.1
+    assert sleeps(10, has_inflight=False)[-1] == 0.1
     backoff.reset()
-    assert max(sleeps(100, under_way=True)) == 200e-6, "an operation asks for the time, which rings no bell"
+    assert max(sleeps(100, needs_polling=True)) == 200e-6, "an operation asks for the time, which rings no bell"
 
 
 def test_after_a_bell_there_is_one_more_look() -> None:
     backoff = Backoff(0.001)
     for _ in range(100):
-        backoff.next_s(under_way=False, moving=False)
-    backoff.look_again()
-    assert [backoff.next_s(under_way=False, moving=False) > 0 for _ in range(2)] == [False, True]
+        backoff.next_s(needs_polling=False, has_inflight=False)
+    backoff.on_wakeup()
+    assert [backoff.next_s(needs_polling=False, has_inflight=False) > 0 for _ in range(2)] == [False, True]

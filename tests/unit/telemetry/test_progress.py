@@ -19,7 +19,7 @@ from hpcps.coordinator.batch_sizes import Progress
 from hpcps.core.config import RunConfig
 from hpcps.core.events import ProgressEvent
 from hpcps.errors import ConfigError, LaunchError
-from hpcps.protocol.control import AssignmentRequest
+from hpcps.protocol.batch_messages import AssignmentRequest
 from hpcps.telemetry.config import LogConfig
 from hpcps.telemetry.console import fitted
 from hpcps.telemetry.displays import open_displays

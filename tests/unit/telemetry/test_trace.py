@@ -48,4 +48,4 @@ def test_a_recorded_trace(tmp_path: Path, capsys: pytest.CaptureFixture[str]) ->
 
 def test_a_run_that_is_over_cannot_be_asked(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["trace", str(recorded("model", tmp_path / "run"))]) == 1
-    assert "call this while the job trains, or start it with --trace-at STEP" in capsys.readouterr().err
+    assert "run this command during training, or start the job with --trace-at STEP" in capsys.readouterr().err

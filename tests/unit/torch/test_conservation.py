@@ -117,7 +117,7 @@ def run(job_draw: Draw) -> Outcome:
         for _ in job.epochs(job_draw.num_epochs):
             used.append([])
             for ids, inputs in loader:
-                used[-1] += ids[: job.loop.metrics.order.count].tolist()
+                used[-1] += ids[: job.loop.batch.assignment.count].tolist()
                 optimizer.zero_grad()
                 (model(inputs) ** 2).mean().backward()
                 optimizer.step()

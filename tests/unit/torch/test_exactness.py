@@ -743,5 +743,5 @@ def test_datasets_of_different_length_are_refused() -> None:
         for _ in ht.DistributedLoader(dataset(num_samples=20 + job.rank), 4, job):
             break
 
-    with pytest.raises(DataError, match="cannot share out loader 0: rank . has .* samples"):
+    with pytest.raises(DataError, match="cannot split the batches of loader 0: rank . has .* samples"):
         run_ranks(worker, num_workers=2)

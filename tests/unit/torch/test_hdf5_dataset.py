@@ -178,7 +178,7 @@ def test_workers_share_it_out_and_unlike_files_are_told(tmp_path: Path) -> None:
 
     one, two = run_ranks(worker([path, path]), num_workers=2).results
     assert sorted(one + two) == list(range(10, SIZE))
-    with pytest.raises(DataError, match="samples of rank . are not those of the others"):
+    with pytest.raises(DataError, match="samples of rank . differ from those of the other workers"):
         run_ranks(worker([path, other]), num_workers=2)
 
 

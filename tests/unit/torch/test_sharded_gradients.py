@@ -179,5 +179,5 @@ def test_whoever_reads_a_part_gets_an_error(num_workers: int) -> None:
 
 
 def test_another_word_is_refused() -> None:
-    with pytest.raises(ConfigError, match="cannot leave gradients 'half'; need 'whole' or 'owned'"):
+    with pytest.raises(ConfigError, match="cannot use gradients='half'; need 'replicated' or 'sharded'"):
         train("half", plain, num_workers=1)

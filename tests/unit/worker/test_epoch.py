@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hpcps.protocol.control import BatchAssignment
+from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.worker.epoch import Epoch
 
 

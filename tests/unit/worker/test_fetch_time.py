@@ -12,7 +12,7 @@ from ranks import run_ranks
 from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
-from hpcps.protocol.control import BatchAssignment
+from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.worker.control_client import ControlClient
 from hpcps.worker.job import Job
 
@@ -53,7 +53,7 @@ def test_a_push_that_leaves_late_makes_no_worker_slow(monkeypatch: pytest.Monkey
     waited, clock = ControlClient.wait, simulate_time(monkeypatch)
 
     def late(self: ControlClient, what: str, *args: Any, **options: Any) -> Any:
-        if what == "the last push to leave its buffers":
+        if what == "the last push to release its buffers":
             clock.sleep(WITHHELD_S)
         return waited(self, what, *args, **options)
 

@@ -123,8 +123,10 @@ def test_a_job_tells_what_it_sees_of_itself(monkeypatch: pytest.MonkeyPatch) -> 
 
     def worker(job: Job) -> list[int]:
         if job.is_first:
-            metrics = job.loop.metrics
-            metrics.watch_memory(lambda: ((100 + 10 * metrics.order.count if metrics.order else 0) * MiB, 200 * MiB))
+            metrics, batch = job.loop.metrics, job.loop.batch
+            metrics.watch_memory(
+                lambda: ((100 + 10 * batch.assignment.count if batch.assignment else 0) * MiB, 200 * MiB)
+            )
         model = torch.nn.Linear(1, 1)
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
         counts = []
