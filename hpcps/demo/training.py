@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-import torch
 import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
@@ -93,16 +92,16 @@ def train_ddp(job: Job, num_epochs: int, *, sample_s: float, directory: Path, li
     sampler: DistributedSampler[int] = DistributedSampler(train)
     loader = DataLoader(train, max(1, GLOBAL_BATCH // job.num_workers), sampler=sampler)
     if sample_s:  # as in hpcps, the emulated time covers forward and backward; the first layer's gradient comes last
-        pace = Pace()
+        pace, began_s, size = Pace(), 0.0, 0
         next(model.parameters()).register_hook(  # type: ignore[no-untyped-call]
-            lambda _: pace.fill(began_s, len(labels) * sample_s)
+            lambda _: pace.fill(began_s, size * sample_s)
         )
     meter = _Meter(job)
     for epoch in range(num_epochs):
         meter.begin_epoch(epoch)
         sampler.set_epoch(epoch)
         for images, labels in loader:
-            began_s = time.monotonic()
+            began_s, size = time.monotonic(), len(labels)
             optimizer.zero_grad()
             loss = nn.functional.cross_entropy(ddp(images.to(job.device)), labels.to(job.device))
             loss.backward()  # type: ignore[no-untyped-call]
@@ -151,9 +150,4 @@ def _init_process_group(job: Job, directory: Path, links: Sequence[HostLink]) ->
     if names:
         os.environ.setdefault("GLOO_SOCKET_IFNAME", names[0])
     store = directory / f".ddp-{job.sum(int.from_bytes(os.urandom(4), 'little'))}"
-    dist.init_process_group(
-        "gloo",
-        store=torch.distributed.FileStore(str(store), job.num_workers),
-        rank=job.worker_index,
-        world_size=job.num_workers,
-    )
+    dist.init_process_group("gloo", f"file://{store}", rank=job.worker_index, world_size=job.num_workers)

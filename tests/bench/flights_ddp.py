@@ -1,4 +1,4 @@
-"""The training of examples/flights.py by torch DDP (gloo, loopback) on emulated devices, for the table of flights.py."""
+"""examples/flights.py with torch DDP (gloo, loopback) on emulated devices, for the table of flights.py."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The documentation is true: its scripts train, its flags, settings, links and messages exist, its reference is current."""
+"""The documentation is true: its scripts train, what it names exists, and its reference is current."""
 
 from __future__ import annotations
 
