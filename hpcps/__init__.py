@@ -47,7 +47,7 @@ def init(**settings: object) -> Job:
     job = _start(settings)
     if job is None:
         raise SystemExit(0)
-    PROCESS.servers_exited = not job.loop.roles.embedded
+    PROCESS.servers_exited = not job.loop.roles.is_single_process
     return job
 
 

@@ -13,7 +13,7 @@ from typing import Protocol
 import pytest
 
 import hpcps.torch
-from hpcps.core.emulation import Pace
+from hpcps.core.emulation import EmulatedPacer
 
 __all__ = ["Clock", "ThreadClock", "simulate_time"]
 
@@ -70,6 +70,8 @@ def simulate_time(monkeypatch: pytest.MonkeyPatch, clock: Clock | None = None) -
         if name.startswith(MEASURING) and name not in WAITING:
             if "time" in vars(module):
                 monkeypatch.setattr(module, "time", clock)
-            if "Pace" in vars(module):
-                monkeypatch.setattr(module, "Pace", partial(Pace, clock=clock.monotonic, sleep=clock.sleep))
+            if "EmulatedPacer" in vars(module):
+                monkeypatch.setattr(
+                    module, "EmulatedPacer", partial(EmulatedPacer, clock=clock.monotonic, sleep=clock.sleep)
+                )
     return clock

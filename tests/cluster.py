@@ -153,11 +153,11 @@ class Cluster:
         self.num_steps += 1
         now_s = max(worker.ready_s for worker in members)
         orders = [worker.orders.pop((worker.epoch, worker.index)) for worker in members]
-        assert len({(order.epoch, order.index, order.group_count, order.share_frac) for order in orders}) == 1
+        assert len({(order.epoch, order.index, order.group_count, order.batch_frac) for order in orders}) == 1
         ends = [order.start + order.count for order in orders]
         assert ends[:-1] == [order.start for order in orders[1:]], "not one batch"
         assert sum(order.count for order in orders) == orders[0].group_count
-        assert (0 < orders[0].share_frac <= 1) == (orders[0].group_count > 0)
+        assert (0 < orders[0].batch_frac <= 1) == (orders[0].group_count > 0)
         for worker, order in zip(members, orders, strict=True):
             self.used[worker.epoch] += range(order.start, order.start + order.count)
             worker.ready_s = now_s

@@ -24,7 +24,7 @@ IMPLEMENTATIONS = (
     pytest.param(
         native,
         id="built",
-        marks=pytest.mark.skipif(not native.available(), reason=native.why_not() or "built kernels are there"),
+        marks=pytest.mark.skipif(not native.available(), reason=native.fallback_reason() or "built kernels are there"),
     ),
     pytest.param(reference, id="numpy"),
 )

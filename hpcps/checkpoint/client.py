@@ -15,7 +15,16 @@ import numpy as np
 
 from hpcps.checkpoint.config import REQUEUE, CheckpointConfig
 from hpcps.checkpoint.loader_signals import IgnoreFirstTerm
-from hpcps.checkpoint.messages import AskEnd, AskPlace, Held, Paused, Place, Recover, Recovered, Saved
+from hpcps.checkpoint.messages import (
+    ResumeReply,
+    ResumeRequest,
+    SaveDecision,
+    SaveQuery,
+    SaveResult,
+    SnapshotStarted,
+    StopRequest,
+    WorkerPaused,
+)
 from hpcps.checkpoint.signals import interrupts
 from hpcps.errors import ConfigError
 from hpcps.protocol.arrays import write_arrays
@@ -71,14 +80,14 @@ class CheckpointClient(LoopHooks):
         self._num_queries = 0
         self._held: dict[str, set[int]] = {}
         """Per checkpoint path, the servers that have taken their snapshot."""
-        self._saved: dict[str, Saved] = {}
-        self._places: list[Place] = []
-        self._recovered: list[Recovered] = []
+        self._saved: dict[str, SaveResult] = {}
+        self._places: list[SaveDecision] = []
+        self._recovered: list[ResumeReply] = []
         control = loop.client.control
-        control.register(Held, lambda held: self._held.setdefault(held.place, set()).add(held.server))
-        control.register(Saved, lambda saved: self._saved.update({saved.place: saved}))
-        control.register(Place, self._places.append)
-        control.register(Recovered, self._recovered.append)
+        control.register(SnapshotStarted, lambda held: self._held.setdefault(held.location, set()).add(held.server))
+        control.register(SaveResult, lambda saved: self._saved.update({saved.location: saved}))
+        control.register(SaveDecision, self._places.append)
+        control.register(ResumeReply, self._recovered.append)
         loop.hooks.append(self)
         loop.worker.flow.on_no_loader.append(self._on_no_loader)
 
@@ -107,12 +116,12 @@ class CheckpointClient(LoopHooks):
         if self._started or not config.dir or self.state is None:
             return False
         self._started = True
-        interrupts.watch()
+        interrupts.install()
         self._loop.before_collective("looks for a checkpoint")
         control.send_to_coordinator(
-            Recover(
+            ResumeRequest(
                 rank=self._client.rank,
-                folder=config.dir,
+                directory=config.dir,
                 every_steps=config.every_steps,
                 every_s=config.every_s,
                 keep=config.keep,
@@ -125,8 +134,8 @@ class CheckpointClient(LoopHooks):
         if not found.path:
             self.state.check_savable()
             return False
-        self._first_epochs, self._skips, self._first_loader = found.epochs, found.skips, found.first_loader
-        self.state.restore(found.body)
+        self._first_epochs, self._skips, self._first_loader = found.epochs, found.num_repeated, found.first_loader
+        self.state.restore(found.script_state)
         self._saved_steps = self._loop.metrics.num_steps
         return True
 
@@ -134,13 +143,13 @@ class CheckpointClient(LoopHooks):
         """Save before an epoch of ``job.epochs`` if a checkpoint is due. Collective over the workers."""
         if self.config.dir and self._started:
             loop = self._loop
-            interrupts.watch()
+            interrupts.install()
             loop.leave_epochs(lambda epoch: epoch.exited)
             self._forward_signal()
             loop.worker.flow.send_waypoint(f"begins epoch {number + 1}")
             place = self._query(final=False)
             loop.num_loaders = max(loop.num_loaders, self._first_loader)
-            self._save(place.path, exits=place.ends, between_epochs=True)
+            self._save(place.path, exits=place.exits, between_epochs=True)
 
     def save_final(self) -> None:
         """Save the end of training, and wait until the checkpoint is written. Collective over the workers."""
@@ -149,7 +158,7 @@ class CheckpointClient(LoopHooks):
                 self._save(path, exits=False, between_epochs=True)
                 self._wait_written(path)
             self._saved_steps = self._loop.metrics.num_steps
-            interrupts.leave()
+            interrupts.restore()
 
     def warn_if_unsaved(self) -> None:
         """Warn if the job closes with steps that no final checkpoint contains."""
@@ -172,7 +181,7 @@ class CheckpointClient(LoopHooks):
     def begin_epoch(self, loader: int, *, trains: bool, is_first: bool) -> int:
         self.resume()
         if trains and self.config.dir:
-            interrupts.watch()
+            interrupts.install()
         number = self._first_epochs[loader] if loader < len(self._first_epochs) else 0
         if number and is_first and not self._loop.num_epochs and self._is_first:
             logger.warning(
@@ -189,13 +198,13 @@ class CheckpointClient(LoopHooks):
         self._forward_signal()
 
     def before_batch(self, assignment: BatchAssignment) -> None:
-        self._save(assignment.save, exits=assignment.ends, between_epochs=False)
+        self._save(assignment.checkpoint_location, exits=assignment.exits, between_epochs=False)
 
     def _on_no_loader(self) -> None:
         """Without a loader a job can be saved only between the epochs of ``job.epochs``."""
         has_epochs = self._loop.num_epochs > 0
         if not has_epochs:
-            interrupts.leave()
+            interrupts.restore()
         if self.config.dir and self._is_first:
             when = "is saved between two epochs only" if has_epochs else "is not saved"
             remedy = "" if has_epochs else ", and counts epochs by itself; write for epoch in job.epochs(n)"
@@ -206,14 +215,14 @@ class CheckpointClient(LoopHooks):
     def _forward_signal(self) -> None:
         if interrupts.name:
             rank = self._client.rank
-            self._client.control.send_to_coordinator(AskEnd(rank=rank, why=f"{interrupts.name} at rank {rank}"))
+            self._client.control.send_to_coordinator(StopRequest(rank=rank, reason=f"{interrupts.name} at rank {rank}"))
             interrupts.name = ""
 
-    def _query(self, *, final: bool) -> Place:
+    def _query(self, *, final: bool) -> SaveDecision:
         """Ask the coordinator whether, and where, to save between two epochs or at the end of training."""
         control, num_steps = self._client.control, self._loop.metrics.num_steps
         control.send_to_coordinator(
-            AskPlace(rank=self._client.rank, index=self._num_queries, num_steps=num_steps, over=final)
+            SaveQuery(rank=self._client.rank, index=self._num_queries, num_steps=num_steps, is_final=final)
         )
         self._num_queries += 1
         control.wait(
@@ -242,17 +251,21 @@ class CheckpointClient(LoopHooks):
         client, compression = self._client, self._client.compression
         bodies: list[dict[str, Array]] = [{} for _ in client.roles.servers]
         for shard in client.route.shards:
-            residual = compression.owed(shard) if client.owns(shard.key) and compression.may_owe(shard) else None
+            residual = (
+                compression.peek_residual(shard)
+                if client.owns(shard.key) and compression.may_have_residual(shard)
+                else None
+            )
             if residual is not None:
                 bodies[shard.server][f"shards/{shard.key}/owed"] = residual
         bodies[0][f"workers/{self._loop.worker.worker_index}"] = np.frombuffer(data or b"", np.uint8)
         for server, arrays in enumerate(bodies):
-            message = Paused(rank=client.rank, place=path, skips=data is None, body=write_arrays(arrays))
+            message = WorkerPaused(rank=client.rank, location=path, skips=data is None, body=write_arrays(arrays))
             client.control.send_to_server(server, message)
         client.control.wait("all to save a checkpoint", until=lambda: len(self._held.get(path, ())) == len(bodies))
         del self._held[path]
 
-    def _wait_written(self, path: str) -> Saved:
+    def _wait_written(self, path: str) -> SaveResult:
         self._client.control.wait("the servers to write a checkpoint", until=lambda: path in self._saved)
         saved = self._saved[path]
         self._saved.clear()  # nobody waits for earlier checkpoints

@@ -12,11 +12,11 @@ from pathlib import Path
 
 from hpcps.checkpoint import actions as do
 from hpcps.checkpoint.actions import Action
-from hpcps.checkpoint.directory import Checkpoints, encode_index, mark_damaged, read_checkpoint
-from hpcps.checkpoint.hdf5_file import FileFacts
+from hpcps.checkpoint.directory import CheckpointDirectory, encode_index, mark_damaged, read_checkpoint
+from hpcps.checkpoint.hdf5_file import FileInfo
 from hpcps.checkpoint.index import JobDescription
-from hpcps.checkpoint.messages import AskEnd, AskPlace, CommitReplica, FileWritten, LoadResult, Recover
-from hpcps.checkpoint.reader import Saved
+from hpcps.checkpoint.messages import CommitReplica, FileWritten, LoadResult, ResumeRequest, SaveQuery, StopRequest
+from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.checkpoint.restore import is_damaged, open_for_job, resume_replies
 from hpcps.checkpoint.state_machine import CheckpointStateMachine, SafePoint
 from hpcps.checkpoint.stop_file import StopFile
@@ -26,12 +26,12 @@ from hpcps.core.plan import Route
 from hpcps.errors import ConfigError, HpcpsError, StorageError
 from hpcps.server.feature import Handlers
 
-__all__ = ["CheckpointCoordinator", "goes_on"]
+__all__ = ["CheckpointCoordinator", "resume_hint"]
 
 logger = logging.getLogger(__name__)
 
 
-def goes_on(folder: str, *, who: str = "the same command", copied: bool = False) -> str:
+def resume_hint(folder: str, *, who: str = "the same command", copied: bool = False) -> str:
     """A sentence that tells the user what a failed job can resume from.
 
     Args:
@@ -40,7 +40,7 @@ def goes_on(folder: str, *, who: str = "the same command", copied: bool = False)
         copied: the hosts may have newer in-memory checkpoints.
     """
     with contextlib.suppress(OSError):  # the directory may be lost as well
-        for path in Checkpoints(Path(folder)).newest_first() if folder else ():
+        for path in CheckpointDirectory(Path(folder)).newest_first() if folder else ():
             with contextlib.suppress(HpcpsError):
                 read_checkpoint(path)
                 newer = ", or from a newer in-memory checkpoint on its hosts" if copied else ""
@@ -75,13 +75,13 @@ class CheckpointCoordinator(CheckpointHook):
             time_limit_s=job.config.checkpoint.time_limit_s,
             now_s=time.monotonic(),
         )
-        self._directory = Checkpoints(Path())
+        self._directory = CheckpointDirectory(Path())
         self._stop_file = StopFile(Path())
         self._route: Route | None = None
         """The route when the current checkpoint began."""
         self._executor = ThreadPoolExecutor(1, "hpcps-checkpoints")
         self._commit: Future[Path] | None = None
-        self.reader: Saved | None = None
+        self.reader: CheckpointReader | None = None
 
     @property
     def directory(self) -> str:
@@ -91,11 +91,11 @@ class CheckpointCoordinator(CheckpointHook):
     def register(self, handlers: Handlers) -> None:
         """Register the handlers of checkpoint messages to the coordinator."""
         machine, run = self._machine, self._run
-        handlers.on_control(Recover, lambda message: run(machine.on_resume_request(message)))
+        handlers.on_control(ResumeRequest, lambda message: run(machine.on_resume_request(message)))
         handlers.on_control(LoadResult, lambda message: run(machine.on_load_result(message, now_s=time.monotonic())))
         handlers.on_control(FileWritten, lambda message: run(machine.on_file_written(message, now_s=time.monotonic())))
-        handlers.on_control(AskEnd, lambda message: run(machine.on_stop_request(message.why)))
-        handlers.on_control(AskPlace, self._on_save_query)
+        handlers.on_control(StopRequest, lambda message: run(machine.on_stop_request(message.reason)))
+        handlers.on_control(SaveQuery, self._on_save_query)
 
     def close(self) -> None:
         """Wait for a running commit, and unlock the directory."""
@@ -112,7 +112,7 @@ class CheckpointCoordinator(CheckpointHook):
     def before_batch(self, position: Position, in_pass: tuple[int, int], steps_ahead: int) -> tuple[str, bool]:
         """Offer a safe point before a batch."""
         self._offer(SafePoint(position, in_pass), steps_ahead)
-        return self._machine.decision.path, self._machine.decision.ends
+        return self._machine.decision.path, self._machine.decision.exits
 
     def on_pass_left(self, in_pass: tuple[int, int], ranks: Sequence[int]) -> None:
         """Keep the servers from waiting for workers that left an epoch early."""
@@ -140,9 +140,9 @@ class CheckpointCoordinator(CheckpointHook):
             for rank in self._workers:
                 self._service.send_to_worker(rank, machine.decision)
 
-    def _on_save_query(self, message: AskPlace) -> None:
+    def _on_save_query(self, message: SaveQuery) -> None:
         state = self._service.state
-        if message.over:
+        if message.is_final:
             state.on_epoch(message.num_steps)
             self._run(self._machine.on_training_ended(message.rank))
             return
@@ -171,7 +171,7 @@ class CheckpointCoordinator(CheckpointHook):
             case do.Warn(text):
                 logger.warning("%s", text)
             case do.OpenDirectory(directory, keep):
-                return self._open(Checkpoints(Path(directory).absolute(), keep=keep))
+                return self._open(CheckpointDirectory(Path(directory).absolute(), keep=keep))
             case do.ListCheckpoints(adopt_replicas):
                 if adopt_replicas:
                     self._directory.adopt_replicas()
@@ -195,7 +195,7 @@ class CheckpointCoordinator(CheckpointHook):
                 self._directory.discard(Path(location))
         return []
 
-    def _open(self, directory: Checkpoints) -> list[Action]:
+    def _open(self, directory: CheckpointDirectory) -> list[Action]:
         try:
             directory.lock()
             memory_dir = directory.memory_dir() if self.job.config.checkpoint.replicas else ""
@@ -204,14 +204,14 @@ class CheckpointCoordinator(CheckpointHook):
         except OSError as error:
             directory.unlock()
             return self._machine.on_refused(
-                f"cannot write checkpoints to {directory.folder}: {error.strerror}; choose a directory that the servers"
+                f"cannot write checkpoints to {directory.path}: {error.strerror}; choose a directory that the servers"
                 " can write to"
             )
         if memory_dir:
             directory.remove_partial()
-        self._directory, self._stop_file = directory, StopFile(directory.folder)
+        self._directory, self._stop_file = directory, StopFile(directory.path)
         self._stop_file.poll()  # an existing stop file was meant for an earlier attempt
-        return self._machine.on_opened(str(directory.folder), memory_dir=memory_dir, now_s=time.monotonic())
+        return self._machine.on_opened(str(directory.path), memory_dir=memory_dir, now_s=time.monotonic())
 
     def _inspect(self, path: Path) -> list[Action]:
         try:
@@ -220,32 +220,32 @@ class CheckpointCoordinator(CheckpointHook):
             return self._machine.on_refused(str(error))
         except StorageError as error:
             return self._machine.on_unreadable(str(error))
-        return self._machine.on_inspected(self.reader.about["num_batches"])
+        return self._machine.on_inspected(self.reader.metadata["num_batches"])
 
     def _resume(self, path: Path) -> None:
         reader, self.reader = self.reader, None
         assert reader is not None
-        sys.stderr.write(f"hpcps: resuming from {path}, after {reader.about['num_batches']} global batches\n")
+        sys.stderr.write(f"hpcps: resuming from {path}, after {reader.metadata['num_batches']} global batches\n")
         for rank, reply in zip(
             self._workers, resume_replies(path, reader, num_workers=len(self._workers)), strict=True
         ):
             self._service.send_to_worker(rank, reply)
-        self._service.state.resume_from(reader.about)
+        self._service.state.resume_from(reader.metadata)
 
     def _allocate(self, num_batches: int, *, in_memory: bool) -> list[Action]:
         self._route, directory = self._service.route, self._directory
         try:
-            location = directory.partial_name(num_batches) if in_memory else str(directory.place(num_batches))
+            location = directory.partial_name(num_batches) if in_memory else str(directory.create_partial(num_batches))
         except OSError as error:
             return self._machine.on_allocated("", problem=f"{error.strerror or error}", now_s=time.monotonic())
         return self._machine.on_allocated(location, now_s=time.monotonic())
 
     def _begin_commit(self, commit: do.Commit) -> None:
         assert self._route is not None
-        files = [FileFacts(name=each.name, num_bytes=each.num_bytes, checksum=each.checksum) for each in commit.files]
+        files = [FileInfo(name=each.name, num_bytes=each.num_bytes, checksum=each.checksum) for each in commit.files]
         about = self.job.index_fields(commit.position, self._route)
         if commit.in_memory:
-            self._service.send_to_servers(CommitReplica(place=commit.location, index=encode_index(files, about)))
+            self._service.send_to_servers(CommitReplica(location=commit.location, index=encode_index(files, about)))
         else:
             number = commit.position["num_batches"]
-            self._commit = self._executor.submit(self._directory.finish, Path(commit.location), number, files, about)
+            self._commit = self._executor.submit(self._directory.commit, Path(commit.location), number, files, about)

@@ -31,14 +31,14 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from hpcps.checkpoint.hdf5_file import FileFacts, read_file
-from hpcps.checkpoint.lock import FolderLock
+from hpcps.checkpoint.hdf5_file import FileInfo, read_file
+from hpcps.checkpoint.lock import DirectoryLock
 from hpcps.errors import ConfigError, HpcpsError, StorageError
 from hpcps.kernels import checksum
 
 __all__ = [
     "Checkpoint",
-    "Checkpoints",
+    "CheckpointDirectory",
     "find_checkpoints",
     "find_faults",
     "encode_index",
@@ -83,15 +83,15 @@ class Checkpoint:
     Args:
         path: its directory.
         files: its files.
-        about: its metadata as JSON values; see `checkpoint.index`.
+        metadata: its metadata as JSON values; see `checkpoint.index`.
     """
 
     path: Path
-    files: tuple[FileFacts, ...]
-    about: dict[str, Any]
+    files: tuple[FileInfo, ...]
+    metadata: dict[str, Any]
 
 
-class Checkpoints:
+class CheckpointDirectory:
     """The checkpoint directory of a job.
 
     Args:
@@ -100,10 +100,10 @@ class Checkpoints:
     """
 
     def __init__(self, folder: Path, *, keep: int = 3) -> None:
-        self.folder = folder
+        self.path = folder
         self._keep = keep
         self._serial = int(time.time())
-        self._lock: FolderLock | None = None
+        self._lock: DirectoryLock | None = None
 
     def lock(self) -> None:
         """Create the directory, and keep other jobs out of it until `unlock`.
@@ -112,8 +112,8 @@ class Checkpoints:
             OSError: it cannot be created.
             ConfigError: another running job uses it.
         """
-        self.folder.mkdir(parents=True, exist_ok=True)
-        self._lock = FolderLock(self.folder)
+        self.path.mkdir(parents=True, exist_ok=True)
+        self._lock = DirectoryLock(self.path)
         self._lock.acquire()
 
     def unlock(self) -> None:
@@ -130,19 +130,19 @@ class Checkpoints:
         self._serial += 1
         return f"step-{number:0{_DIGITS}d}-{self._serial}{_PARTIAL}"
 
-    def place(self, number: int) -> Path:
+    def create_partial(self, number: int) -> Path:
         """Create the directory of a new checkpoint.
 
         Raises:
             OSError: it cannot be created, or another job has taken over the lock.
         """
-        self.folder.mkdir(parents=True, exist_ok=True)
+        self.path.mkdir(parents=True, exist_ok=True)
         self._confirm_lock()
-        path = self.folder / self.partial_name(number)
+        path = self.path / self.partial_name(number)
         path.mkdir(exist_ok=True)
         return path
 
-    def finish(self, place: Path, number: int, files: Sequence[FileFacts], about: dict[str, Any]) -> Path:
+    def commit(self, place: Path, number: int, files: Sequence[FileInfo], about: dict[str, Any]) -> Path:
         """Commit a checkpoint whose files are all written, and prune old ones. Returns its final path.
 
         Args:
@@ -165,9 +165,9 @@ class Checkpoints:
         for same in filter(_is_own, self.newest_first()):
             if _number(same) == number:
                 _remove(same)
-        path = _free_name(self.folder, number)
+        path = _free_name(self.path, number)
         place.rename(path)
-        _sync(self.folder)
+        _sync(self.path)
         for old in list(filter(_is_own, self.newest_first()))[self._keep :]:
             _remove(old)
         self.remove_partial()
@@ -175,10 +175,10 @@ class Checkpoints:
 
     def memory_dir(self) -> str:
         """The name of the job's directory in shared memory. It changes if the checkpoint directory is recreated."""
-        mark = self.folder / "copies"
+        mark = self.path / "copies"
         if not mark.exists():
             mark.write_text(uuid.uuid4().hex)
-        keys = os.fsencode(self.folder), mark.read_bytes()
+        keys = os.fsencode(self.path), mark.read_bytes()
         where, when = (blake2s(key, digest_size=8).hexdigest() for key in keys)
         return f"hpcps-{os.getuid()}-{where}-{when}"
 
@@ -188,14 +188,14 @@ class Checkpoints:
             _remove(path)
 
     def _partial(self) -> list[Path]:
-        return [path for path in _listing(self.folder) if path.suffix == _PARTIAL and _is_own(path)]
+        return [path for path in _listing(self.path) if path.suffix == _PARTIAL and _is_own(path)]
 
     def adopt_replicas(self) -> None:
         """Promote the newest complete gathered in-memory checkpoint, if it is newer than all checkpoints on disk."""
         newest = max((_number(path) for path in self.newest_first()), default=-1)
         for place in self._partial():
             if _number(place) > newest and (place / _INDEX).exists() and not find_faults(place, reads=False):
-                place.rename(_free_name(self.folder, _number(place)))
+                place.rename(_free_name(self.path, _number(place)))
                 break
         self.remove_partial()
 
@@ -205,7 +205,7 @@ class Checkpoints:
 
     def newest_first(self) -> list[Path]:
         """The paths of the complete checkpoints."""
-        return [path for path in _listing(self.folder) if path.suffix not in (_PARTIAL, _DAMAGED)]
+        return [path for path in _listing(self.path) if path.suffix not in (_PARTIAL, _DAMAGED)]
 
 
 def mark_damaged(path: Path) -> None:
@@ -220,7 +220,7 @@ def mark_damaged(path: Path) -> None:
         path.rmdir()
 
 
-def encode_index(files: Sequence[FileFacts], about: dict[str, Any]) -> str:
+def encode_index(files: Sequence[FileInfo], about: dict[str, Any]) -> str:
     """The content of a checkpoint's index file, including a checksum of its own."""
     text = json.dumps({"files": [dataclasses.asdict(facts) for facts in files], "about": about})
     return json.dumps({"format": _FORMAT, "checksum": _checksum(text), "text": text})
@@ -252,7 +252,7 @@ def read_checkpoint(path: Path) -> Checkpoint:
         if _checksum(envelope.text) != envelope.checksum:
             raise StorageError(f"cannot use {path}: the checksum of its index does not match")
         index = msgspec.json.decode(envelope.text, type=_Index)
-        return Checkpoint(path=path, files=tuple(FileFacts(**facts) for facts in index.files), about=index.about)
+        return Checkpoint(path=path, files=tuple(FileInfo(**facts) for facts in index.files), metadata=index.about)
     except OSError as error:
         raise StorageError(f"cannot read {path / _INDEX}: {error.strerror or error}") from error
     except (msgspec.DecodeError, ValueError, TypeError, RecursionError) as error:

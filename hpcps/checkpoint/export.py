@@ -11,14 +11,14 @@ import numpy as np
 import torch
 
 from hpcps import kernels
-from hpcps.checkpoint.serialization import unpack_tree
 from hpcps.core.plan import Shard
 from hpcps.embedding.modules import ANY_ID
 from hpcps.errors import StorageError
 from hpcps.torch.optimizer_state import OptimizerStates, join_optimizer_state
+from hpcps.torch.serialization import unpack_tree
 from hpcps.worker.client import Array
 
-__all__ = ["describe_modules", "join_states", "put_tables", "write_states"]
+__all__ = ["describe_modules", "join_states", "insert_tables", "write_states"]
 
 States: TypeAlias = list[dict[str, Any]]
 """The ``state_dict`` of each model or optimizer."""
@@ -68,7 +68,7 @@ def join_states(
     return models, optimizers
 
 
-def put_tables(
+def insert_tables(
     models: States, sizes: Sequence[tuple[str, int, int]], parts: Sequence[dict[str, Array]], *, whole: bool
 ) -> None:
     """Insert embedding tables into the state dicts of their models.

@@ -11,13 +11,13 @@ from hpcps.checkpoint.coordinator import CheckpointCoordinator
 from hpcps.checkpoint.hooks import SnapshotHook
 from hpcps.checkpoint.index import JobDescription
 from hpcps.checkpoint.messages import (
-    AskEnd,
     CommitReplica,
     FileWritten,
     GatherReplicas,
     LoadCheckpoint,
     LoadResult,
-    Paused,
+    StopRequest,
+    WorkerPaused,
 )
 from hpcps.checkpoint.replicas import ReplicaStore, find_holders
 from hpcps.checkpoint.signals import interrupts
@@ -68,7 +68,7 @@ class CheckpointFeature(Feature):
             replicas=self._replicas,
             hooks=self._hooks,
         )
-        context.handlers.on_control(Paused, lambda message: self._send_written(writer.on_paused(message)))
+        context.handlers.on_control(WorkerPaused, lambda message: self._send_written(writer.on_paused(message)))
         context.handlers.on_control(LoadCheckpoint, lambda message: self._on_load(writer, message))
         if self._coordinator is not None:
             job = self._coordinator.job
@@ -95,7 +95,7 @@ class CheckpointFeature(Feature):
         """Forward a signal to the coordinator; a server that is saving sleeps little or not at all."""
         if interrupts.name:
             rank, interrupts.name = self._context.channel.rank, ""
-            self._context.send_to_coordinator(AskEnd(rank=rank, why=f"a signal at rank {rank}"))
+            self._context.send_to_coordinator(StopRequest(rank=rank, reason=f"a signal at rank {rank}"))
         if not self.busy:
             return math.inf
         return 0.0 if self._writer is not None and self._writer.copying else _SAVING_SLEEP_S
@@ -113,7 +113,7 @@ class CheckpointFeature(Feature):
             self._coordinator.close()
 
     def _on_load(self, writer: CheckpointWriter, message: LoadCheckpoint) -> None:
-        interrupts.watch()
+        interrupts.install()
         writer.expect_saves()
         if message.apply:
             writer.apply()

@@ -22,7 +22,7 @@ from hpcps.core.units import MiB
 from hpcps.errors import StorageError
 from hpcps.kernels import checksum
 
-__all__ = ["FileFacts", "as_os_error", "hdf5_version", "lay_out", "read_file", "write_file"]
+__all__ = ["FileInfo", "as_os_error", "hdf5_version", "allocate_dataset", "read_file", "write_file"]
 
 Array: TypeAlias = npt.NDArray[Any]
 
@@ -32,7 +32,7 @@ _REASON = re.compile(r"error message = '([^']*)'")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FileFacts:
+class FileInfo:
     """The identity of a written file.
 
     Args:
@@ -53,7 +53,7 @@ def hdf5_version() -> str:
     return str(h5py.version.hdf5_version)
 
 
-def lay_out(file: Any, name: str, *, shape: tuple[int, ...], dtype: np.dtype[Any]) -> int:
+def allocate_dataset(file: Any, name: str, *, shape: tuple[int, ...], dtype: np.dtype[Any]) -> int:
     """Create a contiguous dataset without writing to it; returns its offset in the file."""
     import h5py
 
@@ -74,7 +74,7 @@ def as_os_error() -> Iterator[None]:
         raise OSError(errno.EIO, reason[1] if reason else str(error)) from error
 
 
-def write_file(path: Path, arrays: Mapping[str, Array]) -> FileFacts:
+def write_file(path: Path, arrays: Mapping[str, Array]) -> FileInfo:
     """Write arrays to a file, replacing any existing one, and flush it to disk.
 
     Raises:
@@ -88,16 +88,16 @@ def write_file(path: Path, arrays: Mapping[str, Array]) -> FileFacts:
             if array.ndim == 0:
                 file[name] = array
             else:
-                places.append((lay_out(file, name, shape=array.shape, dtype=array.dtype), array))
+                places.append((allocate_dataset(file, name, shape=array.shape, dtype=array.dtype), array))
     with open(path, "r+b", buffering=0) as raw:
         for offset, array in places:
             _write(raw.fileno(), np.ascontiguousarray(array).reshape(-1).view(np.uint8), offset)
         os.fsync(raw.fileno())
     data = np.memmap(path, np.uint8, "r")
-    return FileFacts(name=path.name, num_bytes=data.size, checksum=f"{checksum(np.asarray(data)):016x}")
+    return FileInfo(name=path.name, num_bytes=data.size, checksum=f"{checksum(np.asarray(data)):016x}")
 
 
-def read_file(folder: Path, facts: FileFacts) -> dict[str, Array]:
+def read_file(folder: Path, facts: FileInfo) -> dict[str, Array]:
     """The arrays of a file, as read-only memory maps.
 
     Raises:

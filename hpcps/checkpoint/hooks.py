@@ -6,7 +6,7 @@ import abc
 from collections.abc import Mapping
 from typing import Any
 
-from hpcps.checkpoint.reader import Saved
+from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.comm.channel import Array
 
 __all__ = ["SnapshotHook"]
@@ -45,7 +45,7 @@ class SnapshotHook(abc.ABC):
         """Hand over the copied arrays, by their names in the server's file."""
 
     @abc.abstractmethod
-    def read_checkpoint(self, checkpoint: Saved) -> None:
+    def read_checkpoint(self, checkpoint: CheckpointReader) -> None:
         """Read this server's state from a checkpoint, without applying it yet.
 
         Raises:

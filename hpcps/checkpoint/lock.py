@@ -28,7 +28,7 @@ import msgspec
 
 from hpcps.errors import ConfigError
 
-__all__ = ["LOCK_NAME", "FolderLock"]
+__all__ = ["LOCK_NAME", "DirectoryLock"]
 
 logger = logging.getLogger(__name__)
 
@@ -78,7 +78,7 @@ class _Lease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return f"process {self.pid} on {self.host}" if self.token else "an unknown process"
 
 
-class FolderLock:
+class DirectoryLock:
     """The exclusive right to write checkpoints to a directory.
 
     Args:
@@ -256,5 +256,5 @@ def _forget_in_child() -> None:
         _held.pop()._unlock_directory()
 
 
-_held: set[FolderLock] = set()
+_held: set[DirectoryLock] = set()
 os.register_at_fork(after_in_child=_forget_in_child)

@@ -7,52 +7,52 @@ from dataclasses import dataclass
 from hpcps.protocol.control_base import ControlMessage, Sender
 
 __all__ = [
-    "AskEnd",
-    "AskPlace",
+    "StopRequest",
+    "SaveQuery",
     "CommitReplica",
     "FileWritten",
     "GatherReplicas",
-    "Held",
+    "SnapshotStarted",
     "LoadCheckpoint",
     "LoadResult",
-    "Paused",
-    "Place",
-    "Recover",
-    "Recovered",
-    "Saved",
+    "WorkerPaused",
+    "SaveDecision",
+    "ResumeRequest",
+    "ResumeReply",
+    "SaveResult",
 ]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Recover(ControlMessage):
+class ResumeRequest(ControlMessage):
     """Worker to coordinator: resume from the newest checkpoint, and save periodically. All workers send equal settings.
 
     Args:
         rank: world rank of the worker.
-        folder: the checkpoint directory.
+        directory: the checkpoint directory.
         every_steps: global batches between two checkpoints; 0: ``every_s`` applies.
         every_s: time between two checkpoints.
         keep: number of checkpoints to keep.
     """
 
     rank: int
-    folder: str
+    directory: str
     every_steps: int
     every_s: float
     keep: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Recovered(ControlMessage):
+class ResumeReply(ControlMessage):
     """Coordinator to worker: the outcome of the resume. With a path, the servers have loaded that checkpoint.
 
     Args:
         path: the checkpoint; empty: there is none.
         refusal: why the job cannot resume; empty: it can.
         epochs: the next epoch of each loader.
-        skips: for each loader, the finished epochs that the script will enter again.
+        num_repeated: for each loader, the finished epochs that the script will enter again.
         first_loader: index of the first loader that the script creates in the epoch that it restarts.
-        body: the worker's saved script state; that of the first worker if the number of workers has changed.
+        script_state: the worker's saved script state; that of the first worker if the number of workers has changed.
     """
 
     sender = Sender.COORDINATOR
@@ -60,9 +60,9 @@ class Recovered(ControlMessage):
     path: str
     refusal: str
     epochs: list[int]
-    skips: list[int]
+    num_repeated: list[int]
     first_loader: int
-    body: bytes
+    script_state: bytes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,87 +115,87 @@ class CommitReplica(ControlMessage):
     """Coordinator to every server: an in-memory checkpoint is complete; delete the older ones.
 
     Args:
-        place: its name; empty: delete all in-memory checkpoints.
+        location: its name; empty: delete all in-memory checkpoints.
         index: the content of its index file.
     """
 
     sender = Sender.COORDINATOR
 
-    place: str
+    location: str
     index: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AskEnd(ControlMessage):
+class StopRequest(ControlMessage):
     """Any rank to coordinator: save a checkpoint and exit.
 
     Args:
         rank: world rank of the sender.
-        why: the reason, for the log.
+        reason: the reason, for the log.
     """
 
     rank: int
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AskPlace(ControlMessage):
+class SaveQuery(ControlMessage):
     """Worker to coordinator, before an epoch of the script or at the end of training: is a checkpoint due?
 
     Args:
         rank: world rank of the worker.
         index: number of earlier queries from this worker; all workers make the same sequence of queries.
         num_steps: optimizer steps that the script has made.
-        over: training has ended, and the worker has all its pull responses.
+        is_final: training has ended, and the worker has all its pull responses.
     """
 
     rank: int
     index: int
     num_steps: int
-    over: bool = False
+    is_final: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Place(ControlMessage):
+class SaveDecision(ControlMessage):
     """Coordinator to worker: whether to save a checkpoint now.
 
     Args:
         path: where to save it; empty: do not save.
-        ends: the job exits afterwards.
+        exits: the job exits afterwards.
     """
 
     sender = Sender.COORDINATOR
 
     path: str
-    ends: bool = False
+    exits: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Saved(ControlMessage):
+class SaveResult(ControlMessage):
     """Coordinator to worker: the outcome of a checkpoint that the workers wait for.
 
     Args:
-        place: where the workers saved it; empty: no save was started.
+        location: where the workers saved it; empty: no save was started.
         path: its final path; empty: there is no checkpoint.
         problem: why it failed; empty without a path: it is retried at a later batch.
     """
 
     sender = Sender.COORDINATOR
 
-    place: str
+    location: str
     path: str
     problem: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Paused(ControlMessage):
+class WorkerPaused(ControlMessage):
     """Worker to every server: its group has no push in flight, and sends none until the server replies.
 
     The coordinator sends it on behalf of a worker that will not reach the batch at which the others save.
 
     Args:
         rank: world rank of the worker.
-        place: where the checkpoint is saved.
+        location: where the checkpoint is saved.
         skips: the worker is in the middle of a step or absent, so this checkpoint is skipped.
         body: error-feedback residuals of the server's shards and, for the first server, the worker's script state.
     """
@@ -203,19 +203,19 @@ class Paused(ControlMessage):
     sender = Sender.RANK_OR_SERVER
 
     rank: int
-    place: str
+    location: str
     skips: bool
     body: bytes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Held(ControlMessage):
+class SnapshotStarted(ControlMessage):
     """Server to every worker: the server's snapshot is fixed, and training may continue."""
 
     sender = Sender.SERVER
 
     server: int
-    place: str
+    location: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -225,7 +225,7 @@ class FileWritten(ControlMessage):
     Args:
         server: index of the server that wrote it.
         owner: index of the server whose state it holds; for a replica, it differs from ``server``.
-        place: where the checkpoint is saved.
+        location: where the checkpoint is saved.
         problem: why the write failed.
         name: name of the file; empty: the checkpoint was skipped, or the write failed.
         num_bytes: size of the file.
@@ -236,7 +236,7 @@ class FileWritten(ControlMessage):
 
     server: int
     owner: int
-    place: str
+    location: str
     problem: str = ""
     name: str = ""
     num_bytes: int = 0

@@ -26,7 +26,7 @@ from hpcps.checkpoint.hdf5_file import read_file
 from hpcps.core.plan import Piece, Route, Shard, TensorSpec
 from hpcps.errors import StorageError
 
-__all__ = ["Saved", "SavedShard", "copy_shard", "tensor_mismatches"]
+__all__ = ["CheckpointReader", "SavedShard", "copy_shard", "tensor_mismatches"]
 
 Array: TypeAlias = npt.NDArray[Any]
 
@@ -37,18 +37,18 @@ class SavedShard:
 
     Args:
         values: the parameters.
-        memory: the optimizer state, by ``<piece>/<name>``.
+        optimizer_state: the optimizer state, by ``<piece>/<name>``.
         residual_sum: the sum of all its error-feedback residuals.
         residuals: those of the two-hop exchange, by ``residual/<name>``.
     """
 
     values: Array
-    memory: dict[str, Array]
+    optimizer_state: dict[str, Array]
     residual_sum: Array
     residuals: dict[str, Array] = field(default_factory=dict)
 
 
-class Saved:
+class CheckpointReader:
     """Reads a checkpoint. Each file is read whole, and at most once.
 
     Args:
@@ -72,9 +72,9 @@ class Saved:
                 self._pieces.setdefault((spec.part, spec.name), []).append((shard, index, piece))
 
     @property
-    def about(self) -> dict[str, Any]:
+    def metadata(self) -> dict[str, Any]:
         """The metadata in the index."""
-        return self._checkpoint.about
+        return self._checkpoint.metadata
 
     def arrays(self, server: int) -> dict[str, Array]:
         """All arrays in one server's file.
@@ -112,7 +112,9 @@ class Saved:
             StorageError: a file that holds part of it is damaged.
         """
         found = SavedShard(
-            values=np.empty(shard.numel, shard.dtype), memory={}, residual_sum=np.zeros(shard.numel, shard.dtype)
+            values=np.empty(shard.numel, shard.dtype),
+            optimizer_state={},
+            residual_sum=np.zeros(shard.numel, shard.dtype),
         )
         for index, piece in enumerate(shard.pieces):
             spec = tensors[piece.tensor]
@@ -124,7 +126,7 @@ class Saved:
                     self._copy_overlap(found, old, old_index, source, index=index, piece=piece, target=target)
         return found
 
-    def whole(self) -> Iterator[tuple[Shard, SavedShard]]:
+    def per_tensor(self) -> Iterator[tuple[Shard, SavedShard]]:
         """The state of each tensor, as a shard of its own.
 
         Raises:
@@ -149,12 +151,12 @@ class Saved:
                 found.residual_sum[target] += array[source]
                 found.residuals.setdefault(word, np.zeros_like(found.residual_sum))[target] = array[source]
             elif kind == "memory" and self._saved_arrays(old)[f"marks/{name}"][old_index]:
-                whole = found.memory.setdefault(f"{index}/{name}", np.zeros(piece.numel, array.dtype))
+                whole = found.optimizer_state.setdefault(f"{index}/{name}", np.zeros(piece.numel, array.dtype))
                 whole[target.start - piece.offset : target.stop - piece.offset] = array[source]
             elif kind == "counts" and not np.isnan(array[old_index]):
-                found.memory[f"{index}/{name}"] = np.array(array[old_index])
+                found.optimizer_state[f"{index}/{name}"] = np.array(array[old_index])
             elif kind == "other" and name.startswith(f"{old_index}/"):
-                found.memory[f"{index}/{name.partition('/')[2]}"] = np.array(array)
+                found.optimizer_state[f"{index}/{name.partition('/')[2]}"] = np.array(array)
 
     def _saved_arrays(self, old: Shard) -> dict[str, Array]:
         """The arrays of a saved shard, by their names under ``shards/<key>/``."""

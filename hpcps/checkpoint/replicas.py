@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 
 from hpcps.checkpoint.directory import write_index
-from hpcps.checkpoint.hdf5_file import FileFacts
+from hpcps.checkpoint.hdf5_file import FileInfo
 from hpcps.checkpoint.messages import CommitReplica, FileWritten, GatherReplicas
 from hpcps.comm.channel import BulkMessage, Bytes, Channel
 from hpcps.server.bulk_messages import FileTransfer, pack_file, unpack_file
@@ -94,7 +94,7 @@ class ReplicaStore:
             return str(error)
         return ""
 
-    def replicate(self, place: str, facts: FileFacts) -> None:
+    def replicate(self, place: str, facts: FileInfo) -> None:
         """Send this server's written file to the replica holders, unless it belongs to a checkpoint on disk."""
         for server in self._holders if not Path(place).is_absolute() else ():
             head = pack_file(FileTransfer(server=self._server, place=place, facts=facts))
@@ -117,7 +117,7 @@ class ReplicaStore:
             FileWritten(
                 server=self._server,
                 owner=each.server,
-                place=each.place,
+                location=each.place,
                 problem=write_problem(future),
                 **asdict(each.facts),
             )
@@ -127,12 +127,12 @@ class ReplicaStore:
     def commit(self, message: CommitReplica) -> None:
         """Delete the older in-memory checkpoints, then write the index of the new one, if there is one."""
         for folder in {*self._old, *_glob(self.folder(""), "*")}:
-            if folder.name != message.place:
+            if folder.name != message.location:
                 shutil.rmtree(folder, ignore_errors=True)
         self._old = []
-        if message.place:
+        if message.location:
             with contextlib.suppress(OSError):  # the previous one is deleted, so the next one may fit
-                write_index(self.folder(message.place), message.index)
+                write_index(self.folder(message.location), message.index)
 
     def close(self, *, delete: bool) -> None:
         """Wait for running writes, and remove empty directories.
@@ -143,7 +143,7 @@ class ReplicaStore:
         self._executor.shutdown(cancel_futures=True)
         if self._root is not None:
             if delete:
-                self.commit(CommitReplica(place="", index=""))
+                self.commit(CommitReplica(location="", index=""))
             for folder in (*_glob(self._root, "server-*"), self._root):
                 with contextlib.suppress(OSError):
                     folder.rmdir()

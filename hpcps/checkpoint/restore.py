@@ -7,58 +7,60 @@ from pathlib import Path
 from hpcps.checkpoint.directory import read_checkpoint
 from hpcps.checkpoint.hdf5_file import read_file
 from hpcps.checkpoint.index import JobDescription
-from hpcps.checkpoint.messages import Recovered
-from hpcps.checkpoint.reader import Saved
+from hpcps.checkpoint.messages import ResumeReply
+from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.errors import ConfigError, StorageError
 from hpcps.protocol.plan_wire import route_from_json, tensors_from_json
 
-__all__ = ["is_damaged", "open_for_job", "open_saved", "resume_replies"]
+__all__ = ["is_damaged", "open_for_job", "open_checkpoint", "resume_replies"]
 
 _MAX_LISTED = 5
 """Mismatches that an error message lists."""
 
 
-def open_saved(path: Path) -> Saved:
+def open_checkpoint(path: Path) -> CheckpointReader:
     """Open a checkpoint for reading.
 
     Raises:
         StorageError: its index is damaged.
     """
     checkpoint = read_checkpoint(path)
-    about = checkpoint.about
-    return Saved(checkpoint, route=route_from_json(about["route"]), tensors=tensors_from_json(about["tensors"]))
+    about = checkpoint.metadata
+    return CheckpointReader(
+        checkpoint, route=route_from_json(about["route"]), tensors=tensors_from_json(about["tensors"])
+    )
 
 
-def open_for_job(path: Path, job: JobDescription) -> Saved:
+def open_for_job(path: Path, job: JobDescription) -> CheckpointReader:
     """Open a checkpoint that a job is to resume from.
 
     Raises:
         ConfigError: it belongs to another job, or has another format.
         StorageError: its index or the first server's file is unreadable.
     """
-    wrong = job.mismatches(read_checkpoint(path).about)
+    wrong = job.mismatches(read_checkpoint(path).metadata)
     if wrong:
         more = f" and {len(wrong) - _MAX_LISTED} more" if len(wrong) > _MAX_LISTED else ""
         raise ConfigError(
             f"cannot resume from {path}: it belongs to another job: {', '.join(wrong[:_MAX_LISTED])}{more};"
             " build the model and optimizer as when it was saved, or use another directory"
         )
-    reader = open_saved(path)
+    reader = open_checkpoint(path)
     reader.arrays(0)  # holds the workers' script state
     return reader
 
 
-def resume_replies(path: Path, reader: Saved, *, num_workers: int) -> list[Recovered]:
+def resume_replies(path: Path, reader: CheckpointReader, *, num_workers: int) -> list[ResumeReply]:
     """The reply to each worker. If the number of workers has changed, all get the first worker's script state."""
-    about, arrays = reader.about, reader.arrays(0)
+    about, arrays = reader.metadata, reader.arrays(0)
     return [
-        Recovered(
+        ResumeReply(
             path=str(path),
             refusal="",
             epochs=[loader[0] for loader in about["loaders"]],
-            skips=[loader[3] for loader in about["loaders"]],
+            num_repeated=[loader[3] for loader in about["loaders"]],
             first_loader=about["first_loader"],
-            body=arrays[f"workers/{index if about['num_workers'] == num_workers else 0}"].tobytes(),
+            script_state=arrays[f"workers/{index if about['num_workers'] == num_workers else 0}"].tobytes(),
         )
         for index in range(num_workers)
     ]

@@ -16,14 +16,14 @@ import torch
 from hpcps.checkpoint.client import CheckpointClient
 from hpcps.checkpoint.export import describe_modules
 from hpcps.checkpoint.rng_state import RngState
-from hpcps.checkpoint.serialization import pack_tree, unpack_tree
 from hpcps.checkpoint.update_state import restore_update, save_update
 from hpcps.errors import ConfigError
 from hpcps.torch.hooks import StepHooks
 from hpcps.torch.rng import WorkerRng
+from hpcps.torch.serialization import pack_tree, unpack_tree
 from hpcps.torch.steps import Steps
 from hpcps.torch.trained_model import TrainedModel
-from hpcps.worker.path_trials import keep_reductions
+from hpcps.worker.path_trials import restore_reductions
 
 __all__ = ["ScriptState", "SnapshotHooks"]
 
@@ -90,8 +90,8 @@ class ScriptState(StepHooks):
         saved, steps, client = unpack_tree(data), self._steps, self._worker.client
         self._check(saved)
         if saved.get("num_workers") == self._worker.num_workers:
-            keep_reductions(client, saved.get("reductions", {}))
-            client.links.keep(saved.get("racks", {}))
+            restore_reductions(client, saved.get("reductions", {}))
+            client.links.restore(saved.get("racks", {}))
         if saved.get("lacks_memory"):
             steps.site.assume_low_memory(steps.gradients)
         self._restore_late_params(saved)

@@ -27,7 +27,7 @@ class Interrupts:
         self._records = True
         self._previous: dict[int, signal._HANDLER] = {}
 
-    def watch(self) -> None:
+    def install(self) -> None:
         """Install the handlers, except for signals that the script or its caller handles or ignores."""
         if threading.current_thread() is not threading.main_thread() or self._previous:
             return
@@ -36,11 +36,11 @@ class Interrupts:
             if signal.getsignal(number) == usual.get(number, signal.SIG_DFL):
                 self._previous[number] = signal.signal(number, self._handle)
 
-    def forget(self) -> None:
+    def discard(self) -> None:
         """Discard signals from now on: the job is ending for another reason, and its launcher will send some."""
         self.name, self._records = "", False
 
-    def leave(self) -> None:
+    def restore(self) -> None:
         """Restore the previous handlers and re-raise a pending signal, because no further step will act on it."""
         if threading.current_thread() is threading.main_thread():
             for number, handler in self._previous.items():

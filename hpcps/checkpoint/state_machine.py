@@ -29,11 +29,11 @@ from hpcps.checkpoint.messages import (
     GatherReplicas,
     LoadCheckpoint,
     LoadResult,
-    Paused,
-    Place,
-    Recover,
-    Recovered,
-    Saved,
+    ResumeReply,
+    ResumeRequest,
+    SaveDecision,
+    SaveResult,
+    WorkerPaused,
 )
 from hpcps.checkpoint.schedule import Schedule
 from hpcps.coordinator.position import Position
@@ -41,8 +41,8 @@ from hpcps.protocol.control_base import ControlMessage
 
 __all__ = ["CheckpointStateMachine", "Phase", "SafePoint"]
 
-_NO_SAVE = Place(path="")
-_DROP_REPLICAS = do.SendToServers(CommitReplica(place="", index=""))
+_NO_SAVE = SaveDecision(path="")
+_DROP_REPLICAS = do.SendToServers(CommitReplica(location="", index=""))
 
 
 class Phase(enum.Enum):
@@ -137,12 +137,12 @@ class CheckpointStateMachine:
         """Loader and epoch of the last batch that a checkpoint preceded."""
         self._problem = ""
         """Why the last checkpoint failed; empty: it succeeded or is in progress."""
-        self._result: Saved | None = None
+        self._result: SaveResult | None = None
         """The result of an awaited checkpoint, until the next poll sends it."""
         self._stopping = False
         self._finished: set[int] = set()
         """Workers that have ended training and wait for the final checkpoint."""
-        self._epoch_decisions: dict[int, Place] = {}
+        self._epoch_decisions: dict[int, SaveDecision] = {}
         """By index of the query that all workers make between two epochs."""
 
     @property
@@ -157,7 +157,7 @@ class CheckpointStateMachine:
 
     # --- resume ------------------------------------------------------------------------------------
 
-    def on_resume_request(self, message: Recover) -> list[Action]:
+    def on_resume_request(self, message: ResumeRequest) -> list[Action]:
         """A worker asks to resume; the last one starts the procedure."""
         self._requested.add(message.rank)
         if len(self._requested) < len(self._workers):
@@ -165,7 +165,7 @@ class CheckpointStateMachine:
         self._requested.clear()
         self._schedule.set_interval(every_steps=message.every_steps, every_s=message.every_s)
         self.phase = Phase.OPENING
-        return [do.OpenDirectory(message.folder, message.keep)]
+        return [do.OpenDirectory(message.directory, message.keep)]
 
     def on_opened(self, directory: str, *, memory_dir: str, now_s: float) -> list[Action]:
         """The directory is locked. ``memory_dir`` names the job's in-memory checkpoints; empty: it has none."""
@@ -227,7 +227,9 @@ class CheckpointStateMachine:
     def on_refused(self, refusal: str) -> list[Action]:
         """The job cannot resume; the workers raise this text."""
         self.phase = Phase.IDLE if self.directory else Phase.OFF
-        return self._to_workers(Recovered(path="", refusal=refusal, epochs=[], skips=[], first_loader=0, body=b""))
+        return self._to_workers(
+            ResumeReply(path="", refusal=refusal, epochs=[], num_repeated=[], first_loader=0, script_state=b"")
+        )
 
     def _try_candidate(self) -> list[Action]:
         if self._candidates:
@@ -285,7 +287,7 @@ class CheckpointStateMachine:
         if not save.in_memory:
             self._schedule.restart(save.point.num_batches, now_s)
         save.location, save.began_s = location, now_s
-        self.phase, self._problem, self.decision = Phase.WRITING, "", Place(path=location, ends=stops)
+        self.phase, self._problem, self.decision = Phase.WRITING, "", SaveDecision(path=location, exits=stops)
         self._saved_pass = save.point.in_pass or self._saved_pass
         return []
 
@@ -313,12 +315,12 @@ class CheckpointStateMachine:
             return []
         new = [rank for rank in ranks if rank not in save.absent]
         save.absent.update(new)
-        return [do.SendToServers(Paused(rank=rank, place=save.location, skips=True, body=b"")) for rank in new]
+        return [do.SendToServers(WorkerPaused(rank=rank, location=save.location, skips=True, body=b"")) for rank in new]
 
     def on_file_written(self, message: FileWritten, *, now_s: float) -> list[Action]:
         """A server has written, skipped or failed to write a file."""
         save = self._save
-        if save is None or message.place != save.location:
+        if save is None or message.location != save.location:
             return []
         save.problem = save.problem or message.problem
         if message.owner == message.server:
@@ -360,14 +362,14 @@ class CheckpointStateMachine:
         return self._to_workers(result) if result is not None else []
 
     def _stop_without_save(self, path: str) -> list[Action]:
-        self.decision = Place(path="", ends=True)
-        return self._to_workers(Saved(place="", path=path, problem=self._problem))
+        self.decision = SaveDecision(path="", exits=True)
+        return self._to_workers(SaveResult(location="", path=path, problem=self._problem))
 
     def _end(self, save: _Save, path: str, now_s: float) -> list[Action]:
         """Return to IDLE; an empty path means that the checkpoint was skipped or failed."""
         self.phase, self._save = Phase.IDLE, None
         if save.awaited:
-            self._result = Saved(place=save.location, path=path, problem=self._problem)
+            self._result = SaveResult(location=save.location, path=path, problem=self._problem)
             self._stopping = self._stopping and not path
         if save.in_memory:
             self._schedule.note_replica(now_s - save.began_s, now_s, failed=bool(save.problem))

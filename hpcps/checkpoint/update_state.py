@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from hpcps.checkpoint.shard_upload import RESIDUAL, VALUES
+from hpcps.protocol.shard_upload import RESIDUAL, VALUES
 from hpcps.torch.chunk_reducer import Residuals
 from hpcps.torch.server_update import ServerUpdate
 from hpcps.torch.state_transfer import StateTransfer
@@ -57,10 +57,10 @@ def restore_update(steps: Steps, saved: Mapping[str, Any]) -> None:
         return
     assert isinstance(update, ServerUpdate)
     for shard in client.route.shards:
-        if client.owns(shard.key) and client.compression.may_owe(shard):
+        if client.owns(shard.key) and client.compression.may_have_residual(shard):
             residual = download_shard(client, shard).get("owed")
             if residual is not None:
-                client.compression.owe(shard, residual)
+                client.compression.set_residual(shard, residual)
     update.refresh()
 
 

@@ -15,12 +15,12 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import asdict
 from pathlib import Path
 
-from hpcps.checkpoint.hdf5_file import FileFacts, write_file
+from hpcps.checkpoint.hdf5_file import FileInfo, write_file
 from hpcps.checkpoint.hooks import SnapshotHook
-from hpcps.checkpoint.messages import FileWritten, Held, Paused
-from hpcps.checkpoint.reader import Saved, SavedShard
+from hpcps.checkpoint.messages import FileWritten, SnapshotStarted, WorkerPaused
+from hpcps.checkpoint.reader import CheckpointReader, SavedShard
 from hpcps.checkpoint.replicas import ReplicaStore, write_problem
-from hpcps.checkpoint.restore import open_saved
+from hpcps.checkpoint.restore import open_checkpoint
 from hpcps.checkpoint.snapshot import Snapshot
 from hpcps.comm.channel import Array, Channel
 from hpcps.errors import StorageError
@@ -68,7 +68,7 @@ class CheckpointWriter:
         self._store = parts.store
         self._replicas = replicas
         self._hooks = hooks
-        self._paused: dict[str, dict[int, Paused]] = {}
+        self._paused: dict[str, dict[int, WorkerPaused]] = {}
         """The workers that have paused, by checkpoint location."""
         self._recent: deque[str] = deque(maxlen=_NUM_RECENT)
         """Locations of the last checkpoints for which all workers were accounted for."""
@@ -78,7 +78,7 @@ class CheckpointWriter:
         self._pending: tuple[str, dict[str, Array]] | None = None
         """While the snapshot is copied: its location, and the workers' arrays."""
         self._executor = ThreadPoolExecutor(1, "hpcps-checkpoint", os.nice, (_NICE,))  # affects only that thread
-        self._writing: tuple[str, Future[FileFacts]] | None = None
+        self._writing: tuple[str, Future[FileInfo]] | None = None
         self.failed = False
 
     @property
@@ -99,31 +99,31 @@ class CheckpointWriter:
         """Wait for the file that is being written."""
         self._executor.shutdown(cancel_futures=True)
 
-    def on_paused(self, message: Paused) -> FileWritten | None:
+    def on_paused(self, message: WorkerPaused) -> FileWritten | None:
         """Begin the snapshot once all workers have paused. Returns the report of a skipped or failed checkpoint."""
-        reply = encode_control(Held(server=self._server, place=message.place))
-        if message.place in self._recent:
+        reply = encode_control(SnapshotStarted(server=self._server, location=message.location))
+        if message.location in self._recent:
             self._channel.send(message.rank, reply)
             return None
-        paused = self._paused.setdefault(message.place, {})
+        paused = self._paused.setdefault(message.location, {})
         paused.setdefault(message.rank, message)
         if len(paused) < len(self._workers):
             return None
-        del self._paused[message.place]
-        self._recent.append(message.place)
+        del self._paused[message.location]
+        self._recent.append(message.location)
         for rank in self._workers:
             self._channel.send(rank, reply)
         if any(each.skips for each in paused.values()):
             for key in self._store.keys:
                 self._store.take_residuals(key)
-            return self._report(message.place)
+            return self._report(message.location)
         self._preallocates = False
         try:
             self._snapshot.begin()
         except OSError as error:
             self.failed = True
-            return self._report(message.place, problem=error.strerror or str(error))
-        self._pending = message.place, _merge_worker_arrays(paused)
+            return self._report(message.location, problem=error.strerror or str(error))
+        self._pending = message.location, _merge_worker_arrays(paused)
         while self._snapshot.copying and self._channel.shares_memory:  # the script may modify the shared parameters
             self._snapshot.copy_next()
         return None
@@ -150,10 +150,10 @@ class CheckpointWriter:
         self._replicas.replicate(location, facts)
         return self._report(location, facts)
 
-    def read(self, path: Path, saved: Saved | None = None) -> str:
+    def read(self, path: Path, saved: CheckpointReader | None = None) -> str:
         """Read this server's state from a checkpoint, without applying it. Returns the problem; empty: success."""
         try:
-            saved = saved or open_saved(path)
+            saved = saved or open_checkpoint(path)
             for hook in self._hooks:
                 hook.read_checkpoint(saved)
             store, tensors = self._store, self._parts.tensors
@@ -169,14 +169,14 @@ class CheckpointWriter:
         loaded, self._loaded = self._loaded, {}
         for key, shard in loaded.items():
             residuals, version = {"owed": shard.residual_sum, **shard.residuals}, self._parts.protocol.renew(key)
-            self._store.resume_from(key, shard.values, shard.memory, residuals=residuals, version=version)
+            self._store.resume_from(key, shard.values, shard.optimizer_state, residuals=residuals, version=version)
 
-    def _report(self, location: str, facts: FileFacts | None = None, *, problem: str = "") -> FileWritten:
+    def _report(self, location: str, facts: FileInfo | None = None, *, problem: str = "") -> FileWritten:
         fields = asdict(facts) if facts is not None else {}
-        return FileWritten(server=self._server, owner=self._server, place=location, problem=problem, **fields)
+        return FileWritten(server=self._server, owner=self._server, location=location, problem=problem, **fields)
 
 
-def _merge_worker_arrays(paused: Mapping[int, Paused]) -> dict[str, Array]:
+def _merge_worker_arrays(paused: Mapping[int, WorkerPaused]) -> dict[str, Array]:
     """The workers' error-feedback residuals, summed per shard in rank order, and each worker's script state."""
     merged: dict[str, Array] = {}
     for _, message in sorted(paused.items()):
@@ -185,6 +185,6 @@ def _merge_worker_arrays(paused: Mapping[int, Paused]) -> dict[str, Array]:
     return merged
 
 
-def _write(path: Path, arrays: dict[str, Array]) -> FileFacts:
+def _write(path: Path, arrays: dict[str, Array]) -> FileInfo:
     path.parent.mkdir(parents=True, exist_ok=True)
     return write_file(path, arrays)

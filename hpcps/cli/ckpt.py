@@ -73,7 +73,7 @@ def _list(options: argparse.Namespace) -> int:
             elif faults or path.suffix == ".damaged":
                 state = f"damaged: {faults[0] if faults else 'a job could not read it'}"
             else:
-                state = f"{_describe(read_checkpoint(path).about)}  intact (quick check)"
+                state = f"{_describe(read_checkpoint(path).metadata)}  intact (quick check)"
         except (OSError, StorageError):
             continue  # the job has deleted it in the meantime
         print(f"{path.name:<23}  {when}  {format_bytes(num_bytes):>10}  {state}")
@@ -104,29 +104,29 @@ def _export(options: argparse.Namespace) -> int:
     if not out.parent.is_dir():
         raise StorageError(f"cannot export to {out}: directory {out.parent} does not exist; create it")
     from hpcps.checkpoint.directory import find_checkpoints
-    from hpcps.checkpoint.export import join_states, put_tables, write_states
-    from hpcps.checkpoint.restore import open_saved
+    from hpcps.checkpoint.export import insert_tables, join_states, write_states
+    from hpcps.checkpoint.restore import open_checkpoint
     from hpcps.core.host_memory import free_memory
     from hpcps.embedding.modules import ANY_ID
 
     found = find_checkpoints(options.path)
     path = next((each for each in found if each.suffix not in (".partial", ".damaged")), found[0])
-    saved = open_saved(path)
-    tensors, states = zip(*saved.whole(), strict=True)
+    saved = open_checkpoint(path)
+    tensors, states = zip(*saved.per_tensor(), strict=True)
     models, optimizers = join_states(
         saved.arrays(0)["workers/0"].tobytes(),
         tensors=tensors,
         values=[state.values for state in states],
-        memories={tensor.key: state.memory for tensor, state in zip(tensors, states, strict=True)},
+        memories={tensor.key: state.optimizer_state for tensor, state in zip(tensors, states, strict=True)},
     )
-    sizes, whole = saved.about.get("tables", []), not options.trained_rows
+    sizes, whole = saved.metadata.get("tables", []), not options.trained_rows
     num_bytes, free_bytes = sum(4 * num_rows * dim for _, num_rows, dim in sizes if num_rows < ANY_ID), free_memory()
     if whole and 0 < free_bytes < num_bytes:
         raise StorageError(
             f"cannot export {path}: its embedding tables take {format_bytes(num_bytes)}, this host has"
             f" {format_bytes(free_bytes)}; use --trained-rows, or a larger host"
         )
-    put_tables(models, sizes, saved.tables(), whole=whole)
+    insert_tables(models, sizes, saved.tables(), whole=whole)
     write_states(out, models, optimizers)
     print(f"{out}: {'the model' if out.suffix == '.safetensors' else 'model and optimizer'} of {path}")
     return 0

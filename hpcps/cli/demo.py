@@ -144,14 +144,14 @@ def _table(results: Mapping[str, Result], speeds: Sequence[float]) -> str:
 
 def _write_report(directory: Path) -> str:
     """Write the report of the sync run; returns a line that says where it is, or how to get it."""
-    from hpcps.telemetry.figures import Judged
+    from hpcps.telemetry.figures import DiagnosedRun
     from hpcps.telemetry.reader import read_run
     from hpcps.telemetry.report import make_page
-    from hpcps.telemetry.summary import judge
+    from hpcps.telemetry.summary import diagnose
 
     run, path = read_run(directory / "sync"), directory / "report.html"
     try:
-        write_private(path, make_page([Judged(name="sync", run=run, verdict=judge(run))]))
+        write_private(path, make_page([DiagnosedRun(name="sync", run=run, diagnosis=diagnose(run))]))
     except HpcpsError as error:
         return f"No report: {error}; then run hpcps report {run.folder}"
     return f"Report: {path}"

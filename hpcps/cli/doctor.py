@@ -161,8 +161,8 @@ def _examine(environ: Mapping[str, str], *, launcher: str) -> RankHealth:
         "HDF5": query("software", "h5py", "checkpoint.hdf5_file", "hdf5_version", ""),
         "driver": probes.driver_version(),
     }
-    if native.why_not():
-        errors.append(("kernels", native.why_not()))
+    if native.fallback_reason():
+        errors.append(("kernels", native.fallback_reason()))
     return RankHealth(
         host=socket.gethostname(),
         launcher=launcher,

@@ -127,10 +127,10 @@ def _requeue_defaults(request: Request, environ: Mapping[str, str]) -> list[str]
 
 def _newest(request: Request) -> list[Path]:
     """The newest checkpoint, if there is one."""
-    from hpcps.checkpoint.directory import Checkpoints  # imported late, because it loads numpy
+    from hpcps.checkpoint.directory import CheckpointDirectory  # imported late, because it loads numpy
 
     directory = request.resolved.config.checkpoint.dir
-    return Checkpoints(Path(directory)).newest_first()[:1] if directory else []
+    return CheckpointDirectory(Path(directory)).newest_first()[:1] if directory else []
 
 
 def _requeue(environ: Mapping[str, str], what: str) -> None:

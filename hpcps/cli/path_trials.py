@@ -23,7 +23,7 @@ def try_paths(world: World, config: RunConfig) -> list[PathEvent]:
     from hpcps.comm.channel import Control
     from hpcps.comm.start import open_channel
     from hpcps.core.events import PathEvent
-    from hpcps.protocol.control import Decided, Done
+    from hpcps.protocol.control import DecisionReport, Done
     from hpcps.protocol.control_wire import decode_control
     from hpcps.runtime.bootstrap import place_roles
     from hpcps.telemetry.event_log import EventLog
@@ -44,7 +44,9 @@ def try_paths(world: World, config: RunConfig) -> list[PathEvent]:
     while num_working:  # as in a job, the workers report each choice to the first server
         channel.wait(lambda: channel.num_events > 0, "the trials of the workers")
         messages = [decode_control(each.data) for each in channel.take() if isinstance(each, Control)]
-        events += [each.event for each in messages if isinstance(each, Decided) and isinstance(each.event, PathEvent)]
+        events += [
+            each.event for each in messages if isinstance(each, DecisionReport) and isinstance(each.event, PathEvent)
+        ]
         num_working -= sum(isinstance(each, Done) for each in messages)
     channel.close()
     return events

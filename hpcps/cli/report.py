@@ -8,13 +8,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hpcps.cli.output import write_private
-from hpcps.telemetry.config import USUAL_DIR
+from hpcps.telemetry.config import DEFAULT_DIR
 
 __all__ = ["main", "make_parser"]
 
 _HEAD = rb'<!doctype html><html lang=en><head><meta charset="utf-8"><meta name="viewport" content="width=device-width">'
 
-MOST_STEPS = 10_000
+MAX_STEPS = 10_000
 """Steps to read per rank; more would not change any median or plot."""
 
 
@@ -30,7 +30,7 @@ def make_parser() -> argparse.ArgumentParser:
         metavar="RUN",
         nargs="*",
         type=Path,
-        default=[Path(USUAL_DIR)],
+        default=[Path(DEFAULT_DIR)],
         help="the run's --log-dir; give two to compare them",
     )
     parser.add_argument("--out", metavar="FILE", type=Path, help="output file; default: report.html in the first RUN")
@@ -49,21 +49,23 @@ def main(arguments: Sequence[str]) -> int:
     if len(options.runs) > 2:
         parser.error(f"cannot compare {len(options.runs)} runs: need one or two; leave some out")
     from hpcps.telemetry.reader import read_run
-    from hpcps.telemetry.summary import judge
+    from hpcps.telemetry.summary import diagnose
 
-    runs = [read_run(folder, most_steps=MOST_STEPS) for folder in options.runs]
-    diagnoses = [judge(run) for run in runs]
+    runs = [read_run(folder, most_steps=MAX_STEPS) for folder in options.runs]
+    diagnoses = [diagnose(run) for run in runs]
     if options.json:
-        found = [{"run": str(run.folder), **each.described()} for run, each in zip(runs, diagnoses, strict=True)]
+        found = [{"run": str(run.folder), **each.as_dict()} for run, each in zip(runs, diagnoses, strict=True)]
         print(json.dumps(found, indent=2))
         return 0
-    from hpcps.telemetry.figures import Judged
+    from hpcps.telemetry.figures import DiagnosedRun
     from hpcps.telemetry.report import make_page, make_text
 
     names = [folder.resolve().name for folder in options.runs]
     if len(set(names)) < len(names):
         names = [str(folder) for folder in options.runs]
-    judged = [Judged(name=name, run=run, verdict=each) for name, run, each in zip(names, runs, diagnoses, strict=True)]
+    judged = [
+        DiagnosedRun(name=name, run=run, diagnosis=each) for name, run, each in zip(names, runs, diagnoses, strict=True)
+    ]
     path = options.out or options.runs[0] / "report.html"
     try:
         write_private(path, make_page(judged), replaces=b"" if options.out else _HEAD)

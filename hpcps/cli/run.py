@@ -63,7 +63,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     if request.resolved.config.checkpoint.dir:
         from hpcps.checkpoint.signals import interrupts
 
-        interrupts.watch()
+        interrupts.install()
     _execute(request.program)
     return 0
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hpcps.errors import NotBuiltError
-from hpcps.telemetry.config import USUAL_DIR
+from hpcps.telemetry.config import DEFAULT_DIR
 
 __all__ = ["main", "make_parser"]
 
@@ -22,7 +22,12 @@ def make_parser() -> argparse.ArgumentParser:
         allow_abbrev=False,
     )
     parser.add_argument(
-        "run", metavar="RUN", type=Path, nargs="?", default=USUAL_DIR, help=f"the run's --log-dir; default: {USUAL_DIR}"
+        "run",
+        metavar="RUN",
+        type=Path,
+        nargs="?",
+        default=DEFAULT_DIR,
+        help=f"the run's --log-dir; default: {DEFAULT_DIR}",
     )
     parser.add_argument("--once", action="store_true", help="print one snapshot and exit; default without a terminal")
     return parser
@@ -38,16 +43,17 @@ def main(arguments: Sequence[str]) -> int:
     from hpcps.telemetry.reader import RunReader
 
     try:
-        from hpcps.telemetry.top import Top, View, as_text, look
+        from hpcps.telemetry.top import Top, View, as_text, read_view
     except ImportError as error:
         raise NotBuiltError(f"cannot show a run: {error}, need textual; run pip install textual") from error
     reader = RunReader(options.run)
     if options.once or not (sys.stdout.isatty() and sys.stdin.isatty()):
-        print(as_text(look(reader)).encode(sys.stdout.encoding, "replace").decode(sys.stdout.encoding))
+        print(as_text(read_view(reader)).encode(sys.stdout.encoding, "replace").decode(sys.stdout.encoding))
         return 0
     has_begun = any(options.run.glob("events-r*.jsonl"))
     top = Top(
-        reader, look(reader) if has_begun else View(title=str(options.run), verdict="waiting for a job to log here")
+        reader,
+        read_view(reader) if has_begun else View(title=str(options.run), diagnosis="waiting for a job to log here"),
     )
     top.run(mouse=False)
     return top.return_code or 0

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from hpcps.cli.output import write_private
 from hpcps.core.units import format_seconds
 from hpcps.errors import DataError
-from hpcps.telemetry.config import USUAL_DIR
+from hpcps.telemetry.config import DEFAULT_DIR
 
 if TYPE_CHECKING:
     from hpcps.telemetry.reader import RunEvents, RunReader
@@ -33,7 +33,12 @@ def make_parser() -> argparse.ArgumentParser:
         allow_abbrev=False,
     )
     parser.add_argument(
-        "run", metavar="RUN", type=Path, nargs="?", default=USUAL_DIR, help=f"the run's --log-dir; default: {USUAL_DIR}"
+        "run",
+        metavar="RUN",
+        type=Path,
+        nargs="?",
+        default=DEFAULT_DIR,
+        help=f"the run's --log-dir; default: {DEFAULT_DIR}",
     )
     parser.add_argument("--name", help="use an existing trace, such as step-100 or request-1")
     parser.add_argument("--out", metavar="FILE", type=Path, help="output file; default: trace.json in RUN")

@@ -166,7 +166,7 @@ class Channel(abc.ABC):
     def abort(self, code: int) -> None:
         """Terminate all ranks of the job with an exit code. Returns only if there is no other process."""
 
-    def lose(self) -> None:
+    def mark_rank_lost(self) -> None:
         """Report that another rank has died: current and future waits raise ``RankLost``. Thread-safe."""
         self._fail(RankLost())
 
@@ -233,10 +233,10 @@ class Channel(abc.ABC):
         return 0.0
 
     def reduces_on_device(self, enter: Callable[[Bytes], Any]) -> bool:
-        """Return whether the group's collectives accept device memory. For ``enter`` see `reach_from_device`."""
+        """Return whether the group's collectives accept device memory. For ``enter`` see `gpu_direct_servers`."""
         return False
 
-    def reach_from_device(self, enter: Callable[[Bytes], Any]) -> frozenset[int]:
+    def gpu_direct_servers(self, enter: Callable[[Bytes], Any]) -> frozenset[int]:
         """Return the indices of the servers to which payloads can be sent from device memory. May take seconds.
 
         Args:
@@ -249,7 +249,7 @@ class Channel(abc.ABC):
         """Send a frame to a server (by index). The payload may be reused once the handle is done."""
 
     @abc.abstractmethod
-    def answer(self, worker: int, head: bytes, values: Array) -> RequestHandle:
+    def respond(self, worker: int, head: bytes, values: Array) -> RequestHandle:
         """Send a pull response to a worker (by world rank), which forwards it to its group.
 
         The values may be changed once the handle is done.

@@ -60,7 +60,7 @@ class Hub:
         self.workers: list[int] = []
         """World ranks in ascending order, including those that have closed their channel."""
         self.groups: list[list[int]] = [self.workers]
-        self.turn_server: Callable[[], bool] | None = None
+        self.run_server_once: Callable[[], bool] | None = None
         self._rounds: dict[tuple[object, ...], dict[int, Contribution]] = {}
         self._pipes: dict[tuple[int, int], deque[Callable[[], None]]] = {}
         self._delay_line = _DelayLine(random.Random(faults.seed)) if faults else None

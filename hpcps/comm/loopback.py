@@ -178,7 +178,7 @@ class LoopbackChannel(Channel):
         self._send_queued(queue)
         return handle
 
-    def answer(self, worker: int, head: bytes, values: Array) -> RequestHandle:
+    def respond(self, worker: int, head: bytes, values: Array) -> RequestHandle:
         handle = RequestHandle()
         handle.done = True
         group = next(group for group in self._hub.groups if worker in group)
@@ -208,7 +208,7 @@ class LoopbackChannel(Channel):
         return NO_USE
 
     def wait(self, until: Callable[[], bool], what: str, *, deadline_s: float | None = None) -> None:
-        turn = self._hub.turn_server
+        turn = self._hub.run_server_once
         if turn is None or self._serves:
             super().wait(until, what, deadline_s=deadline_s)
             return

@@ -221,7 +221,7 @@ class MpiChannel(Channel):
         # Open MPI accepts device memory only in blocking reductions
         return not self.world.library.startswith("Open MPI") and self._reads_device(enter)
 
-    def reach_from_device(self, enter: Callable[[Bytes], Any]) -> frozenset[int]:
+    def gpu_direct_servers(self, enter: Callable[[Bytes], Any]) -> frozenset[int]:
         remote = frozenset(index for index, rank in enumerate(self._servers) if rank not in self._local_ranks)
         return remote if remote and self._reads_device(enter) else frozenset()
 
@@ -255,7 +255,7 @@ class MpiChannel(Channel):
         self._throttle(self._up, num_bytes, transmit)
         return handle
 
-    def answer(self, worker: int, head: bytes, values: Array) -> RequestHandle:
+    def respond(self, worker: int, head: bytes, values: Array) -> RequestHandle:
         handle = RequestHandle(self.timeline.begin("answer", to=worker, num_bytes=values.nbytes))
         header, body = _ROOT.pack(-1) + head, values.view(np.uint8)
         self._progress.call(

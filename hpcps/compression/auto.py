@@ -148,7 +148,7 @@ class AutoTuner:
             link, use = self._links[server], self._channel.link_use(server)
             raw_bytes = [state.shard.num_bytes for state in pushed if state.shard.server == server]
             link.raw_bytes.append(sum(raw_bytes) // len(raw_bytes))
-            link.monitor.look(use, number=self._measured_steps, counts=not is_pinned)
+            link.monitor.poll(use, number=self._measured_steps, counts=not is_pinned)
         if not is_pinned:
             self._record_exchange(shards, exchange_s)
             if self._measured_steps % _CHOICE_STEPS == 0 and all(auto.ready for _, auto in shards):

@@ -30,7 +30,7 @@ class DecodeReport:
         self._next_poll = interval_windows
         self._reported: dict[Codec, float] = {}
 
-    def look(self, num_windows: int, totals: Iterable[Accumulator]) -> DecodeCosts | None:
+    def poll(self, num_windows: int, totals: Iterable[Accumulator]) -> DecodeCosts | None:
         """Return the costs to report after ``num_windows`` windows, or None if nothing has changed."""
         if num_windows < self._next_poll:
             return None

@@ -24,13 +24,13 @@ class Task(NamedTuple):
         spec: the codec.
         gradient: device array.
         residual: device array, or None for no error feedback.
-        stays: keep the payload in its own device buffer instead of copying it to the host.
+        keep_on_device: keep the payload in its own device buffer instead of copying it to the host.
     """
 
     spec: CodecSpec
     gradient: Any
     residual: Any
-    stays: bool = False
+    keep_on_device: bool = False
 
 
 class Device(Protocol):

@@ -22,7 +22,7 @@ from hpcps.compression.device import DEVICE_CODECS, Task
 from hpcps.compression.spec import Codec, CodecSpec
 from hpcps.errors import ConfigError
 from hpcps.kernels.gpu import DeviceCodecs, KernelModule, find_module
-from hpcps.torch.arrays import AS_TORCH, DeviceArray
+from hpcps.torch.arrays import AS_TORCH, TensorArray
 from hpcps.torch.devices import accelerator
 from hpcps.worker.client import Array, Bytes
 
@@ -43,22 +43,22 @@ class DeviceMemory:
     def __init__(self, device: torch.device) -> None:
         self._device = device
 
-    def empty(self, shape: int, dtype: Any) -> DeviceArray:
+    def empty(self, shape: int, dtype: Any) -> TensorArray:
         name = np.dtype(dtype).name
-        return DeviceArray(torch.empty(shape, dtype=AS_TORCH[name], device=self._device), name)
+        return TensorArray(torch.empty(shape, dtype=AS_TORCH[name], device=self._device), name)
 
-    def zeros(self, shape: int, dtype: Any) -> DeviceArray:
+    def zeros(self, shape: int, dtype: Any) -> TensorArray:
         array = self.empty(shape, dtype)
         array.fill(0)
         return array
 
-    def asarray(self, a: Array) -> DeviceArray:
+    def asarray(self, a: Array) -> TensorArray:
         array = self.empty(a.size, a.dtype)
         array.tensor.copy_(torch.from_numpy(a.view(np.dtype(f"i{a.itemsize}") if a.dtype.kind == "u" else a.dtype)))
         return array
 
 
-def enter(device: torch.device, data: Array) -> DeviceArray:
+def enter(device: torch.device, data: Array) -> TensorArray:
     """Make a device current in this thread and copy data to it."""
     accelerator(device).set_device(device)
     return DeviceMemory(device).asarray(data)
@@ -82,22 +82,22 @@ class DeviceEncoder:
         self._slots: dict[int, torch.Tensor] = {}
         """Pinned buffers by shard key. A shard's previous push has finished reading when the next one is encoded."""
 
-    def put(self, residual: Array) -> DeviceArray:
+    def put(self, residual: Array) -> TensorArray:
         """Copy a residual to the device."""
-        return DeviceArray(torch.from_numpy(residual).to(self._device))
+        return TensorArray(torch.from_numpy(residual).to(self._device))
 
-    def fetch(self, residual: DeviceArray) -> Array:
+    def fetch(self, residual: TensorArray) -> Array:
         """Copy a residual to the host after all queued work on it."""
         return residual.get()
 
-    def encode(self, tasks: Mapping[int, Task]) -> dict[int, tuple[Bytes | DeviceArray, int]]:
+    def encode(self, tasks: Mapping[int, Task]) -> dict[int, tuple[Bytes | TensorArray, int]]:
         """Return each shard's payload and non-finite count; synchronizes once for all shards."""
         with self._module.device(self._device):
             buffers = {key: self._begin(task) for key, task in tasks.items()}
         self._stream.wait_stream(self._module.current_stream(self._device))
         with self._module.stream(self._stream):
             for key, each in buffers.items():
-                copied = each[:_HEAD_BYTES] if tasks[key].stays else each
+                copied = each[:_HEAD_BYTES] if tasks[key].keep_on_device else each
                 self._slot(key, copied.numel()).copy_(copied, non_blocking=True)
         self._stream.synchronize()
         return {key: self._read(key, task, buffers[key]) for key, task in tasks.items()}
@@ -130,12 +130,12 @@ class DeviceEncoder:
             self._slots[key] = slot
         return slot[:num_bytes]
 
-    def _read(self, key: int, task: Task, buffer: torch.Tensor) -> tuple[Bytes | DeviceArray, int]:
+    def _read(self, key: int, task: Task, buffer: torch.Tensor) -> tuple[Bytes | TensorArray, int]:
         on_host: Bytes = self._slots[key].numpy()
         num_bytes, num_not_finite = on_host[:_HEAD_BYTES].view(np.uint64).tolist()
         if task.spec.codec is not Codec.TOPK:
             num_bytes = task.spec.wire_bytes(task.gradient.size)
-        whole = DeviceArray(buffer, np.uint8) if task.stays else on_host
+        whole = TensorArray(buffer, np.uint8) if task.keep_on_device else on_host
         return whole[_HEAD_BYTES : _HEAD_BYTES + num_bytes], num_not_finite
 
 
@@ -188,7 +188,7 @@ def _benchmark(encoder: DeviceEncoder, device: torch.device, numel: int) -> tupl
         RuntimeError: the payloads differ.
     """
     values = np.random.default_rng(0).standard_normal(numel, np.float32)
-    gradient, host_s, device_s = DeviceArray(torch.from_numpy(values).to(device)), 0.0, 0.0
+    gradient, host_s, device_s = TensorArray(torch.from_numpy(values).to(device)), 0.0, 0.0
     for codec in sorted(DEVICE_CODECS):
         spec = CodecSpec(codec=codec, keep_frac=_TRIAL_KEEP_FRAC if codec is Codec.TOPK else 0.0)
         out, residual = np.empty(spec.wire_bytes(numel), np.uint8), np.zeros_like(values)

@@ -25,8 +25,8 @@ from hpcps.errors import ConfigError
 from hpcps.exchange.devices import PendingReply, ReplyShape
 from hpcps.kernels import Bytes, RealArray
 from hpcps.kernels.gpu import DeviceCodecs
-from hpcps.torch.arrays import AS_TORCH, DeviceArray
-from hpcps.torch.devices import accelerator, has_happened, spare_memory
+from hpcps.torch.arrays import AS_TORCH, TensorArray
+from hpcps.torch.devices import accelerator, available_memory, is_event_done
 
 __all__ = ["DeviceDecoder", "DeviceReplies", "choose_reply_encoder"]
 
@@ -41,7 +41,7 @@ _MAX_FREE_FRAC = 0.5
 class _StagedMemory(DeviceMemory):
     """Uploads asynchronously through pinned memory, which torch keeps alive until the copy has finished."""
 
-    def asarray(self, a: RealArray) -> DeviceArray:
+    def asarray(self, a: RealArray) -> TensorArray:
         try:
             staged = torch.empty(a.size, dtype=AS_TORCH[a.dtype.name], device="cpu", pin_memory=True)
         except RuntimeError:  # out of pinned memory
@@ -59,7 +59,7 @@ class DeviceDecoder:
         self.memory = _StagedMemory(device)
         self._codecs = DeviceCodecs(self.memory, kernels_of(device))
 
-    def assign_sum(self, total: DeviceArray, payloads: Sequence[Any], codecs: Sequence[int]) -> None:
+    def assign_sum(self, total: TensorArray, payloads: Sequence[Any], codecs: Sequence[int]) -> None:
         """Assign the sum of the payloads, added in order, to ``total``. The payloads may be reused immediately."""
         payloads, codecs = dispatch.to_builtin(list(payloads), codecs, total.size)
         uploaded = [self.memory.asarray(payload) for payload in payloads]
@@ -99,11 +99,11 @@ class DeviceReplies:
         self.residual_bytes = num_bytes * accepts
         return accepts
 
-    def put(self, residual: RealArray) -> DeviceArray:
+    def put(self, residual: RealArray) -> TensorArray:
         with self._on_stream():
             return self._decoder.memory.asarray(residual)
 
-    def fetch(self, residual: DeviceArray) -> RealArray:
+    def fetch(self, residual: TensorArray) -> RealArray:
         with self._on_stream():
             return residual.get()
 
@@ -114,7 +114,7 @@ class DeviceReplies:
             read = self._encoder.start({number: Task(shape.reply, total, residual)})[number]
             event = self._module.Event()
             event.record(self._stream)
-        return PendingReply(is_done=partial(has_happened, event, self._device), payload=lambda: read()[0])
+        return PendingReply(is_done=partial(is_event_done, event, self._device), payload=lambda: read()[0])
 
     @contextmanager
     def _on_stream(self) -> Iterator[None]:
@@ -126,7 +126,7 @@ class DeviceReplies:
 
     def _is_worthwhile(self, shapes: Sequence[ReplyShape], num_bytes: int) -> bool:
         with self._module.device(self._device):
-            spare_bytes = spare_memory(self._device, lambda: 0, at_peak=True)
+            spare_bytes = available_memory(self._device, lambda: 0, at_peak=True)
         if spare_bytes is not None and num_bytes > _MAX_FREE_FRAC * spare_bytes:
             return False
         largest = max(shapes, key=lambda shape: shape.numel)

@@ -48,7 +48,7 @@ class Compression:
         events: EventLog,
         clock: Callable[[], float] = time.perf_counter,
     ) -> None:
-        self.share_frac = 1.0
+        self.batch_frac = 1.0
         """The group's fraction of the global batch in the last push."""
         self.device: Device | None = None
         """The device that encodes gradients, which then are not copied to the host."""
@@ -71,7 +71,7 @@ class Compression:
         """Encode on a device where possible, or on the host for None. Testing GPU-aware MPI may take seconds."""
         self.device = device
         if device is not None and self._may_send_direct:
-            self._direct_servers = self._channel.reach_from_device(device.enter)
+            self._direct_servers = self._channel.gpu_direct_servers(device.enter)
 
     # --- one step ----------------------------------------------------------------------------------
 
@@ -111,7 +111,7 @@ class Compression:
         began_s = self._clock()
         payloads = self.device.encode(
             {
-                key: state.encoder.begin(gradients[key], self.device)._replace(stays=self._sends_direct(state))
+                key: state.encoder.begin(gradients[key], self.device)._replace(keep_on_device=self._sends_direct(state))
                 for key, state in states.items()
             }
         )
@@ -187,7 +187,7 @@ class Compression:
 
     # --- regrouping --------------------------------------------------------------------------------
 
-    def may_owe(self, shard: Shard) -> bool:
+    def may_have_residual(self, shard: Shard) -> bool:
         """Return whether any worker may hold a residual of the shard; the result is the same on all workers."""
         return self._config.error_feedback and shard.codec != "none"
 
@@ -197,20 +197,20 @@ class Compression:
         residual = state.encoder.feedback.take() if state is not None else None
         if residual is None:
             return np.zeros(shard.numel, shard.dtype)
-        residual *= residual.dtype.type(self.share_frac)
+        residual *= residual.dtype.type(self.batch_frac)
         return residual
 
-    def owed(self, shard: Shard) -> Array | None:
+    def peek_residual(self, shard: Shard) -> Array | None:
         """Like `take_residual`, but keep the residual, and return None if there is none."""
         state = self._states.get(shard.key)
         residual = state.encoder.feedback.take() if state is not None else None
         if state is None or residual is None:
             return None
         state.encoder.feedback.put(residual)
-        scaled: Array = residual * residual.dtype.type(self.share_frac)
+        scaled: Array = residual * residual.dtype.type(self.batch_frac)
         return scaled
 
-    def owe(self, shard: Shard, residual: Array) -> None:
+    def set_residual(self, shard: Shard, residual: Array) -> None:
         """Replace the residual of a shard, taking ownership of the array."""
         state = self._state_of(shard)
         state.encoder.feedback.put(residual)

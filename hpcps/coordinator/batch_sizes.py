@@ -16,7 +16,7 @@ from hpcps.core.config import RunConfig
 from hpcps.core.events import SharesEvent
 from hpcps.core.plan import Grouping
 from hpcps.errors import PlanError
-from hpcps.policy.partition import Partition, equal_shares, least_cap, warmup_shares
+from hpcps.policy.partition import Partition, equal_batch_sizes, smallest_cap, warmup_batch_sizes
 from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen
 from hpcps.protocol.control import Done
 
@@ -84,14 +84,14 @@ class BatchSizer:
         self._partition = partition
         self._progress = progress
         self._report = report
-        self.least = config.partition.min_share
+        self.min_batch_size = config.partition.min_share
         self._behind = dict.fromkeys(workers, 0)
         """Each worker's lag in batches at the last rebalancing."""
         self._reported_s_star = 1.0
         self._first_step: int | None = None
         """The global step at which all speeds were first known; a resumed job does not start at 0."""
 
-    def share_out(self, loader: Loader, grouping: Grouping, *, step: int) -> None:
+    def rebalance(self, loader: Loader, grouping: Grouping, *, step: int) -> None:
         """Recompute a loader's local batch sizes, once every worker's speed is known.
 
         With several groups, each waits only for its own exchange, so a group's extra link time is added to its members'
@@ -111,17 +111,17 @@ class BatchSizer:
         decide = partial(
             self._partition.decide,
             total=batch,
-            current=loader.shares or equal_shares(batch, len(self._workers)),
+            current=loader.batch_sizes or equal_batch_sizes(batch, len(self._workers)),
             caps=caps,
-            least=self.least,
+            least=self.min_batch_size,
             dead_band_frac=min(max(self._config.capacity.dead_band_frac, self._speeds.noise_frac), 0.99),
         )
         shares = decide(fits)
         capacity = self._config.capacity
         self._first_step = step if self._first_step is None else self._first_step
         if (
-            shares.is_open
-            and not loader.shares
+            shares.is_undecided
+            and not loader.batch_sizes
             and capacity.follow
             and step - self._first_step < capacity.history_steps
         ):
@@ -132,12 +132,12 @@ class BatchSizer:
             late_s = [step_s * min(0.5, self._behind[rank] / CATCH_UP_STEPS) for rank in self._workers]
             fits = [dataclasses.replace(fit, fixed_s=fit.fixed_s + s) for fit, s in zip(fits, late_s, strict=True)]
             shares = decide(fits)
-        changed = shares.counts != loader.shares
+        changed = shares.counts != loader.batch_sizes
         if changed or abs(progress.s_star / self._reported_s_star - 1) >= _S_STAR_CHANGE_FRAC:
             self._reported_s_star = progress.s_star
-            self._report(self._speeds.described(caps=tuple(caps), s_star=progress.s_star))
+            self._report(self._speeds.to_event(caps=tuple(caps), s_star=progress.s_star))
         if changed:
-            loader.shares = shares.counts
+            loader.batch_sizes = shares.counts
             event = SharesEvent(step=step, workers=tuple(self._workers), counts=shares.counts, reason=shares.reason)
             self._report(event)
 
@@ -152,15 +152,15 @@ class BatchSizer:
         """
         num_workers = len(self._workers)
         if not loader.trains or not self._config.heterogeneous:
-            return equal_shares(loader.global_batch, num_workers)
-        if not loader.shares:
-            self.share_out(loader, grouping, step=step)
-        if loader.shares:
-            return loader.shares
+            return equal_batch_sizes(loader.global_batch, num_workers)
+        if not loader.batch_sizes:
+            self.rebalance(loader, grouping, step=step)
+        if loader.batch_sizes:
+            return loader.batch_sizes
         max_size, caps = self._config.partition.max_share, self.caps(loader.global_batch)
-        return warmup_shares(loader.global_batch, num_workers, index, max_share=max_size, caps=caps)
+        return warmup_batch_sizes(loader.global_batch, num_workers, index, max_share=max_size, caps=caps)
 
-    def follow(self, behind: Mapping[int, int]) -> bool:
+    def update_lag(self, behind: Mapping[int, int]) -> bool:
         """True if a worker has fallen behind the leading one, or has caught up, by enough to rebalance.
 
         Args:
@@ -181,7 +181,7 @@ class BatchSizer:
         measured = self._speeds.max_samples
         given = self._config.partition.caps or (0,) * len(self._workers)
         max_size = self._config.partition.max_share or total
-        caps = [least_cap(own, measured.get(rank, 0)) for rank, own in zip(self._workers, given, strict=True)]
+        caps = [smallest_cap(own, measured.get(rank, 0)) for rank, own in zip(self._workers, given, strict=True)]
         return caps if sum(min(cap or max_size, max_size) for cap in caps) >= total else list(given)
 
     def check(self, message: LoaderOpen) -> None:
@@ -195,7 +195,7 @@ class BatchSizer:
                 rank=message.rank,
             )
         own = partition.caps or (0,) * num_workers
-        high = [least_cap(partition.max_share, each) or batch for each in own]
+        high = [smallest_cap(partition.max_share, each) or batch for each in own]
         if sum(high) < batch:
             max_size = f"{high[0]}" if len(set(high)) == 1 else ", ".join(map(str, high))
             raise PlanError(
@@ -203,7 +203,7 @@ class BatchSizer:
                 f" {batch}; raise partition.max_batch_size or partition.caps, or lower global_batch",
                 rank=message.rank,
             )
-        equal = equal_shares(batch, num_workers)
+        equal = equal_batch_sizes(batch, num_workers)
         over = [rank for rank, n, max_size in zip(self._workers, equal, high, strict=True) if n > max_size]
         if over and not self._config.heterogeneous:
             raise PlanError(

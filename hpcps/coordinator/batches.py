@@ -56,7 +56,7 @@ class Batch:
     start: int
     parts: list[Part]
     num_waiting: int
-    save: str = ""
+    checkpoint_dir: str = ""
     """Directory to which a checkpoint is saved before this batch; empty: none."""
     ends: bool = False
     """The job ends after that checkpoint."""
@@ -80,13 +80,13 @@ class Pass:
     """Index of the first batch in ``batches``."""
     grouping: Grouping | None = None
     """The grouping of the newest batch."""
-    given: dict[int, int] = field(default_factory=dict)
+    assigned: dict[int, int] = field(default_factory=dict)
     """Batches assigned to each worker."""
     done: dict[int, int] = field(default_factory=dict)
     """Batches that each worker has finished."""
-    wanted: dict[int, int] = field(default_factory=dict)
+    requested: dict[int, int] = field(default_factory=dict)
     """Batches that each worker's script has requested."""
-    over: set[int] = field(default_factory=set)
+    ended: set[int] = field(default_factory=set)
     """Workers that have been notified of the end of the pass."""
     left: dict[int, int] = field(default_factory=dict)
     """Workers whose script left the pass early, with their batch count at that time. Their later parts are skipped."""
@@ -105,23 +105,23 @@ class Pass:
         """The grouping of a batch, or ``newest`` if the batch does not exist yet."""
         return self.batches[index - self.first].grouping if index < self.num_made else newest
 
-    def give(self, rank: int, index: int) -> Batch:
+    def assign(self, rank: int, index: int) -> Batch:
         """Assign a batch to a worker that has reached it.
 
         Raises:
             ProtocolError: it is not the worker's next batch.
         """
-        due = self.given.get(rank, 0)
+        due = self.assigned.get(rank, 0)
         if index != due:
             raise ProtocolError(
                 f"cannot give rank {rank} batch {index}: it is out of turn, need {due}; run the same hpcps on"
                 " every rank",
                 rank=rank,
             )
-        self.given[rank] = index + 1
+        self.assigned[rank] = index + 1
         return self.batches[index - self.first]
 
-    def come(self, rank: int, done: int) -> None:
+    def finish(self, rank: int, done: int) -> None:
         """Record that a worker has finished ``done`` batches, and drop the batches that all workers have finished."""
         for index in range(self.done.get(rank, 0), min(done, self.num_made)):
             self.batches[index - self.first].num_waiting -= 1
@@ -132,7 +132,7 @@ class Pass:
 
     def leave(self, rank: int, after: int) -> None:
         """Record that a worker takes no more batches."""
-        self.come(rank, self.num_made)
+        self.finish(rank, self.num_made)
         self.left[rank] = after
 
 
@@ -147,7 +147,7 @@ class Loader:
     """Digest of the samples' costs or features; empty: all samples cost the same."""
     samples: str = ""
     """Digest of the samples; empty: not computed."""
-    shares: tuple[int, ...] = ()
+    batch_sizes: tuple[int, ...] = ()
     """Each worker's local batch size for a full global batch; empty until the speeds are known."""
     passes: dict[int, Pass] = field(default_factory=dict)
     """By epoch."""
@@ -155,9 +155,9 @@ class Loader:
     """The newest epoch that each worker has requested."""
     opened: int = -1
     """The loader's next epoch at the start of the script's current epoch; -1: the script does not mark its epochs."""
-    begin: tuple[int, int] = (0, 0)
+    resume_at: tuple[int, int] = (0, 0)
     """The resume position: an epoch, and the number of its samples that an earlier attempt trained on."""
-    num_again: int = 0
+    num_repeated: int = 0
     """Loader epochs before the resume position that the script is about to start again."""
 
     def enter(self, rank: int, epoch: int, *, num_workers: int, offset: int) -> Pass:
@@ -166,34 +166,34 @@ class Loader:
             return self.pass_of(epoch)
         self.newest[rank] = epoch
         oldest = min(self.newest.values()) if len(self.newest) == num_workers else 0
-        for old in [old for old, pass_ in self.passes.items() if old < oldest and len(pass_.over) == num_workers]:
+        for old in [old for old, pass_ in self.passes.items() if old < oldest and len(pass_.ended) == num_workers]:
             del self.passes[old]
-        cursor = self.begin[1] if epoch == self.begin[0] else 0
+        cursor = self.resume_at[1] if epoch == self.resume_at[0] else 0
         return self.passes.setdefault(epoch, Pass(self.num_samples, offset, cursor))
 
     @property
     def next_epoch(self) -> int:
         """The epoch that begins next."""
-        return max(self.newest.values(), default=self.begin[0] - 1) + 1
+        return max(self.newest.values(), default=self.resume_at[0] - 1) + 1
 
     def open(self) -> None:
         """Record the start of an epoch of the script, which may span several epochs of the loader."""
-        self.opened, self.num_again = self.next_epoch - self.num_again, 0
+        self.opened, self.num_repeated = self.next_epoch - self.num_repeated, 0
 
-    def num_over(self, epoch: int) -> int:
+    def epochs_to_repeat(self, epoch: int) -> int:
         """Training epochs of the loader before ``epoch`` that the script would repeat if it restarted its own epoch."""
         return epoch - self.opened if self.trains and self.opened >= 0 else 0
 
-    def take_back(self, rank: int, epoch: int) -> int:
+    def undo_peek(self, rank: int, epoch: int) -> int:
         """Undo a worker's peek at the first batches of an epoch. They are kept for it if another worker has any.
 
         Returns: the number of discarded batches, which must be created again.
         """
         pass_ = self.passes[epoch]
-        pass_.given.pop(rank, None)
-        pass_.over.discard(rank)
+        pass_.assigned.pop(rank, None)
+        pass_.ended.discard(rank)
         self.newest[rank] = epoch - 1
-        if pass_.given:
+        if pass_.assigned:
             return 0
         del self.passes[epoch]
         return pass_.num_made

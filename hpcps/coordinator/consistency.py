@@ -6,7 +6,7 @@ import math
 
 from hpcps.coordinator.batches import Loader, Pass
 from hpcps.errors import DataError
-from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen, Waypoint
+from hpcps.protocol.batch_messages import AssignmentRequest, ControlFlowCheck, LoaderOpen
 
 __all__ = ["ControlFlow", "check_early_exit", "check_same_data"]
 
@@ -39,12 +39,12 @@ def check_early_exit(request: AssignmentRequest, pass_: Pass) -> None:
     Raises:
         DataError: one member continues after another has left.
     """
-    pass_.wanted[request.rank] = request.done + (not request.leaves)
+    pass_.requested[request.rank] = request.done + (not request.leaves)
     grouping = pass_.grouping
     for member in grouping.group_of(request.rank).workers if grouping is not None else ():
         leaver, other = (request.rank, member) if request.leaves else (member, request.rank)
         after = request.done if request.leaves else pass_.left.get(member)
-        if after is None or other in pass_.left or pass_.wanted.get(other, 0) <= after:
+        if after is None or other in pass_.left or pass_.requested.get(other, 0) <= after:
             continue
         if after < pass_.num_made or not pass_.exhausted:
             raise DataError(
@@ -64,10 +64,10 @@ class ControlFlow:
 
     def __init__(self, num_workers: int) -> None:
         self._num_workers = num_workers
-        self._arrived: dict[int, list[Waypoint]] = {}
+        self._arrived: dict[int, list[ControlFlowCheck]] = {}
         """By index of an operation that not all workers have reached: the messages so far, in order of arrival."""
 
-    def check(self, message: Waypoint) -> None:
+    def check(self, message: ControlFlowCheck) -> None:
         """Compare a worker's next operation with that of the first worker to reach it.
 
         Raises:
@@ -78,9 +78,9 @@ class ControlFlow:
         first = arrived[0]
         if len(arrived) == self._num_workers:
             del self._arrived[message.index]
-        if first.what != message.what:
+        if first.operation != message.operation:
             raise DataError(
-                f"cannot continue at rank {message.rank}: it {message.what}, while rank {first.rank} {first.what}; all"
+                f"cannot continue at rank {message.rank}: it {message.operation}, while rank {first.rank} {first.operation}; all"
                 " workers must follow the same control flow: only print and save under 'if job.is_first', and branch"
                 " on values that are equal on all workers, such as job.any(flag)",
                 rank=message.rank,

@@ -19,7 +19,7 @@ from hpcps.policy.config import CapacityConfig
 from hpcps.policy.learn_cost import CostRow, LearnCost
 from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
 
-__all__ = ["CostTerms", "Costs", "KnownTerms"]
+__all__ = ["CostTerms", "Costs", "CostTermsCache"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,7 +31,7 @@ class CostTerms:
     caps: list[int]
     weights: list[float]
 
-    def told(self, assignment: BatchAssignment, *, start: int, member: int, again: bool) -> BatchAssignment:
+    def attach(self, assignment: BatchAssignment, *, start: int, member: int, again: bool) -> BatchAssignment:
         """Turn an assignment into one that gives a member the group's first sample and these terms.
 
         Args:
@@ -48,7 +48,7 @@ class CostTerms:
         )
 
 
-class KnownTerms:
+class CostTermsCache:
     """A worker's cache of the last cost terms that it received, for assignments that omit them."""
 
     def __init__(self) -> None:
@@ -148,7 +148,7 @@ class Costs:
             weights=list(self.weights) if costs == self._learned else [],
         )
 
-    def take(self, request: AssignmentRequest) -> tuple[list[TimedStep], bool]:
+    def record(self, request: AssignmentRequest) -> tuple[list[TimedStep], bool]:
         """Return a worker's finished steps, and whether new weights have changed the work of past steps.
 
         Raises:

@@ -25,7 +25,7 @@ from hpcps.policy.divergence import TOP_LEVEL, DivergenceFacts, DivergencePolicy
 from hpcps.protocol.batch_messages import AssignmentRequest
 from hpcps.protocol.control import ServerLoad
 
-__all__ = ["CHECK_STEPS", "DivergenceMonitor", "is_together", "ssp_bound"]
+__all__ = ["CHECK_STEPS", "DivergenceMonitor", "is_single_group", "ssp_bound"]
 
 CHECK_STEPS = 10
 """Steps of the median worker between two checks."""
@@ -99,7 +99,7 @@ class DivergenceMonitor:
         facts = self._facts(step, num_groups)
         self._report_stale(facts)
         decision = self._policy.decide(facts, self._state)
-        self._state = state = decision.memory
+        self._state = state = decision.state
         if decision.level == before:
             return None
         self._report(
@@ -152,7 +152,7 @@ def ssp_bound(configured: int, level: int) -> int:
     return min(configured, SSP_STEPS) if configured else SSP_STEPS
 
 
-def is_together(level: int) -> bool:
+def is_single_group(level: int) -> bool:
     """True if all workers form one group at this level."""
     return level >= TOP_LEVEL
 

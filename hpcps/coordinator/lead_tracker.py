@@ -27,7 +27,7 @@ class LeadTracker:
         """Extra batches that count as finished."""
         self._inside: set[int] = set()
 
-    def come(self, rank: int, done: int) -> None:
+    def finish(self, rank: int, done: int) -> None:
         """Record that a worker inside a pass has finished ``done`` batches."""
         if rank not in self._inside:
             others = [self._done[each] + self._credit[each] for each in self._inside]
@@ -35,7 +35,7 @@ class LeadTracker:
             self._inside.add(rank)
         self._done[rank] = done
 
-    def give(self, rank: int, number: int) -> None:
+    def assign(self, rank: int, number: int) -> None:
         """Record that batch ``number`` is assigned to a worker."""
         self._given[rank] = number + 1
 
@@ -54,7 +54,7 @@ class LeadTracker:
         others = [self._done[each] + self._credit[each] for each in self._inside if each not in beside]
         return not others or number <= min(others) + ahead
 
-    def even_out(self) -> None:
+    def reset_leads(self) -> None:
         """Credit every worker with the leader's progress, so that a bound that starts now ignores earlier leads."""
         most = max(given + self._credit[rank] for rank, given in self._given.items())
         for rank, given in self._given.items():

@@ -29,7 +29,7 @@ class Links:
         self._reported: dict[int, Sequence[float]] = {}
         """By world rank: the bandwidths in the last event."""
 
-    def take(self, rank: int, numbers: Sequence[float]) -> None:
+    def record(self, rank: int, numbers: Sequence[float]) -> None:
         """Record a worker's measurements.
 
         Args:

@@ -69,13 +69,13 @@ class LoaderPositions:
         """The positions of all loaders if none is in the middle of an epoch."""
         positions = dict(enumerate(self._resumed))
         for index, loader in self._loaders.items():
-            positions[index] = [loader.next_epoch, 0, loader.num_samples, loader.num_over(loader.next_epoch)]
+            positions[index] = [loader.next_epoch, 0, loader.num_samples, loader.epochs_to_repeat(loader.next_epoch)]
         return [positions[index] for index in sorted(positions)]
 
     def before_batch(self, index: int, epoch: int, pass_: Pass) -> list[list[int]]:
         """The positions of all loaders before the next batch of one loader's epoch."""
         positions, loader = self.between_epochs(), self._loaders[index]
-        positions[index] = [epoch, pass_.cursor, loader.num_samples, loader.num_over(epoch)]
+        positions[index] = [epoch, pass_.cursor, loader.num_samples, loader.epochs_to_repeat(epoch)]
         return positions
 
     def on_epoch(self) -> None:
@@ -98,12 +98,12 @@ class LoaderPositions:
             DataError: that position is in the middle of an epoch, and the size of the dataset has changed.
         """
         saved = self._resumed[index] if index < len(self._resumed) else [0, 0, loader.num_samples, 0]
-        epoch, cursor, num_samples, loader.num_again = saved
+        epoch, cursor, num_samples, loader.num_repeated = saved
         if cursor and num_samples != loader.num_samples:
             raise DataError(
                 f"cannot resume in the middle of an epoch of loader {index}: it has {loader.num_samples} samples, had"
                 f" {num_samples} when the job was saved; use the same data, or another checkpoint directory"
             )
-        loader.begin = epoch, cursor
+        loader.resume_at = epoch, cursor
         if self._script_marks_epochs:
             loader.open()

@@ -21,7 +21,7 @@ from hpcps.errors import DataError
 from hpcps.policy.cost_model import ClusterFacts
 from hpcps.policy.group_count import ChooseGroups
 from hpcps.policy.grouping import GroupingDecision, GroupWorkers
-from hpcps.policy.regroup import STAND_STEPS, Regroup, RegroupFacts
+from hpcps.policy.regroup import CONFIRM_STEPS, Regroup, RegroupFacts
 from hpcps.policy.speed_classes import WorkerFacts
 
 __all__ = ["Regrouping"]
@@ -132,21 +132,21 @@ class Regrouping:
                 reason = "the script reads two loaders at once"
                 self._report(GroupingFixedEvent(generation=self.grouping.generation, reason=reason))
 
-    def give(self, rank: int, generation: int) -> bool:
+    def assign(self, rank: int, generation: int) -> bool:
         """Record that a worker is assigned a batch; True if the groups must be sent with it."""
         self._given[rank] += generation == self.grouping.generation
-        return self.tell(rank, generation)
+        return self.announce(rank, generation)
 
-    def tell(self, rank: int, generation: int) -> bool:
+    def announce(self, rank: int, generation: int) -> bool:
         """Record that a generation is announced to a worker; True if the worker does not know its groups yet."""
         known, self._known_generation[rank] = self._known_generation[rank], generation
         return known != generation
 
-    def forget(self, rank: int) -> None:
+    def reannounce(self, rank: int) -> None:
         """Send the groups to a worker again, because it may have missed them."""
         self._known_generation[rank] = -1
 
-    def is_beside(self, rank: int, loader: int, epoch: int) -> bool:
+    def is_in_other_pass(self, rank: int, loader: int, epoch: int) -> bool:
         """True if a worker is inside another pass, and so may only be peeking at this one."""
         return self._inside.get(rank, (loader, epoch)) != (loader, epoch)
 
@@ -159,11 +159,11 @@ class Regrouping:
         """Record that a worker's speed has changed."""
         self._speeds_changed = True
 
-    def want_together(self, together: bool) -> None:
+    def request_single_group(self, together: bool) -> None:
         """Request a single group of all workers from the next safe point on, or return to the configured mode."""
         self._want_together = together
 
-    def renew(self, reason: str) -> None:
+    def request_restart(self, reason: str) -> None:
         """Request a new generation at the next safe point, to change something that all workers use."""
         self._restart_reason = reason
 
@@ -181,7 +181,7 @@ class Regrouping:
         if self._fixed or num_steps == 0 or index % self._batches_per_step:
             return False
         if self._due(num_steps, measured):
-            self._next_check = num_steps + STAND_STEPS
+            self._next_check = num_steps + CONFIRM_STEPS
             self._adopt(self._decide(facts(), num_steps, measured=measured))
         if self._restart_reason and self.grouping is before:
             self._restart()
@@ -196,7 +196,7 @@ class Regrouping:
         ask_step = self._decision.ask_step
         again = self._speeds_changed or (ask_step is not None and num_steps >= ask_step)
         if not again and num_steps >= self._next_check:
-            self._next_check = num_steps + STAND_STEPS
+            self._next_check = num_steps + CONFIRM_STEPS
             again = bool(self._by_speed or self.cluster.hosts or self.stalls.recent())
         return not self._is_formed or (self._config.grouping.regroup and again)
 

@@ -26,12 +26,12 @@ from hpcps.policy.rebalance import (
     ShardMove,
 )
 from hpcps.policy.routing import HELD_COPIES
-from hpcps.policy.server_rate import NUM_LOOKS, EstimateRate, LoadSample, RateEstimate, RateWithMore
+from hpcps.policy.server_rate import NUM_LOAD_SAMPLES, EstimateRate, LoadSample, RateAtHigherLoad, RateEstimate
 from hpcps.protocol.control import DrainTo, Move, Moved, RouteChange, ServerFacts, ServerLoad
 
 __all__ = ["Router"]
 
-MOST_UNDER_WAY = 2
+MAX_IN_FLIGHT = 2
 """Concurrent migrations: one shard is packed while the other is unpacked, and no rank waits for more than two.
 
 Migrations therefore slow training down by their total cost, but never pause it for longer than two of them take.
@@ -72,7 +72,7 @@ class Router:
         self.route = route
         self._report = report
         self._policy = rebalance
-        self._estimate, self._with_more = EstimateRate(), RateWithMore()
+        self._estimate, self._with_more = EstimateRate(), RateAtHigherLoad()
         by_server = sorted(facts, key=lambda fact: fact.server)
         numbers = list(range(route.num_servers))
         is_valid = all(0 < fact.bytes_per_s < math.inf for fact in by_server)
@@ -88,7 +88,7 @@ class Router:
         self._waiting: deque[ShardMove] = deque()
         self._in_flight: dict[int, tuple[ShardMove, int]] = {}
         """By shard key, with the route epoch."""
-        self._samples: list[deque[LoadSample]] = [deque(maxlen=NUM_LOOKS) for _ in numbers]
+        self._samples: list[deque[LoadSample]] = [deque(maxlen=NUM_LOAD_SAMPLES) for _ in numbers]
         self._pushes_per_step = [1.0] * len(route.shards)
         self._steps_s: dict[int, float] = {}
         self._fresh: set[int] = set()
@@ -102,7 +102,7 @@ class Router:
         self._stuck: tuple[int, ...] = ()
 
     @property
-    def at_rest(self) -> bool:
+    def is_idle(self) -> bool:
         """True while no migration is in flight or queued."""
         return not self._in_flight and not self._waiting
 
@@ -128,7 +128,7 @@ class Router:
             return []
         self._fresh.clear()
         self._num_polls += 1
-        return self._apply(self._policy.decide(self._facts())) if self.at_rest else []
+        return self._apply(self._policy.decide(self._facts())) if self.is_idle else []
 
     def on_drain(self, message: DrainTo) -> list[tuple[int, Move]]:
         """Restrict the shards to the given servers. Migrations that have not started are planned again.
@@ -143,7 +143,7 @@ class Router:
             )
         self._allowed = set(message.servers)
         self._waiting.clear()
-        return self._apply(self._policy.decide(self._facts())) if self.at_rest else []
+        return self._apply(self._policy.decide(self._facts())) if self.is_idle else []
 
     def on_moved(self, message: Moved) -> tuple[list[RouteChange], list[tuple[int, Move]]]:
         """Record that a shard has arrived at its new server.
@@ -163,7 +163,7 @@ class Router:
             )
         del self._in_flight[message.key]
         self._count_memory(planned)
-        self.route = self.route.moved(planned.key, server=planned.target, epoch=epoch)
+        self.route = self.route.with_shard_on(planned.key, server=planned.target, epoch=epoch)
         self._moved_at[planned.key] = self._num_polls
         for server in (planned.source, planned.target):
             self._disturbed[server].add(planned.key)
@@ -177,7 +177,7 @@ class Router:
             )
         )
         change = RouteChange(epoch=epoch, keys=[planned.key], servers=[planned.target])
-        if not self.at_rest:
+        if not self.is_idle:
             return [change], self._start_moves()
         # Drained servers may hold shards that were in flight to them.
         return [change], self._apply(self._policy.decide(self._facts(timed=False)))
@@ -247,7 +247,7 @@ class Router:
                 pushes_per_step=self._pushes_per_step[shard.key],
                 server=shard.server,
                 pinned=shard.pinned,
-                looks_since_move=self._num_polls - self._moved_at.get(shard.key, -_NEVER),
+                samples_since_move=self._num_polls - self._moved_at.get(shard.key, -_NEVER),
             )
             for shard in self.route.shards
         )
@@ -278,7 +278,7 @@ class Router:
     def _start_moves(self) -> list[tuple[int, Move]]:
         """Start queued migrations, up to the in-flight limit."""
         messages = []
-        while self._waiting and len(self._in_flight) < MOST_UNDER_WAY:
+        while self._waiting and len(self._in_flight) < MAX_IN_FLIGHT:
             planned = self._waiting.popleft()
             self._epoch += 1
             self._in_flight[planned.key] = (planned, self._epoch)
@@ -290,4 +290,4 @@ class Router:
 def _unmeasured(byte_s: float) -> RateEstimate:
     """The estimate for a server that has done no work yet, with unbounded uncertainty."""
     reason = "from its start-up benchmark"
-    return RateEstimate(byte_s=byte_s, error_frac=1.0, low_s=0.0, high_s=math.inf, num_looks=0, reason=reason)
+    return RateEstimate(byte_s=byte_s, error_frac=1.0, low_s=0.0, high_s=math.inf, num_samples=0, reason=reason)

@@ -11,7 +11,7 @@ import time
 
 from hpcps.comm.channel import Channel
 from hpcps.coordinator.cluster_facts import with_event, with_route
-from hpcps.coordinator.divergence_monitor import DivergenceMonitor, is_together, ssp_bound
+from hpcps.coordinator.divergence_monitor import DivergenceMonitor, is_single_group, ssp_bound
 from hpcps.coordinator.router import Router
 from hpcps.coordinator.state_machine import Coordinator, Reply
 from hpcps.core.config import RunConfig
@@ -19,10 +19,16 @@ from hpcps.core.events import CapacityEvent, ChangeEvent, Event, LinksEvent, Mov
 from hpcps.core.plan import Roles, Route
 from hpcps.errors import ProtocolError
 from hpcps.policy.policies import Policies
-from hpcps.protocol.batch_messages import AskMove, AssignmentRequest, BarrierEnter, LoaderOpen, StepDropped, Waypoint
+from hpcps.protocol.batch_messages import (
+    AssignmentRequest,
+    BarrierEnter,
+    ControlFlowCheck,
+    LoaderOpen,
+    RowMigrationRequest,
+    StepDropped,
+)
 from hpcps.protocol.control import (
-    AskTrace,
-    Decided,
+    DecisionReport,
     Done,
     DrainTo,
     Move,
@@ -30,6 +36,7 @@ from hpcps.protocol.control import (
     RouteChange,
     ServerFacts,
     ServerLoad,
+    StartTrace,
     SyncLevel,
 )
 from hpcps.protocol.control_base import ControlMessage
@@ -75,7 +82,7 @@ class CoordinatorService:
         self._progress = progress or ProgressMeter(config, events)
         self._trace_requests = TraceRequests(events.folder) if events.folder is not None else None
         self.state = Coordinator(config, roles.workers, policies, report=self._report)
-        self._divergence = DivergenceMonitor(config, roles.workers, rail=policies.guard, report=self._report)
+        self._divergence = DivergenceMonitor(config, roles.workers, rail=policies.divergence, report=self._report)
         self._rebalance = policies.rebalance
         self._own_level: int | None = None
         self._facts: dict[int, ServerFacts] = {}
@@ -92,7 +99,7 @@ class CoordinatorService:
     @property
     def has_facts(self) -> bool:
         """True once every server has announced its capacity; a single-process job needs no announcement."""
-        return len(self._facts) == len(self.roles.servers) or self.roles.embedded
+        return len(self._facts) == len(self.roles.servers) or self.roles.is_single_process
 
     @property
     def migrating(self) -> bool:
@@ -100,7 +107,7 @@ class CoordinatorService:
         return self._num_migrations != 0
 
     @property
-    def at_rest(self) -> bool:
+    def is_quiescent(self) -> bool:
         """True while no migration and no checkpoint is in progress."""
         return not (self.migrating or self.state.checkpoint_hook.saving)
 
@@ -151,7 +158,7 @@ class CoordinatorService:
             self._facts[message.server] = message
         elif isinstance(message, ServerLoad | DrainTo) and self.state.checkpoint_hook.saving:
             self._deferred.append(message)
-        elif isinstance(message, Decided):
+        elif isinstance(message, DecisionReport):
             self._report(message.event)
             self.state.update_facts(lambda facts: with_event(facts, message.event))
         elif isinstance(message, ServerLoad | DrainTo | Moved):
@@ -217,11 +224,11 @@ class CoordinatorService:
         elif isinstance(message, LoaderOpen):
             self.state.on_loader(message)
             return
-        elif isinstance(message, Waypoint):
-            self.state.on_waypoint(message)
+        elif isinstance(message, ControlFlowCheck):
+            self.state.on_control_flow(message)
             return
-        elif isinstance(message, AskMove):
-            self.state.on_ask_move(message)
+        elif isinstance(message, RowMigrationRequest):
+            self.state.on_row_migration(message)
             return
         elif isinstance(message, StepDropped):
             replies = self.state.on_dropped(message)
@@ -240,7 +247,7 @@ class CoordinatorService:
         self._own_level = level
         for rank in self.roles.servers[1:]:
             self._channel.send(rank, encode_control(SyncLevel(level=level)))
-        self.state.set_together(is_together(level))
+        self.state.set_single_group(is_single_group(level))
         return self.state.set_ssp(ssp_bound(self._config.staleness.ssp, level))
 
     def idle(self) -> float:
@@ -252,7 +259,7 @@ class CoordinatorService:
                 self.on_message(message)
         now_s = time.monotonic()
         if self._trace_requests is not None and (name := self._trace_requests.poll(now_s)):
-            self._send_to_workers(AskTrace(trace=name))
+            self._send_to_workers(StartTrace(trace=name))
         if now_s >= self._progress.due_s:
             self._show_progress()
         return max(0.0, self._progress.due_s - now_s)

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from hpcps.core.events import CapacityEvent, ChangeEvent, Event
 from hpcps.errors import DataError
 from hpcps.policy.capacity import RESHAPE_GAP_FRAC, CapacityFit, FitCapacity, TimedStep
-from hpcps.policy.change_point import ChangeDecision, DetectChange, LevelMemory
+from hpcps.policy.change_point import ChangeDecision, DetectChange, LevelState
 from hpcps.policy.config import CapacityConfig
 
 __all__ = ["Report", "Speeds"]
@@ -45,7 +45,7 @@ class _Worker:
     """Steps between the last fit and the next one."""
     fit: CapacityFit | None = None
     """The linear fit; its error is that of a single step."""
-    level: LevelMemory = field(default_factory=LevelMemory)
+    level: LevelState = field(default_factory=LevelState)
     reported_level: float = 0.0
     """Logarithm of the level at the last rebalancing."""
     min_work: float = math.inf
@@ -128,7 +128,7 @@ class Speeds:
             for rank, fit in zip(self._workers, fits, strict=True)
         ]
 
-    def described(self, *, caps: tuple[int, ...], s_star: float) -> CapacityEvent:
+    def to_event(self, *, caps: tuple[int, ...], s_star: float) -> CapacityEvent:
         """The event that reports the compute fits, their uncertainty and the link times."""
         fits, links = self.fits, self.link_s
         return CapacityEvent(
@@ -164,7 +164,7 @@ class Speeds:
         """The number of samples that fit in each worker's memory, where known."""
         return {rank: worker.max_samples for rank, worker in self._workers.items() if worker.max_samples}
 
-    def take(
+    def record(
         self,
         rank: int,
         steps: Sequence[TimedStep],
@@ -216,7 +216,7 @@ class Speeds:
             line = self._fit.decide(since, prior=worker.fit)
             if line is not None:
                 self._unmeasured.discard(rank)
-                worker.level = LevelMemory.of_fit([each.seconds / line.seconds(each.work) for each in since])
+                worker.level = LevelState.of_fit([each.seconds / line.seconds(each.work) for each in since])
                 self._adopt(worker, line, due=self._config.warmup_steps)
 
     def _step(self, rank: int, worker: _Worker, step: TimedStep) -> bool:
@@ -230,11 +230,11 @@ class Speeds:
         decision = self._detect.decide(
             step.seconds / fit.seconds(step.work), worker.level, seconds=max(step.seconds, fit.seconds(step.work))
         )
-        worker.level = decision.memory
+        worker.level = decision.state
         if decision.changed:
             self._change(rank, worker, decision)
             return True
-        if not worker.level.doubtful:
+        if not worker.level.may_be_changing:
             if worker.level.num_steps >= SETTLED_STEPS:
                 worker.min_work, worker.max_work = min(worker.min_work, step.work), max(worker.max_work, step.work)
                 worker.last_work = step.work
@@ -245,7 +245,7 @@ class Speeds:
         moved = abs(worker.level.level - worker.reported_level)
         return moved > max(self._config.dead_band_frac / 2, worker.level.error_frac * self._spread)
 
-    def _hides_gains(self, level: LevelMemory) -> bool:
+    def _hides_gains(self, level: LevelState) -> bool:
         """True if a level was so uncertain that gains above the dead band had to be ignored."""
         return level.error_frac * self._spread > self._config.dead_band_frac
 
@@ -316,7 +316,7 @@ class Speeds:
         if line is None:
             return False
         self._unmeasured.discard(rank)
-        worker.level = LevelMemory.of_fit([step.seconds / line.seconds(step.work) for step in steps])
+        worker.level = LevelState.of_fit([step.seconds / line.seconds(step.work) for step in steps])
         self._adopt(worker, line, due=self._config.warmup_steps)
         return True
 

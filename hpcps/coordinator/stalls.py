@@ -29,7 +29,7 @@ class Stalls:
         self._stalls: deque[tuple[int, int, float]] = deque(maxlen=KEPT_STEPS * len(workers) // 2)
         """Rank, step and added seconds."""
 
-    def take(self, rank: int, steps: Iterable[TimedStep]) -> None:
+    def record(self, rank: int, steps: Iterable[TimedStep]) -> None:
         """Record a worker's next steps. A larger batch may take proportionally longer without being a stall."""
         last = self._last[rank]
         for step in steps:

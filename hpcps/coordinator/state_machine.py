@@ -24,19 +24,19 @@ from hpcps.core.config import RunConfig
 from hpcps.core.plan import Grouping
 from hpcps.errors import ProtocolError
 from hpcps.policy.cost_model import ClusterFacts
-from hpcps.policy.partition import least_cap
+from hpcps.policy.partition import smallest_cap
 from hpcps.policy.policies import Policies
 from hpcps.policy.speed_classes import WorkerFacts
 from hpcps.protocol.batch_messages import (
     STREAM_SAMPLES,
-    AskMove,
     AssignmentRequest,
     BarrierEnter,
     BarrierLeave,
     BatchAssignment,
+    ControlFlowCheck,
     LoaderOpen,
+    RowMigrationRequest,
     StepDropped,
-    Waypoint,
 )
 
 __all__ = ["Coordinator", "Reply"]
@@ -83,7 +83,7 @@ class Coordinator:
         self._ssp = config.staleness.ssp
         self._waiting: list[AssignmentRequest] = []
         """Requests that are held back because their groups are too far ahead."""
-        self.num_made = 0
+        self.num_batches = 0
         """Global training batches created so far, including those of earlier attempts."""
         self._positions = LoaderPositions(self._loaders)
         self.checkpoint_hook = CheckpointHook()
@@ -96,7 +96,7 @@ class Coordinator:
 
     def require_batch_size(self, min_batch_size: int) -> None:
         """Give each worker at least this many samples, or none."""
-        self._sizer.least = max(self._sizer.least, min_batch_size)
+        self._sizer.min_batch_size = max(self._sizer.min_batch_size, min_batch_size)
 
     @property
     def grouping(self) -> Grouping:
@@ -146,8 +146,8 @@ class Coordinator:
         if request.leaves:
             self._report_absent(request, loader.pass_of(request.epoch))
         self._take_report(request)
-        pass_ = loader.enter(request.rank, request.epoch, num_workers=len(self._workers), offset=self.num_made)
-        pass_.come(request.rank, request.done)
+        pass_ = loader.enter(request.rank, request.epoch, num_workers=len(self._workers), offset=self.num_batches)
+        pass_.finish(request.rank, request.done)
         if request.leaves and not request.done:
             return self._take_back(request, loader)
         if loader.trains:
@@ -155,8 +155,8 @@ class Coordinator:
                 self._regrouping.enter(
                     request.rank, request.loader, request.epoch, batches_per_step=request.batches_per_step
                 )
-            self._leads.come(request.rank, pass_.offset + request.done)
-            if len(self.grouping.groups) > 1 and self._sizer.follow(self._leads.behind):
+            self._leads.finish(request.rank, pass_.offset + request.done)
+            if len(self.grouping.groups) > 1 and self._sizer.update_lag(self._leads.behind):
                 self._resize_batches(self._loaders.values())
             check_early_exit(request, pass_)
         if request.leaves:
@@ -169,15 +169,15 @@ class Coordinator:
         name = request.rank, request.loader, request.epoch
         asked = [each for each in self._waiting if (each.rank, each.loader, each.epoch) == name]
         self._waiting = [each for each in self._waiting if each not in asked]
-        num_made = loader.take_back(request.rank, request.epoch)
+        num_made = loader.undo_peek(request.rank, request.epoch)
         if loader.trains:
-            self.num_made -= num_made
+            self.num_batches -= num_made
             self._leads.leave(request.rank)
-            self._regrouping.forget(request.rank)
+            self._regrouping.reannounce(request.rank)
         ends = [self._assignment(each, None, self.grouping, with_groups=False) for each in (*asked, request)]
         return [*((request.rank, end) for end in ends), *self._respond_to_all()]
 
-    def on_waypoint(self, message: Waypoint) -> None:
+    def on_control_flow(self, message: ControlFlowCheck) -> None:
         """A worker announces a collective operation; see `ControlFlow.check`."""
         self._control_flow.check(message)
 
@@ -186,7 +186,7 @@ class Coordinator:
         if message.generation != self.grouping.generation:
             return []  # that group is about to be dissolved
         members = self.grouping.group_of(message.member).workers
-        name = message.generation, message.number, message.place
+        name = message.generation, message.number, message.position
         if self._dropped.get(members[0]) == name:
             return []
         self._dropped[members[0]] = name
@@ -205,14 +205,14 @@ class Coordinator:
             Assignments for workers that no longer have to wait.
         """
         if steps and not 0 < self._ssp <= steps:
-            self._leads.even_out()
+            self._leads.reset_leads()
         self._ssp = steps
         return self._respond_to_all()
 
     def position(self, loaders: list[list[int]] | None = None) -> Position:
         """The job's position, with these loader positions or else between two epochs of all workers."""
         return {
-            "num_batches": self.num_made,
+            "num_batches": self.num_batches,
             "num_samples": self.progress.num_samples,
             "first_loader": self._positions.first_loader,
             "loaders": self._positions.between_epochs() if loaders is None else loaders,
@@ -221,19 +221,19 @@ class Coordinator:
     def on_epoch(self, num_steps: int) -> None:
         """An epoch of the script begins. Without a training loader, the script's steps count as its batches."""
         if not any(loader.trains and loader.newest for loader in self._loaders.values()):
-            self.num_made = max(self.num_made, num_steps)
+            self.num_batches = max(self.num_batches, num_steps)
         self._positions.on_epoch()
 
     def resume_from(self, position: Mapping[str, Any]) -> None:
         """Continue from the position at which an earlier attempt was saved."""
-        self.num_made = position["num_batches"]
+        self.num_batches = position["num_batches"]
         self._positions.resume(position)
         seen = (epoch * total + cursor for epoch, cursor, total, _ in position["loaders"])
         self.progress.num_samples = max([position["num_samples"], *seen])
 
     def _report_absent(self, request: AssignmentRequest, pass_: Pass) -> None:
         """A worker leaves an epoch. If it only peeked and no other worker has batches, these are discarded for all."""
-        is_discarded = not request.done and pass_.given.keys() <= {request.rank}
+        is_discarded = not request.done and pass_.assigned.keys() <= {request.rank}
         ranks = self._workers if is_discarded else [request.rank]
         self.checkpoint_hook.on_pass_left((request.loader, request.epoch), ranks)
 
@@ -241,19 +241,19 @@ class Coordinator:
         """True if all workers reach the next batch of a pass between two steps, with no other loader in use."""
         rank, others = request.rank, (each for each in self._loaders.values() if each is not loader and each.trains)
         passes = (each for other in others for each in other.passes.values())
-        self._interleaves |= any(each.given.get(rank, 0) > 1 and rank not in each.over for each in passes)
+        self._interleaves |= any(each.assigned.get(rank, 0) > 1 and rank not in each.ended for each in passes)
         # Never before the first batch: a worker that only peeks would wait alone, and interleaving shows only later.
         is_between_steps = request.done > 0 and pass_.num_made % self._regrouping.batches_per_step == 0
         return is_between_steps and not self._interleaves
 
-    def on_ask_move(self, message: AskMove) -> None:
+    def on_row_migration(self, message: RowMigrationRequest) -> None:
         """Start a new generation of groups; embedding rows migrate at such a change."""
         if message.generation == self.grouping.generation:  # otherwise a change is already under way
-            self._regrouping.renew(message.reason)
+            self._regrouping.request_restart(message.reason)
 
-    def set_together(self, together: bool) -> None:
+    def set_single_group(self, together: bool) -> None:
         """Merge all workers into one group at the next safe point, or return to the groups of the configured mode."""
-        self._regrouping.want_together(together)
+        self._regrouping.request_single_group(together)
 
     def _respond_to_all(self) -> list[Reply]:
         """Respond to every request that need not wait; one response may release further requests."""
@@ -276,7 +276,7 @@ class Coordinator:
         pass_ = loader.pass_of(request.epoch)
         if rank in pass_.left:
             return self._end(request, pass_)
-        if pass_.given.get(rank, 0) < min(index, pass_.num_made):
+        if pass_.assigned.get(rank, 0) < min(index, pass_.num_made):
             return None  # its earlier requests come first
         if pass_.exhausted and index >= pass_.num_made:
             return self._end(request, pass_)
@@ -284,33 +284,35 @@ class Coordinator:
             return None
         if index == pass_.num_made:
             self._create_batch(loader, pass_, request)
-        batch = pass_.give(rank, index)
+        batch = pass_.assign(rank, index)
         generation = batch.grouping.generation
-        with_groups = loader.trains and self._regrouping.give(rank, generation)
+        with_groups = loader.trains and self._regrouping.assign(rank, generation)
         if loader.trains:
-            self._leads.give(rank, pass_.offset + index)
+            self._leads.assign(rank, pass_.offset + index)
         assignment = self._assignment(request, batch.part_of(rank), batch.grouping, with_groups=with_groups)
-        return dataclasses.replace(assignment, batch_start=batch.start, save=batch.save, ends=batch.ends)
+        return dataclasses.replace(
+            assignment, batch_start=batch.start, checkpoint_location=batch.checkpoint_dir, exits=batch.ends
+        )
 
     def _may_take(self, request: AssignmentRequest, pass_: Pass) -> bool:
         """True unless the worker is too far ahead. It always gets a batch that another member of its group has."""
         if not self._ssp:
             return True
         members = pass_.grouping_at(request.index, self.grouping).group_of(request.rank).workers
-        return any(pass_.given.get(member, 0) > request.index for member in members) or self._leads.may_take(
+        return any(pass_.assigned.get(member, 0) > request.index for member in members) or self._leads.may_take(
             pass_.offset + request.index,
-            ahead=self._ssp + request.held,
+            ahead=self._ssp + request.num_prefetched,
             beside=set(members).union(*self._barriers.values()),
         )
 
     def _end(self, request: AssignmentRequest, pass_: Pass) -> BatchAssignment:
         """End a pass for a worker."""
         rank, grouping = request.rank, self._single_group
-        pass_.over.add(rank)
+        pass_.ended.add(rank)
         with_groups = False
         if self._loaders[request.loader].trains:
             grouping = pass_.grouping or self.grouping
-            with_groups = self._regrouping.tell(rank, grouping.generation)
+            with_groups = self._regrouping.announce(rank, grouping.generation)
             self._regrouping.leave(rank, request.loader, request.epoch)
             self._leads.leave(rank)
         return self._assignment(request, None, grouping, with_groups=with_groups)
@@ -329,7 +331,7 @@ class Coordinator:
             count=part.counts[rank] if part is not None else 0,
             group_count=part.num_samples if part is not None else 0,
             group_start=next(iter(part.starts.values())) if part is not None else 0,
-            share_frac=part.share_frac if part is not None else 0.0,
+            batch_frac=part.share_frac if part is not None else 0.0,
             generation=grouping.generation,
             groups=[list(each.workers) for each in grouping.groups] if with_groups else [],
         )
@@ -338,7 +340,7 @@ class Coordinator:
         name = request.loader, rank
         known, self._sent_terms[name] = self._sent_terms.get(name), part.terms
         start, member = next(iter(part.starts.values())), list(part.counts).index(rank)
-        return part.terms.told(assignment, start=start, member=member, again=part.terms is known)
+        return part.terms.attach(assignment, start=start, member=member, again=part.terms is known)
 
     def on_barrier(self, message: BarrierEnter) -> list[Reply]:
         """A worker reached a barrier; the last one releases it. Workers at a barrier hold no other worker back."""
@@ -347,7 +349,7 @@ class Coordinator:
         replies: list[Reply] = []
         if len(arrived) == len(self._workers):
             del self._barriers[message.index]
-            self._leads.even_out()
+            self._leads.reset_leads()
             replies += [(rank, BarrierLeave(index=message.index)) for rank in self._workers]
         return replies + self._respond_to_all()
 
@@ -368,12 +370,12 @@ class Coordinator:
             progress.epoch = max(progress.epoch, request.epoch)
         progress.num_epochs = max(progress.num_epochs, request.num_epochs)
         progress.staleness = max(progress.staleness, request.staleness)
-        self._links.take(request.rank, request.links)
-        steps, renewed = self._costs.take(request)
+        self._links.record(request.rank, request.links)
+        steps, renewed = self._costs.record(request)
         if self._config.sync_mode == "hybrid":
-            self._regrouping.stalls.take(request.rank, steps)
+            self._regrouping.stalls.record(request.rank, steps)
         if self._config.heterogeneous:
-            moved = self._speeds.take(request.rank, steps, link_s=request.link_s, max_samples=request.max_samples)
+            moved = self._speeds.record(request.rank, steps, link_s=request.link_s, max_samples=request.max_samples)
             if renewed:
                 self._speeds.restart_units(self._costs.steps())
             if moved or renewed:
@@ -382,26 +384,26 @@ class Coordinator:
 
     def _resize_batches(self, loaders: Iterable[Loader]) -> None:
         for loader in loaders:
-            self._sizer.share_out(loader, self.grouping, step=self.num_made)
+            self._sizer.rebalance(loader, self.grouping, step=self.num_batches)
 
     def _batch_sizes(self, loader: Loader, index: int) -> tuple[int, ...]:
-        return self._sizer.current(loader, self.grouping, index=index, step=self.num_made)
+        return self._sizer.current(loader, self.grouping, index=index, step=self.num_batches)
 
     def _is_split(self) -> bool:
         """True while a worker is in a pass that others left early; those would never join new groups formed there."""
         passes = (pass_ for loader in self._loaders.values() if loader.trains for pass_ in loader.passes.values())
-        return any(pass_.left and len(pass_.over) < len(self._workers) for pass_ in passes)
+        return any(pass_.left and len(pass_.ended) < len(self._workers) for pass_ in passes)
 
     def _is_probed(self) -> bool:
         """True once all speeds are measured, or never will be because some workers get no samples."""
-        return self._speeds.measured or self.num_made >= _MAX_PROBE_WARMUPS * self._config.capacity.settle_steps
+        return self._speeds.measured or self.num_batches >= _MAX_PROBE_WARMUPS * self._config.capacity.settle_steps
 
     def _create_batch(self, loader: Loader, pass_: Pass, request: AssignmentRequest) -> None:
         """Create the next batch of a pass, for the first worker that requests it."""
         grouping, least, beside = self._single_group, 0, False
         if loader.trains:
-            least = self._sizer.least
-            beside = self._regrouping.is_beside(request.rank, request.loader, request.epoch)
+            least = self._sizer.min_batch_size
+            beside = self._regrouping.is_in_other_pass(request.rank, request.loader, request.epoch)
             if not (beside or self._is_split()) and self._regrouping.consider(
                 lambda: self._facts(loader), measured=self._speeds.measured, index=pass_.num_made
             ):
@@ -416,8 +418,8 @@ class Coordinator:
         if self._config.capacity.probe and loader.trains and not beside and self._is_probed():
             ends = pass_.num_made % self._regrouping.batches_per_step == 0
         batch = loader.make(pass_, grouping, dict(zip(self._workers, sizes, strict=True)), least=least)
-        batch.save, batch.ends = save, ends
-        self.num_made += loader.trains
+        batch.checkpoint_dir, batch.ends = save, ends
+        self.num_batches += loader.trains
         for part in batch.parts if loader.costs else ():
             name, terms = (request.loader, tuple(part.counts)), self._terms_of(loader, part.counts)
             if terms != self._terms.get(name):  # terms are resent only if they are a new object
@@ -434,5 +436,5 @@ class Coordinator:
             loader.costs,
             list(counts.values()),
             fits=[fits[index] for index in indices] if fitted else (),
-            caps=[least_cap(most, caps[index]) for index in indices],
+            caps=[smallest_cap(most, caps[index]) for index in indices],
         )

@@ -18,7 +18,7 @@ from hpcps.errors import ConfigError, LaunchError
 
 __all__ = [
     "EmulatedDevice",
-    "Pace",
+    "EmulatedPacer",
     "Trace",
     "check_emulation",
     "read_trace",
@@ -45,7 +45,7 @@ class EmulatedDevice:
         return work * self._unit_s[index] if index >= 0 else 0.0
 
 
-class Pace:
+class EmulatedPacer:
     """Sleeps until an emulated device would be done, and subtracts any oversleep from later sleeps.
 
     Args:
@@ -60,7 +60,7 @@ class Pace:
         self._sleep = sleep
         self._overslept_s = 0.0
 
-    def fill(self, began_s: float, seconds: float) -> None:
+    def sleep_until_done(self, began_s: float, seconds: float) -> None:
         """Sleep until ``seconds`` after ``began_s``; return at once if that time has passed.
 
         The oversleep carried forward is capped at ``seconds``, so the device does not look fast for long after a stall.

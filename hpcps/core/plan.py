@@ -35,7 +35,7 @@ class Roles:
     workers: tuple[int, ...]
 
     @property
-    def embedded(self) -> bool:
+    def is_single_process(self) -> bool:
         """True if one process is both server and worker."""
         return self.servers == self.workers
 
@@ -149,13 +149,13 @@ class Route:
                     f" {shard.server} of {self.num_servers}; keys count from 0, servers lie in range"
                 )
 
-    def moved(self, key: int, *, server: int, epoch: int) -> Route:
+    def with_shard_on(self, key: int, *, server: int, epoch: int) -> Route:
         """A copy of the route with one shard on another server."""
         shards = list(self.shards)
         shards[key] = dataclasses.replace(shards[key], server=server, epoch=epoch)
         return Route(epoch=max(epoch, self.epoch), num_servers=self.num_servers, shards=tuple(shards))
 
-    def of_server(self, server: int) -> tuple[Shard, ...]:
+    def shards_of(self, server: int) -> tuple[Shard, ...]:
         """The shards of one server, in key order."""
         return tuple(shard for shard in self.shards if shard.server == server)
 

@@ -18,7 +18,7 @@ from hpcps.errors import ConfigError, ProtocolError
 from hpcps.kernels import RealArray
 from hpcps.server.accumulator import Accumulator
 
-__all__ = ["Flag", "Rule", "RuleSpec", "RuleState", "read_state"]
+__all__ = ["Flag", "Rule", "RuleSpec", "RuleState", "split_state"]
 
 RuleState: TypeAlias = Mapping[str, npt.NDArray[Any]]
 """Optimizer state by ``<piece index>/<name>``: a scalar, or one value per element of the piece.
@@ -166,7 +166,7 @@ class _WireSpec(msgspec.Struct, forbid_unknown_fields=True):
     flags: list[dict[str, Flag]]
 
 
-def read_state(state: RuleState, pieces: Sequence[Piece], *, whole: bool = False) -> list[dict[str, npt.NDArray[Any]]]:
+def split_state(state: RuleState, pieces: Sequence[Piece], *, whole: bool = False) -> list[dict[str, npt.NDArray[Any]]]:
     """Split optimizer state by piece. Arrays must be scalar or per element; with ``whole`` any shape is accepted.
 
     Raises:

@@ -15,7 +15,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 from hpcps.core.cluster import HostLink
-from hpcps.core.emulation import Pace
+from hpcps.core.emulation import EmulatedPacer
 from hpcps.demo import WARMUP_EPOCHS
 from hpcps.demo.task import GLOBAL_BATCH, accuracy, load_digits, make_model
 from hpcps.errors import LaunchError
@@ -92,9 +92,9 @@ def train_ddp(job: Job, num_epochs: int, *, sample_s: float, directory: Path, li
     sampler: DistributedSampler[int] = DistributedSampler(train)
     loader = DataLoader(train, max(1, GLOBAL_BATCH // job.num_workers), sampler=sampler)
     if sample_s:  # as in hpcps, the emulated time covers forward and backward; the first layer's gradient comes last
-        pace, began_s, size = Pace(), 0.0, 0
+        pace, began_s, size = EmulatedPacer(), 0.0, 0
         next(model.parameters()).register_hook(  # type: ignore[no-untyped-call]
-            lambda _: pace.fill(began_s, size * sample_s)
+            lambda _: pace.sleep_until_done(began_s, size * sample_s)
         )
     meter = _Meter(job)
     for epoch in range(num_epochs):

@@ -8,7 +8,7 @@ from typing import Any, NoReturn, Protocol, TypeVar
 import torch
 from torch.nn import functional
 
-from hpcps.embedding.weight import TableWeight, join_pieces, pieces_of, refuse_gradients
+from hpcps.embedding.weight import TableWeight, concat_chunks, iter_chunks, refuse_gradients
 from hpcps.errors import ConfigError, DataError
 
 __all__ = ["ANY_ID", "RowSource", "ServerTable"]
@@ -123,7 +123,7 @@ class ServerTable(torch.nn.Module):
         Args:
             matrix: shape [num_embeddings, embedding_dim]; the script may change it afterwards.
         """
-        self.first_values = join_pieces(pieces_of(matrix), (self.num_embeddings, self.embedding_dim))
+        self.first_values = concat_chunks(iter_chunks(matrix), (self.num_embeddings, self.embedding_dim))
 
     def begin_with(self, matrix: torch.Tensor) -> None:
         """Alias of `initialize_from`."""

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcps.comm.channel import Array
-from hpcps.embedding.client import Ids, Rows
+from hpcps.embedding.client import Ids, RowClient
 from hpcps.embedding.table_spec import TableSpec
 from hpcps.worker.client import WorkerClient
 
@@ -91,7 +91,7 @@ class HotRows:
         return indices, self._ids[indices] == ids
 
 
-class CachedRows(Rows):
+class CachedRows(RowClient):
     """A worker's client of the embedding tables, with a cache of frequent rows.
 
     Args:
@@ -106,17 +106,17 @@ class CachedRows(Rows):
         self._num_hits = 0
         self._cached_requests: dict[int, tuple[Mapping[int, Ids], dict[int, tuple[npt.NDArray[np.bool_], Array]]]] = {}
         """By request: the ids requested from the servers, and per table the hit mask and the cached rows."""
-        self.forget()
+        self.invalidate()
 
-    def forget(self) -> None:
+    def invalidate(self) -> None:
         """Invalidate the cache."""
         self._caches: dict[int, HotRows] = {}
         self._cache_generation = self._client.grouping.generation
 
-    def ask(self, ids: Mapping[int, Ids], *, early: bool = False, exact: bool = False) -> int:
+    def request(self, ids: Mapping[int, Ids], *, early: bool = False, exact: bool = False) -> int:
         """Request the rows that are not cached."""
         if self._cache_generation != self._client.grouping.generation:
-            self.forget()
+            self.invalidate()
         cached = {}
         for table, wanted in ids.items() if not exact else ():
             if self._may_cache(table):
@@ -124,14 +124,14 @@ class CachedRows(Rows):
                 cached[table] = self._cache_of(table).find(wanted, since)
         self._num_hits += sum(len(rows) for _, rows in cached.values())
         missing = {table: wanted[~cached[table][0]] if table in cached else wanted for table, wanted in ids.items()}
-        number = super().ask(missing, early=early, exact=exact)
+        number = super().request(missing, early=early, exact=exact)
         self._cached_requests[number] = missing, cached
         return number
 
-    def take(self, number: int) -> dict[int, Array]:
+    def wait(self, number: int) -> dict[int, Array]:
         """Wait for a request and merge its rows with the cached ones."""
         missing, cached = self._cached_requests.pop(number)
-        found = super().take(number)
+        found = super().wait(number)
         for table, (hits, rows) in cached.items():
             merged = np.empty((hits.size, self._tables[table].dim), np.float32)
             merged[hits] = rows

@@ -31,10 +31,10 @@ from hpcps.embedding.protocol import (
 )
 from hpcps.embedding.row_codec import decode_rows, encode_ids, encode_rows, gradient_codec, rows_bytes
 from hpcps.embedding.table_spec import TableSpec
-from hpcps.protocol.batch_messages import AskMove
+from hpcps.protocol.batch_messages import RowMigrationRequest
 from hpcps.worker.client import WorkerClient
 
-__all__ = ["Ids", "Rows"]
+__all__ = ["Ids", "RowClient"]
 
 _Indices: TypeAlias = list[list[npt.NDArray[np.intp]]]
 """By server and table: the ascending indices of the server's ids among all given ids of that table."""
@@ -60,7 +60,7 @@ class _Pending:
     exact: bool = False
 
 
-class Rows:
+class RowClient:
     """A worker's client of the embedding tables.
 
     Args:
@@ -91,15 +91,15 @@ class Rows:
         """By prefetch request: this worker's clock at its final refresh."""
         client.control.on_bulk = self._on_bulk
 
-    def begin(self) -> None:
+    def send_partition(self) -> None:
         """Send the initial partition to the servers. One worker calls this before any lookup."""
         self._migrate(self._partition)
 
     def look_up(self, ids: Mapping[int, Ids], *, exact: bool = False) -> dict[int, Array]:
         """Fetch rows, by table number, as they are after all steps of this worker."""
-        return self.take(self.ask(ids, exact=exact))
+        return self.wait(self.request(ids, exact=exact))
 
-    def ask(self, ids: Mapping[int, Ids], *, early: bool = False, exact: bool = False) -> int:
+    def request(self, ids: Mapping[int, Ids], *, early: bool = False, exact: bool = False) -> int:
         """Request rows and return the request number.
 
         Args:
@@ -125,7 +125,7 @@ class Rows:
             if not early:
                 self._refreshed[number] = self._clock
 
-    def take(self, number: int) -> dict[int, Array]:
+    def wait(self, number: int) -> dict[int, Array]:
         """Wait for a request. Returns its rows by table, in the order of its ids, after all steps of this worker."""
         if number in self._prefetched:
             self._refresh(number)
@@ -174,7 +174,7 @@ class Rows:
         self._client.control.wait("rows of embedding tables", until=lambda: not pending.num_missing)
         return self._pending.pop(number).rows
 
-    def tell_wanted(self) -> list[RequestHandle]:
+    def share_needed_rows(self) -> list[RequestHandle]:
         """Start telling the group which rows this worker needs after the next step. Collective over the group."""
         return self._scheduler.share_needed(self._prefetched)
 
@@ -230,10 +230,10 @@ class Rows:
             self._proposed, reason = self._monitor.end_step(self._partition)
             if self._proposed is not None:
                 self._client.control.send_to_coordinator(
-                    AskMove(rank=self._client.rank, generation=self._clock[0], reason=reason)
+                    RowMigrationRequest(rank=self._client.rank, generation=self._clock[0], reason=reason)
                 )
 
-    def move(self) -> None:
+    def migrate(self) -> None:
         """Migrate rows if the first worker proposed it. Collective over the workers, once their steps are applied."""
         if len(self._servers) == 1:
             return
@@ -252,12 +252,12 @@ class Rows:
             header = RowValues(counts=[own.size for own in per_table])
             self._send_rows(rank, header, given={table: (ids, values)}, indices=per_table, codecs=codecs)
 
-    def meet(self) -> None:
+    def barrier(self) -> None:
         """Wait until the servers have applied everything that any worker sent. Collective over the workers."""
-        self.settle()
-        self._client.meet("the other workers to load embedding rows")
+        self.flush()
+        self._client.wait_for_workers("the other workers to load embedding rows")
 
-    def settle(self) -> None:
+    def flush(self) -> None:
         """Wait until all steps of this worker's group are applied."""
         self.look_up({})
 

@@ -8,11 +8,11 @@ from typing import Any
 
 from hpcps import kernels
 from hpcps.checkpoint.hooks import SnapshotHook
-from hpcps.checkpoint.reader import Saved
+from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.comm.channel import Array, BulkMessage
 from hpcps.core.emulation import server_device
-from hpcps.embedding.protocol import is_about_rows
-from hpcps.embedding.server import Rows
+from hpcps.embedding.protocol import is_row_message
+from hpcps.embedding.server import RowServer
 from hpcps.embedding.snapshot import RowSnapshot
 from hpcps.protocol.messages import BulkKind
 from hpcps.server.feature import Feature, ServerContext
@@ -30,7 +30,7 @@ class EmbeddingFeature(Feature, SnapshotHook):
 
     def __init__(self, context: ServerContext) -> None:
         self._context = context
-        self._rows: Rows | None = None
+        self._rows: RowServer | None = None
         self._sizes: list[list[str | int]] = []
         """Name, number of rows and width of each table."""
         self._snapshot: RowSnapshot | None = None
@@ -42,9 +42,9 @@ class EmbeddingFeature(Feature, SnapshotHook):
         spill_dir = (limits.dir or tempfile.gettempdir()) if tables and limits.memory_bytes else ""
         memory = kernels.RowMemory(spill_dir, limits.memory_bytes) if spill_dir else None
         device = server_device(context.config.emulate, context.index)
-        self._rows = Rows(context.channel, context.index, tables, memory=memory, folder=spill_dir, device=device)
+        self._rows = RowServer(context.channel, context.index, tables, memory=memory, folder=spill_dir, device=device)
         self._sizes = [[table.name, table.num_rows, table.dim] for table in tables]
-        for kind in filter(is_about_rows, BulkKind):
+        for kind in filter(is_row_message, BulkKind):
             context.handlers.on_bulk(kind, self._on_rows)
 
     def close(self) -> None:
@@ -54,11 +54,11 @@ class EmbeddingFeature(Feature, SnapshotHook):
 
     def _on_rows(self, _head: bytes, bulk: BulkMessage) -> None:
         began_s = self._context.clock()
-        self._opened.take(bulk)
+        self._opened.on_bulk(bulk)
         self._context.channel.timeline.add("apply", began_s, what="rows of tables")
 
     @property
-    def _opened(self) -> Rows:
+    def _opened(self) -> RowServer:
         assert self._rows is not None  # messages about rows and checkpoints come after the plan
         return self._rows
 
@@ -75,27 +75,27 @@ class EmbeddingFeature(Feature, SnapshotHook):
 
     def begin_snapshot(self) -> None:
         """Begin a copy-on-write snapshot of the stored rows."""
-        self._snapshot = self._opened.copy()
+        self._snapshot = self._opened.snapshot()
 
     @property
     def copying(self) -> bool:
         """True until all rows are copied."""
-        return self._snapshot is not None and self._snapshot.under_way
+        return self._snapshot is not None and self._snapshot.in_progress
 
     def copy_next(self) -> None:
         """Copy the next piece of rows."""
         assert self._snapshot is not None
-        self._snapshot.resume_from()
+        self._snapshot.copy_chunk()
 
     def take_snapshot(self) -> dict[str, Array]:
         """Hand over the copied rows."""
         snapshot, self._snapshot = self._snapshot, None
         return snapshot.arrays() if snapshot is not None else {}
 
-    def read_checkpoint(self, checkpoint: Saved) -> None:
+    def read_checkpoint(self, checkpoint: CheckpointReader) -> None:
         """Read the rows that all servers saved."""
         self._opened.read(checkpoint)
 
     def apply_checkpoint(self) -> None:
         """Load the rows that belong to this server."""
-        self._opened.resume_from()
+        self._opened.copy_snapshot_chunk()

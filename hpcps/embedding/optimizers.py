@@ -127,7 +127,7 @@ def update_rows(
     state = np.empty((unique.size, len(optimizer.state), spec.dim), np.float32)
     kernels.sum_rows(inverse, np.concatenate(gradients), grad.reshape(-1), spec.dim)
     table.look_up(unique, weight.reshape(-1))
-    table.write(unique, weight.reshape(-1), spec.first_state)  # stores the new rows, with their initial state
+    table.write(unique, weight.reshape(-1), spec.initial_state)  # stores the new rows, with their initial state
     table.read(unique, weight.reshape(-1), state.reshape(-1))
     slots = {name: state[:, index] for index, name in enumerate(optimizer.state)}
     optimizer.step(weight, grad * np.float32(factor), slots, used | {"step": step})

@@ -26,7 +26,7 @@ __all__ = [
     "RowProtocol",
     "RowRequest",
     "RowValues",
-    "is_about_rows",
+    "is_row_message",
     "pack_rows",
     "unpack_rows",
 ]
@@ -155,7 +155,7 @@ _DECODERS: dict[BulkKind, msgspec.msgpack.Decoder[Any]] = {
 _KIND_OF = {header: kind for kind, header in _KINDS.items()}
 
 
-def is_about_rows(kind: BulkKind) -> bool:
+def is_row_message(kind: BulkKind) -> bool:
     """True for the bulk messages about rows that a server receives."""
     return kind in _KINDS and kind is not BulkKind.ROWS
 

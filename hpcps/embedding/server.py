@@ -11,10 +11,10 @@ from typing import Any
 import numpy as np
 
 from hpcps import kernels
-from hpcps.checkpoint.reader import Saved
+from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.comm.channel import Array, BulkMessage, Bytes, Channel
 from hpcps.compression.spec import Codec
-from hpcps.core.emulation import EmulatedDevice, Pace
+from hpcps.core.emulation import EmulatedDevice, EmulatedPacer
 from hpcps.embedding.admission import Admission, access_spec
 from hpcps.embedding.optimizers import make_table, state_dim, update_rows
 from hpcps.embedding.partition import RowPartition, initial_partition
@@ -41,7 +41,7 @@ from hpcps.embedding.snapshot import RowSnapshot
 from hpcps.embedding.table_spec import TableSpec
 from hpcps.errors import ProtocolError
 
-__all__ = ["Rows"]
+__all__ = ["RowServer"]
 
 _CHUNK_ROWS = 1 << 16
 """Rows read from a checkpoint at a time, because a table may be larger than memory."""
@@ -81,7 +81,7 @@ class _Prefetch:
         return [np.flatnonzero(changed) for changed in self._changed]
 
 
-class Rows:
+class RowServer:
     """The embedding rows stored on one server.
 
     Args:
@@ -122,10 +122,10 @@ class Rows:
         """Worker rank and request number of a repartition that still waits for rows from other servers."""
         self._num_senders = 0
         """Servers whose rows for the newest partition have arrived."""
-        self._device, self._pace, self._clock = device, Pace(clock=clock), clock
+        self._device, self._pace, self._clock = device, EmulatedPacer(clock=clock), clock
         self._busy_s, self._num_rows = 0.0, 0
 
-    def take(self, bulk: BulkMessage) -> None:
+    def on_bulk(self, bulk: BulkMessage) -> None:
         """Handle a row message: a lookup, gradients, initial values, a repartition, or another server's rows."""
         began_s, num_bytes = self._clock(), bulk.body.size
         header = unpack_rows(bulk.head)
@@ -139,7 +139,7 @@ class Rows:
             (worker, number), self._repartition, self._num_senders = self._repartition, None, 0
             self._send(worker, RowResponse(number=number, changed=[]), [])
         if self._device is not None:
-            self._pace.fill(began_s, self._device.seconds(max(self._num_steps), num_bytes))
+            self._pace.sleep_until_done(began_s, self._device.seconds(max(self._num_steps), num_bytes))
         self._busy_s += self._clock() - began_s
 
     def _dispatch(self, header: Any, bulk: BulkMessage) -> None:
@@ -210,7 +210,7 @@ class Rows:
             if message.header.is_migration:
                 table.restore(ids, values, state)
             else:
-                table.write(ids, values, spec.first_state)
+                table.write(ids, values, spec.initial_state)
         self._num_senders += message.header.is_migration
         message.bulk.release()
 
@@ -236,7 +236,7 @@ class Rows:
 
     # --- checkpoints -------------------------------------------------------------------------------
 
-    def copy(self) -> RowSnapshot:
+    def snapshot(self) -> RowSnapshot:
         """Start a snapshot of all stored rows and of the step count of each table.
 
         Raises:
@@ -250,7 +250,7 @@ class Rows:
         tables = [(table, spec.dim, state_dim(spec)) for table, spec in zip(self._tables, self._specs, strict=True)]
         return RowSnapshot(tables, metadata, self._directory)
 
-    def read(self, saved: Saved) -> None:
+    def read(self, saved: CheckpointReader) -> None:
         """Open the tables in a checkpoint, which may have been saved by any number of servers.
 
         Raises:
@@ -258,7 +258,7 @@ class Rows:
         """
         self._saved = saved.tables() if self._tables else []
 
-    def resume_from(self) -> None:
+    def copy_snapshot_chunk(self) -> None:
         """Restore this server's rows from the checkpoint passed to `read`."""
         per_server, self._saved = self._saved, []
         for index, spec in enumerate(self._specs if per_server else ()):

@@ -57,11 +57,11 @@ class RowSnapshot:
             table.begin_copy()
 
     @property
-    def under_way(self) -> bool:
+    def in_progress(self) -> bool:
         """True until all rows are copied."""
         return any(each.num_copied < each.arrays[0].size for each in self._tables)
 
-    def resume_from(self) -> None:
+    def copy_chunk(self) -> None:
         """Copy the next chunk."""
         each = next(each for each in self._tables if each.num_copied < each.arrays[0].size)
         begin, end = each.num_copied, each.num_copied + _CHUNK_BYTES // (4 * sum(each.widths))

@@ -16,7 +16,7 @@ from hpcps.embedding.optimizers import ROW_OPTIMIZERS
 from hpcps.embedding.table_spec import TableSpec
 from hpcps.errors import ConfigError
 
-__all__ = ["TrainedTable", "check_settings", "find_tables", "refuse_optimizer_state", "take_weights"]
+__all__ = ["TrainedTable", "check_settings", "find_tables", "check_optimizer_state", "adopt_weights"]
 
 _DENSE_OPTIONS = ("dampening", "momentum", "nesterov", "maximize", "weight_decay")
 """Options that must be off unless a row optimizer lists them; most would change rows that a batch does not touch."""
@@ -33,7 +33,7 @@ class TrainedTable:
 
     module: ServerTable
     spec: TableSpec
-    part: int
+    optimizer_index: int
     group: Mapping[str, Any]
     is_trained: bool
 
@@ -80,13 +80,13 @@ def find_tables(
     return found
 
 
-def take_weights(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
+def adopt_weights(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
     """Before a model is trained, apply or reject the script's changes to the weights of its tables.
 
     Raises:
         ConfigError: servers cannot reproduce a change.
     """
-    refuse_optimizer_state(model, optimizer.state)
+    check_optimizer_state(model, optimizer.state)
     num_owners = Counter(id(param) for module in model.modules() for param in module.parameters(recurse=False))
     for name, table in model.named_modules():
         if not isinstance(table, ServerTable):
@@ -100,7 +100,7 @@ def take_weights(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> No
         optimizer.state.pop(table.weight, None)
 
 
-def refuse_optimizer_state(model: torch.nn.Module, state: Mapping[torch.Tensor, Mapping[str, Any]]) -> None:
+def check_optimizer_state(model: torch.nn.Module, state: Mapping[torch.Tensor, Mapping[str, Any]]) -> None:
     """Check the per-parameter state that an optimizer is about to resume from.
 
     Raises:
@@ -160,7 +160,7 @@ def _describe(name: str, table: ServerTable, kind: str, group: Mapping[str, Any]
         seed=table.seed,
         scale=1.0 if table.std is None else table.std,
         rule=rule,
-        first_state=float(group.get(ROW_OPTIMIZERS[rule].initial_state, 0.0)),
+        initial_state=float(group.get(ROW_OPTIMIZERS[rule].initial_state, 0.0)),
         codec=codec,
         admit_after=table.admit_after,
         expire_after=table.expire_after,

@@ -86,7 +86,7 @@ class RowStaging:
         self._stream = self._module.Stream(device=device)
         self._slots: list[_Slot] = []
 
-    def bring(self, tensor: torch.Tensor) -> torch.Tensor:
+    def to_device(self, tensor: torch.Tensor) -> torch.Tensor:
         """Copy a tensor to the device."""
         slot = self._slot(tensor.nbytes)
         pinned = slot.memory[: tensor.nbytes].view(tensor.dtype).view(tensor.shape).copy_(tensor)
@@ -94,7 +94,7 @@ class RowStaging:
         slot.event = self._record_event(self._module.current_stream(self._device))
         return on_device
 
-    def fetch(self, gradient: torch.Tensor) -> Callable[[], Array]:
+    def to_host(self, gradient: torch.Tensor) -> Callable[[], Array]:
         """Start copying a gradient to the host.
 
         Returns a callable that waits for the copy; its result is valid as long as the callable is alive.

@@ -20,7 +20,7 @@ class TableSpec:
         seed: the initial values of a row depend only on this and the row's id.
         scale: standard deviation of the initial values.
         rule: the row optimizer, a key of `hpcps.embedding.optimizers.ROW_OPTIMIZERS`.
-        first_state: the optimizer state of a row before its first update.
+        initial_state: the optimizer state of a row before its first update.
         codec: compresses rows and their gradients on the wire.
         admit_after: an id is trained once it has occurred in this many steps.
         expire_after: a row is evicted after this many steps of the table without its id; 0: never.
@@ -32,7 +32,7 @@ class TableSpec:
     seed: int
     scale: float
     rule: str
-    first_state: float = 0.0
+    initial_state: float = 0.0
     codec: Codec = Codec.NONE
     admit_after: int = 1
     expire_after: int = 0

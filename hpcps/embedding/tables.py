@@ -23,10 +23,10 @@ from hpcps.embedding.client import Ids
 from hpcps.embedding.gradients import RowGradients
 from hpcps.embedding.modules import ANY_ID, ServerTable
 from hpcps.embedding.optimizers import state_dim
-from hpcps.embedding.specs import TrainedTable, check_settings, refuse_optimizer_state
+from hpcps.embedding.specs import TrainedTable, check_optimizer_state, check_settings
 from hpcps.embedding.staging import RowStaging
 from hpcps.embedding.table_spec import TableSpec
-from hpcps.embedding.weight import PIECE_ROWS, join_pieces, pieces_of
+from hpcps.embedding.weight import CHUNK_ROWS, concat_chunks, iter_chunks
 from hpcps.errors import ConfigError, DataError
 from hpcps.torch.hooks import StepHooks
 from hpcps.torch.steps import Steps
@@ -72,7 +72,9 @@ class Tables(StepHooks):
         self._metrics = loop.metrics
         self._any_trained = self.needs_none_grads = len(frozen) < len(tables)
         self.gradients = RowGradients(
-            steps.gradients, [table.part for table in tables], self._rows.tell_wanted if self._any_trained else None
+            steps.gradients,
+            [table.optimizer_index for table in tables],
+            self._rows.share_needed_rows if self._any_trained else None,
         )
         self.is_over = self._is_excluded = False
         self._warned: set[str] = set()
@@ -90,14 +92,14 @@ class Tables(StepHooks):
             return
         is_first = self._loop.worker.worker_index == 0
         if is_first:
-            self._rows.begin()
+            self._rows.send_partition()
         for number, table in enumerate(self._tables if is_first else ()):
             given, padding = table.module.first_values, table.module.padding_idx
             if given is not None:
                 self._write(number, given)
             elif padding is not None:
                 self._rows.load(number, np.array([padding]), np.zeros((1, table.spec.dim), np.float32))
-        self._rows.meet()
+        self._rows.barrier()
 
     # --- whole tables ----------------------------------------------------------------------------------
 
@@ -110,11 +112,11 @@ class Tables(StepHooks):
             self.warn(f"the state of the model lacks the rows of table {spec.name!r}: {why}")
             return None
         pieces = (
-            self._rows.look_up({table: np.arange(begin, min(begin + PIECE_ROWS, spec.num_rows))}, exact=True)[table]
-            for begin in range(0, spec.num_rows, PIECE_ROWS)
+            self._rows.look_up({table: np.arange(begin, min(begin + CHUNK_ROWS, spec.num_rows))}, exact=True)[table]
+            for begin in range(0, spec.num_rows, CHUNK_ROWS)
         )
         self._metrics.pause()
-        matrix = join_pieces(pieces, (spec.num_rows, spec.dim))
+        matrix = concat_chunks(pieces, (spec.num_rows, spec.dim))
         self._metrics.resume()
         return matrix
 
@@ -129,13 +131,13 @@ class Tables(StepHooks):
         self._loop.client.end_of_data()
         self._metrics.pause()
         self._drop_prefetched()
-        self._rows.meet()
+        self._rows.barrier()
         if self._loop.worker.worker_index == 0:
             self._write(table, matrix)
             if not self._steps.num_gradients:  # a further optimizer would reset the servers
                 module.initialize_from(matrix)
-        self._rows.meet()
-        self._rows.forget()
+        self._rows.barrier()
+        self._rows.invalidate()
         self._metrics.resume()
 
     @contextlib.contextmanager
@@ -154,9 +156,9 @@ class Tables(StepHooks):
             logger.warning("%s", text)
 
     def _write(self, table: int, matrix: Any) -> None:
-        for index, piece in enumerate(pieces_of(matrix)):
-            self._rows.load(table, index * PIECE_ROWS + np.arange(len(piece)), piece)
-            self._rows.settle()
+        for index, piece in enumerate(iter_chunks(matrix)):
+            self._rows.load(table, index * CHUNK_ROWS + np.arange(len(piece)), piece)
+            self._rows.flush()
 
     def _why_no_matrix(self, spec: TableSpec) -> str:
         if self.is_over:
@@ -191,7 +193,7 @@ class Tables(StepHooks):
             some = unique.numpy()
             is_valid = (some >= 0) & (some <= table.num_embeddings - 1)  # the script may still correct the other ids
             wanted[numbers[table]] = some[is_valid]
-        self._prefetches.append(_Prefetch(wanted, batches, self._rows.ask(wanted, early=True)))
+        self._prefetches.append(_Prefetch(wanted, batches, self._rows.request(wanted, early=True)))
 
     def sort_out(self, table: int, ids: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Return a batch's sorted unique ids and the inverse indices, reusing those of a prefetched batch."""
@@ -236,7 +238,7 @@ class Tables(StepHooks):
     def bring(self, tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
         """Copy a host tensor to a device."""
         staging = self._staging(device)
-        return staging.bring(tensor) if staging is not None else tensor
+        return staging.to_device(tensor) if staging is not None else tensor
 
     def _staging(self, device: torch.device) -> RowStaging | None:
         """Return the staging buffers of a device, or None for the CPU."""
@@ -252,7 +254,7 @@ class Tables(StepHooks):
             if is_all or (inverse[-1] < known.size and np.array_equal(known[inverse], wanted)):
                 self._drop_prefetched(before=prefetch)
                 if prefetch.rows is None:
-                    prefetch.rows = self._rows.take(prefetch.request)
+                    prefetch.rows = self._rows.wait(prefetch.request)
                 rows: Array = prefetch.rows[table]
                 return rows if is_all else rows[inverse]
         return self._rows.look_up({table: wanted})[table]
@@ -262,7 +264,7 @@ class Tables(StepHooks):
         while self._prefetches and self._prefetches[0] is not before:
             prefetch = self._prefetches.pop(0)
             if prefetch.rows is None:
-                self._rows.take(prefetch.request)
+                self._rows.wait(prefetch.request)
 
     # --- step hooks ------------------------------------------------------------------------------------
 
@@ -292,7 +294,7 @@ class Tables(StepHooks):
             )
 
     def check_load(self, module: torch.nn.Module, state: Mapping[torch.Tensor, Mapping[str, Any]]) -> None:
-        refuse_optimizer_state(module, state)
+        check_optimizer_state(module, state)
 
     def before_state_dict(self, optimizer_index: int) -> None:
         if any(state_dim(table.spec) for table in self._of(optimizer_index).values()):
@@ -331,26 +333,26 @@ class Tables(StepHooks):
     def settle(self) -> None:
         if self._tables:
             self._drop_prefetched()
-            self._rows.settle()
+            self._rows.flush()
 
     def invalidate(self) -> None:
-        self._rows.forget()
+        self._rows.invalidate()
 
     def after_refresh(self) -> None:
         """Migrate rows between servers, if the coordinator has asked for it."""
         if self._tables:
-            self._rows.move()
+            self._rows.migrate()
 
     def close(self) -> None:
         self.is_over = True
 
     def _of(self, optimizer_index: int) -> dict[int, TrainedTable]:
-        return {number: table for number, table in enumerate(self._tables) if table.part == optimizer_index}
+        return {number: table for number, table in enumerate(self._tables) if table.optimizer_index == optimizer_index}
 
     def _on_gradient(self, table: int, ids: Ids, staging: RowStaging | None, rows: torch.Tensor) -> None:
         gradient, rows.grad = rows.grad, None
         assert gradient is not None  # it was just accumulated
-        self.gradients.add(table, ids, staging.fetch(gradient) if staging is not None else gradient.numpy)
+        self.gradients.add(table, ids, staging.to_host(gradient) if staging is not None else gradient.numpy)
 
 
 def _unique(ids: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:

@@ -13,9 +13,9 @@ from torch.utils.hooks import unserializable_hook
 from hpcps.errors import ConfigError
 from hpcps.worker.client import Array
 
-__all__ = ["PIECE_ROWS", "TableWeight", "join_pieces", "pieces_of", "refuse_gradients"]
+__all__ = ["CHUNK_ROWS", "TableWeight", "concat_chunks", "iter_chunks", "refuse_gradients"]
 
-PIECE_ROWS = 1 << 16
+CHUNK_ROWS = 1 << 16
 """Rows read or written at a time, so that no worker holds a whole table in memory."""
 
 
@@ -45,16 +45,16 @@ def refuse_gradients(weight: torch.Tensor, name: str) -> None:
         weight.register_hook(unserializable_hook(refuse))  # type: ignore[no-untyped-call]
 
 
-def pieces_of(matrix: Any) -> Iterator[Array]:
+def iter_chunks(matrix: Any) -> Iterator[Array]:
     """Yield float32 chunks of rows from any object that has a shape and supports slicing."""
-    for begin in range(0, matrix.shape[0], PIECE_ROWS):
-        piece = matrix[begin : begin + PIECE_ROWS]
+    for begin in range(0, matrix.shape[0], CHUNK_ROWS):
+        piece = matrix[begin : begin + CHUNK_ROWS]
         yield np.ascontiguousarray(piece.detach().float().cpu() if isinstance(piece, torch.Tensor) else piece, "f4")
 
 
-def join_pieces(pieces: Iterator[Array], shape: tuple[int, int]) -> torch.Tensor:
+def concat_chunks(pieces: Iterator[Array], shape: tuple[int, int]) -> torch.Tensor:
     """Copy chunks into a new matrix. Several chunks are backed by a temporary file that is freed with the matrix."""
-    if shape[0] <= PIECE_ROWS:
+    if shape[0] <= CHUNK_ROWS:
         return torch.tensor(next(pieces))
     with tempfile.TemporaryFile() as file:
         file.writelines(piece.data for piece in pieces)

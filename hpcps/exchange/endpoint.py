@@ -18,7 +18,7 @@ from hpcps.exchange.aggregator import Aggregator
 from hpcps.exchange.devices import ReplyEncoder
 from hpcps.exchange.member import Member
 from hpcps.exchange.plan import ExchangePlan
-from hpcps.exchange.probe import LinkProbe, flood, measure_summing
+from hpcps.exchange.probe import LinkProbe, flood, measure_sum_throughput
 from hpcps.exchange.relay import Relay
 from hpcps.exchange.traffic import Traffic
 from hpcps.transport.base import NO_BYTES, Bytes, Message, Transport
@@ -98,7 +98,7 @@ class Endpoint:
         """Offer the device the chunks that this rank sums, starting with the next plan. Thread-safe."""
         self._sums.device = device
 
-    def ask(self, rank: int, request: Request, body: Bytes, respond: _Respond) -> None:
+    def request(self, rank: int, request: Request, body: Bytes, respond: _Respond) -> None:
         """Send a request to any rank, including this one. Thread-safe; ``respond`` runs on the progress thread."""
         if rank == self._transport.rank:
             self._transport.call(partial(self._serve, request, body, respond))
@@ -161,7 +161,7 @@ class Endpoint:
         def done(link_bytes_per_s: float) -> None:
             respond(np.array([link_bytes_per_s, self._summing_rate()], np.float64).view(np.uint8))
 
-        if stated := self._transport.stated_bytes_per_s(request.senders):
+        if stated := self._transport.declared_bytes_per_s(request.senders):
             respond(np.array([stated, np.inf], np.float64).view(np.uint8))
             return
         stream, size = Stream.PROBE_PUT if request.one_sided else Stream.PROBE, request.piece_bytes
@@ -173,4 +173,4 @@ class Endpoint:
         """Return the throughput of real sums since the last call, which reflects CPU contention; else benchmark it."""
         (num_bytes, seconds), self._summed = self._summed, (self.traffic.summed_bytes, self.traffic.summing_s)
         seconds = self._summed[1] - seconds
-        return (self._summed[0] - num_bytes) / seconds if seconds > 0 else measure_summing()
+        return (self._summed[0] - num_bytes) / seconds if seconds > 0 else measure_sum_throughput()

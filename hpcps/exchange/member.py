@@ -52,13 +52,13 @@ class Batch:
 
     Args:
         stop: all chunks below this number are ready.
-        is_there: returns whether the device has copied them to the host; None if they are on the host already.
+        is_on_host: returns whether the device has copied them to the host; None if they are on the host already.
         payloads: for the chunks that were encoded on a device.
         on_device: by number, the chunks of a collective plan that MPI sums in device memory.
     """
 
     stop: int
-    is_there: Callable[[], bool] | None = None
+    is_on_host: Callable[[], bool] | None = None
     payloads: Payloads = field(default_factory=dict)
     on_device: Mapping[int, Array] = field(default_factory=dict)
 
@@ -149,7 +149,7 @@ class Member:
 
     def submit(self, batch: Batch) -> None:
         """Submit chunks that are ready or are being copied from a device."""
-        self._batches.call(partial(self._take_batch, batch), when=batch.is_there)
+        self._batches.call(partial(self._take_batch, batch), when=batch.is_on_host)
 
     def on_reply(self, number: int, payload: Bytes) -> None:
         """Receive the sum of a chunk. The caller may reuse the payload afterwards."""

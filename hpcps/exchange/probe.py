@@ -17,7 +17,7 @@ from hpcps.core.units import MiB
 from hpcps.transport.base import NO_BYTES, Bytes, Transport
 from hpcps.transport.tags import Stream
 
-__all__ = ["LinkProbe", "flood", "measure_summing"]
+__all__ = ["LinkProbe", "flood", "measure_sum_throughput"]
 
 _IN_FLIGHT = 3
 """Messages in flight per sender."""
@@ -100,7 +100,7 @@ class LinkProbe:
         return self._piece_bytes * len(self._arrivals_s) / (self._arrivals_s[-1] - self._began_s)
 
 
-def measure_summing() -> float:
+def measure_sum_throughput() -> float:
     """Return this rank's summation throughput in input bytes per second, the best of a few trials."""
     parts = [np.ones(MiB // 4, np.float32).view(np.uint8) for _ in range(2)]
     total, best_s = np.empty(MiB // 4, np.float32), np.inf

@@ -36,7 +36,7 @@ __all__ = [
     "set_num_threads",
     "sum_rows",
     "unique_ids",
-    "why_not",
+    "fallback_reason",
 ]
 
 _kernels, _why_not = load_kernels()
@@ -60,7 +60,7 @@ def available() -> bool:
     return not _why_not
 
 
-def why_not() -> str:
+def fallback_reason() -> str:
     """Return why the numpy fallback is in use and how to fix that; empty if the extension is in use."""
     return _why_not
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from hpcps.policy.config import CapacityConfig
 
-__all__ = ["ChangeDecision", "DetectChange", "LevelMemory"]
+__all__ = ["ChangeDecision", "DetectChange", "LevelState"]
 
 ALLOWANCE = 1.25
 """CUSUM parameter k, in standard deviations of a step: half the shift that is detected fastest. At 10 % noise that
@@ -66,7 +66,7 @@ SIGMA_OF_DIFFERENCE = math.sqrt(math.pi) / 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LevelMemory:
+class LevelState:
     """State of the change detector for one worker.
 
     Args:
@@ -107,12 +107,12 @@ class LevelMemory:
         return self.sigma / math.sqrt(max(self.num_steps, 1))
 
     @property
-    def doubtful(self) -> bool:
+    def may_be_changing(self) -> bool:
         """True while there is any evidence of a change; a refit now would mix steps from before and after it."""
         return self.up > 0 or self.down > 0
 
     @classmethod
-    def of_fit(cls, ratios: Sequence[float]) -> LevelMemory:
+    def of_fit(cls, ratios: Sequence[float]) -> LevelState:
         """Initialize the noise estimate from the steps of the first fit; the level starts at 0.
 
         Args:
@@ -128,14 +128,14 @@ class LevelMemory:
             last=logs[-1],
         )
 
-    def after_refit(self, *, num_steps: int, last_ratio: float) -> LevelMemory:
+    def after_refit(self, *, num_steps: int, last_ratio: float) -> LevelState:
         """Reset the level for a new fit and keep the noise estimate.
 
         Args:
             num_steps: number of steps in the new fit.
             last_ratio: measured over predicted time of the latest step, above 0.
         """
-        return LevelMemory(
+        return LevelState(
             num_steps=min(num_steps, LEVEL_STEPS),
             noise_frac=self.noise_frac,
             num_differences=self.num_differences,
@@ -152,7 +152,7 @@ class ChangeDecision:
         notable: the change exceeds ``capacity.change_frac`` and should be reported.
         ratio: new over old step time (above 1: slower); 1 without a change.
         num_steps: steps since the change began; 0 without a change.
-        memory: the state to pass in with the next step.
+        state: the state to pass in with the next step.
         reason: the evidence.
     """
 
@@ -160,7 +160,7 @@ class ChangeDecision:
     notable: bool
     ratio: float
     num_steps: int
-    memory: LevelMemory
+    state: LevelState
     reason: str
 
 
@@ -177,7 +177,7 @@ class DetectChange:
     def __init__(self, config: CapacityConfig) -> None:
         self._limit = math.log1p(config.change_frac)
 
-    def decide(self, ratio: float, state: LevelMemory, *, seconds: float = MIN_DURATION_S) -> ChangeDecision:
+    def decide(self, ratio: float, state: LevelState, *, seconds: float = MIN_DURATION_S) -> ChangeDecision:
         """Test one step.
 
         Args:
@@ -198,7 +198,7 @@ class DetectChange:
         for total, run in ((up, slower), (down, faster)):
             three = _three_agree(run, state.level, sigma)
             if (three or total >= THRESHOLD) and len(run) >= min_steps:
-                fresh = LevelMemory(noise_frac=noise, num_differences=count, last=value)
+                fresh = LevelState(noise_frac=noise, num_differences=count, last=value)
                 return self._changed(state, fresh, run[-max(3, min_steps) :] if three else run)
             if total >= THRESHOLD:  # a shift that is too short must not enter the level either
                 waiting, num_waiting = 0.0, 0
@@ -208,7 +208,7 @@ class DetectChange:
             num_steps = min(num_steps + num_waiting, LEVEL_STEPS)
             level += waiting / max(num_steps, 1)
             waiting, num_waiting = 0.0, 0
-        after = LevelMemory(
+        after = LevelState(
             level=level,
             num_steps=num_steps,
             noise_frac=noise,
@@ -221,9 +221,9 @@ class DetectChange:
             waiting=waiting,
             num_waiting=num_waiting,
         )
-        return ChangeDecision(changed=False, notable=False, ratio=1.0, num_steps=0, memory=after, reason="unchanged")
+        return ChangeDecision(changed=False, notable=False, ratio=1.0, num_steps=0, state=after, reason="unchanged")
 
-    def _changed(self, before: LevelMemory, fresh: LevelMemory, run: tuple[float, ...]) -> ChangeDecision:
+    def _changed(self, before: LevelState, fresh: LevelState, run: tuple[float, ...]) -> ChangeDecision:
         """Build the decision for an alarm: the level restarts at the median of the run."""
         level = statistics.median(run)
         shift = level - before.level
@@ -232,12 +232,12 @@ class DetectChange:
             notable=abs(shift) > self._limit,
             ratio=math.exp(shift),
             num_steps=len(run),
-            memory=dataclasses.replace(fresh, level=level, num_steps=min(len(run), LEVEL_STEPS)),
+            state=dataclasses.replace(fresh, level=level, num_steps=min(len(run), LEVEL_STEPS)),
             reason=f"{len(run)} steps took {math.exp(shift):.3f} times as long as before, noise {before.sigma:.1%}",
         )
 
 
-def _noise(state: LevelMemory, value: float) -> tuple[float, int]:
+def _noise(state: LevelState, value: float) -> tuple[float, int]:
     """Update the noise estimate. Differences of consecutive steps ignore slow drift; stalls are clipped."""
     count = state.num_differences + 1
     mean_gap = state.noise_frac / SIGMA_OF_DIFFERENCE

@@ -165,7 +165,7 @@ class DivergenceDecision:
     """The new sync level, the state for the next poll, and the reason."""
 
     level: int
-    memory: DivergenceState
+    state: DivergenceState
     reason: str
 
 
@@ -178,13 +178,13 @@ class DivergencePolicy:
     def decide(self, facts: DivergenceFacts, state: DivergenceState) -> DivergenceDecision:
         """Evaluate one poll."""
         if not self._config.enabled or facts.mode == "sync":
-            return DivergenceDecision(level=0, memory=state, reason="disabled, or in sync mode")
+            return DivergenceDecision(level=0, state=state, reason="disabled, or in sync mode")
         finite = facts.loss is None or math.isfinite(facts.loss)
         state = self._with_agreement(facts, state)
         if facts.loss is not None and finite:
             state = self._with_loss(facts.loss, state)
         if facts.num_groups < 2 and state.level == 0:
-            return DivergenceDecision(level=0, memory=state, reason="a single group is already synchronous")
+            return DivergenceDecision(level=0, state=state, reason="a single group is already synchronous")
         if not finite:
             state = dataclasses.replace(state, unstable_step=facts.step)
             return self._raise_level(facts, state, TOP_LEVEL, f"the loss is {facts.loss}")
@@ -197,7 +197,7 @@ class DivergencePolicy:
         wait_steps = self._config.hold_steps << state.num_relapses
         if state.level > 0 and facts.step - max(state.changed_step, state.unstable_step) >= wait_steps:
             return self._change(facts, state, state.level - 1, f"stable for {wait_steps} steps{self._describe(state)}")
-        return DivergenceDecision(level=state.level, memory=state, reason=f"stable{self._describe(state)}")
+        return DivergenceDecision(level=state.level, state=state, reason=f"stable{self._describe(state)}")
 
     def _with_loss(self, loss: float, state: DivergenceState) -> DivergenceState:
         """Compare a loss with the previous minimum, then update the minimum and the noise."""
@@ -256,7 +256,7 @@ class DivergencePolicy:
     ) -> DivergenceDecision:
         """Raise the level, and lengthen the next recovery wait if the last drop was premature."""
         if level == state.level:
-            return DivergenceDecision(level=level, memory=state, reason=symptom)
+            return DivergenceDecision(level=level, state=state, reason=symptom)
         relapses = min(MAX_RELAPSES, state.num_relapses + state.went_back)
         state = dataclasses.replace(state, num_relapses=relapses, went_back=False, unstable_step=facts.step)
         seen = f"{symptom}; staleness {facts.staleness:.1f}, late {facts.late_frac:.0%}"
@@ -273,7 +273,7 @@ class DivergencePolicy:
             changed_step=facts.step,
             went_back=state.went_back or level < state.level,
         )
-        return DivergenceDecision(level=level, memory=state, reason=reason)
+        return DivergenceDecision(level=level, state=state, reason=reason)
 
     def _hold_or_rebase(self, facts: DivergenceFacts, state: DivergenceState, symptom: str) -> DivergenceDecision:
         """Keep the level. After a long time in sync without improvement, make the current loss the baseline."""
@@ -283,7 +283,7 @@ class DivergencePolicy:
             best = state.smooth
             state = dataclasses.replace(state, best=best, first=best, num_over=0, num_exploded=0)
             symptom = f"{symptom}; no recovery after {wait_steps} steps in sync: the new baseline is {best:.4g}"
-        return DivergenceDecision(level=state.level, memory=state, reason=symptom)
+        return DivergenceDecision(level=state.level, state=state, reason=symptom)
 
     def _describe(self, state: DivergenceState) -> str:
         """Format the loss and the agreement, if known, for a reason."""

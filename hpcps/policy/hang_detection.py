@@ -74,7 +74,7 @@ class HangDetector:
         self._last: dict[int, tuple[Position, float]] = {}
         self._since_s: dict[int, float] = {}
 
-    def look(self, positions: Mapping[int, Position], now_s: float) -> HangStatus:
+    def poll(self, positions: Mapping[int, Position], now_s: float) -> HangStatus:
         """Evaluate the positions of the ranks that have responded since the last poll."""
         self._clock_s += min(now_s - self._polled_s, _MAX_POLL_GAP_S)
         self._polled_s, now_s = now_s, self._clock_s

@@ -42,7 +42,7 @@ class RemeasureLinks:
         self._interval = FIRST_INTERVAL
 
     @property
-    def usual(self) -> RoundTimes | None:
+    def median_times(self) -> RoundTimes | None:
         """Medians of the latest rounds; None: there are too few under the current plan."""
         if len(self._rounds) < KEPT_ROUNDS:
             return None
@@ -66,7 +66,7 @@ class RemeasureLinks:
     def decide(self, times: RoundTimes, *, now_s: float) -> bool:
         """Record a round and return True if the links should be remeasured."""
         self._rounds.append(times)
-        now, before = self.usual, self._before
+        now, before = self.median_times, self._before
         if now is None:
             return False
         before = self._before = before or now

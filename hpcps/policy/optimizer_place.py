@@ -19,7 +19,7 @@ class OptimizerFacts:
         num_optimizers: number of optimizers in the job.
         is_embedded: a single process is both server and worker.
         has_tables: the model has embedding tables on the servers.
-        is_owned: gradients are sharded over the workers.
+        is_sharded: gradients are sharded over the workers.
         is_portable: the servers can run all the optimizers.
         has_narrow_params: some trainable parameter is 16-bit.
         lacks_memory: the optimizer state would not fit on some worker.
@@ -29,7 +29,7 @@ class OptimizerFacts:
     num_optimizers: int = 1
     is_embedded: bool = False
     has_tables: bool = False
-    is_owned: bool = False
+    is_sharded: bool = False
     is_portable: bool = True
     has_narrow_params: bool = False
     lacks_memory: bool = False
@@ -60,7 +60,7 @@ def place_optimizer(config: RunConfig, facts: OptimizerFacts) -> OptimizerPlace:
     may_split = config.sync_mode != "sync" and facts.num_workers > 1
     needs = {
         "the model has embedding tables on the servers": facts.has_tables,
-        "with gradients='sharded' no worker has the full gradient": facts.is_owned,
+        "with gradients='sharded' no worker has the full gradient": facts.is_sharded,
         "overlap=1 computes the next step while the servers apply this one": config.overlap > 0
         and not facts.is_embedded,
     }

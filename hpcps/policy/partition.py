@@ -18,7 +18,7 @@ from hpcps.errors import PlanError
 from hpcps.policy.capacity import CapacityFit
 from hpcps.policy.config import PartitionConfig
 
-__all__ = ["Partition", "Shares", "equal_shares", "least_cap", "upper_bounds", "warmup_shares"]
+__all__ = ["Partition", "BatchSizes", "equal_batch_sizes", "smallest_cap", "upper_bounds", "warmup_batch_sizes"]
 
 Ints = npt.NDArray[np.int64]
 
@@ -33,7 +33,7 @@ WARMUP_SWING = 4
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Shares:
+class BatchSizes:
     """The local batch size of each worker.
 
     Args:
@@ -42,7 +42,7 @@ class Shares:
         best_s: finish time of the best split within the bounds; lower if the current split was kept.
         equal_s: finish time with equal batch sizes.
         reason: why these sizes were chosen.
-        is_open: another split may be better, but more steps at different sizes are needed to confirm it.
+        is_undecided: another split may be better, but more steps at different sizes are needed to confirm it.
     """
 
     counts: tuple[int, ...]
@@ -50,7 +50,7 @@ class Shares:
     best_s: float
     equal_s: float
     reason: str
-    is_open: bool = False
+    is_undecided: bool = False
 
     @property
     def speedup(self) -> float:
@@ -77,7 +77,7 @@ class Partition:
         caps: Sequence[int] = (),
         least: int = 0,
         dead_band_frac: float = 0.0,
-    ) -> Shares:
+    ) -> BatchSizes:
         """Choose the local batch sizes. Equal workers differ by at most 1, and the lower index gets the larger size.
 
         Args:
@@ -99,8 +99,8 @@ class Partition:
         low, note = self._lower_bounds(total, high, least)
         counts = _min_max(fits, total, low=low, high=high)
         best_s = _finish_s(fits, counts)
-        equal_s = _finish_s(fits, equal_shares(total, len(fits)))
-        shares = partial(Shares, best_s=best_s, equal_s=equal_s)
+        equal_s = _finish_s(fits, equal_batch_sizes(total, len(fits)))
+        shares = partial(BatchSizes, best_s=best_s, equal_s=equal_s)
         reason = f"predicted step {format_seconds(best_s)}, with equal batch sizes {format_seconds(equal_s)}{note}"
         if current is None:
             return shares(counts=counts, finish_s=best_s, reason=reason)
@@ -114,13 +114,13 @@ class Partition:
             before_s = _finish_s(fits, over, sigmas=-sigmas)
             return 1 - _finish_s(fits, counts, sigmas=sigmas) / before_s if before_s > 0 else 0.0
 
-        even = equal_shares(total, len(fits))
+        even = equal_batch_sizes(total, len(fits))
         part = 1.0 if tuple(current) == even else 0.5  # hysteresis against returning to equal sizes
         gain = saved(even, part * SLOPE_SIGMAS)
         if is_legal(even) and gain < part * dead_band_frac:
             why = f"equal batch sizes: the worst-case gain of other sizes is {max(gain, 0):.1%}{note}"
-            is_open = saved(even, -SLOPE_SIGMAS) > dead_band_frac
-            return shares(counts=even, finish_s=equal_s, reason=why, is_open=is_open)
+            is_undecided = saved(even, -SLOPE_SIGMAS) > dead_band_frac
+            return shares(counts=even, finish_s=equal_s, reason=why, is_undecided=is_undecided)
         gain = saved(current, SLOPE_SIGMAS)
         legal = is_legal(current)
         if legal and (gain <= 0 or gain < dead_band_frac):
@@ -153,7 +153,7 @@ def upper_bounds(total: int, num_workers: int, *, max_share: int = 0, caps: Sequ
             " each worker in rank order, 0 for no cap"
         )
     own = caps or [0] * num_workers
-    high = [least_cap(max_share, each) or total for each in own]
+    high = [smallest_cap(max_share, each) or total for each in own]
     if sum(high) < total:
         listed = ", ".join(str(most) for most in high[:8]) + (", ..." if len(high) > 8 else "")
         raise PlanError(
@@ -164,12 +164,12 @@ def upper_bounds(total: int, num_workers: int, *, max_share: int = 0, caps: Sequ
     return high
 
 
-def least_cap(*caps: int) -> int:
+def smallest_cap(*caps: int) -> int:
     """Return the smallest cap, where 0 means no cap."""
     return min((cap for cap in caps if cap), default=0)
 
 
-def equal_shares(total: int, num_workers: int) -> tuple[int, ...]:
+def equal_batch_sizes(total: int, num_workers: int) -> tuple[int, ...]:
     """Split a batch evenly; the first workers take the remainder.
 
     Raises:
@@ -180,7 +180,7 @@ def equal_shares(total: int, num_workers: int) -> tuple[int, ...]:
     return tuple(size + (worker < rest) for worker in range(num_workers))
 
 
-def warmup_shares(
+def warmup_batch_sizes(
     total: int, num_workers: int, step: int, *, max_share: int = 0, caps: Sequence[int] = ()
 ) -> tuple[int, ...]:
     """Return the local batch sizes of a warm-up step: nearly equal, but varied so that a slope can be fitted.

@@ -32,7 +32,7 @@ class Policies:
         group: forms the initial groups.
         regroup: changes groups during the run.
         group_count: compares speed-based groups with other candidates.
-        guard: chooses the sync level for the divergence monitor.
+        divergence: chooses the sync level for the divergence monitor.
         window: decides when a server applies an update.
         staleness: weights stale pushes.
         rebalance: migrates shards between servers.
@@ -45,7 +45,7 @@ class Policies:
     group: GroupWorkers
     regroup: Regroup
     group_count: ChooseGroups
-    guard: DivergencePolicy
+    divergence: DivergencePolicy
     window: WindowPolicy
     staleness: StalenessPolicy
     rebalance: Rebalance
@@ -61,7 +61,7 @@ class Policies:
             group=GroupWorkers(config.sync_mode, config.sync_group_size),
             regroup=Regroup(config.grouping, config.sync_group_size),
             group_count=ChooseGroups(config.staleness, config.sync_group_size),
-            guard=DivergencePolicy(config.guard),
+            divergence=DivergencePolicy(config.guard),
             window=WindowPolicy(config.window),
             staleness=StalenessPolicy(config.staleness),
             rebalance=Rebalance(config.routing),

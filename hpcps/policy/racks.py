@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 from hpcps.policy.chunk_placement import HostRates, Placement, Volume, place_chunks
 
-__all__ = ["APART", "Rack", "RackPlacement", "find_racks", "place_in_racks"]
+__all__ = ["RACK_FACTOR", "Rack", "RackPlacement", "find_racks", "place_in_racks"]
 
-APART = 2.5
+RACK_FACTOR = 2.5
 """Hosts form a rack if their mutual bandwidth is this many times their combined bandwidth to other hosts."""
 _MAX_SENDERS = 4
 _MAX_FAILED_SEARCHES = 2
@@ -39,15 +39,15 @@ def find_racks(links: Sequence[float], measure: Callable[[int, Sequence[int]], f
     to_anchor = {host: measure(anchor, [host]) for host in others}
     racks: list[Rack] = []
     num_failed = 0
-    for lead in (host for host in others if links[host] >= APART * to_anchor[host]):
+    for lead in (host for host in others if links[host] >= RACK_FACTOR * to_anchor[host]):
         left = [host for host in others if not any(host in rack.hosts for rack in racks)]
         if lead not in left:
             continue
-        slow = [host for host in left if host != lead and links[lead] >= APART * to_anchor[host]]
+        slow = [host for host in left if host != lead and links[lead] >= RACK_FACTOR * to_anchor[host]]
         rates = {host: measure(lead, [host]) for host in slow}
-        peers = [host for host in slow if rates[host] >= APART * max(to_anchor[host], to_anchor[lead])]
+        peers = [host for host in slow if rates[host] >= RACK_FACTOR * max(to_anchor[host], to_anchor[lead])]
         uplink = measure(anchor, [lead, *peers][:_MAX_SENDERS]) if peers else 0.0
-        if peers and max(rates.values()) >= APART * uplink:
+        if peers and max(rates.values()) >= RACK_FACTOR * uplink:
             racks.append(Rack(hosts=tuple(sorted([lead, *peers])), uplink_bytes_per_s=uplink))
         elif (num_failed := num_failed + 1) == _MAX_FAILED_SEARCHES:
             break

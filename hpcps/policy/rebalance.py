@@ -69,7 +69,7 @@ class ShardLoad:
         pushes_per_step: gradients received per step.
         server: index of the server that holds it.
         pinned: the user chose that server.
-        looks_since_move: load samples since its last move, including this one; large if it never moved.
+        samples_since_move: load samples since its last move, including this one; large if it never moved.
     """
 
     key: int
@@ -77,7 +77,7 @@ class ShardLoad:
     pushes_per_step: float
     server: int
     pinned: bool
-    looks_since_move: int
+    samples_since_move: int
 
     @property
     def load(self) -> float:
@@ -295,7 +295,7 @@ class Rebalance:
         hold = self._config.hold_intervals
         movable: list[list[ShardLoad]] = [[] for _ in facts.servers]
         for shard in facts.shards:
-            if not shard.pinned and shard.looks_since_move > hold and shard.load > 0:
+            if not shard.pinned and shard.samples_since_move > hold and shard.load > 0:
                 movable[shard.server].append(shard)
         for shards in movable:
             shards.sort(key=lambda shard: (shard.load, shard.num_bytes, -shard.key))

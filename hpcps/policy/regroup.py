@@ -11,7 +11,7 @@ from hpcps.policy.config import GroupingConfig
 from hpcps.policy.grouping import GroupingDecision, Proposal
 from hpcps.policy.speed_classes import (
     ERRORS,
-    LIKE_FACTOR,
+    SIMILAR_FACTOR,
     Members,
     Ranks,
     WorkerFacts,
@@ -29,7 +29,7 @@ from hpcps.policy.speed_classes import (
 
 __all__ = ["Regroup", "RegroupFacts"]
 
-STAND_STEPS = 10
+CONFIRM_STEPS = 10
 """Steps per worker for which a proposal must persist. A speed change is measured in stages, and a regrouping at the
 first stage would have to be undone.
 """
@@ -92,13 +92,13 @@ class Regroup:
             return self._keep(facts, "the groups match the speeds", classes=ranks_of(classes))
         known = facts.present.proposal
         proposal = known if known and known.groups == groups else Proposal(groups=groups, since_step=facts.num_steps)
-        if facts.num_steps < proposal.since_step + STAND_STEPS:
+        if facts.num_steps < proposal.since_step + CONFIRM_STEPS:
             return self._keep(
                 facts,
-                f"new groups are proposed and must persist for {STAND_STEPS} steps",
+                f"new groups are proposed and must persist for {CONFIRM_STEPS} steps",
                 classes=facts.present.classes,
                 proposal=proposal,
-                ask_step=proposal.since_step + STAND_STEPS,
+                ask_step=proposal.since_step + CONFIRM_STEPS,
             )
         how = f"groups of {self._group_size} by speed" if self._group_size else how_found(runs)
         sizes = "+".join(str(len(run)) for run in runs)
@@ -143,7 +143,7 @@ class Regroup:
             center = statistics.median_high(speeds.values())
             core: dict[int, float] = {}
             for rank, speed in speeds.items():
-                max_ratio = LIKE_FACTOR * (1 + self._margin([facts.workers[rank]]))
+                max_ratio = SIMILAR_FACTOR * (1 + self._margin([facts.workers[rank]]))
                 if max(speed / center, center / speed) > max_ratio:
                     units.append(([(speed, rank)], False))
                     notes.append(f"rank {rank} has {speed / center:.2f} times its class's speed, limit {max_ratio:.2f}")
@@ -162,7 +162,7 @@ class Regroup:
         notes: list[str] = []
         for unit, was_class in units[1:]:
             last, last_was_class = runs[-1]
-            limit = LIKE_FACTOR
+            limit = SIMILAR_FACTOR
             if was_class and last_was_class:
                 limit /= 1 + self._margin(facts.workers[rank] for _, rank in (*last, *unit))
             ratio = median_speed(last) / median_speed(unit)

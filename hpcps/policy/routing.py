@@ -14,7 +14,7 @@ __all__ = ["HELD_COPIES", "PlaceShards", "even_rates", "shard_size"]
 MIN_SPREAD_BYTES = 64 * KiB
 """Shards are not cut below this size just to give every server one, because message latency would dominate."""
 
-LIKE_FACTOR = 1.25
+SIMILAR_FACTOR = 1.25
 """Servers within this factor of the fastest count as equal; measurements of identical servers on a busy host differ
 that much.
 """
@@ -43,7 +43,7 @@ def even_rates(rates: Sequence[float]) -> list[float]:
     even = [0.0] * len(rates)
     left = sorted(range(len(rates)), key=lambda server: (-rates[server], server))
     while left:
-        similar = [server for server in left if rates[server] * LIKE_FACTOR >= rates[left[0]]]
+        similar = [server for server in left if rates[server] * SIMILAR_FACTOR >= rates[left[0]]]
         for server in similar:
             even[server] = sum(rates[each] for each in similar) / len(similar)
         left = left[len(similar) :]

@@ -12,9 +12,9 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-__all__ = ["EstimateRate", "LoadSample", "NUM_LOOKS", "RateEstimate", "RateWithMore"]
+__all__ = ["EstimateRate", "LoadSample", "NUM_LOAD_SAMPLES", "RateEstimate", "RateAtHigherLoad"]
 
-NUM_LOOKS = 64
+NUM_LOAD_SAMPLES = 64
 """Number of load samples worth keeping; they determine the noise to 10 %."""
 
 _RATE_SAMPLES = 16
@@ -66,7 +66,7 @@ class RateEstimate:
         error_frac: its relative standard error.
         low_s: the smaller of the two latest samples; 0 with fewer than two.
         high_s: the larger of them; infinite with fewer than two.
-        num_looks: number of samples in the estimate, all since the last change.
+        num_samples: number of samples in the estimate, all since the last change.
         reason: how it was obtained.
     """
 
@@ -74,7 +74,7 @@ class RateEstimate:
     error_frac: float
     low_s: float
     high_s: float
-    num_looks: int
+    num_samples: int
     reason: str
 
 
@@ -109,12 +109,12 @@ class EstimateRate:
             error_frac=error,
             low_s=min(samples[-2:]) if known else 0.0,
             high_s=max(samples[-2:]) if known else math.inf,
-            num_looks=count,
+            num_samples=count,
             reason=f"{count} of {len(samples)} load samples, noise {noise:.0%}",
         )
 
 
-class RateWithMore:
+class RateAtHigherLoad:
     """Estimates a server's time per byte at a higher load than its current one.
 
     A CPU quota or a cache can make a server slower as its load grows. Only earlier samples at a higher load show this.

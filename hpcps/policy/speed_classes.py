@@ -14,7 +14,7 @@ from hpcps.policy.capacity import CapacityFit
 
 __all__ = [
     "ERRORS",
-    "LIKE_FACTOR",
+    "SIMILAR_FACTOR",
     "Members",
     "Ranks",
     "WorkerFacts",
@@ -31,7 +31,7 @@ __all__ = [
     "ranks_of",
 ]
 
-LIKE_FACTOR = 1.25
+SIMILAR_FACTOR = 1.25
 """Speeds within this factor of a group's median count as similar; a member then idles for at most a fifth of a step."""
 
 SINGLETON_GAIN = 0.05
@@ -112,7 +112,7 @@ def grouping_of(runs: Sequence[Members], generation: int) -> Grouping:
 def how_found(groups: Sequence[Members]) -> str:
     """Describe speed-based groups for a reason."""
     alone = any(len(group) == 1 for group in groups)
-    return f"speeds within a factor of {LIKE_FACTOR}, {'singletons where faster' if alone else 'no singletons'}"
+    return f"speeds within a factor of {SIMILAR_FACTOR}, {'singletons where faster' if alone else 'no singletons'}"
 
 
 def cut_by_size(ordered: Members, size: int) -> list[Members]:
@@ -133,7 +133,7 @@ def cut_by_speed(ordered: Members) -> list[Members]:
     """Split by speed: a worker starts a new run if the current run's median exceeds 1.25 times its speed."""
     runs = [[ordered[0]]]
     for item in ordered[1:]:
-        if median_speed(runs[-1]) > LIKE_FACTOR * item[0]:
+        if median_speed(runs[-1]) > SIMILAR_FACTOR * item[0]:
             runs.append([item])
         else:
             runs[-1].append(item)

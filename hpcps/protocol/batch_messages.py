@@ -8,14 +8,14 @@ from hpcps.protocol.control_base import ControlMessage, Sender
 
 __all__ = [
     "STREAM_SAMPLES",
-    "AskMove",
+    "RowMigrationRequest",
     "AssignmentRequest",
     "BarrierEnter",
     "BarrierLeave",
     "BatchAssignment",
     "LoaderOpen",
     "StepDropped",
-    "Waypoint",
+    "ControlFlowCheck",
 ]
 
 STREAM_SAMPLES = 2**62
@@ -69,7 +69,7 @@ class AssignmentRequest(ControlMessage):
             0: unknown.
         max_samples: largest local batch size that fits in the worker's memory; 0: unknown.
         done: batches of this epoch that the worker has finished; with ``leaves``, those that its script requested.
-        held: batches that its DataLoader workers prefetch before they yield the first one.
+        num_prefetched: batches that its DataLoader workers prefetch before they yield the first one.
         leaves: the worker takes no more batches: its script left the epoch early, or its dataset is exhausted.
         batches_per_step: largest number of batches that its script accumulated into one step.
         logged: names of the logged values.
@@ -96,7 +96,7 @@ class AssignmentRequest(ControlMessage):
     links: list[float] = field(default_factory=list)
     max_samples: int = 0
     done: int = 0
-    held: int = 0
+    num_prefetched: int = 0
     leaves: bool = False
     batches_per_step: int = 1
 
@@ -115,7 +115,7 @@ class BatchAssignment(ControlMessage):
         group_count: samples of the whole group in this batch.
         group_start: position of the group's first sample.
         batch_start: position of the first sample of the global batch.
-        share_frac: the group's fraction of a full global batch.
+        batch_frac: the group's fraction of a full global batch.
         generation: generation of the grouping that this batch belongs to.
         groups: the groups of that generation as lists of world ranks; empty if the worker already has them.
         fixed_s: if samples have costs, the fixed step time of each group member. ``start`` is then the group's first
@@ -125,8 +125,8 @@ class BatchAssignment(ControlMessage):
         caps: likewise, the largest local batch size of each member, 0: no limit; empty: no limits.
         member: index of the worker in its group.
         cost_weights: if costs are learned, the weight of each feature in units of a mean sample; empty: not yet known.
-        save: directory to save a checkpoint to before this batch; empty: no checkpoint.
-        ends: the job exits after that checkpoint.
+        checkpoint_location: directory to save a checkpoint to before this batch; empty: no checkpoint.
+        exits: the job exits after that checkpoint.
     """
 
     sender = Sender.COORDINATOR
@@ -138,7 +138,7 @@ class BatchAssignment(ControlMessage):
     start: int
     count: int
     group_count: int
-    share_frac: float
+    batch_frac: float
     generation: int
     groups: list[list[int]]
     group_start: int = 0
@@ -148,25 +148,25 @@ class BatchAssignment(ControlMessage):
     caps: list[int] = field(default_factory=list)
     member: int = 0
     cost_weights: list[float] = field(default_factory=list)
-    save: str = ""
-    ends: bool = False
+    checkpoint_location: str = ""
+    exits: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Waypoint(ControlMessage):
+class ControlFlowCheck(ControlMessage):
     """Worker to coordinator: the worker's next collective operation, so that diverging control flow is detected.
 
     Args:
         rank: world rank of the worker.
         index: number of such operations that it performed before.
-        what: the operation, as a verb phrase for error messages.
+        operation: the operation, as a verb phrase for error messages.
         num_steps: optimizer steps that its script has made.
         options: the optimizer's hyperparameters, such as learning rates; empty: not compared.
     """
 
     rank: int
     index: int
-    what: str
+    operation: str
     num_steps: int = 0
     options: list[float] = field(default_factory=list)
 
@@ -179,15 +179,15 @@ class StepDropped(ControlMessage):
         member: world rank of the worker.
         generation: generation of its grouping.
         number: gradients that the group had reduced by then.
-        adds: the worker accumulates another gradient onto this one.
-        place: during accumulation, position of the batch that produced no gradient; 0: not that case.
+        accumulates: the worker accumulates another gradient onto this one.
+        position: during accumulation, position of the batch that produced no gradient; 0: not that case.
     """
 
     member: int
     generation: int
     number: int
-    adds: bool = False
-    place: float = 0.0
+    accumulates: bool = False
+    position: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -208,7 +208,7 @@ class BarrierLeave(ControlMessage):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AskMove(ControlMessage):
+class RowMigrationRequest(ControlMessage):
     """First worker to coordinator: synchronize all workers before a batch, so that embedding rows can migrate.
 
     Args:

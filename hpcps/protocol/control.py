@@ -9,13 +9,13 @@ from hpcps.embedding.table_spec import TableSpec
 from hpcps.protocol.control_base import ControlMessage, Sender
 
 __all__ = [
-    "AskTrace",
-    "Decided",
+    "StartTrace",
+    "DecisionReport",
     "DecodeCosts",
     "Done",
     "DrainTo",
     "EndOfData",
-    "Memory",
+    "OptimizerStateMessage",
     "Move",
     "Moved",
     "OptimizerStateRequest",
@@ -25,7 +25,7 @@ __all__ = [
     "ServerFacts",
     "ServerLoad",
     "SyncLevel",
-    "Tick",
+    "ClockSync",
 ]
 
 
@@ -40,7 +40,7 @@ class Register(ControlMessage):
         tensors: the tensor specs as JSON; likewise.
         rules: the server-side update rule of each optimizer as JSON; likewise.
         tables: the embedding tables; likewise.
-        min_share: smallest local batch size that the model supports, for example 2 for BatchNorm; 0: any.
+        min_batch_size: smallest local batch size that the model supports, for example 2 for BatchNorm; 0: any.
         on_workers: the optimizers may never run on servers, so it is no error if a server cannot create one.
     """
 
@@ -50,7 +50,7 @@ class Register(ControlMessage):
     tensors: str
     rules: list[str]
     tables: list[TableSpec] = field(default_factory=list)
-    min_share: int = 0
+    min_batch_size: int = 0
     on_workers: bool = False
 
 
@@ -237,7 +237,7 @@ class OptimizerStateRequest(ControlMessage):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Decided(ControlMessage):
+class DecisionReport(ControlMessage):
     """First worker to coordinator: a decision, for the log and the bottleneck diagnosis."""
 
     rank: int
@@ -245,7 +245,7 @@ class Decided(ControlMessage):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Memory(ControlMessage):
+class OptimizerStateMessage(ControlMessage):
     """The optimizer state of a shard: a server's response, or the state that a worker wants the server to load.
 
     Args:
@@ -262,7 +262,7 @@ class Memory(ControlMessage):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AskTrace(ControlMessage):
+class StartTrace(ControlMessage):
     """Coordinator to workers: trace the next steps under this name."""
 
     sender = Sender.COORDINATOR
@@ -271,7 +271,7 @@ class AskTrace(ControlMessage):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Tick(ControlMessage):
+class ClockSync(ControlMessage):
     """Worker to every server between two traced steps: the sender's clock. Servers reply to all but the last one."""
 
     rank: int

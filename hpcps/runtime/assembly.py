@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from hpcps.checkpoint.coordinator import goes_on
+from hpcps.checkpoint.coordinator import resume_hint
 from hpcps.comm.channel import Channel
 from hpcps.comm.loopback import Hub, LoopbackChannel
 from hpcps.core.config import RunConfig
@@ -97,7 +97,7 @@ def run_server(context: RankContext) -> None:
             progress=context.progress,
         )
         _join_detector(
-            context, waits_for=lambda: "" if server.saves else "work", checkpoint_dir=lambda: server.checkpoints
+            context, waits_for=lambda: "" if server.busy else "work", checkpoint_dir=lambda: server.state_dir
         )
         server.serve()
         context.events.end()
@@ -140,7 +140,7 @@ def build_single_process(
         events=events,
         progress=progress,
     )
-    hub.turn_server = server.turn
+    hub.run_server_once = server.turn
 
     def release() -> None:
         progress.close()
@@ -149,15 +149,15 @@ def build_single_process(
 
     def close() -> None:
         server.turn()
-        while server.saves:
+        while server.busy:
             time.sleep(_SAVE_POLL_S)
             server.turn()
-        server.stop_writing()
+        server.stop()
         events.end()
         release()
 
     def abort(error: BaseException) -> None:
-        server.release_folder()
+        server.release()
         release()
 
     client = WorkerClient(worker_end, config, roles=roles, events=events)
@@ -167,10 +167,10 @@ def build_single_process(
 
 def _register(process: ProcessState, job: Job) -> Job:
     """Make the job the current one of the process, and start measuring its device memory."""
-    from hpcps.torch.devices import memory_failures, memory_meter
+    from hpcps.torch.devices import memory_meter, oom_counter
 
     process.job, process.has_joined = job, True
-    job.loop.metrics.watch_memory(memory_meter(job.device), memory_failures(job.device))
+    job.loop.metrics.watch_memory(memory_meter(job.device), oom_counter(job.device))
     return job
 
 
@@ -192,10 +192,10 @@ def _join_detector(context: RankContext, *, waits_for: Callable[[], str], checkp
         deadline_s=config.comm.deadline_s,
         heartbeat_timeout_s=config.comm.silence_s,
         end=partial(end_job, channel),
-        restart=channel.lose if config.survive else None,
+        restart=channel.mark_rank_lost if config.survive else None,
         is_server=context.roles.is_server(channel.rank),
         waits_for=waits_for,
-        resume_hint=lambda: goes_on(checkpoint_dir(), who=who, copied=config.checkpoint.replicas > 0),
+        resume_hint=lambda: resume_hint(checkpoint_dir(), who=who, copied=config.checkpoint.replicas > 0),
     )
     try:
         context.detector.join(context.detector_address, hooks)

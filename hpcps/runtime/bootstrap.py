@@ -45,10 +45,10 @@ from hpcps.runtime.assembly import RankContext, build_single_process, build_work
 from hpcps.runtime.failure_detector import FailureDetector
 from hpcps.runtime.failures import install_hooks
 from hpcps.runtime.process import Aborter, ProcessState
-from hpcps.telemetry.config import USUAL_DIR
+from hpcps.telemetry.config import DEFAULT_DIR
 from hpcps.telemetry.displays import open_displays
 from hpcps.telemetry.event_log import EventLog
-from hpcps.telemetry.logs import open_logs, run_dir, set_aside
+from hpcps.telemetry.logs import archive_previous_run, open_logs, run_dir
 from hpcps.telemetry.progress import ProgressMeter
 from hpcps.telemetry.tracing import trace_on_signal
 from hpcps.worker.job import Job
@@ -126,9 +126,9 @@ def begin_attempt(process: ProcessState) -> None:
         process.channel.abandon()
     process.detector = process.channel = process.job = None
     gc.collect()
-    from hpcps.transport.world import leave_out_dead
+    from hpcps.transport.world import shrink_to_survivors
 
-    leave_out_dead()
+    shrink_to_survivors()
 
 
 def place_roles(world: World, config: RunConfig) -> RolesDecision:
@@ -179,9 +179,9 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
     check_emulation(config.emulate, roles)
     role, first = "server" if roles.is_server(rank) else "worker", roles.servers[0]
     directory = run_dir(config.log.dir, world_size=world.size)
-    set_aside(directory, rank=rank, world_size=world.size)
+    archive_previous_run(directory, rank=rank, world_size=world.size)
     open_logs(directory, rank=rank, world_size=world.size, host=hosts[rank], role=role, level=config.log.level)
-    displays = open_displays(config.log, is_alone=False, goes_on=_is_restart(process)) if rank == first else []
+    displays = open_displays(config.log, is_alone=False, restarts=_is_restart(process)) if rank == first else []
     detector = FailureDetector(rank, _rank_names(hosts, roles), hosts=hosts, first=first)
     address = gather_texts(world.control, detector.address)[first]
     process.has_joined = True
@@ -224,9 +224,9 @@ def _start_single_process(process: ProcessState, config: RunConfig) -> Job:
     cluster = Cluster(hosts=(Host(name=host),), places=(RankPlace(rank=0, host=host, local_rank=0),))
     roles = PlaceRoles(config.server_num, config.worker_num).decide(cluster).roles
     check_emulation(config.emulate, roles)
-    directory = run_dir(config.log.dir or (USUAL_DIR if config.log.trace_at else ""), world_size=1)
-    displays = open_displays(config.log, is_alone=True, goes_on=_is_restart(process))
-    set_aside(directory, rank=0, world_size=1)
+    directory = run_dir(config.log.dir or (DEFAULT_DIR if config.log.trace_at else ""), world_size=1)
+    displays = open_displays(config.log, is_alone=True, restarts=_is_restart(process))
+    archive_previous_run(directory, rank=0, world_size=1)
     open_logs(directory, rank=0, world_size=1, host=platform.node(), role="server and worker", level=config.log.level)
     num_tasks = sum(part.num_tasks for part in components(os.environ))
     if num_tasks > 1 and launcher_hint(os.environ) is None:

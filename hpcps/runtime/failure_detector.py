@@ -214,7 +214,7 @@ class _Monitor:
         server = await asyncio.start_server(self._accept, sock=self._socket, limit=_LINE_BYTES)
         done = asyncio.create_task(self._done.wait())
         while not (await asyncio.wait([done], timeout=_POLL_S))[0]:
-            self._report_waits(self._hang_detector.look(self._positions, time.monotonic()))
+            self._report_waits(self._hang_detector.poll(self._positions, time.monotonic()))
             self._positions = {}
             self._broadcast(_WHERE)
         self._broadcast(_LOST if self._is_lost else _BYE)
@@ -258,7 +258,7 @@ class _Monitor:
             if line != _LOST:
                 logger.error(_RESTARTING, self._names[rank], self._job.resume_hint())
         else:
-            interrupts.forget()
+            interrupts.discard()
             _after(_END_S if self._is_ending else launcher_s, self._end_lost)
             if not self._is_ending:
                 logger.error(_ABORTING, self._names[rank], self._job.resume_hint())

@@ -202,9 +202,9 @@ def _abort_outside_job(code: int) -> None:
     """
     hint = launcher_hint(os.environ)
     if hint is not None and hint.launcher == "srun":
-        from hpcps.transport.world import end_world
+        from hpcps.transport.world import abort_world
 
-        end_world(code)
+        abort_world(code)
     _exit_now(code)
 
 

@@ -114,12 +114,12 @@ class Accumulator:
                 op="accumulate",
             )
         if len(self._payloads) == self.max_pending:
-            self.settle()
+            self.flush()
         self._payloads.append(payload)
         self._codecs.append(codec)
         self._weights.append(weight)
 
-    def settle(self) -> None:
+    def flush(self) -> None:
         """Add the pending payloads to the sum, so that the caller can reuse their memory.
 
         Raises:
@@ -133,7 +133,7 @@ class Accumulator:
         Raises:
             ProtocolError: see `settle`.
         """
-        self.settle()
+        self.flush()
         total = np.asarray(self._sum) if self._has_sum else None
         self._sum, self._has_sum = None, False
         return total

@@ -7,7 +7,7 @@ from typing import Any, TypeAlias
 
 from hpcps.protocol.messages import Kind
 
-__all__ = ["Accumulate", "Action", "Close", "Load", "Refuse", "Reply"]
+__all__ = ["Accumulate", "Action", "Close", "Load", "Reject", "Reply"]
 
 Token: TypeAlias = Any
 """The runtime's handle of a frame; opaque to the state machine."""
@@ -68,7 +68,7 @@ class Reply:
 
 
 @dataclass(frozen=True, slots=True)
-class Refuse:
+class Reject:
     """Release the frame unused; count it and log the reason.
 
     For a push above the staleness cap, ``dropped_in_a_row`` counts the group's consecutive drops; otherwise it is 0.
@@ -80,4 +80,4 @@ class Refuse:
     dropped_in_a_row: int = 0
 
 
-Action: TypeAlias = Load | Accumulate | Close | Reply | Refuse
+Action: TypeAlias = Load | Accumulate | Close | Reply | Reject

@@ -47,7 +47,7 @@ class AgreementMeter:
         self._sum = np.empty(0)
         self._decoded: RealArray | None = None
 
-    def watch(self, shards: Iterable[Shard]) -> None:
+    def select_shard(self, shards: Iterable[Shard]) -> None:
         """Choose the shard to sample among the server's current ones: the smallest large enough, else the largest."""
         held = sorted(shards, key=lambda shard: (shard.numel, shard.key))
         enough = [shard for shard in held if shard.numel >= _MIN_ELEMS]

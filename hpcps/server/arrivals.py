@@ -10,14 +10,14 @@ from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-__all__ = ["GroupCounts", "Paces"]
+__all__ = ["GroupCounts", "StepTimes"]
 
 _HISTORY = 9
 """Push intervals in a group's median, so a change of speed shows after five."""
 
 
 @dataclass(slots=True)
-class Paces:
+class StepTimes:
     """Seconds between consecutive pushes of one shard, per group."""
 
     _seen_s: dict[int, float] = field(default_factory=dict)
@@ -62,7 +62,7 @@ class GroupCounts:
     late: int = 0
     dropped_in_a_row: int = 0
 
-    def let_in(self, factor: float, *, late: bool) -> None:
+    def admit(self, factor: float, *, late: bool) -> None:
         """Count a push that was admitted with this factor on its weight."""
         if factor < 1:
             self.decayed += 1

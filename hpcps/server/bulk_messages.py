@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from hpcps.checkpoint.hdf5_file import FileFacts
+from hpcps.checkpoint.hdf5_file import FileInfo
 from hpcps.comm.channel import Array, Bytes
 from hpcps.errors import ProtocolError
 from hpcps.protocol.arrays import pack_arrays, unpack_arrays
@@ -62,16 +62,16 @@ class ShardTransfer:
     Args:
         key: the shard.
         epoch: route epoch in which the receiver takes it over.
-        began_s: seconds that the source server spent before sending it.
+        spent_s: seconds that the source server spent before sending it.
         state: the state machine's part.
-        given: the store's part.
+        data: the store's part.
     """
 
     key: int
     epoch: int
-    began_s: float
+    spent_s: float
     state: KeyState
-    given: ShardArrays
+    data: ShardArrays
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,7 +86,7 @@ class FileTransfer:
 
     server: int
     place: str
-    facts: FileFacts
+    facts: FileInfo
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -136,12 +136,12 @@ def unpack_file(head: bytes) -> FileTransfer:
 
 def pack_shard(bulk: ShardTransfer) -> tuple[bytes, Bytes]:
     """Return the header and body of a shard message."""
-    given = bulk.given
+    given = bulk.data
     names, dtypes, shapes, body = pack_arrays(given.arrays)
     head = _Head(
         key=bulk.key,
         epoch=bulk.epoch,
-        began_s=bulk.began_s,
+        began_s=bulk.spent_s,
         presence=given.presence,
         options=given.options,
         options_clock=given.options_clock,
@@ -186,7 +186,7 @@ def unpack_shard(head: bytes, body: Bytes) -> ShardTransfer:
         options_clock=found.options_clock,
         window_bytes=found.window_bytes,
     )
-    return ShardTransfer(key=found.key, epoch=found.epoch, began_s=found.began_s, state=state, given=given)
+    return ShardTransfer(key=found.key, epoch=found.epoch, spent_s=found.began_s, state=state, data=given)
 
 
 def _unreadable(head: bytes, why: str) -> ProtocolError:

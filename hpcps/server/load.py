@@ -18,7 +18,7 @@ from hpcps.core.host_memory import free_memory
 from hpcps.core.units import MiB
 from hpcps.protocol.control import ServerLoad
 
-__all__ = ["LoadMeter", "measure_rate"]
+__all__ = ["LoadMeter", "measure_throughput"]
 
 _TRIAL_ELEMS = 4 * MiB // 4
 """Size of the benchmark shard: the default shard size, which with its sum exceeds most caches."""
@@ -29,7 +29,7 @@ _MAX_OFFSETS = 512
 """Arrival offsets kept for the median: the newest of an interval."""
 
 
-def measure_rate(emulated_bytes_per_s: float = 0.0) -> float:
+def measure_throughput(emulated_bytes_per_s: float = 0.0) -> float:
     """Return the server's throughput in float32 gradient bytes per second, for decoding, summing and updating.
 
     The fastest of a few passes counts, after one warm-up pass: other processes starting on the host can only slow a
@@ -96,17 +96,17 @@ class LoadMeter:
 
     # --- called by the server loop ---------------------------------------------------------------------
 
-    def turn_began(self) -> None:
+    def iteration_began(self) -> None:
         """Start timing an iteration of the server loop."""
         self._iteration_began_s = self._clock()
         self._excluded_s = 0.0
 
-    def turn_ended(self, *, worked: bool) -> None:
+    def iteration_ended(self, *, worked: bool) -> None:
         """End the iteration; it counts as busy only if it found work."""
         if worked:
             self._busy_s += max(0.0, self._clock() - self._iteration_began_s - self._excluded_s)
 
-    def leave_out(self, seconds: float) -> None:
+    def exclude(self, seconds: float) -> None:
         """Exclude time of this iteration that was not spent on gradients."""
         self._excluded_s += seconds
 

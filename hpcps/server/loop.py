@@ -21,16 +21,16 @@ from hpcps.core.plan import Roles
 from hpcps.errors import ProtocolError, RankLost
 from hpcps.policy.policies import Policies
 from hpcps.protocol.control import (
+    ClockSync,
     Done,
     EndOfData,
-    Memory,
     Move,
+    OptimizerStateMessage,
     OptimizerStateRequest,
     Register,
     RegisterReply,
     ServerFacts,
     SyncLevel,
-    Tick,
 )
 from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
@@ -39,7 +39,7 @@ from hpcps.server.actions import Accumulate, Action, Close, Load, Reply
 from hpcps.server.assembly import make_features
 from hpcps.server.bulk_messages import unpack_head
 from hpcps.server.feature import Handlers, ServerContext
-from hpcps.server.load import LoadMeter, measure_rate
+from hpcps.server.load import LoadMeter, measure_throughput
 from hpcps.server.parts import MakeRule, ServerParts, make_parts
 from hpcps.server.stats import ServerStats
 from hpcps.telemetry.event_log import EventLog
@@ -77,7 +77,7 @@ class ServerLoop:
         make_rule: MakeRule,
         events: EventLog,
         hosts: Sequence[str] = (),
-        measure: Callable[[float], float] = measure_rate,
+        measure: Callable[[float], float] = measure_throughput,
         memory: Callable[[], int] = free_memory,
         clock: Callable[[], float] = time.monotonic,
         progress: ProgressMeter | None = None,
@@ -132,10 +132,10 @@ class ServerLoop:
         try:
             self._serve()
         except RankLost:
-            self.stop_writing(job_ended=False)
+            self.stop(job_ended=False)
             raise
         finally:
-            self.release_folder()
+            self.release()
 
     def _serve(self) -> None:
         self._send_facts()
@@ -151,13 +151,13 @@ class ServerLoop:
                 self._channel.wait_events(wait_s)
         self.close()
 
-    def stop_writing(self, *, job_ended: bool = True) -> None:
+    def stop(self, *, job_ended: bool = True) -> None:
         """Finish the features' background work and release their resources; see `Feature.stop`."""
         for feature in self._features:
             feature.stop(job_ended=job_ended)
-        self.release_folder()
+        self.release()
 
-    def release_folder(self) -> None:
+    def release(self) -> None:
         """Release what other jobs may wait for. Also needed after an error, because the process may outlive it."""
         for feature in self._features:
             feature.release()
@@ -168,25 +168,25 @@ class ServerLoop:
         return self._done.issuperset((*self._roles.workers, self._roles.servers[0]))
 
     @property
-    def checkpoints(self) -> str:
+    def state_dir(self) -> str:
         """The directory that a later attempt can resume from; empty: this server knows of none."""
         return next(filter(None, (feature.state_dir for feature in self._features)), "")
 
     @property
-    def saves(self) -> bool:
+    def busy(self) -> bool:
         """True while a feature has background work running."""
         return any(feature.busy for feature in self._features)
 
     def close(self) -> None:
         """Close the features, and write the server's statistics."""
-        self.stop_writing()
+        self.stop()
         for feature in self._features:
             feature.close()
         self.stats.write(self._events, counts=self._parts.protocol.counts if self._parts else {})
 
     def turn(self) -> bool:
         """Handle all queued events; returns whether there were any."""
-        self._meter.turn_began()
+        self._meter.iteration_began()
         events = self._channel.take()
         queue = sum(isinstance(event, (Push, BulkMessage)) for event in events)
         self.stats.queue_max = max(self.stats.queue_max, queue)
@@ -209,11 +209,11 @@ class ServerLoop:
                 self._execute(parts.protocol.on_timer(now_s=self._clock()))
             parts.store.settle()
             self._send_decode_costs(parts)
-        self._meter.turn_ended(worked=bool(events) or due)
+        self._meter.iteration_ended(worked=bool(events) or due)
         if parts is not None:
             self._report_load(parts)
             self._migrate(parts)
-            parts.optimizer_state.answer()
+            parts.optimizer_state.serve()
         for feature in self._features:
             feature.poll()
         if self._coordinator is not None:
@@ -232,7 +232,7 @@ class ServerLoop:
     def _on_control(self, event: Control) -> None:
         message = decode_control(event.data)
         check_sender(message, event.source, servers=self._roles.servers, workers=self._roles.workers)
-        if isinstance(message, Tick):
+        if isinstance(message, ClockSync):
             self._traces.on_tick(message, event.came_s)
             return
         self._dispatch(message, event.source)
@@ -287,7 +287,7 @@ class ServerLoop:
             self._channel.send(self._roles.servers[0], encode_control(message))
 
     def _report_load(self, parts: ServerParts) -> None:
-        if self._roles.embedded:
+        if self._roles.is_single_process:
             return
         load = self._meter.report(parts.store.newest, parts.store.keys)
         if load is None:
@@ -315,7 +315,7 @@ class ServerLoop:
     def _finish_if_done(self, coordinator: CoordinatorService) -> None:
         """Once all workers are done and the coordinator is idle, let all servers exit."""
         own = self._roles.servers[0]
-        if own not in self._done and self._done.issuperset(self._roles.workers) and coordinator.at_rest:
+        if own not in self._done and self._done.issuperset(self._roles.workers) and coordinator.is_quiescent:
             self._done.add(own)
             for rank in self._roles.servers[1:]:
                 self._channel.send(rank, encode_control(Done(rank=own)))
@@ -350,14 +350,14 @@ class ServerLoop:
             memory=self._memory,
             clock=self._clock,
         )
-        self._handlers.on_control(OptimizerStateRequest, parts.optimizer_state.take)
-        self._handlers.on_control(Memory, parts.optimizer_state.take)
-        self._handlers.on_bulk(BulkKind.STATE, lambda _, bulk: parts.optimizer_state.take(bulk))
+        self._handlers.on_control(OptimizerStateRequest, parts.optimizer_state.enqueue)
+        self._handlers.on_control(OptimizerStateMessage, parts.optimizer_state.enqueue)
+        self._handlers.on_bulk(BulkKind.STATE, lambda _, bulk: parts.optimizer_state.enqueue(bulk))
         self._handlers.on_bulk(BulkKind.SHARD, lambda head, bulk: self._on_shard(parts, head, bulk))
         for feature in self._features:
             feature.open(parts)
         if self._coordinator is not None:
-            self._coordinator.open(parts.route, min_batch_size=first.min_share)
+            self._coordinator.open(parts.route, min_batch_size=first.min_batch_size)
 
     # --- pushes and bulk messages ------------------------------------------------------------------
 
@@ -368,7 +368,7 @@ class ServerLoop:
             frame = parts.store.frame(header, head, message, shape=parts.shapes[key])
             self._execute(parts.protocol.on_push(header, frame, now_s=self._clock()))
         elif parts is not None and parts.migration.target(key) is not None:
-            parts.migration.send_on(key, head, message)
+            parts.migration.forward(key, head, message)
         else:
             raise ProtocolError(
                 f"cannot accept a push of shard {key} from rank {header.sender}: rank {self._channel.rank} holds"
@@ -393,11 +393,11 @@ class ServerLoop:
 
     def _on_shard(self, parts: ServerParts, head: bytes, bulk: BulkMessage) -> None:
         began_s = self._clock()
-        moved, actions = parts.migration.take(head, bulk.body, began_s=began_s)
+        moved, actions = parts.migration.receive_shard(head, bulk.body, began_s=began_s)
         bulk.release()
         self._execute(actions)
         self._send_to_coordinator(moved)
-        self._meter.leave_out(self._clock() - began_s)
+        self._meter.exclude(self._clock() - began_s)
 
     def _migrate(self, parts: ServerParts) -> None:
         """Send away the shards that the coordinator has reassigned, including this turn's pushes.
@@ -408,7 +408,7 @@ class ServerLoop:
             self._moves += [(move, self._clock()) for move in self._coordinator.take_own_moves()]
         moves, self._moves = self._moves, []
         for move, began_s in moves:
-            parts.migration.give(move, began_s=began_s)
+            parts.migration.send_shard(move, began_s=began_s)
 
     def _execute(self, actions: Sequence[Action]) -> None:
         parts = self._parts
@@ -423,12 +423,12 @@ class ServerLoop:
             elif isinstance(action, Load):
                 parts.store.load(action)
             else:
-                parts.store.refuse(action)
+                parts.store.reject(action)
 
     def _send_decode_costs(self, parts: ServerParts) -> None:
         """Send the workers this server's decoding costs, if they choose the codec of any of its shards."""
         chosen = parts.store.totals(AUTO)
-        costs = self._decoding.look(self.stats.num_windows, chosen) if chosen else None
+        costs = self._decoding.poll(self.stats.num_windows, chosen) if chosen else None
         if costs is not None:
             for rank in self._roles.workers:
                 if rank not in self._done:

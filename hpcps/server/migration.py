@@ -69,7 +69,7 @@ class Migration:
         """Return the server that a shard migrated to; None if this server holds it or never did."""
         return self._targets.get(key)
 
-    def give(self, move: Move, *, began_s: float) -> None:
+    def send_shard(self, move: Move, *, began_s: float) -> None:
         """Send a shard to another server, followed by its waiting frames.
 
         Args:
@@ -88,10 +88,10 @@ class Migration:
                 key=key,
                 op="move",
             )
-        given = self._store.take_out(key)
+        given = self._store.export_shard(key)
         state, waiting = self._protocol.hand_over(key, now_s=self._clock())
         spent_s = self._clock() - began_s
-        head, body = pack_shard(ShardTransfer(key=key, epoch=move.epoch, began_s=spent_s, state=state, given=given))
+        head, body = pack_shard(ShardTransfer(key=key, epoch=move.epoch, spent_s=spent_s, state=state, data=given))
         self._targets[key] = target
         self._channel.bulk(self._channel.servers[target], head, body)
         self._stats.num_moves += 1
@@ -99,15 +99,15 @@ class Migration:
         frames: list[Frame] = waiting
         for frame in frames:
             self._store.uncount(frame, self._shards[key])
-            self.send_on(key, frame.head, frame.message)
+            self.forward(key, frame.head, frame.message)
 
-    def send_on(self, key: int, head: bytes, message: Message) -> None:
+    def forward(self, key: int, head: bytes, message: Message) -> None:
         """Forward a frame of a migrated shard to its new server."""
         self._stats.num_relayed += 1
         target = self._channel.servers[self._targets[key]]
         self._channel.bulk(target, pack_frame(head), message.body, then=message.release)
 
-    def take(self, head: bytes, body: Bytes, *, began_s: float) -> tuple[Moved, list[Action]]:
+    def receive_shard(self, head: bytes, body: Bytes, *, began_s: float) -> tuple[Moved, list[Action]]:
         """Take over a shard that arrived in a bulk message.
 
         Args:
@@ -132,7 +132,7 @@ class Migration:
                 op="move",
             )
         shard = dataclasses.replace(before, server=self._server, epoch=bulk.epoch)
-        self._store.put_in(shard, self._make_rule(shard), bulk.given, version=bulk.state.version)
+        self._store.import_shard(shard, self._make_rule(shard), bulk.data, version=bulk.state.version)
         actions = self._protocol.take_over(shard, bulk.state, now_s=self._clock())
         self._targets.pop(bulk.key, None)
         moved = Moved(
@@ -140,6 +140,6 @@ class Migration:
             epoch=bulk.epoch,
             server=self._server,
             num_bytes=body.nbytes,
-            seconds=bulk.began_s + self._clock() - began_s,
+            seconds=bulk.spent_s + self._clock() - began_s,
         )
         return moved, actions

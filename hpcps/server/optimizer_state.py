@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from hpcps.checkpoint.shard_upload import RESIDUAL, VALUES, unpack_deposit
 from hpcps.comm.channel import BulkMessage, Channel
 from hpcps.protocol.arrays import read_arrays, write_arrays
-from hpcps.protocol.control import Memory, OptimizerStateRequest
+from hpcps.protocol.control import OptimizerStateMessage, OptimizerStateRequest
 from hpcps.protocol.control_wire import encode_control
+from hpcps.protocol.shard_upload import RESIDUAL, VALUES, unpack_upload
 from hpcps.server.shard_store import ShardStore
 
 __all__ = ["OptimizerStateService"]
@@ -42,38 +42,38 @@ class OptimizerStateService:
         self._servers = servers
         self._target = target
         self._renew = renew
-        self._waiting: list[OptimizerStateRequest | Memory | BulkMessage] = []
+        self._waiting: list[OptimizerStateRequest | OptimizerStateMessage | BulkMessage] = []
 
-    def take(self, message: OptimizerStateRequest | Memory | BulkMessage) -> None:
+    def enqueue(self, message: OptimizerStateRequest | OptimizerStateMessage | BulkMessage) -> None:
         """Queue a request or a state upload until its shard is on this server."""
         self._waiting.append(message)
 
-    def answer(self) -> None:
+    def serve(self) -> None:
         """Serve or forward the queued messages that are ready."""
         waiting, self._waiting = self._waiting, []
         for message in waiting:
             if not (self._serve_upload(message) if isinstance(message, BulkMessage) else self._serve_request(message)):
                 self._waiting.append(message)
 
-    def _serve_request(self, message: OptimizerStateRequest | Memory) -> bool:
+    def _serve_request(self, message: OptimizerStateRequest | OptimizerStateMessage) -> bool:
         key, store, target = message.key, self._store, self._target(message.key)
         if key not in store.keys:
             if target is not None:
                 self._channel.send(self._servers[target], encode_control(message))
             return target is not None
         body = b""
-        if isinstance(message, Memory):
-            store.remember(key, read_arrays(message.body))
+        if isinstance(message, OptimizerStateMessage):
+            store.set_optimizer_state(key, read_arrays(message.body))
         elif message.wants.startswith(RESIDUAL):
-            body = write_arrays(store.owed(key, message.wants))
+            body = write_arrays(store.restored_residual(key, message.wants))
         else:
             values = {VALUES: store.values(key)} if message.wants == VALUES else {}
-            body = write_arrays({**store.memory(key), **store.owed(key), **values})
-        self._channel.send(message.rank, encode_control(Memory(rank=message.rank, key=key, body=body)))
+            body = write_arrays({**store.optimizer_state(key), **store.restored_residual(key), **values})
+        self._channel.send(message.rank, encode_control(OptimizerStateMessage(rank=message.rank, key=key, body=body)))
         return True
 
     def _serve_upload(self, bulk: BulkMessage) -> bool:
-        rank, key, arrays = unpack_deposit(bulk.head[1:], bulk.body)
+        rank, key, arrays = unpack_upload(bulk.head[1:], bulk.body)
         if key not in self._store.keys:
             if (target := self._target(key)) is not None:
                 self._channel.bulk(self._servers[target], bulk.head, bulk.body, then=bulk.release)
@@ -81,7 +81,7 @@ class OptimizerStateService:
         residuals = {name: arrays.pop(name).copy() for name in list(arrays) if name.startswith(RESIDUAL)}
         if VALUES in arrays:
             self._store.resume_from(key, arrays.pop(VALUES), arrays, version=self._renew(key))
-        self._store.deposit_residuals(key, residuals)
+        self._store.store_residuals(key, residuals)
         bulk.release()
-        self._channel.send(rank, encode_control(Memory(rank=rank, key=key, body=b"")))
+        self._channel.send(rank, encode_control(OptimizerStateMessage(rank=rank, key=key, body=b"")))
         return True

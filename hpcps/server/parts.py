@@ -23,7 +23,7 @@ from hpcps.server.optimizer_state import OptimizerStateService
 from hpcps.server.shard_store import ShardStore
 from hpcps.server.state_machine import ServerProtocol
 from hpcps.server.stats import ServerStats
-from hpcps.server.stored_rule import stored_unless
+from hpcps.server.stored_rule import make_or_store
 
 __all__ = ["MakeRule", "ServerParts", "make_parts"]
 
@@ -76,7 +76,7 @@ def make_parts(
 
     def make_rule(shard: Shard) -> Rule:
         make = partial(new_rule, shard, specs[shard.part], tensors)
-        return stored_unless(make, shard, specs[shard.part]) if registration.on_workers else make()
+        return make_or_store(make, shard, specs[shard.part]) if registration.on_workers else make()
 
     has_links = channel.slowest_link_bytes_per_s > 0 or config.emulate.link_bytes_per_s > 0
     compresses = {"auto": has_links, "on": True, "off": False}[config.compression.replies]
@@ -89,7 +89,7 @@ def make_parts(
         replies=ReplyStreams(memory) if compresses else None,
         option_names=[spec.option_names for spec in specs] if config.staleness.lookahead else (),
     )
-    own = route.of_server(index)
+    own = route.shards_of(index)
     for shard in own:
         store.add(shard, make_rule(shard))
     smallest = {shard.part: shard for shard in sorted(route.shards, key=lambda shard: -shard.numel)}

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from hpcps.core.plan import Shard
 from hpcps.protocol.messages import PushHeader
 from hpcps.server.actions import Token
-from hpcps.server.arrivals import Paces
+from hpcps.server.arrivals import StepTimes
 from hpcps.server.key_state import KeyState
 
 __all__ = ["ShardState", "Window", "restore_shard_state"]
@@ -54,7 +54,7 @@ class ShardState:
     deficit_frac: float = 0.0
     """Fraction of a batch lost to staleness decay and not yet credited, so that every mode moves the model equally far.
     """
-    paces: Paces = field(default_factory=Paces)
+    paces: StepTimes = field(default_factory=StepTimes)
     held: deque[tuple[PushHeader, Token]] = field(default_factory=deque)
     """Pushes of groups that already have one in the window."""
     early: dict[tuple[int, int], tuple[PushHeader, Token]] = field(default_factory=dict)

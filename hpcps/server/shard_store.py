@@ -17,13 +17,13 @@ import numpy as np
 
 from hpcps.comm.channel import Array, Bytes, Channel, Message, RequestHandle
 from hpcps.compression.replies import Body, ReplyStreams
-from hpcps.core.emulation import EmulatedDevice, Pace
+from hpcps.core.emulation import EmulatedDevice, EmulatedPacer
 from hpcps.core.plan import Shard
 from hpcps.core.update_rule import Rule
 from hpcps.errors import ProtocolError
 from hpcps.protocol.messages import FrameShape, Kind, PushHeader, ResponseHeader
 from hpcps.server.accumulator import Accumulator
-from hpcps.server.actions import Accumulate, Close, Load, Refuse, Reply
+from hpcps.server.actions import Accumulate, Close, Load, Reject, Reply
 from hpcps.server.agreement import AgreementMeter
 from hpcps.server.bulk_messages import ShardArrays
 from hpcps.server.frames import Frame, parse_frame
@@ -102,7 +102,7 @@ class ShardStore:
         self._stats = stats
         self._meter = meter
         self._device = device
-        self._pace = Pace()
+        self._pace = EmulatedPacer()
         self._states: dict[int, _ShardData] = {}
         self._restored_residuals: dict[int, dict[str, Array]] = {}
         self._uploaded_residuals: dict[int, dict[str, Array]] = {}
@@ -214,7 +214,7 @@ class ShardStore:
         else:
             self._stats.num_skipped += 1
         if self._device is not None:
-            self._pace.fill(began_s, self._device.seconds(action.version, state.window_bytes))
+            self._pace.sleep_until_done(began_s, self._device.seconds(action.version, state.window_bytes))
         self._free_pending(state)
         state.window_bytes, state.is_new = 0, True
         state.presence = bytearray(len(state.shard.pieces))
@@ -241,12 +241,12 @@ class ShardStore:
                 base_version=body.base_version,
                 is_predicted=predicted is not None,
             )
-            handle = self._channel.answer(rank, header.pack(), body.data)
+            handle = self._channel.respond(rank, header.pack(), body.data)
             if body.data is values and predicted is None:
                 state.readers.append(handle)
         state.is_new = False
 
-    def refuse(self, action: Refuse) -> None:
+    def reject(self, action: Reject) -> None:
         """Release a frame unused."""
         header = action.token.header
         if header.kind is Kind.GRADIENT:
@@ -270,7 +270,7 @@ class ShardStore:
         for state in self._states.values():
             if state.pending:
                 began_s = time.monotonic()
-                state.total.settle()
+                state.total.flush()
                 self._free_pending(state)
                 self._channel.timeline.add("apply", began_s, what=f"a sum of shard {state.shard.key}")
 
@@ -284,11 +284,11 @@ class ShardStore:
         """Return the parameters of a shard, valid until the next update."""
         return self._states[key].rule.values
 
-    def memory(self, key: int) -> Mapping[str, Array]:
+    def optimizer_state(self, key: int) -> Mapping[str, Array]:
         """Return the optimizer state of a shard without copying it, valid until the next update."""
         return self._states[key].rule.state()
 
-    def remember(self, key: int, arrays: Mapping[str, Array]) -> None:
+    def set_optimizer_state(self, key: int, arrays: Mapping[str, Array]) -> None:
         """Replace the optimizer state of a shard.
 
         Raises:
@@ -316,11 +316,11 @@ class ShardStore:
         self._restored_residuals[key] = {name: residual for name, residual in residuals.items() if residual.any()}
         self._set_version(state, version)
 
-    def owed(self, key: int, name: str = "owed") -> dict[str, Array]:
+    def restored_residual(self, key: int, name: str = "owed") -> dict[str, Array]:
         """Return a residual of the resumed checkpoint, until the first update. The name ``owed`` selects their sum."""
         return {name: self._restored_residuals[key][name]} if name in self._restored_residuals.get(key, {}) else {}
 
-    def deposit_residuals(self, key: int, residuals: Mapping[str, Array]) -> None:
+    def store_residuals(self, key: int, residuals: Mapping[str, Array]) -> None:
         """Store named residuals of the two-hop exchange for the next checkpoint."""
         self.before_change(key)
         self._uploaded_residuals.setdefault(key, {}).update(residuals)
@@ -331,7 +331,7 @@ class ShardStore:
 
     # --- migration ---------------------------------------------------------------------------------
 
-    def take_out(self, key: int) -> ShardArrays:
+    def export_shard(self, key: int) -> ShardArrays:
         """Remove a shard and release its frames. The returned arrays are valid until the store is used again."""
         state = self._states.pop(key)
         self._reset_replies(key)
@@ -352,13 +352,13 @@ class ShardStore:
             window_bytes=state.window_bytes,
         )
 
-    def put_in(self, shard: Shard, rule: Rule, given: ShardArrays, *, version: int) -> None:
+    def import_shard(self, shard: Shard, rule: Rule, given: ShardArrays, *, version: int) -> None:
         """Add a shard that migrated from another server.
 
         Args:
             shard: the shard's layout on this server.
             rule: a new optimizer for it.
-            given: the result of `take_out`; its arrays are copied.
+            given: the result of `export_shard`; its arrays are copied.
             version: version of the values, -1 if there are none yet.
 
         Raises:
@@ -398,7 +398,7 @@ class ShardStore:
             self._replies.reset(key)
 
     def _update_agreement_shards(self) -> None:
-        self._agreement.watch(state.shard for state in self._states.values())
+        self._agreement.select_shard(state.shard for state in self._states.values())
 
     def _allocate_values(self, state: _ShardData) -> None:
         """Move the values to a buffer that other ranks can read: a retired one without readers, or a new one."""

@@ -18,8 +18,8 @@ from hpcps.errors import ProtocolError
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowFacts, WindowPolicy
 from hpcps.protocol.messages import Kind, PushHeader
-from hpcps.server.actions import Accumulate, Action, Close, Load, Refuse, Reply, Token
-from hpcps.server.arrivals import GroupCounts, Paces
+from hpcps.server.actions import Accumulate, Action, Close, Load, Reject, Reply, Token
+from hpcps.server.arrivals import GroupCounts, StepTimes
 from hpcps.server.key_state import KeyState
 from hpcps.server.shard_state import ShardState, Window, restore_shard_state
 
@@ -86,29 +86,29 @@ class ServerProtocol:
         key = header.key
         state = self._keys.get(key)
         if state is None:
-            return [Refuse(key, token, f"wrong route: shard {key} is not here")]
+            return [Reject(key, token, f"wrong route: shard {key} is not here")]
         if header.route_epoch > state.shard.epoch or header.numel != state.shard.numel:
             got, have = f"{header.route_epoch}, {header.numel}", f"{state.shard.epoch} and {state.shard.numel}"
-            return [Refuse(key, token, f"wrong route: epoch {got} elements, have epoch {have} elements")]
+            return [Reject(key, token, f"wrong route: epoch {got} elements, have epoch {have} elements")]
         if header.kind is Kind.INIT:
             return self._load(state, header, token)
         if state.version < 0:
-            return [Refuse(key, token, "no initial values yet")]
+            return [Reject(key, token, "no initial values yet")]
         if header.kind is Kind.ASK:
             return [Reply(key, state.version, ((header.sender, header.clock),), Kind.ASK)]
         if not 0 < header.num_groups <= self._num_workers:
-            return [Refuse(key, token, f"{header.num_groups} groups of {self._num_workers} workers")]
+            return [Reject(key, token, f"{header.num_groups} groups of {self._num_workers} workers")]
         actions: list[Action] = []
         if header.generation > self.generation:
             actions += self._regroup(header, now_s=now_s)
         self._num_groups = self._num_groups or header.num_groups
         if header.generation < self.generation or header.num_groups != self._num_groups:
-            return [*actions, Refuse(key, token, f"old grouping: generation {header.generation}")]
+            return [*actions, Reject(key, token, f"old grouping: generation {header.generation}")]
         if header.clock <= state.received.get(header.group, 0):
-            return [*actions, Refuse(key, token, f"duplicate: clock {header.clock}")]
+            return [*actions, Reject(key, token, f"duplicate: clock {header.clock}")]
         if header.clock > state.received.get(header.group, 0) + 1:
             if (header.group, header.clock) in state.early:
-                return [*actions, Refuse(key, token, f"duplicate: clock {header.clock}")]
+                return [*actions, Reject(key, token, f"duplicate: clock {header.clock}")]
             state.early[header.group, header.clock] = (header, token)
             return actions
         following: tuple[PushHeader, Token] | None = (header, token)
@@ -212,7 +212,7 @@ class ServerProtocol:
     def _load(self, state: ShardState, header: PushHeader, token: Token) -> list[Action]:
         """Load a worker's values: the initial ones, or weights that the script modified between two steps."""
         if header.clock < max(state.received.values(), default=0) or state.window.groups:
-            return [Refuse(header.key, token, f"values of clock {header.clock} are older than the last push")]
+            return [Reject(header.key, token, f"values of clock {header.clock} are older than the last push")]
         state.version = state.version + 1 if header.clock else 0  # any load before the first push is an initial one
         return [
             Load(header.key, token, state.version),
@@ -242,7 +242,7 @@ class ServerProtocol:
             actions += self._drain(state, now_s=now_s)
         state.received = dict.fromkeys(range(self._num_groups), self._since_clock - 1)
         state.missed = (0.0, frozenset())
-        state.paces = Paces()
+        state.paces = StepTimes()
         return actions
 
     def _note_end(self, generation: int, part: int, group: int, clock: int) -> None:
@@ -263,7 +263,7 @@ class ServerProtocol:
         usual = staleness if alone else statistics.median_low(state.staleness or [0])
         decision = self._staleness_policy.decide(staleness, usual=usual)
         if not decision.accept:
-            refusal = Refuse(header.key, token, decision.reason, counts.drop())
+            refusal = Reject(header.key, token, decision.reason, counts.drop())
             return [refusal, Reply(header.key, state.version, ((header.sender, header.clock),))]
         window = state.window
         late_since_s, had = state.missed
@@ -273,7 +273,7 @@ class ServerProtocol:
         offset_s = now_s - (late_since_s if late else window.opened_s)
         if (late or window.groups) and not waited:
             state.offsets_s.append(offset_s)
-        counts.let_in(decision.factor, late=late)
+        counts.admit(decision.factor, late=late)
         state.staleness.append(staleness)
         factor = decision.factor + state.credit(header.share_frac, lost_frac=1.0 - decision.factor)
         window.groups[header.group] = (header.sender, header.clock)

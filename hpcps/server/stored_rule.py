@@ -11,7 +11,7 @@ from hpcps.core.update_rule import Rule, RuleSpec, RuleState
 from hpcps.errors import ProtocolError
 from hpcps.kernels import RealArray
 
-__all__ = ["StoredRule", "stored_spec", "stored_unless"]
+__all__ = ["StoredRule", "stored_spec", "make_or_store"]
 
 
 class StoredRule(Rule):
@@ -53,7 +53,7 @@ def stored_spec(kind: str, num_groups: int) -> RuleSpec:
     return RuleSpec(kind=kind, option_names=(), options=((),) * num_groups, flags=((),) * num_groups)
 
 
-def stored_unless(make: Callable[[], Rule], shard: Shard, spec: RuleSpec) -> Rule:
+def make_or_store(make: Callable[[], Rule], shard: Shard, spec: RuleSpec) -> Rule:
     """Return ``make()``, so that the job can still move the optimizer here, or a `StoredRule` if it is unsupported."""
     try:
         return make() if spec.option_names else StoredRule(shard, f"cannot run {spec.kind} on servers")

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from hpcps.core.fields import require, setting
 
-__all__ = ["LogConfig", "USUAL_DIR"]
+__all__ = ["LogConfig", "DEFAULT_DIR"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,5 +32,5 @@ class LogConfig:
         require(fits, "log.prometheus", self.prometheus, "PORT or HOST:PORT with a port of 1 to 65535", "try 9400")
 
 
-USUAL_DIR = "hpcps-run"
+DEFAULT_DIR = "hpcps-run"
 """The directory for logs and events if ``log.dir`` is empty."""

@@ -135,7 +135,7 @@ class Diagnosis:
         """Measured throughput as a fraction of the ideal."""
         return min(1.0, self.samples_per_s / self.possible_samples_per_s)
 
-    def described(self) -> dict[str, object]:
+    def as_dict(self) -> dict[str, object]:
         """Return all fields for ``--json``."""
         return {"verdict": str(self), "reached_frac": self.reached_frac, **asdict(self)}
 
@@ -233,7 +233,7 @@ class Evidence:
         if seconds > 0:
             self._busy[server].append(busy_s / seconds)
 
-    def judge(self, steps: Mapping[int, npt.ArrayLike]) -> Diagnosis | None:
+    def diagnose(self, steps: Mapping[int, npt.ArrayLike]) -> Diagnosis | None:
         """Diagnose the run; None if no step has samples.
 
         Args:

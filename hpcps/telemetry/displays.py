@@ -29,13 +29,13 @@ class Display(Protocol):
         """Release resources at the end of the job."""
 
 
-def open_displays(config: LogConfig, *, is_alone: bool, goes_on: bool = False) -> list[Display]:
+def open_displays(config: LogConfig, *, is_alone: bool, restarts: bool = False) -> list[Display]:
     """Open the displays that the settings select.
 
     Args:
         config: the log settings.
         is_alone: there is no launcher between this process and the terminal.
-        goes_on: the job restarts automatically, possibly on another host, so a failing display is only a warning.
+        restarts: the job restarts automatically, possibly on another host, so a failing display is only a warning.
 
     Raises:
         LaunchError: a library is missing, a directory is not writable, or a port is in use.
@@ -46,7 +46,7 @@ def open_displays(config: LogConfig, *, is_alone: bool, goes_on: bool = False) -
         try:
             displays += [kind(place)] if place else []
         except LaunchError as error:
-            if not goes_on:
+            if not restarts:
                 raise
             logger.warning("%s; the job continues without it", error)
     return displays

@@ -21,7 +21,7 @@ from hpcps.telemetry.reader import RunEvents
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-__all__ = ["FIGURES", "Drawing", "Judged", "draw"]
+__all__ = ["FIGURES", "Drawing", "DiagnosedRun", "draw"]
 
 Numbers = npt.NDArray[Any]
 Line = tuple[Numbers, Numbers]
@@ -36,12 +36,12 @@ DASHES = ("-", "--", ":", "-.", (0, (9, 2)), (0, (5, 1.5, 1, 1.5, 1, 1.5)), (0, 
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Judged:
+class DiagnosedRun:
     """A run with its name in the report and its diagnosis."""
 
     name: str
     run: RunEvents
-    verdict: Diagnosis
+    diagnosis: Diagnosis
 
     @property
     def began_s(self) -> float:
@@ -55,12 +55,12 @@ class Drawing:
 
     title: str
     caption: str
-    panel: Callable[[Any, Judged], bool]
+    panel: Callable[[Any, DiagnosedRun], bool]
     min_top: float = 0.0
     """Lower bound on the top of the y axis."""
 
 
-def draw(drawing: Drawing, runs: Sequence[Judged]) -> str:
+def draw(drawing: Drawing, runs: Sequence[DiagnosedRun]) -> str:
     """Return an SVG element, or an empty string if no run has data.
 
     Raises:
@@ -105,7 +105,7 @@ def _labels(axes: Axes) -> list[str]:
     return axes.get_legend_handles_labels()[1]
 
 
-def _lines(axes: Axes, judged: Judged, lines: Mapping[str, Line], *, label: str) -> bool:
+def _lines(axes: Axes, judged: DiagnosedRun, lines: Mapping[str, Line], *, label: str) -> bool:
     """Draw time series: up to eight as lines, more as percentile bands."""
     lines = {name: _binned(*line) for name, line in lines.items() if len(line[0])}
     if not lines:
@@ -140,8 +140,8 @@ def _binned(times: Numbers, values: Numbers, weights: Numbers | None = None) -> 
     return times[bounds[1:] - 1][counts], np.add.reduceat(values, bounds[:-1])[counts] / totals[counts]
 
 
-def _step_times(axes: Axes, judged: Judged) -> bool:
-    workers = judged.verdict.workers
+def _step_times(axes: Axes, judged: DiagnosedRun) -> bool:
+    workers = judged.diagnosis.workers
     ranks = [worker.rank for worker in workers]
     compute_ms = np.array([1e3 * worker.compute_s for worker in workers])
     rest_ms = np.array([1e3 * worker.idle_s for worker in workers])
@@ -154,7 +154,7 @@ def _step_times(axes: Axes, judged: Judged) -> bool:
     return True
 
 
-def _queues(axes: Axes, judged: Judged) -> bool:
+def _queues(axes: Axes, judged: DiagnosedRun) -> bool:
     loads = judged.run.loads
     lines = {
         f"server {server}": _binned(*np.transpose([(load.t_s, load.queue) for load in loads if load.server == server]))
@@ -164,7 +164,7 @@ def _queues(axes: Axes, judged: Judged) -> bool:
     return _lines(axes, judged, lines, label="queued pushes")
 
 
-def _rates(axes: Axes, judged: Judged) -> bool:
+def _rates(axes: Axes, judged: DiagnosedRun) -> bool:
     """Draw the measured throughput, and the ideal throughput with balanced and with equal batch sizes."""
     diagnosed = [each for each in judged.run.progress if each.ideal_samples_per_s > 0]
     times = np.array([each.t_s for each in judged.run.progress])
@@ -177,7 +177,7 @@ def _rates(axes: Axes, judged: Judged) -> bool:
     return _lines(axes, judged, lines, label="samples/s")
 
 
-def _batch_sizes(axes: Axes, judged: Judged) -> bool:
+def _batch_sizes(axes: Axes, judged: DiagnosedRun) -> bool:
     lines = {}
     for rank, steps in judged.run.by_rank().items():
         times, counts = _binned(steps.t_s, steps.num_samples)
@@ -187,20 +187,20 @@ def _batch_sizes(axes: Axes, judged: Judged) -> bool:
     return _lines(axes, judged, lines, label="samples per step")
 
 
-def _speeds(axes: Axes, judged: Judged) -> bool:
+def _speeds(axes: Axes, judged: DiagnosedRun) -> bool:
     by_rank = judged.run.by_rank().items()
     lines = {f"rank {rank}": _binned(own.t_s, own.num_samples, own.compute_s) for rank, own in by_rank}
     return _lines(axes, judged, lines, label="samples/s while computing")
 
 
-def _efficiency(axes: Axes, judged: Judged) -> bool:
+def _efficiency(axes: Axes, judged: DiagnosedRun) -> bool:
     diagnosed = [each for each in judged.run.progress if each.ideal_samples_per_s > 0]
     percent = [100 * min(1.0, each.samples_per_s / each.ideal_samples_per_s) for each in diagnosed]
     line = np.array([each.t_s for each in diagnosed]), np.array(percent)
     return _lines(axes, judged, {"efficiency": line}, label="percent of ideal throughput")
 
 
-def _staleness(axes: Axes, judged: Judged) -> bool:
+def _staleness(axes: Axes, judged: DiagnosedRun) -> bool:
     late = judged.run.steps.staleness
     if not late.any():
         return False
@@ -213,7 +213,7 @@ def _staleness(axes: Axes, judged: Judged) -> bool:
     return True
 
 
-def _logged(judged: Judged) -> tuple[str, list[tuple[float, int, float]]]:
+def _logged(judged: DiagnosedRun) -> tuple[str, list[tuple[float, int, float]]]:
     """Return the series of the loss, or else of the first value that the script logged."""
     names = [name for each in judged.run.progress for name in each.logged]
     name = "loss" if "loss" in names else names[0] if names else ""
@@ -221,13 +221,13 @@ def _logged(judged: Judged) -> tuple[str, list[tuple[float, int, float]]]:
     return name, [(t_s, num_samples, value) for t_s, num_samples, value in values if value is not None]
 
 
-def _loss_by_time(axes: Axes, judged: Judged) -> bool:
+def _loss_by_time(axes: Axes, judged: DiagnosedRun) -> bool:
     name, rows = _logged(judged)
     line = np.array([t_s for t_s, _, _ in rows]), np.array([value for _, _, value in rows])
     return _lines(axes, judged, {name: line}, label=f"{name}, mean over samples")
 
 
-def _loss_by_samples(axes: Axes, judged: Judged) -> bool:
+def _loss_by_samples(axes: Axes, judged: DiagnosedRun) -> bool:
     name, rows = _logged(judged)
     if not rows:
         return False

@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import IO
 
 from hpcps.errors import LaunchError
-from hpcps.telemetry.config import USUAL_DIR
+from hpcps.telemetry.config import DEFAULT_DIR
 
-__all__ = ["open_file", "open_logs", "run_dir", "set_aside"]
+__all__ = ["open_file", "open_logs", "run_dir", "archive_previous_run"]
 
 _FORMAT = "%(asctime)s %(levelname).1s %(place)s %(name)s: %(message)s"
 
@@ -35,7 +35,7 @@ def run_dir(setting: str, *, world_size: int) -> Path | None:
     Raises:
         LaunchError: the directory is not writable.
     """
-    name = setting or (USUAL_DIR if world_size > 1 else "")
+    name = setting or (DEFAULT_DIR if world_size > 1 else "")
     if not name:
         return None
     path = Path(name)
@@ -50,7 +50,7 @@ def run_dir(setting: str, *, world_size: int) -> Path | None:
         ) from error
 
 
-def set_aside(folder: Path | None, *, rank: int, world_size: int) -> None:
+def archive_previous_run(folder: Path | None, *, rank: int, world_size: int) -> None:
     """Move a rank's files from an earlier run into a subdirectory named after that run's start time.
 
     Rank 0 also moves the files of ranks that no longer exist.

@@ -113,7 +113,7 @@ class ProgressMeter:
 
     def _diagnose(self) -> Diagnosis | None:
         settled = ((rank, list(steps)[self._settle_steps :]) for rank, steps in sorted(self._steps.items()))
-        return self.evidence.judge({rank: steps for rank, steps in settled if steps})
+        return self.evidence.diagnose({rank: steps for rank, steps in settled if steps})
 
 
 def _rate(first: tuple[float, int], last: tuple[float, int]) -> float:

@@ -99,7 +99,7 @@ class RunEvents:
         return [event for name in _FIELDS.values() for event in getattr(self, name)]
 
     @property
-    def is_over(self) -> bool:
+    def is_finished(self) -> bool:
         """True if every rank that wrote a file finished normally."""
         return len(self.ends) == len(self.runs)
 
@@ -111,7 +111,7 @@ class RunEvents:
 
     def is_alive(self, now_s: float) -> bool:
         """True unless the run has finished, or has been silent for so long that it was probably killed."""
-        return not self.is_over and now_s - self.last_s < SILENT_S + 3 * float(self.steps.step_s[-1:].sum())
+        return not self.is_finished and now_s - self.last_s < SILENT_S + 3 * float(self.steps.step_s[-1:].sum())
 
     @property
     def decisions(self) -> list[Event]:

@@ -10,7 +10,7 @@ import textwrap
 from collections.abc import Sequence
 
 from hpcps.core.units import format_seconds
-from hpcps.telemetry.figures import FIGURES, Judged, draw
+from hpcps.telemetry.figures import FIGURES, DiagnosedRun, draw
 
 __all__ = ["compare", "make_page", "make_text"]
 
@@ -35,26 +35,26 @@ vertical-align:top;overflow-wrap:anywhere}td:first-child{white-space:nowrap;font
 """
 
 
-def compare(runs: Sequence[Judged]) -> str:
+def compare(runs: Sequence[DiagnosedRun]) -> str:
     """Describe the speedup of the balanced run, or else of the first, over the other; empty for a single run."""
     if len(runs) < 2:
         return ""
     first, second = runs = sorted(runs, key=lambda judged: not judged.run.runs[0].config.heterogeneous)
-    gain = first.verdict.samples_per_s / second.verdict.samples_per_s
+    gain = first.diagnosis.samples_per_s / second.diagnosis.samples_per_s
     text = f"{first.name} is {gain:.2f} times as fast as {second.name}"
     balanced, equal = (judged.run.runs[0].config.heterogeneous for judged in runs)
-    sizes = [sum(worker.num_samples for worker in judged.verdict.workers) for judged in runs]
+    sizes = [sum(worker.num_samples for worker in judged.diagnosis.workers) for judged in runs]
     if max(sizes) > 1.2 * min(sizes):
         text += f", with {sizes[0]:,.0f} versus {sizes[1]:,.0f} samples per step"
     elif balanced and not equal:
-        best = second.verdict.s_star
+        best = second.diagnosis.s_star
         rest = f"so this is {gain / best:.0%} of it" if gain <= 1.05 * best else "so the runs differ in other ways too"
         text += f"; the ideal speedup from balancing is {best:.2f} (S*), {rest}"
     return text
 
 
-def _numbers(judged: Judged) -> dict[str, str]:
-    diagnosis, run = judged.verdict, judged.run
+def _numbers(judged: DiagnosedRun) -> dict[str, str]:
+    diagnosis, run = judged.diagnosis, judged.run
     steps = [own[-max(1, len(own) - 1) :] for own in run.by_rank().values()]  # the first step includes startup
 
     def per_s(name: str) -> float:
@@ -75,12 +75,12 @@ def _numbers(judged: Judged) -> dict[str, str]:
     return numbers
 
 
-def make_text(runs: Sequence[Judged]) -> str:
+def make_text(runs: Sequence[DiagnosedRun]) -> str:
     """Return the report as plain text."""
     parts = [compare(runs)]
     for judged in runs:
-        workers = judged.verdict.workers
-        lines = [f"{judged.name}: " + "\nalso: ".join(map(str, judged.verdict.findings))]
+        workers = judged.diagnosis.workers
+        lines = [f"{judged.name}: " + "\nalso: ".join(map(str, judged.diagnosis.findings))]
         lines.append(", ".join(f"{name} {value}" for name, value in _numbers(judged).items()))
         paths = {(each.what, each.optimizer_on): each for each in judged.run.paths}
         lines += map(str, judged.run.optimizers[-1:])
@@ -98,7 +98,7 @@ def make_text(runs: Sequence[Judged]) -> str:
     return "\n\n".join(filter(None, parts))
 
 
-def make_page(runs: Sequence[Judged]) -> str:
+def make_page(runs: Sequence[DiagnosedRun]) -> str:
     """Return the report as HTML.
 
     Raises:
@@ -111,7 +111,7 @@ def make_page(runs: Sequence[Judged]) -> str:
         parts.append(f'<p class="verdict">{escape(compare(runs))}</p>')
     parts.append('<div class="verdicts">')
     for judged in runs:
-        first, *others = judged.verdict.findings
+        first, *others = judged.diagnosis.findings
         name = f"<h1>{escape(judged.name)}</h1>" if len(runs) > 1 else ""
         remedy = f"<p>Fix: {escape(first.remedy)}</p>" if first.remedy else ""
         also = "".join(f"<li>{escape(str(each))}</li>" for each in others)
@@ -131,7 +131,7 @@ def make_page(runs: Sequence[Judged]) -> str:
     )
 
 
-def _decisions(judged: Judged, whose: str) -> str:
+def _decisions(judged: DiagnosedRun, whose: str) -> str:
     """Return the table of decisions with their reasons, newest last."""
     events = judged.run.decisions
     if not events:

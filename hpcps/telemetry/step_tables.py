@@ -18,7 +18,7 @@ from typing import Any, TypeAlias, get_type_hints
 import numpy as np
 import numpy.typing as npt
 
-from hpcps.checkpoint.hdf5_file import as_os_error, lay_out
+from hpcps.checkpoint.hdf5_file import allocate_dataset, as_os_error
 from hpcps.core.events import EVENT_VERSION, StepEvent
 from hpcps.errors import DataError
 
@@ -84,7 +84,7 @@ class StepTables:
         new.touch(0o600, exist_ok=False)
         with as_os_error(), h5py.File(new, "w", locking=False) as file:
             file.attrs.update(version=EVENT_VERSION, began_s=self._began_s)
-            first = lay_out(file, "steps", shape=(num_rows,), dtype=_IN_FILE)
+            first = allocate_dataset(file, "steps", shape=(num_rows,), dtype=_IN_FILE)
         new.replace(path)
         self._num_files += 1
         offsets = range(first, first + num_rows * _PACKED.size, _PACKED.size)

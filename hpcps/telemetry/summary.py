@@ -22,7 +22,7 @@ from hpcps.telemetry.diagnosis import SETTLE_STEPS, STEP_FIELDS, Diagnosis, Evid
 from hpcps.telemetry.reader import RunEvents
 from hpcps.telemetry.step_tables import Steps, join_steps
 
-__all__ = ["RunSummary", "efficiency", "judge", "s_star_of_speeds", "summarize"]
+__all__ = ["RunSummary", "efficiency", "diagnose", "s_star_of_speeds", "summarize"]
 
 MIN_STEPS = 20
 """Minimum number of steps per worker in a diagnosis."""
@@ -90,7 +90,7 @@ def summarize(run: RunEvents) -> RunSummary:
     )
 
 
-def judge(run: RunEvents) -> Diagnosis:
+def diagnose(run: RunEvents) -> Diagnosis:
     """Diagnose a run from its steps since the last change of speeds, groups, codecs or routes.
 
     Raises:
@@ -105,7 +105,7 @@ def judge(run: RunEvents) -> Diagnosis:
     evidence = Evidence(run.runs[0].config if run.runs else RunConfig())
     for event in run.events:
         evidence.note(event)
-    diagnosis = evidence.judge(steps)
+    diagnosis = evidence.diagnose(steps)
     if diagnosis is None:
         remedy = "load batches with a DistributedLoader, which counts them" if steps else "wait until training starts"
         raise DataError(f"cannot diagnose run {str(run.folder)!r}: got no step with samples, need some; {remedy}")

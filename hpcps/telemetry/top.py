@@ -25,9 +25,9 @@ from hpcps.core.units import format_seconds
 from hpcps.errors import DataError
 from hpcps.telemetry.diagnosis import Diagnosis, WorkerTimes
 from hpcps.telemetry.reader import STRETCH_STEPS, RunEvents, RunReader
-from hpcps.telemetry.summary import judge
+from hpcps.telemetry.summary import diagnose
 
-__all__ = ["Top", "View", "as_text", "look"]
+__all__ = ["Top", "View", "as_text", "read_view"]
 
 POLL_S = 2.0
 """Refresh interval."""
@@ -52,14 +52,14 @@ class View:
 
     Args:
         title: the run and its state.
-        verdict: the bottleneck diagnosis, or why there is none.
+        diagnosis: the bottleneck diagnosis, or why there is none.
         lines: further status lines.
         workers: the workers' recent step times.
         hosts: host names by rank.
     """
 
     title: str
-    verdict: str
+    diagnosis: str
     lines: Sequence[str] = ()
     workers: Sequence[WorkerTimes] = ()
     hosts: dict[int, str] = dataclasses.field(default_factory=dict)
@@ -79,7 +79,7 @@ class View:
         return rows
 
 
-def look(reader: RunReader) -> View:
+def read_view(reader: RunReader) -> View:
     """Read the new events of a run and build its view.
 
     Raises:
@@ -88,19 +88,19 @@ def look(reader: RunReader) -> View:
     run, now_s = reader.read(most_steps=STRETCH_STEPS), time.time()
     first = run.runs[0]
     state = f"running for {format_seconds(max(0.0, now_s - first.began_s))}"
-    if run.is_over:
+    if run.is_finished:
         state = f"ended after {format_seconds(run.last_s - first.began_s)}"
     elif not run.is_alive(now_s):
         state = f"silent for {format_seconds(now_s - run.last_s)}"
     seen = "" if len(run.runs) == first.world_size else f"files of {len(run.runs)} of "
     title = f"{run.folder.resolve().name}: {state}, {seen}{first.world_size} ranks, {first.config.sync_mode} mode"
     try:
-        diagnosis = judge(run)
+        diagnosis = diagnose(run)
     except DataError as error:
-        return View(title=title, verdict=str(error) if len(run.steps) else "no step yet")
+        return View(title=title, diagnosis=str(error) if len(run.steps) else "no step yet")
     hosts = {each.rank: each.host for each in run.runs}
     return View(
-        title=title, verdict=str(diagnosis), lines=_lines(run, diagnosis), workers=diagnosis.workers, hosts=hosts
+        title=title, diagnosis=str(diagnosis), lines=_lines(run, diagnosis), workers=diagnosis.workers, hosts=hosts
     )
 
 
@@ -124,7 +124,7 @@ def _lines(run: RunEvents, diagnosis: Diagnosis) -> list[str]:
 def as_text(view: View) -> str:
     """Render the whole view as plain text."""
     rows = view.rows(shutil.get_terminal_size().columns)
-    return "\n".join([view.title, view.verdict, *view.lines, *(["", _HEAD, *rows] if rows else [])])
+    return "\n".join([view.title, view.diagnosis, *view.lines, *(["", _HEAD, *rows] if rows else [])])
 
 
 class Top(App[None]):
@@ -166,7 +166,7 @@ class Top(App[None]):
         while True:
             await asyncio.sleep(POLL_S)
             try:
-                self._view = await asyncio.to_thread(look, self._reader)
+                self._view = await asyncio.to_thread(read_view, self._reader)
             except DataError as error:  # for example, between two attempts of a job
                 self._view = dataclasses.replace(self._view, title=str(error))
             self._draw()
@@ -175,7 +175,7 @@ class Top(App[None]):
         view, order = self._view, self._orders[0]
         is_full = len(view.workers) + 2 * len(view.lines) > self.size.height - 6
         lines = (Text(line, no_wrap=is_full, overflow="ellipsis") for line in view.lines)
-        self.query_one("#run", Static).update(Group(Text(view.title), Text(view.verdict, "bold"), *lines))
+        self.query_one("#run", Static).update(Group(Text(view.title), Text(view.diagnosis, "bold"), *lines))
         self.query_one("#rows", Static).update("\n".join(view.rows(self.size.width - 2, order)))
         keys = f"workers: {len(view.workers)}, by {order}    s sort    ↑ ↓ PgUp PgDn scroll    q quit"
         self.query_one("#keys", Static).update(keys)

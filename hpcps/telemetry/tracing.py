@@ -22,7 +22,7 @@ from pathlib import Path
 
 from hpcps.comm.channel import Channel
 from hpcps.core.events import TRACE_REQUEST, TraceEvent
-from hpcps.protocol.control import Tick
+from hpcps.protocol.control import ClockSync
 from hpcps.protocol.control_wire import encode_control
 from hpcps.telemetry.event_log import EventLog
 
@@ -88,7 +88,7 @@ class _Traces:
         self._events = events
         self._open: dict[str, _Trace] = {}
 
-    def on_tick(self, tick: Tick, arrived_s: float) -> None:
+    def on_tick(self, tick: ClockSync, arrived_s: float) -> None:
         """Record the lag of a received tick."""
         if tick.trace in self._open:
             lags_s, lag_s = self._open[tick.trace].lags_s, arrived_s - tick.sent_s
@@ -100,7 +100,7 @@ class _Traces:
             self._end(name)
 
     def _tick(self, rank: int, name: str, *, is_last: bool = False) -> None:
-        tick = Tick(rank=self._channel.rank, trace=name, sent_s=time.monotonic(), is_last=is_last)
+        tick = ClockSync(rank=self._channel.rank, trace=name, sent_s=time.monotonic(), is_last=is_last)
         self._channel.send(rank, encode_control(tick))
 
     def _begin(self, name: str) -> _Trace:
@@ -130,14 +130,14 @@ class WorkerTraces(_Traces):
         self._requested: deque[str] = deque()
         self._last_steps: dict[str, int] = {}
 
-    def ask(self, name: str) -> None:
+    def request(self, name: str) -> None:
         """Start a trace at the next step."""
         self._requested.append(name)
 
     def after_step(self, number: int) -> None:
         """Start, continue or end traces after step ``number``."""
         if number + 1 in self._at_steps:
-            self.ask(f"step-{number + 1}")
+            self.request(f"step-{number + 1}")
         while self._requested:
             name = self._requested.popleft()
             self._begin(name)
@@ -157,7 +157,7 @@ class ServerTraces(_Traces):
         super().__init__(channel, events)
         self._num_workers = num_workers
 
-    def on_tick(self, tick: Tick, arrived_s: float) -> None:
+    def on_tick(self, tick: ClockSync, arrived_s: float) -> None:
         trace = self._begin(tick.trace)
         super().on_tick(tick, arrived_s)
         if not tick.is_last:

@@ -10,7 +10,7 @@ import torch
 
 from hpcps.kernels import RealArray as Array
 
-__all__ = ["AS_TORCH", "DeviceArray", "as_array", "as_tensor"]
+__all__ = ["AS_TORCH", "TensorArray", "as_array", "as_tensor"]
 
 AS_TORCH = {
     "uint8": torch.uint8,
@@ -22,7 +22,7 @@ AS_TORCH = {
 }
 
 
-class DeviceArray:
+class TensorArray:
     """A flat device tensor with a minimal array interface. Converting it to numpy copies it to the host."""
 
     ndim = 1
@@ -49,28 +49,28 @@ class DeviceArray:
         address = self.tensor.data_ptr(), False
         return {"data": address, "shape": (self.size,), "typestr": self.dtype.str, "version": 3}
 
-    def __getitem__(self, index: slice) -> DeviceArray:
-        return DeviceArray(self.tensor[index], self.dtype)
+    def __getitem__(self, index: slice) -> TensorArray:
+        return TensorArray(self.tensor[index], self.dtype)
 
     def __setitem__(self, index: slice, values: Any) -> None:
         self.tensor[index].copy_(torch.from_numpy(np.asarray(values)))
 
-    def __imul__(self, factor: float) -> DeviceArray:
+    def __imul__(self, factor: float) -> TensorArray:
         self.tensor *= float(factor)
         return self
 
-    def __itruediv__(self, divisor: float) -> DeviceArray:
+    def __itruediv__(self, divisor: float) -> TensorArray:
         self.tensor /= divisor
         return self
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> Array:
         return self.get()
 
-    def reshape(self, size: int) -> DeviceArray:
+    def reshape(self, size: int) -> TensorArray:
         return self
 
-    def view(self, dtype: Any) -> DeviceArray:
-        return DeviceArray(self.tensor.view(AS_TORCH[np.dtype(dtype).name]), dtype)
+    def view(self, dtype: Any) -> TensorArray:
+        return TensorArray(self.tensor.view(AS_TORCH[np.dtype(dtype).name]), dtype)
 
     def fill(self, value: Any) -> None:
         self.tensor.fill_(value)
@@ -83,10 +83,10 @@ class DeviceArray:
 
 def as_array(flat: torch.Tensor) -> Array:
     """View a flat tensor as an array, without copying."""
-    array: Any = flat.numpy() if flat.device.type == "cpu" else DeviceArray(flat, str(flat.dtype).partition(".")[2])
+    array: Any = flat.numpy() if flat.device.type == "cpu" else TensorArray(flat, str(flat.dtype).partition(".")[2])
     return cast(Array, array)
 
 
 def as_tensor(array: Any) -> torch.Tensor:
     """View an array as a tensor, without copying."""
-    return array.tensor if isinstance(array, DeviceArray) else torch.from_numpy(array)
+    return array.tensor if isinstance(array, TensorArray) else torch.from_numpy(array)

@@ -12,7 +12,7 @@ import torch
 
 from hpcps.checkpoint.script_state import ScriptState
 from hpcps.embedding.modules import ServerTable
-from hpcps.embedding.specs import find_tables, take_weights
+from hpcps.embedding.specs import adopt_weights, find_tables
 from hpcps.embedding.tables import Tables
 from hpcps.errors import ConfigError
 from hpcps.policy.optimizer_place import OptimizerFacts
@@ -45,7 +45,7 @@ def add_model(
         PlanError: a server or this worker has too little memory.
         PlanMismatchError: another worker built another model or optimizer.
     """
-    take_weights(module, optimizer)
+    adopt_weights(module, optimizer)
     model = describe_model(job.loop.client, module, optimizer, sharded=sharded, sums_loss=sums_loss, sharding=sharding)
     previous = job.loop.stepper
     if not isinstance(previous, Steps):
@@ -72,9 +72,9 @@ def _build_steps(job: Job, models: Sequence[TrainedModel]) -> Steps:
     facts = OptimizerFacts(
         num_workers=worker.num_workers,
         num_optimizers=len(models),
-        is_embedded=worker.roles.embedded,
+        is_embedded=worker.roles.is_single_process,
         has_tables=any(isinstance(module, ServerTable) for module in modules),
-        is_owned=models[0].sharded,
+        is_sharded=models[0].sharded,
         is_portable=all(model.refusal is None for model in models),
         has_narrow_params=any(param.itemsize == 2 for param in params),
     )

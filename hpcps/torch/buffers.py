@@ -14,10 +14,10 @@ import torch
 
 from hpcps.worker.context import WorkerContext
 
-__all__ = ["BufferKeeper"]
+__all__ = ["BufferSync"]
 
 
-class BufferKeeper:
+class BufferSync:
     """The buffers and frozen parameters of a model, that is, everything outside ``trained``."""
 
     def __init__(self, model: torch.nn.Module, trained: Sequence[torch.nn.Parameter], worker: WorkerContext) -> None:

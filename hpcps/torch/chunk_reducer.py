@@ -123,7 +123,7 @@ class ChunkReducer(Reducer):
 
     def start(self, begin: int, stop: int) -> None:
         nccl, stage = self._nccl, self._stage
-        batch = Batch(stop=stop) if stage is None else stage.leave(begin, stop, nccl)
+        batch = Batch(stop=stop) if stage is None else stage.start_transfer(begin, stop, nccl)
         if not self._stays_on_devices:
             target = stage if stage is not None and stage.has_node_sum else None
             self._exchange.submit(batch, is_node_sum=nccl is not None, target=target)
@@ -147,7 +147,7 @@ class ChunkReducer(Reducer):
         if self._intra_node is not None:
             self._intra_node.wait()
         if self._stage is not None and not self._stays_on_devices:
-            self._stage.show(range(self._num_planned), self._nccl)
+            self._stage.publish_sums(range(self._num_planned), self._nccl)
         return True
 
     def note_present(self, present: Sequence[bool]) -> None:

@@ -20,10 +20,10 @@ from torch.utils.data import Dataset, TensorDataset
 from hpcps.errors import DataError
 from hpcps.torch.samples import reads_like
 
-__all__ = ["Cost", "Floats", "LearnedCost", "Numbers", "SampleCosts", "read_costs"]
+__all__ = ["Cost", "Floats", "LearnedCost", "SampleIndices", "SampleCosts", "read_costs"]
 
 Floats: TypeAlias = npt.NDArray[np.float64]
-Numbers: TypeAlias = npt.NDArray[np.int64]
+SampleIndices: TypeAlias = npt.NDArray[np.int64]
 """Indices of samples in the dataset."""
 
 Column: TypeAlias = str | int | Sequence[Any] | npt.NDArray[Any] | torch.Tensor | Callable[[Any], Any]
@@ -32,7 +32,7 @@ Column: TypeAlias = str | int | Sequence[Any] | npt.NDArray[Any] | torch.Tensor 
 MAX_FEATURES = 4
 """Each feature adds two weights, and a few dozen steps cannot determine more than this."""
 
-LEAST_COST = 1e-3
+MIN_COST = 1e-3
 """Lower bound on a learned cost, relative to the mean sample, so that no sample is predicted to be free."""
 
 
@@ -84,7 +84,7 @@ class SampleCosts:
         """Features per sample; 0 if the costs are given."""
         return self._columns.shape[1] if self._learned else 0
 
-    def of(self, samples: Numbers, weights: Sequence[float]) -> Floats:
+    def of(self, samples: SampleIndices, weights: Sequence[float]) -> Floats:
         """Return the costs of some samples.
 
         Args:
@@ -99,9 +99,9 @@ class SampleCosts:
         total = np.zeros(len(samples))
         for index, weight in enumerate(weights):
             total += weight * self._columns[samples, index]
-        return np.maximum(total, LEAST_COST)
+        return np.maximum(total, MIN_COST)
 
-    def sums(self, samples: Numbers) -> tuple[float, ...]:
+    def sums(self, samples: SampleIndices) -> tuple[float, ...]:
         """Sum each feature over some samples; empty if the costs are given."""
         return tuple(self._columns[samples].sum(axis=0).tolist()) if self._learned else ()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 
 from hpcps.torch.devices import accelerator, gpu_identities
-from hpcps.torch.precision import quickest
+from hpcps.torch.precision import fastest_precision
 
 __all__ = ["gpus", "torch_versions"]
 
@@ -27,5 +27,5 @@ def gpus() -> tuple[tuple[str, ...], tuple[str, ...]]:
     for number in range(len(identities)):
         device = torch.device(module.__name__.rpartition(".")[2], number)
         name = module.get_device_name(device) if hasattr(module, "get_device_name") else device.type
-        kinds.append(f"{name}, {quickest(device)[0]}")
+        kinds.append(f"{name}, {fastest_precision(device)[0]}")
     return identities, tuple(kinds)

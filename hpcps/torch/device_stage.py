@@ -22,7 +22,7 @@ from hpcps.compression.device_replies import DeviceDecoder
 from hpcps.core.units import MiB
 from hpcps.exchange.member import Payloads
 from hpcps.exchange.payload import push_format, reply_format
-from hpcps.torch.arrays import DeviceArray, as_array
+from hpcps.torch.arrays import TensorArray, as_array
 from hpcps.torch.devices import accelerator, pin, record_event
 from hpcps.torch.intra_node_allreduce import IntraNodeAllReduce
 from hpcps.worker.client import Array, Bytes
@@ -108,7 +108,7 @@ class DeviceStage:
                 on_device = self.encoder.put(residual[chunk.begin : chunk.end])
                 residual[chunk.begin : chunk.end] = 0
             self._tasks[number] = Task(
-                spec, DeviceArray(self.mirrors[chunk.segment][chunk.begin : chunk.end]), on_device
+                spec, TensorArray(self.mirrors[chunk.segment][chunk.begin : chunk.end]), on_device
             )
         self._spans = _spans([chunk.end - chunk.begin for chunk in plan.chunks])
         return [span.start for span in self._spans for _ in span]
@@ -136,7 +136,7 @@ class DeviceStage:
             if task.residual is not None:
                 task.residual.fill(0)
 
-    def leave(self, begin: int, stop: int, nccl: IntraNodeAllReduce | None) -> Batch:
+    def start_transfer(self, begin: int, stop: int, nccl: IntraNodeAllReduce | None) -> Batch:
         """Start some complete spans: sum over the node if NCCL is used; copy to the host unless that is the total."""
         plan = self._plan
         assert plan is not None  # `adopt` was called
@@ -160,7 +160,7 @@ class DeviceStage:
         on_device = {
             n: as_array(self.mirrors[segment][part]) for n, (segment, part) in ranges.items() if segment in self.mirrors
         }
-        return Batch(stop=stop, is_there=is_there, payloads=payloads, on_device=on_device)
+        return Batch(stop=stop, is_on_host=is_there, payloads=payloads, on_device=on_device)
 
     def decode(self, number: int, payload: Bytes) -> bool:
         if self._decoder is None or number not in self._decoded:
@@ -168,7 +168,7 @@ class DeviceStage:
         segment, part = self._range_of(number)
         try:
             with self._module.device(self.device), self._module.stream(self._reply_stream):
-                self._decoder.assign_sum(DeviceArray(self.mirrors[segment][part]), [payload], [self._decoded[number]])
+                self._decoder.assign_sum(TensorArray(self.mirrors[segment][part]), [payload], [self._decoded[number]])
         except torch.OutOfMemoryError:  # backward has filled the device; an upload needs no extra memory
             return False
         return True
@@ -179,7 +179,7 @@ class DeviceStage:
             with self._module.device(self.device), self._module.stream(self._reply_stream):
                 self.mirrors[segment][part].copy_(self._hosts[segment][part], non_blocking=True)
 
-    def show(self, segments: Iterable[int], nccl: IntraNodeAllReduce | None) -> None:
+    def publish_sums(self, segments: Iterable[int], nccl: IntraNodeAllReduce | None) -> None:
         """Expose the sums to the script after the last reply. Later transfers wait for this work."""
         self._module.current_stream(self.device).wait_stream(self._reply_stream)
         for segment in sorted(self.mirrors.keys() & segments):

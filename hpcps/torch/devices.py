@@ -19,13 +19,13 @@ __all__ = [
     "accelerator",
     "device_name",
     "gpu_identities",
-    "has_happened",
-    "memory_failures",
+    "is_event_done",
+    "oom_counter",
     "memory_meter",
-    "on_host",
+    "cpu_default_device",
     "pin",
     "record_event",
-    "spare_memory",
+    "available_memory",
     "use_threads",
 ]
 
@@ -57,7 +57,7 @@ def device_name(number: int) -> str:
     return f"{module.__name__.rpartition('.')[2]}:{number % count}"
 
 
-def on_host() -> contextlib.AbstractContextManager[object]:
+def cpu_default_device() -> contextlib.AbstractContextManager[object]:
     """A context in which new tensors are created on the CPU, whatever the script's default device is."""
     return contextlib.nullcontext() if torch.get_default_device().type == "cpu" else torch.device("cpu")
 
@@ -133,16 +133,16 @@ def record_event(device: torch.device, stream: Any = None) -> Callable[[], bool]
     module = accelerator(device)
     event = module.Event()
     event.record(module.current_stream(device) if stream is None else stream)
-    return partial(has_happened, event, device)
+    return partial(is_event_done, event, device)
 
 
-def has_happened(event: Any, device: torch.device) -> bool:
+def is_event_done(event: Any, device: torch.device) -> bool:
     """Whether a device has reached an event. Callable from any thread."""
     with accelerator(device).device(device):  # otherwise the thread would create a context on another device
         return bool(event.query())
 
 
-def spare_memory(device: torch.device, of_host: Callable[[], int], *, at_peak: bool) -> int | None:
+def available_memory(device: torch.device, of_host: Callable[[], int], *, at_peak: bool) -> int | None:
     """Return the bytes that this process can still allocate on a device, or None if unknown.
 
     Args:
@@ -162,7 +162,7 @@ def spare_memory(device: torch.device, of_host: Callable[[], int], *, at_peak: b
     return int(module.mem_get_info(device)[0] + module.memory_reserved(device) - used_bytes)
 
 
-def memory_failures(name: str) -> Callable[[], int]:
+def oom_counter(name: str) -> Callable[[], int]:
     """Return a function that counts a device's out-of-memory errors; always 0 on the CPU."""
     device = torch.device(name)
     module = accelerator(device)

@@ -172,11 +172,11 @@ class FlatTensors:
 
     # --- transfers between device and host ------------------------------------------------------------
 
-    def leave(self, key: int) -> Callable[[], bool] | None:
+    def start_download(self, key: int) -> Callable[[], bool] | None:
         """Start copying a shard's gradient to the host. Returns a poll function, or None if it is already there."""
         shard = self._route.shards[key]
         bridge = self._bridges.get(shard.space)
-        return bridge.leave(shard.begin, shard.begin + shard.numel) if bridge is not None else None
+        return bridge.start_download(shard.begin, shard.begin + shard.numel) if bridge is not None else None
 
     def clear_gradient(self, key: int) -> None:
         """Zero a shard's gradient."""
@@ -190,23 +190,23 @@ class FlatTensors:
         local = self._grads | {space: bridge.grads for space, bridge in self._bridges.items()}
         return all(read_together([flat.isfinite().all() for flat in local.values()]))
 
-    def show_gradients(self) -> None:
+    def upload_gradients(self) -> None:
         """Copy the group's mean gradients back to the device if they were computed on the host."""
         for bridge in self._bridges.values():
             if bridge.is_host_current:
-                bridge.show()
+                bridge.upload_gradients()
 
-    def forget_gradients(self) -> None:
+    def invalidate_gradients(self) -> None:
         """Mark the host's gradients as stale at the end of a step."""
         for bridge in self._bridges.values():
             bridge.is_host_current = False
 
-    def settle(self) -> None:
+    def wait_uploads(self) -> None:
         """Wait for pending uploads. Call this before writing the host's values or gradients."""
         for bridge in self._bridges.values():
-            bridge.settle()
+            bridge.wait_uploads()
 
-    def change_gradient(self, index: int) -> None:
+    def invalidate_gradient(self, index: int) -> None:
         """Mark the host's copy of a parameter's gradient as stale."""
         bridge = self._bridges.get(self._spaces[index])
         if bridge is not None:
@@ -217,7 +217,7 @@ class FlatTensors:
         """The devices that hold flat gradients in addition to the host."""
         return {bridge.device for bridge in self._bridges.values()}
 
-    def near_gradient(self, key: int) -> torch.Tensor | None:
+    def device_gradient(self, key: int) -> torch.Tensor | None:
         """Return a shard's device gradient, or None if it exists only on the host."""
         shard = self._route.shards[key]
         bridge = self._bridges.get(shard.space)

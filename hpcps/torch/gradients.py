@@ -28,7 +28,7 @@ from hpcps.torch.sharded_gradient import ShardedGradient
 from hpcps.torch.sparse_gradients import SparseGradients
 from hpcps.worker.buckets import Readiness
 from hpcps.worker.context import WorkerContext
-from hpcps.worker.step_state import BatchShare, Phase, StepState
+from hpcps.worker.step_state import LocalBatch, Phase, StepState
 
 __all__ = ["GroupGradients", "Trainer"]
 
@@ -136,7 +136,7 @@ class GroupGradients:
         """Begin a new gradient, and discard an unapplied one unless it is ``kept``; see `GradientHooks.start_step`."""
         is_dropped = self.state.phase is Phase.REDUCED
         if is_dropped:
-            self._worker.client.drop_step(self.state.num_summed, adds=kept)
+            self._worker.client.drop_step(self.state.num_reduced, adds=kept)
         self.reducer.decisions.end(commits=False)
         self.reducer.wait_idle()
         self.reducer.reset(discarded=is_dropped and not kept)
@@ -254,14 +254,14 @@ class GroupGradients:
             hook = partial(self._on_gradient, index)
             self._handles.append(param.register_post_accumulate_grad_hook(hook))  # type: ignore[no-untyped-call]
 
-    def _batch(self) -> BatchShare:
+    def _batch(self) -> LocalBatch:
         batch, num_members = self._worker.batch, len(self._worker.client.group.workers)
         if batch.assignment is None:
-            return BatchShare(samples=1.0, group_samples=float(num_members), num_members=num_members)
-        return BatchShare(
+            return LocalBatch(samples=1.0, group_samples=float(num_members), num_members=num_members)
+        return LocalBatch(
             samples=float(batch.assignment.count),
             group_samples=float(batch.assignment.group_count),
-            share_frac=batch.assignment.share_frac,
+            share_frac=batch.assignment.batch_frac,
             batch_id=batch.global_id,
             num_members=num_members,
         )
@@ -353,7 +353,7 @@ class GroupGradients:
         # An exposed p.grad holds the whole gradient so far, and the script may have changed it.
         is_first = self._exposed.tensors.pop(index, None) is not None or not gradient.present[index]
         self.state.set_present(index)
-        if gradient.is_plain and self.reducer.leaves_plain:
+        if gradient.is_plain and self.reducer.keeps_autograd_gradient:
             self.expose(index, given.to_dense() if given.is_sparse and id(param) not in self.sparse.kept else given)
             return
         if given.is_sparse and scale:
@@ -399,13 +399,13 @@ class GroupGradients:
         for hook in self.hooks:
             handles += hook.start_reduce()
         was_sent = reducer.wait(handles)
-        lag_s = metrics.catch_up() if was_sent else 0.0
+        lag_s = metrics.sync_device() if was_sent else 0.0
         self.waited_s = max(0.0, time.monotonic() - began_s - lag_s)  # the device's lag is compute time
         summed = state.on_summary(summary, num_members=len(members), num_shared=num_shared)
         reducer.note_present(state.gradient.present)
         self.present = reducer.finish(summed, computed=state.gradient.computed)
         reducer.decisions.begin(num_computing=sum(summed.computed), computes=state.gradient.computed)
-        if not (state.gradient.is_plain and reducer.leaves_plain):
+        if not (state.gradient.is_plain and reducer.keeps_autograd_gradient):
             self._expose_means()
         if summed.rows[:, sparse_column].any():
             for index in self.sparse.restore(reducer.params):
@@ -415,15 +415,15 @@ class GroupGradients:
         """Fill in the parameters that got no gradient from a hook, and discard all if a scaled loss overflowed."""
         gradient, reducer = self.state.gradient, self.reducer
         for index, param in enumerate(reducer.params):
-            is_unweighted = reducer.leaves_plain and not gradient.is_plain and index in self._exposed.tensors
+            is_unweighted = reducer.keeps_autograd_gradient and not gradient.is_plain and index in self._exposed.tensors
             if gradient.present[index] and not is_unweighted:
                 continue
             if gradient.computed and not self._sharded and param.grad is not None:  # left from an earlier backward
                 is_sum = self.state.sums_loss and index in self._exposed.kept
                 self._take(index, param, 1 / len(self._worker.client.group.workers) if is_sum else gradient.scale)
-            elif not (reducer.leaves_plain or self._readiness.is_late(index)):
+            elif not (reducer.keeps_autograd_gradient or self._readiness.is_late(index)):
                 reducer.view(index).zero_()
-        overflowed = gradient.is_scaled and self._precision.learn(
+        overflowed = gradient.is_scaled and self._precision.update_scale(
             is_finite=reducer.is_finite() and all(hook.is_finite() for hook in self.hooks)
         )
         if self.state.on_overflow(overflowed):
@@ -441,7 +441,7 @@ class GroupGradients:
                 elif self._sharded:
                     self.expose(index, ShardedGradient(param, index, self.reducer.decisions.unscale))
                 else:
-                    self.expose(index, self.reducer.shown(index))
+                    self.expose(index, self.reducer.visible_gradient(index))
 
 
 class _Exposed:

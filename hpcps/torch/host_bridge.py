@@ -51,7 +51,7 @@ class Bridge:
         for flat in (values, grads):
             pin(flat, device)
 
-    def leave(self, begin: int, end: int) -> Callable[[], bool]:
+    def start_download(self, begin: int, end: int) -> Callable[[], bool]:
         """Start copying a range of gradients to the host. Returns a function that polls for completion."""
         self._stream.wait_stream(self._module.current_stream(self.device))
         with self._module.stream(self._stream):
@@ -59,7 +59,7 @@ class Bridge:
         self.is_host_current = True
         return record_event(self.device, self._stream)
 
-    def show(self) -> None:
+    def upload_gradients(self) -> None:
         """Upload the mean gradients from the host."""
         self.grads.copy_(self._host_grads, non_blocking=True)
         self._record_upload()
@@ -69,7 +69,7 @@ class Bridge:
         self.values.copy_(self._host_values, non_blocking=True)
         self._record_upload()
 
-    def settle(self) -> None:
+    def wait_uploads(self) -> None:
         """Wait for the last upload. Call this before writing the host's values or gradients."""
         if not self._uploaded.query():
             self._uploaded.synchronize()

@@ -21,7 +21,7 @@ import numpy as np
 import torch
 
 from hpcps.errors import DeadlineError
-from hpcps.kernels.gpu.nccl import NAME_BYTES, Communicator, load_nccl, new_name
+from hpcps.kernels.gpu.nccl import UNIQUE_ID_BYTES, Communicator, load_nccl, new_unique_id
 from hpcps.torch.arrays import as_array
 from hpcps.torch.devices import accelerator, gpu_identities
 from hpcps.worker.client import Array, RequestHandle, WorkerClient
@@ -132,7 +132,7 @@ class IntraNodeAllReduce:
         began_s = time.monotonic()
         channel.waits_for = "NCCL to sum gradients"
         waited_s = 0.0
-        while self.is_used and not self._client.control.wait_a_little(_POLL_S + waited_s / 100, self.stream.query):
+        while self.is_used and not self._client.control.wait_at_most(_POLL_S + waited_s / 100, self.stream.query):
             waited_s = time.monotonic() - began_s
             if waited_s > limit_s:
                 raise DeadlineError(
@@ -170,10 +170,10 @@ class IntraNodeAllReduce:
         """
         problems = [obstacle or "NCCL does not work on all members"]
         places = [self._client.group.workers.index(rank) for rank in self._members]
-        name = bytes(NAME_BYTES)
+        name = bytes(UNIQUE_ID_BYTES)
         if self._client.rank == self._members[0] and not obstacle:
             try:
-                name = new_name()
+                name = new_unique_id()
             except Exception as error:
                 problems.append(str(error))
         name = bytes(self._gather([*name])[places[0]].astype(np.uint8))

@@ -17,8 +17,8 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
 
 from hpcps.errors import DataError
 from hpcps.protocol.batch_messages import STREAM_SAMPLES, BatchAssignment
-from hpcps.torch.costs import Cost, Numbers, read_costs
-from hpcps.torch.devices import on_host
+from hpcps.torch.costs import Cost, SampleIndices, read_costs
+from hpcps.torch.devices import cpu_default_device
 from hpcps.torch.hooks import StepHooks
 from hpcps.torch.rng import WorkerRng
 from hpcps.torch.samples import digest_samples, reads_like, without_bypass
@@ -151,7 +151,7 @@ class DistributedLoader:
         if self._is_stream:
             raise TypeError(f"a stream has no length: {type(self.dataset).__name__} is iterable-style")
         full, tail = divmod(self._num_used, self.batch_size)
-        min_size = self._loop.client.min_share
+        min_size = self._loop.client.min_batch_size
         merges_tail = self._train and min_size > 1 and tail < min_size * self._loop.worker.num_workers
         return max(1, full + (tail > 0 and not merges_tail))
 
@@ -204,7 +204,7 @@ class DistributedLoader:
             for hook in hooks if peeked else ():
                 hook.cancel_epoch()
             if rng is not None:
-                rng.forget() if peeked else rng.join()
+                rng.rewind() if peeked else rng.resync()
 
     def _steps(self, epoch: WorkerEpoch, batches: Iterator[_Batch]) -> Iterator[Any]:
         """Yield the training batches, and make sure that each one ends with a step."""
@@ -248,7 +248,7 @@ class DistributedLoader:
         finally:
             current.weight, self._loop.location = weight, ""
 
-    def _samples(self, epoch: WorkerEpoch) -> Iterator[Numbers]:
+    def _samples(self, epoch: WorkerEpoch) -> Iterator[SampleIndices]:
         """Yield the sample indices of each batch, requesting assignments ahead of their use."""
         ahead = self._loop.config.data.prefetch_steps
         permutation = self._permutation(epoch.number if self._train else 0)
@@ -280,7 +280,9 @@ class DistributedLoader:
             yield _SkipEmpty(self.collate_fn)(samples), time.monotonic() - began_s
             self._loop.request_assignment(epoch)
 
-    def _local_indices(self, epoch: WorkerEpoch, assignment: BatchAssignment, permutation: Numbers) -> Numbers:
+    def _local_indices(
+        self, epoch: WorkerEpoch, assignment: BatchAssignment, permutation: SampleIndices
+    ) -> SampleIndices:
         """Return the indices of this worker's samples of a batch."""
         work, own = None, permutation[assignment.start : assignment.start + assignment.count]
         if self._costs is not None and assignment.fixed_s:
@@ -295,7 +297,7 @@ class DistributedLoader:
             own = permutation[first : first + _NUM_FILLERS]
         return own
 
-    def _batches(self, samples: Iterator[Numbers], epoch: int) -> Iterator[_Batch]:
+    def _batches(self, samples: Iterator[SampleIndices], epoch: int) -> Iterator[_Batch]:
         dataset = without_bypass(self.dataset)
         if self.num_workers == 0 and not self.pin_memory:
             for indices in samples:
@@ -318,12 +320,12 @@ class DistributedLoader:
             generator=torch.Generator().manual_seed(seed),
             **self._options,
         )
-        with on_host():  # its generator is on the CPU
+        with cpu_default_device():  # its generator is on the CPU
             batches = iter(loader)
         for batch in batches:
             yield batch, 0.0
 
-    def _fetch(self, dataset: Dataset[Any], indices: Numbers) -> Any:
+    def _fetch(self, dataset: Dataset[Any], indices: SampleIndices) -> Any:
         if reads_like(dataset, TensorDataset) and self.collate_fn is None:
             chosen = torch.from_numpy(indices)
             return [tensor.index_select(0, chosen.to(tensor.device)) for tensor in dataset.tensors]
@@ -332,7 +334,7 @@ class DistributedLoader:
         samples = get_many(wanted) if get_many is not None else [dataset[index] for index in wanted]
         return _SkipEmpty(self.collate_fn)(samples)
 
-    def _permutation(self, epoch: int) -> Numbers:
+    def _permutation(self, epoch: int) -> SampleIndices:
         if not self._shuffle:
             return np.arange(self._num_samples)
         return np.random.Generator(np.random.PCG64(self._seeds(epoch))).permutation(self._num_samples)
@@ -361,7 +363,7 @@ def _check_options(options: Collection[str]) -> None:
 class _Sampler:
     """A batch sampler over arrays of sample indices."""
 
-    def __init__(self, samples: Iterator[Numbers]) -> None:
+    def __init__(self, samples: Iterator[SampleIndices]) -> None:
         self._samples = samples
 
     def __iter__(self) -> Iterator[list[int]]:

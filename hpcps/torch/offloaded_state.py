@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import torch
 
-from hpcps.torch.devices import spare_memory
+from hpcps.torch.devices import available_memory
 from hpcps.torch.trained_model import TrainedModel
 
 __all__ = ["OffloadedState"]
@@ -37,7 +37,7 @@ class OffloadedState:
             return
         for device in {home for _, home in resident}:
             tensors = [tensor for tensor, home in resident if home == device]
-            spare_bytes = spare_memory(device, lambda: 0, at_peak=False)
+            spare_bytes = available_memory(device, lambda: 0, at_peak=False)
             if spare_bytes is not None and sum(each.nbytes for each in tensors) >= _MIN_DEVICE_FRAC * spare_bytes:
                 for tensor in tensors:
                     with contextlib.suppress(RuntimeError):  # a tensor with other references stays on the device

@@ -17,7 +17,7 @@ from hpcps.torch.assembly import add_model
 from hpcps.torch.autograd import uncompiled
 from hpcps.torch.optimizer_state import check_shapes
 from hpcps.torch.replicas import broadcast_tensors
-from hpcps.torch.server_optim import needs_whole
+from hpcps.torch.server_optim import needs_unsplit
 from hpcps.torch.sharding import Sharding
 from hpcps.torch.steps import Steps
 from hpcps.worker.job import Job
@@ -223,7 +223,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
             hook.check_load(self._model.module, by_param)
         state = {numbers.get(saved, saved): kept for saved, kept in state.items()}
         if not steps.site.on_servers:
-            if self._model.refusal is None and not self._model.has_custom_optimizer and not needs_whole(self._wrapped):
+            if (
+                self._model.refusal is None
+                and not self._model.has_custom_optimizer
+                and not needs_unsplit(self._wrapped)
+            ):
                 check_shapes(state, params)
             self._model.load(state_dict)
         steps.check_state_available()

@@ -16,7 +16,7 @@ import torch
 from hpcps.errors import ConfigError
 from hpcps.torch.devices import accelerator
 
-__all__ = ["Precision", "choose_precision", "quickest"]
+__all__ = ["Precision", "choose_precision", "fastest_precision"]
 
 logger = logging.getLogger(__name__)
 
@@ -64,7 +64,7 @@ class Precision:
         if saved and self.scales:
             self.scale, self._num_good = saved[0], int(saved[1])
 
-    def learn(self, *, is_finite: bool) -> bool:
+    def update_scale(self, *, is_finite: bool) -> bool:
         """Update the loss scale. Returns whether to discard the gradient; at scale 1, overflow is the script's own."""
         if is_finite:
             self._num_good += 1
@@ -99,11 +99,11 @@ def choose_precision(chosen: Sequence[str], device: torch.device, *, worker: int
             f"cannot choose a precision: got {len(chosen)} for {num_workers} workers, need one, or one per worker;"
             " correct --precision"
         )
-    name, why = quickest(device) if not chosen else (chosen[worker % len(chosen)], "set by --precision")
+    name, why = fastest_precision(device) if not chosen else (chosen[worker % len(chosen)], "set by --precision")
     return Precision(name, device, why)
 
 
-def quickest(device: torch.device) -> tuple[str, str]:
+def fastest_precision(device: torch.device) -> tuple[str, str]:
     """Return the narrowest precision in which a device multiplies faster than in float32, and the reason."""
     if device.type == "xpu":
         return "bf16", "Intel GPUs have fast bfloat16"

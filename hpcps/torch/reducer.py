@@ -27,7 +27,7 @@ class Reducer(abc.ABC):
         decisions: the group's decisions about the gradient.
     """
 
-    leaves_plain = False
+    keeps_autograd_gradient = False
     """Whether a gradient that needs no weighting stays in ``p.grad`` as autograd produced it."""
 
     def __init__(self, params: Sequence[torch.nn.Parameter], client: WorkerClient) -> None:
@@ -46,7 +46,7 @@ class Reducer(abc.ABC):
     def view(self, index: int) -> torch.Tensor:
         """Return the buffer that accumulates a parameter's weighted gradient and later holds the group's."""
 
-    def shown(self, index: int) -> torch.Tensor:
+    def visible_gradient(self, index: int) -> torch.Tensor:
         """Return the tensor for ``p.grad``: the view, or a copy with the parameter's dtype, device and strides."""
         param, view = self.params[index], self.view(index)
         if param.dtype == view.dtype and param.device == view.device and param.stride() == view.stride():
@@ -115,7 +115,7 @@ class Reducer(abc.ABC):
 class LocalReducer(Reducer):
     """The reducer of a single-worker job. It allocates buffers only if a batch needs a weight."""
 
-    leaves_plain = True
+    keeps_autograd_gradient = True
 
     def __init__(self, params: Sequence[torch.nn.Parameter], client: WorkerClient) -> None:
         super().__init__(params, client)

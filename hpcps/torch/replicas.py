@@ -15,10 +15,10 @@ from typing import Any
 import numpy as np
 import torch
 
-from hpcps.checkpoint.serialization import pack_tree, unpack_tree
 from hpcps.core.units import MiB
 from hpcps.errors import ConfigError, DataError
 from hpcps.torch.host_bridge import read_together
+from hpcps.torch.serialization import pack_tree, unpack_tree
 from hpcps.torch.trained_model import TrainedModel
 from hpcps.worker.client import WorkerClient
 

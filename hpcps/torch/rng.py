@@ -40,11 +40,11 @@ class WorkerRng:
         if worker > 0:
             self._seed(worker)
 
-    def join(self) -> None:
+    def resync(self) -> None:
         """Give all workers the same streams again, at the end of the epoch."""
         self._seed(0)
 
-    def forget(self) -> None:
+    def rewind(self) -> None:
         """Restore the states from before the epoch, because nothing was trained in it."""
         write_random(self._states)
 

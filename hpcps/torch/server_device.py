@@ -26,7 +26,7 @@ from hpcps.kernels import Bytes, RealArray
 from hpcps.kernels.gpu import DeviceCodecs
 from hpcps.server.accumulator import Accumulator
 from hpcps.torch import server_optim
-from hpcps.torch.arrays import DeviceArray
+from hpcps.torch.arrays import TensorArray
 from hpcps.torch.devices import accelerator
 from hpcps.torch.server_optim import TorchRule
 
@@ -64,7 +64,7 @@ class ServerDevice:
         """Release a shard's reservation."""
         self._free_bytes += _COPIES * shard.num_bytes
 
-    def empty(self, numel: int, dtype: Any) -> DeviceArray:
+    def empty(self, numel: int, dtype: Any) -> TensorArray:
         """Allocate an accumulator."""
         return self.memory.empty(numel, dtype)
 
@@ -103,7 +103,7 @@ class DeviceRule(TorchRule):
         self.values = values
 
     def step(self, gradient: Any, **how: Any) -> None:
-        on_device: Any = gradient if isinstance(gradient, DeviceArray) else self._gpu.memory.asarray(gradient)
+        on_device: Any = gradient if isinstance(gradient, TensorArray) else self._gpu.memory.asarray(gradient)
         super().step(on_device, **how)
         torch.from_numpy(self.values).copy_(self._device_values.tensor)
 

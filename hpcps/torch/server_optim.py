@@ -18,19 +18,19 @@ import numpy.typing as npt
 import torch
 
 from hpcps.core.plan import Shard, TensorSpec
-from hpcps.core.update_rule import Flag, Rule, RuleSpec, RuleState, read_state
+from hpcps.core.update_rule import Flag, Rule, RuleSpec, RuleState, split_state
 from hpcps.errors import ConfigError, ProtocolError
 from hpcps.kernels import RealArray
 from hpcps.torch.arrays import as_tensor
-from hpcps.torch.devices import on_host
+from hpcps.torch.devices import cpu_default_device
 
 __all__ = [
     "ELEMENTWISE",
-    "WHOLE",
+    "UNSPLIT",
     "TorchRule",
     "describe_optimizer",
     "make_rule",
-    "needs_whole",
+    "needs_unsplit",
     "num_moments",
     "option_row",
 ]
@@ -50,10 +50,10 @@ ELEMENTWISE = {
 }
 """Optimizers that can update part of a tensor. True: adaptive, so the update does not scale with the gradient."""
 
-WHOLE = {"Adafactor": True, "Muon": True}
+UNSPLIT = {"Adafactor": True, "Muon": True}
 """Optimizers that need unsplit tensors in their original shape. True: adaptive."""
 
-OF_ROWS = ("SparseAdam",)
+EMBEDDING_ONLY = ("SparseAdam",)
 """Optimizers that are supported only for embedding tables."""
 
 MOMENTS = {"SGD": 0, "ASGD": 1, "Adafactor": 0, "Adagrad": 1, "Muon": 0, "RMSprop": 1}
@@ -87,7 +87,9 @@ def describe_optimizer(optimizer: torch.optim.Optimizer) -> RuleSpec:
         ConfigError: the servers do not support this optimizer or one of its options.
     """
     own, base = type(optimizer), _base(type(optimizer))
-    if own.__name__ in OF_ROWS and any(param.numel() for group in optimizer.param_groups for param in group["params"]):
+    if own.__name__ in EMBEDDING_ONLY and any(
+        param.numel() for group in optimizer.param_groups for param in group["params"]
+    ):
         raise ConfigError(
             f"cannot run {own.__name__} on servers: it is only supported for embedding tables; give it only the weights"
             " of ServerEmbedding and ServerEmbeddingBag, and use a separate optimizer for the other parameters"
@@ -95,7 +97,7 @@ def describe_optimizer(optimizer: torch.optim.Optimizer) -> RuleSpec:
     if base is None:
         raise ConfigError(
             f"cannot run {own.__module__}.{own.__name__} on servers: it is not one of torch.optim's"
-            f" {', '.join(sorted(ELEMENTWISE | WHOLE))}, or a subclass of one; use one of these"
+            f" {', '.join(sorted(ELEMENTWISE | UNSPLIT))}, or a subclass of one; use one of these"
         )
     kind = own.__name__ if own is base else f"{own.__module__}:{own.__qualname__}"
     known = ("defaults", "param_groups", "state", "step")
@@ -131,15 +133,15 @@ def num_moments(optimizer: torch.optim.Optimizer) -> int:
     return base + max(sum(bool(group.get(name)) for name in options) for group in optimizer.param_groups)
 
 
-def needs_whole(optimizer: torch.optim.Optimizer) -> bool:
+def needs_unsplit(optimizer: torch.optim.Optimizer) -> bool:
     """Whether an optimizer needs unsplit tensors."""
     kind = _base(type(optimizer))
-    return kind is not None and kind.__name__ in WHOLE
+    return kind is not None and kind.__name__ in UNSPLIT
 
 
 def _base(kind: type) -> type[torch.optim.Optimizer] | None:
     """Return the supported torch.optim class that ``kind`` is or derives from."""
-    known = (each for each in kind.__mro__ if each.__name__ in (*ELEMENTWISE, *WHOLE, *OF_ROWS))
+    known = (each for each in kind.__mro__ if each.__name__ in (*ELEMENTWISE, *UNSPLIT, *EMBEDDING_ONLY))
     return next((each for each in known if each is getattr(torch.optim, each.__name__, None)), None)
 
 
@@ -160,7 +162,7 @@ def _class_of(kind: str) -> type[torch.optim.Optimizer]:
     except (ImportError, AttributeError):
         pass
     raise ProtocolError(
-        f"cannot create the server optimizer {kind!r}: need one of {sorted(ELEMENTWISE | WHOLE)}, or a subclass defined"
+        f"cannot create the server optimizer {kind!r}: need one of {sorted(ELEMENTWISE | UNSPLIT)}, or a subclass defined"
         " at the top level of a module, or of the script before hpcps.init"
     )
 
@@ -208,8 +210,8 @@ class TorchRule(Rule):
     def __init__(self, shard: Shard, spec: RuleSpec, *, tensors: Sequence[TensorSpec]) -> None:
         self._class: Any = _class_of(spec.kind)
         base = cast(type, _base(self._class))
-        self.adaptive = (ELEMENTWISE | WHOLE)[base.__name__]
-        self._is_whole = base.__name__ in WHOLE
+        self.adaptive = (ELEMENTWISE | UNSPLIT)[base.__name__]
+        self._is_whole = base.__name__ in UNSPLIT
         self._decay_options = _DECAY_OPTIONS.get(base.__name__, ())
         self._spec = spec
         self._shard = shard
@@ -240,7 +242,7 @@ class TorchRule(Rule):
                 options = {**_settings(spec.option_names, row), **_choose(dict(flags), faster)}
                 groups.append({"params": params, "hpcps_group": index, **options})
         if ":" not in spec.kind:
-            with on_host():
+            with cpu_default_device():
                 self._optimizer: torch.optim.Optimizer = self._class(groups)
         else:  # a subclass may require any constructor arguments, and all its settings are in the groups
             self._optimizer = self._class.__new__(self._class)
@@ -281,7 +283,7 @@ class TorchRule(Rule):
         for turn in sorted(set(begun)):
             for (param, part), has_begun in zip(here, begun, strict=True):
                 param.grad = part if has_begun is turn else None
-            with on_host():
+            with cpu_default_device():
                 self._step(self._optimizer)
         self._rescale_counts(here, step_frac)
         for param, _ in here:
@@ -311,7 +313,7 @@ class TorchRule(Rule):
         return found
 
     def restore(self, state: RuleState) -> None:
-        found = read_state(state, self._shard.pieces, whole=self._is_whole)
+        found = split_state(state, self._shard.pieces, whole=self._is_whole)
         self._optimizer.state.clear()
         groups = self._optimizer.param_groups
         fused = {id(param) for group in groups if group.get("fused") for param in group["params"]}

@@ -18,7 +18,7 @@ from hpcps.compression.device_encoder import choose_encoder, is_encoded
 from hpcps.compression.encoder import Encoded
 from hpcps.core.plan import TensorSpec
 from hpcps.errors import DataError
-from hpcps.torch.arrays import DeviceArray
+from hpcps.torch.arrays import TensorArray
 from hpcps.torch.flat import FlatTensors
 from hpcps.torch.gradients import GroupGradients
 from hpcps.torch.hooks import StepHooks
@@ -58,9 +58,9 @@ class ServerUpdate:
         self._models = models
         self._hooks = hooks
         self._sharded = models[0].sharded
-        self._overlap = 0 if worker.roles.embedded else worker.config.overlap
+        self._overlap = 0 if worker.roles.is_single_process else worker.config.overlap
         self._params = [param for model in models for param in model.params]
-        in_place = worker.roles.embedded and not self._sharded
+        in_place = worker.roles.is_single_process and not self._sharded
         self._flat = FlatTensors(
             self._params, specs, route=client.route, allocate=None if in_place else client.allocate
         )
@@ -81,7 +81,7 @@ class ServerUpdate:
     def begin(self) -> None:
         """Give all workers and the servers the first worker's values, and the servers its optimizer state."""
         worker = self._worker
-        for flat in self._flat.values.values() if not worker.roles.embedded else ():
+        for flat in self._flat.values.values() if not worker.roles.is_single_process else ():
             self._client.broadcast(flat.numpy())
         self._flat.install()
         states: dict[int, dict[str, Array]] = {}
@@ -89,7 +89,7 @@ class ServerUpdate:
             state = model.optimizer.state_dict()["state"]
             states |= self._split(model, state) if state else {}
         first = self._values
-        if worker.worker_index == 0 and not worker.roles.embedded:
+        if worker.worker_index == 0 and not worker.roles.is_single_process:
             first = self._flat.shard_grads()  # servers read these in place
             for shard, values in zip(first, self._values, strict=True):
                 shard[:] = values
@@ -111,7 +111,7 @@ class ServerUpdate:
                 " no samples for another worker, which missed the change; use drop_last=True or a global batch that"
                 " divides the dataset"
             )
-        self._flat.settle()
+        self._flat.wait_uploads()
         edits = self._client.overwrite(changed, self._values, self._options())
         computed = gradients.state.gradient.computed
         present = self._gather(summed.present, computed=computed)
@@ -119,14 +119,14 @@ class ServerUpdate:
         encoded, assignment = self._encode(optimizer_index), self._worker.batch.assignment
         contribution = Contribution(
             weight=summed.total_weight,
-            share_frac=assignment.share_frac if assignment is not None else 1.0,
+            share_frac=assignment.batch_frac if assignment is not None else 1.0,
             options=self._group_options(optimizer_index, num_steps),
             present=present,
             sample_cost=metrics.sample_cost,
         )
         reducer.decisions.end(commits=True)
         self._send_to_idle(computed=computed)
-        number, wait = gradients.state.num_summed, reducer.decisions.wait
+        number, wait = gradients.state.num_reduced, reducer.decisions.wait
         pushes = self._client.push(
             reducer.shards, contribution, part=optimizer_index, number=number, encoded=encoded, wait=wait
         )
@@ -136,9 +136,9 @@ class ServerUpdate:
         for hook in self._hooks:
             hook.push(optimizer_index, share_frac=contribution.share_frac, num_steps=num_steps)
         self._take_responses(optimizer_index)
-        if reducer.is_leaving:
+        if reducer.has_inflight_pushes:
             self._wrap_inflight(gradients, optimizer_index)
-        return time.monotonic() - began_s + reducer.take_leaving_s()
+        return time.monotonic() - began_s + reducer.take_push_wait_s()
 
     def state_dict(self, model: TrainedModel) -> dict[str, Any]:
         first, numbers = self._first_tensor(model), model.numbers
@@ -156,25 +156,25 @@ class ServerUpdate:
     def _load(self, states: Mapping[int, Mapping[str, Array]]) -> None:
         self._client.end_of_data()
         self._client.wait_responses()
-        self._client.meet("the other workers to load the state of an optimizer")
+        self._client.wait_for_workers("the other workers to load the state of an optimizer")
         if self._worker.worker_index == 0:
             send_optimizer_state(self._client, states)
-        self._client.meet("the servers to take the state of an optimizer")
+        self._client.wait_for_workers("the servers to take the state of an optimizer")
 
     def settle(self) -> None:
-        self._client.settle(self._find_edits(), self._values, self._options())
+        self._client.overwrite_and_wait(self._find_edits(), self._values, self._options())
         self._edits.note(self._watched(), whole=True)
 
     def refresh(self) -> None:
         """Pull the latest parameters, once all pushes are applied. Collective over the workers."""
-        self._flat.settle()
+        self._flat.wait_uploads()
         self._client.refresh(self._values)
         self._install(whole=True)
 
     def finish(self) -> None:
-        self._client.meet("the other workers to end")
+        self._client.wait_for_workers("the other workers to end")
         self.refresh()
-        self._flat.settle()
+        self._flat.wait_uploads()
 
     # --- gradient --------------------------------------------------------------------------------------
 
@@ -196,7 +196,7 @@ class ServerUpdate:
                 view.copy_(param.grad)
             else:
                 continue
-            self._flat.change_gradient(index)
+            self._flat.invalidate_gradient(index)
         return present
 
     def _encode(self, optimizer_index: int) -> Mapping[int, Encoded]:
@@ -208,9 +208,9 @@ class ServerUpdate:
             return {}
         own = [shard for shard in client.route.shards if shard.part == optimizer_index and client.owns(shard.key)]
         on_device = {
-            shard.key: DeviceArray(gradient)
+            shard.key: TensorArray(gradient)
             for shard in own
-            if client.compression.fits_device(shard) and (gradient := self._flat.near_gradient(shard.key)) is not None
+            if client.compression.fits_device(shard) and (gradient := self._flat.device_gradient(shard.key)) is not None
         }
         self._flat.fetch_gradients({shard.key for shard in own} - on_device.keys())
         return client.compression.encode_on_device(on_device)
@@ -254,7 +254,7 @@ class ServerUpdate:
             # must therefore be pushed before the last one has its response.
             slack = max(1 + self._overlap, self._worker.config.staleness.bound)
             if not self._overlap:
-                self._client.linger(optimizer_index)
+                self._client.wait_for_fresh_pull(optimizer_index)
         self._client.take(self._values, slack=slack, part=optimizer_index)
         self._install()
 
@@ -269,7 +269,7 @@ class ServerUpdate:
         A member without samples does not run its script, so another member covers its shards.
         """
         rank, computed = self._worker.rank, self._last.computed
-        members = {rank} if not self._worker.roles.embedded else set()
+        members = {rank} if not self._worker.roles.is_single_process else set()
         if members and len(computed) == len(self._client.group.workers) and any(computed):
             idle, first = self._idle()
             members = set() if rank in idle else {rank, *(idle if first == rank else ())}

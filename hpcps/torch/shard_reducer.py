@@ -56,7 +56,7 @@ class ShardReducer(Reducer):
         self.decisions: ShardedDecisions = ShardedDecisions(worker.client, flat, self.shards)
         config, keys = worker.config, range(len(self.shards))
         on_hosts = owned or config.survive or config.comm.sums == "host" or worker.num_workers == 1
-        self._on_device = [] if on_hosts else [flat.near_gradient(key) for key in keys]
+        self._on_device = [] if on_hosts else [flat.device_gradient(key) for key in keys]
         self._intra_node = IntraNodeAllReduce(worker.client, [] if config.comm.reduce == "mpi" else self._on_device)
 
     @property
@@ -64,14 +64,14 @@ class ShardReducer(Reducer):
         return self._intra_node.has_chosen
 
     @property
-    def is_leaving(self) -> bool:
+    def has_inflight_pushes(self) -> bool:
         """Whether a push may still read the gradients."""
         return not all(handle.done for handle in self.pushes)
 
     def view(self, index: int) -> torch.Tensor:
         return self._flat.grad_views[index]
 
-    def shown(self, index: int) -> torch.Tensor:
+    def visible_gradient(self, index: int) -> torch.Tensor:
         param = self.params[index]
         return self.view(index).to(param.device, param.dtype)
 
@@ -88,12 +88,12 @@ class ShardReducer(Reducer):
             if self._intra_node.is_used:
                 self.sums[key] = self._intra_node.begin(key)
             elif self._is_read_by_mpi:
-                gradient = self._flat.near_gradient(key)
+                gradient = self._flat.device_gradient(key)
                 assert gradient is not None  # ensured by `prepare`
                 is_done = record_event(gradient.device)  # MPI is not stream-aware
                 self.sums[key] = self._client.sum(key, as_array(gradient), everybody=True, is_there=is_done)
             else:
-                is_there = self._flat.leave(key)
+                is_there = self._flat.start_download(key)
                 self.sums[key] = self._client.sum(key, self.shards[key], everybody=not self._sharded, is_there=is_there)
 
     def clear(self, begin: int) -> None:
@@ -119,7 +119,7 @@ class ShardReducer(Reducer):
             if divisor != 1.0:
                 gradient /= divisor
         if self.sums:
-            self._flat.show_gradients()
+            self._flat.upload_gradients()
         return summed.present
 
     def wait_idle(self) -> None:
@@ -132,13 +132,13 @@ class ShardReducer(Reducer):
             self._client.control.wait("the last push to release its buffers", handles=self.pushes)
         self._push_wait_s += time.monotonic() - began_s
 
-    def take_leaving_s(self) -> float:
+    def take_push_wait_s(self) -> float:
         """Return the time spent waiting for pushes since the last call."""
         seconds, self._push_wait_s = self._push_wait_s, 0.0
         return seconds
 
     def reset(self, *, discarded: bool) -> None:
-        self._flat.forget_gradients()
+        self._flat.invalidate_gradients()
         self.sums = {}
 
     def close(self) -> None:

@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from hpcps.checkpoint.shard_upload import VALUES
 from hpcps.core.plan import Shard
+from hpcps.protocol.shard_upload import VALUES
 from hpcps.torch.chunk_reducer import ChunkReducer, Residuals
 from hpcps.torch.flat import wire_dtype
 from hpcps.torch.optimizer_state import join_optimizer_state, split_optimizer_state
@@ -53,14 +53,14 @@ class StateTransfer:
         if self.reducer is None:
             return
         residuals, compression = self.reducer.residuals(), self._client.compression
-        compression.share_frac = 1.0
+        compression.batch_frac = 1.0
         for shard in self.lossy_shards():
             total = _slice(shard, residuals.push) + _slice(shard, residuals.reply)
             self._client.control.wait(
                 "the other workers' residuals", handles=(self._client.allreduce(total, everyone=True),)
             )
             if self._client.owns(shard.key):
-                compression.owe(shard, total)
+                compression.set_residual(shard, total)
         self.reducer.drop_residuals()
 
     def take_over(self) -> None:
@@ -69,13 +69,13 @@ class StateTransfer:
             self.download(None, wants="")
         if self.reducer is not None:
             compression = self._client.compression
-            compression.share_frac = 1.0
+            compression.batch_frac = 1.0
             residuals = {shard.key: compression.take_residual(shard) for shard in self.lossy_shards()}
             self.reducer.restore_residuals(Residuals(self.by_tensor(residuals), {}))
 
     def lossy_shards(self) -> list[Shard]:
         """Return the shards that may have an error-feedback residual."""
-        return [shard for shard in self._client.route.shards if self._client.compression.may_owe(shard)]
+        return [shard for shard in self._client.route.shards if self._client.compression.may_have_residual(shard)]
 
     def upload(self, residuals: Mapping[str, Mapping[int, Array]], source: int | None) -> list[dict[str, Any]]:
         """Upload values, optimizer state and residuals. Not collective.

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from hpcps.errors import ConfigError, DataError
-from hpcps.torch.buffers import BufferKeeper
+from hpcps.torch.buffers import BufferSync
 from hpcps.torch.devices import DeviceClock
 from hpcps.torch.flat import describe_tensor
 from hpcps.torch.gradients import GroupGradients
@@ -69,9 +69,9 @@ class Steps:
         self._num_listed = -1
         """Parameters that the optimizers had when ``_frozen`` was collected."""
         params = [param for model in models for param in model.params]
-        self.buffers = BufferKeeper(torch.nn.ModuleList([model.module for model in models]), params, worker)
+        self.buffers = BufferSync(torch.nn.ModuleList([model.module for model in models]), params, worker)
         self.buffers.broadcast()
-        if not worker.roles.embedded and params and params[0].device.type != "cpu":
+        if not worker.roles.is_single_process and params and params[0].device.type != "cpu":
             worker.metrics.watch_device(DeviceClock(params[0].device))  # the backward pass ends on this device
         self.gradients = GroupGradients(
             site.update.reducer,
@@ -281,7 +281,7 @@ class Steps:
         gradients, kept = self.gradients, {}
         if not gradients.abort_failed_backward():
             if not gradients.state.awaits_sum:
-                self._client.skip_batch(gradients.state.num_summed, self.worker.batch.global_id)
+                self._client.skip_batch(gradients.state.num_reduced, self.worker.batch.global_id)
                 return
             kept = gradients.copy_exposed()
             self._drop_gradients()
@@ -334,7 +334,9 @@ class Steps:
         waited_s = is_first * gradients.waited_s  # counted once, even if several optimizers apply the gradient
         for hook in self.hooks:
             waited_s += hook.end_step(fields)
-        if self.worker.roles.embedded:  # a single process never waits: report the optimizer's time for the diagnosis
+        if (
+            self.worker.roles.is_single_process
+        ):  # a single process never waits: report the optimizer's time for the diagnosis
             exchange_s = time.monotonic() - began_s
         self._metrics.end_step(
             index,

@@ -54,8 +54,8 @@ class Stream:
                 self._position += 1
         if self._ended:
             group_count = min(assignment.group_count, max(0, self._position - assignment.group_start))
-            share_frac = assignment.share_frac if group_count else 0.0
-            assignment = dataclasses.replace(assignment, count=len(own), group_count=group_count, share_frac=share_frac)
+            share_frac = assignment.batch_frac if group_count else 0.0
+            assignment = dataclasses.replace(assignment, count=len(own), group_count=group_count, batch_frac=share_frac)
         return assignment, own
 
     def ends_before(self, position: int) -> bool:

@@ -14,7 +14,7 @@ from hpcps.core.update_rule import RuleSpec
 from hpcps.errors import ConfigError
 from hpcps.server.stored_rule import stored_spec
 from hpcps.torch.flat import describe_parameters
-from hpcps.torch.server_optim import describe_optimizer, needs_whole, num_moments, option_row
+from hpcps.torch.server_optim import describe_optimizer, needs_unsplit, num_moments, option_row
 from hpcps.torch.sharding import Sharding, choose_servers, spread
 from hpcps.worker.client import WorkerClient
 
@@ -127,10 +127,10 @@ def describe_model(
     except ConfigError as error:
         kind = f"{type(optimizer).__module__}:{type(optimizer).__qualname__}"
         rule, refusal = stored_spec(kind, len(optimizer.param_groups)), error
-    whole, num_servers = needs_whole(optimizer), len(client.roles.servers)
+    whole, num_servers = needs_unsplit(optimizer), len(client.roles.servers)
     params, specs = describe_parameters(optimizer.param_groups, names, whole=whole)
     specs = client.with_rules(specs, [name for name, _ in module.named_parameters()])
-    if not client.roles.embedded:
+    if not client.roles.is_single_process:
         specs = choose_servers(specs, sharding, num_servers=num_servers)
         if whole:
             specs = spread(specs, servers=client.config.routing.servers or range(num_servers))

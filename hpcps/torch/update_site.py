@@ -14,7 +14,7 @@ from hpcps.core.events import OptimizerEvent
 from hpcps.core.plan import TensorSpec
 from hpcps.errors import ConfigError
 from hpcps.policy.optimizer_place import OptimizerFacts, place_optimizer
-from hpcps.torch.devices import spare_memory
+from hpcps.torch.devices import available_memory
 from hpcps.torch.gradients import GroupGradients
 from hpcps.torch.hooks import StepHooks
 from hpcps.torch.offloaded_state import OffloadedState
@@ -164,11 +164,11 @@ class UpdateSite:
         self._num_unchecked -= 1
         if self._num_unchecked or self.on_servers:
             return
-        self._worker.metrics.forget_memory()
+        self._worker.metrics.reset_memory_peaks()
         if self._may_lack_memory() and len(gradients.reducer.params) == len(self._specs) and not self._all(self._fits):
             self._note_low_memory()
             self._move_to_servers(gradients, self._place.reason)
-            self._client.meet("the servers to take the optimizer state")
+            self._client.wait_for_workers("the servers to take the optimizer state")
             self.refresh()
             self._choose_shard_sums()
 
@@ -207,7 +207,7 @@ class UpdateSite:
         sums = self.on_servers and len(client.grouping.groups) < self._worker.num_workers
         if sums and "servers" not in client.reductions and (spans_hosts(client) or not self._has_chosen_sums):
             self._has_chosen_sums = True
-            choose_shard_sums(client, self._model_bytes, everybody=not self._facts.is_owned)
+            choose_shard_sums(client, self._model_bytes, everybody=not self._facts.is_sharded)
 
     @property
     def _model_bytes(self) -> int:
@@ -255,7 +255,7 @@ class UpdateSite:
                 needs[param.device] = needs.get(param.device, 0) + copies * param.nbytes
         for device in needs if beside_batch else ():  # the first batch's peak included neither of these
             needs[device] += self._offloaded.bytes_for(device) + self.update.reducer.residual_bytes(device)
-        spares = {device: spare_memory(device, self._client.free_memory, at_peak=beside_batch) for device in needs}
+        spares = {device: available_memory(device, self._client.free_memory, at_peak=beside_batch) for device in needs}
         return all(spare is None or not needs[device] or spare >= needs[device] for device, spare in spares.items())
 
     def _all(self, holds: bool) -> bool:

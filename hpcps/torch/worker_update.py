@@ -16,11 +16,11 @@ from typing import Any, TypeGuard
 import numpy as np
 import torch
 
-from hpcps.checkpoint.serialization import pack_tree, unpack_tree
 from hpcps.torch.chunk_reducer import ChunkReducer
 from hpcps.torch.gradients import GroupGradients
 from hpcps.torch.reducer import LocalReducer, Reducer
 from hpcps.torch.replicas import Replicas
+from hpcps.torch.serialization import pack_tree, unpack_tree
 from hpcps.torch.state_transfer import StateTransfer
 from hpcps.torch.trained_model import State, TrainedModel
 from hpcps.worker.context import WorkerContext
@@ -76,7 +76,7 @@ class WorkerUpdate:
         self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
     ) -> float:
         summed, metrics = gradients.state.last, self._worker.metrics
-        self._client.commit_step(gradients.state.num_summed)
+        self._client.commit_step(gradients.state.num_reduced)
         if self._is_alone:
             if summed.total_weight > 0 and run is not None:
                 self._step(run)

@@ -88,7 +88,7 @@ class Transport(abc.ABC):
     def memory_of(self, rank: int) -> int:
         """Return an id that ranks have in common exactly if they can map each other's memory. Thread-safe."""
 
-    def stated_bytes_per_s(self, senders: Sequence[int] = ()) -> float:
+    def declared_bytes_per_s(self, senders: Sequence[int] = ()) -> float:
         """Return the declared receive bandwidth from ``senders`` of a simulated transport; 0 if it must be measured."""
         return 0.0
 

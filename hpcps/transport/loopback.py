@@ -88,7 +88,7 @@ class LoopbackTransport(Transport):
     def memory_of(self, rank: int) -> int:
         return self._fabric.hosts.get(rank, -1 - rank)
 
-    def stated_bytes_per_s(self, senders: Sequence[int] = ()) -> float:
+    def declared_bytes_per_s(self, senders: Sequence[int] = ()) -> float:
         shared = (
             rate
             for rack, rate in self._fabric.uplinks.items()

@@ -28,11 +28,11 @@ if TYPE_CHECKING:
 __all__ = [
     "RankFacts",
     "World",
-    "end_world",
+    "abort_world",
     "gather_texts",
     "gather_values",
     "leave_launcher",
-    "leave_out_dead",
+    "shrink_to_survivors",
     "load_library",
     "open_world",
 ]
@@ -193,7 +193,7 @@ def load_library(*, begins: bool = True) -> str:
     return MPI.Get_library_version().split("\n")[0].split(",")[0].strip("\0 ")
 
 
-def leave_out_dead() -> None:
+def shrink_to_survivors() -> None:
     """Restrict the next world to the surviving ranks. Collective over them; no other thread may be calling MPI.
 
     Raises:
@@ -215,7 +215,7 @@ def leave_launcher() -> None:
         pmix.PMIx_Finalize(None, ctypes.c_size_t(0))
 
 
-def end_world(code: int) -> None:
+def abort_world(code: int) -> None:
     """Terminate all ranks of the job from a rank that has not opened the world. Returns only if MPI is missing."""
     with contextlib.suppress(ImportError, RuntimeError):
         from mpi4py import MPI

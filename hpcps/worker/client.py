@@ -68,7 +68,7 @@ class WorkerClient(WorkerCollectives):
     ) -> None:
         self.traces = WorkerTraces(channel, events, at_steps=config.log.trace_at)
         control = ControlClient(
-            channel, roles=roles, on_response=self._on_response, on_news=self._on_news, traces=self.traces
+            channel, roles=roles, on_response=self._on_response, on_news=self._on_notification, traces=self.traces
         )
         super().__init__(channel, config, roles=roles, control=control)
         self.events = events
@@ -77,7 +77,7 @@ class WorkerClient(WorkerCollectives):
         self.links = LinkSurvey(
             channel, control, emulated_bytes_per_s=config.emulate.link_bytes_per_s, report=self.report
         )
-        self.min_share = config.partition.min_share
+        self.min_batch_size = config.partition.min_share
         """The smallest local batch size other than 0."""
         self.encoded_pushes: list[RequestHandle] = []
         """Recent pushes that read an encoder's buffer instead of the gradient."""
@@ -101,7 +101,7 @@ class WorkerClient(WorkerCollectives):
             PlanError: a server or this worker has too little memory.
         """
         check_memory(tensors, rank=self.rank, free_bytes=self.free_memory())
-        facts = {} if self.roles.embedded else self.control.wait_facts()
+        facts = {} if self.roles.is_single_process else self.control.wait_facts()
         return place_shards(
             tensors,
             config=self.config,
@@ -136,7 +136,7 @@ class WorkerClient(WorkerCollectives):
         Raises:
             PlanMismatchError: another worker has a different plan.
         """
-        self.min_share = max(self.min_share, min_share)
+        self.min_batch_size = max(self.min_batch_size, min_share)
         rule_texts = [rule.to_json() for rule in rules]
         first = self.rank == self.roles.workers[0]
         unseeded = [dataclasses.replace(table, seed=0) for table in tables]  # the first worker's seed is used
@@ -147,7 +147,7 @@ class WorkerClient(WorkerCollectives):
             tensors=to_json(tensors) if first else "",
             rules=rule_texts if first else [],
             tables=list(tables) if first else [],
-            min_share=min_share,
+            min_batch_size=min_share,
             on_workers=on_workers,
         )
         # Another worker may finish registering first and forward pull responses before this one is done.
@@ -180,7 +180,9 @@ class WorkerClient(WorkerCollectives):
             handles.append(self._send(shard, Kind.INIT, encoded=plain(values[key]), meta=meta))
         return handles
 
-    def settle(self, keys: Collection[int], values: Sequence[Array], options: Sequence[tuple[float, ...]]) -> None:
+    def overwrite_and_wait(
+        self, keys: Collection[int], values: Sequence[Array], options: Sequence[tuple[float, ...]]
+    ) -> None:
         """Like ``overwrite``, but wait until the servers have the values."""
         handles = self.overwrite(keys, values, options)
         self.control.wait(
@@ -248,7 +250,7 @@ class WorkerClient(WorkerCollectives):
         """
         self.commit_step(number)
         self._protocol.advance(part)
-        self.compression.share_frac = contribution.share_frac
+        self.compression.batch_frac = contribution.share_frac
         handles, self.encoded_pushes = [], [each for each in self.encoded_pushes if not each.done]
         for shard in reversed(self.route.shards):
             if shard.part == part and self.owns(shard.key):
@@ -290,12 +292,12 @@ class WorkerClient(WorkerCollectives):
         keys = [shard.key for shard in self.route.shards if shard.part == part]
         self._take(keys, out, f"the pull responses to step {clock}", take)
 
-    def linger(self, part: int) -> None:
+    def wait_for_fresh_pull(self, part: int) -> None:
         """Wait briefly for the responses to the last step, in modes where groups do not wait for each other."""
         limit_s = self._pull_wait.limit_s(time.monotonic())
         if limit_s:
             keys = [shard.key for shard in self.route.shards if shard.part == part]
-            self._pull_wait.note(self.control.wait_a_little(limit_s, lambda: self._protocol.has_responses(keys)))
+            self._pull_wait.note(self.control.wait_at_most(limit_s, lambda: self._protocol.has_responses(keys)))
 
     def wait_responses(self) -> None:
         """Wait until the servers have applied or rejected all of the group's steps."""
@@ -304,11 +306,11 @@ class WorkerClient(WorkerCollectives):
 
     def refresh(self, out: Sequence[Array]) -> None:
         """Pull the newest values. All pushes must have their responses. Collective over the workers."""
-        self._protocol.num_questions += 1
+        self._protocol.num_refreshes += 1
         for shard in self.route.shards:
             if self.owns(shard.key):
                 self._send(shard, Kind.ASK, encoded=plain(out[shard.key][:0]), meta=b"")
-        take = partial(self._responses.take_newest, kind=Kind.ASK, clock=self._protocol.num_questions)
+        take = partial(self._responses.take_newest, kind=Kind.ASK, clock=self._protocol.num_refreshes)
         self._take(range(len(out)), out, "the newest values", take)
 
     def take_staleness(self) -> int:
@@ -369,7 +371,7 @@ class WorkerClient(WorkerCollectives):
             if refresh is not None:
                 refresh()
             # A worker that has changed groups would stop forwarding responses to its old group.
-            self.meet("the other workers to pull the newest values")
+            self.wait_for_workers("the other workers to pull the newest values")
         self.grouping = Grouping(
             generation=assignment.generation,
             groups=tuple(Group(index=i, workers=tuple(ranks)) for i, ranks in enumerate(assignment.groups)),
@@ -385,7 +387,7 @@ class WorkerClient(WorkerCollectives):
 
         Every new group gets the whole sum, because the servers weight its pushes by its own fraction.
         """
-        shards = [shard for shard in self.route.shards if self.compression.may_owe(shard)]
+        shards = [shard for shard in self.route.shards if self.compression.may_have_residual(shard)]
         for first in range(0, len(shards), POOLED_AT_ONCE):
             batch = shards[first : first + POOLED_AT_ONCE]
             totals = [self.compression.take_residual(shard) for shard in batch]
@@ -394,7 +396,7 @@ class WorkerClient(WorkerCollectives):
             )
             for shard, total in zip(batch, totals, strict=True):
                 if self.owns(shard.key):
-                    self.compression.owe(shard, total)
+                    self.compression.set_residual(shard, total)
 
     def end_of_data(self) -> None:
         """Tell the servers that the group pauses its pushes. Repeated calls send nothing."""
@@ -453,7 +455,7 @@ class WorkerClient(WorkerCollectives):
 
         self.control.wait(what, until=take_available, num_missing=lambda: len(left))
 
-    def _on_news(self, message: RouteChange | DecodeCosts | StepDropped) -> None:
+    def _on_notification(self, message: RouteChange | DecodeCosts | StepDropped) -> None:
         if isinstance(message, StepDropped):
             self._agreement.on_dropped(message)
         elif isinstance(message, DecodeCosts):

@@ -10,7 +10,7 @@ from hpcps.comm.channel import Array, Bytes, Channel, RequestHandle
 from hpcps.core.config import RunConfig
 from hpcps.core.events import ExchangeEvent, OptimizerEvent, PathEvent, TopologyEvent
 from hpcps.core.plan import Group, Grouping, Roles
-from hpcps.protocol.control import Decided
+from hpcps.protocol.control import DecisionReport
 from hpcps.worker.control_client import ControlClient
 
 __all__ = ["WorkerCollectives"]
@@ -22,7 +22,7 @@ class WorkerCollectives:
     Attributes:
         group: this worker's group in ``grouping``.
         reductions: the chosen value of ``comm.reduce``, by where the optimizer runs (``path_trials.py``).
-        kept_reductions: the keys of ``reductions`` that were restored from a checkpoint.
+        restored_reductions: the keys of ``reductions`` that were restored from a checkpoint.
         is_exchange_one_sided: whether the two-hop exchange pushes into the servers' RMA windows.
     """
 
@@ -35,7 +35,7 @@ class WorkerCollectives:
         self.group = Group(index=0, workers=roles.workers)
         self.grouping = Grouping(generation=0, groups=(self.group,))
         self.reductions: dict[str, str] = {}
-        self.kept_reductions: set[str] = set()
+        self.restored_reductions: set[str] = set()
         self.is_exchange_one_sided = bool(channel.put_targets)
 
     def spans_hosts(self, ranks: Iterable[int]) -> bool:
@@ -65,7 +65,7 @@ class WorkerCollectives:
         self.control.wait(what, handles=(self.allreduce(rows.reshape(-1), everyone=everyone),))
         return rows
 
-    def meet(self, what: str) -> None:
+    def wait_for_workers(self, what: str) -> None:
         """Wait for all workers, without involving the servers."""
         self.gather([0.0], what)
 
@@ -86,4 +86,4 @@ class WorkerCollectives:
     def report(self, event: OptimizerEvent | ExchangeEvent | PathEvent | TopologyEvent) -> None:
         """Have the coordinator log a decision that all workers share. Only the first worker sends it."""
         if self.rank == self.roles.workers[0]:
-            self.control.send_to_coordinator(Decided(rank=self.rank, event=event))
+            self.control.send_to_coordinator(DecisionReport(rank=self.rank, event=event))

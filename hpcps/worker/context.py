@@ -29,7 +29,7 @@ class WorkerContext:
             client,
             events,
             self.batch,
-            num_servers=0 if roles.embedded else len(roles.servers),
+            num_servers=0 if roles.is_single_process else len(roles.servers),
             device=worker_device(config.emulate, self.worker_index),
         )
         self.flow = ControlFlow(client, self.batch, self.metrics)

@@ -12,11 +12,19 @@ from functools import partial
 from typing import Any, TypeVar
 
 from hpcps.comm.channel import BulkMessage, Channel, Control, PullResponse, RequestHandle
-from hpcps.coordinator.costs import KnownTerms
+from hpcps.coordinator.costs import CostTermsCache
 from hpcps.core.plan import Roles
 from hpcps.errors import ProtocolError
 from hpcps.protocol.batch_messages import BarrierLeave, BatchAssignment, StepDropped
-from hpcps.protocol.control import AskTrace, DecodeCosts, Memory, RegisterReply, RouteChange, ServerFacts, Tick
+from hpcps.protocol.control import (
+    ClockSync,
+    DecodeCosts,
+    OptimizerStateMessage,
+    RegisterReply,
+    RouteChange,
+    ServerFacts,
+    StartTrace,
+)
 from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
 from hpcps.telemetry.tracing import WorkerTraces
@@ -51,7 +59,7 @@ class ControlClient:
         self._on_response = on_response
         self._traces = traces
         self._assignments: dict[tuple[int, int, int], BatchAssignment] = {}
-        self._terms = KnownTerms()
+        self._terms = CostTermsCache()
         self._replies: list[str] = []
         self._barriers_left = 0
         self._states: dict[int, bytes] = {}
@@ -65,9 +73,9 @@ class ControlClient:
         self.register(BatchAssignment, self._on_assignment)
         self.register(BarrierLeave, self._on_barrier)
         self.register(RegisterReply, lambda reply: self._replies.append(reply.refusal))
-        self.register(Memory, lambda state: self._states.update({state.key: state.body}))
+        self.register(OptimizerStateMessage, lambda state: self._states.update({state.key: state.body}))
         self.register(ServerFacts, lambda facts: self.facts.update({facts.server: facts}))
-        self.register(AskTrace, lambda request: traces.ask(request.trace))
+        self.register(StartTrace, lambda request: traces.request(request.trace))
 
     def register(self, kind: type[_Message], handler: Callable[[_Message], object]) -> None:
         """Call a handler for every incoming control message of a class."""
@@ -120,7 +128,7 @@ class ControlClient:
                 partial(self._should_wake, num_events, handles if ready else None), what, deadline_s=left_s
             )
 
-    def wait_a_little(self, seconds: float, until: Callable[[], bool]) -> bool:
+    def wait_at_most(self, seconds: float, until: Callable[[], bool]) -> bool:
         """Process events until a condition holds or the time is up; return whether it holds."""
         end_s = time.monotonic() + seconds
         self.process()
@@ -189,7 +197,7 @@ class ControlClient:
     def _dispatch(self, message: ControlMessage, arrived_s: float) -> None:
         if handler := self._handlers.get(type(message)):
             handler(message)
-        elif isinstance(message, Tick):
+        elif isinstance(message, ClockSync):
             self._traces.on_tick(message, arrived_s)
         else:
             raise ProtocolError(

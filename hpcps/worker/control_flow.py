@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable, Sequence
 
 from hpcps.errors import DataError
-from hpcps.protocol.batch_messages import Waypoint
+from hpcps.protocol.batch_messages import ControlFlowCheck
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.current_batch import CurrentBatch
 from hpcps.worker.step_metrics import StepMetrics
@@ -40,7 +40,9 @@ class ControlFlow:
         """Report the script's position. ``what`` completes the sentence "rank 3 ..." in an error."""
         client = self._client
         client.control.send_to_coordinator(
-            Waypoint(rank=client.rank, index=self._num_waypoints, what=what, num_steps=num_steps, options=list(options))
+            ControlFlowCheck(
+                rank=client.rank, index=self._num_waypoints, operation=what, num_steps=num_steps, options=list(options)
+            )
         )
         self._num_waypoints += 1
 

@@ -190,7 +190,7 @@ class GroupExchange:
             for segment, values in own.items() if self._node.index(self._client.rank) == turn else ():
                 if (residual := self.residual(segment)) is not None:
                     residual += values
-            self._client.meet("the other workers to restore their residuals")
+            self._client.wait_for_workers("the other workers to restore their residuals")
         if self._control is not None:
             self._control.keep_reply_residuals(reply)
 
@@ -247,7 +247,7 @@ class GroupExchange:
 
         self._transport.call(configure)
         self._client.control.wait("the progress thread to install the plan", handles=(handle,))
-        self._client.meet("the other workers to install the plan")
+        self._client.wait_for_workers("the other workers to install the plan")
 
     def _note_not_finite(self, ended: Round) -> None:
         for segment, count in ended.num_not_finite.items():

@@ -23,7 +23,7 @@ from hpcps.exchange.planner import Topology, find_topology, make_collective_plan
 from hpcps.policy.chunk_placement import HostRates, Placement, Volume
 from hpcps.policy.cost_model import ring_seconds
 from hpcps.policy.link_monitor import KEPT_ROUNDS, RemeasureLinks, RoundTimes
-from hpcps.policy.routing import LIKE_FACTOR
+from hpcps.policy.routing import SIMILAR_FACTOR
 from hpcps.transport.base import NO_BYTES
 from hpcps.worker.client import Array, WorkerClient
 
@@ -87,7 +87,7 @@ class ExchangeControl:
             self._reason = "the links were measured again"
         elif self._num_rounds % KEPT_ROUNDS == 0 and self._find_topology() != self._topology:
             self.wants_plan, self._reason = True, "other servers are in use"
-        elif self._num_rounds % KEPT_ROUNDS == 0 and (usual := self._remeasure.usual) is not None:
+        elif self._num_rounds % KEPT_ROUNDS == 0 and (usual := self._remeasure.median_times) is not None:
             self._choose_codecs(usual, ready)
 
     def note_scaled(self) -> None:
@@ -204,7 +204,7 @@ class ExchangeControl:
         self._has_links, self._rates = links.has_links(self._topology), links.rates(self._topology, again=not is_new)
         if self._has_links:
             pairs = zip(known, (each.link_bytes_per_s for each in self._rates), strict=False)
-            changed = is_new or any(max(a / b, b / a) > LIKE_FACTOR for a, b in pairs)
+            changed = is_new or any(max(a / b, b / a) > SIMILAR_FACTOR for a, b in pairs)
             self._remeasure.note_measured(now_s=time.monotonic(), cost_s=links.cost_s, changed=changed)
 
     # --- codecs ----------------------------------------------------------------------------------------

@@ -15,7 +15,7 @@ class LinkMonitor:
         self.estimate = LinkEstimate()
         self._seen = NO_USE
 
-    def look(self, use: LinkUse, *, number: int, counts: bool = True) -> None:
+    def poll(self, use: LinkUse, *, number: int, counts: bool = True) -> None:
         """Update the estimate.
 
         Args:
@@ -29,7 +29,7 @@ class LinkMonitor:
             self.estimate.add(max(1, num_bytes // frames), busy_s / frames, step=number)
         self._seen = use
 
-    def described(self) -> tuple[float, float]:
+    def latency_and_bandwidth(self) -> tuple[float, float]:
         """Return the latency in seconds and the bandwidth in bytes per second; zeros if unknown."""
         facts = self.estimate.facts(0)
         return (facts.latency_s, facts.bytes_per_s) if facts.num_transfers else (0.0, 0.0)

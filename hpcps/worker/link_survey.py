@@ -16,7 +16,7 @@ from hpcps.core.units import KiB
 from hpcps.exchange.endpoint import Measure, Request
 from hpcps.exchange.planner import Topology
 from hpcps.policy.chunk_placement import CHUNK_S, HostRates, chunk_bytes
-from hpcps.policy.racks import APART, Rack, find_racks
+from hpcps.policy.racks import RACK_FACTOR, Rack, find_racks
 from hpcps.policy.routing import even_rates
 from hpcps.transport.base import NO_BYTES
 from hpcps.worker.control_client import ControlClient
@@ -64,7 +64,7 @@ class LinkSurvey:
         """Return the racks for a checkpoint."""
         return self._racks
 
-    def keep(self, saved: Mapping[str, list[list[int]]]) -> None:
+    def restore(self, saved: Mapping[str, list[list[int]]]) -> None:
         """Reuse a checkpoint's racks for topologies whose ranks are on the same hosts as before."""
         self._known = {
             topology: rates
@@ -80,7 +80,7 @@ class LinkSurvey:
         """False if the topology's hosts are physically one host and no link is emulated."""
         transport = self._channel.transport
         memories = {transport.memory_of(host[0]) for host in topology.hosts}
-        return len(memories) > 1 or bool(self._emulated or transport.stated_bytes_per_s())
+        return len(memories) > 1 or bool(self._emulated or transport.declared_bytes_per_s())
 
     def rates(self, topology: Topology, *, again: bool = False) -> list[HostRates]:
         """Return the rates of a topology's hosts (at least two), measured on the first call or if ``again``."""
@@ -116,12 +116,12 @@ class LinkSurvey:
             self._channel.finish(handles[number])
 
         for number, (rank, request, body) in enumerate(requests):
-            self._channel.exchange.ask(rank, request, body, partial(respond, number))
+            self._channel.exchange.request(rank, request, body, partial(respond, number))
         self._control.wait("the hosts of the gradient exchange to respond", handles=handles)
         return bodies
 
     def _measure(self, topology: Topology) -> list[HostRates]:
-        hosts, is_stated = [host[0] for host in topology.hosts], bool(self._channel.transport.stated_bytes_per_s())
+        hosts, is_stated = [host[0] for host in topology.hosts], bool(self._channel.transport.declared_bytes_per_s())
         known = [min(each.link_bytes_per_s, each.uplink_bytes_per_s) for each in self._known.get(topology, ())]
         slowest = min(known, default=self._emulated or self._channel.slowest_link_bytes_per_s or _UNKNOWN_BYTES_PER_S)
         found = self._probe(hosts, slowest)
@@ -152,8 +152,8 @@ class LinkSurvey:
                 Rack(hosts=tuple(rack), uplink_bytes_per_s=measure(to, rack))
                 for rack, to in zip(known, outside, strict=True)
             ]
-        may_share = 0 < APART * self._channel.slowest_link_bytes_per_s <= max(links) and not self._emulated
-        is_stated = self._channel.transport.stated_bytes_per_s() > 0
+        may_share = 0 < RACK_FACTOR * self._channel.slowest_link_bytes_per_s <= max(links) and not self._emulated
+        is_stated = self._channel.transport.declared_bytes_per_s() > 0
         racks = find_racks(links, measure) if len(hosts) > 2 and (may_share or is_stated) else []
         self._racks[name] = [list(rack.hosts) for rack in racks]
         return racks

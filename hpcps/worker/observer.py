@@ -51,7 +51,7 @@ class Stopwatch:
         self._since_s: float | None = time.monotonic()
 
     @property
-    def runs(self) -> bool:
+    def is_running(self) -> bool:
         """Whether the stopwatch is running."""
         return self._since_s is not None
 
@@ -156,7 +156,7 @@ class Observer:
         """
         self._meter, self._num_failures = meter, num_failures
 
-    def forget_peaks(self) -> None:
+    def reset_peaks(self) -> None:
         """Measure the peak of each batch size again."""
         self._peaks = {}
 
@@ -205,6 +205,6 @@ class Observer:
     def _poll_links(self, uses: Sequence[LinkUse]) -> None:
         number, self._links = self._num_steps // LINK_STEPS, []
         for server, (pushes, pulls) in enumerate(zip(self._pushes, self._pulls, strict=True)):
-            pushes.look(uses[server], number=number)
-            pulls.look(self._channel.response_use(server), number=number)
-            self._links += [*pushes.described(), *pulls.described()]
+            pushes.poll(uses[server], number=number)
+            pulls.poll(self._channel.response_use(server), number=number)
+            self._links += [*pushes.latency_and_bandwidth(), *pulls.latency_and_bandwidth()]

@@ -28,7 +28,7 @@ __all__ = [
     "choose_exchange",
     "choose_push_transport",
     "choose_shard_sums",
-    "keep_reductions",
+    "restore_reductions",
     "spans_hosts",
     "survey_links",
 ]
@@ -111,12 +111,12 @@ def choose_shard_sums(client: WorkerClient, model_bytes: int, *, everybody: bool
     return _report(client, PathEvent(what="reduction", chosen=chosen, bytes_per_s=rates, reason=reason), "servers")
 
 
-def keep_reductions(client: WorkerClient, saved: Mapping[str, str]) -> None:
+def restore_reductions(client: WorkerClient, saved: Mapping[str, str]) -> None:
     """Reuse a checkpoint's reductions, because summation order affects rounding. Call before the first gradient."""
     for place, chosen in saved.items() if client.config.comm.reduce == "auto" else ():
         if chosen == "mpi" and _why_not_mpi(client, place):
             continue
-        client.kept_reductions.add(place)
+        client.restored_reductions.add(place)
         before, client.reductions[place] = client.reductions.get(place), chosen
         if chosen != before:
             _report(client, PathEvent(what="reduction", chosen=chosen, reason=_KEPT), place)
@@ -125,7 +125,7 @@ def keep_reductions(client: WorkerClient, saved: Mapping[str, str]) -> None:
 def spans_hosts(client: WorkerClient) -> bool:
     """Whether any group sums over a real network. Not collective."""
     channel, groups = client.channel, client.grouping.groups
-    is_real = channel.slowest_link_bytes_per_s > 0 and not channel.transport.stated_bytes_per_s()
+    is_real = channel.slowest_link_bytes_per_s > 0 and not channel.transport.declared_bytes_per_s()
     return is_real and any(client.spans_hosts(each.workers) for each in groups)
 
 
@@ -136,7 +136,7 @@ def survey_links(client: WorkerClient) -> None:
     if len(topology.hosts) > 1 and len(roles.workers) > 1:
         if client.rank == client.roles.workers[0]:
             client.links.rates(topology)
-        client.meet("the first worker to measure the links")
+        client.wait_for_workers("the first worker to measure the links")
 
 
 def _report(client: WorkerClient, event: PathEvent, place: str) -> PathEvent:
@@ -164,7 +164,7 @@ def _given_reduction(client: WorkerClient, place: str) -> tuple[str, str]:
         return forced, f"comm.reduce={forced}"
     if obstacle := _why_not_mpi(client, place):
         return "servers", obstacle
-    if place in client.kept_reductions:
+    if place in client.restored_reductions:
         return client.reductions[place], _KEPT
     return ("", "") if spans_hosts(client) else ("servers", ONE_HOST)
 
@@ -187,12 +187,12 @@ def _time_pushes(client: WorkerClient, server: int, senders: list[int]) -> tuple
     """Measure a server's receive rate per transport, and the fraction of time that Flush blocked a sender."""
     rates, put_s, before_s = {"rma": 0.0, "p2p": 0.0}, 0.0, client.channel.flush_s
     piece_bytes = chunk_bytes(client.channel.slowest_link_bytes_per_s)
-    client.meet("the other workers to start")
+    client.wait_for_workers("the other workers to start")
     for name in [*rates] * _NUM_TRIALS if client.rank == client.roles.workers[0] else ():
         began_s = time.monotonic()
         rates[name] = max(rates[name], client.links.receive_rate(server, senders, piece_bytes, one_sided=name == "rma"))
         put_s += (time.monotonic() - began_s) * (name == "rma")
-    client.meet("the trial of one-sided pushes")
+    client.wait_for_workers("the trial of one-sided pushes")
     row = [*rates.values(), put_s, client.channel.flush_s - before_s]
     one_sided, two_sided, put_s, flush_s = client.gather(row, "the trial of one-sided pushes").max(axis=0).tolist()
     return {"rma": one_sided, "p2p": two_sided}, flush_s / put_s
@@ -241,7 +241,7 @@ def _best_s(client: WorkerClient, run: Callable[[], None]) -> float:
     """Return the best time of the slowest worker. An untimed first run opens connections and touches memory."""
     times_s = []
     for _ in range(1 + _NUM_TRIALS):
-        client.meet("the other workers to try a reduction")
+        client.wait_for_workers("the other workers to try a reduction")
         began_s = time.monotonic()
         run()
         times_s.append(time.monotonic() - began_s)

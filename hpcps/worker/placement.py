@@ -48,14 +48,14 @@ def place_shards(
         num_servers=len(roles.servers),
         link_bytes_per_s=link_bytes_per_s,
     )
-    shard_bytes = max(1024, model_bytes) if roles.embedded else config.comm.shard_bytes or by_size
+    shard_bytes = max(1024, model_bytes) if roles.is_single_process else config.comm.shard_bytes or by_size
     known = [facts[server] for server in sorted(facts)]
     return PlaceShards(
         len(roles.servers),
         shard_bytes=shard_bytes,
         # If links are the bottleneck, a faster CPU is no reason to send a server more.
         rates=[min(each.bytes_per_s, link_bytes_per_s or each.bytes_per_s) for each in known],
-        servers=() if roles.embedded else config.routing.servers,
+        servers=() if roles.is_single_process else config.routing.servers,
         memory=[each.memory_bytes for each in known],
         # The values and an incoming gradient; older values that are still being read, if steps do not wait for their
         # responses; and the accumulator of an open window, if groups run at different speeds.
@@ -89,7 +89,7 @@ def with_rules(
 ) -> tuple[TensorSpec, ...]:
     """Assign each tensor the codec that the rules select. A single-process job has no link and compresses nothing."""
     codecs = CodecRules(config.compression).decide(tensors, others)
-    if roles.embedded:
+    if roles.is_single_process:
         return tensors
     return tuple(dataclasses.replace(spec, codec=codec) for spec, codec in zip(tensors, codecs, strict=True))
 
@@ -127,5 +127,5 @@ def rerouted(route: Route, change: RouteChange) -> Route:
             op="move",
         )
     for key, server in moves:
-        route = route.moved(key, server=server, epoch=change.epoch)
+        route = route.with_shard_on(key, server=server, epoch=change.epoch)
     return route

@@ -60,7 +60,7 @@ class PullResponses:
 
     def take_newest(self, key: int, out: Array, *, kind: Kind, clock: int) -> bool:
         """Take a shard's newest response. Returns False until a frame of this kind and clock, or later, has one."""
-        if self._protocol.answered(key, kind) < clock:
+        if self._protocol.response_clock(key, kind) < clock:
             return False
         return all(header.clock > clock for header in self._take_newest(key, out, lambda _: True))
 

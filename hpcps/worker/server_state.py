@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from hpcps.checkpoint.shard_upload import pack_deposit
 from hpcps.core.plan import Shard
 from hpcps.core.units import MiB
 from hpcps.protocol.arrays import packed_bytes, read_arrays, write_arrays
-from hpcps.protocol.control import Memory, OptimizerStateRequest
+from hpcps.protocol.control import OptimizerStateMessage, OptimizerStateRequest
+from hpcps.protocol.shard_upload import pack_upload
 from hpcps.worker.client import Array, WorkerClient
 
 __all__ = ["download_shard", "init_servers", "request_optimizer_state", "send_optimizer_state", "upload_shards"]
@@ -25,9 +25,9 @@ def init_servers(
 ) -> None:
     """Send the first worker's initial values and optimizer state, by shard key. Collective over the workers."""
     if client.rank == client.roles.workers[0]:
-        client.settle(range(len(values)), values, options)
+        client.overwrite_and_wait(range(len(values)), values, options)
         send_optimizer_state(client, states)
-    client.meet("the servers to take the first values")
+    client.wait_for_workers("the servers to take the first values")
 
 
 def request_optimizer_state(client: WorkerClient, optimizer_index: int) -> dict[int, dict[str, Array]]:
@@ -46,7 +46,7 @@ def request_optimizer_state(client: WorkerClient, optimizer_index: int) -> dict[
 def send_optimizer_state(client: WorkerClient, states: Mapping[int, Mapping[str, Array]]) -> None:
     """Replace the optimizer state of some shards and wait for the servers. No push may be outstanding."""
     for key, arrays in states.items():
-        message = Memory(rank=client.rank, key=key, body=write_arrays(arrays))
+        message = OptimizerStateMessage(rank=client.rank, key=key, body=write_arrays(arrays))
         client.control.send_to_server(client.route.shards[key].server, message)
     client.control.wait_optimizer_state(states.keys())
 
@@ -63,7 +63,7 @@ def upload_shards(client: WorkerClient, states: Iterable[tuple[Shard, Mapping[st
     for shard, arrays in states:
         rank = client.roles.servers[shard.server]
         body, then = channel.borrow(rank, packed_bytes(arrays))
-        channel.bulk(rank, pack_deposit(client.rank, shard.key, arrays, body), body, then=then)
+        channel.bulk(rank, pack_upload(client.rank, shard.key, arrays, body), body, then=then)
         keys.append(shard.key)
         num_bytes += body.size
         if num_bytes >= _MAX_INFLIGHT_BYTES:

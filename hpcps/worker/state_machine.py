@@ -32,7 +32,7 @@ class WorkerProtocol:
         self._parts = list(parts) or [0] * num_keys
         self.clocks = [0] * (num_parts or 1 + max(self._parts, default=0))
         """Steps begun, by optimizer index."""
-        self.num_questions = 0
+        self.num_refreshes = 0
         """How often the workers have pulled the newest values without a push (ASK frames)."""
         self._bases: dict[tuple[int, int], int] = {}
         """The version that each outstanding push's gradient was computed on, by shard and clock."""
@@ -66,7 +66,7 @@ class WorkerProtocol:
         """Record that this version of a shard is now in the model."""
         self._used[key] = version
 
-    def answered(self, key: int, kind: Kind) -> int:
+    def response_clock(self, key: int, kind: Kind) -> int:
         """Return the newest clock for which a shard has a response to this kind of frame."""
         return self._response_clocks[kind][key]
 
@@ -127,7 +127,7 @@ class WorkerProtocol:
             group=group.index,
             num_groups=num_groups,
             sender=self.rank,
-            clock=self.num_questions if kind is Kind.ASK else clock,
+            clock=self.num_refreshes if kind is Kind.ASK else clock,
             since_clock=self.since_clock,
             base_version=self._used[shard.key],
             weight=weight,

@@ -39,8 +39,8 @@ class StepAgreement:
 
     def on_dropped(self, message: StepDropped) -> None:
         """Record that another member skipped a batch or dropped a gradient. Raises `DataError` if this one did not."""
-        if message.place:
-            self._skipped[message.place] = message.member
+        if message.position:
+            self._skipped[message.position] = message.member
             self._check_skipped()
         else:
             self._dropped = message
@@ -57,7 +57,7 @@ class StepAgreement:
     def _check_dropped(self) -> None:
         dropped = self._dropped
         if dropped is not None and (dropped.generation, dropped.number) in self._committed:
-            what = "adds another gradient to this one" if dropped.adds else "dropped it after backward"
+            what = "adds another gradient to this one" if dropped.accumulates else "dropped it after backward"
             raise DataError(
                 f"cannot make this step at rank {self._rank}: rank {dropped.member} {what}; all members of a group must"
                 " step together: decide by p.grad, which is the same on all of them, or by job.any(flag)",

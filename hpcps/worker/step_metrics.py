@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from hpcps.core.emulation import EmulatedDevice, Pace
+from hpcps.core.emulation import EmulatedDevice, EmulatedPacer
 from hpcps.core.events import StepEvent
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.telemetry.diagnosis import STEP_FIELDS
@@ -53,7 +53,7 @@ class StepMetrics:
         self._batch = batch
         self._timeline = client.channel.timeline
         self._device = device
-        self._pace = Pace()
+        self._pace = EmulatedPacer()
         self._observer = Observer(client.channel, num_servers=num_servers)
         self._timed: list[float] = []
         """Cost and seconds of each batch, interleaved."""
@@ -111,13 +111,13 @@ class StepMetrics:
         """
         self._observer.watch_memory(meter, num_failures)
 
-    def forget_memory(self) -> None:
+    def reset_memory_peaks(self) -> None:
         """Discard the memory peaks so far: they lack the optimizer state, which this worker holds from now on."""
-        self._observer.forget_peaks()
+        self._observer.reset_peaks()
 
     def begin_epoch(self) -> None:
         """Exclude the time since the last batch from the next one."""
-        self.catch_up()
+        self.sync_device()
         self.record_batch()
         self._is_first_batch = True
 
@@ -162,7 +162,7 @@ class StepMetrics:
         if self._lag is not None:
             yield
             return
-        runs, began_s = self._busy.runs, time.monotonic()
+        runs, began_s = self._busy.is_running, time.monotonic()
         self.pause()
         yield
         self._batch_began_s += time.monotonic() - began_s
@@ -174,7 +174,7 @@ class StepMetrics:
         if (
             self._device is not None and self._batch.assignment is not None
         ):  # pad the step to the time of the emulated device
-            self._pace.fill(self._batch_began_s, self._device.seconds(self.num_steps + 1, self._batch.cost))
+            self._pace.sleep_until_done(self._batch_began_s, self._device.seconds(self.num_steps + 1, self._batch.cost))
         self.pause()
         self._compute_s += self._busy.take()
         self._timeline.add("compute", max(self._batch_began_s, self._step_ended_s))
@@ -183,7 +183,7 @@ class StepMetrics:
         if self._batch.assignment is not None:
             self._observer.end_compute(self._batch.assignment.count)
 
-    def catch_up(self) -> float:
+    def sync_device(self) -> float:
         """Wait for the device to finish all gradients, and return how many seconds it lagged behind the host."""
         lags = self._lag.take() if self._lag is not None and self._lag.is_open else []
         if not lags:
@@ -220,7 +220,7 @@ class StepMetrics:
             fields: further fields of the event, which are summed over the optimizers.
         """
         now_s = time.monotonic()
-        self.catch_up()
+        self.sync_device()
         self.record_batch()
         if optimizer_index in self._stepped or self._step_batches:
             self.close_step()

@@ -21,7 +21,7 @@ import numpy.typing as npt
 
 from hpcps.errors import DataError
 
-__all__ = ["BatchShare", "GroupSum", "Phase", "StepState"]
+__all__ = ["LocalBatch", "GroupSum", "Phase", "StepState"]
 
 Floats = npt.NDArray[np.float64]
 
@@ -41,7 +41,7 @@ class Phase(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class BatchShare:
+class LocalBatch:
     """This worker's part of the current batch.
 
     Args:
@@ -145,7 +145,7 @@ class StepState:
         self.phase = Phase.EMPTY
         self.gradient = _Gradient([])
         self.last = GroupSum()
-        self.num_gradients = self.num_summed = 0
+        self.num_gradients = self.num_reduced = 0
         self.is_lost = False
         self.syncs = True
         """A backward pass ends with a reduction; False inside ``no_sync``."""
@@ -206,10 +206,10 @@ class StepState:
 
     def leave_group(self) -> None:
         """Restart the count for a new group, and keep further optimizers from applying the old group's gradient."""
-        self.num_summed = 0
+        self.num_reduced = 0
         self.gradient.applied.clear()
 
-    def begin_gradient(self, batch: BatchShare, *, is_scaled: bool = False, is_discarded: bool = False) -> None:
+    def begin_gradient(self, batch: LocalBatch, *, is_scaled: bool = False, is_discarded: bool = False) -> None:
         """Record the first gradient of a batch.
 
         Args:
@@ -284,7 +284,7 @@ class StepState:
             num_shared: how many leading parameters all members are known to train.
         """
         gradient, has_weight = self.gradient, self.gradient.weight > 0
-        self.num_summed += 1
+        self.num_reduced += 1
         own = [gradient.computed, gradient.group_weight, batch_id, gradient.lost_from, gradient.weight, *row]
         head = [gradient.weight, has_weight, has_weight and self.custom_weight is not None]
         head.append(gradient.first_batch_id not in (0, batch_id))

@@ -114,7 +114,7 @@ class TrainingLoop:
                 index=epoch.request(),
                 num_epochs=self.num_epochs,
                 done=epoch.num_done if leaves_after is None else leaves_after,
-                held=epoch.lookahead,
+                num_prefetched=epoch.lookahead,
                 leaves=leaves_after is not None,
                 **self.metrics.take(),
             )

@@ -137,9 +137,7 @@ def table_of(results: list[Result], ddp: dict[str, float]) -> Table:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Train on flights with four uneven workers, by hpcps and by DDP.")
-    parser.add_argument(
-        "--out", type=Path, default=ROOT / "out" / "flights", help="logs, events and report"
-    )
+    parser.add_argument("--out", type=Path, default=ROOT / "out" / "flights", help="logs, events and report")
     parser.add_argument("--epochs", type=int, default=2, help="epochs of each run")
     parser.add_argument("--rows", type=int, default=0, help="use only so many flights; 0: all")
     args = parser.parse_args()

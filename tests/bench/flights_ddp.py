@@ -13,7 +13,7 @@ from converge_tasks import flights_example, read_flights
 from runs import write_result
 from torch import nn
 
-from hpcps.core.emulation import Pace
+from hpcps.core.emulation import EmulatedPacer
 from hpcps.telemetry.diagnosis import SETTLE_STEPS
 
 
@@ -28,13 +28,15 @@ def work(rank: int, args: argparse.Namespace, store: str) -> None:
     model = flights_example()["WideAndDeep"](num_deep_rows, num_wide_rows)
     ddp = nn.parallel.DistributedDataParallel(model)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.02, weight_decay=0.0)
-    pace, ends_s, sizes = Pace(), [], []
+    pace, ends_s, sizes = EmulatedPacer(), [], []
     for _ in range(args.epochs):
         for batch in train[torch.randperm(len(train), generator=shuffling)].split(args.batch):
             own, began_s = batch.tensor_split(num_workers)[rank], time.monotonic()
             optimizer.zero_grad()
             loss = nn.functional.binary_cross_entropy_with_logits(ddp(ids[own]), late[own], reduction="sum")
-            pace.fill(began_s, len(own) * args.sample_s[rank])  # not after backward, which waits for the allreduce
+            pace.sleep_until_done(
+                began_s, len(own) * args.sample_s[rank]
+            )  # not after backward, which waits for the allreduce
             (loss * num_workers / len(batch)).backward()
             optimizer.step()
             ends_s.append(time.monotonic())

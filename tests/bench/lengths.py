@@ -27,7 +27,7 @@ from torch.utils.data import Dataset
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.core.emulation import Pace
+from hpcps.core.emulation import EmulatedPacer
 
 LONGEST = 1024
 CONTEXT = 8
@@ -89,10 +89,10 @@ def main() -> None:
     dataset = Texts(texts)
     with hpcps.init() as job:
         torch.manual_seed(0)
-        model, pace, device_s, began_s = NextByte(), Pace(), 0.0, 0.0
+        model, pace, device_s, began_s = NextByte(), EmulatedPacer(), 0.0, 0.0
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.9), model, job)
         # the last gradient of a backward: the emulated device is done now, and the step's compute ends with it
-        model.bytes.weight.register_hook(lambda gradient: pace.fill(began_s, device_s))
+        model.bytes.weight.register_hook(lambda gradient: pace.sleep_until_done(began_s, device_s))
         loader = ht.DistributedLoader(dataset, args.batch, job, collate_fn=list, cost=cost)
         counted_s, num_counted = 0.0, 0
         for _ in job.epochs(-(-args.steps * args.batch // len(texts))):

@@ -34,7 +34,7 @@ from torch import nn
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.core.emulation import Pace
+from hpcps.core.emulation import EmulatedPacer
 
 NUM_LAYERS = 4
 NUM_WARMUP = 5
@@ -75,12 +75,12 @@ def train(
     model: nn.Module, optimizer: torch.optim.Optimizer, batches: Iterable[torch.Tensor], sample_s: float
 ) -> Iterator[None]:
     """Each ``next`` is a step of this worker, whose device takes at least ``sample_s`` for a sample."""
-    pace = Pace()
+    pace = EmulatedPacer()
     for inputs in batches:
         began_s = time.monotonic()
         optimizer.zero_grad()
         loss = model(inputs).square().mean()
-        pace.fill(began_s, len(inputs) * sample_s)
+        pace.sleep_until_done(began_s, len(inputs) * sample_s)
         loss.backward()
         optimizer.step()
         yield

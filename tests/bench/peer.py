@@ -26,7 +26,7 @@ from torch.distributed import rpc
 import hpcps
 from hpcps.core.plan import TensorSpec
 from hpcps.core.update_rule import RuleSpec
-from hpcps.embedding.client import Rows
+from hpcps.embedding.client import RowClient
 from hpcps.embedding.table_spec import TableSpec
 from hpcps.worker.job import Job
 from hpcps.worker.server_state import init_servers
@@ -76,11 +76,11 @@ def ours(job: Job, width: int, *, stored: bool) -> Round:
     """A round of hpcps, on a job that has this table and next to nothing else."""
     client = job.loop.client
     tensors = (TensorSpec(name="tensor", numel=1, dtype="float32", param_group=0),)
-    table = TableSpec(name="table", num_rows=NUM_ROWS, dim=width, seed=0, scale=1.0, rule="adagrad", first_state=0.0)
+    table = TableSpec(name="table", num_rows=NUM_ROWS, dim=width, seed=0, scale=1.0, rule="adagrad", initial_state=0.0)
     route = client.place(tensors, num_moments=0)
     client.register(route, tensors, rules=[RULE], tables=[table])
     init_servers(client, [np.zeros(1, np.float32)], [RULE.options[0]], {})
-    rows = Rows(client, [table])
+    rows = RowClient(client, [table])
     for some in np.array_split(np.arange(NUM_ROWS), 32) if stored else ():
         rows.load(0, some, rows.look_up({0: some})[0])
     num_steps = 0
@@ -90,7 +90,7 @@ def ours(job: Job, width: int, *, stored: bool) -> Round:
         num_steps += 1
         found = rows.look_up({0: ids.numpy()})[0]
         rows.push({0: (ids.numpy(), gradient.numpy())}, share_frac=1.0, num_steps=num_steps, options=[ADAGRAD])
-        rows.settle()
+        rows.flush()
         return torch.from_numpy(found)
 
     return round_

@@ -78,7 +78,7 @@ class Exchange:
 def _order(groups: list[list[int]]) -> BatchAssignment:
     """Says nothing but the grouping."""
     return BatchAssignment(
-        loader=0, epoch=0, index=0, end=False, start=0, count=0, group_count=0, share_frac=1.0,
+        loader=0, epoch=0, index=0, end=False, start=0, count=0, group_count=0, batch_frac=1.0,
         generation=1, groups=groups,
     )  # fmt: skip
 

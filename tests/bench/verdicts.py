@@ -18,7 +18,7 @@ from net import NETNS, open_lab, run_hpcps
 from runs import ROOT, Figure, run_program
 
 from hpcps.telemetry.reader import read_run
-from hpcps.telemetry.summary import judge
+from hpcps.telemetry.summary import diagnose
 
 UNEVEN, EVEN = "--emulate-speeds=3:2:1:1", "--emulate-speeds=1:1:1:1"
 SMALL, LARGE = "64:64:10", "64:1024:512:10"  # 19 kB and 2.4 MB
@@ -79,7 +79,7 @@ def main() -> None:
         folder = Path("out/verdicts") / kind
         run_with(TROUBLES[kind], folder)
         run = read_run(folder)
-        verdict = judge(run)
+        verdict = diagnose(run)
         print(f"{kind}: {verdict}\n    its last line: {run.progress[-1]}", flush=True)
         figures.append(Figure(name=f"verdict_{kind}", value=verdict.findings[0].kind == kind, bar=1))
         if args.record:

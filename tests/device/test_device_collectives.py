@@ -12,7 +12,7 @@ from test_training import CHANGES, SMALL, both, crossed
 
 from hpcps.comm.loopback import LoopbackChannel
 from hpcps.core.config import CommConfig, RunConfig
-from hpcps.torch.arrays import DeviceArray
+from hpcps.torch.arrays import TensorArray
 
 pytestmark = pytest.mark.usefixtures("made_up")
 
@@ -23,7 +23,7 @@ def gpu_aware(monkeypatch: pytest.MonkeyPatch) -> None:
     reduce = LoopbackChannel._reduce
 
     def on_device(self: LoopbackChannel, buffer: Any, *rest: Any) -> None:
-        reduce(self, on_host(buffer) if isinstance(buffer, DeviceArray) else buffer, *rest)
+        reduce(self, on_host(buffer) if isinstance(buffer, TensorArray) else buffer, *rest)
 
     monkeypatch.setattr(LoopbackChannel, "_reduce", on_device)
     monkeypatch.setattr(LoopbackChannel, "reduces_on_device", lambda self, enter: True)

@@ -23,7 +23,7 @@ from hpcps.compression.device_encoder import DeviceEncoder
 from hpcps.compression.spec import CodecSpec
 from hpcps.core.config import CommConfig, RunConfig
 from hpcps.errors import ConfigError, NotBuiltError
-from hpcps.torch.arrays import DeviceArray
+from hpcps.torch.arrays import TensorArray
 from hpcps.torch.devices import accelerator
 
 pytestmark = pytest.mark.usefixtures("on_servers")
@@ -79,13 +79,13 @@ def from_device(made_up: None, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     push, sizes = LoopbackChannel.push, []
 
     def push_from_device(self: LoopbackChannel, server: int, head: bytes, payload: Any) -> RequestHandle:
-        if isinstance(payload, DeviceArray):
+        if isinstance(payload, TensorArray):
             sizes.append(payload.size)
             payload = on_host(payload)
         return push(self, server, head, payload)
 
     monkeypatch.setattr(LoopbackChannel, "push", push_from_device)
-    monkeypatch.setattr(LoopbackChannel, "reach_from_device", lambda self, enter: frozenset({0}))
+    monkeypatch.setattr(LoopbackChannel, "gpu_direct_servers", lambda self, enter: frozenset({0}))
     monkeypatch.setattr("hpcps.compression.worker_encoders._DIRECT_BYTES", 100)
     return sizes
 
@@ -147,7 +147,7 @@ def test_a_fault_shows(monkeypatch: pytest.MonkeyPatch, fault: str, stays: bool)
         encoder._slots = OneSlot()
     gradients = {key: torch.randn(50_000) for key in range(2)}
     made = encoder.encode(
-        {key: Task(FP16, DeviceArray(each.to(place)), None, stays) for key, each in gradients.items()}
+        {key: Task(FP16, TensorArray(each.to(place)), None, stays) for key, each in gradients.items()}
     )
     payloads = {key: on_host(payload).copy() if stays else payload for key, (payload, _) in made.items()}
     is_right = all(
@@ -175,7 +175,9 @@ def test_a_payload_on_the_device_outlives_the_next_one() -> None:
     place = torch.device("standin", 1)
     encoder = DeviceEncoder(place, encoding.find_module(1, lambda: 0))
     payloads = [
-        encoder.encode({0: Task(FP16, DeviceArray(torch.full((50_000,), value).to(place)), None, stays=True)})[0][0]
+        encoder.encode({0: Task(FP16, TensorArray(torch.full((50_000,), value).to(place)), None, keep_on_device=True)})[
+            0
+        ][0]
         for value in (1.0, 2.0, 3.0)
     ]
     assert [np.unique(on_host(each).view(np.float16)).tolist() for each in payloads] == [[1.0], [2.0], [3.0]]

@@ -15,7 +15,7 @@ from hpcps.compression.config import CompressionConfig
 from hpcps.core.config import EmulateConfig, RunConfig
 from hpcps.core.units import MiB
 from hpcps.torch import offloaded_state
-from hpcps.torch.devices import memory_failures, memory_meter
+from hpcps.torch.devices import memory_meter, oom_counter
 from hpcps.worker.job import Job
 
 SAMPLE_BYTES = 90 * MiB
@@ -29,7 +29,7 @@ BATCH, NUM_BATCHES = 32, 40
 def test_a_batch_that_does_not_fit_is_void_there_and_the_next_are_smaller(mode: str) -> None:
     def worker(job: Job) -> tuple[list[int], list[int], float]:
         place = torch.device("standin", job.worker_index)
-        job.loop.metrics.watch_memory(memory_meter(str(place)), memory_failures(str(place)))
+        job.loop.metrics.watch_memory(memory_meter(str(place)), oom_counter(str(place)))
         model = torch.nn.Linear(1, 1, bias=False).to(place)
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
         data = TensorDataset(torch.ones(BATCH * NUM_BATCHES, 1))
@@ -129,6 +129,6 @@ def test_residuals_count_beside_the_state(codec: str, place: str, monkeypatch: p
         model[0].sum().backward()
         optimizer.step()
 
-    monkeypatch.setattr("hpcps.torch.update_site.spare_memory", lambda *_, at_peak: 6 * 1024 if at_peak else None)
+    monkeypatch.setattr("hpcps.torch.update_site.available_memory", lambda *_, at_peak: 6 * 1024 if at_peak else None)
     config = RunConfig(compression=CompressionConfig(rules=(f"*={codec}",), where="device"))
     assert run_ranks(worker, num_workers=2, config=config).of_event("optimizer")[-1]["on"] == place

@@ -101,5 +101,5 @@ def test_who_reads_a_gradient_waits_for_it() -> None:
     place = torch.device(KIND, 1)
     staging = RowStaging(place)
     for number in range(3):
-        crossing = staging.fetch(torch.full((500,), float(number), device=place))
+        crossing = staging.to_host(torch.full((500,), float(number), device=place))
         assert crossing().tolist() == [number] * 500

@@ -224,7 +224,7 @@ def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch, missing: 
         self.is_host_current = True
         return None if "copy" in missing else event.query
 
-    monkeypatch.setattr(Bridge, "leave", leave)
+    monkeypatch.setattr(Bridge, "start_download", leave)
     expected, got = both(SMALL, CHANGES["nothing"])
     assert not all(map(torch.equal, got[0], expected[0]))
 
@@ -267,8 +267,8 @@ def test_the_time_of_the_device_is_the_workers(
 
 @pytest.mark.usefixtures("both_places")
 def test_a_device_that_lags_more_than_the_host_waited_gives_no_negative_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    catch_up = StepMetrics.catch_up
-    monkeypatch.setattr(StepMetrics, "catch_up", lambda self: catch_up(self) + 1000.0)
+    catch_up = StepMetrics.sync_device
+    monkeypatch.setattr(StepMetrics, "sync_device", lambda self: catch_up(self) + 1000.0)
     outcome = run_ranks(lambda job: train(job, KIND, CHANGES["nothing"]), num_workers=2)
     assert min(each["wait_s"] for each in outcome.of_event("step")) >= 0
 
@@ -329,8 +329,8 @@ def test_the_host_writes_over_what_has_left(monkeypatch: pytest.MonkeyPatch, wha
     bridge = Bridge(torch.device(KIND, 1), **given)
     for number in range(3):
         given[what].fill_(number)
-        bridge.install() if what == "values" else bridge.show()
-        bridge.settle()
+        bridge.install() if what == "values" else bridge.upload_gradients()
+        bridge.wait_uploads()
         given[what].fill_(-1)
         assert getattr(bridge, what).unique().tolist() == [number]
 

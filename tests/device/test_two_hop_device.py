@@ -234,13 +234,13 @@ def test_nothing_crosses_where_nccl_sums_over_all_workers() -> None:
 @pytest.mark.usefixtures("late")
 def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch) -> None:
     """The tests above can fail."""
-    monkeypatch.setattr("hpcps.torch.devices.has_happened", lambda *_: True)
+    monkeypatch.setattr("hpcps.torch.devices.is_event_done", lambda *_: True)
     assert not all(map(torch.equal, run(KIND, SMALL)[0], run("cpu", SMALL)[0]))
 
 
 @pytest.mark.usefixtures("late")
 @pytest.mark.parametrize(
-    "missing", ["", "compression.device_replies.has_happened", "torch.device_stage.DeviceStage.show"]
+    "missing", ["", "compression.device_replies.is_event_done", "torch.device_stage.DeviceStage.publish_sums"]
 )
 def test_a_missing_wait_of_the_second_hop_shows(monkeypatch: pytest.MonkeyPatch, missing: str) -> None:
     expected = run("cpu", config_of("int8"))

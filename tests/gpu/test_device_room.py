@@ -23,7 +23,7 @@ from hpcps.kernels.gpu import (
     topk,
 )
 from hpcps.kernels.gpu.arrays import address_of
-from hpcps.kernels.gpu.nccl import Communicator, load_nccl, new_name
+from hpcps.kernels.gpu.nccl import Communicator, load_nccl, new_unique_id
 
 # --- is there a device ------------------------------------------------------------------------------------------------
 
@@ -98,7 +98,7 @@ def test_names_of_nccl_are_bytes_or_signed_numbers(monkeypatch, kind):
 
     module = SimpleNamespace(available=True, get_unique_id=lambda: given, NcclCommunicator=communicator)
     monkeypatch.setitem(sys.modules, "cupy.cuda.nccl", module)
-    name = new_name()
+    name = new_unique_id()
     assert name == bytes(range(100, 228))
     Communicator(name, size=2, index=1)
     assert taken == [(2, given, 1)]

@@ -234,7 +234,7 @@ def test_payloads_for_other_hosts_leave_from_a_device(
             serve_slowly(channel, roles.workers)
         else:
             channel.links = tuple(replace(link, interface=interface) for link in channel.links)
-            reached = channel.reach_from_device(np.copy if is_read else print)
+            reached = channel.gpu_direct_servers(np.copy if is_read else print)
             push_all(channel, servers, reached)
             assert reached == others
 
@@ -319,7 +319,7 @@ def test_an_answer_reaches_each_member_of_the_pushers_group_once(ranks: Ranks, m
                 inbox.take(Control, "the workers to regroup")
             values = [[np.full(size, worker, np.uint8) for size in sizes] for worker in workers]
             handles = [
-                channel.answer(worker, b"from %d" % worker, each)
+                channel.respond(worker, b"from %d" % worker, each)
                 for worker, all_values in zip(workers, values, strict=True)
                 for each in all_values
             ]
@@ -602,7 +602,7 @@ def test_closed_channels_leave_no_communicator_also_where_nobody_took_what_came(
             channel.send(0, b"goodbye")
         else:
             for size in (16, 100_000):
-                channel.answer(1, b"", np.ones(size))
+                channel.respond(1, b"", np.ones(size))
 
     def highest_handle() -> int:
         """Of more communicators than a channel has: a library gives freed numbers out again."""

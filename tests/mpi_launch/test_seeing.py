@@ -88,7 +88,7 @@ def test_a_job_in_a_terminal_is_watched_and_traced(
     assert "░" not in job.text and job.text.count("hpcps: epoch ") == 1, job.text
     assert job.screen.margins in (None, (0, 23)), "all rows scroll again"
     run = read_run(folder)
-    assert run.is_over and {part.trace for part in run.traces} == {"step-5", "request-1", "request-2"}
+    assert run.is_finished and {part.trace for part in run.traces} == {"step-5", "request-1", "request-2"}
     assert run.progress[-1].num_samples == 1200 * (own[-1] + 1) and run.progress[-1].logged == {"last": 7}
 
 

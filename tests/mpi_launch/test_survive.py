@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from launching import Job, RunMpi, processes
 
-from hpcps.checkpoint.directory import Checkpoints
+from hpcps.checkpoint.directory import CheckpointDirectory
 from hpcps.launch.mpirun import find_launcher
 
 needs_open_mpi = pytest.mark.skipif(
@@ -69,7 +69,7 @@ def ranks(mark: str) -> dict[int, int]:
 def copies_of(folder: Path) -> list[Path]:
     """Whole copies in this host's memory of a job that saves itself in a folder."""
     mark = folder / "saved" / "copies"
-    home = Checkpoints(folder / "saved").home() if mark.exists() else "none"
+    home = CheckpointDirectory(folder / "saved").home() if mark.exists() else "none"
     return list(Path("/dev/shm").glob(f"{home}/*/*/index.json"))
 
 

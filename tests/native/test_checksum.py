@@ -11,7 +11,7 @@ from hpcps.kernels import reference
 BUILT = pytest.param(
     kernels.checksum,
     id="built",
-    marks=pytest.mark.skipif(not kernels.available(), reason=kernels.why_not() or "built kernels are there"),
+    marks=pytest.mark.skipif(not kernels.available(), reason=kernels.fallback_reason() or "built kernels are there"),
 )
 REFERENCE = pytest.param(reference.checksum, id="numpy")
 

@@ -35,7 +35,7 @@ def reference_digests() -> dict[str, str]:
     return dict(codec_cases.digests(reference))
 
 
-@pytest.mark.skipif(not kernels.available(), reason=kernels.why_not() or "built kernels are there")
+@pytest.mark.skipif(not kernels.available(), reason=kernels.fallback_reason() or "built kernels are there")
 @pytest.mark.parametrize("setting", ["portable", "auto"])
 def test_built_kernels_have_the_bits_of_numpy(setting):
     isa, found = digests_of(setting)

@@ -187,7 +187,7 @@ def test_flipped_bits_are_refused_or_decoded(codecs, text):
 @pytest.mark.parametrize("numel", [40, 300])
 def test_every_implementation_refuses_the_same_payloads(numel):
     if not native.available():
-        pytest.skip(native.why_not())
+        pytest.skip(native.fallback_reason())
     rng = np.random.default_rng(13)
     same = 0
     for _ in range(2000):

@@ -39,7 +39,7 @@ def test_every_set_of_kernels_gives_the_same_bits():
     name, used, want = run_program(DIGEST_PROGRAM, {"HPCPS_NATIVE": "off"}).split()
     assert (name, used) == ("numpy", "False")
     if not native.available():
-        pytest.skip(native.why_not())
+        pytest.skip(native.fallback_reason())
     for setting in ("portable", "auto"):
         name, used, got = run_program(DIGEST_PROGRAM, {"HPCPS_NATIVE": "", "HPCPS_ISA": setting}).split()
         assert (used, got) == ("True", want)

@@ -28,7 +28,7 @@ FIRST_VALUES = [
     [-0.44688791036605835, -0.6744151711463928, 0.49648192524909973],
 ]
 STATE = {"sgd": 0, "adagrad": 1, "sparse_adam": 2}
-needs_built = pytest.mark.skipif(not native.available(), reason=native.why_not() or "built kernels are there")
+needs_built = pytest.mark.skipif(not native.available(), reason=native.fallback_reason() or "built kernels are there")
 
 
 @pytest.fixture

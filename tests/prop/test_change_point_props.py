@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from hpcps.policy.change_point import DetectChange, LevelMemory
+from hpcps.policy.change_point import DetectChange, LevelState
 from hpcps.policy.config import CapacityConfig
 
 POLICY = DetectChange(CapacityConfig())
@@ -32,11 +32,11 @@ def noise(kind: str, rng: np.random.Generator, size: int) -> Floats:
 def alarms(ratios: Floats) -> list[tuple[int, float]]:
     """Steps of alarms after the warm-up, counted from 1, and the level from then on."""
     values = ratios.tolist()
-    memory = LevelMemory.of_fit(values[:WARMUP])
+    memory = LevelState.of_fit(values[:WARMUP])
     found = []
     for step, value in enumerate(values[WARMUP:], start=1):
         decision = POLICY.decide(value, memory)
-        memory = decision.memory
+        memory = decision.state
         if decision.changed:
             found.append((step, math.exp(memory.level)))
     return found

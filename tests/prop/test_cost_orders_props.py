@@ -8,7 +8,7 @@ import numpy as np
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpcps.coordinator.costs import KnownTerms
+from hpcps.coordinator.costs import CostTermsCache
 from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import RunConfig
 from hpcps.policy.assign import AssignSamples
@@ -24,7 +24,7 @@ class Member:
     def __init__(self, rank: int, costs: np.ndarray, least: int) -> None:
         self.rank, self.index, self.ended = rank, 0, False
         self.used: list[int] = []
-        self._terms = KnownTerms()
+        self._terms = CostTermsCache()
         self._costs, self._policy = costs, AssignSamples(PartitionConfig(min_share=least))
 
     def step(self, made: Coordinator) -> None:

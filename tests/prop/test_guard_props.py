@@ -34,7 +34,7 @@ def levels_of(losses: list[float], *, agreements: list[float] | None = None, hol
         facts = DivergenceFacts(mode="async", num_groups=4, step=10 * (look + 1), loss=loss, agreement=agreement)
         decision = rail.decide(facts, memory)
         assert abs(decision.level - memory.level) <= 1 or decision.level == 3, "down by one, up by one or all the way"
-        memory = decision.memory
+        memory = decision.state
         levels.append(memory.level)
     return levels
 

@@ -22,7 +22,7 @@ from hpcps.policy.config import StalenessConfig, WindowConfig
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy
 from hpcps.protocol.messages import Kind, PushHeader
-from hpcps.server.actions import Accumulate, Action, Close, Load, Refuse, Reply
+from hpcps.server.actions import Accumulate, Action, Close, Load, Reject, Reply
 from hpcps.server.key_state import KeyState
 from hpcps.server.state_machine import ServerProtocol
 
@@ -63,7 +63,7 @@ class Account:
                     assert len(names) == len(action.to) and not names & self.answered, "a push was answered twice"
                     self.answered |= names
             else:
-                assert isinstance(action, Refuse)
+                assert isinstance(action, Reject)
                 self.refused.append((action.token, action.reason))
 
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hpcps.errors import PlanError
 from hpcps.policy.capacity import CapacityFit
 from hpcps.policy.config import PartitionConfig
-from hpcps.policy.partition import Partition, equal_shares, warmup_shares
+from hpcps.policy.partition import Partition, equal_batch_sizes, warmup_batch_sizes
 
 fixed = st.one_of(st.sampled_from([0.0, 1.0, 2.0]), st.floats(0, 10))
 per = st.one_of(st.sampled_from([0.25, 0.5, 1.0]), st.floats(0.01, 10))
@@ -104,7 +104,7 @@ def test_the_dead_band_never_costs_more_than_it_says(fits: list[CapacityFit], to
         current[rng.randrange(len(fits))] += 1
     best = Partition(PartitionConfig(min_share=0)).decide(fits, total)
     kept = Partition(PartitionConfig(min_share=0)).decide(fits, total, current=current, dead_band_frac=0.1)
-    assert kept.counts in (best.counts, tuple(current), equal_shares(total, len(fits)))
+    assert kept.counts in (best.counts, tuple(current), equal_batch_sizes(total, len(fits)))
     assert best.finish_s >= 0.9 * kept.finish_s * (1 - 1e-12)
 
 
@@ -117,9 +117,9 @@ def test_the_ideal_speed_up_is_at_least_one(fits: list[CapacityFit], per_worker:
 @settings(deadline=None, max_examples=200, derandomize=True)
 @given(num_workers=st.integers(1, 20), total=st.integers(0, 500), step=st.integers(0, 50))
 def test_warm_up_shares_sum_and_leave_no_worker_out(num_workers: int, total: int, step: int) -> None:
-    counts = warmup_shares(total, num_workers, step)
+    counts = warmup_batch_sizes(total, num_workers, step)
     assert len(counts) == num_workers
-    assert sum(counts) == sum(equal_shares(total, num_workers)) == total
+    assert sum(counts) == sum(equal_batch_sizes(total, num_workers)) == total
     assert min(counts) >= (1 if total >= num_workers else 0)
 
 
@@ -127,7 +127,7 @@ def test_warm_up_shares_sum_and_leave_no_worker_out(num_workers: int, total: int
 @given(num_workers=st.integers(2, 20), per_worker=st.integers(2, 100), extra=st.integers(0, 19))
 def test_warm_up_shows_every_worker_two_sizes(num_workers: int, per_worker: int, extra: int) -> None:
     total = per_worker * num_workers + extra % num_workers
-    seen = [warmup_shares(total, num_workers, step) for step in range(6)]
+    seen = [warmup_batch_sizes(total, num_workers, step) for step in range(6)]
     for worker in range(num_workers):
         sizes = {counts[worker] for counts in seen}
         assert max(sizes) - min(sizes) >= 0.2 * max(sizes)
@@ -144,8 +144,8 @@ def test_warm_up_shares_keep_every_cap(caps: list[int], total: int, step: int, m
     high = [min(cap or total, max_share or total) for cap in caps]
     if sum(high) < total:
         with pytest.raises(PlanError, match="cannot place"):
-            warmup_shares(total, len(caps), step, max_share=max_share, caps=caps)
+            warmup_batch_sizes(total, len(caps), step, max_share=max_share, caps=caps)
         return
-    counts = warmup_shares(total, len(caps), step, max_share=max_share, caps=caps)
+    counts = warmup_batch_sizes(total, len(caps), step, max_share=max_share, caps=caps)
     assert sum(counts) == total
     assert all(0 <= count <= most for count, most in zip(counts, high, strict=True))

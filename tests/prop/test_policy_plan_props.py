@@ -74,7 +74,7 @@ def test_routes_cover_each_element_once(tensors: list[TensorSpec], num_servers: 
     firsts = [shard.pieces[0].tensor for shard in route.shards]
     assert firsts == sorted(firsts)
     assert reached == {index: spec.numel for index, spec in enumerate(tensors)}
-    loads = [sum(shard.num_bytes for shard in route.of_server(server)) for server in range(num_servers)]
+    loads = [sum(shard.num_bytes for shard in route.shards_of(server)) for server in range(num_servers)]
     assert sum(loads) == sum(shard.num_bytes for shard in route.shards)
     largest = max((shard.num_bytes for shard in route.shards), default=0)
     assert max(loads) - min(loads) <= largest
@@ -97,8 +97,8 @@ def test_no_server_ends_much_later_than_it_must(
         TensorSpec(name="p", numel=256, dtype="float32", param_group=0, server=pin) for pin in pins if pin < num_servers
     ]
     route = PlaceShards(num_servers, shard_bytes=1024, rates=rates, servers=servers).decide([*free, *chosen])
-    held = [len(route.of_server(server)) for server in range(num_servers)]
-    pinned = [sum(shard.pinned for shard in route.of_server(server)) for server in range(num_servers)]
+    held = [len(route.shards_of(server)) for server in range(num_servers)]
+    pinned = [sum(shard.pinned for shard in route.shards_of(server)) for server in range(num_servers)]
     assert pinned == [sum(spec.server == server for spec in chosen) for server in range(num_servers)]
     assert sum(held) == num_shards + len(chosen)
     assert all(held[server] == pinned[server] for server in range(num_servers) if server not in servers)

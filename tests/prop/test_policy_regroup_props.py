@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from hpcps.policy.config import GroupingConfig
 from hpcps.policy.grouping import GroupingDecision, GroupWorkers
-from hpcps.policy.regroup import STAND_STEPS, Regroup, RegroupFacts
+from hpcps.policy.regroup import CONFIRM_STEPS, Regroup, RegroupFacts
 from hpcps.policy.speed_classes import WorkerFacts
 
 CONFIG = GroupingConfig(hold_steps=1)
@@ -107,4 +107,4 @@ def test_a_worker_that_changes_class_is_moved_at_once(seed: int, sizes: list[int
     assert last.classes == first(seen(speeds, rng, noise=0.0, error=0.0)).classes
     assert count <= 1
     assert changes(last, speeds, rng, noise=error, error=error, num_decisions=200)[0] == 0
-    assert STEPS >= STAND_STEPS, "so the second decision is the one that moves it"
+    assert STEPS >= CONFIRM_STEPS, "so the second decision is the one that moves it"

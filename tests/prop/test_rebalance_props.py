@@ -15,7 +15,7 @@ from hpcps.core.units import MiB
 from hpcps.policy.config import RoutingConfig
 from hpcps.policy.rebalance import STATE_COPIES, Rebalance, RebalanceDecision, RoutingFacts, ServerSpeed, ShardLoad
 from hpcps.policy.routing import HELD_COPIES
-from hpcps.policy.server_rate import NUM_LOOKS, EstimateRate, LoadSample, RateWithMore
+from hpcps.policy.server_rate import NUM_LOAD_SAMPLES, EstimateRate, LoadSample, RateAtHigherLoad
 
 
 @dataclass
@@ -33,12 +33,12 @@ class Cluster:
     warned: bool = True
     """Servers that were slower with more are known."""
     looks: list[deque[LoadSample]] = field(init=False)
-    num_looks: int = 0
+    num_samples: int = 0
     moved_at: dict[int, int] = field(default_factory=dict)
     unequal_at: dict[tuple[int, int], int] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.looks = [deque(maxlen=NUM_LOOKS) for _ in self.byte_s]
+        self.looks = [deque(maxlen=NUM_LOAD_SAMPLES) for _ in self.byte_s]
 
     def loads(self) -> list[float]:
         """Bytes a step on each server."""
@@ -75,7 +75,7 @@ class Cluster:
             byte_s = self.rates()[server] * math.exp(self.rng.gauss(0, self.noise))
             self.looks[server].append(LoadSample(byte_s=byte_s, load=self.loads()[server]))
         rates = [EstimateRate().decide([each.byte_s for each in looks]) if looks else None for looks in self.looks]
-        more = [RateWithMore().decide(list(looks)) if self.warned else 0.0 for looks in self.looks]
+        more = [RateAtHigherLoad().decide(list(looks)) if self.warned else 0.0 for looks in self.looks]
         servers = tuple(
             ServerSpeed(
                 byte_s=rate.byte_s if rate else byte_s,
@@ -88,7 +88,7 @@ class Cluster:
             for server, (rate, byte_s) in enumerate(zip(rates, self.byte_s, strict=True))
         )
         self.shards = [
-            replace(shard, looks_since_move=self.num_looks - self.moved_at.get(shard.key, -1000))
+            replace(shard, samples_since_move=self.num_looks - self.moved_at.get(shard.key, -1000))
             for shard in self.shards
         ]
         decision = Rebalance(self.config).decide(
@@ -114,7 +114,7 @@ def equal_shards(count: int, num_servers: int, *, num_bytes: int = MiB) -> list[
             pushes_per_step=1.0,
             server=key % num_servers,
             pinned=False,
-            looks_since_move=1000,
+            samples_since_move=1000,
         )
         for key in range(count)
     ]
@@ -284,7 +284,7 @@ def _check_relief(facts: RoutingFacts, decision: RebalanceDecision, config: Rout
     before_s, costs = max(times), []
     for move in decision.moves:
         shard = facts.shards[move.key]
-        assert shard.looks_since_move > config.hold_intervals
+        assert shard.samples_since_move > config.hold_intervals
         ends = facts.servers[move.source].byte_s, facts.servers[move.target].byte_s
         assert times[move.source] > times[move.target] or not loads[move.target]
         loads[move.source] -= shard.load

@@ -8,7 +8,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from hpcps.coordinator.router import MOST_UNDER_WAY, Router
+from hpcps.coordinator.router import MAX_IN_FLIGHT, Router
 from hpcps.core.config import RunConfig
 from hpcps.core.plan import Route, TensorSpec
 from hpcps.policy.config import RoutingConfig
@@ -27,7 +27,7 @@ class Routing(RuleBasedStateMachine):
     """Server of every shard, by the messages alone."""
     free: list[int]
     """Shards for which each server still has memory; those on their way are where they were."""
-    under_way: dict[int, tuple[int, Move]]
+    in_progress: dict[int, tuple[int, Move]]
     worker_route: Route
 
     @initialize(
@@ -120,7 +120,7 @@ class Routing(RuleBasedStateMachine):
         self.allowed = {server % self.num_servers for server in servers}
         self.take(self.router.on_drain(DrainTo(rank=9, servers=sorted(self.allowed))))
 
-    @precondition(lambda self: self.under_way)
+    @precondition(lambda self: self.in_progress)
     @rule(pick=st.integers(0, 99))
     def finish(self, pick: int) -> None:
         key = sorted(self.under_way)[pick % len(self.under_way)]
@@ -137,14 +137,14 @@ class Routing(RuleBasedStateMachine):
 
     def tell_workers(self, change: RouteChange) -> None:
         for key, server in zip(change.keys, change.servers, strict=True):
-            self.worker_route = self.worker_route.moved(key, server=server, epoch=change.epoch)
+            self.worker_route = self.worker_route.with_shard_on(key, server=server, epoch=change.epoch)
 
     @rule()
     def finish_all(self) -> None:
         """Everything that is under way arrives: then no server that shall be empty could have been emptied further."""
         while self.under_way:
             self.finish(0)
-        assert self.router.at_rest
+        assert self.router.is_idle
         left = [shard for shard in self.router.route.shards if shard.server not in self.allowed and not shard.pinned]
         assert not left or not any(self.free[server] for server in self.allowed)
 
@@ -155,9 +155,9 @@ class Routing(RuleBasedStateMachine):
         route = self.router.route
         assert {shard.key: shard.server for shard in route.shards} == self.held
         assert self.worker_route.shards == route.shards
-        assert len(self.under_way) <= MOST_UNDER_WAY
+        assert len(self.under_way) <= MAX_IN_FLIGHT
         assert route.epoch <= self.epoch
-        assert self.router.at_rest or self.under_way
+        assert self.router.is_idle or self.under_way
         epochs = [shard.epoch for shard in route.shards if shard.epoch]
         assert len(set(epochs)) == len(epochs)
         assert all(

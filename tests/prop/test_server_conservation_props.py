@@ -17,7 +17,7 @@ from hpcps.policy.config import StalenessConfig, WindowConfig
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy
 from hpcps.protocol.messages import Kind, PushHeader
-from hpcps.server.actions import Accumulate, Action, Close, Load, Refuse, Reply
+from hpcps.server.actions import Accumulate, Action, Close, Load, Reject, Reply
 from hpcps.server.state_machine import ServerProtocol
 
 
@@ -112,7 +112,7 @@ class Account:
                 assert action.version == self.version[action.key]
                 if action.kind is Kind.GRADIENT:
                     self.answered += [(action.key, rank - 1, clock) for rank, clock in action.to]
-            elif isinstance(action, Refuse):
+            elif isinstance(action, Reject):
                 self.refused.append((action.token, action.reason))
 
 

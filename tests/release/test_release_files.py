@@ -120,7 +120,7 @@ def test_events_open_whole(release: Path) -> None:
         rank: list(range(1, 1021)) for rank in (1, 2)
     }
     assert run.steps.num_samples.sum() == 1020 * 30
-    assert run.is_over and run.metric("score") == 0.75 and summarize(run).samples_per_s > 0
+    assert run.is_finished and run.metric("score") == 0.75 and summarize(run).samples_per_s > 0
 
 
 def test_a_trace_is_made_of_the_events(release: Path, tmp_path: Path) -> None:

@@ -25,8 +25,8 @@ from torch.utils.data import DataLoader, Dataset
 import hpcps.torch as ht
 from hpcps.checkpoint import replicas as copies
 from hpcps.checkpoint.config import CheckpointConfig
-from hpcps.checkpoint.directory import Checkpoints
-from hpcps.checkpoint.reader import Saved
+from hpcps.checkpoint.directory import CheckpointDirectory
+from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.checkpoint.writer import CheckpointWriter
 from hpcps.compression.config import CompressionConfig
 from hpcps.core.config import CommConfig, RunConfig
@@ -315,7 +315,7 @@ def test_checkpoints_go_on_after_one_worker_looked_at_data(tmp_path: Path) -> No
             steps(job, loader, optimizer, model)
 
     run_ranks(worker, config=config_of(tmp_path, every="12"), num_workers=2, num_servers=2)
-    assert Checkpoints(tmp_path).newest_first()
+    assert CheckpointDirectory(tmp_path).newest_first()
 
 
 def batches_of(habit: str, loaders: Sequence[Any]) -> Iterator[tuple[int, Any]]:
@@ -466,7 +466,7 @@ def test_a_checkpoint_that_one_host_cannot_read_is_no_damaged_one(
     before = sorted(tmp_path.iterdir())
     read = CheckpointWriter.read
 
-    def read_or_not(saving: CheckpointWriter, path: Path, saved: Saved | None = None) -> str:
+    def read_or_not(saving: CheckpointWriter, path: Path, saved: CheckpointReader | None = None) -> str:
         return read(saving, path, saved) if saved is not None else "cannot read it: Stale file handle"
 
     monkeypatch.setattr(CheckpointWriter, "read", read_or_not)

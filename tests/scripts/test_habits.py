@@ -492,12 +492,12 @@ def test_a_stream_trains_as_the_same_samples_in_a_list() -> None:
                 count=5,
                 group_count=5,
                 group_start=start,
-                share_frac=1.0,
+                batch_frac=1.0,
                 generation=0,
                 groups=[],
             )
             seen += [x[0].item() for x, _ in stream.take(order)[1]]
-        noise.join()
+        noise.resync()
         orders.append((own, seen))
     assert orders[0][1] == orders[1][1]
     assert sorted(orders[0][1]) == sorted(data(20).tensors[0][:, 0].tolist())
@@ -512,7 +512,7 @@ def test_workers_that_were_seeded_alike_draw_unlike_numbers_in_training_only() -
         noise = WorkerRng(worker)
         drawn.append((torch.rand(1).item(), np.random.rand(), random.random()))
         torch.rand(worker)
-        noise.join()
+        noise.resync()
         after.append((torch.rand(1).item(), np.random.rand(), random.random()))
     torch.manual_seed(1), np.random.seed(1), random.seed(1)
     plain = torch.rand(1).item(), np.random.rand(), random.random()
@@ -520,7 +520,7 @@ def test_workers_that_were_seeded_alike_draw_unlike_numbers_in_training_only() -
     assert all(len(set(numbers)) == 3 for numbers in zip(*drawn, strict=True))
     assert after[0] == after[1] == after[2] != plain
     state = torch.get_rng_state()
-    WorkerRng(1).forget()
+    WorkerRng(1).rewind()
     assert torch.equal(torch.get_rng_state(), state)
 
 

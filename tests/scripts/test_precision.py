@@ -120,9 +120,9 @@ def test_gradients_add_up_in_every_precision(precision: str, num_workers: int) -
 
 def test_a_scale_falls_and_grows_and_goes_on() -> None:
     precision = Precision("fp16", torch.device("cpu"), "")
-    assert [precision.learn(is_finite=False) for _ in range(17)] == [True] * 16 + [False]
+    assert [precision.update_scale(is_finite=False) for _ in range(17)] == [True] * 16 + [False]
     assert precision.scale == 1
-    assert not any(precision.learn(is_finite=True) for _ in range(2500))
+    assert not any(precision.update_scale(is_finite=True) for _ in range(2500))
     later, other = (Precision(name, torch.device("cpu"), "") for name in ("fp16", "bf16"))
     later.resume_from(precision.save())
     assert (later.scale, later.save()) == (2, precision.save())

@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset
 import hpcps.torch as ht
 from hpcps.checkpoint import lock
 from hpcps.checkpoint.config import CheckpointConfig
-from hpcps.checkpoint.directory import Checkpoints
+from hpcps.checkpoint.directory import CheckpointDirectory
 from hpcps.core.config import RunConfig
 from hpcps.errors import ConfigError
 from hpcps.worker.job import Job
@@ -45,7 +45,7 @@ def test_a_scripts_own_step_folders_survive(tmp_path: Path, pattern: str) -> Non
     run = partial(run_ranks, partial(train, after_step=save), num_workers=1, config=config)
     assert [run().results, run().results] == [[False], [True]]
     assert [int((tmp_path / pattern.format(step) / "model.pt").read_text()) for step in range(1, 11)] == [*range(1, 11)]
-    assert len(Checkpoints(tmp_path).newest_first()) == 1
+    assert len(CheckpointDirectory(tmp_path).newest_first()) == 1
 
 
 def test_a_second_live_job_is_refused_and_the_first_is_unharmed(
@@ -60,7 +60,7 @@ def test_a_second_live_job_is_refused_and_the_first_is_unharmed(
                 run(train)
 
     assert run(partial(train, after_step=start_another)).results == [False]
-    assert Checkpoints(tmp_path).newest_first()[0].name == "step-00000010"
+    assert CheckpointDirectory(tmp_path).newest_first()[0].name == "step-00000010"
     assert run(train).results == [True]
 
 

@@ -244,7 +244,7 @@ def test_a_step_that_one_member_dropped_is_an_error_also_when_that_is_told_late(
             optimizer.zero_grad()
         generation, number = client._agreement._committed[1]
         with pytest.raises(DataError, match="cannot make this step at rank 1: rank 9 dropped it after backward"):
-            client._on_news(StepDropped(member=9, generation=generation, number=number))
+            client._on_notification(StepDropped(member=9, generation=generation, number=number))
         client._agreement._dropped = None
 
     run_ranks(worker, num_workers=1)

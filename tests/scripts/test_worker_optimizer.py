@@ -285,7 +285,9 @@ def test_the_servers_take_a_state_that_does_not_fit(monkeypatch: pytest.MonkeyPa
         return found
 
     monkeypatch.setattr(
-        update_site, "spare_memory", lambda _, free, at_peak: 100 if free() < 2e9 and at_peak == lacks_at_peak else None
+        update_site,
+        "available_memory",
+        lambda _, free, at_peak: 100 if free() < 2e9 and at_peak == lacks_at_peak else None,
     )
     outcome = run_ranks(worker, num_workers=2)
     assert [each["on"] for each in outcome.of_event("optimizer")] == ["workers", "servers"][not lacks_at_peak :]
@@ -481,7 +483,7 @@ class RowScaled(torch.optim.SGD):
 
 def test_a_job_that_lacked_memory_resumes_on_the_servers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     script, config = with_optimizer("fused"), RunConfig(checkpoint=CheckpointConfig(dir=str(tmp_path)))
-    monkeypatch.setattr(update_site, "spare_memory", lambda *_, at_peak: 100 if at_peak else None)
+    monkeypatch.setattr(update_site, "available_memory", lambda *_, at_peak: 100 if at_peak else None)
     run_ranks(lambda job: script(job, 2), num_workers=2, config=config)
     outcome = run_ranks(script, num_workers=2, config=config)
     assert (outcome.stepped_weight, outcome.of_event("optimizer")[-1]["on"]) == (0, "servers")

@@ -12,9 +12,9 @@ from typing import Any
 from hpcps.errors import NotBuiltError
 from hpcps.kernels.gpu.arrays import DeviceArray, address_of
 
-__all__ = ["NAME_BYTES", "Communicator", "load_nccl", "new_name"]
+__all__ = ["UNIQUE_ID_BYTES", "Communicator", "load_nccl", "new_unique_id"]
 
-NAME_BYTES = 128
+UNIQUE_ID_BYTES = 128
 """NCCL_UNIQUE_ID_BYTES"""
 
 
@@ -33,7 +33,7 @@ def load_nccl() -> Any:
     return nccl
 
 
-def new_name() -> bytes:
+def new_unique_id() -> bytes:
     """Create an NCCL unique id. One process calls this and sends the id to the others."""
     return bytes(each % 256 for each in load_nccl().get_unique_id())  # signed numbers before CuPy 14
 
@@ -56,7 +56,7 @@ class Communicator:
         try:
             self._communicator = make(size, name, index)
         except TypeError:  # CuPy before 14
-            self._communicator = make(size, struct.unpack(f"{NAME_BYTES}b", name), index)
+            self._communicator = make(size, struct.unpack(f"{UNIQUE_ID_BYTES}b", name), index)
 
     def all_reduce_(self, array: DeviceArray, stream: int) -> None:
         """Queue an in-place sum. All processes must queue theirs in the same order.

@@ -14,7 +14,7 @@ __all__ = [
     "Bytes",
     "Floats",
     "RealArray",
-    "check_apart",
+    "check_no_overlap",
     "check_bytes",
     "check_input",
     "check_real",
@@ -80,7 +80,7 @@ def check_written(array: RealArray, what: str) -> None:
     check_writable(array, what)
 
 
-def check_apart(array: npt.NDArray[Any], what: str, other: npt.NDArray[Any], name: str) -> None:
+def check_no_overlap(array: npt.NDArray[Any], what: str, other: npt.NDArray[Any], name: str) -> None:
     """Require that two arrays do not overlap."""
     if np.may_share_memory(array, other):
         raise ValueError(f"cannot {what}: it shares memory with {name}; pass separate arrays")
@@ -93,4 +93,4 @@ def check_input(array: RealArray, what: str, other: RealArray, name: str) -> Non
         raise TypeError(f"cannot {what}: dtype {array.dtype}, {name} is {other.dtype}; pass arrays of one dtype")
     if array.size != other.size:
         raise ValueError(f"cannot {what}: {array.size} elements, {name} has {other.size}; pass arrays of one size")
-    check_apart(array, what, other, name)
+    check_no_overlap(array, what, other, name)

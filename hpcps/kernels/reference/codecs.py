@@ -13,9 +13,9 @@ from hpcps.kernels.reference.arrays import (
     Bytes,
     Floats,
     RealArray,
-    check_apart,
     check_bytes,
     check_input,
+    check_no_overlap,
     check_real,
     check_writable,
     check_written,
@@ -185,11 +185,11 @@ def _check_encode(codec: int, x: RealArray, out: Bytes, residual: RealArray | No
             f"cannot encode out: {out.size} bytes, need {need} for {x.size} elements with {_NAMES[codec]};"
             " see CodecSpec.wire_bytes"
         )
-    check_apart(out, "encode out", x, "x")
+    check_no_overlap(out, "encode out", x, "x")
     if residual is not None:
         check_input(residual, "encode residual", x, "x")
         check_writable(residual, "encode residual")
-        check_apart(residual, "encode residual", out, "out")
+        check_no_overlap(residual, "encode residual", out, "out")
 
 
 def _check_payload(payload: Bytes, what: str, codec: int, written: RealArray) -> None:
@@ -208,7 +208,7 @@ def _check_decode(codec: int, payload: Bytes, out: RealArray) -> None:
     check_written(out, "decode out")
     _check_dtype(out, "decode out", codec)
     check_bytes(payload, "decode payload")
-    check_apart(payload, "decode payload", out, "out")
+    check_no_overlap(payload, "decode payload", out, "out")
     _check_payload(payload, "decode payload", codec, out)
 
 
@@ -224,7 +224,7 @@ def _check_accumulate(acc: RealArray, payloads: list[Any], codecs: Sequence[int]
         _check_codec(codec, what)
         _check_dtype(acc, "decode_accumulate acc", codec)
         check_bytes(payload, what)
-        check_apart(payload, what, acc, "acc")
+        check_no_overlap(payload, what, acc, "acc")
     for what, codec, payload in zip(names, codecs, payloads, strict=True):
         _check_payload(payload, what, codec, acc)
 

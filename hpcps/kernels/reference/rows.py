@@ -8,7 +8,7 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from hpcps.kernels.reference.arrays import Floats, check_apart, check_typed, check_writable
+from hpcps.kernels.reference.arrays import Floats, check_no_overlap, check_typed, check_writable
 
 __all__ = ["Ids", "RowMemory", "RowTable", "find_ids", "sum_rows", "unique_ids"]
 
@@ -91,7 +91,7 @@ class RowTable:
         self._check_ids(ids, "look_up ids")
         self._check_rows(out, "look_up out", ids, self._dim)
         check_writable(out, "look_up out")
-        check_apart(out, "look_up out", ids, "ids")
+        check_no_overlap(out, "look_up out", ids, "ids")
         rows = out.reshape(-1, self._dim)
         rows[:] = self._initial_values(ids)
         for row, each in zip(rows, ids.tolist(), strict=True):
@@ -151,9 +151,9 @@ class RowTable:
         self._check_rows(state, "read state", ids, self._state_dim)
         check_writable(values, "read values")
         check_writable(state, "read state")
-        check_apart(values, "read values", ids, "ids")
-        check_apart(state, "read state", ids, "ids")
-        check_apart(state, "read state", values, "values")
+        check_no_overlap(values, "read values", ids, "ids")
+        check_no_overlap(state, "read state", ids, "ids")
+        check_no_overlap(state, "read state", values, "values")
         for at, each in enumerate(ids.tolist()):
             if each not in self._rows:
                 raise ValueError(f"cannot read ids[{at}]: row {each} is not stored; pass ids from touched()")
@@ -170,7 +170,7 @@ class RowTable:
         self._rows.update(zip(ids.tolist(), rows, strict=True))
 
     def write(self, ids: Ids, values: Floats, first_state: float) -> None:
-        """Overwrite rows. Stored rows keep their optimizer state; that of new rows is filled with ``first_state``."""
+        """Overwrite rows. Stored rows keep their optimizer state; that of new rows is filled with ``initial_state``."""
         self._check_ids(ids, "write ids")
         self._check_rows(values, "write values", ids, self._dim)
         for each, row in zip(ids.tolist(), values.reshape(-1, self._dim), strict=True):
@@ -267,8 +267,8 @@ def unique_ids(ids: Ids, unique: Ids, places: Ids) -> int:
         )
     for name, array in (("unique", unique), ("places", places)):
         check_writable(array, f"unique_ids {name}")
-        check_apart(array, f"unique_ids {name}", ids, "ids")
-    check_apart(places, "unique_ids places", unique, "unique")
+        check_no_overlap(array, f"unique_ids {name}", ids, "ids")
+    check_no_overlap(places, "unique_ids places", unique, "unique")
     found, places[:] = np.unique(ids, return_inverse=True)
     unique[: found.size] = found
     return found.size
@@ -281,8 +281,8 @@ def find_ids(known: Ids, ids: Ids, places: Ids) -> None:
     if places.size != ids.size:
         raise ValueError(f"cannot find_ids: {places.size} indices for {ids.size} ids; pass one per id")
     check_writable(places, "find_ids places")
-    check_apart(places, "find_ids places", known, "known")
-    check_apart(places, "find_ids places", ids, "ids")
+    check_no_overlap(places, "find_ids places", known, "known")
+    check_no_overlap(places, "find_ids places", ids, "ids")
     found = np.searchsorted(known, ids)
     places[:] = np.where(known.take(found, mode="clip") == ids, found, -1) if known.size else -1
 
@@ -304,8 +304,8 @@ def sum_rows(places: Ids, gradients: Floats, out: Floats, dim: int) -> None:
         at = outside[0]
         raise ValueError(f"cannot sum_rows places[{at}]: row {places[at]}, need 0 to {num_rows - 1}")
     check_writable(out, "sum_rows out")
-    check_apart(out, "sum_rows out", places, "places")
-    check_apart(out, "sum_rows out", gradients, "gradients")
+    check_no_overlap(out, "sum_rows out", places, "places")
+    check_no_overlap(out, "sum_rows out", gradients, "gradients")
     out[:] = 0
     if num_gradients:
         terms = np.repeat(gradients.reshape(-1, dim), places.size // num_gradients, axis=0)

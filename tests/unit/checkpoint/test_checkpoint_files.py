@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hpcps.checkpoint.directory import Checkpoints, read_checkpoint
+from hpcps.checkpoint.directory import CheckpointDirectory, read_checkpoint
 from hpcps.checkpoint.hdf5_file import read_file, write_file
 from hpcps.checkpoint.reader import copy_shard, tensor_mismatches
 from hpcps.core.plan import Piece, Route, Shard, TensorSpec
@@ -23,22 +23,22 @@ ARRAYS = {
 }
 
 
-def written(folder: Path, *numbers: int, keep: int = 3) -> Checkpoints:
-    found = Checkpoints(folder, keep=keep)
+def written(folder: Path, *numbers: int, keep: int = 3) -> CheckpointDirectory:
+    found = CheckpointDirectory(folder, keep=keep)
     for number in numbers:
-        place = found.place(number)
-        found.finish(place, number, [write_file(place / "server-0.h5", ARRAYS)], {"number": number})
+        place = found.create_partial(number)
+        found.commit(place, number, [write_file(place / "server-0.h5", ARRAYS)], {"number": number})
     return found
 
 
 def newest(folder: Path) -> int:
     """Number of the newest sound checkpoint."""
-    for path in Checkpoints(folder).newest_first():
+    for path in CheckpointDirectory(folder).newest_first():
         try:
             checkpoint = read_checkpoint(path)
             for facts in checkpoint.files:
                 read_file(path, facts)
-            return int(checkpoint.about["number"])
+            return int(checkpoint.metadata["number"])
         except StorageError as error:
             assert str(path) in str(error)
     return 0
@@ -83,19 +83,19 @@ def test_a_thousand_damages_are_found_and_the_one_before_is_used(tmp_path: Path)
 
 def test_the_last_ones_are_kept_and_debris_goes(tmp_path: Path) -> None:
     found = written(tmp_path, 10, 20)
-    (found.place(25) / "server-0.h5").write_bytes(b"half")
+    (found.create_partial(25) / "server-0.h5").write_bytes(b"half")
     assert newest(tmp_path) == 20
     written(tmp_path, 30, 40, keep=2)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["step-00000030", "step-00000040"]
 
 
 def test_a_file_that_is_not_there_ends_it(tmp_path: Path) -> None:
-    found = Checkpoints(tmp_path)
-    place = found.place(1)
+    found = CheckpointDirectory(tmp_path)
+    place = found.create_partial(1)
     facts = write_file(place / "server-0.h5", ARRAYS)
     (place / "server-0.h5").unlink()
     with pytest.raises(StorageError, match="use a directory that all servers share"):
-        found.finish(place, 1, [facts], {})
+        found.commit(place, 1, [facts], {})
 
 
 def test_a_shard_is_laid_out_by_its_optimizer_state() -> None:
@@ -107,7 +107,7 @@ def test_a_shard_is_laid_out_by_its_optimizer_state() -> None:
     assert found["marks/exp_avg"].tolist() == [0, 1]
     assert str(found["counts/step"].tolist()) == "[nan, 4.0]"
     assert found["other/0/row"].shape == (1, 4)
-    assert Route(epoch=0, num_servers=1, shards=(shard,)).of_server(0) == (shard,)
+    assert Route(epoch=0, num_servers=1, shards=(shard,)).shards_of(0) == (shard,)
 
 
 def test_what_does_not_fit_is_listed() -> None:

@@ -13,17 +13,17 @@ from hpcps.checkpoint.messages import (
     GatherReplicas,
     LoadCheckpoint,
     LoadResult,
-    Paused,
-    Place,
-    Recover,
-    Saved,
+    ResumeRequest,
+    SaveDecision,
+    SaveResult,
+    WorkerPaused,
 )
 from hpcps.checkpoint.state_machine import CheckpointStateMachine, Phase, SafePoint
 
 WORKERS = (2, 3)
 NEW, OLD = Path("/run/step-20"), Path("/run/step-10")
 PARTIAL = "/run/partial"
-DROP_REPLICAS = do.SendToServers(CommitReplica(place="", index=""))
+DROP_REPLICAS = do.SendToServers(CommitReplica(location="", index=""))
 
 
 def requested(*, num_replicas: int | None = None, time_limit_s: float = 0.0) -> CheckpointStateMachine:
@@ -31,7 +31,7 @@ def requested(*, num_replicas: int | None = None, time_limit_s: float = 0.0) -> 
     machine = CheckpointStateMachine(
         WORKERS, num_servers=2, num_replicas=num_replicas, time_limit_s=time_limit_s, now_s=0.0
     )
-    first, last = (Recover(rank=rank, folder="/run", every_steps=16, every_s=0.0, keep=3) for rank in WORKERS)
+    first, last = (ResumeRequest(rank=rank, directory="/run", every_steps=16, every_s=0.0, keep=3) for rank in WORKERS)
     assert machine.on_resume_request(first) == []
     assert machine.on_resume_request(last) == [do.OpenDirectory("/run", 3)]
     return machine
@@ -61,12 +61,12 @@ def begin(machine: CheckpointStateMachine, number: int, *, final: bool = False) 
 
 
 def written(machine: CheckpointStateMachine, location: str = PARTIAL, **fields: str) -> list[do.Action]:
-    first, last = (FileWritten(server=server, owner=server, place=location, **fields) for server in (1, 0))
+    first, last = (FileWritten(server=server, owner=server, location=location, **fields) for server in (1, 0))
     assert machine.on_file_written(first, now_s=0.0) == []
     return machine.on_file_written(last, now_s=0.0)
 
 
-def to_workers(message: Saved | Place) -> list[do.Action]:
+def to_workers(message: SaveResult | SaveDecision) -> list[do.Action]:
     return [do.SendToWorker(rank, message) for rank in WORKERS]
 
 
@@ -110,8 +110,8 @@ def test_one_checkpoint_at_a_time_and_none_during_a_migration() -> None:
     machine = opened()
     assert machine.on_safe_point(SafePoint({"num_batches": 16}), migrating=True, now_s=0.0) == []
     begin(machine, 17)
-    assert machine.decision == Place(path=PARTIAL)
-    assert (offer(machine, 99), machine.decision) == ([], Place(path=""))
+    assert machine.decision == SaveDecision(path=PARTIAL)
+    assert (offer(machine, 99), machine.decision) == ([], SaveDecision(path=""))
     assert written(machine, "/run/earlier", name="a") == []
     (commit,) = written(machine, name="a")
     assert ([file.server for file in commit.files], machine.phase) == ([0, 1], Phase.COMMITTING)
@@ -124,7 +124,9 @@ def test_a_checkpoint_that_a_worker_misses_is_discarded_and_retried_sooner() -> 
     machine = opened()
     begin(machine, 16)
     assert machine.on_pass_left((1, 0), [3]) == []
-    assert machine.on_pass_left((0, 0), [3]) == [do.SendToServers(Paused(rank=3, place=PARTIAL, skips=True, body=b""))]
+    assert machine.on_pass_left((0, 0), [3]) == [
+        do.SendToServers(WorkerPaused(rank=3, location=PARTIAL, skips=True, body=b""))
+    ]
     assert machine.on_absent([3]) == []
     assert written(machine) == [do.Discard(PARTIAL)]
     assert offer(machine, 17) == []
@@ -143,10 +145,10 @@ def test_a_stop_request_saves_at_the_next_safe_point() -> None:
     machine = opened()
     assert [len(machine.on_stop_request("SIGTERM")) for _ in range(2)] == [1, 0]
     begin(machine, 3)
-    assert machine.decision == Place(path=PARTIAL, ends=True)
+    assert machine.decision == SaveDecision(path=PARTIAL, exits=True)
     written(machine, name="a")
     machine.on_committed("/run/step-3", now_s=0.0)
-    assert machine.on_poll() == to_workers(Saved(place=PARTIAL, path="/run/step-3"))
+    assert machine.on_poll() == to_workers(SaveResult(location=PARTIAL, path="/run/step-3"))
     assert machine.on_poll() == []
 
 
@@ -160,8 +162,14 @@ def test_a_job_stops_without_a_new_checkpoint_if_none_is_needed_or_possible(has_
     actions = offer(machine, 20 + has_trained)
     if has_trained:
         actions = machine.on_allocated("", problem="read-only", now_s=0.0)[1:]
-    result = Saved(place="", path="", problem="read-only") if has_trained else Saved(place="", path=str(NEW))
-    assert (actions, machine.decision, machine.phase) == (to_workers(result), Place(path="", ends=True), Phase.IDLE)
+    result = (
+        SaveResult(location="", path="", problem="read-only") if has_trained else SaveResult(location="", path=str(NEW))
+    )
+    assert (actions, machine.decision, machine.phase) == (
+        to_workers(result),
+        SaveDecision(path="", exits=True),
+        Phase.IDLE,
+    )
 
 
 def test_the_time_limit_leaves_room_for_the_steps_ahead() -> None:
@@ -179,7 +187,7 @@ def test_the_first_worker_between_two_epochs_decides_for_all() -> None:
     first = machine.on_epoch_query(2, 0)
     offer(machine, 17)
     assert (machine.has_decided(0), machine.has_decided(1)) == (True, False)
-    assert first + machine.on_epoch_query(3, 0) == to_workers(Place(path=PARTIAL))
+    assert first + machine.on_epoch_query(3, 0) == to_workers(SaveDecision(path=PARTIAL))
 
 
 def test_the_final_checkpoint_waits_for_all_workers_and_for_the_previous_one() -> None:
@@ -199,7 +207,7 @@ def test_an_in_memory_checkpoint_waits_for_its_replicas_and_yields_to_one_on_dis
     assert offer(machine, 5, now_s=2.0) == [do.Allocate(5, in_memory=True)]
     machine.on_allocated("name", now_s=2.0)
     assert written(machine, "name", name="a") == []
-    (commit,) = machine.on_file_written(FileWritten(server=1, owner=0, place="name", name="a"), now_s=3.0)
+    (commit,) = machine.on_file_written(FileWritten(server=1, owner=0, location="name", name="a"), now_s=3.0)
     assert (commit.in_memory, machine.phase) == (True, Phase.IDLE)
     assert offer(machine, 6, now_s=7.9) == [], "five times its duration has not passed"
     begin(machine, 16)

@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from hpcps.checkpoint import lock
-from hpcps.checkpoint.directory import Checkpoints
-from hpcps.checkpoint.lock import LOCK_NAME, FolderLock
+from hpcps.checkpoint.directory import CheckpointDirectory
+from hpcps.checkpoint.lock import LOCK_NAME, DirectoryLock
 from hpcps.errors import ConfigError
 
 IN_USE = r"in use by another job \(process \d+ on .*\); give each job its own --checkpoint-dir"
@@ -68,9 +68,9 @@ def without_flock(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fcntl, "flock", refuse)
 
 
-def held_by_another_thread(folder: Path) -> FolderLock:
-    made: list[FolderLock] = []
-    thread = threading.Thread(target=lambda: made.append(FolderLock(folder)))
+def held_by_another_thread(folder: Path) -> DirectoryLock:
+    made: list[DirectoryLock] = []
+    thread = threading.Thread(target=lambda: made.append(DirectoryLock(folder)))
     thread.start()
     thread.join()
     made[0].acquire()
@@ -80,11 +80,11 @@ def held_by_another_thread(folder: Path) -> FolderLock:
 def test_a_second_job_is_refused_until_the_first_releases(tmp_path: Path) -> None:
     first = held_by_another_thread(tmp_path)
     with pytest.raises(ConfigError, match=IN_USE):
-        FolderLock(tmp_path).acquire()
+        DirectoryLock(tmp_path).acquire()
     first.confirm()
     first.release()
     assert list(tmp_path.iterdir()) == []
-    second = FolderLock(tmp_path)
+    second = DirectoryLock(tmp_path)
     second.acquire()
     second.confirm()
 
@@ -94,11 +94,11 @@ def test_a_killed_job_is_succeeded_at_once_though_its_forked_child_lives(tmp_pat
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as holder:
         assert holder.stdout.readline() == "locked\n"
         with pytest.raises(ConfigError, match=f"process {holder.pid} on"):
-            FolderLock(tmp_path).acquire()
+            DirectoryLock(tmp_path).acquire()
         holder.kill()
         holder.wait()
         clock.now_s = 0.0
-        successor = FolderLock(tmp_path)
+        successor = DirectoryLock(tmp_path)
         successor.acquire()
         successor.confirm()
         assert clock.now_s == 0.0
@@ -106,7 +106,7 @@ def test_a_killed_job_is_succeeded_at_once_though_its_forked_child_lives(tmp_pat
 
 def test_a_job_that_is_exiting_is_waited_for(tmp_path: Path, clock: Clock) -> None:
     clock.meanwhile = held_by_another_thread(tmp_path).release
-    successor = FolderLock(tmp_path)
+    successor = DirectoryLock(tmp_path)
     successor.acquire()
     successor.confirm()
     assert 0 < clock.now_s < lock.GRACE_S
@@ -117,13 +117,13 @@ def test_a_lease_that_is_renewed_holds_without_file_locks(tmp_path: Path, clock:
     first = held_by_another_thread(tmp_path)
     clock.meanwhile = first.confirm
     with pytest.raises(ConfigError, match=IN_USE):
-        FolderLock(tmp_path).acquire()
+        DirectoryLock(tmp_path).acquire()
     first.confirm()
 
 
 def test_the_holder_renews_its_lease_by_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lock, "RENEW_S", 0.001)
-    FolderLock(tmp_path).acquire()
+    DirectoryLock(tmp_path).acquire()
     renewed, pwrite = threading.Event(), os.pwrite
     monkeypatch.setattr(os, "pwrite", lambda *arguments: (pwrite(*arguments), renewed.set()))
     assert renewed.wait(60)
@@ -134,20 +134,20 @@ def test_the_holder_renews_its_lease_by_itself(tmp_path: Path, monkeypatch: pyte
 def test_an_expired_lease_is_taken_over_and_its_holder_writes_no_more(
     tmp_path: Path, clock: Clock, successor_has_finished: bool
 ) -> None:
-    suspended = Checkpoints(tmp_path)
+    suspended = CheckpointDirectory(tmp_path)
     thread = threading.Thread(target=suspended.lock)
     thread.start()
     thread.join()
-    place = suspended.place(1)
-    successor = FolderLock(tmp_path)
+    place = suspended.create_partial(1)
+    successor = DirectoryLock(tmp_path)
     successor.acquire()
     assert clock.now_s >= lock.EXPIRY_S
     if successor_has_finished:
         successor.release()
     with pytest.raises(OSError, match="another job.* took over the directory"):
-        suspended.finish(place, 1, [], {})
+        suspended.commit(place, 1, [], {})
     with pytest.raises(OSError, match="another job.* took over the directory"):
-        suspended.place(2)
+        suspended.create_partial(2)
     suspended.unlock()
     assert (tmp_path / LOCK_NAME).exists() != successor_has_finished
 
@@ -159,7 +159,7 @@ def test_the_survivors_of_a_job_do_not_wait_for_its_dead_server(
     monkeypatch.setenv("PMIX_NAMESPACE", "this")
     lease = {"token": "t", "host": "elsewhere", "pid": 7, "flock_scope": "another kernel", "mpi_job": mpi_job}
     (tmp_path / LOCK_NAME).write_text(json.dumps(lease))
-    survivor = FolderLock(tmp_path)
+    survivor = DirectoryLock(tmp_path)
     survivor.acquire()
     survivor.confirm()
     assert (clock.now_s > 0) == waits
@@ -168,12 +168,12 @@ def test_the_survivors_of_a_job_do_not_wait_for_its_dead_server(
 @pytest.mark.parametrize("content", [b"", b'{"token": "t', b"[1]", b"\xff\x00"])
 def test_a_torn_lock_file_expires(tmp_path: Path, content: bytes) -> None:
     (tmp_path / LOCK_NAME).write_bytes(content)
-    FolderLock(tmp_path).acquire()
+    DirectoryLock(tmp_path).acquire()
     assert json.loads((tmp_path / LOCK_NAME).read_bytes())["pid"] == os.getpid()
 
 
 def test_a_job_that_was_never_closed_yields_to_the_next_of_its_thread(tmp_path: Path) -> None:
-    abandoned, rerun = FolderLock(tmp_path), FolderLock(tmp_path)
+    abandoned, rerun = DirectoryLock(tmp_path), DirectoryLock(tmp_path)
     abandoned.acquire()
     rerun.acquire()
     rerun.confirm()
@@ -189,4 +189,4 @@ def test_a_folder_that_was_made_anew_is_locked_again(tmp_path: Path) -> None:
     folder.mkdir()
     first.confirm()
     with pytest.raises(ConfigError, match=IN_USE):
-        FolderLock(folder).acquire()
+        DirectoryLock(folder).acquire()

@@ -10,19 +10,19 @@ import numpy as np
 import pytest
 from made_runs import recorded
 
-from hpcps.checkpoint.directory import Checkpoints, find_checkpoints, mark_damaged, read_checkpoint
+from hpcps.checkpoint.directory import CheckpointDirectory, find_checkpoints, mark_damaged, read_checkpoint
 from hpcps.checkpoint.hdf5_file import write_file
 from hpcps.checkpoint.stop_file import StopFile
 from hpcps.cli.main import main
-from hpcps.telemetry.logs import set_aside
+from hpcps.telemetry.logs import archive_previous_run
 
 
 def save(folder: Path, *numbers: int, keep: int = 1) -> list[Path]:
-    checkpoints, paths = Checkpoints(folder, keep=keep), []
+    checkpoints, paths = CheckpointDirectory(folder, keep=keep), []
     for number in numbers:
-        place = checkpoints.place(number)
+        place = checkpoints.create_partial(number)
         facts = write_file(place / "server-0.h5", {"values": np.arange(3.0)})
-        paths.append(checkpoints.finish(place, number, [facts], {"number": number}))
+        paths.append(checkpoints.commit(place, number, [facts], {"number": number}))
     return paths
 
 
@@ -56,9 +56,9 @@ def names(folder: Path) -> list[str]:
 def test_a_users_file_survives_and_displaces_no_checkpoint(tmp_path: Path, name: str) -> None:
     own = put(tmp_path / name)
     paths = save(tmp_path, 10, 20, 30, keep=2)
-    Checkpoints(tmp_path).adopt_replicas()
+    CheckpointDirectory(tmp_path).adopt_replicas()
     assert own.read_text() == '{"format": 4}'
-    assert Checkpoints(tmp_path).newest_first() == [paths[2], paths[1]]
+    assert CheckpointDirectory(tmp_path).newest_first() == [paths[2], paths[1]]
     assert not paths[0].exists()
 
 
@@ -67,7 +67,7 @@ def test_a_checkpoint_takes_another_name_if_its_own_is_taken(tmp_path: Path) -> 
     (path,) = save(tmp_path, 20)
     assert path.name == "step-00000020.hpcps"
     assert find_checkpoints(tmp_path) == [path]
-    assert read_checkpoint(path).about == {"number": 20}
+    assert read_checkpoint(path).metadata == {"number": 20}
     save(tmp_path, 20, 30)
     assert names(tmp_path) == ["step-00000020", "step-00000030"]
 
@@ -86,7 +86,7 @@ def test_links_and_renamed_copies_are_resumed_from_and_never_pruned(tmp_path: Pa
     copy = shutil.copytree(source, folder / "step-9")
     link = folder / source.name
     link.symlink_to(source)
-    assert Checkpoints(folder).newest_first() == [link, copy]
+    assert CheckpointDirectory(folder).newest_first() == [link, copy]
     save(folder, 10, 20, 30)
     mark_damaged(link)
     assert names(folder) == ["step-00000010", "step-00000030", "step-9"]
@@ -101,7 +101,7 @@ def test_only_its_own_files_move_with_a_damaged_checkpoint(tmp_path: Path) -> No
     assert names(path) == ["model.pt"]
     assert taken.read_text() == '{"format": 4}'
     assert names(tmp_path / "step-00000010.hpcps.damaged") == ["index.json", "server-0.h5"]
-    assert Checkpoints(tmp_path).newest_first() == []
+    assert CheckpointDirectory(tmp_path).newest_first() == []
 
 
 def test_an_empty_stop_file_is_consumed(tmp_path: Path) -> None:
@@ -128,7 +128,7 @@ def test_a_folder_named_stop_is_no_request(tmp_path: Path) -> None:
 def test_logs_that_are_set_aside_overwrite_nothing(tmp_path: Path) -> None:
     for text in ("first", "second"):
         put(tmp_path / "rank-000.log", text)
-        set_aside(tmp_path, rank=0, world_size=1)
+        archive_previous_run(tmp_path, rank=0, world_size=1)
     assert sorted(path.read_text() for path in tmp_path.glob("run-*/*")) == ["first", "second"]
 
 

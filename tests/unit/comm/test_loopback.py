@@ -106,14 +106,14 @@ def test_a_server_has_two_frames_of_a_worker_until_it_releases_one(job: Job) -> 
 def test_an_answer_reaches_every_member_of_the_pushers_group(faulty: Job) -> None:
     faulty.hub.groups = [[2, 4], [3]]
     values = np.arange(4.0)
-    handle = faulty.servers[1].answer(4, b"head", values)
+    handle = faulty.servers[1].respond(4, b"head", values)
     faulty.servers[1].wait(lambda: handle.done, "the values")
     values[:] = np.nan
     for worker in (faulty.workers[0], faulty.workers[2]):
         [response] = gather(worker, PullResponse, bool)
         assert (response.head, numbers(response)) == (b"head", [0.0, 1.0, 2.0, 3.0])
         response.release()
-    faulty.servers[1].answer(3, b"alone", values)
+    faulty.servers[1].respond(3, b"alone", values)
     assert [response.head for response in gather(faulty.workers[1], PullResponse, bool)] == [b"alone"]
     assert not faulty.workers[0].num_events
 

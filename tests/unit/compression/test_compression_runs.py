@@ -374,7 +374,7 @@ def test_weights_of_zero_leave_what_is_owed_alone() -> None:
             optimizer.step()
             assert job.loop.client.compression.volume()["push_bytes"] < (9000 if index == 0 else 500)
             residual.append(job.loop.client.compression.take_residual(shards[0]))
-            job.loop.client.compression.owe(shards[0], residual[-1].copy())
+            job.loop.client.compression.set_residual(shards[0], residual[-1].copy())
         return residual
 
     config = RunConfig(compression=CompressionConfig(rules=("*=topk:0.01",)))

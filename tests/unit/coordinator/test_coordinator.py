@@ -19,9 +19,9 @@ from hpcps.protocol.batch_messages import (
     BarrierEnter,
     BarrierLeave,
     BatchAssignment,
+    ControlFlowCheck,
     LoaderOpen,
     StepDropped,
-    Waypoint,
 )
 
 Events = list[tuple[str, dict[str, object]]]
@@ -131,8 +131,8 @@ def test_sync_batches(
 def test_an_order_says_what_the_group_has() -> None:
     made = coordinator((1, 2), num_samples=12, batch=8)
     full, tail = ask(made, 2, 0), ask(made, 2, 1)
-    assert (full.count, full.group_count, full.share_frac) == (4, 8, 1.0)
-    assert (tail.count, tail.group_count, tail.share_frac) == (2, 4, 1.0), "a tail is a full share of what is left"
+    assert (full.count, full.group_count, full.batch_frac) == (4, 8, 1.0)
+    assert (tail.count, tail.group_count, tail.batch_frac) == (2, 4, 1.0), "a tail is a full share of what is left"
     assert (full.generation, full.groups) == (0, []), "all know that they begin as one group"
 
 
@@ -185,7 +185,7 @@ def test_every_worker_has_a_part_in_every_batch_whoever_is_first() -> None:
         if not order.end:
             parts[rank].append((order.start, order.count))
             first = next_index[rank] == 1
-            assert (order.share_frac, order.generation) == (0.5, 1)
+            assert (order.batch_frac, order.generation) == (0.5, 1)
             assert order.groups == ([[1], [2]] if first else []), "a worker is told of its grouping once"
     assert parts == {1: [(0, 4), (8, 4), (16, 2)], 2: [(4, 4), (12, 4), (18, 2)]}
 
@@ -193,8 +193,8 @@ def test_every_worker_has_a_part_in_every_batch_whoever_is_first() -> None:
 def test_a_group_without_samples_in_a_tail_has_no_part_of_the_update() -> None:
     made = coordinator((1, 2), num_samples=9, batch=8, mode="async")
     orders = {rank: [ask(made, rank, index) for index in range(3)] for rank in (1, 2)}
-    assert [(order.count, order.share_frac) for order in orders[1]] == [(4, 0.5), (1, 1.0), (0, 0.0)]
-    assert [(order.count, order.share_frac) for order in orders[2]] == [(4, 0.5), (0, 0.0), (0, 0.0)]
+    assert [(order.count, order.batch_frac) for order in orders[1]] == [(4, 0.5), (1, 1.0), (0, 0.0)]
+    assert [(order.count, order.batch_frac) for order in orders[2]] == [(4, 0.5), (0, 0.0), (0, 0.0)]
     assert [order.end for order in orders[2]] == [False, False, True]
 
 
@@ -229,11 +229,11 @@ def test_all_may_leave_a_loop_at_the_same_batch() -> None:
 def test_whoever_takes_another_way_than_the_others_is_named() -> None:
     made = coordinator((1, 2))
     for rank in (1, 2):
-        made.on_waypoint(Waypoint(rank=rank, index=0, what="trains in epoch 1 of loader 0"))
-    made.on_waypoint(Waypoint(rank=2, index=1, what="ends the job"))
+        made.on_control_flow(ControlFlowCheck(rank=rank, index=0, operation="trains in epoch 1 of loader 0"))
+    made.on_control_flow(ControlFlowCheck(rank=2, index=1, operation="ends the job"))
     message = "cannot continue at rank 1: it trains in epoch 2 of loader 0, while rank 2 ends the job; .* job.any"
     with pytest.raises(DataError, match=message):
-        made.on_waypoint(Waypoint(rank=1, index=1, what="trains in epoch 2 of loader 0"))
+        made.on_control_flow(ControlFlowCheck(rank=1, index=1, operation="trains in epoch 2 of loader 0"))
 
 
 def test_hybrid_with_prior_speeds_begins_with_groups() -> None:
@@ -246,7 +246,7 @@ def test_hybrid_with_prior_speeds_begins_with_groups() -> None:
         1: (6, 1),
         4: (7, 1),
     }
-    assert [orders[rank].share_frac for rank in (1, 2)] == [0.25, 0.75]
+    assert [orders[rank].batch_frac for rank in (1, 2)] == [0.25, 0.75]
 
 
 def test_hybrid_without_balancing_is_grouped_by_rank() -> None:
@@ -394,7 +394,7 @@ def test_resuming_within_an_epoch_needs_the_same_data() -> None:
     position = {"num_batches": 4, "num_samples": 0, "first_loader": 0, "loaders": [[1, 8, 20, 0]]}
     made = coordinator((1, 2))
     made.resume_from(position)
-    assert (made.num_made, made.progress.num_samples) == (4, 28)
+    assert (made.num_batches, made.progress.num_samples) == (4, 28)
     with pytest.raises(DataError, match="it has 21 samples, had 20"):
         coordinator((1, 2), num_samples=21).resume_from(position)
 

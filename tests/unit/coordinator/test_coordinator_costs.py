@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from ranks import as_read
 
-from hpcps.coordinator.costs import Costs, KnownTerms
+from hpcps.coordinator.costs import Costs, CostTermsCache
 from hpcps.coordinator.speeds import Speeds
 from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import RunConfig
@@ -148,7 +148,7 @@ def test_an_order_names_the_group_and_its_speeds() -> None:
     made = Coordinator(config, (1, 2), Policies.of(config), report=lambda event: None)
     for rank in (1, 2):
         made.on_loader(opened(rank, costs="abc"))
-    known = {rank: KnownTerms() for rank in (1, 2)}
+    known = {rank: CostTermsCache() for rank in (1, 2)}
     for index in range(3):
         one, two = orders(made, (1, 2), index)
         assert bool(one.fixed_s) is bool(two.fixed_s) is (index == 0), "told once"
@@ -203,7 +203,7 @@ def test_members_see_different_sizes_while_speeds_are_unknown() -> None:
 def test_work_is_taken_as_reported_where_costs_are_given() -> None:
     made = costs_of(1, 2)
     made.on_loader(opened(1, costs="given"), "given")
-    steps, renewed = made.take(request(1, timed=(2.5, 0.5, 0.0, 0.1)))
+    steps, renewed = made.record(request(1, timed=(2.5, 0.5, 0.0, 0.1)))
     assert [(step.work, step.seconds) for step in steps] == [(2.5, 0.5)]
     assert not renewed
 
@@ -211,9 +211,9 @@ def test_work_is_taken_as_reported_where_costs_are_given() -> None:
 def test_steps_before_a_worker_opened_its_loader_and_on_other_data_count_as_reported() -> None:
     made = costs_of(1)
     made.on_loader(opened(1, costs="abc", num_features=3), "abc")
-    steps, _ = made.take(request(1, timed=(4.0, 0.5)))
+    steps, _ = made.record(request(1, timed=(4.0, 0.5)))
     assert [step.work for step in steps] == [4.0]
-    steps, _ = made.take(request(1, timed=(4.0, 0.5, 3.0, 0.2, 0.0, 0.1), features=(0, 0, 0, 2, 5, 9, 0, 0, 0)))
+    steps, _ = made.record(request(1, timed=(4.0, 0.5, 3.0, 0.2, 0.0, 0.1), features=(0, 0, 0, 2, 5, 9, 0, 0, 0)))
     assert [step.work for step in steps] == [4.0, 2.0], "the second by its features: two samples"
     assert [len(rows) for rows in made.steps().values()] == [0], "the first two steps are not timed"
 
@@ -222,7 +222,7 @@ def test_sums_that_do_not_fit_the_steps_are_refused() -> None:
     made = costs_of(7)
     made.on_loader(opened(7, costs="abc", num_features=3), "abc")
     with pytest.raises(ProtocolError, match="from rank 7: got 4 feature sums for 1 steps, need 3 per step"):
-        made.take(request(7, timed=(1.0, 1.0), features=(1.0, 2.0, 3.0, 4.0)))
+        made.record(request(7, timed=(1.0, 1.0), features=(1.0, 2.0, 3.0, 4.0)))
 
 
 def feed(made: Costs, lengths: np.ndarray, *, power: int, speeds: tuple[float, ...], num_steps: int) -> list[int]:
@@ -235,7 +235,7 @@ def feed(made: Costs, lengths: np.ndarray, *, power: int, speeds: tuple[float, .
             chosen = rng.integers(0, len(lengths), 6 + 4 * ((step + rank) % 2))
             sums = tuple(table[chosen].sum(axis=0).tolist())
             seconds = sums[power] / speed * (1 + 0.01 * rng.normal())
-            steps, new = made.take(request(rank, timed=(1.0, seconds), features=sums))
+            steps, new = made.record(request(rank, timed=(1.0, seconds), features=sums))
             assert len(steps) == 1
             if new:
                 renewed.append(step)
@@ -281,7 +281,7 @@ def test_too_few_steps_of_one_worker_teach_nothing() -> None:
     rng = np.random.default_rng(1)
     for _ in range(100):
         length = float(rng.lognormal())
-        _, renewed = made.take(request(1, timed=(1.0, length), features=(1.0, length, length**2)))
+        _, renewed = made.record(request(1, timed=(1.0, length), features=(1.0, length, length**2)))
         assert not renewed
 
 
@@ -290,7 +290,7 @@ def test_samples_that_should_cost_nothing_are_some_work() -> None:
     made.on_loader(opened(1, costs="abc", num_features=3), "abc")
     feed(made, np.random.default_rng(1).lognormal(0, 0.8, 2000), power=1, speeds=(1.0,), num_steps=60)
     assert made.weights[0] < 0.05
-    steps, _ = made.take(request(1, timed=(1.0, 1.0), features=(1e-9, 0.0, 0.0)))
+    steps, _ = made.record(request(1, timed=(1.0, 1.0), features=(1e-9, 0.0, 0.0)))
     assert steps[0].work == pytest.approx(1e-3)
 
 
@@ -302,7 +302,7 @@ def test_lines_are_fitted_anew_when_the_unit_of_work_is_another() -> None:
     for rank in (1, 2):
         steps = [TimedStep(work=8.0 + index % 3, seconds=0.01 * rank * work[rank][index]) for index in range(40)]
         for step in steps:
-            speeds.take(rank, [step])
+            speeds.record(rank, [step])
     assert max(fit.error_frac for fit in speeds.fits) > 0.04
     others = {rank: [TimedStep(work=each, seconds=0.01 * rank * each) for each in work[rank][1:]] for rank in work}
     speeds.restart_units(others)
@@ -333,7 +333,7 @@ def test_a_job_learns_costs_and_shares_out_by_speed() -> None:
         made.on_loader(opened(rank, costs="abc", num_features=3))
     reports: dict[int, tuple[tuple[float, ...], tuple[float, ...]]] = {1: ((), ()), 2: ((), ())}
     order = None
-    known = {1: KnownTerms(), 2: KnownTerms()}
+    known = {1: CostTermsCache(), 2: CostTermsCache()}
     ends, told = [], []
     for index in range(120):
         work = []
@@ -367,16 +367,16 @@ def test_terms_are_told_once_and_a_worker_keeps_them() -> None:
         start=0,
         count=3,
         group_count=6,
-        share_frac=1.0,
+        batch_frac=1.0,
         generation=0,
         groups=[],
     )
     terms = costs_of(1, 2).terms("abc", (4, 4), fits=FITS, caps=(5, 5))
     assert terms is not None
-    whole = terms.told(order, start=6, member=1, again=False)
-    short = terms.told(order, start=6, member=1, again=True)
+    whole = terms.attach(order, start=6, member=1, again=False)
+    short = terms.attach(order, start=6, member=1, again=True)
     assert (short.start, short.member, short.fixed_s, short.unit_s, short.caps) == (6, 1, [], [], [])
-    known = KnownTerms()
+    known = CostTermsCache()
     assert known.fill(short) == short, "never told"
     assert known.fill(whole) == whole
     assert known.fill(short) == whole

@@ -58,11 +58,11 @@ def test_moves_go_to_the_giver_and_changes_to_the_workers() -> None:
     bench = Bench()
     bench.open()
     coordination = bench.coordination
-    assert coordination.at_rest
+    assert coordination.is_quiescent
     coordination.on_message(DrainTo(rank=3, servers=[2]))
     own = coordination.take_own_moves()
     assert [move.key for move in own] == [0, 1], "two at once, both of this server"
-    assert (coordination.take_own_moves(), bench.take(), coordination.at_rest) == ([], [], False)
+    assert (coordination.take_own_moves(), bench.take(), coordination.is_quiescent) == ([], [], False)
     coordination.on_message(moved(own[0]))
     sent = bench.take()
     assert [(rank, type(message)) for rank, message in sent] == [(3, RouteChange), (4, RouteChange), (1, Move)]
@@ -71,9 +71,9 @@ def test_moves_go_to_the_giver_and_changes_to_the_workers() -> None:
     assert isinstance(last, Move)
     assert (last.key, last.target) == (2, 2)
     coordination.on_message(moved(own[1]))
-    assert not coordination.at_rest
+    assert not coordination.is_quiescent
     coordination.on_message(moved(last))
-    assert coordination.at_rest
+    assert coordination.is_quiescent
 
 
 def test_no_move_begins_once_a_worker_is_done() -> None:
@@ -86,12 +86,12 @@ def test_no_move_begins_once_a_worker_is_done() -> None:
     coordination.on_done(Done(rank=4))
     for move in moves:
         coordination.on_message(moved(move))
-    assert coordination.at_rest, "the third shard stays"
+    assert coordination.is_quiescent, "the third shard stays"
     assert coordination.take_own_moves() == []
     assert {rank for rank, _ in bench.take()} == {3}, "who is done needs no route"
     coordination.on_message(DrainTo(rank=3, servers=[0]))
     assert bench.take() == []
-    assert coordination.at_rest
+    assert coordination.is_quiescent
 
 
 def test_news_of_a_route_that_there_is_not_are_refused() -> None:

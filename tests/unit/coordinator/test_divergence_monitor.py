@@ -7,7 +7,7 @@ import math
 import pytest
 from ranks import as_read
 
-from hpcps.coordinator.divergence_monitor import CHECK_STEPS, DivergenceMonitor, is_together, ssp_bound
+from hpcps.coordinator.divergence_monitor import CHECK_STEPS, DivergenceMonitor, is_single_group, ssp_bound
 from hpcps.core.config import RunConfig
 from hpcps.core.events import Event, GuardEvent, StaleEvent
 from hpcps.core.plan import Shard
@@ -18,8 +18,8 @@ from hpcps.policy.window import WindowPolicy
 from hpcps.protocol.batch_messages import AssignmentRequest
 from hpcps.protocol.control import ServerLoad
 from hpcps.protocol.messages import Kind, PushHeader
-from hpcps.server.actions import Accumulate, Action, Close, Refuse
-from hpcps.server.arrivals import GroupCounts, Paces
+from hpcps.server.actions import Accumulate, Action, Close, Reject
+from hpcps.server.arrivals import GroupCounts, StepTimes
 from hpcps.server.state_machine import ServerProtocol
 
 FIXED = WindowConfig(quorum_frac=0.5, deadline="fixed", fixed_s=1.0)
@@ -203,7 +203,7 @@ def test_counts_tell_what_became_of_each_groups_pushes() -> None:
             server.push(1, 1, 2.0 * clock + 1.1, base=1)
         elif clock % 3 == 0:
             actions = server.push(1, clock // 3 + 1, 2.0 * clock + 1.1, base=clock - 3)
-            dropped += [action.dropped_in_a_row for action in actions if isinstance(action, Refuse)]
+            dropped += [action.dropped_in_a_row for action in actions if isinstance(action, Reject)]
     assert dropped == [1, 2, 3, 4]
     assert server.protocol.counts == {
         (0, 0): GroupCounts(used=12),
@@ -227,7 +227,7 @@ def test_other_groups_have_other_paces_and_counts() -> None:
 
 
 def test_the_pace_of_groups() -> None:
-    paces = Paces()
+    paces = StepTimes()
     assert paces.of([0, 1]) == (0.0, 0.0)
     for clock in range(4):
         paces.came(0, now_s=float(clock))
@@ -430,4 +430,4 @@ def test_what_a_level_asks_of_the_coordinator() -> None:
     assert [ssp_bound(0, level) for level in range(4)] == [0, 0, 2, 2]
     assert [ssp_bound(1, level) for level in range(4)] == [1, 1, 1, 1]
     assert [ssp_bound(8, level) for level in range(4)] == [8, 8, 2, 2]
-    assert [is_together(level) for level in range(4)] == [False, False, False, True]
+    assert [is_single_group(level) for level in range(4)] == [False, False, False, True]

@@ -103,7 +103,7 @@ def follow(levels: Callable[[int], int], monkeypatch: pytest.MonkeyPatch) -> Non
 
     def decide(rail: DivergencePolicy, facts: DivergenceFacts, memory: DivergenceState) -> DivergenceDecision:
         level = levels(facts.step)
-        return DivergenceDecision(level=level, memory=DivergenceState(level=level), reason="told to")
+        return DivergenceDecision(level=level, state=DivergenceState(level=level), reason="told to")
 
     monkeypatch.setattr(DivergencePolicy, "decide", decide)
 

@@ -12,10 +12,10 @@ from hpcps.errors import ProtocolError
 def test_links_are_told_when_they_are_others() -> None:
     events: list[tuple[str, dict[str, object]]] = []
     links = Links(report=lambda event: events.append(as_read(event)))
-    links.take(3, [])
-    links.take(3, [0.0, 0.0, 0.0, 0.0])
+    links.record(3, [])
+    links.record(3, [0.0, 0.0, 0.0, 0.0])
     assert events == [], "nothing is known"
-    links.take(3, [0.001, 1e9, 0.0, 0.0, 0.002, 1e8, 0.003, 2e8])
+    links.record(3, [0.001, 1e9, 0.0, 0.0, 0.002, 1e8, 0.003, 2e8])
     assert events == [
         (
             "links",
@@ -28,15 +28,15 @@ def test_links_are_told_when_they_are_others() -> None:
             },
         )
     ]
-    links.take(3, [0.005, 0.8e9, 0.0, 0.0, 0.002, 1.3e8, 0.003, 2e8])
-    links.take(3, [0.001, 0.0, 0.0, 0.0, 0.002, 0.0, 0.003, 0.0])
+    links.record(3, [0.005, 0.8e9, 0.0, 0.0, 0.002, 1.3e8, 0.003, 2e8])
+    links.record(3, [0.001, 0.0, 0.0, 0.0, 0.002, 0.0, 0.003, 0.0])
     assert len(events) == 1, "no rate is half as large again, or unknown"
-    links.take(3, [])
-    links.take(3, [0.001, 0.6e9, 0.0, 0.0, 0.002, 1e8, 0.003, 2e8])
-    links.take(4, [0.001, 1e9, 0.0, 0.0])
+    links.record(3, [])
+    links.record(3, [0.001, 0.6e9, 0.0, 0.0, 0.002, 1e8, 0.003, 2e8])
+    links.record(4, [0.001, 1e9, 0.0, 0.0])
     assert [fields["worker"] for _, fields in events] == [3, 3, 4]
 
 
 def test_four_numbers_a_server() -> None:
     with pytest.raises(ProtocolError, match="link measurements of rank 3: got 5 values, need 4 per server"):
-        Links(report=lambda event: None).take(3, [0.0] * 5)
+        Links(report=lambda event: None).record(3, [0.0] * 5)

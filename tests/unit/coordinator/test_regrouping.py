@@ -19,8 +19,14 @@ from hpcps.errors import DataError
 from hpcps.policy.config import CapacityConfig, GroupingConfig, PartitionConfig, StalenessConfig
 from hpcps.policy.grouping import GroupingDecision
 from hpcps.policy.policies import Policies
-from hpcps.policy.regroup import STAND_STEPS, Regroup, RegroupFacts
-from hpcps.protocol.batch_messages import AskMove, AssignmentRequest, BarrierEnter, BatchAssignment, LoaderOpen
+from hpcps.policy.regroup import CONFIRM_STEPS, Regroup, RegroupFacts
+from hpcps.protocol.batch_messages import (
+    AssignmentRequest,
+    BarrierEnter,
+    BatchAssignment,
+    LoaderOpen,
+    RowMigrationRequest,
+)
 
 Events = list[tuple[str, dict[str, object]]]
 
@@ -102,7 +108,7 @@ def request(
         weights=[],
         staleness=0,
         done=done,
-        held=held,
+        num_prefetched=held,
         leaves=leaves,
         batches_per_step=batches_per_step,
     )
@@ -173,14 +179,14 @@ def test_wrong_priors_are_put_right() -> None:
         [[1, 2, 3, 4], [5, 6, 7, 8]],
         [[1, 2], [3, 4], [5, 6], [7, 8]],
     ]
-    assert found[1][0] <= 50 + STAND_STEPS + 5, "one hold after the start"
+    assert found[1][0] <= 50 + CONFIRM_STEPS + 5, "one hold after the start"
 
 
 def test_a_worker_that_changes_class_is_moved_soon() -> None:
     units = {1: 0.001, 2: 0.001, 3: 0.001, 4: 0.002, 5: 0.002}
     _, found = simulate(units, {200: {1: 0.002}}, num_steps=300)
     assert [groups for _, groups in found] == [[[1, 2, 3], [4, 5]], [[2, 3], [1, 4, 5]]]
-    assert 180 < found[1][0] <= 200 + 20 + STAND_STEPS + 5
+    assert 180 < found[1][0] <= 200 + 20 + CONFIRM_STEPS + 5
 
 
 def test_steady_workers_stay_in_their_groups() -> None:
@@ -229,8 +235,8 @@ def test_the_same_groups_begin_anew_for_rows_that_move() -> None:
     made = coordinator(2, mode="sync", events=events)
     for rank in (1, 2):
         made.on_request(request(rank, 0))
-    made.on_ask_move(AskMove(rank=1, generation=7, reason="of other groups"))
-    made.on_ask_move(AskMove(rank=1, generation=0, reason="one server is slow"))
+    made.on_row_migration(RowMigrationRequest(rank=1, generation=7, reason="of other groups"))
+    made.on_row_migration(RowMigrationRequest(rank=1, generation=0, reason="one server is slow"))
     orders = [reply for rank in (1, 2) for _, reply in made.on_request(request(rank, 1, done=1))]
     assert [
         (order.index, order.generation, order.groups) for order in orders if isinstance(order, BatchAssignment)
@@ -330,7 +336,7 @@ def test_groups_stay_in_an_epoch_that_somebody_left() -> None:
     story = Story(mode="async")
     story.begin()
     assert story.ask(1, 1, done=1, leaves=True).end
-    story.made.set_together(True)
+    story.made.set_single_group(True)
     assert [story.ask(rank, 1).generation for rank in (2, 3, 4)] == [1, 1, 1]
     assert story.ask(1, 0, epoch=1).generation == 1, "the others would sum with it"
     for rank in (2, 3, 4):
@@ -346,7 +352,7 @@ def test_a_look_at_the_first_batch_leaves_no_trace() -> None:
     assert [order.end for order in looked] == [False, False, True]
     assert story.ask(1, 3, loader=1, leaves=True).end
     story.begin()
-    story.made.set_together(True)
+    story.made.set_single_group(True)
     assert story.ask(1, 1).generation == 2
     again = story.ask(2, 0, loader=1)
     assert (again.start, again.generation) == (4, 2), "made anew, for the groups of now"
@@ -358,7 +364,7 @@ def test_who_leaves_before_a_new_grouping_still_joins_it() -> None:
     story = Story(mode="async")
     for rank in range(1, 5):
         story.ask(rank, 0)
-    story.made.set_together(True)
+    story.made.set_single_group(True)
     assert story.ask(2, 1).generation == 2
     end = story.ask(1, 1, done=1, leaves=True)
     assert (end.end, end.generation, end.groups) == (True, 2, [[1, 2, 3, 4]])
@@ -424,14 +430,14 @@ def test_one_group_on_demand_and_back(mode: str) -> None:
     for rank in range(1, 5):
         story.ask(rank, 0)
     before = story.groups
-    story.made.set_together(True)
+    story.made.set_single_group(True)
     for rank in range(1, 5):
         story.ask(rank, 1)
     assert story.groups == [(1, 2, 3, 4)]
     story.made._regrouping.on_speeds()
     story.ask(1, 2)
     assert story.groups == [(1, 2, 3, 4)], "speeds do not matter now"
-    story.made.set_together(False)
+    story.made.set_single_group(False)
     for rank in range(1, 5):
         for index in range(3 if rank == 1 else 2, 4):
             story.ask(rank, index)

@@ -291,7 +291,7 @@ def order(generation: int, *, groups: Sequence[Sequence[int]] = ((1,),)) -> Batc
         start=0,
         count=1,
         group_count=1,
-        share_frac=1.0,
+        batch_frac=1.0,
         generation=generation,
         groups=[list(group) for group in groups],
     )
@@ -358,7 +358,7 @@ def test_one_group_whenever_the_guard_asks_for_it(script: Script, monkeypatch: p
 
         def consider(self, facts: Callable[[], regrouping.Facts], *, measured: bool, index: int) -> bool:
             if self._is_formed and min(self._given.values()) >= 10:
-                self.want_together(len(self.grouping.groups) > 1)
+                self.request_single_group(len(self.grouping.groups) > 1)
             return super().consider(facts, measured=measured, index=index)
 
     monkeypatch.setattr("hpcps.coordinator.state_machine.Regrouping", Asking)

@@ -55,7 +55,7 @@ class Cluster:
         )
 
     def load(self, server: int, byte_ns: float, /, **fields: Any) -> list[tuple[int, Move]]:
-        keys = [shard.key for shard in self.router.route.of_server(server)]
+        keys = [shard.key for shard in self.router.route.shards_of(server)]
         raw_bytes = len(keys) * SHARD_BYTES * STEPS
         load = ServerLoad(
             server=server,
@@ -80,7 +80,7 @@ class Cluster:
         """All servers that hold shards report."""
         messages = []
         for server, rate in enumerate(byte_ns):
-            if self.router.route.of_server(server):
+            if self.router.route.shards_of(server):
                 messages += self.load(server, rate)
         return messages
 
@@ -96,11 +96,11 @@ class Cluster:
             _, move = waiting.pop(0)
             waiting += self.finish(move)[1]
             count += 1
-        assert self.router.at_rest
+        assert self.router.is_idle
         return count
 
     def counts(self) -> list[int]:
-        return [len(self.router.route.of_server(server)) for server in range(self.router.route.num_servers)]
+        return [len(self.router.route.shards_of(server)) for server in range(self.router.route.num_servers)]
 
 
 def test_a_slow_server_is_relieved_step_by_step() -> None:
@@ -110,7 +110,7 @@ def test_a_slow_server_is_relieved_step_by_step() -> None:
     assert cluster.load(0, 1) == []  # not all have reported
     messages = cluster.load(1, 4)
     assert messages == [(1, Move(key=1, epoch=1, target=0)), (1, Move(key=3, epoch=2, target=0))]
-    assert not cluster.router.at_rest
+    assert not cluster.router.is_idle
     assert cluster.router.route.shards[1].server == 1  # until it has arrived
     # the second is there first
     change, further = cluster.finish(messages[1][1])
@@ -120,7 +120,7 @@ def test_a_slow_server_is_relieved_step_by_step() -> None:
     assert (shard.server, shard.epoch, cluster.router.route.epoch) == (0, 2, 2)
     change, further = cluster.finish(messages[0][1])
     assert change == [RouteChange(epoch=1, keys=[1], servers=[0])]
-    assert further == [] and not cluster.router.at_rest
+    assert further == [] and not cluster.router.is_idle
     assert cluster.finish_all([(1, Move(key=7, epoch=3, target=0))]) == 1
     assert (cluster.counts(), cluster.router.route.epoch) == ([7, 1], 3)
     (route_event, route_fields), *moved = cluster.events
@@ -263,7 +263,7 @@ def test_what_came_within_an_interval_is_not_taken_for_rare() -> None:
     cluster = Cluster(make_route(2, 8))
     cluster.look(1, 4)
     cluster.finish_all(cluster.look(1, 4))
-    partial = [STEPS if shard.epoch == 0 else 3 for shard in cluster.router.route.of_server(0)]
+    partial = [STEPS if shard.epoch == 0 else 3 for shard in cluster.router.route.shards_of(0)]
     cluster.load(0, 1, pushes=partial)
     assert all(state.pushes_per_step == 1.0 for state in cluster.router._facts().shards)
     cluster.load(0, 1, pushes=[STEPS // 2, *[STEPS] * 6])

@@ -39,7 +39,7 @@ def step(work: float, *, fixed_s: float = 0.0, unit_s: float = 0.001, factor: fl
 def warm_up(known: Speeds, rank: int = 1, *, unit_s: float = 0.001, fixed_s: float = 0.0) -> None:
     """Two sizes in turns, as in a warm-up."""
     for index in range(FIRST):
-        known.take(rank, [step((24, 40)[index % 2], unit_s=unit_s, fixed_s=fixed_s)])
+        known.record(rank, [step((24, 40)[index % 2], unit_s=unit_s, fixed_s=fixed_s)])
 
 
 def changes(events: Events) -> list[dict[str, object]]:
@@ -48,18 +48,18 @@ def changes(events: Events) -> list[dict[str, object]]:
 
 def test_a_line_comes_with_the_last_step_of_the_warm_up() -> None:
     known = speeds()
-    responses = [known.take(1, [step((24, 40)[index % 2], fixed_s=0.01)]) for index in range(FIRST)]
+    responses = [known.record(1, [step((24, 40)[index % 2], fixed_s=0.01)]) for index in range(FIRST)]
     assert responses == [False] * (FIRST - 1) + [True]
     [fit] = known.fits
     assert (fit.fixed_s, fit.per_sample_s) == pytest.approx((0.01, 0.001))
     assert known.measured
-    assert not known.take(1, [])
+    assert not known.record(1, [])
 
 
 def test_a_steady_worker_is_worth_no_partition_but_at_refits() -> None:
     known, rng = speeds(), random.Random(2)
     warm_up(known)
-    looks = [index for index in range(400) if known.take(1, [step(32, factor=math.exp(0.02 * rng.gauss(0, 1)))])]
+    looks = [index for index in range(400) if known.record(1, [step(32, factor=math.exp(0.02 * rng.gauss(0, 1)))])]
     assert looks == [19, 59, 139, 239, 339], "after 20 steps, 40 more, 80 more, then every 100"
 
 
@@ -67,7 +67,7 @@ def test_a_slow_down_is_found_and_told_with_its_reason() -> None:
     events: Events = []
     known = speeds(events=events)
     warm_up(known)
-    responses = [known.take(1, [step(32, factor=factor)]) for factor in [1.0] * 5 + [2.0] * 3]
+    responses = [known.record(1, [step(32, factor=factor)]) for factor in [1.0] * 5 + [2.0] * 3]
     assert responses == [False] * 7 + [True]
     [change] = changes(events)
     assert (change["worker"], change["steps"]) == (1, 3)
@@ -80,7 +80,7 @@ def test_a_small_jump_changes_the_curve_but_is_no_event() -> None:
     events: Events = []
     known = speeds(events=events)
     warm_up(known)
-    assert [known.take(1, [step(32, factor=1.1)]) for _ in range(3)] == [False, False, True]
+    assert [known.record(1, [step(32, factor=1.1)]) for _ in range(3)] == [False, False, True]
     assert changes(events) == []
     assert known.fits[0].per_sample_s == pytest.approx(0.0011)
 
@@ -93,7 +93,7 @@ def test_after_a_change_the_line_is_fitted_anew_from_steps_since() -> None:
     looks = []
     for index in range(32):
         size = 40 if index < 8 else 20
-        looks.append(known.take(1, [step(size, fixed_s=0.02, unit_s=0.003)]))
+        looks.append(known.record(1, [step(size, fixed_s=0.02, unit_s=0.003)]))
         if index == 8:
             assert known.fits[0].seconds(20) == pytest.approx(0.08 * 7 / 6), "the old shape"
         elif index > 10:
@@ -108,7 +108,7 @@ def test_a_slow_drift_is_followed() -> None:
     warm_up(known)
     off = []
     for index in range(1000):
-        known.take(1, [step(32, factor=1.001**index * math.exp(0.05 * rng.gauss(0, 1)))])
+        known.record(1, [step(32, factor=1.001**index * math.exp(0.05 * rng.gauss(0, 1)))])
         off.append(abs(math.log(known.fits[0].seconds(32) / (0.032 * 1.001**index))))
     assert max(off) < 0.1
     assert sum(off) / len(off) < 0.04
@@ -119,7 +119,7 @@ def test_without_following_the_first_line_stays() -> None:
     known = speeds(config=CapacityConfig(follow=False), events=events)
     warm_up(known)
     first = known.fits
-    assert not any(known.take(1, [step(32, factor=3.0)], link_s=[0.5]) for _ in range(300))
+    assert not any(known.record(1, [step(32, factor=3.0)], link_s=[0.5]) for _ in range(300))
     assert (known.fits, changes(events)) == (first, [])
     assert known.link_s == {1: 0.5}, "other facts are taken in"
 
@@ -129,9 +129,9 @@ def test_a_line_that_misses_far_from_the_warm_up_is_put_right_without_an_event()
     events: Events = []
     known = speeds(events=events)
     for index in range(FIRST):
-        known.take(1, [TimedStep(work=(24, 40)[index % 2], seconds=0.032)])
+        known.record(1, [TimedStep(work=(24, 40)[index % 2], seconds=0.032)])
     for _ in range(3):
-        known.take(1, [TimedStep(work=96, seconds=0.075)])
+        known.record(1, [TimedStep(work=96, seconds=0.075)])
     assert changes(events) == []
     [fit] = known.fits
     assert (fit.seconds(96), fit.seconds(40)) == pytest.approx((0.075, 0.032), rel=0.01)
@@ -145,15 +145,15 @@ def test_where_the_line_held_before_a_jump_is_a_change_though_sizes_changed_with
     warm_up(known)
     for size in (32, 96, 32, 96):
         for _ in range(12):
-            known.take(1, [step(size)])
+            known.record(1, [step(size)])
     assert (len(changes(events)), known.fits[0].seconds(96)) == (0, pytest.approx(0.096))
     for _ in range(3):
-        known.take(1, [TimedStep(work=32, seconds=0.096)])
+        known.record(1, [TimedStep(work=32, seconds=0.096)])
     assert len(changes(events)) == 1
     assert known.fits[0].seconds(32) == pytest.approx(0.096)
     assert known.fits[0].seconds(96) == pytest.approx(3 * 0.096), "scaled"
     for _ in range(5):
-        known.take(1, [TimedStep(work=96, seconds=0.096)])
+        known.record(1, [TimedStep(work=96, seconds=0.096)])
     assert len(changes(events)) == 1
     assert known.fits[0].seconds(96) == pytest.approx(0.096, rel=0.02)
     assert known.fits[0].seconds(32) == pytest.approx(0.096, rel=0.02), "flat"
@@ -164,8 +164,8 @@ def test_a_level_that_moved_half_the_dead_band_is_worth_a_look() -> None:
     warm_up(known)
     noisy = [step(32, factor=math.exp(0.1 * (-1) ** index)) for index in range(60)]
     for each in noisy:
-        known.take(1, [each])
-    looks = [known.take(1, [dataclasses.replace(each, seconds=1.05 * each.seconds)]) for each in noisy[:28]]
+        known.record(1, [each])
+    looks = [known.record(1, [dataclasses.replace(each, seconds=1.05 * each.seconds)]) for each in noisy[:28]]
     assert 1 <= sum(looks) <= 2
     assert known.fits[0].seconds(32) / 0.032 > 1.02
 
@@ -177,8 +177,8 @@ def test_noise_that_hid_gains_is_looked_at_again_when_it_is_less() -> None:
         warm_up(known, rank)
     rng = random.Random(6)
     for _ in range(200):
-        known.take(0, [step(32, factor=math.exp(0.1 * rng.gauss(0, 1)))])
-    slow = [known.take(0, [step(32, factor=2.0 * math.exp(0.02 * rng.gauss(0, 1)))]) for _ in range(19)]
+        known.record(0, [step(32, factor=math.exp(0.1 * rng.gauss(0, 1)))])
+    slow = [known.record(0, [step(32, factor=2.0 * math.exp(0.02 * rng.gauss(0, 1)))]) for _ in range(19)]
     first = slow.index(True)
     assert first in (2, 3)
     assert sum(slow[first:]) >= 3
@@ -216,11 +216,11 @@ def test_links_stand_beside_the_curves() -> None:
     groups = [(1, 2), (3,)]
     assert known.fits_in(groups) == known.fits, "links are not known"
     for rank, link_s in ((1, 0.1), (2, 0.3), (3, 0.05)):
-        assert not known.take(rank, [], link_s=[link_s] * 3 + [9.0])
+        assert not known.record(rank, [], link_s=[link_s] * 3 + [9.0])
     assert known.link_s == {1: pytest.approx(0.1), 2: pytest.approx(0.3), 3: pytest.approx(0.05)}
     assert [fit.fixed_s for fit in known.fits_in(groups)] == pytest.approx([0.25, 0.25, 0.0], abs=1e-9)
     assert known.fits_in([(1, 2, 3)]) == known.fits_in([]) == known.fits
-    described = known.described(caps=(0, 0, 0), s_star=1.0)
+    described = known.to_event(caps=(0, 0, 0), s_star=1.0)
     assert described.workers == (1, 2, 3)
     assert described.link_s == pytest.approx((0.1, 0.3, 0.05))
     assert described.per_sample_s == pytest.approx((0.001,) * 3)
@@ -231,20 +231,20 @@ def test_links_stand_beside_the_curves() -> None:
 def test_another_cap_is_worth_a_look() -> None:
     known = speeds(1, 2)
     assert known.max_samples == {}
-    assert known.take(1, [], max_samples=40)
-    assert not known.take(1, [], max_samples=40)
-    assert not known.take(1, [], max_samples=0), "not measured is no news"
-    assert known.take(1, [], max_samples=50)
+    assert known.record(1, [], max_samples=40)
+    assert not known.record(1, [], max_samples=40)
+    assert not known.record(1, [], max_samples=0), "not measured is no news"
+    assert known.record(1, [], max_samples=50)
     assert known.max_samples == {1: 50}
 
 
 def test_a_short_interval_refits_only_from_steps_enough() -> None:
     known = speeds(config=CapacityConfig(interval_steps=1))
     warm_up(known)
-    assert known.take(1, [step(32)]), "every step"
+    assert known.record(1, [step(32)]), "every step"
     for _ in range(3):
-        known.take(1, [step(32, factor=2.0)])
-    looks = [known.take(1, [step(32, factor=2.0)]) for _ in range(20)]
+        known.record(1, [step(32, factor=2.0)])
+    looks = [known.record(1, [step(32, factor=2.0)]) for _ in range(20)]
     assert looks == [False] * 16 + [True] * 4, "20 steps since the change"
 
 
@@ -272,10 +272,10 @@ def test_a_change_that_took_longer_to_find_than_steps_are_kept() -> None:
     known = speeds(config=CapacityConfig(history_steps=20, interval_steps=1000), events=events)
     swing = [math.exp(0.0564 * (-1) ** index) for index in range(400)]
     for factor in swing[:130]:
-        known.take(1, [step(32, factor=factor)])
+        known.record(1, [step(32, factor=factor)])
     shift = math.exp(1.6 * 0.11)
     before = known.fits[0].seconds(32)
-    index = next(index for index, factor in enumerate(swing) if known.take(1, [step(32, factor=shift * factor)]))
+    index = next(index for index, factor in enumerate(swing) if known.record(1, [step(32, factor=shift * factor)]))
     assert index >= 19
     assert known.fits[0].seconds(32) / before == pytest.approx(shift, rel=0.07), "a swing of 6 %"
     assert len(changes(events)) == 1

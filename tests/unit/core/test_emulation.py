@@ -12,7 +12,7 @@ import hpcps.torch as ht
 from hpcps.core.config import EmulateConfig, RunConfig, SpeedChange
 from hpcps.core.emulation import (
     EmulatedDevice,
-    Pace,
+    EmulatedPacer,
     check_emulation,
     read_trace,
     server_device,
@@ -243,41 +243,41 @@ def clock() -> Clock:
 
 
 @pytest.fixture
-def pace(clock: Clock) -> Pace:
-    return Pace(clock=clock.read, sleep=clock.sleep)
+def pace(clock: Clock) -> EmulatedPacer:
+    return EmulatedPacer(clock=clock.read, sleep=clock.sleep)
 
 
-def test_a_device_fills_what_the_real_work_left(clock: Clock, pace: Pace) -> None:
-    pace.fill(99.5, 2.0)
+def test_a_device_fills_what_the_real_work_left(clock: Clock, pace: EmulatedPacer) -> None:
+    pace.sleep_until_done(99.5, 2.0)
     assert clock.sleeps == [1.5]
-    pace.fill(clock.now_s - 2.0, 2.0)
-    pace.fill(clock.now_s - 3.0, 2.0)
+    pace.sleep_until_done(clock.now_s - 2.0, 2.0)
+    pace.sleep_until_done(clock.now_s - 3.0, 2.0)
     assert clock.sleeps == [1.5]
 
 
-def test_what_a_sleep_overran_is_taken_off_the_next_ones(clock: Clock, pace: Pace) -> None:
+def test_what_a_sleep_overran_is_taken_off_the_next_ones(clock: Clock, pace: EmulatedPacer) -> None:
     clock.overrun_s = 0.25
     for _ in range(3):
-        pace.fill(clock.now_s, 1.0)
+        pace.sleep_until_done(clock.now_s, 1.0)
     assert clock.sleeps == [1.0, 0.75, 0.75]
     assert clock.now_s == pytest.approx(100.0 + 3.0 + 0.25)
 
 
-def test_many_short_fills_pay_one_long_overrun(clock: Clock, pace: Pace) -> None:
+def test_many_short_fills_pay_one_long_overrun(clock: Clock, pace: EmulatedPacer) -> None:
     clock.overrun_s = 0.35
-    pace.fill(clock.now_s, 1.0)
+    pace.sleep_until_done(clock.now_s, 1.0)
     clock.overrun_s = 0.0
     for _ in range(6):
-        pace.fill(clock.now_s, 0.1)
+        pace.sleep_until_done(clock.now_s, 0.1)
     assert clock.sleeps == [1.0, 0.05, 0.1, 0.1]
 
 
-def test_a_freeze_is_paid_back_for_one_fill_only(clock: Clock, pace: Pace) -> None:
+def test_a_freeze_is_paid_back_for_one_fill_only(clock: Clock, pace: EmulatedPacer) -> None:
     clock.overrun_s = 60.0
-    pace.fill(clock.now_s, 1.0)
+    pace.sleep_until_done(clock.now_s, 1.0)
     clock.overrun_s = 0.0
     for _ in range(3):
-        pace.fill(clock.now_s, 1.0)
+        pace.sleep_until_done(clock.now_s, 1.0)
     assert clock.sleeps == [1.0, 1.0, 1.0]
 
 
@@ -286,7 +286,9 @@ def test_a_freeze_is_paid_back_for_one_fill_only(clock: Clock, pace: Pace) -> No
 
 def test_a_job_fills_its_steps_and_its_servers_their_updates(monkeypatch: pytest.MonkeyPatch) -> None:
     fills: dict[int, list[float]] = {}
-    monkeypatch.setattr(Pace, "fill", lambda pace, _, took_s: fills.setdefault(id(pace), []).append(took_s))
+    monkeypatch.setattr(
+        EmulatedPacer, "sleep_until_done", lambda pace, _, took_s: fills.setdefault(id(pace), []).append(took_s)
+    )
     numel, steps = 24, 4
     script = ("3:1=1", "2:s0=12")
     config = RunConfig(

@@ -120,7 +120,7 @@ def test_a_step_gets_summed_gradients_its_state_slots_and_its_options(
 
     entry = RowOptimizer(torch_class="", options=("lr",), state=tuple(slots), is_adaptive=False, step=step)
     monkeypatch.setitem(ROW_OPTIMIZERS, "test", entry)
-    spec = TableSpec(name="", num_rows=9, dim=1, seed=0, scale=0.0, rule="test", first_state=0.5)
+    spec = TableSpec(name="", num_rows=9, dim=1, seed=0, scale=0.0, rule="test", initial_state=0.5)
     table = make_table(spec, None)
     for ids in ([[4, 2], [], [4]], [[]]):
         arrays = [np.array(each, np.int64) for each in ids]

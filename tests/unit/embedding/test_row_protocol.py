@@ -11,7 +11,7 @@ from hpcps.embedding.protocol import (
     RowRequest,
     RowResponse,
     RowValues,
-    is_about_rows,
+    is_row_message,
     pack_rows,
     unpack_rows,
 )
@@ -92,7 +92,7 @@ def test_anything_else_is_refused(head: bytes) -> None:
 
 
 def test_servers_know_which_bulk_messages_are_for_their_rows() -> None:
-    assert [kind.name for kind in BulkKind if is_about_rows(kind)] == [
+    assert [kind.name for kind in BulkKind if is_row_message(kind)] == [
         "ROW_REQUEST",
         "ROW_GRADIENTS",
         "ROW_VALUES",

@@ -63,7 +63,7 @@ def test_a_script_gives_rows_saves_them_and_goes_back(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, way: str
 ) -> None:
     for module in (tables, table_weight):
-        monkeypatch.setattr(module, "PIECE_ROWS", 16)
+        monkeypatch.setattr(module, "CHUNK_ROWS", 16)
 
     def script(job: Job | None) -> list[dict[str, torch.Tensor]]:
         model = model_of((ht.ServerEmbedding if job else nn.Embedding)(NUM_ROWS, DIM))

@@ -150,7 +150,7 @@ def test_measurements_that_find_nothing_become_rarer() -> None:
     watch.note_measured(now_s=0.0, cost_s=1.0, changed=False)
     asks(watch, 0.3, 0.1, now_s=1.0)
     assert [asks(watch, 0.6, 0.4, now_s=now_s) for now_s in (15.0, 21.0)] == [False, True]
-    assert math.isclose(watch.usual.wait_s, 0.4)
+    assert math.isclose(watch.median_times.wait_s, 0.4)
 
 
 INT8 = CompressionConfig(rules=("*=int8",))

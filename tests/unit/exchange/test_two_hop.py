@@ -220,7 +220,7 @@ def test_a_server_that_is_freed_sums_nothing() -> None:
             if step == 2:
                 job.use_servers([0])
                 route = job.loop.client
-                route.control.wait("the move", until=lambda route=route: not route.route.of_server(1))
+                route.control.wait("the move", until=lambda route=route: not route.route.shards_of(1))
             optimizer.zero_grad()
             model(torch.ones(NUMEL)).backward()
             optimizer.step()

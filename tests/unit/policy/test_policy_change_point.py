@@ -7,23 +7,23 @@ import random
 
 import pytest
 
-from hpcps.policy.change_point import ChangeDecision, DetectChange, LevelMemory
+from hpcps.policy.change_point import ChangeDecision, DetectChange, LevelState
 from hpcps.policy.config import CapacityConfig
 
 POLICY = DetectChange(CapacityConfig())
 
 
-def settled(*, noise: float = 0.1, num_steps: int = 32) -> LevelMemory:
+def settled(*, noise: float = 0.1, num_steps: int = 32) -> LevelState:
     """A worker that is known well; the floor is above no noise at all."""
-    return LevelMemory(num_steps=num_steps, noise_frac=noise, num_differences=100)
+    return LevelState(num_steps=num_steps, noise_frac=noise, num_differences=100)
 
 
-def run(ratios: list[float], memory: LevelMemory) -> tuple[list[ChangeDecision], LevelMemory]:
+def run(ratios: list[float], memory: LevelState) -> tuple[list[ChangeDecision], LevelState]:
     """The alarms among the steps, and what is remembered at last."""
     alarms = []
     for ratio in ratios:
         decision = POLICY.decide(ratio, memory)
-        memory = decision.memory
+        memory = decision.state
         if decision.changed:
             alarms.append(decision)
     return alarms, memory
@@ -53,7 +53,7 @@ def test_alarms(noise: float, ratios: list[float], at: int, ratio: float, num_st
     found = 0
     for index, value in enumerate(ratios, start=1):
         decision = POLICY.decide(value, memory)
-        memory = decision.memory
+        memory = decision.state
         if decision.changed:
             found = index
             assert decision.ratio == pytest.approx(ratio, rel=0.002)
@@ -87,18 +87,18 @@ def test_one_stall_moves_the_level_by_its_clipped_part_only() -> None:
 def test_the_level_waits_while_a_change_may_be_under_way() -> None:
     """Else it would run after the change and hide it."""
     _, memory = run([1.3, 1.3], settled())
-    assert (memory.level, memory.num_waiting, memory.doubtful) == (0.0, 2, True)
+    assert (memory.level, memory.num_waiting, memory.may_be_changing) == (0.0, 2, True)
     assert memory.slower == (math.log(1.3), math.log(1.3))
     _, memory = run([1.3, 1.3, *[1.0] * 6], settled())
     assert memory.level > 0.01
-    assert (memory.doubtful, memory.slower, memory.num_waiting) == (False, (), 0)
+    assert (memory.may_be_changing, memory.slower, memory.num_waiting) == (False, (), 0)
 
 
 def test_a_level_is_known_better_with_every_step() -> None:
     memory = settled(num_steps=1)
     errors = []
     for _ in range(40):
-        memory = POLICY.decide(1.0, memory).memory
+        memory = POLICY.decide(1.0, memory).state
         errors.append(memory.error_frac)
     assert errors[0] == pytest.approx(0.11 / math.sqrt(2), rel=0.02)
     assert errors == sorted(errors, reverse=True)
@@ -108,15 +108,15 @@ def test_a_level_is_known_better_with_every_step() -> None:
 def test_noise_is_found_from_neighbours_and_has_a_floor() -> None:
     rng = random.Random(3)
     steps = [math.exp(0.1 * rng.gauss(0, 1)) for _ in range(300)]
-    memory = LevelMemory.of_fit(steps[:20])
+    memory = LevelState.of_fit(steps[:20])
     assert memory.num_differences == 19
     assert memory.sigma == pytest.approx(memory.noise_frac * (1 + 1 / math.sqrt(19)))
     _, memory = run(steps[20:], memory)
     assert memory.noise_frac == pytest.approx(0.1, rel=0.2)
-    drift = LevelMemory.of_fit([1.005**index for index in range(40)])
+    drift = LevelState.of_fit([1.005**index for index in range(40)])
     assert drift.noise_frac == pytest.approx(0.0044, rel=0.02), "a drift is no noise"
-    assert LevelMemory.of_fit([1.0] * 20).sigma == LevelMemory.of_fit([1.0]).sigma == 0.02
-    stalled = LevelMemory.of_fit([1.0, 1.001, 0.999, 500.0, 1.0, 1.001, 0.999, 1.0] * 3)
+    assert LevelState.of_fit([1.0] * 20).sigma == LevelState.of_fit([1.0]).sigma == 0.02
+    stalled = LevelState.of_fit([1.0, 1.001, 0.999, 500.0, 1.0, 1.001, 0.999, 1.0] * 3)
     assert stalled.noise_frac < 0.03
 
 
@@ -142,7 +142,7 @@ def test_a_drift_is_followed(drift: float) -> None:
     rng = random.Random(5)
     off = []
     for step in range(300):
-        memory = POLICY.decide(drift**step * math.exp(0.1 * rng.gauss(0, 1)), memory).memory
+        memory = POLICY.decide(drift**step * math.exp(0.1 * rng.gauss(0, 1)), memory).state
         off.append(abs(memory.level - step * math.log(drift)))
     assert max(off[50:]) < 0.3
     assert sum(off[50:]) / 250 < 0.16

@@ -29,7 +29,7 @@ def looks(
 ) -> tuple[list[tuple[int, int]], DivergenceDecision]:
     """Let the rail look; returns (number of the look, new level) of every change, and the last decision."""
     rail, memory, changes = DivergencePolicy(config), DivergenceState(), []
-    decision = DivergenceDecision(level=0, memory=memory, reason="")
+    decision = DivergenceDecision(level=0, state=memory, reason="")
     for number, loss in enumerate(losses):
         agreement = agreements[number] if agreements else None
         facts = DivergenceFacts(
@@ -37,10 +37,10 @@ def looks(
         )
         decision = rail.decide(facts, memory)
         assert decision.reason
-        assert decision.level == decision.memory.level or mode == "sync" or not config.enabled
+        assert decision.level == decision.state.level or mode == "sync" or not config.enabled
         if decision.level != memory.level:
             changes.append((number, decision.level))
-        memory = decision.memory
+        memory = decision.state
     return changes, decision
 
 
@@ -86,7 +86,7 @@ def test_a_level_that_was_left_too_early_is_held_twice_as_long() -> None:
     downs = [number for number, level in changes if level == 0]
     assert [level for _, level in changes] == [1, 0, 1, 0]
     assert downs[1] - ups[1] == downs[0] - ups[0] + 5
-    assert decision.memory.num_relapses == 1
+    assert decision.state.num_relapses == 1
 
 
 @pytest.mark.parametrize("value", [-1.0, 0.0, 1e-9])
@@ -148,7 +148,7 @@ def test_a_comparison_of_groups_that_are_no_more_holds_nothing_up() -> None:
         facts = DivergenceFacts(
             mode="async", num_groups=1, step=STEP * number, loss=FLAT[number % 2], agreement=agreement
         )
-        memory = rail.decide(facts, memory).memory
+        memory = rail.decide(facts, memory).state
         levels.append(memory.level)
     assert levels[-1] == 0
 

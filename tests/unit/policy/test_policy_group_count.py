@@ -134,14 +134,14 @@ def test_predictions_are_those_of_arithmetic(cluster: ClusterFacts, groups: Any,
 
 def test_only_lone_long_steps_are_stalls() -> None:
     stalls = Stalls([1, 2, 3])
-    stalls.take(1, [TimedStep(work=n, seconds=0.1 * n) for n in [3, 5] * 20])  # the warm-up's sizes
-    stalls.take(2, [TimedStep(work=1, seconds=s) for s in [0.3] * 20 + [0.9] * 20])  # another speed
-    stalls.take(3, [TimedStep(work=1, seconds=s) for s in [0.01, 0.09] * 10 + [0.3, 1.3, 0.3] * 2])
+    stalls.record(1, [TimedStep(work=n, seconds=0.1 * n) for n in [3, 5] * 20])  # the warm-up's sizes
+    stalls.record(2, [TimedStep(work=1, seconds=s) for s in [0.3] * 20 + [0.9] * 20])  # another speed
+    stalls.record(3, [TimedStep(work=1, seconds=s) for s in [0.01, 0.09] * 10 + [0.3, 1.3, 0.3] * 2])
     assert stalls.recent() == {}, "two are accidents"
-    stalls.take(3, [TimedStep(work=1, seconds=s) for s in [0.3, 1.3] + [0.3] * 12])
+    stalls.record(3, [TimedStep(work=1, seconds=s) for s in [0.3, 1.3] + [0.3] * 12])
     assert {rank: round(sum(each), 6) for rank, each in stalls.recent().items()} == {1: 0, 2: 0, 3: 3}
     for rank in (1, 2, 3):
-        stalls.take(rank, [TimedStep(work=1, seconds=0.3)] * 300)
+        stalls.record(rank, [TimedStep(work=1, seconds=0.3)] * 300)
     assert stalls.recent() == {}, "they are forgotten"
 
 
@@ -161,9 +161,9 @@ def test_groups_split_when_stalls_begin_and_merge_when_they_are_over() -> None:
         regrouping.consider(lambda: workers, measured=step > 20, index=step)
         sizes.append(len(regrouping.grouping.groups))
         for rank in workers:
-            regrouping.give(rank, regrouping.grouping.generation)
+            regrouping.assign(rank, regrouping.grouping.generation)
             is_stalled = 50 < step < 300 and step % 20 == 3 * rank
-            regrouping.stalls.take(rank, [TimedStep(work=16, seconds=STEP_S + is_stalled)])
+            regrouping.stalls.record(rank, [TimedStep(work=16, seconds=STEP_S + is_stalled)])
     assert (sizes[50], sizes[-1]) == (1, 1)
     assert sizes[300] > 2
     assert isinstance(events[0], GroupingKeptEvent)

@@ -24,7 +24,7 @@ def first_hang_s(where: Callable[[float], Mapping[int, Position]], until_s: floa
     """When the job of a server and two workers is found to hang; 0: never."""
     detector = HangDetector(3, DEADLINE_S)
     times = (5.0 * look for look in range(int(until_s / 5.0)))
-    return next((now_s for now_s in times if detector.look({0: IDLE, **where(now_s)}, now_s).hangs), 0.0)
+    return next((now_s for now_s in times if detector.poll({0: IDLE, **where(now_s)}, now_s).hangs), 0.0)
 
 
 def test_all_may_wait_while_one_works() -> None:
@@ -56,14 +56,14 @@ def test_work_begins_the_time_anew() -> None:
 
 def test_time_in_which_the_job_was_stopped_does_not_count() -> None:
     detector = HangDetector(2, DEADLINE_S)
-    assert not any(detector.look({0: WAITS, 1: WAITS}, now_s).hangs for now_s in (0.0, 5.0, 4000.0, 4005.0))
+    assert not any(detector.poll({0: WAITS, 1: WAITS}, now_s).hangs for now_s in (0.0, 5.0, 4000.0, 4005.0))
 
 
 def test_a_long_wait_is_told_at_twice_the_time_before() -> None:
     detector = HangDetector(2, DEADLINE_S)
     told = []
     for now_s in range(0, 500, 5):
-        status = detector.look({0: WAITS, 1: at("b", cpu_s=now_s)}, float(now_s))
+        status = detector.poll({0: WAITS, 1: at("b", cpu_s=now_s)}, float(now_s))
         if status.waits_s:
             assert status.waiting == 0
             told.append(status.waits_s)

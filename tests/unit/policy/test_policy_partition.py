@@ -10,14 +10,14 @@ import pytest
 from hpcps.errors import ConfigError, PlanError
 from hpcps.policy.capacity import CapacityFit
 from hpcps.policy.config import CapacityConfig, PartitionConfig
-from hpcps.policy.partition import Partition, Shares, equal_shares, warmup_shares
+from hpcps.policy.partition import BatchSizes, Partition, equal_batch_sizes, warmup_batch_sizes
 
 
 def fits_of(*speeds: float, fixed_s: float = 0.0) -> list[CapacityFit]:
     return [CapacityFit(fixed_s=fixed_s, per_sample_s=1.0 / speed) for speed in speeds]
 
 
-def partition(*, min_share: int = 1, max_share: int = 0, dead_band_frac: float = 0.05) -> Callable[..., Shares]:
+def partition(*, min_share: int = 1, max_share: int = 0, dead_band_frac: float = 0.05) -> Callable[..., BatchSizes]:
     config = PartitionConfig(min_share=min_share, max_share=max_share)
     return partial(Partition(config).decide, dead_band_frac=dead_band_frac)
 
@@ -104,7 +104,7 @@ def test_shares_leave_equal_for_a_sure_gain_alone(
         CapacityFit(fixed_s=fixed_s, per_sample_s=0.05, slope_error_s=error_s, known=32) for fixed_s in (20.0, 23.0)
     ]
     shares = partition()(fits, 64, current=current)
-    assert (shares.counts, shares.is_open) == (counts, is_open)
+    assert (shares.counts, shares.is_undecided) == (counts, is_open)
     assert ("equal batch sizes: the worst-case gain of other sizes" in shares.reason) is (counts == (32, 32))
 
 
@@ -135,7 +135,7 @@ def test_no_worker_and_negative_batches_are_refused() -> None:
     with pytest.raises(PlanError, match="got 4 samples and 0 workers"):
         partition()([], 4)
     with pytest.raises(PlanError, match="got -1 samples and 1 workers"):
-        equal_shares(-1, 1)
+        equal_batch_sizes(-1, 1)
 
 
 def test_a_dead_band_of_everything_is_refused() -> None:
@@ -157,9 +157,9 @@ def test_a_device_whose_time_does_not_grow_stays_even_with_its_like() -> None:
 
 
 def test_equal_shares_table() -> None:
-    assert equal_shares(10, 4) == (3, 3, 2, 2)
-    assert equal_shares(2, 3) == (1, 1, 0)
-    assert equal_shares(0, 2) == (0, 0)
+    assert equal_batch_sizes(10, 4) == (3, 3, 2, 2)
+    assert equal_batch_sizes(2, 3) == (1, 1, 0)
+    assert equal_batch_sizes(0, 2) == (0, 0)
 
 
 # total, workers, shares of steps 0, 1, 2, 3
@@ -175,12 +175,12 @@ WARMUP = [
 
 @pytest.mark.parametrize(("total", "num_workers", "expected"), WARMUP)
 def test_warm_up_table(total: int, num_workers: int, expected: list[tuple[int, ...]]) -> None:
-    assert [warmup_shares(total, num_workers, step) for step in range(4)] == expected
+    assert [warmup_batch_sizes(total, num_workers, step) for step in range(4)] == expected
 
 
 def test_warm_up_keeps_the_cap() -> None:
-    assert warmup_shares(128, 4, 0, max_share=34) == (34, 30, 34, 30)
-    assert warmup_shares(128, 4, 0, max_share=32) == (32, 32, 32, 32)
+    assert warmup_batch_sizes(128, 4, 0, max_share=34) == (34, 30, 34, 30)
+    assert warmup_batch_sizes(128, 4, 0, max_share=32) == (32, 32, 32, 32)
 
 
 def test_ideal_speed_up_is_mean_over_least_speed() -> None:
@@ -256,9 +256,9 @@ WARMUP_CAPS = [
 def test_warm_up_keeps_the_caps_of_each(
     request_: tuple[int, int], caps: tuple[int, ...], expected: list[tuple[int, ...]]
 ) -> None:
-    assert [warmup_shares(*request_, step, caps=caps) for step in range(2)] == expected
+    assert [warmup_batch_sizes(*request_, step, caps=caps) for step in range(2)] == expected
 
 
 def test_a_warm_up_that_no_cap_holds_is_refused() -> None:
     with pytest.raises(PlanError, match="cannot place 16 samples on 2 workers: caps of 3, 4 samples hold 7, need 16"):
-        warmup_shares(16, 2, 0, caps=(3, 4))
+        warmup_batch_sizes(16, 2, 0, caps=(3, 4))

@@ -48,14 +48,14 @@ def test_placement_table(
     decision = PlaceRoles(server_num, 0).decide(cluster)
     assert decision.roles.servers == servers
     assert decision.roles.workers == tuple(rank for rank in range(cluster.world_size) if rank not in servers)
-    assert not decision.roles.embedded
+    assert not decision.roles.is_single_process
     assert f"{servers[0]} on {cluster.places[servers[0]].host}" in decision.reason
 
 
 @pytest.mark.parametrize(("server_num", "worker_num"), [(1, 0), (1, 1), (2, 6)])
 def test_a_world_of_one_is_both(server_num: int, worker_num: int) -> None:
     decision = PlaceRoles(server_num, worker_num).decide(cluster_of({"a": (0, 8)}, "a"))
-    assert decision.roles.embedded
+    assert decision.roles.is_single_process
     assert decision.roles.servers == (0,)
     assert ("requested: 2 servers, 6 workers" in decision.reason) is (server_num == 2)
 

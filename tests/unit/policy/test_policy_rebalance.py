@@ -12,7 +12,7 @@ from hpcps.core.units import MiB
 from hpcps.policy.config import RoutingConfig
 from hpcps.policy.rebalance import SIGMAS, Rebalance, RebalanceDecision, RoutingFacts, ServerSpeed, ShardLoad, ShardMove
 from hpcps.policy.routing import HELD_COPIES
-from hpcps.policy.server_rate import EstimateRate, LoadSample, RateWithMore
+from hpcps.policy.server_rate import EstimateRate, LoadSample, RateAtHigherLoad
 
 NS = 1e-9
 
@@ -38,7 +38,7 @@ def test_estimates(
 ) -> None:
     rate = EstimateRate().decide([look * NS for look in looks])
     assert rate.byte_s == pytest.approx(byte_s * NS, rel=1e-3)
-    assert (rate.num_looks, rate.low_s, rate.high_s) == (
+    assert (rate.num_samples, rate.low_s, rate.high_s) == (
         num_looks,
         pytest.approx(low_s * NS),
         pytest.approx(high_s * NS),
@@ -69,7 +69,7 @@ WITH_MORE = [
 @pytest.mark.parametrize(("looks", "byte_s"), WITH_MORE)
 def test_rates_with_more(looks: list[tuple[float, float]], byte_s: float) -> None:
     seen = [LoadSample(byte_s=ns * NS, load=load) for load, ns in looks]
-    assert RateWithMore().decide(seen) == pytest.approx(byte_s * NS)
+    assert RateAtHigherLoad().decide(seen) == pytest.approx(byte_s * NS)
 
 
 def test_a_server_that_was_slower_with_more_gets_what_it_can_take_then() -> None:
@@ -114,7 +114,7 @@ def shards(*held: int, size: int = MiB, pushes: float = 1.0, looks: int = 1 << 3
     """So many equal shards on each server, keys in order."""
     servers = [index for index, count in enumerate(held) for _ in range(count)]
     return [
-        ShardLoad(key=key, num_bytes=size, pushes_per_step=pushes, server=at, pinned=False, looks_since_move=looks)
+        ShardLoad(key=key, num_bytes=size, pushes_per_step=pushes, server=at, pinned=False, samples_since_move=looks)
         for key, at in enumerate(servers)
     ]
 

@@ -12,7 +12,7 @@ from hpcps.errors import PlanError
 from hpcps.policy.capacity import CapacityFit
 from hpcps.policy.config import GroupingConfig
 from hpcps.policy.grouping import GroupingDecision, GroupWorkers, Proposal
-from hpcps.policy.regroup import STAND_STEPS, Regroup, RegroupFacts
+from hpcps.policy.regroup import CONFIRM_STEPS, Regroup, RegroupFacts
 from hpcps.policy.speed_classes import WorkerFacts
 
 Ranks = list[tuple[int, ...]]
@@ -51,11 +51,11 @@ def settle(given: RegroupFacts, *, config: GroupingConfig | None = None, size: i
     if decision.proposal is None:
         return decision
     assert not decision.changed
-    assert decision.ask_step == given.num_steps + STAND_STEPS
+    assert decision.ask_step == given.num_steps + CONFIRM_STEPS
     present = dataclasses.replace(given.present, proposal=decision.proposal)
-    later = dataclasses.replace(given, present=present, num_steps=given.num_steps + STAND_STEPS - 1)
+    later = dataclasses.replace(given, present=present, num_steps=given.num_steps + CONFIRM_STEPS - 1)
     assert not policy.decide(later).changed, "a proposal must stand"
-    return policy.decide(dataclasses.replace(later, num_steps=given.num_steps + STAND_STEPS))
+    return policy.decide(dataclasses.replace(later, num_steps=given.num_steps + CONFIRM_STEPS))
 
 
 # speeds of workers 1, 2, ...; groups in force; the groups to have, None: the same

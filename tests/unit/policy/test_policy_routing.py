@@ -19,7 +19,7 @@ def tensor(
 
 
 def shard_counts(route: Route) -> list[int]:
-    return [len(route.of_server(server)) for server in range(route.num_servers)]
+    return [len(route.shards_of(server)) for server in range(route.num_servers)]
 
 
 def piece(tensor: int, start: int, stop: int, offset: int) -> Piece:

@@ -48,7 +48,7 @@ def test_the_mean_has_the_bits_of_plain_numpy(dtype, weights, total_weight, sett
             lent = x.copy()
             accumulator.add(raw(lent), weight)
             if index in settle_after:
-                accumulator.settle()
+                accumulator.flush()
                 lent[:] = np.nan  # the caller uses its memory again
         last = max((index for index in settle_after if index < len(weights)), default=-1)
         assert accumulator.num_pending == len(weights) - 1 - last, round_
@@ -87,12 +87,12 @@ def test_own_memory_is_used_again_and_survives_one_add():
     xs = payloads("float32", 2)
     accumulator = Accumulator(1000, "float32")
     accumulator.add(raw(xs[0]), 1.0)
-    accumulator.settle()
+    accumulator.flush()
     first = accumulator.mean(1.0)
     kept = first.copy()
     accumulator.add(raw(xs[1]), 1.0)
     assert first.tobytes() == kept.tobytes()
-    accumulator.settle()
+    accumulator.flush()
     second = accumulator.mean(1.0)
     assert second is first
     assert second.tobytes() == xs[1].tobytes()
@@ -101,10 +101,10 @@ def test_own_memory_is_used_again_and_survives_one_add():
 def test_settling_twice_or_with_nothing_changes_nothing():
     (x,) = payloads("float64", 1)
     accumulator = Accumulator(1000, "float64")
-    accumulator.settle()
+    accumulator.flush()
     accumulator.add(raw(x), 2.0)
-    accumulator.settle()
-    accumulator.settle()
+    accumulator.flush()
+    accumulator.flush()
     assert accumulator.num_pending == 0
     assert accumulator.mean(2.0).tobytes() == x.tobytes()
 
@@ -122,7 +122,7 @@ def test_equal_payloads_have_themselves_as_mean(weights, settles, values):
     for index, weight in enumerate(weights):
         accumulator.add(raw(x.copy()), weight)
         if index in settles:
-            accumulator.settle()
+            accumulator.flush()
     np.testing.assert_allclose(accumulator.mean(sum(weights)), x, rtol=4e-16)
 
 
@@ -188,7 +188,7 @@ def test_bytes_that_are_no_encoding_are_refused_and_change_nothing():
     x = np.ones(4, dtype=np.float32)
     accumulator = Accumulator(4, "float32")
     accumulator.add(raw(x), 1.0)
-    accumulator.settle()
+    accumulator.flush()
     accumulator.add(np.zeros(7, np.uint8), 1.0, codec=Codec.FP16)
     with pytest.raises(ProtocolError, match="fp16.*7.*8.*run the same hpcps on every rank"):
         accumulator.mean(2.0)

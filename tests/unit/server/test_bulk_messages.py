@@ -10,7 +10,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from hpcps.checkpoint.hdf5_file import FileFacts
+from hpcps.checkpoint.hdf5_file import FileInfo
 from hpcps.errors import ProtocolError
 from hpcps.server.bulk_messages import (
     BulkKind,
@@ -53,7 +53,7 @@ ARRAYS: dict[str, np.ndarray] = {
 
 def parcel_of(arrays: dict[str, np.ndarray], **fields: Any) -> ShardTransfer:
     given = ShardArrays(arrays=arrays, presence=[1, 0], options=[0.1, 1e-300], options_clock=4, window_bytes=80)
-    made = ShardTransfer(key=2, epoch=7, began_s=0.25, state=STATE, given=given)
+    made = ShardTransfer(key=2, epoch=7, spent_s=0.25, state=STATE, data=given)
     return dataclasses.replace(made, **fields)
 
 
@@ -63,13 +63,13 @@ def test_a_shard_comes_out_as_it_went_in() -> None:
     kind, rest = unpack_head(head)
     assert kind is BulkKind.SHARD
     got = unpack_shard(rest, body)
-    assert list(got.given.arrays) == list(ARRAYS)
+    assert list(got.data.arrays) == list(ARRAYS)
     for name, array in ARRAYS.items():
-        assert (got.given.arrays[name].dtype, got.given.arrays[name].shape) == (array.dtype, array.shape)
-        assert got.given.arrays[name].tobytes() == array.tobytes(), name
-    bare = dataclasses.replace(sent.given, arrays={})
-    assert dataclasses.replace(got, given=dataclasses.replace(got.given, arrays={})) == dataclasses.replace(
-        sent, given=bare
+        assert (got.data.arrays[name].dtype, got.data.arrays[name].shape) == (array.dtype, array.shape)
+        assert got.data.arrays[name].tobytes() == array.tobytes(), name
+    bare = dataclasses.replace(sent.data, arrays={})
+    assert dataclasses.replace(got, data=dataclasses.replace(got.data, arrays={})) == dataclasses.replace(
+        sent, data=bare
     )
 
 
@@ -77,7 +77,7 @@ def test_parts_of_arrays_travel_too() -> None:
     """What a rule gives may be a piece of a larger array, or one that is not contiguous."""
     whole = np.arange(24.0).reshape(4, 6)
     head, body = pack_shard(parcel_of({"values": whole[:, 1], "sum": whole[1]}))
-    got = unpack_shard(head[1:], body).given.arrays
+    got = unpack_shard(head[1:], body).data.arrays
     assert got["values"].tolist() == [1.0, 7.0, 13.0, 19.0]
     assert got["sum"].tolist() == whole[1].tolist()
 
@@ -93,7 +93,7 @@ def test_an_unknown_kind_is_refused(head: bytes) -> None:
 
 
 def test_a_file_keeps_its_facts() -> None:
-    facts = FileFacts(name="server-1.h5", num_bytes=7, checksum="00ff")
+    facts = FileInfo(name="server-1.h5", num_bytes=7, checksum="00ff")
     sent = FileTransfer(server=1, place="step-00000007-1.partial", facts=facts)
     kind, head = unpack_head(pack_file(sent))
     assert (kind, unpack_file(head)) == (BulkKind.FILE, sent)

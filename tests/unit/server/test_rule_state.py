@@ -173,7 +173,7 @@ def test_a_sum_goes_on_elsewhere(settled: bool) -> None:
     for numbers, weight in (((1.0, 2.0), 3.0), ((5.0, 6.0), 1.0)):
         here.add(payload(*numbers), weight)
         if settled:
-            here.settle()
+            here.flush()
     total = here.take_sum()
     assert total is not None
     assert total.tolist() == [8.0, 12.0]
@@ -199,7 +199,7 @@ def test_a_sum_goes_only_where_there_is_none(settled: bool) -> None:
     total = Accumulator(2, "float32")
     total.add(payload(1.0, 2.0), 1.0)
     if settled:
-        total.settle()
+        total.flush()
     with pytest.raises(ProtocolError, match="and an empty accumulator"):
         total.put_sum(np.zeros(2, np.float32))
     assert total.mean(1.0).tolist() == [1.0, 2.0]

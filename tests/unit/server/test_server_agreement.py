@@ -64,7 +64,7 @@ def header(
 def ready(numel: int = NUMEL, dtype: str = "float32") -> AgreementMeter:
     """A meter whose next window is looked at."""
     meter = AgreementMeter()
-    meter.watch([shard(0, numel, dtype)])
+    meter.select_shard([shard(0, numel, dtype)])
     for _ in range(SAMPLED):
         assert meter.close(0) is None
     return meter
@@ -137,7 +137,7 @@ def test_a_payload_that_is_none_is_passed_over() -> None:
 
 def test_one_window_in_sixteen_is_looked_at() -> None:
     meter, looked = AgreementMeter(), []
-    meter.watch([shard(0)])
+    meter.select_shard([shard(0)])
     for window in range(64):
         for group in range(2):
             meter.add(header(group), as_bytes(E[0]))
@@ -149,7 +149,7 @@ def test_one_window_in_sixteen_is_looked_at() -> None:
 def test_windows_with_one_group_are_tried_three_times() -> None:
     """In asynchronous runs many windows hold one push: the next ones are looked at, but not for ever."""
     meter, looked = AgreementMeter(), []
-    meter.watch([shard(0)])
+    meter.select_shard([shard(0)])
     for window in range(64):
         groups = 2 if window in (17, 18, 35, 36, 50) else 1
         for group in range(groups):
@@ -167,7 +167,7 @@ def test_runs_of_one_group_and_other_shards_are_not_read() -> None:
     assert meter.close(1) is None
     assert meter.close(0) is None
     nothing = AgreementMeter()
-    nothing.watch([])
+    nothing.select_shard([])
     nothing.add(header(0), payload)
     assert nothing.close(0) is None
 
@@ -177,7 +177,7 @@ def test_the_smallest_shard_that_tells_enough_is_watched() -> None:
     big, middle, small = shard(0, 1 << 20), shard(1, 5000), shard(2, 100)
     meter = AgreementMeter()
     for held, watched in (([big, middle, small], 1), ([big, small], 0), ([small], 2), ([], None)):
-        meter.watch(held)
+        meter.select_shard(held)
         for window in range(SAMPLED + 1):
             for each in held:
                 for group in range(2):
@@ -190,7 +190,7 @@ def test_the_smallest_shard_that_tells_enough_is_watched() -> None:
 def test_a_watched_shard_that_stays_keeps_its_count() -> None:
     meter = ready()
     meter.add(header(0), as_bytes(E[0]))
-    meter.watch([shard(0), shard(1, NUMEL - 1)])
+    meter.select_shard([shard(0), shard(1, NUMEL - 1)])
     meter.add(header(1), as_bytes(E[0]))
     assert meter.close(0) == pytest.approx(1.0)
 

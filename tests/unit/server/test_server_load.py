@@ -9,7 +9,7 @@ import pytest
 from hpcps import kernels
 from hpcps.protocol.control import ServerLoad
 from hpcps.protocol.control_wire import decode_control, encode_control
-from hpcps.server.load import LoadMeter, measure_rate
+from hpcps.server.load import LoadMeter, measure_throughput
 
 
 @dataclass
@@ -30,10 +30,10 @@ def make_meter(clock: Clock, *, interval_steps: int = 10, memory: int = 0) -> Lo
 
 
 def turn(meter: LoadMeter, clock: Clock, seconds: float, *, worked: bool = True, left_out_s: float = 0.0) -> None:
-    meter.turn_began()
+    meter.iteration_began()
     clock.now_s += seconds
-    meter.leave_out(left_out_s)
-    meter.turn_ended(worked=worked)
+    meter.exclude(left_out_s)
+    meter.iteration_ended(worked=worked)
 
 
 def test_a_report_holds_what_was_counted() -> None:
@@ -145,7 +145,7 @@ def test_a_turn_cannot_be_busy_for_less_than_nothing() -> None:
 
 
 def test_the_rate_is_that_of_the_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert 1e6 < measure_rate() < 1e12
+    assert 1e6 < measure_throughput() < 1e12
     clock = Clock()
     took_s = iter([9.0, 0.0, 0.4, 0.1, 0.125, 4.0, *[1.0] * 100])  # two a pass; the first pass touches the memory
 
@@ -154,8 +154,8 @@ def test_the_rate_is_that_of_the_kernels(monkeypatch: pytest.MonkeyPatch) -> Non
 
     monkeypatch.setattr("time.perf_counter", clock)
     monkeypatch.setattr(kernels, "decode_accumulate", slow)
-    assert measure_rate() == pytest.approx(4 * 1024 * 1024 / 0.005)  # two passes suffice once the time is over
+    assert measure_throughput() == pytest.approx(4 * 1024 * 1024 / 0.005)  # two passes suffice once the time is over
 
 
 def test_an_emulated_rate_is_believed() -> None:
-    assert measure_rate(25e6) == 25e6
+    assert measure_throughput(25e6) == 25e6

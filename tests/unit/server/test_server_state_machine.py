@@ -12,7 +12,7 @@ from hpcps.policy.config import StalenessConfig, WindowConfig
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy
 from hpcps.protocol.messages import Kind, PushHeader
-from hpcps.server.actions import Accumulate, Action, Close, Load, Refuse, Reply
+from hpcps.server.actions import Accumulate, Action, Close, Load, Reject, Reply
 from hpcps.server.state_machine import ServerProtocol
 
 WINDOW = WindowConfig(quorum_frac=0.5, deadline="fixed", fixed_s=1.0)
@@ -90,7 +90,7 @@ def short(actions: list[Action]) -> list[tuple[object, ...]]:
             lines.append(("close", action.version, action.total_weight, action.step_frac, action.num_pushes))
         elif isinstance(action, Reply):
             lines.append(("tell", action.version, tuple(sorted((rank - 1, clock) for rank, clock in action.to))))
-        elif isinstance(action, Refuse):
+        elif isinstance(action, Reject):
             lines.append(("no", action.token, action.reason))
     return lines
 

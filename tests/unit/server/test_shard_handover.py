@@ -14,7 +14,7 @@ from hpcps.policy.config import StalenessConfig, WindowConfig
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy
 from hpcps.protocol.messages import Kind, PushHeader
-from hpcps.server.actions import Accumulate, Action, Close, Load, Refuse, Reply
+from hpcps.server.actions import Accumulate, Action, Close, Load, Reject, Reply
 from hpcps.server.key_state import KeyState
 from hpcps.server.state_machine import ServerProtocol
 
@@ -72,7 +72,7 @@ def short(actions: list[Action]) -> list[tuple[object, ...]]:
             lines.append(("tell", action.key, action.version, to))
         elif isinstance(action, Load):
             lines.append(("load", action.token))
-        elif isinstance(action, Refuse):
+        elif isinstance(action, Reject):
             lines.append(("no", action.token, action.reason))
     return lines
 

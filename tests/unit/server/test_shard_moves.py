@@ -75,7 +75,7 @@ class NotingChannel:
         self.num_allocated += 1
         return np.zeros(num_bytes, np.uint8)
 
-    def answer(self, worker: int, head: bytes, values: np.ndarray) -> RequestHandle:
+    def respond(self, worker: int, head: bytes, values: np.ndarray) -> RequestHandle:
         header = ResponseHeader.unpack(head)
         self.calls.append(("response", worker, header.clock, header.version, values.tolist()))
         self.responses.append((values, RequestHandle()))
@@ -102,7 +102,7 @@ class Server:
             stats=self.stats,
             meter=LoadMeter(self.index, interval_steps=1000),
         )
-        own = ROUTE.of_server(self.index)
+        own = ROUTE.shards_of(self.index)
         for shard in own:
             self.store.add(shard, make_rule(shard))
         self.protocol = ServerProtocol(
@@ -134,7 +134,7 @@ class Server:
             frame = self.store.frame(header, head, message, shape=SHAPE)
             self.do(self.protocol.on_push(header, frame, now_s=self.now_s))
         else:
-            self.migration.send_on(header.key, head, message)
+            self.migration.forward(header.key, head, message)
 
     def do(self, actions: list[Action]) -> None:
         for action in actions:
@@ -147,7 +147,7 @@ class Server:
             elif isinstance(action, Reply):
                 self.store.reply(action)
             else:
-                self.store.refuse(action)
+                self.store.reject(action)
 
 
 def frame(
@@ -200,7 +200,7 @@ def deliver(source: Server, target: Server) -> list[Any]:
         if kind is BulkKind.FRAME:
             target.frame(rest, Message(source.index, b"", body.copy()))
         else:
-            moved, actions = target.migration.take(rest, body.copy(), began_s=target.now_s)
+            moved, actions = target.migration.receive_shard(rest, body.copy(), began_s=target.now_s)
             target.do(actions)
             told.append(moved)
         if then is not None:
@@ -227,7 +227,7 @@ def test_a_shard_moves_with_its_sum_its_momentum_and_its_values() -> None:
     assert responses(giver) == [(2, 1, 1, values), (3, 1, 1, values)]
     giver.channel.calls.clear()
     giver.now_s, taker.now_s = 7.5, 100.0
-    giver.migration.give(MOVE, began_s=7.25)
+    giver.migration.send_shard(MOVE, began_s=7.25)
     assert [call for call in giver.channel.calls if call[0] != "release"] == [("bulk", 1, "SHARD")]
     assert not giver.protocol.holds(0)
     assert not giver.store.keys
@@ -253,7 +253,7 @@ def test_a_frame_is_kept_until_it_has_left() -> None:
     giver.push(*frame(1, groups=2), 1)
     giver.push(*frame(2, groups=2), 2)  # waits for the other group
     giver.channel.calls.clear()
-    giver.migration.give(MOVE, began_s=0.0)
+    giver.migration.send_shard(MOVE, began_s=0.0)
     giver.push(*frame(3, groups=2), 3)
     # the first one is in the sum, so it is free before anything leaves
     assert giver.channel.calls == [
@@ -272,9 +272,9 @@ def test_a_frame_is_kept_until_it_has_left() -> None:
 
 def test_a_shard_that_comes_back_is_held_again() -> None:
     giver, taker = loaded()
-    giver.migration.give(MOVE, began_s=0.0)
+    giver.migration.send_shard(MOVE, began_s=0.0)
     deliver(giver, taker)
-    taker.migration.give(Move(key=0, epoch=4, target=0), began_s=0.0)
+    taker.migration.send_shard(Move(key=0, epoch=4, target=0), began_s=0.0)
     giver.push(*frame(1), 1)  # goes round: the taker sends it back, after the shard
     back = taker.channel.bulk_messages
     taker.channel.bulk_messages = []
@@ -292,7 +292,7 @@ def test_an_answer_on_its_way_keeps_its_values_while_the_shard_goes_on() -> None
     giver, taker = loaded()
     for clock in (1, 2, 3):
         giver.push(*frame(clock), clock)
-    giver.migration.give(MOVE, began_s=0.0)
+    giver.migration.send_shard(MOVE, began_s=0.0)
     deliver(giver, taker)
     taker.push(*frame(4), 4)
     sent = [*giver.channel.responses[-3:], *taker.channel.responses[-1:]]
@@ -320,7 +320,7 @@ def test_memory_is_used_again_once_nobody_reads_it() -> None:
 def test_a_shard_that_moves_again_and_again_finds_the_memory_that_it_left() -> None:
     giver, taker = loaded()
     for epoch in range(1, 20):
-        giver.migration.give(Move(key=MOVE.key, target=taker.index, epoch=epoch), began_s=0.0)
+        giver.migration.send_shard(Move(key=MOVE.key, target=taker.index, epoch=epoch), began_s=0.0)
         deliver(giver, taker)
         giver, taker = taker, giver
     assert max(giver.channel.num_allocated, taker.channel.num_allocated) <= 2
@@ -330,33 +330,33 @@ def test_a_shard_that_moves_again_and_again_finds_the_memory_that_it_left() -> N
 def test_moves_of_what_is_not_here_are_refused(move: Move) -> None:
     giver, _ = loaded()
     if move is MOVE:
-        giver.migration.give(move, began_s=0.0)
+        giver.migration.send_shard(move, began_s=0.0)
     with pytest.raises(ProtocolError, match=f"cannot migrate shard {move.key} to server {move.target}"):
-        giver.migration.give(move, began_s=0.0)
+        giver.migration.send_shard(move, began_s=0.0)
 
 
 def test_a_parcel_of_a_shard_that_is_here_is_refused() -> None:
     giver, taker = loaded()
-    giver.migration.give(MOVE, began_s=0.0)
+    giver.migration.send_shard(MOVE, began_s=0.0)
     _, head, body, _ = giver.channel.bulk_messages[0]
-    taker.migration.take(head[1:], body, began_s=0.0)
+    taker.migration.receive_shard(head[1:], body, began_s=0.0)
     with pytest.raises(ProtocolError, match=r"cannot take over shard 0: .* \[0, 1\] are here"):
-        taker.migration.take(head[1:], body, began_s=0.0)
+        taker.migration.receive_shard(head[1:], body, began_s=0.0)
 
 
 def test_a_parcel_of_no_shard_of_the_route_is_refused() -> None:
     giver, taker = loaded()
-    giver.migration.give(MOVE, began_s=0.0)
+    giver.migration.send_shard(MOVE, began_s=0.0)
     _, head, body, _ = giver.channel.bulk_messages[0]
     with pytest.raises(ProtocolError, match="cannot take over shard 8: the route has 2 shards"):
-        taker.migration.take(head[1:].replace(b"key\x00", b"key\x08"), body, began_s=0.0)
+        taker.migration.receive_shard(head[1:].replace(b"key\x00", b"key\x08"), body, began_s=0.0)
 
 
 def test_arrays_that_do_not_fit_the_shard_are_refused() -> None:
     giver, taker = loaded()
-    giver.migration.give(MOVE, began_s=0.0)
+    giver.migration.send_shard(MOVE, began_s=0.0)
     _, head, body, _ = giver.channel.bulk_messages[0]
-    good = unpack_shard(head[1:], body).given
+    good = unpack_shard(head[1:], body).data
     shard = dataclasses.replace(SHARDS[0], server=1)
     values = np.zeros(NUMEL, np.float32)
     cases: list[tuple[ShardArrays, str]] = [
@@ -370,6 +370,6 @@ def test_arrays_that_do_not_fit_the_shard_are_refused() -> None:
     ]
     for given, message in cases:
         with pytest.raises(ProtocolError, match=message):
-            taker.store.put_in(shard, make_rule(shard), given, version=1)
+            taker.store.import_shard(shard, make_rule(shard), given, version=1)
         assert list(taker.store.keys) == [1]
         assert taker.channel.calls == []

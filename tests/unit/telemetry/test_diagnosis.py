@@ -16,7 +16,7 @@ from hpcps.core.events import NetworkEvent
 from hpcps.errors import DataError
 from hpcps.telemetry.diagnosis import Evidence
 from hpcps.telemetry.reader import RunEvents, read_run
-from hpcps.telemetry.summary import judge
+from hpcps.telemetry.summary import diagnose
 
 FAST = 1e9
 LINKS = {1: FAST, 2: FAST, 3: FAST, 4: FAST}
@@ -76,11 +76,11 @@ RUNS = [
 
 @pytest.mark.parametrize(("run", "kind", "said"), [each[1:] for each in RUNS], ids=[each[0] for each in RUNS])
 def test_the_verdict(run: RunEvents, kind: str, said: str) -> None:
-    diagnosis = judge(run)
+    diagnosis = diagnose(run)
     assert str(diagnosis).startswith(said)
     assert diagnosis.findings[0].kind == kind
     assert 0 < diagnosis.reached_frac <= 1
-    assert diagnosis.described()["verdict"] == str(diagnosis)
+    assert diagnosis.as_dict()["verdict"] == str(diagnosis)
 
 
 RECORDED = {
@@ -97,7 +97,7 @@ RECORDED = {
 
 @pytest.mark.parametrize(("kind", "said"), RECORDED.items(), ids=list(RECORDED))
 def test_the_verdict_of_a_real_run(kind: str, said: str, tmp_path: Path) -> None:
-    diagnosis = judge(read_run(recorded(kind, tmp_path)))
+    diagnosis = diagnose(read_run(recorded(kind, tmp_path)))
     assert diagnosis.findings[0].kind == kind and re.search(said, str(diagnosis)), diagnosis
 
 
@@ -119,25 +119,25 @@ def test_a_slow_link_is_named_by_its_interface(with_port: tuple[int, ...], said:
         for rank in range(5)
     )
     links = tuple(HostLink(host=host, way="messages", interface="eth0", bytes_per_s=FAST) for host in hosts)
-    diagnosis = judge(dataclasses.replace(run, runs=ranks, networks=(NetworkEvent(links=links, hosts=hosts),)))
+    diagnosis = diagnose(dataclasses.replace(run, runs=ranks, networks=(NetworkEvent(links=links, hosts=hosts),)))
     assert f"for rank 2's link: eth0 of gpu-02 at 96 Mb/s, {said}" in str(diagnosis)
 
 
 def test_the_model_is_not_blamed_before_the_servers_have_reported() -> None:
     run = made_run(SPEEDS, global_batch=7, exchange_s=0.05)
-    assert judge(dataclasses.replace(run, loads=())).findings[0].kind == "exchange"
+    assert diagnose(dataclasses.replace(run, loads=())).findings[0].kind == "exchange"
 
 
 def test_a_worker_that_recovered_is_not_spoken_of() -> None:
     run = made_run(SPEEDS, slower=(2, 1.0))
-    assert [finding.kind for finding in judge(run).findings] == ["balanced"]
+    assert [finding.kind for finding in diagnose(run).findings] == ["balanced"]
 
 
 def test_what_a_worker_made_up_for_does_not_count() -> None:
     run = made_run(SPEEDS, slower=(2, 0.267))
     [quicker] = run.changes
     changes = (quicker, msgspec.structs.replace(quicker, t_s=quicker.t_s + 1, ratio=2.722))
-    assert [finding.kind for finding in judge(dataclasses.replace(run, changes=changes)).findings] == ["balanced"]
+    assert [finding.kind for finding in diagnose(dataclasses.replace(run, changes=changes)).findings] == ["balanced"]
 
 
 @pytest.mark.parametrize(("mode", "kind"), [("sync", "shares"), ("hybrid", "shares"), ("async", "model")])
@@ -145,17 +145,17 @@ def test_workers_that_were_never_grouped_step_together_but_in_async_mode(mode: s
     run = made_run(SPEEDS, balanced=False)
     config = dataclasses.replace(run.runs[0].config, sync_mode=mode)
     first = msgspec.structs.replace(run.runs[0], config=config)
-    assert judge(dataclasses.replace(run, runs=(first,), groupings=())).findings[0].kind == kind
+    assert diagnose(dataclasses.replace(run, runs=(first,), groupings=())).findings[0].kind == kind
 
 
 def test_one_worker_is_not_told_to_use_fewer() -> None:
     said = "steps are too short: a step computes for 10.0 ms and communicates for 50.0 ms; use a larger global batch"
-    assert str(judge(made_run((100,), global_batch=1, exchange_s=0.05))) == said
+    assert str(diagnose(made_run((100,), global_batch=1, exchange_s=0.05))) == said
 
 
 def test_a_run_without_steps_cannot_be_judged() -> None:
     with pytest.raises(DataError, match=r"cannot diagnose run 'x': got no step with samples, need some; wait until"):
-        judge(RunEvents(folder=Path("x")))
+        diagnose(RunEvents(folder=Path("x")))
 
 
 @pytest.mark.parametrize(
@@ -173,7 +173,7 @@ def test_steps_that_are_not_alike(compute_ms: list[tuple[int, ...]], pause_ms: i
         step_ms = max(row) + pause_ms * (number % len(compute_ms) == 0)
         for rank, own_ms in enumerate(row, 1):
             steps[rank].append([number, 8, own_ms / 1e3, (max(row) - own_ms) / 1e3, step_ms / 1e3, 0, 0])
-    diagnosis = Evidence(RunConfig()).judge(steps)
+    diagnosis = Evidence(RunConfig()).diagnose(steps)
     assert diagnosis is not None and diagnosis.findings[0].brief == brief
     assert [each.brief for each in diagnosis.findings[1:]] == (["pauses take 83%"] if pause_ms else [])
 
@@ -181,4 +181,4 @@ def test_steps_that_are_not_alike(compute_ms: list[tuple[int, ...]], pause_ms: i
 def test_where_all_become_slower_no_device_is_blamed() -> None:
     run = made_run(SPEEDS, slower=(1, 2.5))
     changes = tuple(msgspec.structs.replace(run.changes[0], worker=rank) for rank in range(1, 5))
-    assert [finding.kind for finding in judge(dataclasses.replace(run, changes=changes)).findings] == ["balanced"]
+    assert [finding.kind for finding in diagnose(dataclasses.replace(run, changes=changes)).findings] == ["balanced"]

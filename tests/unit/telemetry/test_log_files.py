@@ -16,7 +16,7 @@ from hpcps.core.config import RunConfig
 from hpcps.core.events import RowsEvent, RunEvent, SummaryEvent
 from hpcps.errors import LaunchError
 from hpcps.telemetry.event_log import EventLog
-from hpcps.telemetry.logs import open_logs, run_dir, set_aside
+from hpcps.telemetry.logs import archive_previous_run, open_logs, run_dir
 from hpcps.transport.backoff import Backoff
 
 
@@ -89,7 +89,7 @@ def test_an_earlier_run_is_kept_in_a_folder_of_its_own(tmp_path: Path, clean_log
     began_s = [1.7e9, 1.7e9 + 60, 1.7e9 + 120]
     for seconds in began_s:
         for rank in (0, 1):
-            set_aside(tmp_path, rank=rank, world_size=2)
+            archive_previous_run(tmp_path, rank=rank, world_size=2)
             open_logs(tmp_path, rank=rank, world_size=2, host="gpu-02", role="server", level="info")
             with EventLog(tmp_path, rank=rank) as events:
                 events.write(began(seconds))

@@ -167,7 +167,7 @@ def test_prometheus_reads_the_page_on_loopback_alone() -> None:
             LaunchError, match=rf"cannot serve metrics at .*:{port}/.*in use; pass another port to --prom"
         ):
             Made((0.1,), step_s=0.1, prometheus=str(port))
-        assert len(open_displays(LogConfig(prometheus=str(port)), is_alone=False, goes_on=True)) == 1
+        assert len(open_displays(LogConfig(prometheus=str(port)), is_alone=False, restarts=True)) == 1
     job = Made((0.025, 0.1), step_s=0.1, prometheus=str(port))
     with contextlib.closing(job.meter):
         job.train(20, logs="seldom")

@@ -20,7 +20,7 @@ from hpcps.errors import DataError
 from hpcps.telemetry import event_log as metrics
 from hpcps.telemetry import step_tables as steps
 from hpcps.telemetry.event_log import EventLog
-from hpcps.telemetry.logs import set_aside
+from hpcps.telemetry.logs import archive_previous_run
 from hpcps.telemetry.reader import RunReader, read_run
 
 
@@ -53,10 +53,10 @@ def test_after_each_step_all_so_far_are_read(tmp_path: Path) -> None:
         for number in range(1, 62):
             train(log, [number])
             assert reader.read().steps.step.tolist() == list(range(1, number + 1))
-        assert not reader.read().is_over
+        assert not reader.read().is_finished
         log.end()
     run = reader.read()
-    assert run.is_over and len(run.runs) == 1
+    assert run.is_finished and len(run.runs) == 1
     alike = [name for name in run.steps.dtype.names if name not in ("t_s", "step", "num_samples")]
     assert len(set(run.steps[alike].tolist())) == 1, "a row says what a line says"
     assert run.steps.t_s.tolist() == sorted(set(run.steps.t_s))
@@ -100,7 +100,7 @@ def test_two_runs_never_mix(tmp_path: Path, puts_aside: bool) -> None:
         train(log, range(1, 100))
     assert len(reader.read().steps) == 99
     if puts_aside:
-        set_aside(tmp_path, rank=1, world_size=2)
+        archive_previous_run(tmp_path, rank=1, world_size=2)
         [earlier] = tmp_path.iterdir()
         assert len(read_run(earlier).steps) == 99
     else:

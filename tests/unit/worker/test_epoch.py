@@ -17,7 +17,7 @@ def assignment(
         start=2 * index,
         count=count,
         group_count=4,
-        share_frac=1.0,
+        batch_frac=1.0,
         generation=len(groups),
         groups=[list(group) for group in groups],
     )

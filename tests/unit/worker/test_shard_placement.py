@@ -39,7 +39,7 @@ PLACES: list[tuple[tuple[float, ...], tuple[int, ...], list[int]]] = [
 def test_shards_follow_the_servers_rates(rates: tuple[float, ...], servers: tuple[int, ...], counts: list[int]) -> None:
     config = dataclasses.replace(CONFIG, routing=RoutingConfig(servers=servers))
     route = place_shards(TENSORS, config=config, roles=ROLES, facts=facts(*rates), num_moments=0)
-    assert [len(route.of_server(server)) for server in range(3)] == counts
+    assert [len(route.shards_of(server)) for server in range(3)] == counts
 
 
 # mode, optimizer state values per element; memory per shard, in multiples of its size
@@ -53,7 +53,7 @@ def test_a_server_has_memory_for_all_that_belongs_to_a_shard(mode: str, num_mome
         known = facts(1e9, 1e9, 1e9, memory_bytes=memory_bytes)
         if fits:
             route = place_shards(TENSORS, config=config, roles=ROLES, facts=known, num_moments=num_moments)
-            assert [len(route.of_server(server)) for server in range(3)] == [2, 2, 2]
+            assert [len(route.shards_of(server)) for server in range(3)] == [2, 2, 2]
         else:
             with pytest.raises(PlanError, match="cannot place shard"):
                 place_shards(TENSORS, config=config, roles=ROLES, facts=known, num_moments=num_moments)
@@ -110,7 +110,7 @@ def test_without_moves_only_pinned_shards_may_lie_elsewhere() -> None:
     config = dataclasses.replace(CONFIG, routing=routing)
     specs = tuple(dataclasses.replace(spec, server=2 if index in (1, 4) else -1) for index, spec in enumerate(TENSORS))
     route = place_shards(specs, config=config, roles=ROLES, facts=facts(1e9, 1e9, 1e9), num_moments=0)
-    assert [(len(route.of_server(server)), server) for server in range(3)] == [(2, 0), (2, 1), (2, 2)]
+    assert [(len(route.shards_of(server)), server) for server in range(3)] == [(2, 0), (2, 1), (2, 2)]
     check_servers([0, 1], route=route, routing=routing)
     with pytest.raises(ConfigError, match="routing.migrate is off"):
         check_servers([2], route=route, routing=routing)

@@ -6,7 +6,7 @@ import pytest
 
 from hpcps.errors import DataError
 from hpcps.worker.buckets import Buckets, Readiness
-from hpcps.worker.step_state import BatchShare, GroupSum, Phase, StepState
+from hpcps.worker.step_state import GroupSum, LocalBatch, Phase, StepState
 
 
 def members(*samples: int, sums_loss: bool = False) -> list[StepState]:
@@ -14,7 +14,7 @@ def members(*samples: int, sums_loss: bool = False) -> list[StepState]:
     states = [StepState(rank, sums_loss=sums_loss) for rank in range(len(samples))]
     for state, own in zip(states, samples, strict=True):
         state.add_parameters(2)
-        state.begin_gradient(BatchShare(samples=own, group_samples=sum(samples), batch_id=1, num_members=len(samples)))
+        state.begin_gradient(LocalBatch(samples=own, group_samples=sum(samples), batch_id=1, num_members=len(samples)))
         state.enter_backward()
         state.set_present(0)
     return states
@@ -35,7 +35,7 @@ def test_a_step_goes_through_its_phases() -> None:
     assert first.accumulating and not first.is_between_steps
     found = summed([first, second])
     assert (found.total_weight, found.present, found.divisor, found.rows.tolist()) == (4, [True, False], 1, [[7], [8]])
-    assert (first.phase, first.num_summed, first.can_apply(1)) == (Phase.REDUCED, 1, False)
+    assert (first.phase, first.num_reduced, first.can_apply(1)) == (Phase.REDUCED, 1, False)
     first.apply(0)
     assert (first.is_between_steps, first.can_apply(0), first.can_apply(1)) == (True, False, True)
     first.reset()

@@ -32,14 +32,14 @@ def test_answers_may_come_late_and_out_of_order() -> None:
     worker.advance()
     worker.on_response(response(0, clock=2, version=2))
     worker.on_response(response(0, clock=1, version=1))
-    assert [worker.answered(key, Kind.GRADIENT) for key in (0, 1)] == [2, 0]
+    assert [worker.response_clock(key, Kind.GRADIENT) for key in (0, 1)] == [2, 0]
     assert worker.has_responses([0])
     assert not worker.has_responses((0, 1))
     worker.on_response(response(1, clock=2, version=2))
     assert worker.has_responses((0, 1))
     worker.advance()
     assert not worker.has_responses([0])
-    assert [worker.answered(key, Kind.ASK) for key in (0, 1)] == [0, 0], "each kind counts for itself"
+    assert [worker.response_clock(key, Kind.ASK) for key in (0, 1)] == [0, 0], "each kind counts for itself"
 
 
 def test_each_optimizer_has_a_clock() -> None:

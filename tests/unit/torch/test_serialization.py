@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 import torch
 
-from hpcps.checkpoint.serialization import pack_tree, unpack_tree
 from hpcps.errors import ConfigError
+from hpcps.torch.serialization import pack_tree, unpack_tree
 
 
 def test_all_that_a_state_is_made_of_comes_back() -> None:

@@ -16,19 +16,19 @@ from hpcps.errors import ProtocolError
 from hpcps.protocol.arrays import Array, Bytes, pack_arrays, unpack_arrays
 from hpcps.protocol.messages import BulkKind
 
-__all__ = ["RESIDUAL", "VALUES", "pack_deposit", "unpack_deposit"]
+__all__ = ["RESIDUAL", "VALUES", "pack_upload", "unpack_upload"]
 
 VALUES, RESIDUAL = "values", "residual/"
 _DECODER = msgspec.msgpack.Decoder(tuple[int, int, list[str], list[str], list[list[int]]])
 
 
-def pack_deposit(rank: int, key: int, arrays: Mapping[str, Array], body: Bytes) -> bytes:
+def pack_upload(rank: int, key: int, arrays: Mapping[str, Array], body: Bytes) -> bytes:
     """Fill ``body``, which must have ``packed_bytes(arrays)`` bytes, and return the message header."""
     *names, _ = pack_arrays(arrays, body)
     return bytes([BulkKind.STATE]) + msgspec.msgpack.encode((rank, key, *names))
 
 
-def unpack_deposit(head: bytes, body: Bytes) -> tuple[int, int, dict[str, Array]]:
+def unpack_upload(head: bytes, body: Bytes) -> tuple[int, int, dict[str, Array]]:
     """Return the worker, the key, and the arrays as views of the body. ``head`` excludes the kind byte.
 
     Raises:
