@@ -128,7 +128,7 @@ bench-events: build #> overhead of events, and the report of 200 ranks
 	PYTHONPATH=tests $(PY) tests/bench/events.py
 
 bench-diagnosis: build #> as root: the bottleneck diagnosis on jobs with one planted bottleneck each
-	$(PY) tests/bench/verdicts.py
+	$(PY) tests/bench/diagnosis.py
 
 bench-idle: build #> CPU use of waiting ranks
 	$(PY) tests/bench/idle.py
@@ -190,7 +190,7 @@ test-package: build # the wheel and the sdist, installed outside the checkout, r
 	$(PY) -m pytest $(QUICK) tests/package --junitxml=$(REPORTS)/package.xml
 
 chaos: build # 200 ranks killed at any moment of jobs in all modes: each job ends as if nothing had happened (40 min)
-	HPCPS_CHAOS_KILLS=200 $(PY) -m pytest tests/mpi_launch/test_chaos.py tests/mpi_launch/test_survive.py
+	HPCPS_CHAOS_KILLS=200 $(PY) -m pytest tests/mpi_launch/test_chaos.py tests/mpi_launch/test_fault_tolerance.py
 
 test-net: build .mpi/openmpi .mpi/mpich # as root: a network namespace a rank, on Open MPI and on MPICH
 	tests/net/suite.sh openmpi mpich

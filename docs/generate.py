@@ -139,7 +139,7 @@ def _entry(title: str, value: object, *, is_constructed: bool = True) -> Iterato
         if name == "Example":
             caption, _, code = body.rpartition("::\n")
             yield f"{caption.strip() or 'Example'}:\n\n```python\n{textwrap.dedent(code).strip()}\n```"
-        elif not body.startswith("\n"):
+        elif name == "Returns" or not body.startswith("\n"):
             yield f"{name}: {' '.join(body.split())}"
         elif is_constructed or name != "Args":
             items = (" ".join(item.split()) for item in re.split(r"\n(?=\S)", textwrap.dedent(body).strip()))

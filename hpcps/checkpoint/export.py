@@ -38,7 +38,7 @@ def describe_modules(modules: Iterable[torch.nn.Module], saved: Sequence[torch.T
 
 
 def join_states(
-    script_state: bytes, *, tensors: Sequence[Shard], values: Sequence[Array], memories: OptimizerStates
+    script_state: bytes, *, tensors: Sequence[Shard], values: Sequence[Array], states_by_key: OptimizerStates
 ) -> tuple[States, States]:
     """The state dicts of a job's models and optimizers, in the order of their creation.
 
@@ -46,7 +46,7 @@ def join_states(
         script_state: a worker's saved script state.
         tensors: all trained tensors, each as a shard of its own.
         values: the values of each tensor.
-        memories: the optimizer state of each tensor.
+        states_by_key: the optimizer state of each tensor.
     """
     found = unpack_tree(script_state)
     shapes = found["shapes"]
@@ -55,7 +55,7 @@ def join_states(
         {name: saved[tensor] if isinstance(tensor, int) else tensor for name, tensor in model.items()}
         for model in found["models"]
     ]
-    moments = join_optimizer_state(memories, tensors, dict(enumerate(shapes)))
+    moments = join_optimizer_state(states_by_key, tensors, dict(enumerate(shapes)))
     optimizers: States = []
     first, rests = 0, found.get("on_workers", {}).get("optimizers")
     for numbers, groups in zip(found["numbers"], found["groups"], strict=True):

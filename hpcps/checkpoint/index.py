@@ -14,8 +14,8 @@ from hpcps.checkpoint.reader import tensor_mismatches
 from hpcps.coordinator.position import Position
 from hpcps.core.config import RunConfig
 from hpcps.core.plan import Route, TensorSpec
-from hpcps.core.update_rule import RuleSpec
 from hpcps.protocol.plan_wire import tensors_from_json, to_json
+from hpcps.protocol.update_rule import RuleSpec
 
 __all__ = ["JobDescription"]
 

@@ -19,10 +19,10 @@ from typing import Any
 import numpy as np
 
 from hpcps.checkpoint.directory import write_index
+from hpcps.checkpoint.file_transfer import FileTransfer, pack_file, unpack_file
 from hpcps.checkpoint.hdf5_file import FileInfo
 from hpcps.checkpoint.messages import CommitReplica, FileWritten, GatherReplicas
 from hpcps.comm.channel import BulkMessage, Bytes, Channel
-from hpcps.server.bulk_messages import FileTransfer, pack_file, unpack_file
 
 __all__ = ["ReplicaStore", "find_holders", "write_problem"]
 

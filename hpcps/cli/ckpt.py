@@ -117,7 +117,7 @@ def _export(options: argparse.Namespace) -> int:
         saved.arrays(0)["workers/0"].tobytes(),
         tensors=tensors,
         values=[state.values for state in states],
-        memories={tensor.key: state.optimizer_state for tensor, state in zip(tensors, states, strict=True)},
+        states_by_key={tensor.key: state.optimizer_state for tensor, state in zip(tensors, states, strict=True)},
     )
     sizes, whole = saved.metadata.get("tables", []), not options.trained_rows
     num_bytes, free_bytes = sum(4 * num_rows * dim for _, num_rows, dim in sizes if num_rows < ANY_ID), free_memory()

@@ -148,7 +148,7 @@ def _examine(environ: Mapping[str, str], *, launcher: str) -> RankHealth:
             errors.append((line, f"cannot use {package}: {error}; pip install --force-reinstall {missing}"))
             return fallback
 
-    cpus, cores, num_cores = probes.processors(environ)
+    cpus, cores, num_cores = probes.cpu_layout(environ)
     speeds, ports = probes.interfaces()
     disk = os.statvfs("/dev/shm") if os.path.isdir("/dev/shm") else None
     torch = query("software", "torch", "torch.device_info", "torch_versions", {})

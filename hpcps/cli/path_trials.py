@@ -38,7 +38,7 @@ def try_paths(world: World, config: RunConfig) -> list[PathEvent]:
             events += choose_exchange(client, GiB)
         events.append(choose_push_transport(client))
         if len(roles.workers) > 1:
-            events.append(choose_shard_sums(client, GiB, everybody=True))
+            events.append(choose_shard_sums(client, GiB, all_members=True))
         client.leave()
     num_working = len(roles.workers) if world.rank in roles.servers else 0
     while num_working:  # as in a job, the workers report each choice to the first server

@@ -193,8 +193,8 @@ class Channel(abc.ABC):
         buffer: Array,
         root: int,
         *,
-        everybody: bool,
-        is_there: Callable[[], bool] | None = None,
+        all_members: bool,
+        is_ready: Callable[[], bool] | None = None,
         by_mpi: bool = False,
     ) -> RequestHandle:
         """Sum a shard over the group, into the buffer of one member or of all.
@@ -205,8 +205,8 @@ class Channel(abc.ABC):
         Args:
             buffer: this member's contribution.
             root: world rank of the member that gets the sum.
-            everybody: all other members get it too.
-            is_there: thread-safe; returns whether a device has filled the buffer. None if it is already filled.
+            all_members: all other members get it too.
+            is_ready: thread-safe; returns whether a device has filled the buffer. None if it is already filled.
             by_mpi: use an MPI collective on the group's communicator instead of the ring.
         """
 

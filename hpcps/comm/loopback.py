@@ -107,8 +107,8 @@ class LoopbackChannel(Channel):
         buffer: Array,
         root: int,
         *,
-        everybody: bool,
-        is_there: Callable[[], bool] | None = None,
+        all_members: bool,
+        is_ready: Callable[[], bool] | None = None,
         by_mpi: bool = False,
     ) -> RequestHandle:
         """Members that do not get the sum find NaN in their buffer, which exposes invalid reads."""
@@ -116,7 +116,7 @@ class LoopbackChannel(Channel):
         handle, members = RequestHandle(), self._group()
 
         def finish() -> None:
-            if not everybody and root != self.rank:
+            if not all_members and root != self.rank:
                 buffer[...] = np.nan
             self.finish(handle)
 
@@ -124,7 +124,7 @@ class LoopbackChannel(Channel):
             if self._ring_of != (self._generation, members):
                 self._ring_of = self._generation, members
                 self._sums.join(Ring(members, {rank: str(self._hub.fabric.hosts.get(rank)) for rank in members}))
-            self._sums.queue(buffer, root, everybody=everybody, is_there=is_there, finish=finish, by_mpi=by_mpi)
+            self._sums.queue(buffer, root, all_members=all_members, is_ready=is_ready, finish=finish, by_mpi=by_mpi)
 
         self.transport.call(begin)
         return handle

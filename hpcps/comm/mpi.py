@@ -189,17 +189,17 @@ class MpiChannel(Channel):
         buffer: Array,
         root: int,
         *,
-        everybody: bool,
-        is_there: Callable[[], bool] | None = None,
+        all_members: bool,
+        is_ready: Callable[[], bool] | None = None,
         by_mpi: bool = False,
     ) -> RequestHandle:
         handle = RequestHandle(self.timeline.begin("reduce", to=root, num_bytes=buffer.nbytes))
         self.counters.reduced_bytes += buffer.nbytes
-        if buffer.size == 0 or (self._group_size == 1 and is_there is None):
+        if buffer.size == 0 or (self._group_size == 1 and is_ready is None):
             handle.done = True
             return handle
         finish = partial(self.finish, handle)
-        queue = partial(self._sums.queue, buffer, root, everybody=everybody, is_there=is_there, finish=finish)
+        queue = partial(self._sums.queue, buffer, root, all_members=all_members, is_ready=is_ready, finish=finish)
         self._progress.call(partial(queue, by_mpi=by_mpi and self._group_size > 1))
         return handle
 

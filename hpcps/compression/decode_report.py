@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from hpcps.compression.accumulator import Accumulator, DecodeTime
 from hpcps.compression.spec import Codec
 from hpcps.protocol.control import DecodeCosts
-from hpcps.server.accumulator import Accumulator, DecodeTime
 
 __all__ = ["DecodeReport"]
 

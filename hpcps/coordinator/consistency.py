@@ -80,7 +80,8 @@ class ControlFlow:
             del self._arrived[message.index]
         if first.operation != message.operation:
             raise DataError(
-                f"cannot continue at rank {message.rank}: it {message.operation}, while rank {first.rank} {first.operation}; all"
+                f"cannot continue at rank {message.rank}: it {message.operation}, while rank {first.rank}"
+                f" {first.operation}; all"
                 " workers must follow the same control flow: only print and save under 'if job.is_first', and branch"
                 " on values that are equal on all workers, such as job.any(flag)",
                 rank=message.rank,

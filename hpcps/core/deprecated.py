@@ -1,6 +1,7 @@
 """Keeps the import paths of earlier releases working, with a ``DeprecationWarning``.
 
-Each line of ``deprecated.txt`` holds an old and a new path below ``hpcps``: two modules, or two ``module:name`` pairs.
+Each line of ``deprecated.txt`` holds an old and a new path below ``hpcps``: two modules, two ``module:name`` pairs,
+or two ``module:Class.member`` pairs. A class regains its old members when its old module is imported.
 """
 
 from __future__ import annotations
@@ -8,13 +9,14 @@ from __future__ import annotations
 import functools
 import importlib
 import importlib.machinery
+import operator
 import os
 import sys
 import warnings
 from collections.abc import Mapping, Sequence
 from types import ModuleType
 
-__all__ = ["install", "old_paths"]
+__all__ = ["install", "look_up", "old_paths"]
 
 
 @functools.cache
@@ -24,12 +26,12 @@ def old_paths() -> Mapping[str, str]:
         return {f"hpcps.{old}": f"hpcps.{new}" for old, new in map(str.split, file)}
 
 
-def _look_up(module: str, name: str) -> object:
+def look_up(module: str, name: str) -> object:
     """The module-level ``__getattr__`` of a module that has moved or has lost names."""
     paths = old_paths()
-    if f"{module}.{name}" in paths:
-        return importlib.import_module(f"{module}.{name}")
     path = paths.get(f"{module}:{name}")
+    if path is None and f"{module}.{name}" in paths:
+        return importlib.import_module(f"{module}.{name}")
     if path is None and module in paths and (name == "__all__" or not name.startswith("__")):
         path = f"{paths[module]}:{name}"
     if path is None:
@@ -45,7 +47,7 @@ class _SourceLoader(importlib.machinery.SourceFileLoader):
 
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
-        vars(module).setdefault("__getattr__", functools.partial(_look_up, module.__name__))
+        vars(module).setdefault("__getattr__", functools.partial(look_up, module.__name__))
 
 
 class _Finder:
@@ -71,7 +73,13 @@ class _Finder:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        vars(module)["__getattr__"] = functools.partial(_look_up, module.__name__)
+        vars(module)["__getattr__"] = functools.partial(look_up, module.__name__)
+        for old, new in old_paths().items():
+            if old.startswith(f"{module.__name__}:") and "." in old.partition(":")[2]:
+                home, _, name = new.partition(":")
+                owner, _, member = name.partition(".")
+                alias = property(operator.attrgetter(member))
+                setattr(getattr(importlib.import_module(home), owner), old.rpartition(".")[2], alias)
 
 
 def install() -> None:

@@ -318,6 +318,8 @@ def resolve(layers: Sequence[Layer]) -> Resolved:
             values[setting.path] = _read(setting, value, layer.source)
             sources[setting.path] = layer.source
     values.setdefault("heterogeneous", values.get("sync_mode", "sync") != "sync")
+    if "staleness.patience" in values:
+        values.setdefault("staleness.patience_s", 0.0)
     sections = {name: _build(name, kind, values, sources) for name, kind in _SECTIONS.items()}
     return Resolved(config=_build("", RunConfig, values, sources, **sections), sources=MappingProxyType(sources))
 

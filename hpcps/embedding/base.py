@@ -122,7 +122,11 @@ class ServerTable(torch.nn.Module):
 
         Args:
             matrix: shape [num_embeddings, embedding_dim]; the script may change it afterwards.
+
+        Raises:
+            ConfigError: the matrix has another shape, or the table's rows expire.
         """
+        self._check_matrix(matrix)
         self.first_values = concat_chunks(iter_chunks(matrix), (self.num_embeddings, self.embedding_dim))
 
     def begin_with(self, matrix: torch.Tensor) -> None:
@@ -132,6 +136,8 @@ class ServerTable(torch.nn.Module):
     def take_weight(self, name: str) -> None:
         """Adopt a matrix that the script assigned to ``weight`` as the initial rows. ``DistributedOptimizer`` calls
         this.
+
+        :meta private:
 
         Raises:
             ConfigError: the table would start with other rows than the script intends.
@@ -155,7 +161,10 @@ class ServerTable(torch.nn.Module):
         refuse_gradients(self.weight, name)
 
     def join(self, source: RowSource, number: int, *, name: str) -> None:
-        """Attach the table to a job as its table ``number``. ``DistributedOptimizer`` calls this."""
+        """Attach the table to a job as its table ``number``. ``DistributedOptimizer`` calls this.
+
+        :meta private:
+        """
         self._source, self._number, self._name = source, number, name
         self._has_moved |= self.weight.requires_grad
 

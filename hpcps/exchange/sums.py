@@ -33,7 +33,7 @@ class _Sum:
 
     buffer: Array
     root: int
-    everybody: bool
+    all_members: bool
     finish: Callable[[], None]
     missing: deque[int]
     """Members whose parts are still to be added, in summation order."""
@@ -70,31 +70,31 @@ class Sums:
         buffer: Array,
         root: int,
         *,
-        everybody: bool,
-        is_there: Callable[[], bool] | None,
+        all_members: bool,
+        is_ready: Callable[[], bool] | None,
         finish: Callable[[], None],
         by_mpi: bool = False,
     ) -> None:
         """Start a sum, on the ring or through MPI, once its buffer is filled and all earlier sums have started."""
-        begin = partial(self.begin, buffer, root, everybody=everybody, finish=finish)
+        begin = partial(self.begin, buffer, root, all_members=all_members, finish=finish)
         if by_mpi:
-            begin = partial(self._transport.reduce, buffer, finish, root=None if everybody else root)
-        self._pending.call(begin, when=is_there)
+            begin = partial(self._transport.reduce, buffer, finish, root=None if all_members else root)
+        self._pending.call(begin, when=is_ready)
 
-    def begin(self, buffer: Array, root: int, *, everybody: bool, finish: Callable[[], None]) -> None:
+    def begin(self, buffer: Array, root: int, *, all_members: bool, finish: Callable[[], None]) -> None:
         """Start a ring reduction. All members start their sums in the same order.
 
         Args:
             buffer: this member's contribution; receives the sum, or is undefined if this member does not get it.
             root: the member that gets the sum.
-            everybody: all other members get it too.
+            all_members: all other members get it too.
             finish: called when the buffer may be used again.
         """
         assert self._ring is not None  # `join` comes first
         number = self.num_begun
         self.num_begun += 1
         sources = deque(self._ring.sources(self._rank, root))
-        sum_ = _Sum(buffer, root, everybody, finish, sources, self._early.pop(number, {}))
+        sum_ = _Sum(buffer, root, all_members, finish, sources, self._early.pop(number, {}))
         self._sums[number] = sum_
         self._advance(number, sum_)
 
@@ -129,14 +129,14 @@ class Sums:
             sum_.has_total = self._rank == sum_.root
             if not sum_.has_total:
                 self._send(number, sum_, Tag.PART, [ring.reduce_target(self._rank, sum_.root)])
-            elif sum_.everybody:
+            elif sum_.all_members:
                 self._send(number, sum_, Tag.TOTAL, ring.next_ranks(self._rank, sum_.root))
         if sum_.total is not None and sum_.num_sending == 0:
             message, sum_.total, sum_.has_total = sum_.total, None, True
             np.copyto(sum_.buffer, message.body.view(sum_.buffer.dtype))
             message.release()
             self._send(number, sum_, Tag.TOTAL, ring.next_ranks(self._rank, sum_.root))
-        is_done = sum_.num_sending == 0 and (sum_.has_total or not sum_.everybody)
+        is_done = sum_.num_sending == 0 and (sum_.has_total or not sum_.all_members)
         if is_done and self._sums.pop(number, None) is not None:
             sum_.finish()
 

@@ -20,7 +20,7 @@ __all__ = [
     "interfaces",
     "num_gpus",
     "port_rates",
-    "processors",
+    "cpu_layout",
     "try_folders",
 ]
 
@@ -30,7 +30,7 @@ _UNLOCKED = ("FALSE", "0", "BEST_EFFORT")
 """Values of HDF5_USE_FILE_LOCKING with which HDF5 works without locks."""
 
 
-def processors(environ: Mapping[str, str]) -> tuple[list[int], list[int], int]:
+def cpu_layout(environ: Mapping[str, str]) -> tuple[list[int], list[int], int]:
     """The CPUs and the cores that this rank may run on, and the number of cores that the job has on this host."""
     cpus = everywhere = os.sched_getaffinity(0)
     with contextlib.suppress(OSError):  # a container may refuse

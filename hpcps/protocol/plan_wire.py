@@ -8,9 +8,9 @@ from typing import TypeVar
 import msgspec
 
 from hpcps.core.plan import Route, Shard, TensorSpec
-from hpcps.core.update_rule import RuleSpec
 from hpcps.errors import ProtocolError
 from hpcps.protocol.messages import FrameShape
+from hpcps.protocol.update_rule import RuleSpec
 
 __all__ = ["frame_shape", "route_from_json", "tensors_from_json", "to_json"]
 

@@ -1,9 +1,8 @@
-"""Wire formats of bulk messages between servers: a migrating shard, a forwarded frame, or a checkpoint file.
+"""Wire formats of bulk messages between servers: a migrating shard or a forwarded frame.
 
     kind     head, after the kind byte                                  body
     shard    protocol state; names, dtypes and shapes of the arrays     the arrays, each aligned to 64 B
     frame    the frame's header                                         its payload
-    file     `FileTransfer`                                             the file's bytes
 
 Every length, name and dtype is validated. Nothing is unpickled or evaluated.
 """
@@ -16,7 +15,6 @@ from dataclasses import dataclass
 
 import msgspec
 
-from hpcps.checkpoint.hdf5_file import FileInfo
 from hpcps.comm.channel import Array, Bytes
 from hpcps.errors import ProtocolError
 from hpcps.protocol.arrays import pack_arrays, unpack_arrays
@@ -24,13 +22,11 @@ from hpcps.protocol.messages import BulkKind
 from hpcps.server.key_state import KeyState
 
 __all__ = [
-    "FileTransfer",
     "ShardArrays",
     "ShardTransfer",
-    "pack_file",
     "pack_frame",
     "pack_shard",
-    "unpack_file",
+    "unreadable_header",
     "unpack_head",
     "unpack_shard",
 ]
@@ -75,21 +71,6 @@ class ShardTransfer:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FileTransfer:
-    """A checkpoint file sent to the host that keeps its replica.
-
-    Args:
-        server: the server whose state the file holds.
-        place: directory name of the replica.
-        facts: name, size and checksum of the file.
-    """
-
-    server: int
-    place: str
-    facts: FileInfo
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class _Head:
     """The header fields of a shard message, apart from the `KeyState`."""
 
@@ -106,32 +87,11 @@ class _Head:
 
 
 _HEADS = msgspec.msgpack.Decoder(tuple[_Head, KeyState])
-_FILES = msgspec.msgpack.Decoder(FileTransfer)
 
 
 def pack_frame(head: bytes) -> bytes:
     """Return the header of a bulk message whose body is a frame's payload."""
     return bytes([BulkKind.FRAME]) + head
-
-
-def pack_file(bulk: FileTransfer) -> bytes:
-    """Return the header of a bulk message whose body is a file."""
-    return bytes([BulkKind.FILE]) + msgspec.msgpack.encode(bulk)
-
-
-def unpack_file(head: bytes) -> FileTransfer:
-    """Parse the output of `pack_file`, without the kind byte.
-
-    Raises:
-        ProtocolError: a field is missing or has the wrong type, or the path leaves the replica directory.
-    """
-    try:
-        found = _FILES.decode(head)
-        if "/" in found.place + found.facts.name:
-            raise ValueError(f"{found.place}/{found.facts.name} is not a file of a replica")
-        return found
-    except (ValueError, RecursionError) as error:
-        raise _unreadable(head, f"{error}") from error
 
 
 def pack_shard(bulk: ShardTransfer) -> tuple[bytes, Bytes]:
@@ -162,7 +122,7 @@ def unpack_head(head: bytes) -> tuple[BulkKind, bytes]:
     try:
         return BulkKind(head[0]), head[1:]
     except (ValueError, IndexError) as error:
-        raise _unreadable(head, f"{error}") from error
+        raise unreadable_header(head, f"{error}") from error
 
 
 def unpack_shard(head: bytes, body: Bytes) -> ShardTransfer:
@@ -178,7 +138,7 @@ def unpack_shard(head: bytes, body: Bytes) -> ShardTransfer:
         if not is_valid or not all(math.isfinite(number) for number in (found.began_s, *found.options)):
             raise ValueError(f"a number is out of range in {found}")
     except (ValueError, TypeError, RecursionError) as error:
-        raise _unreadable(head, f"{error}") from error
+        raise unreadable_header(head, f"{error}") from error
     given = ShardArrays(
         arrays=arrays,
         presence=found.presence,
@@ -189,7 +149,8 @@ def unpack_shard(head: bytes, body: Bytes) -> ShardTransfer:
     return ShardTransfer(key=found.key, epoch=found.epoch, spent_s=found.began_s, state=state, data=given)
 
 
-def _unreadable(head: bytes, why: str) -> ProtocolError:
+def unreadable_header(head: bytes, why: str) -> ProtocolError:
+    """Return the error for a header that cannot be parsed."""
     return ProtocolError(
         f"cannot read a bulk message with a header of {len(head)} bytes: {why}; run the same hpcps on every rank",
         op="move",

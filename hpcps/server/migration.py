@@ -15,9 +15,9 @@ from collections.abc import Callable
 
 from hpcps.comm.channel import Bytes, Channel, Message
 from hpcps.core.plan import Route, Shard
-from hpcps.core.update_rule import Rule
 from hpcps.errors import ProtocolError
 from hpcps.protocol.control import Move, Moved
+from hpcps.protocol.update_rule import Rule
 from hpcps.server.actions import Action
 from hpcps.server.bulk_messages import ShardTransfer, pack_frame, pack_shard, unpack_shard
 from hpcps.server.frames import Frame

@@ -12,18 +12,18 @@ from hpcps.compression.replies import ReplyStreams
 from hpcps.core.config import RunConfig
 from hpcps.core.emulation import server_device
 from hpcps.core.plan import Roles, Route, Shard, TensorSpec
-from hpcps.core.update_rule import Rule, RuleSpec
 from hpcps.policy.policies import Policies
 from hpcps.protocol.control import Register
 from hpcps.protocol.messages import FrameShape
 from hpcps.protocol.plan_wire import frame_shape, route_from_json, tensors_from_json
+from hpcps.protocol.stored_rule import make_or_store
+from hpcps.protocol.update_rule import Rule, RuleSpec
 from hpcps.server.load import LoadMeter
 from hpcps.server.migration import Migration
 from hpcps.server.optimizer_state import OptimizerStateService
 from hpcps.server.shard_store import ShardStore
 from hpcps.server.state_machine import ServerProtocol
 from hpcps.server.stats import ServerStats
-from hpcps.server.stored_rule import make_or_store
 
 __all__ = ["MakeRule", "ServerParts", "make_parts"]
 

@@ -16,13 +16,13 @@ from types import MappingProxyType
 import numpy as np
 
 from hpcps.comm.channel import Array, Bytes, Channel, Message, RequestHandle
+from hpcps.compression.accumulator import Accumulator
 from hpcps.compression.replies import Body, ReplyStreams
 from hpcps.core.emulation import EmulatedDevice, EmulatedPacer
 from hpcps.core.plan import Shard
-from hpcps.core.update_rule import Rule
 from hpcps.errors import ProtocolError
 from hpcps.protocol.messages import FrameShape, Kind, PushHeader, ResponseHeader
-from hpcps.server.accumulator import Accumulator
+from hpcps.protocol.update_rule import Rule
 from hpcps.server.actions import Accumulate, Close, Load, Reject, Reply
 from hpcps.server.agreement import AgreementMeter
 from hpcps.server.bulk_messages import ShardArrays

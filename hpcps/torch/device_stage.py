@@ -155,12 +155,12 @@ class DeviceStage:
             payloads: dict[int, Any] = {}
             for number in filter(self._tasks.__contains__, range(begin, stop)):
                 payloads |= self._encode(number)
-            is_there = record_event(self.device, stream)
+            is_ready = record_event(self.device, stream)
         ranges = {number: self._range_of(number) for number in range(begin, stop) if self.is_read_by_mpi}
         on_device = {
             n: as_array(self.mirrors[segment][part]) for n, (segment, part) in ranges.items() if segment in self.mirrors
         }
-        return Batch(stop=stop, is_on_host=is_there, payloads=payloads, on_device=on_device)
+        return Batch(stop=stop, is_on_host=is_ready, payloads=payloads, on_device=on_device)
 
     def decode(self, number: int, payload: Bytes) -> bool:
         if self._decoder is None or number not in self._decoded:

@@ -73,11 +73,13 @@ class DistributedLoader:
         TypeError: an option of ``DataLoader`` does not apply here.
 
     Example:
-        train = DistributedLoader(train_set, 256, job, num_workers=2)
-        test = DistributedLoader(test_set, 1024, job, train=False)
-        for epoch in job.epochs(10):
+        train = ht.DistributedLoader(dataset, 256, job)
+        test = ht.DistributedLoader(test_set, 1024, job, train=False)
+        for epoch in job.epochs(3):
             for x, y in train:
-                train_step(x, y)
+                optimizer.zero_grad()
+                torch.nn.functional.cross_entropy(model(x), y).backward()
+                optimizer.step()
             correct = job.sum(sum(int((model(x).argmax(1) == y).sum()) for x, y in test))
     """
 

@@ -59,10 +59,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
         PlanMismatchError: another worker built another model or optimizer.
 
     Example:
-        optimizer = DistributedOptimizer(torch.optim.AdamW(model.parameters()), model, job, max_grad_norm=1.0)
+        optimizer = ht.DistributedOptimizer(torch.optim.AdamW(model.parameters()), model, job, max_grad_norm=1.0)
         for x, y in loader:
             optimizer.zero_grad()
-            torch.nn.functional.mse_loss(model(x), y).backward()
+            torch.nn.functional.cross_entropy(model(x), y).backward()
             optimizer.step()
     """
 

@@ -16,15 +16,15 @@ from typing import Any, TypeAlias
 import numpy as np
 import torch
 
+from hpcps.compression.accumulator import Accumulator
 from hpcps.compression.device_encoder import DeviceMemory, is_encoded, kernels_of
 from hpcps.compression.device_replies import DeviceReplies, choose_reply_encoder
 from hpcps.core.config import RunConfig
 from hpcps.core.plan import Shard, TensorSpec
-from hpcps.core.update_rule import Rule, RuleSpec
 from hpcps.errors import ConfigError
 from hpcps.kernels import Bytes, RealArray
 from hpcps.kernels.gpu import DeviceCodecs
-from hpcps.server.accumulator import Accumulator
+from hpcps.protocol.update_rule import Rule, RuleSpec
 from hpcps.torch import server_optim
 from hpcps.torch.arrays import TensorArray
 from hpcps.torch.devices import accelerator

@@ -18,9 +18,9 @@ import numpy.typing as npt
 import torch
 
 from hpcps.core.plan import Shard, TensorSpec
-from hpcps.core.update_rule import Flag, Rule, RuleSpec, RuleState, split_state
 from hpcps.errors import ConfigError, ProtocolError
 from hpcps.kernels import RealArray
+from hpcps.protocol.update_rule import Flag, Rule, RuleSpec, RuleState, split_state
 from hpcps.torch.arrays import as_tensor
 from hpcps.torch.devices import cpu_default_device
 
@@ -162,7 +162,8 @@ def _class_of(kind: str) -> type[torch.optim.Optimizer]:
     except (ImportError, AttributeError):
         pass
     raise ProtocolError(
-        f"cannot create the server optimizer {kind!r}: need one of {sorted(ELEMENTWISE | UNSPLIT)}, or a subclass defined"
+        f"cannot create the server optimizer {kind!r}: need one of {sorted(ELEMENTWISE | UNSPLIT)}, or a"
+        " subclass defined"
         " at the top level of a module, or of the script before hpcps.init"
     )
 

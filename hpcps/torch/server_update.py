@@ -228,7 +228,7 @@ class ServerUpdate:
                     gradient[:] = 0
                 elif self._worker.rank != first:
                     gradient = np.zeros_like(gradient)
-                sums.append(self._client.sum(shard.key, gradient, everybody=False))
+                sums.append(self._client.sum(shard.key, gradient, all_members=False))
         self._client.control.wait("the gradients of the group", handles=sums)
 
     def _idle(self) -> tuple[list[int], int]:

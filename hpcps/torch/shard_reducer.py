@@ -91,10 +91,12 @@ class ShardReducer(Reducer):
                 gradient = self._flat.device_gradient(key)
                 assert gradient is not None  # ensured by `prepare`
                 is_done = record_event(gradient.device)  # MPI is not stream-aware
-                self.sums[key] = self._client.sum(key, as_array(gradient), everybody=True, is_there=is_done)
+                self.sums[key] = self._client.sum(key, as_array(gradient), all_members=True, is_ready=is_done)
             else:
-                is_there = self._flat.start_download(key)
-                self.sums[key] = self._client.sum(key, self.shards[key], everybody=not self._sharded, is_there=is_there)
+                is_ready = self._flat.start_download(key)
+                self.sums[key] = self._client.sum(
+                    key, self.shards[key], all_members=not self._sharded, is_ready=is_ready
+                )
 
     def clear(self, begin: int) -> None:
         for key in range(len(self.shards) - begin):

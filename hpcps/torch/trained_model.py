@@ -10,9 +10,9 @@ from typing import Any, TypeAlias
 import torch
 
 from hpcps.core.plan import TensorSpec
-from hpcps.core.update_rule import RuleSpec
 from hpcps.errors import ConfigError
-from hpcps.server.stored_rule import stored_spec
+from hpcps.protocol.stored_rule import stored_spec
+from hpcps.protocol.update_rule import RuleSpec
 from hpcps.torch.flat import describe_parameters
 from hpcps.torch.server_optim import describe_optimizer, needs_unsplit, num_moments, option_row
 from hpcps.torch.sharding import Sharding, choose_servers, spread

@@ -207,7 +207,7 @@ class UpdateSite:
         sums = self.on_servers and len(client.grouping.groups) < self._worker.num_workers
         if sums and "servers" not in client.reductions and (spans_hosts(client) or not self._has_chosen_sums):
             self._has_chosen_sums = True
-            choose_shard_sums(client, self._model_bytes, everybody=not self._facts.is_sharded)
+            choose_shard_sums(client, self._model_bytes, all_members=not self._facts.is_sharded)
 
     @property
     def _model_bytes(self) -> int:

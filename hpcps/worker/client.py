@@ -20,7 +20,6 @@ from hpcps.compression.spec import Codec
 from hpcps.compression.worker_encoders import Compression
 from hpcps.core.config import RunConfig
 from hpcps.core.plan import Group, Grouping, Roles, Route, Shard, TensorSpec, digest
-from hpcps.core.update_rule import RuleSpec
 from hpcps.embedding.table_spec import TableSpec
 from hpcps.errors import PlanMismatchError, ProtocolError
 from hpcps.kernels import checksum
@@ -29,6 +28,7 @@ from hpcps.protocol.batch_messages import BarrierEnter, BatchAssignment, StepDro
 from hpcps.protocol.control import DecodeCosts, Done, DrainTo, EndOfData, Register, RouteChange
 from hpcps.protocol.messages import Kind
 from hpcps.protocol.plan_wire import frame_shape, to_json
+from hpcps.protocol.update_rule import RuleSpec
 from hpcps.telemetry.event_log import EventLog
 from hpcps.telemetry.tracing import WorkerTraces
 from hpcps.worker.collectives import WorkerCollectives
@@ -336,11 +336,11 @@ class WorkerClient(WorkerCollectives):
         return owner_of(self.route.shards[key], self.group)
 
     def sum(
-        self, key: int, gradient: Array, *, everybody: bool, is_there: Callable[[], bool] | None = None
+        self, key: int, gradient: Array, *, all_members: bool, is_ready: Callable[[], bool] | None = None
     ) -> RequestHandle:
         """Sum a shard's gradient over the group, into every member or only into the shard's owner."""
         by_mpi = self.sums_by_mpi("servers")
-        return self.channel.sum(gradient, self.owner(key), everybody=everybody, is_there=is_there, by_mpi=by_mpi)
+        return self.channel.sum(gradient, self.owner(key), all_members=all_members, is_ready=is_ready, by_mpi=by_mpi)
 
     # --- groups and servers ---------------------------------------------------------------------------
 

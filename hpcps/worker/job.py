@@ -30,13 +30,13 @@ class Job:
 
     Example:
         with hpcps.init() as job:
-            model = torch.nn.Linear(8, 1).to(job.device)
-            optimizer = DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
-            loader = DistributedLoader(dataset, 64, job)
+            model = torch.nn.Linear(20, 2).to(job.device)
+            optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
+            loader = ht.DistributedLoader(dataset, 64, job)
             for epoch in job.epochs(3):
                 for x, y in loader:
                     optimizer.zero_grad()
-                    loss = torch.nn.functional.mse_loss(model(x.to(job.device)), y.to(job.device))
+                    loss = torch.nn.functional.cross_entropy(model(x.to(job.device)), y.to(job.device))
                     loss.backward()
                     optimizer.step()
                     job.log(loss=loss)

@@ -94,17 +94,17 @@ def choose_push_transport(client: WorkerClient) -> PathEvent:
     return _report(client, PathEvent(what="transport", chosen=chosen, bytes_per_s=rates, reason=reason), "servers")
 
 
-def choose_shard_sums(client: WorkerClient, model_bytes: int, *, everybody: bool) -> PathEvent:
+def choose_shard_sums(client: WorkerClient, model_bytes: int, *, all_members: bool) -> PathEvent:
     """For an optimizer on the servers, choose whether groups sum by MPI collectives or by a ring.
 
     Args:
         client: this worker's client.
         model_bytes: the size of the gradient.
-        everybody: whether every member needs the sums, not only each shard's owner.
+        all_members: whether every member needs the sums, not only each shard's owner.
     """
     (chosen, reason), rates = _given_reduction(client, "servers"), dict[str, float]()
     if not chosen:
-        rates = _time_shard_sums(client, _trial_bytes(client, model_bytes), everybody=everybody)
+        rates = _time_shard_sums(client, _trial_bytes(client, model_bytes), all_members=all_members)
         chosen, reason = choose_path(rates)
     if reason != ONE_HOST:  # later groups may span hosts
         client.reductions["servers"] = chosen
@@ -221,7 +221,7 @@ def _time_exchanges(client: WorkerClient, num_bytes: int, paths: Sequence[str]) 
     return rates, float(client.gather([blocked_frac], "the trial of a reduction").max())
 
 
-def _time_shard_sums(client: WorkerClient, num_bytes: int, *, everybody: bool) -> dict[str, float]:
+def _time_shard_sums(client: WorkerClient, num_bytes: int, *, all_members: bool) -> dict[str, float]:
     """Measure gradient bytes per second for MPI and for the ring, on all groups at once, in shard-sized buckets."""
     workers, whole = client.group.workers, client.allocate(num_bytes).view(np.float32)
     shard_bytes = max((shard.num_bytes for shard in client.route.shards), default=0) if client.registered else 0
@@ -229,7 +229,7 @@ def _time_shard_sums(client: WorkerClient, num_bytes: int, *, everybody: bool) -
 
     def run(by_mpi: bool) -> None:
         handles = [
-            client.channel.sum(bucket, workers[key % len(workers)], everybody=everybody, by_mpi=by_mpi)
+            client.channel.sum(bucket, workers[key % len(workers)], all_members=all_members, by_mpi=by_mpi)
             for key, bucket in enumerate(buckets)
         ]
         client.control.wait("the trial of a reduction", handles=handles)

@@ -109,10 +109,10 @@ class PullResponses:
             self._bases[header.key] = header.version, values.copy()
         return values
 
-    def _apply_delta(self, header: ResponseHeader, answer: PullResponse) -> Array:
+    def _apply_delta(self, header: ResponseHeader, response: PullResponse) -> Array:
         """Add a delta to its base, and return the result."""
         values = self._bases[header.key][1]
-        dispatch.decode_accumulate(values, [answer.body], [header.codec], [1.0])
+        dispatch.decode_accumulate(values, [response.body], [header.codec], [1.0])
         self._bases[header.key] = header.version, values
         self._inexact.add(header.key)
         return values

@@ -16,8 +16,8 @@ from runs import write_result
 
 import hpcps
 from hpcps.core.plan import TensorSpec
-from hpcps.core.update_rule import RuleSpec
 from hpcps.protocol.batch_messages import BatchAssignment
+from hpcps.protocol.update_rule import RuleSpec
 from hpcps.worker.interfaces import Contribution
 from hpcps.worker.job import Job
 from hpcps.worker.server_state import init_servers
@@ -59,7 +59,7 @@ class Exchange:
         np.multiply(self.gradient, 1.0 if self.alone else 1.0 / self.num_workers, out=self.pushed)
         if not self.alone:
             keys = reversed(range(len(self.gradient_shards)))
-            handles = [self.client.sum(key, self.gradient_shards[key], everybody=False) for key in keys]
+            handles = [self.client.sum(key, self.gradient_shards[key], all_members=False) for key in keys]
             self.client.control.wait("the group's gradient", handles=handles)
         summed_s = time.perf_counter()
         share_frac = 1.0 / self.num_workers if self.alone else 1.0

@@ -346,11 +346,11 @@ def test_an_answer_reaches_each_member_of_the_pushers_group_once(ranks: Ranks, m
 
 
 @pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("everybody", [False, True])
+@pytest.mark.parametrize("all_members", [False, True])
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @MODES
 @HOSTS
-def test_sums_reach_their_root_or_everybody(ranks: Ranks, mode: str, hosts: int, dtype: str, everybody: bool) -> None:
+def test_sums_reach_their_root_or_everybody(ranks: Ranks, mode: str, hosts: int, dtype: str, all_members: bool) -> None:
     workers = ranks.roles(1).workers
     sizes = [1, 0, 1_000, 3, 300_000, 20_000, 7] * 3
 
@@ -365,11 +365,11 @@ def test_sums_reach_their_root_or_everybody(ranks: Ranks, mode: str, hosts: int,
                 buffers[-1][:] = ranks.rank * 100 + number + turn
             roots = [workers[number % len(workers)] for number in range(len(sizes))]
             handles = [
-                channel.sum(buffer, root, everybody=everybody) for buffer, root in zip(buffers, roots, strict=True)
+                channel.sum(buffer, root, all_members=all_members) for buffer, root in zip(buffers, roots, strict=True)
             ]
             all_done(channel, handles, "the sums")
             for number, (buffer, root) in enumerate(zip(buffers, roots, strict=True)):
-                if everybody or root == ranks.rank:
+                if all_members or root == ranks.rank:
                     assert (buffer == sum(worker * 100 + number + turn for worker in workers)).all()
                 buffer[:] = -1.0  # it is this member's again: nobody may read it any more
 
@@ -397,7 +397,7 @@ def test_sums_wait_for_parts_that_a_device_still_fills(ranks: Ranks, mode: str) 
         device = threading.Thread(target=fill)
         device.start()
         handles = [
-            channel.sum(buffer, ranks.roles(1).workers[0], everybody=True, is_there=there.is_set)
+            channel.sum(buffer, ranks.roles(1).workers[0], all_members=True, is_ready=there.is_set)
             for buffer, there in zip(buffers, filled, strict=True)
         ]
         all_done(channel, handles, "the sums")
@@ -462,7 +462,7 @@ def test_regrouped_workers_reduce_in_their_groups(ranks: Ranks, mode: str) -> No
             handles = [
                 channel.allreduce(mine),
                 channel.allreduce(everyone, everyone=True),
-                channel.sum(large, max(group), everybody=True),
+                channel.sum(large, max(group), all_members=True),
             ]
             all_done(channel, handles, "reductions")
             assert (mine == sum(group)).all() and (large == sum(group)).all()

@@ -189,7 +189,7 @@ def choose(ranks: Ranks, channel: MpiChannel) -> list[Any]:
         return []
     client = WorkerClient(channel, RunConfig(), roles=ranks.roles(1), events=EventLog(None, rank=ranks.rank))
     events = [*choose_exchange(client, 1 << 20), choose_push_transport(client)]
-    return [*events, choose_shard_sums(client, 1 << 20, everybody=True)]
+    return [*events, choose_shard_sums(client, 1 << 20, all_members=True)]
 
 
 @pytest.mark.mpi(min_size=3)

@@ -121,23 +121,25 @@ def test_an_answer_reaches_every_member_of_the_pushers_group(faulty: Job) -> Non
 # --- sums -----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("everybody", [False, True])
-def test_a_sum_goes_to_the_root_alone_or_to_everybody(job: Job, everybody: bool) -> None:
+@pytest.mark.parametrize("all_members", [False, True])
+def test_a_sum_goes_to_the_root_alone_or_to_everybody(job: Job, all_members: bool) -> None:
     buffers = [np.array([1.0, 10.0]) * rank for rank in (1, 2, 3)]
-    handles = [worker.sum(buffer, 3, everybody=everybody) for worker, buffer in zip(job.workers, buffers, strict=True)]
+    handles = [
+        worker.sum(buffer, 3, all_members=all_members) for worker, buffer in zip(job.workers, buffers, strict=True)
+    ]
     assert all(handle.done for handle in handles)
     have = [buffer.tolist() == [6.0, 60.0] for buffer in buffers]
-    assert have == [everybody, True, everybody]
+    assert have == [all_members, True, all_members]
 
 
 def test_nobody_has_a_sum_before_all_have_come(job: Job) -> None:
     buffers = [np.ones(1) for _ in job.workers]
-    early = [worker.sum(buffer, 2, everybody=True) for worker, buffer in zip(job.workers[:2], buffers, strict=False)]
+    early = [worker.sum(buffer, 2, all_members=True) for worker, buffer in zip(job.workers[:2], buffers, strict=False)]
     assert [handle.done for handle in early] == [False, False]
-    assert job.workers[2].sum(buffers[2], 2, everybody=True).done
+    assert job.workers[2].sum(buffers[2], 2, all_members=True).done
     assert all(handle.done for handle in early)
     job.hub.groups = [[2, 3], [4]]
-    assert job.workers[2].sum(buffers[2], 4, everybody=False).done, "alone there is nobody to wait for"
+    assert job.workers[2].sum(buffers[2], 4, all_members=False).done, "alone there is nobody to wait for"
     assert buffers[2].tolist() == [3.0]
 
 

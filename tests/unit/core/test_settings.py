@@ -369,3 +369,10 @@ def test_a_given_file_comes_before_that_of_the_environment(tmp_path: Path) -> No
     environ = {"HPCPS_CONFIG": str(tmp_path / "b.toml")}
     chosen = [file_layers(str(tmp_path / "a.toml"), environ), file_layers(None, environ), file_layers(None, {})]
     assert [[dict(found.values) for found in layers] for layers in chosen] == [[{"seed": 1}], [{"seed": 2}], []]
+
+
+@pytest.mark.parametrize("fraction", [0.5, 0.25])
+def test_setting_the_pull_wait_fraction_alone_lifts_the_time_limit(fraction: float) -> None:
+    layer = Layer(source="script", values={"staleness.pull_wait_frac": fraction})
+    assert resolve([layer]).config.staleness.wait_bound_s == 0
+    assert resolve([]).config.staleness.wait_bound_s == 0.01

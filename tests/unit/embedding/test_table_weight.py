@@ -262,3 +262,8 @@ def test_a_table_is_initialized_from_a_copy_of_a_matrix(method: str) -> None:
 @pytest.mark.parametrize("kind", [ht.ServerEmbedding, ht.ServerEmbeddingBag])
 def test_the_example_in_the_docstring_runs(kind: type) -> None:
     exec(textwrap.dedent(kind.__doc__.partition("::\n")[2]), {"ht": ht, "torch": torch})
+
+
+def test_initial_rows_of_another_shape_are_refused() -> None:
+    with pytest.raises(ConfigError, match="need the shape of the table"):
+        ht.ServerEmbedding(4, 2).initialize_from(torch.ones(3, 2))

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from hpcps.launch import probes
-from hpcps.launch.probes import driver_version, interfaces, nearest_existing, num_gpus, processors, try_folders
+from hpcps.launch.probes import cpu_layout, driver_version, interfaces, nearest_existing, num_gpus, try_folders
 
 
 def test_interfaces_that_are_up_and_those_of_hardware(tmp_path: Path) -> None:
@@ -29,8 +29,8 @@ def test_interfaces_that_are_up_and_those_of_hardware(tmp_path: Path) -> None:
         (folder / "operstate").write_text(f"{state}\n")
         if speed:
             (folder / "speed").write_text(f"{speed}\n")
-        for link, is_there in (("device", is_hardware), ("master", is_part)):
-            if is_there:
+        for link, is_ready in (("device", is_hardware), ("master", is_part)):
+            if is_ready:
                 (folder / link).mkdir()
     assert interfaces(tmp_path) == ({"bond0": 50000, "ens3": 0, "eth0": 25000, "eth1": 25000}, ["ens3", "eth0"])
 
@@ -52,10 +52,10 @@ def test_processors_are_those_that_this_rank_is_bound_to() -> None:
     before = os.sched_getaffinity(0)
     try:
         os.sched_setaffinity(0, {min(before)})
-        cpus, cores, num_cores = processors({})
+        cpus, cores, num_cores = cpu_layout({})
         assert (cpus, len(cores)) == ([min(before)], 1)
         assert num_cores >= 1 and os.sched_getaffinity(0) == {min(before)}
-        assert processors({"SLURM_CPUS_ON_NODE": "1"})[2] == 1
+        assert cpu_layout({"SLURM_CPUS_ON_NODE": "1"})[2] == 1
     finally:
         os.sched_setaffinity(0, before)
 
@@ -66,8 +66,8 @@ def test_slurm_counts_hardware_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "sched_setaffinity", lambda _, cpus: affinity.append(set(cpus)))
     monkeypatch.setattr(os, "cpu_count", lambda: 64)
     monkeypatch.setattr(probes, "cores_of", lambda cpus: {cpu // 2 for cpu in cpus})
-    assert processors({"SLURM_CPUS_ON_NODE": "16"}) == (list(range(16)), list(range(8)), 8)
-    assert processors({})[2] == 32
+    assert cpu_layout({"SLURM_CPUS_ON_NODE": "16"}) == (list(range(16)), list(range(8)), 8)
+    assert cpu_layout({})[2] == 32
 
 
 def test_a_container_that_lets_nobody_choose_processors(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -75,7 +75,7 @@ def test_a_container_that_lets_nobody_choose_processors(monkeypatch: pytest.Monk
         raise OSError(errno.EINVAL, "Invalid argument")
 
     monkeypatch.setattr(os, "sched_setaffinity", refuse)
-    cpus, cores, num_cores = processors({})
+    cpus, cores, num_cores = cpu_layout({})
     assert (cpus, num_cores) == (sorted(os.sched_getaffinity(0)), len(cores))
 
 

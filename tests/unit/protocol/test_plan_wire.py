@@ -7,10 +7,10 @@ import json
 import pytest
 
 from hpcps.core.plan import Piece, Route, Shard, TensorSpec
-from hpcps.core.update_rule import RuleSpec
 from hpcps.errors import ProtocolError
 from hpcps.protocol.messages import FrameShape
 from hpcps.protocol.plan_wire import frame_shape, route_from_json, tensors_from_json, to_json
+from hpcps.protocol.update_rule import RuleSpec
 
 TENSORS = (
     TensorSpec(name="a", numel=5, dtype="float32", param_group=0, codec="fp16"),

@@ -10,17 +10,15 @@ import msgspec
 import numpy as np
 import pytest
 
+from hpcps.checkpoint.file_transfer import FileTransfer, pack_file, unpack_file
 from hpcps.checkpoint.hdf5_file import FileInfo
 from hpcps.errors import ProtocolError
 from hpcps.server.bulk_messages import (
     BulkKind,
-    FileTransfer,
     ShardArrays,
     ShardTransfer,
-    pack_file,
     pack_frame,
     pack_shard,
-    unpack_file,
     unpack_head,
     unpack_shard,
 )

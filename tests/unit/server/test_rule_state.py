@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 import torch
 
+from hpcps.compression.accumulator import Accumulator
 from hpcps.core.plan import Piece, Shard, TensorSpec
-from hpcps.core.update_rule import Rule, RuleSpec
 from hpcps.errors import ProtocolError
-from hpcps.server.accumulator import Accumulator
+from hpcps.protocol.update_rule import Rule, RuleSpec
 from hpcps.torch.server_optim import ELEMENTWISE, describe_optimizer, make_rule
 
 SIZES = (7, 33, 1)

@@ -13,12 +13,12 @@ from hpcps import kernels
 from hpcps.comm.channel import Push, RequestHandle
 from hpcps.compression.spec import Codec, CodecSpec
 from hpcps.core.plan import Shard
-from hpcps.core.update_rule import Rule
 from hpcps.kernels import RealArray
 from hpcps.policy.config import StalenessConfig, WindowConfig
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy
 from hpcps.protocol.messages import FrameShape, Kind, PushHeader
+from hpcps.protocol.update_rule import Rule
 from hpcps.server import agreement
 from hpcps.server.actions import Accumulate, Close, Load, Reply
 from hpcps.server.agreement import AgreementMeter

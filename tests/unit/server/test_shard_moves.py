@@ -12,7 +12,6 @@ import pytest
 
 from hpcps.comm.channel import Bytes, Message, Push, RequestHandle
 from hpcps.core.plan import Piece, Route, Shard, TensorSpec
-from hpcps.core.update_rule import Rule, RuleSpec
 from hpcps.errors import ProtocolError
 from hpcps.policy.config import StalenessConfig, WindowConfig
 from hpcps.policy.staleness import StalenessPolicy
@@ -20,6 +19,7 @@ from hpcps.policy.window import WindowPolicy
 from hpcps.protocol.control import Move
 from hpcps.protocol.messages import HEADER_BYTES, FrameShape, PushHeader, ResponseHeader
 from hpcps.protocol.messages import Kind as FrameKind
+from hpcps.protocol.update_rule import Rule, RuleSpec
 from hpcps.server.actions import Accumulate, Action, Close, Load, Reply
 from hpcps.server.bulk_messages import BulkKind, ShardArrays, unpack_head, unpack_shard
 from hpcps.server.load import LoadMeter

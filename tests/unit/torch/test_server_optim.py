@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from hpcps.core.plan import Piece, Shard, TensorSpec
-from hpcps.core.update_rule import RuleSpec
 from hpcps.errors import ConfigError, ProtocolError
+from hpcps.protocol.update_rule import RuleSpec
 from hpcps.torch.server_optim import ELEMENTWISE, TorchRule, describe_optimizer, make_rule, num_moments, option_row
 
 SIZES = (7, 33, 1)

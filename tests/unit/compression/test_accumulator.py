@@ -8,9 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hpcps import kernels
+from hpcps.compression.accumulator import Accumulator
 from hpcps.compression.spec import Codec, CodecSpec
 from hpcps.errors import ProtocolError
-from hpcps.server.accumulator import Accumulator
 
 DTYPES = ("float32", "float64")
 

@@ -3,7 +3,7 @@
 Links are real ones, shaped; speeds of devices and of the hot server are emulated, and the idle port is an entry in
 /sys. With --record the events become the files in tests/recorded, which tests/unit/telemetry/test_diagnosis.py judges.
 
-    python tests/bench/verdicts.py [--record] [KIND ...]
+    python tests/bench/diagnosis.py [--record] [KIND ...]
 """
 
 from __future__ import annotations

@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from hpcps.core.plan import Shard
-from hpcps.core.update_rule import Rule, RuleSpec, RuleState
 from hpcps.errors import ProtocolError
 from hpcps.kernels import RealArray
+from hpcps.protocol.update_rule import Rule, RuleSpec, RuleState
 
 __all__ = ["StoredRule", "stored_spec", "make_or_store"]
 

@@ -46,9 +46,9 @@ def hosts_sum_in_rank_order(monkeypatch: pytest.MonkeyPatch) -> None:
     """As the mock NCCL does, so that bits can be compared: the ring begins with another member for each shard."""
 
     def in_rank_order(
-        self: LoopbackChannel, buffer: Any, root: int, *, everybody: bool, is_there: Any = None, by_mpi: bool = False
+        self: LoopbackChannel, buffer: Any, root: int, *, all_members: bool, is_ready: Any = None, by_mpi: bool = False
     ) -> Any:
-        while is_there is not None and not is_there():
+        while is_ready is not None and not is_ready():
             os.sched_yield()
         return self.allreduce(buffer)
 

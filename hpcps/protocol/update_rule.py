@@ -13,10 +13,10 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from hpcps.compression.accumulator import Accumulator
 from hpcps.core.plan import Piece
 from hpcps.errors import ConfigError, ProtocolError
 from hpcps.kernels import RealArray
-from hpcps.server.accumulator import Accumulator
 
 __all__ = ["Flag", "Rule", "RuleSpec", "RuleState", "split_state"]
 

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpcps.core.update_rule import RuleSpec
 from hpcps.errors import ConfigError, ProtocolError
+from hpcps.protocol.update_rule import RuleSpec
 
 ADAM = RuleSpec(
     kind="adam",
