@@ -214,11 +214,11 @@ class WorkerClient(WorkerCollectives):
 
     def drop_step(self, number: int, *, adds: bool = False) -> None:
         """Tell the group that this member will not push summed gradient ``number``; ``adds``: it accumulates more."""
-        self._send_dropped(number=number, adds=adds)
+        self._send_dropped(number=number, accumulates=adds)
 
     def skip_batch(self, number: int, place: float) -> None:
         """Tell the group that this member skipped the batch at ``place`` while accumulating, after ``number`` sums."""
-        self._send_dropped(number=number, place=place)
+        self._send_dropped(number=number, position=place)
 
     def sum_after(self, place: float) -> None:
         """Record that this member is about to wait for the sum after a batch; see `StepAgreement.sum_after`."""

@@ -23,11 +23,11 @@ from runs import Figure
 from sklearn.metrics import roc_auc_score
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "unit"))
+sys.path += [str(Path(__file__).resolve().parents[1] / "unit" / name) for name in ("coordinator", "embedding")]
 
 import test_real_clicks as clicks
 from ranks import run_ranks
-from test_guard_runs import BEST, descend
+from test_divergence_runs import BEST, descend
 
 import hpcps.torch as ht
 from hpcps.compression.config import CompressionConfig

@@ -1,4 +1,4 @@
-// A made-up accelerator for torch, so that device code runs and fails honestly on machines without a GPU.
+// A mock device for torch, so that device code runs and fails honestly on machines without a GPU.
 //
 // It fills torch's PrivateUse1 slot with three devices of 1 GiB. Each stream is a thread that waits STANDIN_DELAY_US
 // before every task: whoever reads too early reads what was there before. Device memory is mapped twice, and the address

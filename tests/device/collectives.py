@@ -1,4 +1,4 @@
-"""NCCL on the made-up accelerator: the part of `cupy.cuda.nccl` that is used, for ranks that are threads.
+"""NCCL on the mock device: the part of `cupy.cuda.nccl` that is used, for ranks that are threads.
 
 Each call waits on its own stream for those of the others, as late as all else there, and for ever if they never come.
 The calls of a communicator belong together by their order alone: unlike ones give nobody a sum.

@@ -1,4 +1,4 @@
-"""Tests on a GPU where there is one, else on the made-up accelerator.
+"""Tests on a GPU where there is one, else on the mock device.
 
 They need a process of their own: torch takes that accelerator for this machine's from now on.
 
@@ -47,9 +47,9 @@ class HostClock:
 
 @pytest.fixture
 def made_up() -> None:
-    """For tests of what only the made-up accelerator does: it counts, and is late."""
+    """For tests of what only the mock device does: it counts, and is late."""
     if torch.cuda.is_available():
-        pytest.skip("only the made-up accelerator counts, and is late")
+        pytest.skip("only the mock device counts, and is late")
 
 
 @pytest.fixture
@@ -87,5 +87,5 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_report_header() -> str:
-    kinds = {True: "a GPU", False: "the made-up accelerator" if shutil.which("g++") else "nothing: there is no g++"}
+    kinds = {True: "a GPU", False: "the mock device" if shutil.which("g++") else "nothing: there is no g++"}
     return f"devices: {kinds[torch.cuda.is_available()]}"

@@ -1,4 +1,4 @@
-"""Build and load the made-up accelerator of `accelerator.cpp`; torch then knows it as ``standin``."""
+"""Build and load the mock device of `accelerator.cpp`; torch then knows it as ``standin``."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from sweep import HABITS, check, covering, text
 
-# the made-up accelerator has no autocast, and a GPU has room for one worker that is a thread
+# the mock device has no autocast, and a GPU has room for one worker that is a thread
 CASES = covering({**HABITS, "precision": ("float32", "scaler")})
 
 

@@ -20,7 +20,7 @@ from hpcps.worker.job import Job
 
 SAMPLE_BYTES = 90 * MiB
 MOST = 11
-"""Samples that fit in the 1 GiB of the made-up accelerator."""
+"""Samples that fit in the 1 GiB of the mock device."""
 BATCH, NUM_BATCHES = 32, 40
 
 

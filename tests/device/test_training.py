@@ -1,6 +1,6 @@
 """Training on a device gives the numbers of the processor, whatever the script does to its tensors.
 
-Bit by bit on the made-up accelerator; a GPU adds in another order.
+Bit by bit on the mock device; a GPU adds in another order.
 """
 
 from __future__ import annotations
@@ -324,7 +324,7 @@ def test_what_crosses_in_a_step(num_workers: int, num_layers: int, overlap: int)
 @pytest.mark.usefixtures("late")
 @pytest.mark.parametrize("what", ["values", "grads"])
 def test_the_host_writes_over_what_has_left(monkeypatch: pytest.MonkeyPatch, what: str) -> None:
-    monkeypatch.setattr(Bridge, "_look", lambda _: None)  # the made-up accelerator waits for what an operator reads
+    monkeypatch.setattr(Bridge, "_checksums", lambda _: None)  # the mock device waits for what an operator reads
     given = {"values": torch.ones(5000), "grads": torch.ones(5000)}
     bridge = Bridge(torch.device(KIND, 1), **given)
     for number in range(3):

@@ -69,7 +69,7 @@ def ranks(mark: str) -> dict[int, int]:
 def copies_of(folder: Path) -> list[Path]:
     """Whole copies in this host's memory of a job that saves itself in a folder."""
     mark = folder / "saved" / "copies"
-    home = CheckpointDirectory(folder / "saved").home() if mark.exists() else "none"
+    home = CheckpointDirectory(folder / "saved").memory_dir() if mark.exists() else "none"
     return list(Path("/dev/shm").glob(f"{home}/*/*/index.json"))
 
 

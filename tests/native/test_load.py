@@ -49,7 +49,7 @@ def test_every_set_of_kernels_gives_the_same_bits():
 @pytest.mark.skipif(not native.available(), reason="needs the built kernels")
 def test_a_wrong_instruction_set_falls_back_to_numpy_and_says_so():
     text = run_program(
-        "from hpcps import kernels as native; print(native.isa(), native.why_not())", {"HPCPS_ISA": "sse9"}
+        "from hpcps import kernels as native; print(native.isa(), native.fallback_reason())", {"HPCPS_ISA": "sse9"}
     )
     assert text == (
         "numpy cannot choose kernels: HPCPS_ISA is 'sse9', need portable, avx2 or auto; correct or unset it\n"
@@ -57,7 +57,7 @@ def test_a_wrong_instruction_set_falls_back_to_numpy_and_says_so():
 
 
 def test_switching_off_is_explained_and_a_wrong_setting_is_an_error():
-    program = "from hpcps import kernels as native; print(native.why_not())"
+    program = "from hpcps import kernels as native; print(native.fallback_reason())"
     assert run_program(program, {"HPCPS_NATIVE": "off"}) == (
         "cannot use the built kernels: HPCPS_NATIVE is 'off'; unset it\n"
     )
@@ -67,7 +67,7 @@ def test_switching_off_is_explained_and_a_wrong_setting_is_an_error():
 def test_a_module_that_was_not_built_is_explained():
     program = (
         "import sys; sys.modules['hpcps._native'] = None\n"
-        "from hpcps import kernels as native; print(native.available(), native.isa(), native.why_not())"
+        "from hpcps import kernels as native; print(native.available(), native.isa(), native.fallback_reason())"
     )
     text = run_program(program, {"HPCPS_NATIVE": ""})
     assert text.startswith("False numpy cannot import hpcps._native: it was not built; install a C++17 compiler")

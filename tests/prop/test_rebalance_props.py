@@ -69,7 +69,7 @@ class Cluster:
 
     def look(self) -> RebalanceDecision:
         """Measure, decide and move."""
-        self.num_looks += 1
+        self.num_samples += 1
         held = {shard.server for shard in self.shards}
         for server in held:
             byte_s = self.rates()[server] * math.exp(self.rng.gauss(0, self.noise))
@@ -88,7 +88,7 @@ class Cluster:
             for server, (rate, byte_s) in enumerate(zip(rates, self.byte_s, strict=True))
         )
         self.shards = [
-            replace(shard, samples_since_move=self.num_looks - self.moved_at.get(shard.key, -1000))
+            replace(shard, samples_since_move=self.num_samples - self.moved_at.get(shard.key, -1000))
             for shard in self.shards
         ]
         decision = Rebalance(self.config).decide(
@@ -96,13 +96,13 @@ class Cluster:
                 servers=servers,
                 shards=tuple(self.shards),
                 step_s=self.step_s,
-                unequal=tuple(pair for pair, look in self.unequal_at.items() if self.num_looks - look <= 3),
+                unequal=tuple(pair for pair, look in self.unequal_at.items() if self.num_samples - look <= 3),
             )
         )
         for move in decision.moves:
             self.shards[move.key] = replace(self.shards[move.key], server=move.target)
-            self.moved_at[move.key] = self.num_looks
-            self.unequal_at[move.source, move.target] = self.num_looks
+            self.moved_at[move.key] = self.num_samples
+            self.unequal_at[move.source, move.target] = self.num_samples
         return decision
 
 
@@ -243,7 +243,7 @@ facts = st.builds(
             pushes_per_step=st.sampled_from([0.0, 0.5, 1.0, 3.0]),
             server=st.integers(0, 4),
             pinned=st.booleans(),
-            looks_since_move=st.integers(1, 6),
+            samples_since_move=st.integers(1, 6),
         ),
         max_size=40,
     ),

@@ -60,7 +60,7 @@ class Routing(RuleBasedStateMachine):
         self.worker_route = route
         self.allowed = set(servers)
         self.held = {shard.key: shard.server for shard in route.shards}
-        self.under_way = {}
+        self.in_progress = {}
         self.epoch = 0
 
     def memory(self, server: int) -> int:
@@ -71,13 +71,13 @@ class Routing(RuleBasedStateMachine):
         """Orders to servers: each goes to the one that has the shard, for one that has memory for it."""
         for server, move in messages:
             assert self.held[move.key] == server != move.target
-            assert move.key not in self.under_way
-            assert self.free[move.target] > sum(each.target == move.target for _, each in self.under_way.values())
+            assert move.key not in self.in_progress
+            assert self.free[move.target] > sum(each.target == move.target for _, each in self.in_progress.values())
             assert not self.worker_route.shards[move.key].pinned
             assert move.target in self.allowed
             assert move.epoch == self.epoch + 1
             self.epoch = move.epoch
-            self.under_way[move.key] = (server, move)
+            self.in_progress[move.key] = (server, move)
 
     @rule(server=st.integers(0, 3), byte_ns=st.sampled_from([1e3, 1.2e3, 4e3]), rare=st.booleans())
     def load(self, server: int, byte_ns: float, rare: bool) -> None:
@@ -123,8 +123,8 @@ class Routing(RuleBasedStateMachine):
     @precondition(lambda self: self.in_progress)
     @rule(pick=st.integers(0, 99))
     def finish(self, pick: int) -> None:
-        key = sorted(self.under_way)[pick % len(self.under_way)]
-        source, move = self.under_way.pop(key)
+        key = sorted(self.in_progress)[pick % len(self.under_way)]
+        source, move = self.in_progress.pop(key)
         self.held[key] = move.target
         self.free[source] += 1
         self.free[move.target] -= 1
@@ -142,7 +142,7 @@ class Routing(RuleBasedStateMachine):
     @rule()
     def finish_all(self) -> None:
         """Everything that is under way arrives: then no server that shall be empty could have been emptied further."""
-        while self.under_way:
+        while self.in_progress:
             self.finish(0)
         assert self.router.is_idle
         left = [shard for shard in self.router.route.shards if shard.server not in self.allowed and not shard.pinned]
@@ -155,9 +155,9 @@ class Routing(RuleBasedStateMachine):
         route = self.router.route
         assert {shard.key: shard.server for shard in route.shards} == self.held
         assert self.worker_route.shards == route.shards
-        assert len(self.under_way) <= MAX_IN_FLIGHT
+        assert len(self.in_progress) <= MAX_IN_FLIGHT
         assert route.epoch <= self.epoch
-        assert self.router.is_idle or self.under_way
+        assert self.router.is_idle or self.in_progress
         epochs = [shard.epoch for shard in route.shards if shard.epoch]
         assert len(set(epochs)) == len(epochs)
         assert all(

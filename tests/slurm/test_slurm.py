@@ -202,3 +202,13 @@ def test_a_job_that_is_out_of_time_comes_back(short: tuple[Slurm, str]) -> None:
     assert slurm.wait(job) == "COMPLETED", slurm.output(job)
     assert "the job was saved and requeued" in slurm.output(job)
     assert is_done_once(slurm.run.folder) and slurm.leaves_nothing(job)
+
+
+@pytest.mark.full
+def test_the_demo_runs_on_the_nodes_of_the_job(slurm: Slurm) -> None:
+    code, output = slurm.call(
+        "srun", "-p", "gpu", "-n3", "-N3", "--mpi=pmix", "hpcps", "demo", "--epochs", "4", timeout_s=240
+    )
+    assert code == 0, output
+    assert re.findall(r"^(torch DDP|hpcps \w+) .*%", output, re.MULTILINE)[:2] == ["torch DDP", "hpcps sync"]
+    assert "Real worker speeds" in output

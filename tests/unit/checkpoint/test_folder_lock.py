@@ -23,8 +23,8 @@ from hpcps.errors import ConfigError
 IN_USE = r"in use by another job \(process \d+ on .*\); give each job its own --checkpoint-dir"
 HOLDER = """
 import os, pathlib, sys
-from hpcps.checkpoint.lock import FolderLock
-FolderLock(pathlib.Path(sys.argv[1])).acquire()
+from hpcps.checkpoint.lock import DirectoryLock
+DirectoryLock(pathlib.Path(sys.argv[1])).acquire()
 if os.fork() == 0:
     print("locked", flush=True)
 sys.stdin.read()

@@ -230,13 +230,13 @@ def test_the_pace_of_groups() -> None:
     paces = StepTimes()
     assert paces.of([0, 1]) == (0.0, 0.0)
     for clock in range(4):
-        paces.came(0, now_s=float(clock))
-        paces.came(1, now_s=3.0 * clock)
-    paces.came(2, now_s=5.0)
+        paces.note_push(0, now_s=float(clock))
+        paces.note_push(1, now_s=3.0 * clock)
+    paces.note_push(2, now_s=5.0)
     assert paces.of([0]) == (1.0, 1.0)
     assert paces.of([0, 1, 2, 3]) == (2.0, 3.0)
     for clock in range(4, 13):
-        paces.came(1, now_s=9.0 + 0.5 * (clock - 3))
+        paces.note_push(1, now_s=9.0 + 0.5 * (clock - 3))
     assert paces.of([0, 1]) == (0.75, 1.0), "the last nine steps count"
 
 

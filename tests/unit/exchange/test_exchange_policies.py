@@ -166,7 +166,7 @@ INT8 = CompressionConfig(rules=("*=int8",))
         ({"optimizer_on": "servers"}, {}, True, "optimizer_on"),
         ({"overlap": 1}, {}, True, "overlap"),
         ({}, {"has_tables": True}, True, "tables"),
-        ({}, {"is_owned": True}, True, "sharded"),
+        ({}, {"is_sharded": True}, True, "sharded"),
         ({}, {"lacks_memory": True}, True, "memory"),
         ({}, {"has_narrow_params": True}, True, "master weights"),
         ({}, {"has_narrow_params": True, "is_portable": False}, False, "one group"),

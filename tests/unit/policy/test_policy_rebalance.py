@@ -120,7 +120,7 @@ def shards(*held: int, size: int = MiB, pushes: float = 1.0, looks: int = 1 << 3
 
 
 def with_fields(shard: ShardLoad, **fields: object) -> ShardLoad:
-    names = ("key", "num_bytes", "pushes_per_step", "server", "pinned", "looks_since_move")
+    names = ("key", "num_bytes", "pushes_per_step", "server", "pinned", "samples_since_move")
     return ShardLoad(**{**{name: getattr(shard, name) for name in names}, **fields})  # type: ignore[arg-type]
 
 
@@ -232,9 +232,9 @@ def test_a_move_must_gain_enough() -> None:
 def test_what_moved_stays_for_a_while_and_what_is_pinned_for_good() -> None:
     config = RoutingConfig(hold_intervals=3)
     held = shards(20, 20)
-    fresh = [with_fields(shard, looks_since_move=3) for shard in held]
+    fresh = [with_fields(shard, samples_since_move=3) for shard in held]
     assert decide([server(1), server(2)], fresh, config=config).moves == ()
-    ripe = [with_fields(shard, looks_since_move=4) for shard in held]
+    ripe = [with_fields(shard, samples_since_move=4) for shard in held]
     assert len(decide([server(1), server(2)], ripe, config=config).moves) == 7
     pinned = [with_fields(shard, pinned=shard.key % 4 != 0) for shard in held]
     assert {move.key for move in decide([server(1), server(2)], pinned).moves} == {20, 24, 28, 32, 36}

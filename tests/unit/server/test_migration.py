@@ -298,7 +298,7 @@ ASKED = [
     ((), RoutingConfig(), "need at least one"),
     ((0, 3), RoutingConfig(), "from 0 to 2"),
     ((1, 1), RoutingConfig(), "each once"),
-    ((1, 2), RoutingConfig(move=False), "routing.move is off"),
+    ((1, 2), RoutingConfig(move=False), "routing.migrate is off"),
 ]
 
 

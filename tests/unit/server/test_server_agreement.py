@@ -219,7 +219,7 @@ class Line:
     def allocate(self, num_bytes: int) -> kernels.Bytes:
         return np.zeros(num_bytes, np.uint8)
 
-    def answer(self, worker: int, head: bytes, values: RealArray) -> RequestHandle:
+    def respond(self, worker: int, head: bytes, values: RealArray) -> RequestHandle:
         self.answered.append(values.copy())
         handle = RequestHandle()
         handle.done = True

@@ -44,7 +44,7 @@ def test_frames_of_the_same_turn_are_queued_from_its_start(events: list[Event], 
     loop = loop_of(events)
     protocol = SimpleNamespace(num_queued=0, next_deadline_s=None, version=lambda key: 0)
     store = SimpleNamespace(settle=lambda: None, totals=lambda codec: [], newest=-1, keys=())
-    idle = SimpleNamespace(answer=lambda: None)
+    idle = SimpleNamespace(serve=lambda: None)
     loop._parts = SimpleNamespace(protocol=protocol, store=store, optimizer_state=idle)  # type: ignore[assignment]
     seen: list[int] = []
     protocol.on_end_of_data = lambda *_, **__: seen.append(protocol.num_queued) or []
