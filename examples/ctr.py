@@ -1,7 +1,7 @@
 """Will this advertisement be clicked? A DeepFM on clicks in Criteo's format, with its embedding tables on the servers.
 
-A line has a click (0 or 1), 13 counts and 26 words, with tabs between; any may be empty. Every tenth line is for the
-test. Without a file, clicks are drawn from a model in which words act in pairs, which a logistic regression (--linear)
+A line has a click (0 or 1), 13 counts and 26 categories, tab-separated; any may be empty. Every tenth line is for the
+test. Without a file, clicks are drawn from a model with pairwise interactions, which a logistic regression (--linear)
 cannot learn.
 
     hpcps launch -n 4 --server-num 2 examples/ctr.py
@@ -29,7 +29,7 @@ NUM_COUNTS, NUM_WORDS, DIM = 13, 26, 8
 
 
 class Clicks(IterableDataset[bytes]):
-    """Lines of a file, or drawn ones."""
+    """The lines of a file, or synthetic ones."""
 
     def __init__(self, source: Path | int, *, test: bool = False) -> None:
         self.source, self.test = source, test
@@ -54,7 +54,7 @@ class Clicks(IterableDataset[bytes]):
 
 
 def read(lines: list[bytes]) -> tuple[torch.Tensor, torch.Tensor]:
-    """Ids of what stands in each field, and clicks; a count says how many digits it has in base 2."""
+    """The id of each field's value, and the click labels; a count is bucketed by its number of binary digits."""
     rows = [line.rstrip(b"\n").split(b"\t") for line in lines]
     ids = [
         [
@@ -67,7 +67,7 @@ def read(lines: list[bytes]) -> tuple[torch.Tensor, torch.Tensor]:
 
 
 class DeepFM(nn.Module):
-    """A weight and a vector for each word: the weights' sum, products of all pairs of vectors, a network over them."""
+    """A weight and a vector per feature value: their sum, all pairwise products, and a network over the vectors."""
 
     def __init__(self, *, linear: bool) -> None:
         super().__init__()
@@ -88,8 +88,8 @@ class DeepFM(nn.Module):
 def main() -> None:
     parser = argparse.ArgumentParser(description="Learn from clicks, with embedding tables on servers.")
     parser.add_argument("--data", type=Path, help="a file in Criteo's format, plain or .gz")
-    parser.add_argument("--samples", type=int, default=200_000, help="lines to draw where there is no file")
-    parser.add_argument("--batch", type=int, default=512, help="samples of one step over all workers")
+    parser.add_argument("--samples", type=int, default=200_000, help="synthetic lines to generate without a file")
+    parser.add_argument("--batch", type=int, default=512, help="global batch size")
     parser.add_argument("--linear", action="store_true", help="a logistic regression, to compare with")
     args = parser.parse_args()
     source = args.data or args.samples

@@ -18,8 +18,8 @@ import hpcps.torch as ht
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Read handwritten digits with a small network.")
-    parser.add_argument("--epochs", type=int, default=30, help="passes over the training part")
-    parser.add_argument("--batch", type=int, default=64, help="samples of one step over all workers")
+    parser.add_argument("--epochs", type=int, default=30, help="number of epochs")
+    parser.add_argument("--batch", type=int, default=64, help="global batch size")
     parser.add_argument("--seed", type=int, default=0, help="seed of the split and of the model")
     args = parser.parse_args()
     with hpcps.init() as job:

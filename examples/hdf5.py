@@ -1,4 +1,4 @@
-"""Train from an HDF5 file, of which only the batches are read; the first run writes one of scikit-learn's digits.
+"""Train from an HDF5 file that is read batch by batch; the first run writes it from scikit-learn's digits.
 
 python examples/hdf5.py
 hpcps launch -n 3 --server-num 1 examples/hdf5.py --data digits.h5
@@ -24,8 +24,8 @@ def scaled(image: torch.Tensor, label: torch.Tensor) -> tuple[torch.Tensor, torc
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Read handwritten digits from an HDF5 file.")
-    parser.add_argument("--epochs", type=int, default=10, help="passes over the training part")
-    parser.add_argument("--data", type=pathlib.Path, default="digits.h5", help="the file, in a folder that all share")
+    parser.add_argument("--epochs", type=int, default=10, help="number of epochs")
+    parser.add_argument("--data", type=pathlib.Path, default="digits.h5", help="the file, in a shared directory")
     args = parser.parse_args()
     with hpcps.init() as job:
         if job.is_first and not args.data.exists():

@@ -116,29 +116,29 @@ class BatchSizer:
             least=self.min_batch_size,
             dead_band_frac=min(max(self._config.capacity.dead_band_frac, self._speeds.noise_frac), 0.99),
         )
-        shares = decide(fits)
+        sizes = decide(fits)
         capacity = self._config.capacity
         self._first_step = step if self._first_step is None else self._first_step
         if (
-            shares.is_undecided
+            sizes.is_undecided
             and not loader.batch_sizes
             and capacity.follow
             and step - self._first_step < capacity.history_steps
         ):
             return  # continue the warm-up: equal sizes would never reveal the cost per sample
-        progress.s_star = shares.speedup
+        progress.s_star = sizes.speedup
         if any(self._behind.values()):
-            step_s = max(fit.seconds(n) for fit, n in zip(fits, shares.counts, strict=True))
+            step_s = max(fit.seconds(n) for fit, n in zip(fits, sizes.counts, strict=True))
             late_s = [step_s * min(0.5, self._behind[rank] / CATCH_UP_STEPS) for rank in self._workers]
             fits = [dataclasses.replace(fit, fixed_s=fit.fixed_s + s) for fit, s in zip(fits, late_s, strict=True)]
-            shares = decide(fits)
-        changed = shares.counts != loader.batch_sizes
+            sizes = decide(fits)
+        changed = sizes.counts != loader.batch_sizes
         if changed or abs(progress.s_star / self._reported_s_star - 1) >= _S_STAR_CHANGE_FRAC:
             self._reported_s_star = progress.s_star
             self._report(self._speeds.to_event(caps=tuple(caps), s_star=progress.s_star))
         if changed:
-            loader.batch_sizes = shares.counts
-            event = SharesEvent(step=step, workers=tuple(self._workers), counts=shares.counts, reason=shares.reason)
+            loader.batch_sizes = sizes.counts
+            event = SharesEvent(step=step, workers=tuple(self._workers), counts=sizes.counts, reason=sizes.reason)
             self._report(event)
 
     def current(self, loader: Loader, grouping: Grouping, *, index: int, step: int) -> tuple[int, ...]:

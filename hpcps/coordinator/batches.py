@@ -212,10 +212,10 @@ class Loader:
             least: the minimum local batch size; if it is 2 or more, a tail too small for it joins the previous batch.
         """
         left = pass_.num_samples - pass_.cursor
-        shares, total = list(wanted.values()), sum(wanted.values())
+        sizes, total = list(wanted.values()), sum(wanted.values())
         if total > left or (least > 1 and 0 < left - total < least * len(wanted)):
-            shares = _split_tail(shares, left, least=least)
-        counts, start = dict(zip(wanted, shares, strict=True)), pass_.cursor
+            sizes = _split_tail(sizes, left, least=least)
+        counts, start = dict(zip(wanted, sizes, strict=True)), pass_.cursor
         parts = []
         for group in grouping.groups:
             starts = {}

@@ -100,10 +100,10 @@ class Partition:
         counts = _min_max(fits, total, low=low, high=high)
         best_s = _finish_s(fits, counts)
         equal_s = _finish_s(fits, equal_batch_sizes(total, len(fits)))
-        shares = partial(BatchSizes, best_s=best_s, equal_s=equal_s)
+        sizes = partial(BatchSizes, best_s=best_s, equal_s=equal_s)
         reason = f"predicted step {format_seconds(best_s)}, with equal batch sizes {format_seconds(equal_s)}{note}"
         if current is None:
-            return shares(counts=counts, finish_s=best_s, reason=reason)
+            return sizes(counts=counts, finish_s=best_s, reason=reason)
         _check_current(current, total, len(fits))
 
         def is_legal(counts: Sequence[int]) -> bool:
@@ -120,15 +120,15 @@ class Partition:
         if is_legal(even) and gain < part * dead_band_frac:
             why = f"equal batch sizes: the worst-case gain of other sizes is {max(gain, 0):.1%}{note}"
             is_undecided = saved(even, -SLOPE_SIGMAS) > dead_band_frac
-            return shares(counts=even, finish_s=equal_s, reason=why, is_undecided=is_undecided)
+            return sizes(counts=even, finish_s=equal_s, reason=why, is_undecided=is_undecided)
         gain = saved(current, SLOPE_SIGMAS)
         legal = is_legal(current)
         if legal and (gain <= 0 or gain < dead_band_frac):
             # `SharesEvent` recognizes this case by the word "kept", also in stored events.
             kept = f"sizes kept: worst-case gain of a change {max(gain, 0):.1%}, dead band {dead_band_frac:.1%}{note}"
-            return shares(counts=tuple(current), finish_s=_finish_s(fits, current), reason=kept)
+            return sizes(counts=tuple(current), finish_s=_finish_s(fits, current), reason=kept)
         why = f"gain {gain:.1%} over the current sizes" if legal else "the current sizes are out of bounds"
-        return shares(counts=counts, finish_s=best_s, reason=f"{reason}; {why}")
+        return sizes(counts=counts, finish_s=best_s, reason=f"{reason}; {why}")
 
     def _lower_bounds(self, total: int, high: Sequence[int], least: int) -> tuple[list[int], str]:
         """Return each worker's minimum size, and a note if the minimum had to be lowered."""
