@@ -80,7 +80,11 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
         speeds = options.emulate_speeds or _SPEEDS
         flags = [f"--out={directory}", f"--epochs={options.epochs}", f"--emulate-speeds={_join(speeds)}"]
         return launch.main(["-n", str(len(speeds) + 1), "-m", "hpcps", "demo", *flags], environ)
-    results = _train(directory, options.epochs, options.emulate_speeds)
+    from hpcps.runtime.failures import abort_on_error
+    from hpcps.runtime.process import PROCESS
+
+    with abort_on_error(PROCESS):
+        results = _train(directory, options.epochs, options.emulate_speeds)
     if results:
         print(_table(results, options.emulate_speeds))
         print(_write_report(directory))

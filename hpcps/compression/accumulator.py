@@ -1,11 +1,11 @@
 """The weighted mean of the gradients in one aggregation window of one shard.
 
 The newest payloads are kept by reference, because a window often holds only one and several can be decoded in one pass
-over memory. `Accumulator.settle` adds them to the sum, which releases the caller's memory.
+over memory. `Accumulator.flush` adds them to the sum, which releases the caller's memory.
 
     add(a)     pending a        sum: -
     add(b)     pending a, b     sum: -
-    settle()   pending -        sum: wa*a + wb*b                  (a and b are released)
+    flush()    pending -        sum: wa*a + wb*b                  (a and b are released)
     add(c)     pending c        sum: wa*a + wb*b
     mean(w)    result           sum: (wa*a + wb*b + wc*c) * 1/w
 """
@@ -91,7 +91,7 @@ class Accumulator:
         return len(self._payloads)
 
     def add(self, payload: Bytes, weight: float, *, codec: Codec = Codec.NONE) -> None:
-        """Add a payload. Its memory must not change until `settle` or `mean` returns.
+        """Add a payload. Its memory must not change until `flush` or `mean` returns.
 
         Args:
             payload: contiguous bytes; not modified.
@@ -131,7 +131,7 @@ class Accumulator:
         """Remove and return the weighted sum, or None if nothing was added.
 
         Raises:
-            ProtocolError: see `settle`.
+            ProtocolError: see `flush`.
         """
         self.flush()
         total = np.asarray(self._sum) if self._has_sum else None
@@ -175,7 +175,7 @@ class Accumulator:
         """Return the weighted sum divided by the total weight, and reset the accumulator.
 
         A single uncompressed payload with the whole weight is returned without a copy, so treat the result as
-        read-only. Otherwise the result is valid until the next `settle`, which `add` may call.
+        read-only. Otherwise the result is valid until the next `flush`, which `add` may call.
 
         Args:
             total_weight: at least the smallest normal number of the dtype.

@@ -98,4 +98,4 @@ class EmbeddingFeature(Feature, SnapshotHook):
 
     def apply_checkpoint(self) -> None:
         """Load the rows that belong to this server."""
-        self._opened.copy_snapshot_chunk()
+        self._opened.apply_checkpoint()

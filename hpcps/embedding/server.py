@@ -258,7 +258,7 @@ class RowServer:
         """
         self._saved = saved.tables() if self._tables else []
 
-    def copy_snapshot_chunk(self) -> None:
+    def apply_checkpoint(self) -> None:
         """Restore this server's rows from the checkpoint passed to `read`."""
         per_server, self._saved = self._saved, []
         for index, spec in enumerate(self._specs if per_server else ()):

@@ -40,7 +40,7 @@ def open_displays(config: LogConfig, *, is_alone: bool, restarts: bool = False) 
     Raises:
         LaunchError: a library is missing, a directory is not writable, or a port is in use.
     """
-    is_relayed = not is_alone and RELAY_VARIABLE in os.environ
+    is_relayed = RELAY_VARIABLE in os.environ and not is_terminal()
     displays: list[Display] = [Console(is_live=is_alone and is_terminal(), is_relayed=is_relayed)]
     for kind, place in ((TensorBoard, config.tensorboard), (Prometheus, config.prometheus)):
         try:

@@ -13,6 +13,7 @@ import pytest
 
 import hpcps
 from hpcps.launch.environment import has_infiniband, mpi_defaults
+from hpcps.runtime.process import PROCESS
 
 os.environ.update(mpi_defaults(os.environ, has_infiniband=has_infiniband(), ranks_exceed_cores=True))
 import mpi4py
@@ -33,7 +34,13 @@ def pytest_report_header() -> str:
 @pytest.fixture(autouse=True)
 def servers_stay(monkeypatch: pytest.MonkeyPatch) -> None:
     """The tests keep servers' processes alive by catching their exit, so there can be another job."""
-    monkeypatch.setattr(hpcps, "_refuse_without_servers", lambda: None)
+    start = hpcps._start
+
+    def start_again(settings: dict[str, object]) -> object:
+        PROCESS.servers_exited = False
+        return start(settings)
+
+    monkeypatch.setattr(hpcps, "_start", start_again)
 
 
 @pytest.fixture

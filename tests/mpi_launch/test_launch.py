@@ -131,3 +131,10 @@ def test_speeds_that_do_not_fit_the_workers_end_every_rank(run_mpi: RunMpi) -> N
     assert job.rc != 0
     assert "hpcps: cannot emulate speeds 3:2:1: got 3, need 2, one per worker" in job.output
     assert job.wait_until_gone(10.0) == []
+
+
+def test_the_demo_reports_a_wrong_number_of_speeds_once(run_mpi: RunMpi) -> None:
+    job = run_mpi.mpirun(3, "-m", "hpcps", "demo", "--emulate-speeds", "3:2:1:1")
+    assert job.rc != 0
+    assert job.output.count("emulate.speeds") == 1, job.output
+    assert "still open" not in job.output
