@@ -57,13 +57,14 @@ with hpcps.init(log={"progress_s": 0.2}) as job:
     [
         ("launch", "-n3", "--emulate-speeds=12:3"),
         ("run", "--emulate-speeds=6"),
+        ("launch", "-n1", "--emulate-speeds=6"),
         ("launch", "-n3", "--emulate-speeds=12:3", "--optimizer-on=servers"),
     ],
 )
 def test_a_job_in_a_terminal_is_watched_and_traced(
     start: tuple[str, ...], run_mpi: RunMpi, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    folder, num_ranks = run_mpi.folder / "hpcps-run", 3 if "launch" in start else 1
+    folder, num_ranks = run_mpi.folder / "hpcps-run", 3 if "-n3" in start else 1
     run_mpi.script((ROOT / "tests/quick/sitecustomize.py").read_text() + OFFSET_CLOCKS, "sitecustomize.py")
     words = ["env", f"PYTHONPATH={run_mpi.folder}", *HPCPS, *start, "--trace-at=5", run_mpi.script(SCRIPT), "10000"]
     with terminal(words, run_mpi.folder) as job:
