@@ -1,6 +1,8 @@
 """The fields of a checkpoint's index that describe the job, and their comparison on resume.
 
-To add a field, write it in `JobDescription.index_fields`. Older checkpoints lack it, so read it with a default.
+To add a field, write it in `JobDescription.index_fields`. Older checkpoints lack it, so read it with a default, in
+`JobDescription.mismatches` or from ``Checkpoint.metadata``; the format number then stays. In ``index.json`` the fields
+are one JSON string under ``"text"``, so that its checksum covers exact bytes.
 """
 
 from __future__ import annotations

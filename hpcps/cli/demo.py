@@ -1,6 +1,6 @@
 """``hpcps demo``: train a small real dataset with torch DDP and in each mode of hpcps, and compare them.
 
-Started by hand it launches a server and emulated workers on this host. Under mpirun or srun it is one rank of the job.
+Without a launcher it starts a server and emulated workers on this host. Under mpirun or srun it is one rank of the job.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import math
 import os
+import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING
 from hpcps.cli import launch
 from hpcps.cli.output import write_private
 from hpcps.demo import WARMUP_EPOCHS
-from hpcps.errors import HpcpsError
+from hpcps.errors import HpcpsError, StorageError
 
 if TYPE_CHECKING:
     from hpcps.demo.training import Result
@@ -35,28 +36,32 @@ def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="hpcps demo",
         description="Train a small network on handwritten digits with torch DDP and in each mode of hpcps, print one"
-        " table and write a report. Started by hand, it emulates four uneven workers on this host. Under mpirun or"
+        " table and write a report. Without a launcher, it emulates four uneven workers on this host. Under mpirun or"
         " srun it uses the job's hosts at their real speeds, with one rank as the server.",
         allow_abbrev=False,
     )
     parser.add_argument(
         "--out", metavar="DIR", type=Path, default="hpcps-demo", help="logs, events and report (default: hpcps-demo)"
     )
-    parser.add_argument("--epochs", metavar="N", type=_epochs, default=8, help="epochs of each run (default: 8)")
+    parser.add_argument(
+        "--epochs", metavar="N", type=_epochs, default=8, help="epochs of each run, at least 4 (default: 8)"
+    )
     parser.add_argument(
         "--emulate-speeds",
         "--emulate_speeds",
         metavar="A:B:...",
         type=_speeds,
         default=(),
-        help="relative speed of each worker (default: 3:2:1:1 by hand, the real speeds under a launcher)",
+        help="relative speed of each worker (default: 3:2:1:1, or the real speeds under a launcher)",
     )
     return parser
 
 
 def _epochs(text: str) -> int:
     if not text.isdecimal() or int(text) <= WARMUP_EPOCHS:
-        raise argparse.ArgumentTypeError(f"got {text!r}, need more than the {WARMUP_EPOCHS} epochs of the warm-up")
+        raise argparse.ArgumentTypeError(
+            f"got {text!r}, need an integer above {WARMUP_EPOCHS}, the epochs of the warm-up"
+        )
     return int(text)
 
 
@@ -77,6 +82,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     options = make_parser().parse_args(arguments)
     directory, hint = options.out.expanduser().absolute(), launcher_hint(environ)
     if hint is None or hint.size == 1:
+        _make_directory(directory)
         speeds = options.emulate_speeds or _SPEEDS
         flags = [f"--out={directory}", f"--epochs={options.epochs}", f"--emulate-speeds={_join(speeds)}"]
         return launch.main(["-n", str(len(speeds) + 1), "-m", "hpcps", "demo", *flags], environ)
@@ -84,11 +90,20 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     from hpcps.runtime.process import PROCESS
 
     with abort_on_error(PROCESS):
+        _make_directory(directory)
         results = _train(directory, options.epochs, options.emulate_speeds)
     if results:
         print(_table(results, options.emulate_speeds))
         print(_write_report(directory))
     return 0
+
+
+def _make_directory(directory: Path) -> None:
+    try:
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        tempfile.TemporaryFile(dir=directory).close()
+    except OSError as error:
+        raise StorageError(f"cannot write to {directory}: {error.strerror}; pass another directory to --out") from error
 
 
 def _train(directory: Path, num_epochs: int, speeds: tuple[float, ...]) -> dict[str, Result]:

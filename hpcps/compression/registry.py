@@ -7,7 +7,7 @@ To add a codec, write a module in this package with two functions, and add a `Co
 
 Both must be deterministic and thread-safe, and must not modify their arguments. A payload may be unaligned. ``keep`` is
 0 unless the entry has a ``default_keep_frac``. `hpcps.compression.dispatch` adds error feedback and handles non-finite
-values. Such a codec always runs on the host.
+values. Such a codec always runs on the host, and needs no member in `Codec`.
 """
 
 from __future__ import annotations
@@ -57,7 +57,8 @@ class CodecEntry:
         name: lowercase identifier, as in ``--compression NAME``.
         number: identifies the codec in message headers, 0 to 255.
         wire_bytes: maps ``(numel, itemsize, keep)`` to the maximum payload size.
-        module: name of the module with ``encode`` and ``decode``, imported on first use; empty for `hpcps.kernels`.
+        module: full dotted name of the module with ``encode`` and ``decode``, imported on first use; empty for
+            `hpcps.kernels`.
         default_keep_frac: above 0 for a sparse codec, which is written ``NAME`` or ``NAME:FRACTION``.
         needs_feedback: the codec is too lossy to train without its error-feedback residual.
         response_codec: number of the codec for parameter deltas in pull responses to workers that push with this one.

@@ -99,4 +99,4 @@ def _nearest(pattern: str, tensors: Sequence[TensorSpec]) -> str:
     if not names:
         return "remove it"
     near = difflib.get_close_matches(pattern, names, n=_NUM_SUGGESTIONS, cutoff=0.0)
-    return f"correct it, the nearest are {', '.join(repr(name) for name in near)}"
+    return f"the closest names are {', '.join(repr(name) for name in near)}"

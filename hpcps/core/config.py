@@ -162,7 +162,7 @@ class RunConfig:
         False, "size local batches by measured throughput; off: equal sizes; on by default except in sync mode"
     )
     sync_mode: str = setting(
-        "sync", "sync: all workers in one group; async: one group per worker; hybrid: groups of similar speed"
+        "sync", "sync (default): all workers in one group; async: one group per worker; hybrid: groups of similar speed"
     )
     sync_group_size: int = setting(0, "workers per group in hybrid mode; 0: chosen from the measured speeds")
     overlap: int = setting(0, "1: overlap the next forward pass with push and pull; 0: wait for the pull")

@@ -422,12 +422,14 @@ class ExchangeEvent(Event, frozen=True, kw_only=True):
         if self.num_nodes == 1:
             return "gradients are summed within one host, uncompressed"
         rates = [format_bit_rate(pick(self.link_bytes_per_s)) for pick in (min, max) if self.link_bytes_per_s]
-        links = f"over links of {' to '.join(dict.fromkeys(rates))}" if rates else "as if each rank had a host"
+        links = (
+            f"over links of {' to '.join(dict.fromkeys(rates))}" if rates else "with each rank acting as its own host"
+        )
         links += f", within each of {self.num_racks} racks first" if self.num_racks else ""
         return (
             f"gradients are summed in two hops {links}, {sum(self.fractions[self.num_nodes :]):.0%} of"
-            f" them on servers: {self.num_chunks} chunks of {format_bytes(self.chunk_bytes)}, codecs"
-            f" {', '.join(sorted(set(self.push_codecs)))} out and {self.reply_codec} back,"
+            f" them on servers: {self.num_chunks} chunks of {format_bytes(self.chunk_bytes)}, push codec"
+            f" {', '.join(sorted(set(self.push_codecs)))}, response codec {self.reply_codec}, predicted"
             f" {format_seconds(self.predicted_s)} per step ({self.reason})"
         )
 

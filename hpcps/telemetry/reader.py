@@ -192,7 +192,7 @@ class RunReader:
         if not files:
             raise DataError(
                 f"cannot read run {str(self._folder)!r}: got no event, need files events-r000.jsonl and so on; pass the"
-                " run's --log-dir"
+                " run's --log-dir. A single process writes events only if it is started with --log-dir"
             )
         began_s = max(file.run.began_s for file in files)
         files = [file for file in files if file.run.began_s == began_s]

@@ -62,10 +62,10 @@ def _numbers(judged: DiagnosedRun) -> dict[str, str]:
 
     numbers = {
         "samples/s": f"{diagnosis.samples_per_s:,.0f}",
-        "of ideal throughput": f"{diagnosis.reached_frac:.0%}",
+        "efficiency": f"{diagnosis.reached_frac:.0%}",
         "S*": f"{diagnosis.s_star:.2f}",
         "workers": str(len(diagnosis.workers)),
-        "time": format_seconds(run.steps.t_s.max() - judged.began_s),
+        "time with start-up": format_seconds(run.steps.t_s.max() - judged.began_s),
         "samples/s with warm-up and pauses": f"{per_s('num_samples'):,.0f}",
     }
     if rows_per_s := per_s("num_rows"):

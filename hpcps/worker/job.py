@@ -102,9 +102,7 @@ class Job:
         self.checkpoints.resume()
         first, self.loop.num_epochs = self.loop.num_epochs, self.loop.num_epochs + count
         if metrics.num_steps and metrics.epoch >= self.loop.num_epochs and first == 0 and count and self.is_first:
-            text = (
-                f"all {count} epochs were trained before; to train on, raise that or use another checkpoint directory"
-            )
+            text = f"all {count} epochs are already complete; increase the count, or use another checkpoint directory"
             sys.stderr.write(f"hpcps: {text}\n")
         try:
             for number in range(max(first, metrics.epoch), self.loop.num_epochs):

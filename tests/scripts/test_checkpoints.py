@@ -550,7 +550,7 @@ def test_what_flags_say_wins(tmp_path: Path, capsys: pytest.CaptureFixture[str])
     saved = {int(path.name.removeprefix("step-")) for path in (tmp_path / "flag").iterdir()}
     assert 11 in saved and saved <= {4, 5, 6, 7, 8, 9, 10, 11}  # one that is being written puts the next one off
     run_ranks(worker, config=config_of(tmp_path / "flag"), num_workers=1)
-    assert "all 1 epochs were trained before" in capsys.readouterr().err
+    assert "all 1 epochs are already complete" in capsys.readouterr().err
 
     def without_folder(job: Job) -> bool:
         made(job)

@@ -42,7 +42,7 @@ def test_a_pattern_that_fits_nothing_is_an_error_with_near_names() -> None:
         decide("*.bias=none", "embeding.weight=fp16")
     assert str(caught.value) == (
         "cannot use rule 'embeding.weight=fp16' of compression.rules: its pattern matches none of 5 trainable"
-        " parameters; correct it, the nearest are 'embedding.weight', 'head.weight', 'layers.0.weight'"
+        " parameters; the closest names are 'embedding.weight', 'head.weight', 'layers.0.weight'"
     )
     with pytest.raises(ConfigError, match="matches none of 5 .*'embedding.weight'"):
         decide("Embedding.*=fp16")

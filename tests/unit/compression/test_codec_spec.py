@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.compression.spec import Codec, CodecSpec, codec_names
 from hpcps.errors import ConfigError
 
 NAMES = ("none", "fp32", "fp16", "bf16", "int8", "onebit", "topk")
@@ -42,9 +42,9 @@ def test_what_is_no_codec_is_refused_with_the_names(text):
     with pytest.raises(ConfigError) as caught:
         CodecSpec.parse(text)
     assert str(caught.value) == (
-        f"cannot read codec {text!r}: need one of none, fp32, fp16, bf16, int8, onebit, topk;"
-        " write for example topk:0.01"
+        f"cannot read codec {text!r}: need one of {', '.join(codec_names())}; write for example topk:0.01"
     )
+    assert "need one of none, fp32, fp16, bf16, int8, onebit, topk" in str(caught.value)
 
 
 @pytest.mark.parametrize("part", ["0", "-0.1", "1.5", "nan", "inf"])

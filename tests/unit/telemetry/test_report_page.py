@@ -23,9 +23,7 @@ def test_one_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = save(made_run(SPEEDS, exchange_s=0.01), tmp_path / "<b>run")
     assert main(["report", str(folder)]) == 0
     out = capsys.readouterr().out
-    assert out.startswith(
-        "<b>run: balanced: 98% of this cluster's ideal throughput\nsamples/s 686, of ideal throughput 98%"
-    )
+    assert out.startswith("<b>run: balanced: 98% of this cluster's ideal throughput\nsamples/s 686, efficiency 98%")
     assert "     1      150   500.0 ms    10.0 ms   510.0 ms\n" in out
     assert out.endswith(f"figures: {folder / 'report.html'}\n")
     page = (folder / "report.html").read_text()
