@@ -136,5 +136,5 @@ def test_speeds_that_do_not_fit_the_workers_end_every_rank(run_mpi: RunMpi) -> N
 def test_the_demo_reports_a_wrong_number_of_speeds_once(run_mpi: RunMpi) -> None:
     job = run_mpi.mpirun(3, "-m", "hpcps", "demo", "--emulate-speeds", "3:2:1:1")
     assert job.rc != 0
-    assert job.output.count("emulate.speeds") == 1, job.output
+    assert job.output.count("cannot emulate speeds") == 1, job.output
     assert "still open" not in job.output
