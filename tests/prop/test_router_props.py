@@ -123,7 +123,7 @@ class Routing(RuleBasedStateMachine):
     @precondition(lambda self: self.in_progress)
     @rule(pick=st.integers(0, 99))
     def finish(self, pick: int) -> None:
-        key = sorted(self.in_progress)[pick % len(self.under_way)]
+        key = sorted(self.in_progress)[pick % len(self.in_progress)]
         source, move = self.in_progress.pop(key)
         self.held[key] = move.target
         self.free[source] += 1
