@@ -26,8 +26,17 @@ from hpcps.core.settings import (
     resolve,
 )
 from hpcps.errors import ConfigError
+from hpcps.telemetry.config import DEFAULT_DIR
 
-__all__ = ["LAUNCHER_HELP", "RENAMED_FLAGS", "Request", "add_flags", "read_request", "split_arguments"]
+__all__ = [
+    "LAUNCHER_HELP",
+    "RENAMED_FLAGS",
+    "Request",
+    "add_flags",
+    "add_run_directory",
+    "read_request",
+    "split_arguments",
+]
 
 LAUNCHER_HELP = "launcher to use; default: srun in a Slurm allocation if it supports this MPI, else mpirun"
 
@@ -125,6 +134,18 @@ class _Assign(argparse.Action):
     ) -> None:
         pair = (self.setting, str(values)) if self.setting else parse_assignment(str(values))
         namespace.assignments = [*(namespace.assignments or []), pair]
+
+
+def add_run_directory(parser: argparse.ArgumentParser) -> None:
+    """Add the optional argument that names the log directory of a run."""
+    parser.add_argument(
+        "run",
+        metavar="RUN",
+        type=Path,
+        nargs="?",
+        default=DEFAULT_DIR,
+        help=f"the run's --log-dir; default: {DEFAULT_DIR}",
+    )
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:

@@ -5,10 +5,9 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Sequence
-from pathlib import Path
 
+from hpcps.cli.options import add_run_directory
 from hpcps.errors import NotBuiltError
-from hpcps.telemetry.config import DEFAULT_DIR
 
 __all__ = ["main", "make_parser"]
 
@@ -21,14 +20,7 @@ def make_parser() -> argparse.ArgumentParser:
         epilog="Keys: arrows and page up/down scroll, s sorts, q quits.",
         allow_abbrev=False,
     )
-    parser.add_argument(
-        "run",
-        metavar="RUN",
-        type=Path,
-        nargs="?",
-        default=DEFAULT_DIR,
-        help=f"the run's --log-dir; default: {DEFAULT_DIR}",
-    )
+    add_run_directory(parser)
     parser.add_argument("--once", action="store_true", help="print one snapshot and exit; default without a terminal")
     return parser
 

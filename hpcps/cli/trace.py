@@ -10,10 +10,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from hpcps.cli.options import add_run_directory
 from hpcps.cli.output import write_private
 from hpcps.core.units import format_seconds
 from hpcps.errors import DataError
-from hpcps.telemetry.config import DEFAULT_DIR
 
 if TYPE_CHECKING:
     from hpcps.telemetry.reader import RunEvents, RunReader
@@ -32,14 +32,7 @@ def make_parser() -> argparse.ArgumentParser:
         epilog="A job also records a trace at --trace-at STEP, and when a rank receives SIGUSR2.",
         allow_abbrev=False,
     )
-    parser.add_argument(
-        "run",
-        metavar="RUN",
-        type=Path,
-        nargs="?",
-        default=DEFAULT_DIR,
-        help=f"the run's --log-dir; default: {DEFAULT_DIR}",
-    )
+    add_run_directory(parser)
     parser.add_argument("--name", help="use an existing trace, such as step-100 or request-1")
     parser.add_argument("--out", metavar="FILE", type=Path, help="output file; default: trace.json in RUN")
     return parser
