@@ -44,6 +44,8 @@ _SETTING_FLAGS = (
     ("--server-num", "server_num", "N"),
     ("--worker-num", "worker_num", "N"),
     ("--heterogeneous", "heterogeneous", "on|off"),
+    ("--ddp", "ddp", "on|off"),
+    ("--loss", "loss", "auto|mean|sum"),
     ("--sync-mode", "sync_mode", "MODE"),
     ("--sync-group-size", "sync_group_size", "N"),
     ("--worker-endpoints", "worker_endpoints", "HOST[:PORT],..."),
@@ -72,7 +74,7 @@ _SETTING_FLAGS = (
 )
 RENAMED_FLAGS: Mapping[str, str] = MappingProxyType({"--survive": "--fault-tolerant"})
 """Old flag to documented flag. Old flags still work, but help and messages do not show them."""
-_BARE_IS_ON = ("--heterogeneous", "--fault-tolerant")
+_BARE_IS_ON = ("--ddp", "--heterogeneous", "--fault-tolerant")
 _BOOL_WORDS = ("on", "off", "true", "false", "yes", "no", "1", "0")
 _LAUNCH_ONLY = ("--num-ranks", "--dry-run", "--restarts", "--launcher", "--requeue")
 _SHORT = {

@@ -26,6 +26,8 @@ from hpcps.telemetry.config import LogConfig
 
 __all__ = ["CommConfig", "DataConfig", "EmulateConfig", "RunConfig", "SpeedChange"]
 
+_REDUCTIONS = ("auto", "mpi", "servers", "torch")
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommConfig:
@@ -39,7 +41,8 @@ class CommConfig:
     reduce: str = setting(
         "auto",
         "how a group reduces gradients; mpi: MPI collectives; servers: in two hops, or over a ring if the servers run"
-        " the optimizer; auto: mpi between hosts unless the alternative measures over 5 % faster",
+        " the optimizer; torch: a DDP script's own process group; auto: torch, else mpi between hosts, unless the"
+        " alternative measures over 5 % faster",
     )
     sums: str = setting(
         "auto", "where gradients are reduced within a host; auto: on the GPUs with NCCL if possible; host: on the CPU"
@@ -53,7 +56,7 @@ class CommConfig:
     gpu_aware: bool = setting(True, "send directly from GPU memory if MPI supports it; off: stage through the host")
 
     def __post_init__(self) -> None:
-        for name, known in (("mode", ("auto", "rma", "p2p", "messages")), ("reduce", ("auto", "mpi", "servers"))):
+        for name, known in (("mode", ("auto", "rma", "p2p", "messages")), ("reduce", _REDUCTIONS)):
             require(getattr(self, name) in known, f"comm.{name}", getattr(self, name), " or ".join(known), "choose one")
         require(self.sums in ("auto", "host"), "comm.intra_node_reduce", self.sums, "auto or host", "choose one")
         require(self.pushes_at_once >= 2, "comm.max_inflight_pushes", self.pushes_at_once, "at least 2", "raise it")
@@ -169,6 +172,12 @@ class RunConfig:
     optimizer_on: str = setting(
         "auto", "where the optimizer runs: workers, servers, or auto (on the workers while they form one group)"
     )
+    ddp: bool = setting(False, "run a script that was written for torchrun, unchanged; implies heterogeneous")
+    loss: str = setting(
+        "auto",
+        "how the loss is weighted over uneven batches; auto: as its autograd graph shows; mean: it is a mean over the"
+        " local samples; sum: it is a sum, or is already normalized over all workers",
+    )
     seed: int = setting(0, "seed of the sample order, 0 or more")
     precision: tuple[str, ...] = setting(
         (), "fp32, bf16 or fp16 for job.autocast(), one for all workers or one each in rank order; empty: by device"
@@ -209,6 +218,7 @@ class RunConfig:
         require(
             not (self.survive and self.comm.reduce == "mpi"), "comm.reduce", self.comm.reduce, need, "leave it at auto"
         )
+        require(self.loss in ("auto", "mean", "sum"), "loss", self.loss, "auto, mean or sum", "choose one")
         require(self.seed >= 0, "seed", self.seed, "0 or more", "raise it")
         known = all(name in ("fp32", "bf16", "fp16") for name in self.precision)
         require(

@@ -317,7 +317,7 @@ def resolve(layers: Sequence[Layer]) -> Resolved:
             setting = _find(name, layer.source)
             values[setting.path] = _read(setting, value, layer.source)
             sources[setting.path] = layer.source
-    values.setdefault("heterogeneous", values.get("sync_mode", "sync") != "sync")
+    values.setdefault("heterogeneous", values.get("ddp", False) or values.get("sync_mode", "sync") != "sync")
     if "staleness.patience" in values:
         values.setdefault("staleness.patience_s", 0.0)
     sections = {name: _build(name, kind, values, sources) for name, kind in _SECTIONS.items()}

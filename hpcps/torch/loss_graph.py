@@ -1,0 +1,206 @@
+"""Reads from a loss's autograd graph how it was reduced over the batch. It decides no weight.
+
+A loss is a linear combination of *terms*. The walk passes through additions and through products with constants, and
+stops at the first other node of each path. It must run before backward, which frees the saved values.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import math
+from collections.abc import Iterator, Sequence
+from typing import Any, TypeAlias
+
+import torch
+from torch.utils.hooks import RemovableHandle
+
+__all__ = ["Constant", "LossTerm", "TermKind", "read_terms"]
+
+Constant: TypeAlias = torch.Tensor | float
+"""A number in the graph. A tensor may be on a device, and reading it then waits for that device."""
+_Node: TypeAlias = Any
+_Edge: TypeAlias = tuple[_Node, int]
+
+_MEAN = 1
+"""``_saved_reduction`` of a loss function with ``reduction="mean"``."""
+_LINEAR = frozenset(
+    "Add Alias Clone Expand NanToNum Neg Rsub Squeeze Sub ToCopy Unsqueeze View _DDPSink".split()  # noqa: SIM905
+)
+_BY_ROW = frozenset(("NllLoss", "NllLoss2D", "MultiMarginLoss", "MultilabelMarginLoss"))
+"""Loss functions that yield one value per row of class scores."""
+_MAX_PARAMETER_NODES = 16
+"""The largest subgraph that is searched to recognize a penalty on parameters."""
+
+
+class TermKind(enum.Enum):
+    """What produced a term."""
+
+    LOSS = enum.auto()
+    """One of torch's loss functions, whose input is known to be the batch."""
+    REDUCTION = enum.auto()
+    """``mean`` or ``sum`` of a tensor, which may or may not have a batch dimension."""
+    PARAMETERS = enum.auto()
+    """A function of parameters alone, such as an L2 penalty."""
+    UNKNOWN = enum.auto()
+    """Anything else: a compiled graph, a custom function, or a nonlinear function of reduced values."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class LossTerm:
+    """One term: ``reduced value * product(multipliers) / product(divisors)``.
+
+    Args:
+        kind: what produced it.
+        node: its autograd node.
+        consumer: the node that takes it and the index of that input; None if it is the whole loss.
+        shape: of the tensor that was reduced.
+        is_mean: the reduction is a mean and not a sum.
+        num_elems: values that the mean is over, including ignored ones; 1 for a sum.
+        total_weight: of a mean cross entropy or NLL loss: the class weights of its targets that are not ignored.
+        multipliers: constants between the term and the loss.
+        divisors: likewise.
+    """
+
+    kind: TermKind
+    node: _Node
+    consumer: _Edge | None = None
+    shape: tuple[int, ...] = ()
+    is_mean: bool = False
+    num_elems: int = 1
+    total_weight: torch.Tensor | None = None
+    multipliers: tuple[Constant, ...] = ()
+    divisors: tuple[Constant, ...] = ()
+
+    @property
+    def name(self) -> str:
+        """The name of its operation, such as ``NllLoss``."""
+        return _operation(self.node)
+
+    @property
+    def targets(self) -> torch.Tensor | None:
+        """The class indices of a cross entropy over rows; otherwise None."""
+        return self.node._saved_target if self.name == "NllLoss" else None
+
+    def scale_gradient(self, factor: float) -> RemovableHandle:
+        """Multiply the gradient of this term, but not its value. A factor of 0 also clears NaN and inf."""
+        index = 0 if self.consumer is None else self.consumer[1]
+
+        def scale(gradients: Sequence[torch.Tensor | None], *_: object) -> tuple[torch.Tensor | None, ...]:
+            return tuple(
+                each
+                if each is None or (self.consumer is not None and at != index)
+                else each * factor
+                if factor
+                else torch.zeros_like(each)
+                for at, each in enumerate(gradients)
+            )
+
+        handle: RemovableHandle = (
+            self.node.register_prehook(scale) if self.consumer is None else self.consumer[0].register_hook(scale)
+        )
+        return handle
+
+
+def read_terms(loss: torch.Tensor) -> list[LossTerm]:
+    """Return the terms of a loss, in an order that depends only on how the script combined them."""
+    if loss.grad_fn is None:
+        return []
+    root = LossTerm(kind=TermKind.UNKNOWN, node=loss.grad_fn)
+    if loss.numel() != 1:
+        return [root]
+    terms, seen, stack = [], set(), [root]
+    while stack:
+        path = stack.pop()
+        inputs = _linear_inputs(path)
+        if inputs is None:
+            terms.append(_classify(path))
+        elif path.node not in seen:
+            seen.add(path.node)
+            stack += reversed(inputs)
+    return terms
+
+
+def _linear_inputs(path: LossTerm) -> list[LossTerm] | None:
+    """Extend a path to each input of its node, or return None unless the node is linear in scalar inputs."""
+    node, name, edges = path.node, path.name, list(_edges(path.node))
+    if name in ("Mean", "Sum"):
+        is_of_scalars = _operation(edges[0][1][0]) == "Stack" and len(_shape(edges[0][1])) == 1
+        if _shape(edges[0][1]) and not is_of_scalars:
+            return None
+    elif any(math.prod(_shape(edge)) != 1 for _, edge in edges):
+        return None
+    elif name in ("Mul", "Div"):
+        if [index for index, _ in edges] not in ([[0], [1]] if name == "Mul" else [[0]]):
+            return None
+        constant = node._saved_self if edges[0][0] else node._saved_other
+        constant = constant if torch.is_tensor(constant) else float(constant)
+        if name == "Mul":
+            path = dataclasses.replace(path, multipliers=(*path.multipliers, constant))
+        else:
+            path = dataclasses.replace(path, divisors=(*path.divisors, constant))
+    elif name not in _LINEAR and name != "Stack":
+        return None
+    return [dataclasses.replace(path, node=edge[0], consumer=(node, index)) for index, edge in edges]
+
+
+def _classify(path: LossTerm) -> LossTerm:
+    node, name = path.node, path.name
+    if _is_of_parameters(node):
+        return dataclasses.replace(path, kind=TermKind.PARAMETERS)
+    if hasattr(node, "_saved_reduction"):
+        shape, is_mean = _shape(next(_edges(node))[1]), node._saved_reduction == _MEAN
+        num_classes = shape[min(1, len(shape) - 1)] if name in _BY_ROW else 1
+        return dataclasses.replace(
+            path,
+            kind=TermKind.LOSS,
+            shape=shape,
+            is_mean=is_mean,
+            num_elems=math.prod(shape) // max(1, num_classes) if is_mean else 1,
+            total_weight=getattr(node, "_saved_total_weight", None) if is_mean else None,
+        )
+    if name not in ("Mean", "Sum"):
+        return path
+    # In x.mean(0).sum() the inner reduction is the one over the batch.
+    num_elems, num_outputs, is_mean = 1, 1, False
+    while True:
+        edge = next(_edges(node))[1]
+        shape = _shape(edge)
+        if _operation(node) == "Mean":
+            num_elems, is_mean = num_elems * math.prod(shape) // max(1, num_outputs), True
+        node, num_outputs = edge[0], math.prod(shape)
+        if _operation(node) not in ("Mean", "Sum") or 0 not in (getattr(node, "_saved_dim", None) or ()):
+            break
+    return dataclasses.replace(path, kind=TermKind.REDUCTION, shape=shape, is_mean=is_mean, num_elems=num_elems)
+
+
+def _is_of_parameters(node: _Node) -> bool:
+    """Whether a small subgraph only has scalars and tensors that are shaped like the parameters at its leaves."""
+    shapes, leaf_shapes, stack = set(), {()}, [(node, 0)]
+    for _ in range(_MAX_PARAMETER_NODES):
+        edge = stack.pop()
+        name = _operation(edge[0])
+        if hasattr(edge[0], "_saved_reduction") or name in ("Mm", "Addmm") or hasattr(edge[0], "_forward_cls"):
+            return False
+        if name == "AccumulateGrad":
+            if not isinstance(edge[0].variable, torch.nn.Parameter):
+                return False
+            leaf_shapes.add(_shape(edge))
+        shapes.add(_shape(edge))
+        stack += [each for _, each in _edges(edge[0])]
+        if not stack:
+            return shapes <= leaf_shapes
+    return False
+
+
+def _edges(node: _Node) -> Iterator[tuple[int, _Edge]]:
+    """Yield the index and the producer of each input that needs a gradient."""
+    return ((index, edge) for index, edge in enumerate(node.next_functions) if edge[0] is not None)
+
+
+def _shape(edge: _Edge) -> tuple[int, ...]:
+    return tuple(edge[0]._input_metadata[edge[1]].shape)
+
+
+def _operation(node: _Node) -> str:
+    return type(node).__name__.rstrip("0123456789").removesuffix("Backward")
