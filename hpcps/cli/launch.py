@@ -22,6 +22,7 @@ from types import FrameType
 from hpcps.checkpoint.config import REQUEUE
 from hpcps.cli.options import LAUNCHER_HELP, Request, add_flags, read_request
 from hpcps.cli.run import check_program, print_settings
+from hpcps.cli.script_kind import Kind, kind_of
 from hpcps.core.config import RunConfig
 from hpcps.core.settings import DEFAULT_SOURCE
 from hpcps.errors import ConfigError, HpcpsError, LaunchError
@@ -122,6 +123,8 @@ def _requeue_defaults(request: Request, environ: Mapping[str, str]) -> list[str]
         "log.dir": f"--log-dir=hpcps-run-{job}",
         "checkpoint.dir": f"--checkpoint-dir=hpcps-checkpoints-{job}",
     }
+    if request.resolved.config.ddp or kind_of(request.program) is Kind.ADAPTED:
+        del wanted["checkpoint.dir"]  # such a script saves its own checkpoints
     return [flag for name, flag in wanted.items() if request.resolved.sources[name] == DEFAULT_SOURCE]
 
 

@@ -15,6 +15,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 
 from hpcps.cli.options import Request, add_flags, read_request
+from hpcps.cli.script_kind import explain_if_never_joined, warn_of_torchrun_script
 from hpcps.core.settings import show
 from hpcps.errors import ConfigError, HpcpsError, RankLost
 
@@ -64,7 +65,9 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
         from hpcps.checkpoint.signals import interrupts
 
         interrupts.install()
-    _execute(request.program)
+    if not request.resolved.config.ddp and is_first and hint is not None and hint.size != 1:
+        warn_of_torchrun_script(request.program)
+    _execute(request.program, ddp=request.resolved.config.ddp)
     return 0
 
 
@@ -107,7 +110,7 @@ def check_program(program: Sequence[str], command: str) -> None:
     raise ConfigError(f"cannot run {script!r}: no such file in {os.getcwd()}, need a Python script; {hint}")
 
 
-def _execute(program: Sequence[str]) -> None:
+def _execute(program: Sequence[str], *, ddp: bool) -> None:
     """Run the script or module; in a fault-tolerant job, run it again whenever a rank is lost."""
     from hpcps.runtime.bootstrap import begin_attempt
     from hpcps.runtime.failures import exit_if_fault_tolerant
@@ -116,7 +119,7 @@ def _execute(program: Sequence[str]) -> None:
     directory = os.getcwd()
     begin_attempt(PROCESS)
     try:
-        while not _run_once(program):
+        while not _run_once(program, ddp=ddp):
             begin_attempt(PROCESS)
             import multiprocessing
 
@@ -129,7 +132,7 @@ def _execute(program: Sequence[str]) -> None:
     exit_if_fault_tolerant()
 
 
-def _run_once(program: Sequence[str]) -> bool:
+def _run_once(program: Sequence[str], *, ddp: bool) -> bool:
     """Run the script or module as ``__main__``, with the arguments and the path that Python would give it.
 
     Returns: False if a rank was lost.
@@ -143,7 +146,9 @@ def _run_once(program: Sequence[str]) -> bool:
     if not getattr(sys.flags, "safe_path", False):
         sys.path[0] = os.getcwd() if is_module else os.path.dirname(os.path.realpath(target))
     try:
-        with abort_on_error(PROCESS):
+        with abort_on_error(PROCESS), explain_if_never_joined(PROCESS):
+            if ddp:
+                _patch_torch()
             if is_module:
                 runpy.run_module(target, run_name="__main__", alter_sys=True)
             else:
@@ -151,3 +156,12 @@ def _run_once(program: Sequence[str]) -> bool:
         return True
     except RankLost:
         return False
+
+
+def _patch_torch() -> None:
+    """Join the job for an unchanged DDP script. Servers exit here, and never run the script."""
+    from hpcps.ddp import unchanged
+    from hpcps.ddp.join import join
+    from hpcps.runtime.process import PROCESS
+
+    unchanged.install(join(PROCESS))

@@ -103,7 +103,7 @@ class BatchSizer:
             grouping: the current groups.
             step: global batches so far.
         """
-        if not loader.trains or not self._speeds.known:
+        if not loader.trains or loader.is_even or not self._speeds.known:
             return
         batch, progress = loader.global_batch, self._progress
         groups = [group.workers for group in grouping.groups] if self._config.overlap == 0 else []
@@ -151,7 +151,7 @@ class BatchSizer:
             step: global batches so far.
         """
         num_workers = len(self._workers)
-        if not loader.trains or not self._config.heterogeneous:
+        if not loader.trains or loader.is_even or not self._config.heterogeneous:
             return equal_batch_sizes(loader.global_batch, num_workers)
         if not loader.batch_sizes:
             self.rebalance(loader, grouping, step=step)

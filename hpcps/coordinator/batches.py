@@ -147,6 +147,8 @@ class Loader:
     """Digest of the samples' costs or features; empty: all samples cost the same."""
     samples: str = ""
     """Digest of the samples; empty: not computed."""
+    is_even: bool = False
+    """The script cuts its batches itself, so they cannot be balanced."""
     batch_sizes: tuple[int, ...] = ()
     """Each worker's local batch size for a full global batch; empty until the speeds are known."""
     passes: dict[int, Pass] = field(default_factory=dict)

@@ -120,6 +120,7 @@ class Coordinator:
         loader = Loader(
             message.num_samples, message.global_batch, message.trains, costs=message.costs, samples=message.samples
         )
+        loader.is_even = message.is_even
         self._positions.seek(message.loader, loader)
         known = self._loaders.setdefault(message.loader, loader)
         check_same_data(message, known)

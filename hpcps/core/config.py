@@ -224,3 +224,20 @@ class RunConfig:
         require(
             known, "precision", self.precision, "fp32, bf16 or fp16", "write bf16, or bf16,fp16,fp32 for three workers"
         )
+        if self.ddp:
+            self._check_ddp()
+
+    def _check_ddp(self) -> None:
+        remedy = (
+            "leave it out, or replace DistributedDataParallel by optimizer = ht.DistributedOptimizer(optimizer, model,"
+            " job) and the loader by ht.DistributedLoader(dataset, global_batch, job), with job = ht.init()"
+        )
+        need = "for a DDP script, which keeps its own optimizer and checkpoints"
+        for name, value, fixed in (
+            ("sync_mode", self.sync_mode, "sync"),
+            ("overlap", self.overlap, 0),
+            ("optimizer_on", self.optimizer_on, "workers" if self.optimizer_on != "auto" else "auto"),
+            ("fault_tolerant", self.survive, False),
+            ("checkpoint.dir", self.checkpoint.dir, ""),
+        ):
+            require(value == fixed, name, value, f"{fixed or 'the default'} {need}", remedy)

@@ -49,6 +49,7 @@ __all__ = [
     "RouteEvent",
     "RowsEvent",
     "RunEvent",
+    "ScriptEvent",
     "ServerEvent",
     "SharesEvent",
     "Span",
@@ -350,9 +351,19 @@ class PathEvent(Event, frozen=True, kw_only=True):
             "within a host" if self.reason == ONE_HOST else "a ring" if self.optimizer_on == "servers" else "two hops"
         )
         ways = {"rma": "one-sided pushes", "p2p": "messages between hosts", "mpi": "MPI collectives", "servers": other}
+        ways["torch"] = "the script's process group"
         way = f" ({ways[self.chosen]})" if self.chosen in ways else ""
         rates = ", ".join(f"{name} {format_bit_rate(rate)}" for name, rate in self.bytes_per_s.items())
         return f"{self.what}: {self.chosen}{way}: {self.reason}{f'; measured {rates}' if rates else ''}"
+
+
+class ScriptEvent(Event, frozen=True, kw_only=True):
+    """A decision about a DDP script: which loader is balanced, or how its loss is weighted."""
+
+    text: str
+
+    def __str__(self) -> str:
+        return self.text
 
 
 class TopologyEvent(Event, frozen=True, kw_only=True):

@@ -36,6 +36,7 @@ class LoaderOpen(ControlMessage):
         num_features: features per sample from which costs are learned; the first is always 1, and each has a mean of
             1 over all samples. 0: costs are given, or uniform.
         samples: digest of the samples; empty: not computed.
+        is_even: the script cuts its batches itself, so they cannot be balanced.
     """
 
     rank: int
@@ -46,6 +47,7 @@ class LoaderOpen(ControlMessage):
     costs: str = ""
     num_features: int = 0
     samples: str = ""
+    is_even: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

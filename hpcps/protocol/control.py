@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from hpcps.core.events import ExchangeEvent, OptimizerEvent, PathEvent, TopologyEvent
+from hpcps.core.events import ExchangeEvent, OptimizerEvent, PathEvent, ScriptEvent, TopologyEvent
 from hpcps.embedding.table_spec import TableSpec
 from hpcps.protocol.control_base import ControlMessage, Sender
 
@@ -241,7 +241,7 @@ class DecisionReport(ControlMessage):
     """First worker to coordinator: a decision, for the log and the bottleneck diagnosis."""
 
     rank: int
-    event: OptimizerEvent | ExchangeEvent | PathEvent | TopologyEvent
+    event: OptimizerEvent | ExchangeEvent | PathEvent | ScriptEvent | TopologyEvent
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

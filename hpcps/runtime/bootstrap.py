@@ -24,7 +24,7 @@ from hpcps.core.emulation import check_emulation
 from hpcps.core.events import NetworkEvent, RunEvent
 from hpcps.core.plan import Roles
 from hpcps.core.settings import COMMAND_LINE, SLURM, Resolved, given, nested_layer, resolve
-from hpcps.errors import LaunchError
+from hpcps.errors import ConfigError, LaunchError
 from hpcps.launch.environment import (
     LauncherHint,
     check_world,
@@ -78,6 +78,11 @@ def start(process: ProcessState, settings: Mapping[str, object], *, version: str
         ConfigError: a setting is invalid.
         LaunchError: launcher, MPI library and settings do not fit together, or the servers have exited.
     """
+    if process.ddp_session is not None:
+        raise LaunchError(
+            "cannot start a job with hpcps.init: the script already runs as a DDP script; leave out --ddp and the"
+            " imports from hpcps.integrations"
+        )
     if process.servers_exited:
         raise LaunchError(
             "cannot start another job: the server processes exited with the previous one; write each job as a"
@@ -86,6 +91,11 @@ def start(process: ProcessState, settings: Mapping[str, object], *, version: str
     from_slurm = nested_layer(SLURM, settings_of(os.environ))
     resolved = resolve([from_slurm, nested_layer("script", settings), *process.overrides()])
     config, hint = resolved.config, launcher_hint(os.environ)
+    if config.comm.reduce == "torch" and not config.ddp:
+        raise ConfigError(
+            "cannot use comm.reduce=torch: the script has no process group of its own; use it with --ddp or"
+            " hpcps.integrations, or write comm.reduce=mpi"
+        )
     if resolved.sources["server_num"] == SLURM:
         check_step(os.environ)
     if hint is None or hint.size == 1:
@@ -184,7 +194,7 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
     displays = open_displays(config.log, is_alone=False, restarts=_is_restart(process)) if rank == first else []
     detector = FailureDetector(rank, _rank_names(hosts, roles), hosts=hosts, first=first)
     address = gather_texts(world.control, detector.address)[first]
-    process.has_joined = True
+    process.has_joined, process.hosts = True, hosts
     process.channel = channel = open_channel(
         world,
         roles.workers,
@@ -221,6 +231,7 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
 def _start_single_process(process: ProcessState, config: RunConfig) -> Job:
     """Start a job whose only process is both server and worker."""
     host = socket.gethostname()
+    process.hosts = (host,)
     cluster = Cluster(hosts=(Host(name=host),), places=(RankPlace(rank=0, host=host, local_rank=0),))
     roles = PlaceRoles(config.server_num, config.worker_num).decide(cluster).roles
     check_emulation(config.emulate, roles)

@@ -40,6 +40,8 @@ class ProcessState:
         detector: the failure detector; None if there are no other ranks, or it could not connect.
         has_joined: this process has been part of a job.
         servers_exited: the server processes exit with the current job, so no other job can follow.
+        hosts: the host of each rank of the most recent job.
+        ddp_session: this worker's view of a DDP script, if it runs one.
         attempt: how often ``hpcps run`` has started the script; 0 if the script was started without it.
         first_attempt_s: monotonic time at which the first attempt started.
     """
@@ -51,6 +53,8 @@ class ProcessState:
     detector: FailureDetector | None = None
     has_joined: bool = False
     servers_exited: bool = False
+    hosts: tuple[str, ...] = ()
+    ddp_session: object = None
     attempt: int = 0
     first_attempt_s: float = 0.0
 

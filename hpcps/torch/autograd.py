@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable
 from functools import partial
+from types import MethodType
 from typing import Any, TypeVar, cast
 
 import torch
@@ -15,6 +17,8 @@ _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 def uncompiled(function: _Function) -> _Function:
     """Exclude a function from ``torch.compile`` without importing the compiler."""
+    if inspect.ismethod(function):  # torch sets an attribute on the function
+        return cast(_Function, MethodType(uncompiled(function.__func__), function.__self__))
     return cast(_Function, torch._disable_dynamo(function))  # type: ignore[attr-defined]
 
 

@@ -176,7 +176,8 @@ def _classify(path: LossTerm) -> LossTerm:
 
 def _is_of_parameters(node: _Node) -> bool:
     """Whether a small subgraph only has scalars and tensors that are shaped like the parameters at its leaves."""
-    shapes, leaf_shapes, stack = set(), {()}, [(node, 0)]
+    leaf_shapes: set[tuple[int, ...]] = {()}
+    shapes, stack = set(), [(node, 0)]
     for _ in range(_MAX_PARAMETER_NODES):
         edge = stack.pop()
         name = _operation(edge[0])

@@ -3,33 +3,120 @@
 from __future__ import annotations
 
 import functools
+import inspect
+import sys
 import threading
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeAlias
 
 import torch
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader
 
 from hpcps.torch.autograd import uncompiled
 
-__all__ = ["watch_backward"]
+__all__ = ["watch_backward", "watch_ddp", "watch_gathers", "watch_loaders"]
 
-_watchers = threading.local()
+BackwardWatcher: TypeAlias = Callable[[list[torch.Tensor]], None]
+GatherWatcher: TypeAlias = Callable[[str, Any, torch.Tensor, Any], bool]
+
+_GATHERS = ("all_gather", "all_gather_into_tensor", "all_gather_single", "gather")
+_SYNC_BATCH_NORM = "torch.nn.modules._functions"
+"""It gathers statistics of a fixed size."""
 
 
-def watch_backward(watcher: Callable[[list[torch.Tensor]], None] | None) -> None:
+class _Watchers(threading.local):
+    """A thread's own watcher; the class attribute holds that of all other threads."""
+
+    current: BackwardWatcher | None = None
+
+
+_watchers = _Watchers()
+
+
+def watch_backward(watcher: BackwardWatcher | None, *, all_threads: bool = False) -> None:
     """Call ``watcher`` with the losses before each outermost backward pass that this thread starts; None ends that."""
-    _watchers.current = watcher
+    if all_threads:
+        _Watchers.current = None if watcher is None else staticmethod(uncompiled(watcher))
+    else:
+        _watchers.current = None if watcher is None else uncompiled(watcher)
     if watcher is None or hasattr(torch.autograd.backward, "hpcps_patch"):
         return
     original = torch.autograd.backward
 
     @functools.wraps(original)
     def backward(tensors: Any, *args: Any, **kwargs: Any) -> None:
-        current = getattr(_watchers, "current", None)
+        current = _watchers.current
         if current is not None and torch._C._current_graph_task_id() == -1:
             losses = tensors if isinstance(tensors, list | tuple) else [tensors]
-            uncompiled(current)([each for each in losses if torch.is_tensor(each)])
+            current([each for each in losses if torch.is_tensor(each)])
         original(tensors, *args, **kwargs)
 
     backward.hpcps_patch = True  # type: ignore[attr-defined]
-    torch.autograd.backward = backward
+    torch.autograd.backward = uncompiled(backward) if all_threads else backward
+
+
+def watch_loaders(replace: Callable[[DataLoader[Any]], DataLoader[Any]]) -> None:
+    """Iterate over ``replace(loader)`` whenever the script iterates over a loader."""
+    original = DataLoader.__iter__
+
+    @functools.wraps(original)
+    def iterate(loader: DataLoader[Any]) -> Any:
+        return original(replace(loader))
+
+    DataLoader.__iter__ = iterate  # type: ignore[method-assign]
+
+
+def watch_ddp(
+    *,
+    made: Callable[[DistributedDataParallel], None],
+    before_forward: Callable[[DistributedDataParallel, object], None],
+    after_forward: Callable[[DistributedDataParallel], None],
+) -> None:
+    """Report each new DDP model, and each of its forward passes with the inputs."""
+    original_init, original_forward = DistributedDataParallel.__init__, DistributedDataParallel.forward
+    before_forward, after_forward = uncompiled(before_forward), uncompiled(after_forward)
+
+    @functools.wraps(original_init)
+    def init(model: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
+        original_init(model, *args, **kwargs)
+        made(model)
+
+    @functools.wraps(original_forward)
+    def forward(model: DistributedDataParallel, *args: Any, **kwargs: Any) -> Any:
+        before_forward(model, (args, kwargs))
+        try:
+            return original_forward(model, *args, **kwargs)  # type: ignore[no-untyped-call]
+        finally:
+            after_forward(model)
+
+    DistributedDataParallel.__init__ = init  # type: ignore[method-assign, assignment]
+    DistributedDataParallel.forward = forward  # type: ignore[method-assign, assignment]
+
+
+def watch_gathers(watcher: GatherWatcher) -> None:
+    """Call ``watcher(name, output, tensor, group)`` before each gather. It returns True if it has done the gather."""
+    for name in _GATHERS:
+        if hasattr(torch.distributed, name):
+            setattr(torch.distributed, name, _watched_gather(name, uncompiled(watcher)))
+
+
+def _watched_gather(name: str, watcher: GatherWatcher) -> Callable[..., Any]:
+    original = getattr(torch.distributed, name)
+    signature = inspect.signature(original)
+
+    @functools.wraps(original)
+    def gather(*args: Any, **kwargs: Any) -> Any:
+        if torch.compiler.is_compiling() or sys._getframe(1).f_globals.get("__name__") == _SYNC_BATCH_NORM:
+            return original(*args, **kwargs)
+        bound = signature.bind(*args, **kwargs)
+        bound.apply_defaults()
+        output, tensor = bound.args[1::-1] if name == "gather" else bound.args[:2]
+        group = bound.arguments["group"]
+        if not watcher(name, output, tensor, group):
+            return original(*args, **kwargs)
+        if bound.arguments["async_op"]:  # the script needs a handle to wait for
+            return torch.distributed.all_reduce(torch.zeros(1, device=tensor.device), group=group, async_op=True)
+        return None
+
+    return gather

@@ -8,7 +8,7 @@ import numpy as np
 
 from hpcps.comm.channel import Array, Bytes, Channel, RequestHandle
 from hpcps.core.config import RunConfig
-from hpcps.core.events import ExchangeEvent, OptimizerEvent, PathEvent, TopologyEvent
+from hpcps.core.events import ExchangeEvent, OptimizerEvent, PathEvent, ScriptEvent, TopologyEvent
 from hpcps.core.plan import Group, Grouping, Roles
 from hpcps.protocol.control import DecisionReport
 from hpcps.worker.control_client import ControlClient
@@ -83,7 +83,7 @@ class WorkerCollectives:
         self.broadcast(buffer, source=source)
         return buffer.tobytes()
 
-    def report(self, event: OptimizerEvent | ExchangeEvent | PathEvent | TopologyEvent) -> None:
+    def report(self, event: OptimizerEvent | ExchangeEvent | PathEvent | ScriptEvent | TopologyEvent) -> None:
         """Have the coordinator log a decision that all workers share. Only the first worker sends it."""
         if self.rank == self.roles.workers[0]:
             self.control.send_to_coordinator(DecisionReport(rank=self.rank, event=event))

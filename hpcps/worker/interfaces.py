@@ -71,3 +71,6 @@ class LoopHooks:
 
     def before_batch(self, assignment: BatchAssignment) -> None:
         """Run before the script gets a training batch."""
+
+    def before_close(self) -> None:
+        """Run before the worker leaves the job."""

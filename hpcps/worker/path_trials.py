@@ -35,6 +35,9 @@ __all__ = [
 
 logger = logging.getLogger(__name__)
 
+TorchTrial = Callable[[int], Callable[[], None]]
+"""Returns a function that all-reduces this many bytes through a DDP script's process group."""
+
 _KEPT = "same as before the checkpoint, to keep the rounding"
 _NUM_TRIALS = 2
 """Timed runs per path; the fastest counts."""
@@ -43,8 +46,16 @@ _LEAST_TRIAL_BYTES, _MOST_TRIAL_BYTES = 256 * KiB, 32 * MiB
 """A trial uses the model's size, capped at what the slowest link carries in `_TRIAL_S`, clamped to these bounds."""
 
 
-def choose_exchange(client: WorkerClient, model_bytes: int, *, on_gpu: bool = False) -> list[PathEvent]:
-    """For an optimizer on the workers, choose between MPI and two hops, and the transport of the first hop."""
+def choose_exchange(
+    client: WorkerClient, model_bytes: int, *, on_gpu: bool = False, torch_trial: TorchTrial | None = None
+) -> list[PathEvent]:
+    """For an optimizer on the workers, choose between MPI and two hops, and the transport of the first hop.
+
+    With ``torch_trial``, the process group of a DDP script competes too, and is preferred.
+    """
+    if client.config.comm.reduce == "torch":
+        client.reductions["workers"] = "torch"
+        return [_report(client, PathEvent(what="reduction", chosen="torch", reason="comm.reduce=torch"), "workers")]
     roles, memory_of = client.roles, client.channel.transport.memory_of
     transport, why_transport = _given_transport(client)
     topology = find_topology(roles.workers, roles.servers, memory_of)
@@ -68,6 +79,12 @@ def choose_exchange(client: WorkerClient, model_bytes: int, *, on_gpu: bool = Fa
     compared = {} if reduction else {"mpi": rates["mpi"], "servers": rates[transport]}
     if compared:
         reduction, why_reduction = choose_path(compared)
+    if torch_trial is not None and _may_use_torch(client):
+        is_one_sided = reduction == "servers" and transport == "rma"
+        pair = _time_against_torch(client, model_bytes, "rma" if is_one_sided else reduction, torch_trial)
+        compared = {**compared, "torch": pair[0], reduction: pair[1]}
+        reduction, why_reduction = choose_path({"torch": pair[0], reduction: pair[1]})
+        events = [] if reduction == "torch" else events
     events.append(PathEvent(what="reduction", chosen=reduction, bytes_per_s=compared, reason=why_reduction))
     if reduction == "mpi" and client.config.compression.may_be_lossy() and client.rank == roles.workers[0]:
         logger.warning(
@@ -181,6 +198,23 @@ def _why_not_mpi(client: WorkerClient, place: str) -> str:
         "emulated links do not slow MPI's collectives": client.config.emulate.link_bytes_per_s > 0,
     }
     return next((reason for reason, holds in reasons.items() if holds), "")
+
+
+def _may_use_torch(client: WorkerClient) -> bool:
+    """Whether no setting asks for something that only the hpcps exchange has."""
+    config = client.config
+    is_free = config.comm.reduce == config.comm.mode == "auto"
+    return is_free and not (config.compression.may_be_lossy() or config.emulate.link_bytes_per_s)
+
+
+def _time_against_torch(client: WorkerClient, model_bytes: int, path: str, trial: TorchTrial) -> tuple[float, float]:
+    """Measure gradient bytes per second for the script's process group, and for a path of the exchange."""
+    num_bytes = _trial_bytes(client, model_bytes) if spans_hosts(client) else _one_host_trial_bytes(model_bytes)
+    return num_bytes / _best_s(client, trial(num_bytes)), _time_exchanges(client, num_bytes, [path])[0][path]
+
+
+def _one_host_trial_bytes(model_bytes: int) -> int:
+    return min(max(4, model_bytes), _MOST_TRIAL_BYTES) // 4 * 4
 
 
 def _time_pushes(client: WorkerClient, server: int, senders: list[int]) -> tuple[dict[str, float], float]:

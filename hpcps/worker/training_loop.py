@@ -64,6 +64,7 @@ class TrainingLoop:
         costs: str = "",
         num_features: int = 0,
         samples: str = "",
+        is_even: bool = False,
     ) -> int:
         """Register a loader with the coordinator and return its index. `LoaderOpen` describes the arguments."""
         index = self.num_loaders
@@ -80,6 +81,7 @@ class TrainingLoop:
                 costs=costs,
                 num_features=num_features,
                 samples=samples,
+                is_even=is_even,
             )
         )
         return index
@@ -238,6 +240,8 @@ class TrainingLoop:
 
     def close(self) -> None:
         """Leave the job. Collective over the workers."""
+        for hook in self.hooks:
+            hook.before_close()
         self.metrics.close_step()
         self.leave_epochs(lambda epoch: True)
         self.before_collective("ends the job")

@@ -34,8 +34,10 @@ MAY_IMPORT = {
     "embedding": "kernels policy.config protocol comm.channel compression worker server torch checkpoint.hooks"
     " checkpoint.reader",
     "runtime": "kernels policy transport comm launch telemetry worker server torch checkpoint",
+    "ddp": "root protocol worker torch runtime.process",
+    "integrations": "ddp torch.autograd launch.environment runtime.process",
     "demo": "torch worker.job",
-    "cli": "root kernels protocol transport comm launch telemetry worker runtime checkpoint embedding demo",
+    "cli": "root kernels protocol transport comm launch telemetry worker runtime checkpoint embedding demo ddp",
     "root": "runtime worker.job torch.hdf5",
     "__main__": "cli",
 }
@@ -43,15 +45,18 @@ MAY_IMPORT = {
 
 LIBRARIES = {
     "mpi4py": "transport",
-    "torch": "torch demo embedding.base embedding.modules embedding.specs embedding.staging embedding.tables"
+    "torch": "torch ddp integrations demo embedding.base embedding.modules embedding.specs embedding.staging embedding.tables"
     " embedding.weight compression.device_encoder compression.device_replies checkpoint.script_state checkpoint.export",
     "h5py": "checkpoint.hdf5_file telemetry.step_tables torch.hdf5_samples",
     "cupy": "kernels.gpu",
     "numpy": "policy kernels transport protocol exchange comm compression telemetry worker server torch checkpoint"
-    " embedding demo",
+    " embedding demo ddp",
     "msgspec": "core transport protocol exchange telemetry worker server checkpoint embedding runtime cli",
     "safetensors": "checkpoint.export",
     "threadpoolctl": "torch.devices",
+    "accelerate": "integrations.accelerate",
+    "transformers": "integrations.transformers",
+    "lightning": "integrations.lightning",
     "tomli": "core.settings",
     "matplotlib": "telemetry.figures",
     "textual": "telemetry.top",

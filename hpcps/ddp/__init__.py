@@ -1,0 +1,1 @@
+"""Runs scripts that were written for ``DistributedDataParallel``: the core of ``--ddp`` and of `hpcps.integrations`."""

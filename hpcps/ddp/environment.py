@@ -1,0 +1,51 @@
+"""The environment variables that torchrun would give a worker. Servers have no rank in them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+__all__ = ["torchrun_environment"]
+
+_LAUNCHER_NAMES = {
+    "RANK": ("OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"),
+    "WORLD_SIZE": ("OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE", "PMI_SIZE", "SLURM_NTASKS", "SLURM_NPROCS"),
+    "LOCAL_RANK": ("OMPI_COMM_WORLD_LOCAL_RANK", "MV2_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "SLURM_LOCALID"),
+    "LOCAL_WORLD_SIZE": ("OMPI_COMM_WORLD_LOCAL_SIZE", "MV2_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS"),
+}
+"""Variables from which scripts for mpirun and srun take the same values."""
+
+
+def torchrun_environment(
+    environ: Mapping[str, str], *, hosts: Sequence[str], worker: int, port: int, gpus: tuple[int, int] | None = None
+) -> dict[str, str]:
+    """Return the variables to set, including those of the launcher that would count the servers.
+
+    Args:
+        environ: the current environment.
+        hosts: the host of each worker.
+        worker: the index of this one.
+        port: a free port on the first worker's host.
+        gpus: the index of this worker's GPU, and how many it sees; None without one.
+    """
+    nodes, host = list(dict.fromkeys(hosts)), hosts[worker]
+    local_rank = hosts[:worker].count(host)
+    if gpus is not None and gpus[1] < hosts.count(host):  # scripts use LOCAL_RANK as the index of their GPU
+        local_rank = gpus[0]
+    values = {
+        "RANK": worker,
+        "WORLD_SIZE": len(hosts),
+        "LOCAL_RANK": local_rank,
+        "LOCAL_WORLD_SIZE": hosts.count(host),
+        "GROUP_RANK": nodes.index(host),
+        "GROUP_WORLD_SIZE": len(nodes),
+        "ROLE_RANK": worker,
+        "ROLE_WORLD_SIZE": len(hosts),
+        "ROLE_NAME": "default",
+        "MASTER_ADDR": hosts[0] if len(nodes) > 1 else "127.0.0.1",
+        "MASTER_PORT": port,
+        "TORCHELASTIC_RUN_ID": environ.get("SLURM_JOB_ID", "none"),
+        "TORCHELASTIC_RESTART_COUNT": environ.get("SLURM_RESTART_COUNT", 0),
+        "TORCHELASTIC_MAX_RESTARTS": 0,
+    }
+    values |= {other: values[name] for name, others in _LAUNCHER_NAMES.items() for other in others if other in environ}
+    return {name: str(value) for name, value in values.items()}

@@ -1,0 +1,67 @@
+"""The coordinator's view of a DDP script: one batch assignment per trained batch, in exchange for measurements.
+
+An assignment only proposes this worker's next local batch size. The script's own sampler chooses the samples.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from hpcps.protocol.batch_messages import STREAM_SAMPLES
+from hpcps.worker.current_batch import WorkerEpoch
+from hpcps.worker.training_loop import TrainingLoop
+
+__all__ = ["Feed", "Shape"]
+
+
+class Shape(NamedTuple):
+    """The batches of a loader; ``num_batches`` is 0 if unknown."""
+
+    global_batch: int
+    num_batches: int = 0
+    is_balanced: bool = False
+
+
+class Feed:
+    """One worker's requests. All workers must make the same calls.
+
+    Attributes:
+        shape: of the latest batch; None before the first.
+        proposal: the local batch size that the coordinator proposes for that shape.
+    """
+
+    def __init__(self, loop: TrainingLoop) -> None:
+        self.shape: Shape | None = None
+        self.proposal = 0
+        self._loop = loop
+        self._loaders: dict[Shape, int] = {}
+        self._epochs: dict[Shape, WorkerEpoch] = {}
+
+    def advance(self, shape: Shape) -> None:
+        """Count a batch, report the measurements, and take the next proposal."""
+        loop = self._loop
+        if shape != self.shape:
+            if self.shape is not None:
+                loop.exit_loop(self._epochs[self.shape])
+            self.shape = shape
+            self._begin_epoch(shape)
+        while (assignment := loop.take_assignment(self._epochs[shape])).end:
+            loop.end_epoch(self._epochs[shape])
+            self._begin_epoch(shape)
+        epoch = self._epochs[shape]
+        epoch.num_yielded = epoch.num_done = epoch.num_assigned
+        loop.request_assignment(epoch)
+        self.proposal = assignment.count
+        for hook in loop.hooks:
+            hook.before_batch(assignment)
+
+    def _begin_epoch(self, shape: Shape) -> None:
+        loop = self._loop
+        if shape not in self._loaders:
+            num_samples = shape.global_batch * shape.num_batches or STREAM_SAMPLES
+            self._loaders[shape] = loop.open_loader(
+                num_samples, shape.global_batch, trains=True, is_even=not shape.is_balanced
+            )
+        epoch = loop.begin_epoch(self._loaders[shape], self._epochs.get(shape), trains=True, lookahead=0)
+        self._epochs[shape], loop.metrics.epoch = epoch, epoch.number
+        loop.request_assignment(epoch)

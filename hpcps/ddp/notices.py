@@ -1,0 +1,55 @@
+"""What a DDP script's user is told about the run: each notice once, by the first worker."""
+
+from __future__ import annotations
+
+import logging
+import sys
+
+from hpcps.core.events import ScriptEvent
+from hpcps.worker.context import WorkerContext
+
+__all__ = ["TESTED_VERSIONS", "Notices"]
+
+logger = logging.getLogger(__name__)
+
+TESTED_VERSIONS = {"accelerate": "1.16", "transformers": "5.27", "lightning": "2.6", "pytorch_lightning": "2.6"}
+
+
+class Notices:
+    """The notices of one worker.
+
+    Attributes:
+        warnings: the warnings so far.
+    """
+
+    def __init__(self, worker: WorkerContext) -> None:
+        self.warnings: list[str] = []
+        self._worker = worker
+        self._given: set[str] = set()
+
+    def say(self, text: str) -> None:
+        """Log a decision on the console and in the events."""
+        if self._is_new(text):
+            self._worker.client.report(ScriptEvent(text=text))
+
+    def warn(self, text: str, *, key: str = "") -> None:
+        """Log a warning, unless one with the same text or ``key`` has been logged."""
+        if self._is_new(key or text):
+            self.warnings.append(text)
+            if self._worker.worker_index == 0:
+                logger.warning("%s", text)
+
+    def check_frameworks(self) -> None:
+        """Warn about the imported frameworks whose version is not tested."""
+        for name, tested in TESTED_VERSIONS.items():
+            version = getattr(sys.modules.get(name), "__version__", tested)
+            if str(version).split(".")[:2] != tested.split("."):
+                self.warn(
+                    f"hpcps is tested with {name} {tested}, not with {version}; hpcps compare checks that the gradient"
+                    " agrees with plain DDP"
+                )
+
+    def _is_new(self, key: str) -> bool:
+        is_new = key not in self._given
+        self._given.add(key)
+        return is_new

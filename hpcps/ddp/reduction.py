@@ -1,0 +1,166 @@
+"""Averages the gradients of a DDP model through the hpcps exchange, in place of DDP's own all-reduce.
+
+``p.grad`` stays the tensor that autograd accumulates into. It is copied out during backward, and the average is copied
+back at the end.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+from hpcps.errors import DataError
+from hpcps.torch.autograd import add_weighted_
+from hpcps.torch.chunk_reducer import ChunkReducer
+from hpcps.torch.devices import accelerator
+from hpcps.torch.flat import describe_tensor
+from hpcps.worker.buckets import Readiness
+from hpcps.worker.client import WorkerClient
+from hpcps.worker.exchange import GroupExchange
+from hpcps.worker.path_trials import choose_exchange
+from hpcps.worker.step_state import GroupSum
+
+__all__ = ["Reduction", "choose_reduction", "needs_torch"]
+
+
+def needs_torch(model: DistributedDataParallel, *, is_first: bool) -> str:
+    """Return why a model must keep DDP's own all-reduce, or "". Only the ``is_first`` call inspects the layers."""
+    has_builtin_hook = is_first and model._get_ddp_logging_data().get("comm_hook")  # type: ignore[no-untyped-call]
+    layers = model.modules() if is_first else ()
+    reasons = {
+        "the script has its own communication hook": has_builtin_hook or getattr(model, "_comm_hooks", None),
+        "the model has static_graph=True": model.static_graph,
+        "the model delays the all-reduce of some parameters": getattr(model, "_delay_all_reduce_params", None),
+        "the script uses Lightning's manual optimization": not getattr(model.module, "automatic_optimization", True),
+        "the model has sparse gradients": any(getattr(layer, "sparse", False) is True for layer in layers),
+    }
+    return next((reason for reason, holds in reasons.items() if holds), "")
+
+
+def choose_reduction(
+    client: WorkerClient, model: DistributedDataParallel, params: Mapping[str, torch.nn.Parameter]
+) -> Reduction | None:
+    """Return the reduction of a model, or None if its own process group is to be used. Collective over the workers."""
+    device = next(iter(params.values())).device
+
+    def torch_trial(num_bytes: int) -> Callable[[], None]:
+        return partial(_all_reduce, torch.zeros(num_bytes // 4, dtype=torch.float32, device=device), model)
+
+    model_bytes = sum(param.nbytes for param in params.values())
+    choose_exchange(client, model_bytes, on_gpu=device.type != "cpu", torch_trial=torch_trial)
+    if client.reductions["workers"] == "torch":
+        return None
+    return Reduction(client, params, [name for name, _ in model.module.named_parameters()])
+
+
+def _all_reduce(tensor: torch.Tensor, model: DistributedDataParallel) -> None:
+    dist.all_reduce(tensor, group=model.process_group)
+    if tensor.device.type != "cpu":
+        accelerator(tensor.device).synchronize()
+
+
+class Reduction:
+    """The reduction of one model's gradients.
+
+    Args:
+        client: this worker's client.
+        params: the parameters that DDP would reduce, by name.
+        names: of all parameters, which compression rules may match.
+    """
+
+    def __init__(self, client: WorkerClient, params: Mapping[str, torch.nn.Parameter], names: list[str]) -> None:
+        specs = client.with_rules(tuple(describe_tensor(param, name) for name, param in params.items()), names)
+        self._client = client
+        self._names = list(params)
+        self._reducer = ChunkReducer(
+            list(params.values()), [spec.codec for spec in specs], client, GroupExchange(client)
+        )
+        self._readiness = Readiness()
+        self._scale = 1 / len(client.roles.workers)
+        self._taken: set[int] = set()
+
+    def begin(self) -> None:
+        """Prepare for a backward pass.
+
+        Raises:
+            DataError: the previous one failed after it had sent gradients.
+        """
+        if self._readiness.num_started:
+            raise DataError(
+                f"cannot reduce gradients at rank {self._client.rank}: an earlier backward pass failed after part of"
+                " its gradient was sent; restart the script from its checkpoint"
+            )
+        self._readiness.reset(self._reducer.buckets)
+        self._taken.clear()
+
+    def note_scaled(self) -> None:
+        """Record that the gradients are multiplied by a loss scale."""
+        self._reducer.note_scaled()
+
+    def on_gradient(self, index: int) -> None:
+        """Take a parameter's gradient, and send the chunks that are complete.
+
+        Raises:
+            DataError: part of that gradient has already been sent.
+        """
+        if self._readiness.is_late(index):
+            raise DataError(
+                f"cannot reduce gradients at rank {self._client.rank}: {self._names[index]} got one more gradient than"
+                " in earlier steps; use torch.utils.checkpoint with use_reentrant=False"
+            )
+        self._take(index)
+        stop = self._readiness.note(index)
+        if self._reducer.may_overlap:
+            self._start(stop)
+
+    def finish(self) -> None:
+        """Send the rest, and put the average over the workers into ``p.grad``. Collective over the workers."""
+        reducer, client, workers = self._reducer, self._client, self._client.roles.workers
+        for index in range(len(reducer.params)):
+            if index not in self._taken:  # unused in this backward pass, but it may have accumulated earlier ones
+                self._take(index)
+        self._readiness.end_backward()
+        reducer.prepare(self._readiness.arrivals)
+        self._start(reducer.buckets.count)
+        present, facts = [param.grad is not None for param in reducer.params], reducer.facts()
+        summary = np.zeros(len(present) + len(workers) * len(facts))
+        summary[: len(present)], rows = present, summary[len(present) :].reshape(len(workers), -1)
+        rows[workers.index(client.rank)] = facts
+        reducer.wait([client.allreduce(summary)])
+        summed = GroupSum(present=(summary[: len(present)] > 0).tolist(), rows=rows)
+        with torch.no_grad():
+            for index, is_present in enumerate(reducer.finish(summed, computed=True)):
+                param = reducer.params[index]
+                if is_present and param.grad is None:
+                    param.grad = torch.empty_like(param)
+                if param.grad is not None:
+                    param.grad.copy_(reducer.view(index))
+        self._readiness.reset(reducer.buckets)
+
+    def close(self) -> None:
+        """Release the resources after the last sum."""
+        self._reducer.close()
+
+    def _take(self, index: int) -> None:
+        gradient, view = self._reducer.params[index].grad, self._reducer.view(index)
+        self._taken.add(index)
+        if gradient is not None and gradient.is_sparse:
+            raise DataError(
+                f"cannot reduce the sparse gradient of {self._names[index]} through the hpcps exchange; pass --set"
+                " comm.reduce=torch"
+            )
+        if gradient is not None:
+            add_weighted_(view, gradient, self._scale, is_first=True)
+        elif view.numel():
+            view.zero_()
+
+    def _start(self, stop: int) -> None:
+        begin = self._readiness.num_started
+        if stop > begin:
+            self._readiness.start(stop)
+            self._reducer.start(begin, stop)

@@ -1,0 +1,361 @@
+"""One worker's view of a DDP script. Patches or adapters report its loaders, models, forward passes and losses.
+
+    forward    finds the batch, and takes the reduction over from DDP
+    loss       the workers agree on weights and on the next plan (``balancer.py``)
+    backward   hooks on the parameters send the gradients; its end closes the step
+
+The script keeps its optimizer, parameters and checkpoints.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader
+from torch.utils.hooks import RemovableHandle
+
+from hpcps.core.events import OptimizerEvent, PathEvent
+from hpcps.ddp.balancer import Balancer, Veto
+from hpcps.ddp.feed import Feed, Shape
+from hpcps.ddp.gathers import gather_parts, refusal, uneven_lengths
+from hpcps.ddp.loaders import Loaders, Match, ScriptLoader, Status
+from hpcps.ddp.notices import Notices
+from hpcps.ddp.reduction import Reduction, choose_reduction, needs_torch
+from hpcps.ddp.replay import RankBatches, is_sharded, with_batch_sampler
+from hpcps.errors import DataError
+from hpcps.protocol.batch_messages import BatchAssignment
+from hpcps.torch.autograd import at_end_of_backward, uncompiled
+from hpcps.torch.devices import DeviceClock
+from hpcps.torch.sampler import BalancedBatchSampler
+from hpcps.worker.interfaces import LoopHooks
+from hpcps.worker.job import Job
+
+__all__ = ["Session"]
+
+_Loader = TypeVar("_Loader", bound=DataLoader[Any])
+_BatchNorm = torch.nn.modules.batchnorm._BatchNorm
+_MIN_LOSS_SCALE = 128.0
+
+
+class _Model:
+    """The state of one DDP model.
+
+    Attributes:
+        params: those that DDP reduces, by name.
+        reduction: None while DDP's own all-reduce is used.
+        awaits_backward: a training forward pass has run since its last gradients.
+        syncs: that backward pass ends with a reduction.
+        is_exchanged: which is the hpcps exchange.
+        bypasses: the running forward pass was told not to prepare DDP's all-reduce.
+    """
+
+    def __init__(self, model: DistributedDataParallel) -> None:
+        named = model.module.named_parameters()
+        self.params = {name: each for name, each in named if each.requires_grad}
+        for name in model.parameters_to_ignore:
+            self.params.pop(name, None)
+        self.reduction: Reduction | None = None
+        self.is_started = self.is_running = self.awaits_backward = self.syncs = False
+        self.is_exchanged = self.bypasses = False
+
+
+class Session(LoopHooks):
+    """The DDP script of one worker.
+
+    Attributes:
+        job: the worker's job.
+        notices: what the user is told.
+        after_step: called with the model's parameters whenever a reduced gradient is complete.
+    """
+
+    def __init__(self, job: Job) -> None:
+        self.job = job
+        self._worker = worker = job.loop.worker
+        self.notices = Notices(worker)
+        self.after_step: list[Callable[[Mapping[str, torch.nn.Parameter]], None]] = []
+        self.loaders = Loaders(worker.worker_index)
+        self._feed = Feed(job.loop)
+        self._balancer = Balancer(worker, self.loaders, feed=self._feed, notices=self.notices)
+        self._balances = worker.config.heterogeneous and worker.num_workers > 1
+        self._models: weakref.WeakKeyDictionary[DistributedDataParallel, _Model] = weakref.WeakKeyDictionary()
+        self._exchanged: _Model | None = None
+        self._lock = threading.RLock()  # autograd has a thread for each device
+        self._batch = Match(None, 0, False)
+        self._step_samples = self._num_batches = self._draws_at_begin = 0
+        self._is_open = self._is_weighed = self._is_closed = self._is_joining = self._has_model = False
+        self._in_backward: list[_Model] = []
+        self._weights: list[RemovableHandle] = []
+        job.loop.hooks.append(self)
+
+    # --- loaders and models ----------------------------------------------------------------------------
+
+    def balance(self, loader: _Loader) -> _Loader:
+        """Return a copy of a loader that is balanced once it feeds training, or the loader itself if none can be."""
+        batches, worker = loader.batch_sampler, self._worker
+        if batches is None or isinstance(batches, BalancedBatchSampler) or self._is_closed:
+            return loader
+        if not is_sharded(batches, rank=worker.worker_index, world_size=worker.num_workers):
+            return loader
+        try:
+            num_batches = len(batches)  # type: ignore[arg-type]
+        except (TypeError, NotImplementedError):
+            num_batches = 0
+        splitter = ScriptLoader(self.loaders, loader.dataset, num_batches=num_batches)
+        global_batches: Any = RankBatches(batches, loader.dataset)
+        return with_batch_sampler(loader, BalancedBatchSampler(global_batches, splitter))
+
+    def add_model(self, model: DistributedDataParallel) -> None:
+        """Begin to watch a model's gradients."""
+        self._has_model = True
+        if model in self._models or self._is_closed:
+            return
+        if model.process_group.size() != self._worker.num_workers:
+            self._balances = False
+            self.notices.warn("nothing is balanced: a DDP model's process group does not have all workers")
+            return
+        self._models[model] = state = _Model(model)
+        for index, param in enumerate(state.params.values()):
+            param.register_post_accumulate_grad_hook(partial(self._on_gradient, weakref.ref(state), index))
+        if any(isinstance(layer, _BatchNorm) for layer in model.modules()):
+            self.loaders.min_batch_size = 2
+
+    # --- a batch ---------------------------------------------------------------------------------------
+
+    def begin_forward(self, model: DistributedDataParallel, inputs: object) -> None:
+        """Run before a model's forward pass. The first one in training is collective over the workers."""
+        state = self._models.get(model)
+        if state is None or not torch.is_grad_enabled() or self._is_closed:
+            return
+        self._is_joining = model._join_config.enable
+        syncs, reason = model.require_backward_grad_sync, needs_torch(model, is_first=not state.is_started)
+        if self._is_joining:
+            reason = "the script uses Join"
+            self._stop_balancing(reason)
+        if not state.is_started:
+            self._start(model, state, reason)
+        if not (self._is_open and self._is_same_batch()):
+            self._begin_batch(_leading(inputs))
+        state.is_running = state.awaits_backward = True
+        state.syncs |= syncs
+        state.is_exchanged = state.reduction is not None and not reason
+        state.bypasses = syncs and state.is_exchanged
+        if state.bypasses:
+            model.require_backward_grad_sync = False
+
+    def end_forward(self, model: DistributedDataParallel) -> None:
+        """Run after a model's forward pass, also after one that raised."""
+        if (state := self._models.get(model)) is not None:
+            if state.bypasses:
+                model.require_backward_grad_sync = model.require_forward_param_sync = True
+            state.is_running = state.bypasses = False
+
+    def weigh(self, losses: Sequence[torch.Tensor]) -> None:
+        """Run before a backward pass from these losses. Collective over the workers if it follows a forward pass."""
+        waiting = [state for state in self._models.values() if state.awaits_backward or state.is_running]
+        if not self._has_model and self._worker.num_workers > 1 and torch.distributed.is_initialized():
+            self.notices.warn(
+                "nothing is balanced or compressed: the script trains without DistributedDataParallel, as with FSDP or"
+                " DeepSpeed, and runs as it would under torchrun"
+            )
+        if not waiting or self._is_closed or (self._is_weighed and any(loss.numel() != 1 for loss in losses)):
+            return  # a gradient that continues from a weighted loss has its weight
+        self._in_backward.clear()
+        self._is_weighed = True
+        if not self._worker.metrics.num_steps and self._exchanged and _is_scaled(losses):
+            assert self._exchanged.reduction is not None
+            self._exchanged.reduction.note_scaled()
+        if self._balances and self._balancer.wants(self._batch):
+            self._weights += self._balancer.agree(losses, self._batch, syncs=any(state.syncs for state in waiting))
+            self._batch = self._batch._replace(is_new=False)
+        else:
+            self.loaders.take_active()
+
+    def gather(self, tensor: torch.Tensor, *, name: str) -> list[torch.Tensor] | None:
+        """Run before an ``all_gather`` over all workers. Returns their tensors if the lengths differ, else None.
+
+        Raises:
+            DataError: the lengths differ between a forward pass and its backward pass.
+        """
+        if not tensor.dim() or self._is_closed:
+            return None
+        is_in_step = self._is_open and not self._is_weighed and any(model.training for model in self._models)
+        if is_in_step and len(tensor) == self._batch.size > 1:
+            self._balancer.veto = Veto.GATHER
+        lengths = uneven_lengths(self._worker, tensor, name=name) if self._balancer.is_uneven else None
+        if lengths is not None and is_in_step:
+            raise refusal(name, "a loss that is computed from them would assume equal sizes")
+        return None if lengths is None else gather_parts(tensor, lengths)
+
+    def before_close(self) -> None:
+        if self._is_closed:
+            return
+        self._is_closed = True
+        if not self._has_model and self._worker.num_workers > 1 and not self.notices.warnings:
+            self.notices.warn("nothing was balanced: the script made no DistributedDataParallel model in this process")
+        self._balancer.close()
+        if self._exchanged is not None and self._exchanged.reduction is not None:
+            self._exchanged.reduction.close()
+
+    # --- internals -------------------------------------------------------------------------------------
+
+    def _start(self, model: DistributedDataParallel, state: _Model, reason: str) -> None:
+        """Choose how a model's gradients are reduced."""
+        worker, client, is_first = self._worker, self._worker.client, not self._num_batches
+        state.is_started = True
+        if is_first:
+            self.notices.check_frameworks()
+            model_bytes = sum(param.nbytes for param in state.params.values())
+            client.report(OptimizerEvent(on="workers", reason="it is the script's own", model_bytes=model_bytes))
+            if model.device.type != "cpu":
+                worker.metrics.watch_device(DeviceClock(model.device))
+        if self._balances and (layers := _size_dependent_layers(model)):
+            self.notices.say(f"results are not identical to torchrun's: the model has {layers}")
+        if worker.num_workers == 1 or not state.params:
+            return
+        reason = reason or ("" if is_first else "the exchange serves only the first DDP model")
+        if reason:
+            client.report(PathEvent(what="reduction", chosen="torch", reason=reason, optimizer_on="workers"))
+        else:
+            state.reduction = choose_reduction(client, model, state.params)
+            self._exchanged = state if state.reduction is not None else None
+        if state.reduction is None and worker.config.compression.may_be_lossy():
+            self.notices.warn(f"--compression has no effect on {type(model.module).__name__}: torch reduces it")
+
+    def _stop_balancing(self, reason: str) -> None:
+        if self._balancer.is_uneven and self._balances:
+            raise DataError(
+                f"cannot balance the batches any longer: {reason}; use it from the first step on, or pass"
+                " --heterogeneous off"
+            )
+        if self._balances:
+            self._balances = False
+            self.notices.warn(f"nothing is balanced: {reason}")
+
+    def _is_same_batch(self) -> bool:
+        """Whether the open batch is still current: a script may drop a batch after its forward pass."""
+        return self.loaders.num_draws == self._draws_at_begin
+
+    def _begin_batch(self, leading: int | None) -> None:
+        worker, self._batch = self._worker, self.loaders.match(leading)
+        self._is_open, self._is_weighed, self._draws_at_begin = True, False, self.loaders.num_draws
+        self._in_backward.clear()
+        if self._batch.is_new:
+            self._num_batches += 1
+            self._step_samples += self._batch.size
+            worker.metrics.record_batch()
+            worker.batch.set(_assignment(self._num_batches, self._batch.size, worker.num_workers), None, nested=False)
+            worker.metrics.begin_batch(fetch_s=0.0)
+        else:
+            worker.metrics.resume()
+
+    @uncompiled
+    def _on_gradient(self, model: weakref.ref[_Model], index: int, _: torch.Tensor) -> None:
+        state = model()
+        if state is None or self._is_closed or not (state.awaits_backward or state.is_running):
+            return
+        with self._lock:
+            reduction = state.reduction if state.syncs and state.is_exchanged else None
+            if state not in self._in_backward:
+                self._enter_backward(state, reduction)
+            if reduction is not None:
+                reduction.on_gradient(index)
+
+    def _enter_backward(self, state: _Model, reduction: Reduction | None) -> None:
+        if self._balancer.is_uneven and not self._is_weighed:
+            raise DataError(
+                "cannot use this gradient: the batches are uneven, and the loss has no weight; write"
+                " weighted(loss).backward() with hpcps.integrations.ddp.weighted"
+            )
+        if not self._in_backward:
+            at_end_of_backward(self._end_compute)
+        self._in_backward.append(state)
+        if reduction is not None:
+            reduction.begin()
+
+    def _end_compute(self) -> None:
+        """Run at the end of backward, before DDP waits for its own all-reduce."""
+        worker, synced = self._worker, [state for state in self._in_backward if state.syncs]
+        for hook in self._weights:
+            hook.remove()
+        for state in self._in_backward:
+            state.awaits_backward = state.syncs = False
+        self._weights, self._in_backward, self._is_open = [], [], False
+        worker.metrics.end_compute()
+        began_s = time.monotonic()
+        for state in synced:
+            if state.reduction is not None and state.is_exchanged:
+                state.reduction.finish()
+            elif worker.metrics.emulates and not self._is_joining:  # DDP's all-reduce has not seen the emulated time
+                worker.client.wait_for_workers("the other workers' gradients")
+        if synced:
+            at_end_of_backward(partial(self._end_step, synced[0], began_s))
+
+    def _end_step(self, state: _Model, began_s: float) -> None:
+        metrics = self._worker.metrics
+        waited_s = max(0.0, time.monotonic() - began_s - metrics.sync_device())
+        metrics.end_step(0, num_optimizers=1, waited_s=waited_s, exchange_s=waited_s, staleness=0, fields={})
+        source, num_samples, self._step_samples = self._batch.source, self._step_samples, 0
+        if not (self._is_joining or self._balancer.weighs):
+            self._report_even(num_samples)
+            self._explain_even(source.loader if source is not None else None)
+        for callback in self.after_step:
+            callback(state.params)
+
+    def _report_even(self, num_samples: int) -> None:
+        """Keep the progress line going while no loader is balanced. Collective over the workers."""
+        shape = self._feed.shape
+        if shape is None:
+            sizes = self._worker.client.gather([max(1, num_samples)], "the other workers' batch sizes")
+            shape = Shape(int(sizes.sum()))
+        self._feed.advance(shape)
+
+    def _explain_even(self, loader: ScriptLoader | None) -> None:
+        if not self._balances:
+            return
+        if loader is None:
+            self.notices.warn(
+                "nothing is balanced: the batches do not come from a DataLoader with a known sampler; write"
+                " DataLoader(dataset, batch_size, sampler=DistributedSampler(dataset))"
+            )
+        elif loader.status is Status.UNDECIDED and not self._is_weighed:
+            self.notices.warn("nothing is balanced: the loss has no weight; write weighted(loss).backward()")
+
+
+def _assignment(index: int, size: int, num_workers: int) -> BatchAssignment:
+    """Describe a batch for the step metrics."""
+    return BatchAssignment(
+        loader=0, epoch=0, index=index, end=False, start=0, count=size, group_count=size * num_workers, batch_frac=1.0,
+        generation=0, groups=[],
+    )  # fmt: skip
+
+
+def _leading(inputs: object) -> int | None:
+    """Return the length of the first tensor among a model's inputs."""
+    if torch.is_tensor(inputs):
+        return inputs.size(0) if inputs.dim() else None
+    values = inputs.values() if isinstance(inputs, Mapping) else inputs if isinstance(inputs, list | tuple) else ()
+    return next((length for length in map(_leading, values) if length is not None), None)
+
+
+def _is_scaled(losses: Sequence[torch.Tensor]) -> bool:
+    """Whether a loss ends with a product by a large number, as after ``GradScaler.scale``."""
+    scales = [getattr(loss.grad_fn, "_saved_other", None) for loss in losses if "Mul" in type(loss.grad_fn).__name__]
+    return any(torch.is_tensor(each) and each.numel() == 1 and float(each) >= _MIN_LOSS_SCALE for each in scales)
+
+
+def _size_dependent_layers(model: torch.nn.Module) -> str:
+    """Name the layers whose output for a sample depends on the batch that it is in."""
+    found = {
+        "BatchNorm" if isinstance(layer, _BatchNorm) else "dropout"
+        for layer in model.modules()
+        if (isinstance(layer, _BatchNorm) and not isinstance(layer, torch.nn.SyncBatchNorm))
+        or (isinstance(layer, torch.nn.modules.dropout._DropoutNd) and layer.p > 0)
+    }
+    return " and ".join(sorted(found))
