@@ -44,8 +44,8 @@ $(error cannot use TIER=$(TIER): need quick or full)
 endif
 QUICK := $(if $(filter quick,$(TIER)),--quick)
 # the checks that need no root and no compiler beyond that of the build
-CHECKS := lint type test-pure test-device test-scripts test-mpi test-launch examples
-SUITES := pure device scripts mpi launch package net slurm
+CHECKS := lint type test-pure test-device test-scripts test-mpi test-launch test-integrations examples
+SUITES := pure device scripts mpi launch integrations package net slurm
 BENCHES := $(shell sed -nE 's/^bench-([a-z]+):.*\x23> .*/\1/p' Makefile)
 COMMA := ,
 PARTS := $(subst $(COMMA), ,$(ONLY))
@@ -184,6 +184,13 @@ test-mpi: build # tests/mpi under mpirun with 1, 2 and 4 ranks (SIZES, STACK)
 test-launch: build # whole jobs by mpirun: good ends, crashes, launch mistakes, leftovers
 	@mkdir -p $(REPORTS)
 	$(PY) -m pytest $(QUICK) tests/mpi_launch --junitxml=$(REPORTS)/launch.xml
+
+test-integrations: build # DDP, accelerate, Trainer and Lightning scripts beside torchrun, and hpcps compare
+	@mkdir -p $(REPORTS)
+	$(PY) -m pytest $(QUICK) tests/integrations --junitxml=$(REPORTS)/integrations.xml
+ifeq ($(TIER),full) # the quick tier has them in test-pure
+	$(ONE_THREAD) $(PY) -m pytest -q $(SIDE_BY_SIDE) tests/unit/ddp
+endif
 
 test-package: build # the wheel and the sdist, installed outside the checkout, run hpcps demo
 	@mkdir -p $(REPORTS)

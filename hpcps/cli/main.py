@@ -19,6 +19,7 @@ __all__ = ["COMMANDS", "main"]
 COMMANDS: Mapping[str, str] = MappingProxyType(
     {
         "demo": "compare hpcps with torch DDP on a small example",
+        "compare": "time the first batches of your script with plain DDP and with hpcps",
         "run": "run a script as one rank, directly or under mpirun or srun",
         "launch": "start a script on several ranks",
         "sbatch": "write and submit a Slurm batch job for a script",

@@ -16,6 +16,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from hpcps.cli.options import Request, add_flags, read_request
 from hpcps.cli.script_kind import explain_if_never_joined, warn_of_torchrun_script
+from hpcps.core.config import RunConfig
 from hpcps.core.settings import show
 from hpcps.errors import ConfigError, HpcpsError, RankLost
 
@@ -67,7 +68,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
         interrupts.install()
     if not request.resolved.config.ddp and is_first and hint is not None and hint.size != 1:
         warn_of_torchrun_script(request.program)
-    _execute(request.program, ddp=request.resolved.config.ddp)
+    _execute(request.program, request.resolved.config)
     return 0
 
 
@@ -110,7 +111,7 @@ def check_program(program: Sequence[str], command: str) -> None:
     raise ConfigError(f"cannot run {script!r}: no such file in {os.getcwd()}, need a Python script; {hint}")
 
 
-def _execute(program: Sequence[str], *, ddp: bool) -> None:
+def _execute(program: Sequence[str], config: RunConfig) -> None:
     """Run the script or module; in a fault-tolerant job, run it again whenever a rank is lost."""
     from hpcps.runtime.bootstrap import begin_attempt
     from hpcps.runtime.failures import exit_if_fault_tolerant
@@ -119,7 +120,7 @@ def _execute(program: Sequence[str], *, ddp: bool) -> None:
     directory = os.getcwd()
     begin_attempt(PROCESS)
     try:
-        while not _run_once(program, ddp=ddp):
+        while not _run_once(program, config):
             begin_attempt(PROCESS)
             import multiprocessing
 
@@ -132,7 +133,7 @@ def _execute(program: Sequence[str], *, ddp: bool) -> None:
     exit_if_fault_tolerant()
 
 
-def _run_once(program: Sequence[str], *, ddp: bool) -> bool:
+def _run_once(program: Sequence[str], config: RunConfig) -> bool:
     """Run the script or module as ``__main__``, with the arguments and the path that Python would give it.
 
     Returns: False if a rank was lost.
@@ -147,7 +148,9 @@ def _run_once(program: Sequence[str], *, ddp: bool) -> bool:
         sys.path[0] = os.getcwd() if is_module else os.path.dirname(os.path.realpath(target))
     try:
         with abort_on_error(PROCESS), explain_if_never_joined(PROCESS):
-            if ddp:
+            if config.capacity.compare_batches:
+                _seed()
+            if config.ddp:
                 _patch_torch()
             if is_module:
                 runpy.run_module(target, run_name="__main__", alter_sys=True)
@@ -165,3 +168,12 @@ def _patch_torch() -> None:
     from hpcps.runtime.process import PROCESS
 
     unchanged.install(join(PROCESS))
+
+
+def _seed() -> None:
+    """Make a script that sets no seed start alike in both runs of ``hpcps compare``, and differently on each rank."""
+    from hpcps.launch.environment import launcher_hint
+    from hpcps.torch.rng import seed_all
+
+    hint = launcher_hint(os.environ)
+    seed_all(0 if hint is None else hint.rank or 0)

@@ -397,6 +397,8 @@ class Coordinator:
 
     def _is_probed(self) -> bool:
         """True once all speeds are measured, or never will be because some workers get no samples."""
+        if self._config.capacity.compare_batches:
+            return self.num_batches >= self._config.capacity.compare_batches
         return self._speeds.measured or self.num_batches >= _MAX_PROBE_WARMUPS * self._config.capacity.settle_steps
 
     def _create_batch(self, loader: Loader, pass_: Pass, request: AssignmentRequest) -> None:

@@ -73,7 +73,7 @@ class Balancer:
     """
 
     def __init__(self, worker: WorkerContext, loaders: Loaders, *, feed: Feed, notices: Notices) -> None:
-        self.weighs = self.is_uneven = False
+        self.weighs, self.is_uneven = False, bool(loaders.first_plan)
         self.veto: Veto | None = None
         self._worker = worker
         self._loaders = loaders

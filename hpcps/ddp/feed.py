@@ -49,7 +49,7 @@ class Feed:
             loop.end_epoch(self._epochs[shape])
             self._begin_epoch(shape)
         epoch = self._epochs[shape]
-        epoch.num_yielded = epoch.num_done = epoch.num_assigned
+        epoch.num_done, epoch.num_yielded = epoch.num_assigned, epoch.num_assigned + 1  # the next one is requested now
         loop.request_assignment(epoch)
         self.proposal = assignment.count
         for hook in loop.hooks:

@@ -59,7 +59,7 @@ class ScriptLoader:
         self.num_batches = num_batches
         self.status = Status.UNDECIDED
         self.global_batch = 0
-        self.plan: tuple[int, ...] = ()
+        self.plan = loaders.first_plan
         self.is_faithful = True
         self._loaders = loaders
 
@@ -113,11 +113,13 @@ class Loaders:
 
     Attributes:
         lock: hold it from reading `Pass.num_drawn` until the plan is scheduled; scripts may prefetch in a thread.
+        first_plan: of a new loader; only ``hpcps compare`` begins with uneven batches.
         min_batch_size: no worker gets fewer samples.
         num_draws: batches that were read with gradients enabled.
     """
 
-    def __init__(self, worker: int) -> None:
+    def __init__(self, worker: int, *, first_plan: tuple[int, ...] = ()) -> None:
+        self.first_plan = first_plan
         self.lock = threading.RLock()
         self.min_batch_size = 1
         self.num_draws = 0

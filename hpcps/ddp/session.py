@@ -9,10 +9,11 @@ The script keeps its optimizer, parameters and checkpoints.
 
 from __future__ import annotations
 
+import gc
 import threading
 import time
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -33,6 +34,7 @@ from hpcps.errors import DataError
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.torch.autograd import at_end_of_backward, uncompiled
 from hpcps.torch.devices import DeviceClock
+from hpcps.torch.first_gradient import FirstGradient
 from hpcps.torch.sampler import BalancedBatchSampler
 from hpcps.worker.interfaces import LoopHooks
 from hpcps.worker.job import Job
@@ -42,6 +44,8 @@ __all__ = ["Session"]
 _Loader = TypeVar("_Loader", bound=DataLoader[Any])
 _BatchNorm = torch.nn.modules.batchnorm._BatchNorm
 _MIN_LOSS_SCALE = 128.0
+_SWING = 50, 30
+"""Proportions of the uneven first batch whose gradient ``hpcps compare`` checks."""
 
 
 class _Model:
@@ -72,18 +76,19 @@ class Session(LoopHooks):
     Attributes:
         job: the worker's job.
         notices: what the user is told.
-        after_step: called with the model's parameters whenever a reduced gradient is complete.
     """
 
     def __init__(self, job: Job) -> None:
         self.job = job
         self._worker = worker = job.loop.worker
         self.notices = Notices(worker)
-        self.after_step: list[Callable[[Mapping[str, torch.nn.Parameter]], None]] = []
-        self.loaders = Loaders(worker.worker_index)
+        self._balances = worker.config.heterogeneous and worker.num_workers > 1
+        self._compares = worker.config.capacity.compare_batches > 0
+        swings = tuple(_SWING[index % 2] for index in range(worker.num_workers))
+        self.loaders = Loaders(worker.worker_index, first_plan=swings if self._compares and self._balances else ())
+        self._first_gradient: FirstGradient | None = None
         self._feed = Feed(job.loop)
         self._balancer = Balancer(worker, self.loaders, feed=self._feed, notices=self.notices)
-        self._balances = worker.config.heterogeneous and worker.num_workers > 1
         self._models: weakref.WeakKeyDictionary[DistributedDataParallel, _Model] = weakref.WeakKeyDictionary()
         self._exchanged: _Model | None = None
         self._lock = threading.RLock()  # autograd has a thread for each device
@@ -117,8 +122,7 @@ class Session(LoopHooks):
         if model in self._models or self._is_closed:
             return
         if model.process_group.size() != self._worker.num_workers:
-            self._balances = False
-            self.notices.warn("nothing is balanced: a DDP model's process group does not have all workers")
+            self._stop_balancing("the process group of a DDP model does not have all workers")
             return
         self._models[model] = state = _Model(model)
         for index, param in enumerate(state.params.values()):
@@ -160,10 +164,7 @@ class Session(LoopHooks):
         """Run before a backward pass from these losses. Collective over the workers if it follows a forward pass."""
         waiting = [state for state in self._models.values() if state.awaits_backward or state.is_running]
         if not self._has_model and self._worker.num_workers > 1 and torch.distributed.is_initialized():
-            self.notices.warn(
-                "nothing is balanced or compressed: the script trains without DistributedDataParallel, as with FSDP or"
-                " DeepSpeed, and runs as it would under torchrun"
-            )
+            self._stop_balancing("the script trains without DistributedDataParallel, as with FSDP or DeepSpeed")
         if not waiting or self._is_closed or (self._is_weighed and any(loss.numel() != 1 for loss in losses)):
             return  # a gradient that continues from a weighted loss has its weight
         self._in_backward.clear()
@@ -213,13 +214,17 @@ class Session(LoopHooks):
             self.notices.check_frameworks()
             model_bytes = sum(param.nbytes for param in state.params.values())
             client.report(OptimizerEvent(on="workers", reason="it is the script's own", model_bytes=model_bytes))
+            if self._compares:
+                self._first_gradient = FirstGradient(worker, list(self._models))
+                self._first_gradient.before_fetch()
             if model.device.type != "cpu":
                 worker.metrics.watch_device(DeviceClock(model.device))
         if self._balances and (layers := _size_dependent_layers(model)):
             self.notices.say(f"results are not identical to torchrun's: the model has {layers}")
         if worker.num_workers == 1 or not state.params:
             return
-        reason = reason or ("" if is_first else "the exchange serves only the first DDP model")
+        if self._exchanged is not None and not (reason or self._release_exchange()):
+            reason = "the exchange serves one DDP model at a time"
         if reason:
             client.report(PathEvent(what="reduction", chosen="torch", reason=reason, optimizer_on="workers"))
         else:
@@ -228,12 +233,22 @@ class Session(LoopHooks):
         if state.reduction is None and worker.config.compression.may_be_lossy():
             self.notices.warn(f"--compression has no effect on {type(model.module).__name__}: torch reduces it")
 
+    def _release_exchange(self) -> bool:
+        """Free the exchange if the script has dropped the model that used it. Collective over the workers."""
+        gc.collect()
+        is_alive = self._exchanged in self._models.values()
+        if self._worker.client.gather([is_alive], "the other workers' next model").any():
+            return False
+        if self._exchanged is not None and self._exchanged.reduction is not None:
+            self._exchanged.reduction.close()
+        self._exchanged = None
+        return True
+
     def _stop_balancing(self, reason: str) -> None:
+        if self._worker.config.capacity.probe:  # it would not be stopped
+            raise DataError(f"cannot measure the script: {reason}; need a plain DDP training loop")
         if self._balancer.is_uneven and self._balances:
-            raise DataError(
-                f"cannot balance the batches any longer: {reason}; use it from the first step on, or pass"
-                " --heterogeneous off"
-            )
+            raise DataError(f"cannot balance the batches any longer: {reason}; pass --heterogeneous off")
         if self._balances:
             self._balances = False
             self.notices.warn(f"nothing is balanced: {reason}")
@@ -295,9 +310,9 @@ class Session(LoopHooks):
             elif worker.metrics.emulates and not self._is_joining:  # DDP's all-reduce has not seen the emulated time
                 worker.client.wait_for_workers("the other workers' gradients")
         if synced:
-            at_end_of_backward(partial(self._end_step, synced[0], began_s))
+            at_end_of_backward(partial(self._end_step, began_s))
 
-    def _end_step(self, state: _Model, began_s: float) -> None:
+    def _end_step(self, began_s: float) -> None:
         metrics = self._worker.metrics
         waited_s = max(0.0, time.monotonic() - began_s - metrics.sync_device())
         metrics.end_step(0, num_optimizers=1, waited_s=waited_s, exchange_s=waited_s, staleness=0, fields={})
@@ -305,8 +320,8 @@ class Session(LoopHooks):
         if not (self._is_joining or self._balancer.weighs):
             self._report_even(num_samples)
             self._explain_even(source.loader if source is not None else None)
-        for callback in self.after_step:
-            callback(state.params)
+        if self._first_gradient is not None:
+            self._first_gradient.save()
 
     def _report_even(self, num_samples: int) -> None:
         """Keep the progress line going while no loader is balanced. Collective over the workers."""

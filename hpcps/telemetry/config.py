@@ -6,7 +6,10 @@ from dataclasses import dataclass
 
 from hpcps.core.fields import require, setting
 
-__all__ = ["LogConfig", "DEFAULT_DIR"]
+__all__ = ["LogConfig", "DEFAULT_DIR", "FIRST_GRADIENT"]
+
+FIRST_GRADIENT = "first-gradient.npz"
+"""The file in the log directory that ``hpcps compare`` reads."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

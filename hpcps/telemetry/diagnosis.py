@@ -341,7 +341,7 @@ class Evidence:
         compute, exchange = format_seconds(worst.compute_s), format_seconds(worst.exchange_s)
         took = f"a step computes for {compute} and communicates for {exchange}"
         kind, text = "exchange", f"{waits} communication"
-        remedy = "raise the global batch" + ("" if self._config.overlap else ", or try --overlap 1")
+        remedy = "raise the global batch" + ("" if self._config.overlap or self._config.ddp else ", or try --overlap 1")
         if worst.exchange_s >= worst.compute_s:
             if sum(len(group.workers) for group in groups) == 1:
                 kind, text, remedy = "model", "steps are too short", "use a larger global batch"

@@ -40,6 +40,7 @@ from hpcps.core.events import (
     RouteEvent,
     RowsEvent,
     RunEvent,
+    ScriptEvent,
     ServerEvent,
     SharesEvent,
     StaleEvent,
@@ -82,6 +83,7 @@ class RunEvents:
     optimizers: tuple[OptimizerEvent, ...] = ()
     exchanges: tuple[ExchangeEvent, ...] = ()
     paths: tuple[PathEvent, ...] = ()
+    scripts: tuple[ScriptEvent, ...] = ()
     topologies: tuple[TopologyEvent, ...] = ()
     not_finite: tuple[NotFiniteEvent, ...] = ()
     loads: tuple[LoadEvent, ...] = ()
@@ -119,7 +121,7 @@ class RunEvents:
         kinds = (
             self.shares, self.groupings, self.groupings_fixed, self.changes, self.costs, self.routes, self.row_moves,
             self.guards, self.stale, self.codecs, self.optimizers, self.exchanges, self.not_finite, self.paths,
-            self.groupings_kept, [each for each in self.topologies if each.uplink_bytes_per_s],
+            self.groupings_kept, self.scripts, [each for each in self.topologies if each.uplink_bytes_per_s],
         )  # fmt: skip
         return sorted((event for kind in kinds for event in kind), key=lambda event: event.t_s)
 

@@ -16,6 +16,7 @@ from hpcps.embedding.specs import adopt_weights, find_tables
 from hpcps.embedding.tables import Tables
 from hpcps.errors import ConfigError
 from hpcps.policy.optimizer_place import OptimizerFacts
+from hpcps.torch.first_gradient import FirstGradient
 from hpcps.torch.hooks import StepHooks
 from hpcps.torch.precision import choose_precision
 from hpcps.torch.sharding import Sharding
@@ -100,6 +101,8 @@ def _build_steps(job: Job, models: Sequence[TrainedModel]) -> Steps:
     tables = Tables(trained_tables, steps, job.loop)
     state = ScriptState(steps, job.checkpoints, snapshot_hooks=[tables])
     hooks += [tables, state]
+    if worker.config.capacity.compare_batches:
+        hooks.append(FirstGradient(worker, [model.module for model in models]))
     steps.gradients.hooks.append(tables.gradients)
     tables.load()
 

@@ -16,7 +16,7 @@ import torch
 
 from hpcps.torch.devices import accelerator
 
-__all__ = ["SharedRng", "WorkerRng", "read_random", "write_random"]
+__all__ = ["SharedRng", "WorkerRng", "read_random", "seed_all", "write_random"]
 
 States: TypeAlias = tuple[torch.Tensor, Any, Any, torch.Tensor | None]
 """RNG states of torch, numpy, Python and the current GPU."""
@@ -63,8 +63,7 @@ class SharedRng:
     def __init__(self, seed: int | None) -> None:
         self._states = self._outside = read_random()
         if seed is not None:
-            for each in _GENERATORS:
-                each(seed)
+            seed_all(seed)
             self._states = read_random()
             write_random(self._outside)
 
@@ -75,6 +74,12 @@ class SharedRng:
     def __exit__(self, *error: object) -> None:
         self._states = read_random()
         write_random(self._outside)
+
+
+def seed_all(seed: int) -> None:
+    """Seed the generators of torch, numpy and Python."""
+    for each in _GENERATORS:
+        each(seed)
 
 
 def read_random() -> States:

@@ -29,7 +29,8 @@ MAY_IMPORT = {
     " coordinator.costs embedding.table_spec checkpoint.client",
     "server": "kernels policy protocol comm.channel compression telemetry coordinator.service checkpoint.feature"
     " embedding.feature",
-    "torch": "root kernels policy protocol exchange compression worker embedding checkpoint.script_state",
+    "torch": "root kernels policy protocol exchange compression worker embedding checkpoint.script_state"
+    " telemetry.config",
     "checkpoint": "kernels protocol comm.channel coordinator worker server torch embedding.modules",
     "embedding": "kernels policy.config protocol comm.channel compression worker server torch checkpoint.hooks"
     " checkpoint.reader",
@@ -37,7 +38,8 @@ MAY_IMPORT = {
     "ddp": "root protocol worker torch runtime.process",
     "integrations": "ddp torch.autograd launch.environment runtime.process",
     "demo": "torch worker.job",
-    "cli": "root kernels protocol transport comm launch telemetry worker runtime checkpoint embedding demo ddp",
+    "cli": "root kernels protocol transport comm launch telemetry worker runtime checkpoint embedding demo ddp"
+    " torch.rng",
     "root": "runtime worker.job torch.hdf5",
     "__main__": "cli",
 }
@@ -45,8 +47,9 @@ MAY_IMPORT = {
 
 LIBRARIES = {
     "mpi4py": "transport",
-    "torch": "torch ddp integrations demo embedding.base embedding.modules embedding.specs embedding.staging embedding.tables"
-    " embedding.weight compression.device_encoder compression.device_replies checkpoint.script_state checkpoint.export",
+    "torch": "torch ddp integrations demo embedding.base embedding.modules embedding.specs embedding.staging"
+    " embedding.tables embedding.weight compression.device_encoder compression.device_replies"
+    " checkpoint.script_state checkpoint.export",
     "h5py": "checkpoint.hdf5_file telemetry.step_tables torch.hdf5_samples",
     "cupy": "kernels.gpu",
     "numpy": "policy kernels transport protocol exchange comm compression telemetry worker server torch checkpoint"

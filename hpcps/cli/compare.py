@@ -1,0 +1,141 @@
+"""``hpcps compare``: run the first batches of a script twice, with equal batches and with hpcps, and compare them.
+
+Each run is a launch of its own, which a ``SystemExit`` ends inside the training loop.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from hpcps.cli import launch, run
+from hpcps.cli.options import LAUNCHER_HELP, Request, add_flags, read_request
+from hpcps.cli.script_kind import Kind, kind_of
+from hpcps.core.settings import DEFAULT_SOURCE
+from hpcps.errors import ConfigError, DataError, LaunchError
+from hpcps.telemetry.config import FIRST_GRADIENT
+
+if TYPE_CHECKING:
+    from hpcps.telemetry.reader import RunEvents
+
+__all__ = ["main", "make_parser"]
+
+_NUM_BATCHES = 60
+_OWN_FLAGS = ("--out", "--batches")
+_FORCED_FLAGS = (
+    "--set=capacity.probe=on", "--checkpoint-dir=", "--fault-tolerant=off", "--tensorboard=", "--prometheus=",
+)  # fmt: skip
+_BASELINE_FLAGS = (
+    "--heterogeneous=off", "--sync-mode=sync", "--overlap=0", "--optimizer-on=auto", "--compression=*=none",
+    "--comm-mode=auto",
+)  # fmt: skip
+_NOTICE = "the script is stopped early, twice; files that it writes itself until then are written as usual"
+
+
+def make_parser() -> argparse.ArgumentParser:
+    """The parser of this command's flags."""
+    parser = argparse.ArgumentParser(
+        prog="hpcps compare",
+        usage="hpcps compare [flags] script.py [arguments]",
+        description="Train the first batches of a script with equal batches on plain DDP, then with hpcps and the given"
+        " flags. Print both throughputs, what limits the gain, and whether the first gradient agrees. A script that was"
+        " written for hpcps is compared with equal batches and MPI's allreduce.",
+        epilog=f"{_NOTICE.capitalize()}. A script that does not import hpcps runs with --ddp.",
+        allow_abbrev=False,
+    )
+    parser.add_argument(
+        "-n", "--num-ranks", metavar="N", help="total ranks; default: servers plus workers, or the Slurm job's tasks"
+    )
+    parser.add_argument("--launcher", choices=("srun", "mpirun"), help=LAUNCHER_HELP)
+    parser.add_argument(
+        "--batches",
+        metavar="N",
+        default=str(_NUM_BATCHES),
+        help=f"global batches of each run, of which the last third is timed; default: {_NUM_BATCHES}",
+    )
+    parser.add_argument(
+        "--out", metavar="DIR", type=Path, default="hpcps-compare", help="output directory; default: hpcps-compare"
+    )
+    add_flags(parser)
+    return parser
+
+
+def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> int:
+    """Run the command; returns the exit code of a run that failed, or 0.
+
+    Raises:
+        HpcpsError: the command line is invalid, or the script trains too few steps to measure.
+    """
+    from hpcps.launch.environment import launcher_hint
+
+    hint = launcher_hint(environ)
+    with run.report_once(is_rank=hint is not None and hint.size != 1):
+        if hint is not None and hint.size != 1:
+            raise LaunchError(
+                f"cannot compare under {hint.launcher}: it starts two jobs itself; leave the launcher out"
+            )
+        request = read_request(make_parser(), arguments, environ)
+    options, kind = make_parser().parse_args(request.flags), kind_of(request.program)
+    if not (options.batches.isdecimal() and int(options.batches) >= 12):
+        raise ConfigError(f"cannot compare {options.batches!r} batches: need an integer of at least 12; write 60")
+    config, directory = request.resolved.config, options.out.expanduser().absolute()
+    is_given = request.resolved.sources["ddp"] != DEFAULT_SOURCE
+    is_patched = config.ddp if is_given else kind not in (Kind.NATIVE, Kind.ADAPTED)
+    is_ddp = is_patched or kind is Kind.ADAPTED
+    flags = _shared_flags(request, is_patched=is_patched, num_batches=int(options.batches))
+    if config.emulate.link_bytes_per_s:
+        raise ConfigError("cannot compare over emulated links: they do not slow the baseline; leave them out")
+    if request.show_config:
+        return launch.main(flags, environ)
+    run.check_program(request.program, "hpcps compare")
+    name = "torch DDP" if is_ddp else "equal batches, MPI allreduce"
+    baseline = [*_BASELINE_FLAGS, f"--set=comm.reduce={'torch' if is_ddp else 'mpi'}"]
+    read_request(launch.make_parser(), flags, environ)  # refuse wrong flags before the baseline runs
+    print(f"hpcps compare: {_NOTICE}", file=sys.stderr)
+    runs = []
+    for label, own, out in ((name, baseline, directory / "baseline"), ("hpcps", [], directory / "hpcps")):
+        print(f"hpcps compare: running {label}", file=sys.stderr, flush=True)
+        began_s = time.time()
+        (out / FIRST_GRADIENT).unlink(missing_ok=True)
+        if code := launch.main([*flags, *own, f"--log-dir={out}", "--", *request.program], environ):
+            print(f"hpcps compare: the run with {label} failed", file=sys.stderr)
+            return code
+        runs.append(_read(out, began_s=began_s))
+    _print_comparison(runs[0], runs[1], name=name)
+    return 0
+
+
+def _shared_flags(request: Request, *, is_patched: bool, num_batches: int) -> list[str]:
+    """The flags of both runs, for ``hpcps launch``."""
+    flags = ["--heterogeneous=on"] if request.resolved.sources["heterogeneous"] == DEFAULT_SOURCE else []
+    flags += [f"--num-ranks={request.num_ranks}"] if request.num_ranks else []
+    flags += [f"--launcher={request.launcher}"] if request.launcher else []
+    flags += [flag for flag in request.flags if flag.partition("=")[0] not in _OWN_FLAGS]
+    flags += ["--ddp=on"] if is_patched else []
+    return [*flags, *_FORCED_FLAGS, f"--set=capacity.compare_batches={num_batches}"]
+
+
+def _read(directory: Path, *, began_s: float) -> RunEvents:
+    from hpcps.telemetry.reader import read_run
+
+    events = read_run(directory) if any(directory.glob("events-r*.jsonl")) else None
+    if events is None or events.last_s < began_s:
+        raise DataError(
+            f"cannot compare: the run left no events in {directory}; the script must join the job (see --ddp), and all"
+            " hosts must share --out"
+        )
+    return events
+
+
+def _print_comparison(baseline: RunEvents, ours: RunEvents, *, name: str) -> None:
+    from hpcps.telemetry.comparison import compare_gradients, compare_throughput
+
+    is_lossy = ours.runs[0].config.compression.may_be_lossy()
+    print(f"\n{compare_throughput(baseline, ours, name=name)}")
+    print(compare_gradients(baseline.folder / FIRST_GRADIENT, ours.folder / FIRST_GRADIENT, is_lossy=is_lossy))
+    print(f"\ndetails: hpcps report {baseline.folder} {ours.folder}")

@@ -1,0 +1,127 @@
+"""A DDP script on threads of one process: with a `Session` on each, or with gloo alone as under torchrun."""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from ranks import Outcome, run_ranks, seeded
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+
+from hpcps.core.settings import nested_layer, resolve
+from hpcps.ddp.session import Session
+
+NUM_FEATURES, NUM_CLASSES, BATCH = 6, 4, 8
+
+
+def make_dataset(size: int = 200, seed: int = 0) -> TensorDataset:
+    generator = torch.Generator().manual_seed(seed)
+    inputs = torch.randn(size, NUM_FEATURES, generator=generator, dtype=torch.float64)
+    return TensorDataset(inputs, torch.randint(NUM_CLASSES, (size,), generator=generator))
+
+
+def make_model(*middle: nn.Module) -> nn.Module:
+    with seeded(0):
+        return nn.Sequential(nn.Linear(NUM_FEATURES, 12), *middle, nn.Tanh(), nn.Linear(12, NUM_CLASSES)).double()
+
+
+def flat(model: nn.Module) -> torch.Tensor:
+    return torch.cat([param.detach().flatten() for param in model.parameters()])
+
+
+@dataclass
+class Rank:
+    """What the script of one rank uses in place of the patches of ``--ddp``, which are for the whole process."""
+
+    index: int
+    size: int
+    group: Any
+    session: Session | None = None
+    sizes: list[int] = field(default_factory=list)
+    """The first dimension of each training input."""
+
+    def wrap(self, module: nn.Module, **options: Any) -> nn.parallel.DistributedDataParallel:
+        model, session = nn.parallel.DistributedDataParallel(module, process_group=self.group, **options), self.session
+        model.register_forward_pre_hook(lambda _, args: self.sizes.append(len(args[0])) if model.training else None)
+        if session is not None:
+            session.add_model(model)
+            model.register_forward_pre_hook(lambda each, args: session.begin_forward(each, args))
+            model.register_forward_hook(lambda each, *_: session.end_forward(each), always_call=True)
+        return model
+
+    def loader(self, dataset: Any = None, *, batch: int = BATCH, seed: int = 0, **options: Any) -> DataLoader:
+        dataset = make_dataset() if dataset is None else dataset
+        sampler = DistributedSampler(dataset, self.size, self.index, seed=seed)
+        loader = DataLoader(dataset, batch, sampler=sampler, **options)
+        return loader if self.session is None else self.session.balance(loader)
+
+    def backward(self, loss: torch.Tensor, **options: Any) -> None:
+        if self.session is not None:
+            self.session.weigh([loss])
+        loss.backward(**options)
+
+    def total(self, tensor: torch.Tensor) -> torch.Tensor:
+        tensor = tensor.detach().clone()
+        self.group.allreduce([tensor]).wait()
+        return tensor
+
+
+@dataclass
+class Run:
+    results: list[Any]
+    ranks: list[Rank]
+    outcome: Outcome
+
+    @property
+    def is_uneven(self) -> bool:
+        return any(len(set(sizes)) > 1 for sizes in zip(*(rank.sizes for rank in self.ranks), strict=False))
+
+    @property
+    def warnings(self) -> str:
+        return "\n".join(self.ranks[0].session.notices.warnings)
+
+    @property
+    def notes(self) -> str:
+        return "\n".join(event["text"] for event in self.outcome.of_event("script"))
+
+    @property
+    def reductions(self) -> list[str]:
+        return [event["chosen"] for event in self.outcome.of_event("path") if event["what"] == "reduction"]
+
+
+def _rank(store: dist.Store, index: int, size: int) -> Rank:
+    options = dist.ProcessGroupGloo._Options()
+    options._devices, options._timeout = (
+        [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")],
+        datetime.timedelta(seconds=30),
+    )
+    group, gloo = dist.ProcessGroup(store, index, size), dist.ProcessGroup.BackendType.GLOO
+    group._set_default_backend(gloo)
+    group._register_backend(torch.device("cpu"), gloo, dist.ProcessGroupGloo(store, index, size, options))
+    return Rank(index, size, group)
+
+
+def with_torch(script: Callable[[Rank], Any], num_workers: int = 2) -> list[Any]:
+    store = dist.HashStore()
+    with ThreadPoolExecutor(num_workers) as pool:
+        return list(pool.map(lambda index: script(_rank(store, index, num_workers)), range(num_workers)))
+
+
+def with_hpcps(script: Callable[[Rank], Any], num_workers: int = 2, **settings: Any) -> Run:
+    """The warm-up changes the local batch sizes with every batch."""
+    store, ranks = dist.HashStore(), [None] * num_workers
+    config = resolve([nested_layer("test", {"ddp": True, "comm": {"reduce": "servers"}, **settings})]).config
+
+    def worker(job):
+        rank = ranks[job.worker_index] = _rank(store, job.worker_index, num_workers)
+        rank.session = Session(job)
+        return script(rank)
+
+    outcome = run_ranks(worker, num_workers=num_workers, config=config)
+    return Run(outcome.results, ranks, outcome)

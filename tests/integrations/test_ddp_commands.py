@@ -1,0 +1,141 @@
+"""``--ddp`` and ``hpcps compare`` from the command line, and what they say about scripts that do not fit."""
+
+import re
+import sys
+
+import pytest
+from launching import ROOT
+
+from hpcps.cli.main import main
+from hpcps.cli.script_kind import Kind, kind_of
+
+EXAMPLE = str(ROOT / "examples" / "for_torchrun.py")
+SPEEDS = ("--emulate-speeds=3:1", "--emulate-sample-s=0.003")
+HEAD = """
+import torch, torch.distributed as dist
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+data = TensorDataset(torch.randn(2000, 4), torch.randn(2000, 1))
+loader = DataLoader(data, 8, sampler=DistributedSampler(data))
+layers = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(), nn.Linear(8, 1))
+"""
+LOOP = """
+model = nn.parallel.DistributedDataParallel(layers)
+for step, (x, y) in enumerate(loader):
+    out = model(x)
+    {line}
+    {loss}.backward()
+print("the script has ended")
+"""
+MSE = "nn.functional.mse_loss(out, y)"
+
+
+def compare(run_mpi, *words):
+    command = [sys.executable, "-m", "hpcps", "compare", "--worker-num=2", *SPEEDS, *words]
+    job = run_mpi.finish(*run_mpi.start(command), timeout_s=240)
+    assert job.rc == 0, job.output
+    return job.output
+
+
+def test_compare_reports_both_runs_and_stops_the_script(run_mpi, capsys):
+    output = compare(
+        run_mpi, "--capacity-prior=3:1", "--batches=12", run_mpi.script(HEAD + LOOP.format(line="", loss=MSE))
+    )
+    assert re.search(r"^torch DDP +[\d.,]+  8:8\nhpcps +[\d.,]+  12:4$", output, re.MULTILINE), output
+    assert "gain: " in output and "limit: " in output and "gradient: agrees" in output
+    assert "the script has ended" not in output
+    assert main(["report", str(run_mpi.folder / "hpcps-compare" / "hpcps")]) == 0
+    assert "it is the script's own" in capsys.readouterr().out
+
+
+@pytest.mark.full
+def test_compare_finds_a_wrong_weight(run_mpi):
+    script = run_mpi.script(HEAD + LOOP.format(line="", loss="(out - y).square().sum()"))
+    assert "gradient: DIFFERS" in compare(run_mpi, "--loss=mean", "--batches=12", script)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("name", "baseline"), [("digits", "equal batches, MPI allreduce"), ("with_ddp", "torch DDP")])
+def test_compare_takes_scripts_for_hpcps(run_mpi, name, baseline):
+    output = compare(run_mpi, "--batches=12", str(ROOT / "examples" / f"{name}.py"))
+    assert f"\n{baseline}  " in output and "gradient: agrees" in output, output
+
+
+@pytest.mark.full
+def test_a_script_for_torchrun_is_told_about_the_flag(run_mpi):
+    job = run_mpi.launch(3, EXAMPLE, timeout_s=120)
+    assert job.rc and "never joined the job" in job.output and "add --ddp" in job.output
+
+
+@pytest.mark.full
+def test_a_script_for_hpcps_is_told_to_leave_the_flag_out(run_mpi):
+    job = run_mpi.launch(3, "--ddp", str(ROOT / "examples" / "digits.py"), timeout_s=120)
+    assert job.rc and "leave out --ddp" in job.output
+
+
+@pytest.mark.full
+def test_fsdp_runs_and_is_told_that_nothing_is_balanced(run_mpi):
+    text = HEAD + (
+        "from torch.distributed.fsdp import fully_shard\n"
+        "mesh = dist.device_mesh.init_device_mesh('cpu', (2,))\n"
+        "fully_shard(layers, mesh=mesh)(data[:8][0]).mean().backward()\n"
+    )
+    job = run_mpi.launch(3, "--ddp", run_mpi.script(text), timeout_s=120)
+    assert job.rc == 0 and "nothing is balanced: the script trains without DistributedDataParallel" in job.output
+
+
+@pytest.mark.full
+def test_a_gather_into_the_loss_is_refused_by_name(run_mpi):
+    line = "step > 5 and dist.all_gather([torch.empty_like(out) for _ in range(2)], out)"
+    job = run_mpi.launch(3, "--ddp", run_mpi.script(HEAD + LOOP.format(line=line, loss=MSE)), timeout_s=120)
+    assert job.rc and "cannot run torch.distributed.all_gather" in job.output
+
+
+@pytest.mark.full
+def test_join_lets_ranks_make_different_numbers_of_steps(run_mpi):
+    text = HEAD + (
+        "model = nn.parallel.DistributedDataParallel(layers)\n"
+        "with model.join():\n"
+        "    for _, (x, y) in zip(range(5 + 3 * dist.get_rank()), loader):\n"
+        "        model(x).mean().backward()\n"
+    )
+    job = run_mpi.launch(3, "--ddp", run_mpi.script(text), timeout_s=120)
+    assert job.rc == 0 and "nothing is balanced: the script uses Join" in job.output
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("flags", [["--ddp"], []], ids=["unchanged", "adapter"])
+def test_a_compiled_model(run_mpi, flags):
+    text = HEAD.replace("dist.init", "from hpcps.integrations.ddp import balance, weighted\ndist.init") + (
+        "model = nn.parallel.DistributedDataParallel(nn.Linear(4, 1))\n"
+        "compiled, plain = torch.compile(model, backend='aot_eager'), nn.Linear(4, 1)\n"
+        "plain.load_state_dict(model.module.state_dict())\n"
+        "for x, y in balance(loader, compiled):\n"
+        "    weighted(nn.functional.mse_loss(compiled(x), y)).backward()\n"
+        "(125 * nn.functional.mse_loss(plain(data[:][0]), data[:][1])).backward()\n"
+        "torch.testing.assert_close(model.module.weight.grad, plain.weight.grad, rtol=1e-4, atol=1e-4)\n"
+    )
+    command = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "hpcps", "launch", "-n3", "--set=comm.reduce=servers"]
+    job = run_mpi.finish(*run_mpi.start([*command, *flags, run_mpi.script(text)]), timeout_s=240)
+    assert job.rc == 0 and "balancing the loader" in job.output, job.output
+
+
+def test_hybrid_mode_is_refused_before_a_launch(capsys):
+    assert main(["launch", "--ddp", "--sync-mode=hybrid", "-n3", EXAMPLE]) == 2
+    assert "ht.DistributedOptimizer(optimizer, model, job)" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("words", [["--ddp", EXAMPLE], [str(ROOT / "examples" / "with_trainer.py")]])
+def test_a_slurm_job_leaves_checkpoints_to_the_script(words, monkeypatch, capsys):
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    assert main(["launch", "--requeue", "--show-config", *words]) == 0
+    assert "hpcps-checkpoints" not in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("name", "kind"), [("for_torchrun", Kind.TORCHRUN), ("with_lightning", Kind.ADAPTED), ("digits", Kind.NATIVE)]
+)
+def test_the_kind_of_a_script(name, kind):
+    assert kind_of([str(ROOT / "examples" / f"{name}.py")]) is kind

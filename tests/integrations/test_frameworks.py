@@ -1,0 +1,71 @@
+"""Each framework, unchanged and through its adapter, ends with the parameters of torchrun.
+
+Every script accumulates, clips, scales its loss, has DataLoader workers, and resumes from its own checkpoint.
+"""
+
+import functools
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from launching import ROOT, RunMpi
+
+SCRIPTS = Path(__file__).parent / "scripts"
+FRAMEWORKS = ("ddp", "accelerate", "trainer", "lightning")
+QUICK = {("ddp", "unchanged", "3:1"), ("trainer", "adapter", "3:1")}
+CASES = [
+    pytest.param(name, way, speeds, marks=() if (name, way, speeds) in QUICK else pytest.mark.full)
+    for name in FRAMEWORKS
+    for speeds in ("3:1", "3:2:1")
+    for way in ("unchanged", "adapter")
+]
+LIMIT_S = 280
+
+
+def run(runner, *words):
+    """Run a module with torch's real compiler, which other tests replace to start faster."""
+    job = runner.finish(*runner.start(["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", *words]), timeout_s=LIMIT_S)
+    assert job.rc == 0, job.output
+    return job
+
+
+def results(folder, num_workers):
+    return [torch.load(folder / f"result-{rank}.pt") for rank in range(num_workers)]
+
+
+@pytest.fixture(scope="module")
+def torchrun(tmp_path_factory):
+    @functools.cache
+    def reference(name, num_workers):
+        runner = RunMpi(tmp_path_factory.mktemp("torchrun"))
+        flags = ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", f"--nproc-per-node={num_workers}"]
+        run(runner, "torch.distributed.run", *flags, "--local-addr=127.0.0.1", str(SCRIPTS / f"train_{name}.py"))
+        return results(runner.folder, num_workers)
+
+    return reference
+
+
+@pytest.mark.timeout(2 * LIMIT_S)
+@pytest.mark.parametrize(("name", "way", "speeds"), CASES)
+def test_parameters_equal_those_of_torchrun(run_mpi, torchrun, name, way, speeds):
+    num_workers = speeds.count(":") + 1
+    flags = [f"--worker-num={num_workers}", f"--emulate-speeds={speeds}", "--emulate-sample-s=0.01"]
+    flags += [f"--capacity-prior={speeds}", f"--set=comm.reduce={'servers' if num_workers == 2 else 'auto'}"]
+    flags += ["--ddp"] if way == "unchanged" else []
+    job = run(run_mpi, "hpcps", "launch", *flags, str(SCRIPTS / f"train_{name}.py"), way)
+    assert "balancing the loader of" in job.output and "loss weights: NllLoss" in job.output
+    assert "hpcps.ddp.notices" not in job.output, job.output
+    found = results(run_mpi.folder, num_workers)
+    sizes = [each.pop("sizes") for each in found]
+    assert sum(sizes[0]) > 1.5 * sum(sizes[-1])
+    for ours, theirs in zip(found, torchrun(name, num_workers), strict=True):
+        torch.testing.assert_close(ours, {key: theirs[key] for key in ours}, atol=1e-5, rtol=0)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", FRAMEWORKS)
+def test_the_example_of_an_adapter_is_balanced(run_mpi, name):
+    flags = ["--worker-num=2", "--emulate-speeds=3:1", "--emulate-sample-s=0.003"]
+    job = run(run_mpi, "hpcps", "launch", *flags, str(ROOT / "examples" / f"with_{name}.py"))
+    assert "balancing the loader of" in job.output and "hpcps.ddp.notices" not in job.output, job.output

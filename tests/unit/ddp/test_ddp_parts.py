@@ -1,0 +1,58 @@
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+
+from hpcps.core.settings import nested_layer, resolve
+from hpcps.ddp.environment import torchrun_environment
+from hpcps.ddp.gathers import fill_output
+from hpcps.ddp.loaders import cut
+from hpcps.errors import ConfigError, DataError
+
+
+@given(st.lists(st.integers(0, 50), min_size=2, max_size=6), st.integers(0, 200), st.integers(1, 2))
+def test_the_parts_cover_a_batch_once(plan, total, least):
+    parts = [cut(plan, worker, total=total, least=least) for worker in range(len(plan))]
+    if None in parts:
+        assert parts == [None] * len(plan) and (total < least * len(plan) or max(plan) <= least)
+        return
+    assert [index for part in parts for index in range(total)[part]] == list(range(total))
+    assert min(part.stop - part.start for part in parts) >= least
+    if total == sum(plan) and min(plan) >= least:
+        assert [part.stop - part.start for part in parts] == plan
+
+
+def test_the_environment_counts_workers_only():
+    found = torchrun_environment({"SLURM_PROCID": "4", "SLURM_NTASKS": "5"}, hosts="aabb", worker=3, port=7)
+    names = "RANK WORLD_SIZE LOCAL_RANK LOCAL_WORLD_SIZE GROUP_RANK MASTER_ADDR MASTER_PORT SLURM_PROCID SLURM_NTASKS"
+    assert [found[name] for name in names.split()] == ["3", "4", "1", "2", "1", "a", "7", "3", "4"]
+    assert "TORCHELASTIC_RUN_ID" in found and "OMPI_COMM_WORLD_RANK" not in found
+
+
+@pytest.mark.parametrize(("gpus", "local_rank"), [((0, 1), "0"), ((1, 2), "1")])
+def test_local_rank_is_a_gpu_that_the_worker_sees(gpus, local_rank):
+    assert torchrun_environment({}, hosts="aa", worker=1, port=7, gpus=gpus)["LOCAL_RANK"] == local_rank
+
+
+def test_outputs_of_a_gather_are_resized():
+    parts = [torch.ones(3, 2), torch.zeros(1, 2)]
+    listed, whole, flattened = [torch.empty(3, 2), torch.empty(3, 2)], torch.empty(6, 2), torch.empty(12)
+    for output in (listed, whole, flattened):
+        fill_output(output, parts, name="all_gather")
+    for found in (torch.cat(listed), whole, flattened.view(-1, 2)):
+        assert torch.equal(found, torch.cat(parts))
+
+
+@pytest.mark.parametrize("output", [torch.empty(2, 3, 2), list(torch.empty(6, 2).chunk(2))])
+def test_an_output_that_cannot_be_resized_is_refused(output):
+    with pytest.raises(DataError, match="cannot run all_gather"):
+        fill_output(output, [torch.ones(3, 2), torch.zeros(1, 2)], name="all_gather")
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{"sync_mode": "hybrid"}, {"sync_mode": "async"}, {"overlap": 1}, {"checkpoint": {"dir": "x"}}, {"survive": True}],
+)
+def test_what_needs_the_hpcps_optimizer_is_refused_with_the_lines_to_change(settings):
+    with pytest.raises(ConfigError, match=r"ht\.DistributedOptimizer\(optimizer, model, job\)"):
+        resolve([nested_layer("test", {"ddp": True, **settings})])

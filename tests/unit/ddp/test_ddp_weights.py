@@ -1,0 +1,230 @@
+"""Uneven batches give torchrun's parameters, or those of one process where torchrun's are not the pooled mean."""
+
+import contextlib
+
+import pytest
+import torch
+import torch.nn.functional as F
+from ddp_ranks import BATCH, NUM_CLASSES, flat, make_dataset, make_model, with_hpcps, with_torch
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler
+
+CLASS_WEIGHTS = torch.tensor([0.1, 1.0, 3.0, 0.5], dtype=torch.float64)
+
+
+def hot(labels):
+    return F.one_hot(labels, NUM_CLASSES).double()
+
+
+def penalty(model):
+    return 0.01 * sum(param.square().sum() for param in model.parameters())
+
+
+def masked(out, labels):
+    mask = (labels > 0).double()
+    return (F.cross_entropy(out, labels, reduction="none") * mask).sum() / mask.sum().clamp(min=1e-30)
+
+
+LIKE_TORCHRUN = {
+    "mean": lambda out, y, model, rank: F.cross_entropy(out, y),
+    "sum": lambda out, y, model, rank: F.cross_entropy(out, y, reduction="sum") * 0.1,
+    "generic sum": lambda out, y, model, rank: (out - hot(y)).square().sum() * 0.01,
+    "sum over the local size": lambda out, y, model, rank: F.mse_loss(out, hot(y), reduction="sum") / len(y),
+    "sum times its inverse": lambda out, y, model, rank: F.mse_loss(out, hot(y), reduction="sum") * (1 / len(y)),
+    "sum over a constant": lambda out, y, model, rank: F.cross_entropy(out, y, reduction="sum") / BATCH,
+    "sum over a count of all ranks": lambda out, y, model, rank: (
+        F.cross_entropy(out, y, reduction="sum", ignore_index=0) / rank.total((y > 0).sum()) * rank.size
+    ),
+    "weighted by the script": lambda out, y, model, rank: F.cross_entropy(out, y) * (len(y) / BATCH),
+    "mean over the size again": lambda out, y, model, rank: F.cross_entropy(out, y) / len(y),
+    "inner mean": lambda out, y, model, rank: (out - hot(y)).square().mean(0).sum(),
+    "batchmean": lambda out, y, model, rank: F.kl_div(out.log_softmax(1), hot(y), reduction="batchmean"),
+    "mean, sum and penalty": lambda out, y, model, rank: (
+        F.cross_entropy(out, y) + 0.01 * out.abs().sum() + penalty(model)
+    ),
+    "many terms": lambda out, y, model, rank: torch.stack(
+        [F.mse_loss(out * k, hot(y), reduction="sum" if k % 2 else "mean") / 500 for k in range(7)]
+    ).sum(),
+}
+LIKE_ONE_PROCESS = {
+    "ignore_index": lambda out, y: F.cross_entropy(out, y, ignore_index=0),
+    "class weights": lambda out, y: F.cross_entropy(out, y, weight=CLASS_WEIGHTS),
+    "label smoothing": lambda out, y: F.cross_entropy(out, y, ignore_index=0, label_smoothing=0.1),
+    "mask": masked,
+    "tokens and samples": lambda out, y: F.cross_entropy(out, y, ignore_index=0) + F.mse_loss(out, hot(y)),
+}
+
+
+def train(loss_of, *, accumulate=1, layers=lambda rank: ()):
+    def script(rank):
+        model, loader = rank.wrap(make_model(*layers(rank))), rank.loader()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+        for epoch in range(2):
+            loader.sampler.set_epoch(epoch)
+            for step, (x, y) in enumerate(loader, 1):
+                syncs = step % accumulate == 0 or step == len(loader)
+                with contextlib.nullcontext() if syncs else model.no_sync():
+                    rank.backward(loss_of(model(x), y, model, rank) / accumulate)
+                if syncs:
+                    optimizer.step()
+                    optimizer.zero_grad()
+        return flat(model)
+
+    return script
+
+
+def one_process(loss_of, num_workers, accumulate):
+    model, dataset = make_model(), make_dataset()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    samplers = [DistributedSampler(dataset, num_workers, rank) for rank in range(num_workers)]
+    for epoch in range(2):
+        for sampler in samplers:
+            sampler.set_epoch(epoch)
+        steps = list(zip(*(DataLoader(dataset, BATCH, sampler=each) for each in samplers), strict=True))
+        for step, parts in enumerate(steps, 1):
+            x, y = (torch.cat(each) for each in zip(*parts, strict=True))
+            (loss_of(model(x), y) / accumulate).backward()
+            if step % accumulate == 0 or step == len(steps):
+                optimizer.step()
+                optimizer.zero_grad()
+    return flat(model)
+
+
+def assert_same(run, expected):
+    assert run.is_uneven
+    for result in run.results:
+        torch.testing.assert_close(result, expected, atol=1e-10, rtol=0)
+
+
+@pytest.mark.parametrize("name", LIKE_TORCHRUN)
+def test_a_loss_gives_the_parameters_of_torchrun(name):
+    script = train(LIKE_TORCHRUN[name])
+    run = with_hpcps(script)
+    assert_same(run, with_torch(script)[0])
+    assert not run.warnings
+
+
+@pytest.mark.parametrize("reduce", ["servers", "mpi", "torch"], ids="by {}".format)
+def test_each_accumulated_batch_has_its_own_weight(reduce):
+    script = train(LIKE_TORCHRUN["mean"], accumulate=3)
+    run = with_hpcps(script, 3, comm={"reduce": reduce})
+    assert_same(run, with_torch(script, 3)[0])
+    assert run.reductions == [reduce]
+
+
+@pytest.mark.parametrize("name", LIKE_ONE_PROCESS)
+def test_a_mean_over_a_count_is_that_of_one_process_and_says_so(name):
+    loss_of = LIKE_ONE_PROCESS[name]
+    run = with_hpcps(train(lambda out, y, *_: loss_of(out, y), accumulate=2), 3)
+    assert_same(run, one_process(loss_of, 3, accumulate=2))
+    assert "weighted by that count" in run.warnings
+
+
+def test_without_balancing_a_mean_over_tokens_stays_that_of_torchrun():
+    script = train(lambda out, y, *_: F.cross_entropy(out, y, ignore_index=0))
+    run = with_hpcps(script, heterogeneous=False)
+    torch.testing.assert_close(run.results[0], with_torch(script)[0], atol=1e-10, rtol=0)
+    assert not run.is_uneven and not run.warnings
+
+
+class OpaqueSum(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, losses, factor):
+        ctx.shape, ctx.factor = losses.shape, factor
+        return losses.sum() * factor
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return gradient.expand(ctx.shape) * ctx.factor, None
+
+
+def opaque(factor):
+    return train(lambda out, y, *_: OpaqueSum.apply(F.cross_entropy(out, y, reduction="none"), factor(y)))
+
+
+def test_an_unknown_loss_is_taken_for_a_mean_with_one_warning():
+    script = opaque(lambda y: 1 / len(y))
+    run = with_hpcps(script)
+    assert_same(run, with_torch(script)[0])
+    assert run.warnings.count("--loss sum") == 1
+
+
+@pytest.mark.parametrize(("setting", "factor"), [("sum", lambda y: 0.1), ("mean", lambda y: 1 / len(y))])
+def test_the_setting_decides_for_an_unknown_loss(setting, factor):
+    script = opaque(factor)
+    run = with_hpcps(script, loss=setting)
+    assert_same(run, with_torch(script)[0])
+    assert not run.warnings and f"--loss {setting}" in run.notes
+
+
+def test_a_multiplier_of_each_rank_is_kept():
+    """As in mixup, where each rank draws its own."""
+
+    def gradient(scales):
+        def script(rank):
+            model = rank.wrap(make_model())
+            for (x, y), _ in zip(rank.loader(), range(5), strict=False):
+                model.zero_grad()
+                rank.backward(F.cross_entropy(model(x), y) * scales[rank.index])
+            own = make_model()
+            (F.cross_entropy(own(x), y, reduction="sum") * scales[rank.index] / (2 * BATCH)).backward()
+            return model.module[0].weight.grad, rank.total(own[0].weight.grad)
+
+        return with_hpcps(script)
+
+    run = gradient([0.3, 0.9])
+    assert run.ranks[0].sizes[-1] != BATCH
+    torch.testing.assert_close(*run.results[0])
+
+
+def test_a_term_that_only_some_workers_have_is_reported():
+    run = with_hpcps(train(lambda out, y, model, rank: F.cross_entropy(out, y) + (out.mean() if rank.index else 0)))
+    assert "cannot tell how the loss" in run.warnings
+
+
+class Total(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, tensor, rank):
+        ctx.rank = rank
+        return rank.total(tensor)
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return ctx.rank.total(gradient), None
+
+
+class SynchronizedNorm(nn.Module):
+    """What SyncBatchNorm does on GPUs."""
+
+    def __init__(self, rank):
+        super().__init__()
+        self.normalize = lambda x: x - Total.apply(x.sum(0), rank) / rank.total(torch.tensor(len(x)))
+
+    def forward(self, x):
+        return self.normalize(x)
+
+
+def test_gradients_that_cross_ranks_in_backward_carry_their_weight():
+    script = train(LIKE_TORCHRUN["mean"], layers=lambda rank: [SynchronizedNorm(rank)])
+    assert_same(with_hpcps(script), with_torch(script)[0])
+
+
+def test_batchnorm_and_dropout_are_named_and_every_worker_gets_two_samples():
+    script = train(LIKE_TORCHRUN["mean"], layers=lambda rank: [nn.BatchNorm1d(12), nn.Dropout()])
+    run = with_hpcps(script, capacity={"prior": [100, 1]})
+    assert "not identical to torchrun's: the model has BatchNorm and dropout" in run.notes
+    assert min(run.ranks[1].sizes) == 2
+
+
+def test_in_batch_negatives_stay_even():
+    script = train(lambda out, y, *_: F.cross_entropy(out @ out.T, torch.arange(len(y))))
+    run = with_hpcps(script)
+    torch.testing.assert_close(run.results[0], with_torch(script)[0], atol=1e-10, rtol=0)
+    assert not run.is_uneven and "in-batch negatives" in run.warnings
+
+
+def test_the_first_lines_name_the_loader_and_the_weights():
+    assert with_hpcps(train(LIKE_TORCHRUN["mean"])).notes.splitlines() == [
+        "balancing the loader of TensorDataset (200 samples): global batches of 16 samples",
+        "loss weights: NllLoss is a mean, and is weighted by its targets",
+    ]
