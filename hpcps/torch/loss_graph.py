@@ -25,7 +25,7 @@ _Edge: TypeAlias = tuple[_Node, int]
 _MEAN = 1
 """``_saved_reduction`` of a loss function with ``reduction="mean"``."""
 _LINEAR = frozenset(
-    "Add Alias Clone Expand NanToNum Neg Rsub Squeeze Sub ToCopy Unsqueeze View _DDPSink".split()  # noqa: SIM905
+    "Add Alias Clone Expand NanToNum Neg Rsub Squeeze Sub ToCopy Unsqueeze View".split()  # noqa: SIM905
 )
 _BY_ROW = frozenset(("NllLoss", "NllLoss2D", "MultiMarginLoss", "MultilabelMarginLoss"))
 """Loss functions that yield one value per row of class scores."""
@@ -53,6 +53,7 @@ class LossTerm:
     Args:
         kind: what produced it.
         node: its autograd node.
+        output: which output of that node it is.
         consumer: the node that takes it and the index of that input; None if it is the whole loss.
         shape: of the tensor that was reduced.
         is_mean: the reduction is a mean and not a sum.
@@ -64,6 +65,7 @@ class LossTerm:
 
     kind: TermKind
     node: _Node
+    output: int = 0
     consumer: _Edge | None = None
     shape: tuple[int, ...] = ()
     is_mean: bool = False
@@ -106,7 +108,7 @@ def read_terms(loss: torch.Tensor) -> list[LossTerm]:
     """Return the terms of a loss, in an order that depends only on how the script combined them."""
     if loss.grad_fn is None:
         return []
-    root = LossTerm(kind=TermKind.UNKNOWN, node=loss.grad_fn)
+    root = LossTerm(kind=TermKind.UNKNOWN, node=loss.grad_fn, output=loss.output_nr)
     if loss.numel() != 1:
         return [root]
     terms, seen, stack = [], set(), [root]
@@ -115,8 +117,8 @@ def read_terms(loss: torch.Tensor) -> list[LossTerm]:
         inputs = _linear_inputs(path)
         if inputs is None:
             terms.append(_classify(path))
-        elif path.node not in seen:
-            seen.add(path.node)
+        elif (path.node, path.output) not in seen:
+            seen.add((path.node, path.output))
             stack += reversed(inputs)
     return terms
 
@@ -124,7 +126,9 @@ def read_terms(loss: torch.Tensor) -> list[LossTerm]:
 def _linear_inputs(path: LossTerm) -> list[LossTerm] | None:
     """Extend a path to each input of its node, or return None unless the node is linear in scalar inputs."""
     node, name, edges = path.node, path.name, list(_edges(path.node))
-    if name in ("Mean", "Sum"):
+    if name == "_DDPSink":  # with find_unused_parameters, DDP passes all outputs through it, after one other argument
+        edges = edges[sum(node.needs_input_grad[: 1 + path.output]) :][: node.needs_input_grad[1 + path.output]]
+    elif name in ("Mean", "Sum"):
         is_of_scalars = _operation(edges[0][1][0]) == "Stack" and len(_shape(edges[0][1])) == 1
         if _shape(edges[0][1]) and not is_of_scalars:
             return None
@@ -141,7 +145,7 @@ def _linear_inputs(path: LossTerm) -> list[LossTerm] | None:
             path = dataclasses.replace(path, divisors=(*path.divisors, constant))
     elif name not in _LINEAR and name != "Stack":
         return None
-    return [dataclasses.replace(path, node=edge[0], consumer=(node, index)) for index, edge in edges]
+    return [dataclasses.replace(path, node=edge[0], output=edge[1], consumer=(node, index)) for index, edge in edges]
 
 
 def _classify(path: LossTerm) -> LossTerm:

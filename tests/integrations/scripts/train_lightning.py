@@ -51,7 +51,8 @@ def train(resume):
         enable_progress_bar=False,
         enable_model_summary=False,
     )
-    loader = DataLoader(dataset, common.BATCH, shuffle=True, num_workers=common.loader_workers())
+    # On a resume Lightning starts DataLoader workers before set_epoch, so a rank without any would shuffle differently.
+    loader = DataLoader(dataset, common.BATCH, shuffle=True, num_workers=1 + common.loader_workers())
     trainer.fit(module, loader, DataLoader(dataset, 16), ckpt_path=resume)
     return common.flat(module)
 

@@ -228,3 +228,25 @@ def test_the_first_lines_name_the_loader_and_the_weights():
         "balancing the loader of TensorDataset (200 samples): global batches of 16 samples",
         "loss weights: NllLoss is a mean, and is weighted by its targets",
     ]
+
+
+def test_a_loss_that_the_model_returns_among_other_outputs():
+    class WithLoss(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.layers = make_model()
+
+        def forward(self, x, y):
+            out = self.layers(x)
+            return None, y, out, F.cross_entropy(out, y, reduction="sum"), F.mse_loss(out, hot(y))
+
+    def script(rank):
+        model = rank.wrap(WithLoss(), find_unused_parameters=True)
+        for x, y in rank.loader():
+            *_, total, mean = model(x, y)
+            rank.backward(total + mean)
+        return torch.cat([param.grad.flatten() for param in model.parameters()])
+
+    run = with_hpcps(script)
+    assert_same(run, with_torch(script)[0])
+    assert not run.warnings
