@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from functools import cached_property
 from typing import Any, TypeVar
 
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader
 
 from hpcps.torch.rng import read_random, write_random
 
@@ -36,11 +36,11 @@ def with_batch_sampler(loader: _Loader, batch_sampler: object) -> _Loader:
 def _find_rank(sampler: object) -> tuple[object, str, str] | None:
     """Return the sampler that selects a rank's samples, and the names of its rank and world-size attributes."""
     for _ in range(_MAX_WRAPPERS):
-        if isinstance(sampler, DistributedSampler):
+        fields = getattr(sampler, "__dict__", {})
+        if {"rank", "num_replicas"} <= fields.keys():  # DistributedSampler, and the many samplers modeled on it
             return sampler, "rank", "num_replicas"
         if type(sampler).__name__ == "BatchSamplerShard":  # accelerate and Trainer
             return sampler, "process_index", "num_processes"
-        fields = getattr(sampler, "__dict__", {})
         sampler = fields.get("batch_sampler", fields.get("sampler", fields.get("batches")))
     return None
 

@@ -13,6 +13,9 @@ model, and hpcps is told nothing of speeds or links. "Tuned" DDP has local batch
     race_async_to_sync_COURSE           the same of async mode, both with int8
     race_rma_COURSE, race_rma_async_... step with one-sided pushes over that with messages; sync and async mode
     race_path_COURSE, race_path_async_. step on the paths that hpcps chose over that on the best forced ones
+    race_script_mixed                   step of the unchanged DDP script under --ddp over that of hpcps's own loop
+    race_script_int8_mixed              its throughput with int8 over that of plain DDP
+    race_torchrun_one-host              its step over that under torchrun, on equal workers and one host
     race_memory_large                   the largest peak resident memory of a worker over that of DDP's
 
 Contestants take turns, and each number is the median of the runs. By default a course runs those that its figures need.
@@ -31,6 +34,7 @@ import statistics
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -53,8 +57,12 @@ HPCPS_FLAGS = {
     "mpi": "--heterogeneous on --set comm.reduce=mpi",
     "async-rma": "--sync-mode async --comm-mode rma",
     "async-p2p": "--sync-mode async --comm-mode p2p",
+    "script": "--ddp",
+    "script-int8": "--ddp --compression *=int8",
 }
-CONTESTANTS = ("ddp", "ddp-tuned", *HPCPS_FLAGS)
+TORCHRUN = "torch.distributed.run --rdzv-backend=c10d --rdzv-endpoint=127.0.0.1:0 --local-addr=127.0.0.1"
+CONTESTANTS = ("ddp", "ddp-tuned", *HPCPS_FLAGS, "torchrun")
+LAB_COURSES = [name for name, course in COURSES.items() if course.worker_mbit]
 FIVE, PATH_COURSES = ("even", "mixed", "article", "slow-link", "fast-net"), ("mixed", "fast-net")
 FIXED_CODECS = ("lossless", "fp16", "int8")
 
@@ -126,7 +134,7 @@ COMPARISONS = {
         }.items()
     },
     "hybrid_to_sync": Comparison(
-        contestants=("hybrid", "lossless"), ratio=step_ratio, bars=dict.fromkeys(COURSES, 1.05)
+        contestants=("hybrid", "lossless"), ratio=step_ratio, bars=dict.fromkeys(LAB_COURSES, 1.05)
     ),
     "async_to_sync": Comparison(contestants=("async-int8", "int8"), ratio=step_ratio, bars=dict.fromkeys(FIVE, 1.1)),
     "rma": Comparison(contestants=("rma", "p2p"), ratio=step_ratio, bars=dict.fromkeys(PATH_COURSES, 1.25)),
@@ -137,6 +145,9 @@ COMPARISONS = {
     "path_async": Comparison(
         contestants=("async", "async-rma", "async-p2p"), ratio=step_ratio, bars={"fast-net": 1.05}
     ),
+    "script": Comparison(contestants=("script", "lossless"), ratio=step_ratio, bars={"mixed": 1.05}),
+    "script_int8": Comparison(contestants=("ddp", "script-int8"), ratio=step_ratio, bars={"mixed": 1.6}, at_most=False),
+    "torchrun": Comparison(contestants=("script", "torchrun"), ratio=step_ratio, bars={"one-host": 1.03}),
     "memory": Comparison(
         contestants=("lossless", "ddp-tuned"),
         ratio=lambda ours, theirs: ours.peak_bytes / theirs.peak_bytes,
@@ -193,15 +204,29 @@ def split_racks(far_nodes: Sequence[int], uplink_mbit: int) -> None:
         run_program(["ip", "netns", "exec", "hpcps-switch", *line.split()], name="the second rack", limit_s=60)
 
 
-def run_once(name: str, contestant: str, out: Path) -> Result:
-    """Run a contestant on a course, in a lab of its own."""
-    course: Course = COURSES[name]
-    shutil.rmtree(out, ignore_errors=True)
-    out.mkdir(parents=True)
+def script_of(name: str, contestant: str, out: Path) -> list[str]:
+    if contestant == "torchrun" or contestant.startswith("script"):
+        return [str(HERE / "race_script.py"), name, str(out)]
+    return [str(HERE / "race_rank.py"), "hpcps" if contestant in HPCPS_FLAGS else contestant, name, str(out)]
+
+
+def run_on_this_host(name: str, contestant: str, out: Path) -> None:
+    num_workers = len(COURSES[name].speeds)
+    if contestant == "torchrun":
+        launcher = [*TORCHRUN.split(), f"--nproc-per-node={num_workers}"]
+    else:
+        flags = HPCPS_FLAGS[contestant].split()
+        launcher = ["hpcps", "launch", f"--worker-num={num_workers}", f"--log-dir={out / 'run'}", *flags]
+    command = [sys.executable, "-m", *launcher, *script_of(name, contestant, out)]
+    run_program(command, name=contestant, limit_s=LIMIT_S, log=out / "run.log")
+
+
+def run_in_lab(name: str, contestant: str, out: Path) -> None:
+    course = COURSES[name]
     is_ddp, num_workers = contestant not in HPCPS_FLAGS, len(course.speeds)
     rates = course.worker_mbit if is_ddp else course.server_mbit + course.worker_mbit
     per_node, log = num_workers // len(course.worker_mbit), out / "run.log"
-    script = [str(HERE / "race_rank.py"), contestant if is_ddp else "hpcps", name, str(out)]
+    script = script_of(name, contestant, out)
     with open_lab():
         shape_links(rates)
         if course.num_far_hosts:
@@ -212,7 +237,20 @@ def run_once(name: str, contestant: str, out: Path) -> Result:
         else:
             layout = {"num_workers": num_workers, "per_node": per_node, "num_servers": len(course.server_mbit)}
             run_hpcps(HPCPS_FLAGS[contestant].split(), script, log, limit_s=LIMIT_S, **layout)
-    workers = [json.loads((out / f"worker-{index}.json").read_text()) for index in range(num_workers)]
+
+
+def can_run(name: str, contestant: str) -> bool:
+    """torchrun runs on this host only, and the DDP contestants in the lab only."""
+    return contestant in HPCPS_FLAGS or (contestant == "torchrun") != (name in LAB_COURSES)
+
+
+def run_once(name: str, contestant: str, out: Path) -> Result:
+    """Run a contestant on a course, in a lab of its own or on this host."""
+    course: Course = COURSES[name]
+    shutil.rmtree(out, ignore_errors=True)
+    out.mkdir(parents=True)
+    (run_in_lab if name in LAB_COURSES else run_on_this_host)(name, contestant, out)
+    workers = [json.loads((out / f"worker-{index}.json").read_text()) for index in range(len(course.speeds))]
     return Result(
         step_s=batch_seconds(
             [each["steps"] for each in workers], batch=course.batch, num_batches=course.measured_steps
@@ -258,7 +296,7 @@ def main() -> None:
     found: dict[tuple[str, str], list[Result]] = {}
     for course in args.courses:
         for index in range(args.runs):
-            for contestant in args.contestants or needed_on(course):
+            for contestant in filter(partial(can_run, course), args.contestants or needed_on(course)):
                 result = run_once(course, contestant, args.out.resolve() / f"{course}-{contestant}-{index}")
                 found.setdefault((course, contestant), []).append(result)
                 print(f"bench: {course}, {contestant}: {result.step_s * 1e3:.0f} ms", file=sys.stderr, flush=True)

@@ -19,7 +19,7 @@ class Course:
     Args:
         speeds: relative speed of each worker.
         server_mbit: link rate of each server host, Mb/s each way. DDP has no use for these hosts.
-        worker_mbit: the same of each worker host; the workers are spread evenly over them, in order.
+        worker_mbit: the same of each worker host; the workers are spread evenly over them, in order. Empty: no lab.
         batch: samples of a global batch.
         sample_s: forward and backward of a sample at speed 1.
         width: of the square layers; 280 makes 5 MB.
@@ -65,6 +65,7 @@ COURSES = {
         uplink_mbit=100,
     ),
     "two-hosts": Course(speeds=_SIX, server_mbit=(250,), worker_mbit=(250,) * 2, batch=144),
+    "one-host": Course(speeds=(1, 1), server_mbit=(), worker_mbit=(), batch=32, measured_steps=24),
     # 200 MB, of which one tensor has 160. Its steps take seconds, so there are few of them.
     "large": Course(
         speeds=(2, 1, 1),
