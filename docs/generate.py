@@ -15,6 +15,7 @@ import hpcps.errors
 import hpcps.torch
 from hpcps.cli.main import COMMANDS
 from hpcps.core.settings import reference
+from hpcps.integrations import ddp as adapter
 from hpcps.worker.job import Job
 
 DOCS = Path(__file__).resolve().parent
@@ -105,6 +106,8 @@ def _api() -> Iterator[str]:
             yield from _entry(f"## {name}", kind, is_constructed=kind is not Job)
             for member, value in _members(kind):
                 yield from _entry(f"### {name.removeprefix('ht.')}.{member}", value)
+    for name in adapter.__all__:
+        yield from _entry(f"## hpcps.integrations.ddp.{name}", getattr(adapter, name))
     yield "## hpcps.errors"
     errors = (getattr(hpcps.errors, name) for name in hpcps.errors.__all__)
     rows: list[tuple[str, ...]] = [

@@ -46,7 +46,8 @@ _attached: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
 def balance(loader: _Loader, model: torch.nn.Module) -> _Loader:
     """Return a loader whose local batch sizes follow the workers' throughput, and take over the model's all-reduce.
 
-    Each global batch has the samples that it would have under torchrun. Pass every loss through `weighted`.
+    Each global batch has the samples that it would have under torchrun. Pass every loss through `weighted`, as
+    ``examples/with_ddp.py`` does.
 
     Args:
         loader: a training loader with a ``DistributedSampler``; it is not changed.
@@ -54,13 +55,6 @@ def balance(loader: _Loader, model: torch.nn.Module) -> _Loader:
 
     Raises:
         ConfigError: the model is not wrapped in ``DistributedDataParallel``.
-
-    Example:
-        loader = balance(loader, model)
-        for x, y in loader:
-            optimizer.zero_grad()
-            weighted(torch.nn.functional.cross_entropy(model(x), y)).backward()
-            optimizer.step()
     """
     attach(model)
     return balance_loader(loader)
