@@ -41,6 +41,7 @@ from hpcps.protocol.control import (
 )
 from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import encode_control
+from hpcps.protocol.order_messages import OrderDigest, OrderLength
 from hpcps.telemetry.event_log import EventLog
 from hpcps.telemetry.progress import ProgressMeter
 from hpcps.telemetry.tracing import TraceRequests
@@ -223,6 +224,9 @@ class CoordinatorService:
                 replies += self._set_sync_level(level)
         elif isinstance(message, LoaderOpen):
             self.state.on_loader(message)
+            return
+        elif isinstance(message, (OrderLength, OrderDigest)):
+            self.state.on_order(message)
             return
         elif isinstance(message, ControlFlowCheck):
             self.state.on_control_flow(message)

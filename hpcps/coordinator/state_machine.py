@@ -17,6 +17,7 @@ from hpcps.coordinator.consistency import ControlFlow, check_early_exit, check_s
 from hpcps.coordinator.costs import Costs, CostTerms
 from hpcps.coordinator.lead_tracker import LeadTracker
 from hpcps.coordinator.links import Links
+from hpcps.coordinator.orders import Orders
 from hpcps.coordinator.position import CheckpointHook, LoaderPositions, Position
 from hpcps.coordinator.regrouping import Regrouping
 from hpcps.coordinator.speeds import Report, Speeds
@@ -38,6 +39,7 @@ from hpcps.protocol.batch_messages import (
     RowMigrationRequest,
     StepDropped,
 )
+from hpcps.protocol.order_messages import OrderDigest, OrderLength
 
 __all__ = ["Coordinator", "Reply"]
 
@@ -76,6 +78,7 @@ class Coordinator:
         """The newest cost terms, by loader and group members."""
         self._sent_terms: dict[tuple[int, int], CostTerms] = {}
         """The cost terms of the last assignment, by loader and world rank."""
+        self._orders = Orders(len(workers))
         self._barriers: dict[int, set[int]] = {}
         self._control_flow = ControlFlow(len(workers))
         self._dropped: dict[int, tuple[int, int, float]] = {}
@@ -131,6 +134,15 @@ class Coordinator:
             known_speeds = self._speeds.known or not self._config.heterogeneous
             self._regrouping.begin(lambda: self._facts(known), known=known_speeds)
 
+    def on_order(self, message: OrderLength | OrderDigest) -> None:
+        """A worker describes what its sampler drew; see `Orders`."""
+        if isinstance(message, OrderDigest):
+            self._orders.check(message)
+            return
+        self._orders.on_length(message)
+        if self.trains(message.loader):
+            self.progress.epoch_total = message.num_samples
+
     def on_request(self, request: AssignmentRequest) -> list[Reply]:
         """A worker requests a batch and reports its finished steps, which may also release waiting workers.
 
@@ -148,6 +160,7 @@ class Coordinator:
             self._report_absent(request, loader.pass_of(request.epoch))
         self._take_report(request)
         pass_ = loader.enter(request.rank, request.epoch, num_workers=len(self._workers), offset=self.num_batches)
+        self._orders.resize(request, pass_)
         pass_.finish(request.rank, request.done)
         if request.leaves and not request.done:
             return self._take_back(request, loader)
@@ -229,7 +242,7 @@ class Coordinator:
         """Continue from the position at which an earlier attempt was saved."""
         self.num_batches = position["num_batches"]
         self._positions.resume(position)
-        seen = (epoch * total + cursor for epoch, cursor, total, _ in position["loaders"])
+        seen = (epoch * total + cursor for epoch, cursor, total, _ in position["loaders"] if total < STREAM_SAMPLES)
         self.progress.num_samples = max([position["num_samples"], *seen])
 
     def _report_absent(self, request: AssignmentRequest, pass_: Pass) -> None:

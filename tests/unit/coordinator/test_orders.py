@@ -1,0 +1,51 @@
+"""The coordinator ends an epoch where the workers' sampler ends, and compares what they drew."""
+
+from __future__ import annotations
+
+import pytest
+
+from hpcps.coordinator.state_machine import Coordinator
+from hpcps.core.config import RunConfig
+from hpcps.errors import DataError
+from hpcps.policy.policies import Policies
+from hpcps.protocol.batch_messages import STREAM_SAMPLES, AssignmentRequest, LoaderOpen
+from hpcps.protocol.order_messages import OrderDigest, OrderLength
+
+
+def opened(*, trains: bool = True) -> Coordinator:
+    made = Coordinator(RunConfig(), [1, 2], Policies.of(RunConfig()), report=lambda event: None)
+    for rank in (1, 2):
+        made.on_loader(LoaderOpen(rank=rank, loader=0, num_samples=8, global_batch=8, trains=trains))
+    return made
+
+
+def count(made: Coordinator, rank: int, index: int) -> int:
+    empty = {"timed": [], "logged": [], "sums": [], "weights": [], "staleness": 0, "num_epochs": 0}
+    ((_, assignment),) = made.on_request(AssignmentRequest(rank=rank, loader=0, epoch=0, index=index, **empty))
+    return assignment.count
+
+
+@pytest.mark.parametrize("trains", [True, False])
+def test_the_first_worker_that_knows_the_end_sets_it(trains: bool) -> None:
+    made = opened(trains=trains)
+    for rank in (1, 2):
+        made.on_order(OrderLength(rank=rank, loader=0, epoch=0, length=STREAM_SAMPLES, num_samples=0))
+    assert count(made, 1, 0) == 4
+    made.on_order(OrderLength(rank=1, loader=0, epoch=0, length=18, num_samples=18))
+    assert count(made, 1, 1) == 4
+    assert [count(made, 2, index) for index in range(4)] == [4, 4, 1, 0]
+    assert made.progress.epoch_total == (18 if trains else 0)
+
+
+def test_different_digests_name_both_ranks() -> None:
+    made = opened()
+    for rank, epoch in [(1, 0), (1, 1), (2, 0)]:
+        made.on_order(OrderDigest(rank=rank, loader=0, epoch=epoch, first=0, digest=f"of {epoch}"))
+    with pytest.raises(DataError, match="in epoch 2 the sampler of rank 2 yields other indices than that of rank 1"):
+        made.on_order(OrderDigest(rank=2, loader=0, epoch=1, first=0, digest="another"))
+
+
+def test_an_unknown_length_does_not_count_as_progress_after_a_resume() -> None:
+    made = Coordinator(RunConfig(), [1, 2], Policies.of(RunConfig()), report=lambda event: None)
+    made.resume_from({"num_batches": 9, "num_samples": 72, "first_loader": 0, "loaders": [[3, 0, STREAM_SAMPLES, 0]]})
+    assert made.progress.num_samples == 72
