@@ -16,8 +16,10 @@ if TYPE_CHECKING:
     from hpcps.torch.hdf5 import HDF5Dataset
     from hpcps.torch.loader import DistributedLoader
     from hpcps.torch.optimizer import DistributedOptimizer
+    from hpcps.torch.sampler import BalancedBatchSampler
 
 __all__ = [
+    "BalancedBatchSampler",
     "DistributedLoader",
     "DistributedOptimizer",
     "HDF5Dataset",
@@ -29,6 +31,7 @@ __all__ = [
 ]
 
 _MODULES = {
+    "BalancedBatchSampler": "hpcps.torch.sampler",
     "DistributedLoader": "hpcps.torch.loader",
     "DistributedOptimizer": "hpcps.torch.optimizer",
     "HDF5Dataset": "hpcps.torch.hdf5",

@@ -3,11 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, Protocol
+from functools import partial
+from typing import Any, Protocol, TypeVar
 
-from torch.utils.data import Sampler
+from torch.utils.data import DataLoader, Sampler
+
+from hpcps.errors import DataError
+from hpcps.torch.epochs import Batch
+from hpcps.torch.orders import scaled_part
+from hpcps.torch.splitter import ONE_TO_ONE, JobSplitter
+from hpcps.worker.current_batch import WorkerEpoch
+from hpcps.worker.job import Job
 
 __all__ = ["BalancedBatchSampler", "Splitter", "scaled_part"]
+
+_Batch = TypeVar("_Batch")
 
 
 class Splitter(Protocol):
@@ -18,16 +28,55 @@ class Splitter(Protocol):
 
 
 class BalancedBatchSampler(Sampler[list[int]]):
-    """A batch sampler that cuts each global batch by the workers' throughput."""
+    """A batch sampler that cuts each global batch by the workers' throughput.
 
-    def __init__(self, batches: Iterable[Sequence[int]], job: Splitter) -> None:
+    Use it with a ``DataLoader`` class of your own, and loop over ``sampler.iterate(loader)``. Otherwise use
+    ``DistributedLoader``, whose ``batch_sampler`` it is. All workers must create the same ones in the same order.
+
+    Args:
+        batches: yields the global batches of an epoch as lists of indices, the same on every worker. Sizes may vary.
+        job: the result of ``hpcps.init()``, or the splitter of an integration.
+        global_batch: the size for which local batch sizes are planned; by default that of the largest batch.
+        train: set it to False for evaluation: local batch sizes are then equal, and no step is expected.
+
+    Attributes:
+        batches: as passed. Its attributes, such as ``set_epoch``, are also those of the sampler.
+
+    Raises:
+        DataError: ``batches`` already splits the samples between replicas, or differs between workers.
+
+    Example:
+        batches = torch.utils.data.BatchSampler(torch.utils.data.RandomSampler(dataset), 256, drop_last=False)
+        sampler = ht.BalancedBatchSampler(batches, job)
+        loader = torch.utils.data.DataLoader(dataset, batch_sampler=sampler)
+        for epoch in job.epochs(3):
+            for x, y in sampler.iterate(loader):
+                optimizer.zero_grad()
+                torch.nn.functional.cross_entropy(model(x), y).backward()
+                optimizer.step()
+    """
+
+    def __init__(
+        self,
+        batches: Iterable[Sequence[int]],
+        job: Job | Splitter,
+        *,
+        global_batch: int | None = None,
+        train: bool = True,
+    ) -> None:
         self.batches = batches
-        self._splitter = job
+        self._job = job if isinstance(job, Job) else None
+        self._splitter = (
+            JobSplitter(batches, job, global_batch=global_batch, train=train) if isinstance(job, Job) else job
+        )
 
     def __iter__(self) -> Iterator[list[int]]:
         return self._splitter.split(self.batches)
 
     def __len__(self) -> int:
+        """Return the number of global batches in an epoch."""
+        if isinstance(self._splitter, JobSplitter):
+            return self._splitter.num_batches()
         return len(self.batches)  # type: ignore[arg-type]
 
     def __getattr__(self, name: str) -> Any:
@@ -36,7 +85,45 @@ class BalancedBatchSampler(Sampler[list[int]]):
             raise AttributeError(name)
         return getattr(self.batches, name)
 
+    def iterate(self, loader: Iterable[_Batch], *, lookahead: int | None = None) -> Iterator[_Batch]:
+        """Yield one epoch of a loader's batches, and tell the job which one the script is working on.
 
-def scaled_part(start: int, stop: int, *, planned: int, actual: int) -> slice:
-    """Scale a part of a batch of ``planned`` samples to a batch of ``actual``. Adjacent parts stay adjacent."""
-    return slice(start * actual // planned, stop * actual // planned)
+        Args:
+            loader: makes one batch of each list of indices from this sampler, in order.
+            lookahead: batches that it prefetches; by default its ``num_workers`` times its ``prefetch_factor``.
+
+        Raises:
+            DataError: the loader drops, merges or reorders batches, or prefetches more.
+        """
+        if not isinstance(self._splitter, JobSplitter):
+            return iter(loader)
+        if isinstance(loader, DataLoader):
+            self._check(loader)
+        if lookahead is None:
+            lookahead = getattr(loader, "num_workers", 0) * (getattr(loader, "prefetch_factor", None) or 2)
+        return self._splitter.iterate(partial(self._read, loader), lookahead=lookahead)
+
+    def _check(self, loader: DataLoader[Any]) -> None:
+        if loader.num_workers and not getattr(loader, "in_order", True):
+            raise DataError(
+                "cannot weight the batches of the loader: it has in_order=False, need them in order; write"
+                " in_order=True"
+            )
+        if loader.sampler is self and loader.batch_size is not None:
+            raise DataError(
+                "cannot weight the batches of the loader: the BalancedBatchSampler is its sampler, need it as its"
+                f" batch_sampler; {ONE_TO_ONE}"
+            )
+
+    def _read(self, loader: Iterable[Any], epoch: WorkerEpoch) -> Iterator[Batch]:
+        if isinstance(loader, DataLoader) and self._job is not None:
+            own_init = loader.worker_init_fn
+            loader.worker_init_fn = self._job.loop.wrap_worker_init(own_init)
+            try:
+                batches: Iterator[Any] = iter(loader)
+            finally:
+                loader.worker_init_fn = own_init
+        else:
+            batches = iter(loader)
+        for batch in batches:
+            yield batch, 0.0

@@ -6,12 +6,16 @@ All workers read the same sequence, even if the stream shuffles with the generat
 from __future__ import annotations
 
 import dataclasses
+import time
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from hpcps.protocol.batch_messages import BatchAssignment
+from hpcps.torch.epochs import Batch
 from hpcps.torch.rng import SharedRng
+from hpcps.worker.current_batch import WorkerEpoch
+from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["Stream"]
 
@@ -32,6 +36,25 @@ class Stream:
         self._spare: deque[Any] = deque(maxlen=spare)
         self._position = 0
         self._ended = False
+
+    def read(
+        self, loop: TrainingLoop, epoch: WorkerEpoch, *, collate: Callable[[list[Any]], Any], min_size: int
+    ) -> Iterator[Batch]:
+        """Yield this worker's batches, until fewer than ``min_size`` samples are left for a global batch."""
+        for _ in range(loop.config.data.prefetch_steps):
+            loop.request_assignment(epoch)
+        while True:
+            planned = loop.take_assignment(epoch)
+            began_s = time.monotonic()
+            min_length = planned.batch_start + min_size
+            assignment, samples = self.take(planned, through=min_length)
+            if self.ends_before(min_length - 1):
+                loop.request_assignment(epoch, leaves_after=epoch.num_yielded + 1)
+                return
+            epoch.add(assignment, None)
+            if samples or epoch.trains:
+                yield collate(samples or self.spare), time.monotonic() - began_s
+            loop.request_assignment(epoch)
 
     def take(self, assignment: BatchAssignment, *, through: int = 0) -> tuple[BatchAssignment, list[Any]]:
         """Return the assignment, truncated to the stream's length, and this worker's samples of it.

@@ -84,6 +84,11 @@ class Epoch(Generic[Work]):
         self.pop()
         self.num_done += 1
 
+    def skip_empty(self) -> None:
+        """Drop the next batches while they have no samples for this worker."""
+        while self._queue and not self.has_samples:
+            self.skip()
+
     def pop(self) -> tuple[BatchAssignment, Work]:
         """Return the next batch and count it as yielded."""
         self.num_yielded += 1

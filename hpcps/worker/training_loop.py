@@ -21,7 +21,7 @@ from hpcps.worker.client import Array, WorkerClient
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.current_batch import WorkerEpoch
 from hpcps.worker.epoch import Epoch
-from hpcps.worker.interfaces import LoopHooks, Stepper
+from hpcps.worker.interfaces import LoopHooks, Stepper, WorkerInit
 
 __all__ = ["TrainingLoop"]
 
@@ -85,6 +85,12 @@ class TrainingLoop:
             )
         )
         return index
+
+    def wrap_worker_init(self, init: WorkerInit | None) -> WorkerInit | None:
+        """Return the function that DataLoader workers run at start in place of the script's."""
+        for hook in self.hooks:
+            init = hook.wrap_worker_init(init)
+        return init
 
     def begin_epoch(self, loader: int, last: WorkerEpoch | None, *, trains: bool, lookahead: int) -> WorkerEpoch:
         """Begin the epoch that follows ``last`` of a loader, after ending the epochs that the script left early."""

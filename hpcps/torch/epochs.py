@@ -1,0 +1,135 @@
+"""Runs the epochs of one loader: tells the training loop which batch the script has, and ends each with a step."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, TypeAlias
+
+import torch
+
+from hpcps.torch.hooks import StepHooks
+from hpcps.torch.rng import WorkerRng
+from hpcps.torch.steps import Steps
+from hpcps.worker.current_batch import WorkerEpoch
+from hpcps.worker.training_loop import TrainingLoop
+
+__all__ = ["Batch", "EpochRunner", "Reader", "Rows"]
+
+Batch: TypeAlias = tuple[Any, float]
+"""A batch, and the seconds that reading it took (0 if unknown)."""
+
+Reader: TypeAlias = Callable[[WorkerEpoch], Iterator[Batch]]
+"""Adds each assignment to an epoch and yields its batch; in evaluation only if this worker has samples in it."""
+
+Rows: TypeAlias = Callable[[Any], Mapping[Any, torch.Tensor]]
+"""Maps a batch to the ids that it will look up in each embedding table."""
+
+
+class EpochRunner:
+    """The epochs of one loader on one worker.
+
+    Args:
+        loop: this worker's training loop.
+        loader: the index that ``loop.open_loader`` returned.
+        train: False for evaluation.
+    """
+
+    def __init__(self, loop: TrainingLoop, loader: int, *, train: bool) -> None:
+        self._loop = loop
+        self._loader = loader
+        self._train = train
+        self._epoch: WorkerEpoch | None = None
+        """The latest one."""
+
+    def run(self, read: Reader, *, lookahead: int, rows: Rows | None = None) -> Iterator[Any]:
+        """Yield the batches of the next epoch. ``read`` is up to ``lookahead`` batches ahead of what it yields."""
+        if any(hook.skips_epoch(self._loader) for hook in self._loop.hooks):
+            return
+        ahead = lookahead + (rows is not None)
+        epoch = self._epoch = self._loop.begin_epoch(self._loader, self._epoch, trains=self._train, lookahead=ahead)
+        batches = read(epoch) if rows is None else self._prefetching(read(epoch), rows)
+        try:
+            if self._train:
+                yield from self._train_on(epoch, batches, lambda: self.run(read, lookahead=lookahead, rows=rows))
+            else:
+                yield from self._evaluate_on(epoch, batches)
+        except GeneratorExit:
+            self._loop.exit_loop(epoch)
+            raise
+        self._loop.end_epoch(epoch)
+
+    def _hooks(self) -> Sequence[StepHooks]:
+        steps = self._loop.stepper
+        return steps.hooks if isinstance(steps, Steps) else ()
+
+    def _prefetching(self, batches: Iterator[Batch], rows: Rows) -> Iterator[Batch]:
+        """Yield each batch after announcing the next one to the features."""
+        following = next(batches, None)
+        while following is not None:
+            batch, following = following, next(batches, None)
+            if following is not None and (hooks := self._hooks()):
+                keys = rows(following[0])
+                for hook in hooks:
+                    hook.prefetch(keys)
+            yield batch
+
+    def _train_on(
+        self, epoch: WorkerEpoch, batches: Iterator[Batch], restart: Callable[[], Iterator[Any]]
+    ) -> Iterator[Any]:
+        """Yield the training batches, with this worker's own random streams."""
+        worker, hooks = self._loop.worker, self._hooks()
+        rng = WorkerRng(worker.worker_index) if worker.num_workers > 1 else None
+        for hook in hooks:
+            hook.begin_epoch(rng)
+        try:
+            yield from self._steps(epoch, batches)
+            if epoch.peeked:  # another loop has restarted this epoch in the meantime, so restart here too
+                yield from restart()
+        finally:
+            peeked = self._loop.only_peeked(epoch)
+            for hook in hooks if peeked else ():
+                hook.cancel_epoch()
+            if rng is not None:
+                rng.rewind() if peeked else rng.resync()
+
+    def _steps(self, epoch: WorkerEpoch, batches: Iterator[Batch]) -> Iterator[Any]:
+        """Yield the training batches, and make sure that each one ends with a step."""
+        while True:
+            stepper = self._loop.stepper
+            for hook in self._hooks():
+                hook.before_fetch()
+            began_s, waited_s = time.monotonic(), epoch.waited_s
+            batch = next(batches, None)
+            if batch is None:
+                return
+            if stepper is None and not epoch.has_samples:
+                epoch.skip()
+                continue
+            fetch_s = batch[1] or time.monotonic() - began_s - (epoch.waited_s - waited_s)
+            assignment, work = epoch.pop()
+            self._loop.begin_batch(epoch, assignment, fetch_s=fetch_s if assignment.count else 0.0, work=work)
+            epoch.gradients_before = stepper.num_gradients if stepper is not None else 0
+            yield batch[0]
+            if epoch.peeked:
+                return
+            self._loop.metrics.pause()
+            if self._loop.stepper is not None:
+                self._loop.stepper.end_batch(epoch.gradients_before)
+            epoch.num_done += 1
+
+    def _evaluate_on(self, epoch: WorkerEpoch, batches: Iterator[Batch]) -> Iterator[Any]:
+        """Yield the evaluation batches that have samples for this worker."""
+        current = self._loop.batch
+        weight = current.weight
+        try:
+            for batch in batches:
+                epoch.skip_empty()
+                current.weight = float(epoch.pop()[0].count)
+                self._loop.location = f" in batch {epoch.num_yielded} of an evaluation"
+                yield batch[0]
+                self._loop.location = ""
+                epoch.num_done += 1
+            epoch.skip_empty()
+        finally:
+            current.weight, self._loop.location = weight, ""
