@@ -16,7 +16,7 @@ from torch.utils.data import BatchSampler, DataLoader, Dataset, IterableDataset,
 
 from hpcps.errors import DataError
 from hpcps.protocol.batch_messages import STREAM_SAMPLES
-from hpcps.torch.costs import Cost, read_costs
+from hpcps.torch.costs import Cost, SampleIndices, read_costs
 from hpcps.torch.devices import cpu_default_device
 from hpcps.torch.epochs import Batch, EpochRunner, Rows
 from hpcps.torch.order_source import EpochSampler
@@ -209,7 +209,7 @@ class DistributedLoader(DataLoader[Any]):
 
     def _read_here(self, epoch: WorkerEpoch) -> Iterator[Batch]:
         dataset = without_bypass(self.dataset)
-        for indices in self._balanced:
+        for indices in self._balanced.arrays():
             began_s = time.monotonic()
             batch = _fetch(dataset, indices, self.collate_fn)
             yield batch, time.monotonic() - began_s
@@ -234,12 +234,12 @@ class DistributedLoader(DataLoader[Any]):
             yield batch, 0.0
 
 
-def _fetch(dataset: Dataset[Any], indices: list[int], collate_fn: Callable[[list[Any]], Any] | None) -> Any:
-    if reads_like(dataset, TensorDataset) and collate_fn is None and (array := np.array(indices)).min() >= 0:
-        chosen = torch.from_numpy(array)
+def _fetch(dataset: Dataset[Any], indices: SampleIndices, collate_fn: Callable[[list[Any]], Any] | None) -> Any:
+    if reads_like(dataset, TensorDataset) and collate_fn is None and indices[indices.argmin()] >= 0:
+        chosen = torch.from_numpy(indices)
         return [tensor.index_select(0, chosen.to(tensor.device)) for tensor in dataset.tensors]
-    get_many = getattr(dataset, "__getitems__", None)
-    return _Collate(collate_fn)(get_many(indices) if get_many is not None else [dataset[index] for index in indices])
+    get_many, wanted = getattr(dataset, "__getitems__", None), indices.tolist()
+    return _Collate(collate_fn)(get_many(wanted) if get_many is not None else [dataset[index] for index in wanted])
 
 
 class _Collate:

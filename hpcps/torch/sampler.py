@@ -6,9 +6,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
+import numpy as np
 from torch.utils.data import DataLoader, Sampler
 
 from hpcps.errors import DataError
+from hpcps.torch.costs import SampleIndices
 from hpcps.torch.epochs import Batch
 from hpcps.torch.orders import scaled_part
 from hpcps.torch.splitter import ONE_TO_ONE, JobSplitter
@@ -84,6 +86,12 @@ class BalancedBatchSampler(Sampler[list[int]]):
         if name == "batches" or name.startswith("__"):
             raise AttributeError(name)
         return getattr(self.batches, name)
+
+    def arrays(self) -> Iterator[SampleIndices]:
+        """Like iterating over the sampler, but yield numpy arrays, which are faster for indexing a tensor."""
+        if isinstance(self._splitter, JobSplitter):
+            return self._splitter.arrays()
+        return (np.array(indices, np.int64) for indices in self)
 
     def iterate(self, loader: Iterable[_Batch], *, lookahead: int | None = None) -> Iterator[_Batch]:
         """Yield one epoch of a loader's batches, and tell the job which one the script is working on.

@@ -121,6 +121,10 @@ class JobSplitter:
 
     def split(self, batches: Iterable[Sequence[int]]) -> Iterator[list[int]]:
         """Yield this worker's sample indices for the epoch that `iterate` has begun."""
+        return (indices.tolist() for indices in self.arrays())
+
+    def arrays(self) -> Iterator[SampleIndices]:
+        """Like `split`, without the cost of making lists."""
         reading, self._unclaimed = self._unclaimed, None
         if reading is None:
             raise DataError(
@@ -132,7 +136,7 @@ class JobSplitter:
             indices = self._local_indices(reading, assignment)
             if indices.size:
                 reading.num_sampled += 1
-                yield indices.tolist()
+                yield indices
                 self._check_reader(reading)
         reading.has_ended = True
 

@@ -350,6 +350,7 @@ def test_any_splitter_is_accepted() -> None:
     batches = data.BatchSampler(range(8), 4, False)
     sampler = ht.BalancedBatchSampler(batches, Halves())
     assert list(sampler) == list(sampler.iterate(sampler)) == [[0, 2], [4, 6]]
+    assert [each.tolist() for each in sampler.arrays()] == list(sampler)
     assert (sampler.batches, len(sampler), sampler.batch_size) == (batches, 2, 4)
 
 
