@@ -73,6 +73,8 @@ class CheckpointClient(LoopHooks):
         """The step count of the final checkpoint, or of the one that the job resumed from."""
         self._first_epochs: list[int] = []
         """Per loader, the epoch in which the previous attempt ended."""
+        self._cursors: list[int] = []
+        """Per loader, the positions of that epoch that the previous attempt used."""
         self._skips: list[int] = []
         """Per loader, the iterations that the script repeats although the previous attempt completed them."""
         self._first_loader = 0
@@ -135,6 +137,7 @@ class CheckpointClient(LoopHooks):
             self.state.check_savable()
             return False
         self._first_epochs, self._skips, self._first_loader = found.epochs, found.num_repeated, found.first_loader
+        self._cursors = found.cursors
         self.state.restore(found.script_state)
         self._saved_steps = self._loop.metrics.num_steps
         return True
@@ -190,6 +193,9 @@ class CheckpointClient(LoopHooks):
                 number + 1,
             )
         return number
+
+    def first_position(self, loader: int, epoch: int) -> int:
+        return self._cursors[loader] if loader < len(self._cursors) and epoch == self._first_epochs[loader] else 0
 
     def wrap_worker_init(self, init: WorkerInit | None) -> WorkerInit | None:
         return IgnoreFirstTerm(init) if self.config.dir else init

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from hpcps.protocol.control_base import ControlMessage, Sender
 
@@ -53,6 +53,7 @@ class ResumeReply(ControlMessage):
         num_repeated: for each loader, the finished epochs that the script will enter again.
         first_loader: index of the first loader that the script creates in the epoch that it restarts.
         script_state: the worker's saved script state; that of the first worker if the number of workers has changed.
+        cursors: for each loader, the positions of its next epoch that are already used.
     """
 
     sender = Sender.COORDINATOR
@@ -63,6 +64,7 @@ class ResumeReply(ControlMessage):
     num_repeated: list[int]
     first_loader: int
     script_state: bytes
+    cursors: list[int] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

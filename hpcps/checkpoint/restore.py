@@ -58,6 +58,7 @@ def resume_replies(path: Path, reader: CheckpointReader, *, num_workers: int) ->
             path=str(path),
             refusal="",
             epochs=[loader[0] for loader in about["loaders"]],
+            cursors=[loader[1] for loader in about["loaders"]],
             num_repeated=[loader[3] for loader in about["loaders"]],
             first_loader=about["first_loader"],
             script_state=arrays[f"workers/{index if about['num_workers'] == num_workers else 0}"].tobytes(),

@@ -167,16 +167,13 @@ class JobSplitter:
 
     def _assignments(self, reading: _Reading) -> Iterator[BatchAssignment]:
         """Yield the assignments of an epoch, requesting them ahead of their use."""
-        loop, epoch, order = self._loop, reading.epoch, reading.order
-        ahead = loop.config.data.prefetch_steps
-        self._report_length(reading)
-        # If the end is unknown, a resumed epoch may be close to it: first learn the position.
-        for _ in range(1 if reading.length == STREAM_SAMPLES else ahead):
+        loop, epoch = self._loop, reading.epoch
+        starts = (hook.first_position(epoch.loader, epoch.number) for hook in loop.hooks)
+        self._draw_ahead(reading, max(starts, default=0))
+        for _ in range(loop.config.data.prefetch_steps):
             loop.request_assignment(epoch)
         while not (assignment := loop.take_assignment(epoch)).end:
-            if isinstance(order, DrawnOrder):
-                order.draw_ahead(assignment.batch_start, ahead + _MARGIN_BATCHES)
-                self._report_length(reading)
+            self._draw_ahead(reading, assignment.batch_start)
             yield assignment
             if (num_ahead := reading.num_sampled - reading.num_loaded) > reading.lookahead:
                 raise DataError(
@@ -184,8 +181,7 @@ class JobSplitter:
                     f" {reading.lookahead}; if it prefetches n batches write sampler.iterate(loader, lookahead=n), else"
                     f" {ONE_TO_ONE}"
                 )
-            while epoch.num_requested < epoch.num_assigned + ahead:
-                loop.request_assignment(epoch)
+            loop.request_assignment(epoch)
 
     def _local_indices(self, reading: _Reading, planned: BatchAssignment) -> SampleIndices:
         """Queue a batch in its epoch, and return the indices of this worker's samples."""
@@ -201,9 +197,13 @@ class JobSplitter:
         reading.epoch.add(assignment, work)
         return reading.order.fillers(planned) if self._train and not own.size else own
 
-    def _report_length(self, reading: _Reading) -> None:
+    def _draw_ahead(self, reading: _Reading, position: int) -> None:
+        """Draw the batches after a position, so that the coordinator knows the end before it assigns beyond it."""
         order, epoch, client = reading.order, reading.epoch, self._loop.client
-        if isinstance(order, DrawnOrder) and order.length != reading.length:
+        if not isinstance(order, DrawnOrder):
+            return
+        order.draw_ahead(position, self._loop.config.data.prefetch_steps + _MARGIN_BATCHES)
+        if order.length != reading.length:
             reading.length = order.length
             num_samples = order.num_samples if order.length < STREAM_SAMPLES else 0
             client.control.send_to_coordinator(

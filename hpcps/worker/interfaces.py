@@ -62,6 +62,10 @@ class LoopHooks:
         """Return the lowest number that the next epoch of a loader may have; ``is_first``: it has had none yet."""
         return 0
 
+    def first_position(self, loader: int, epoch: int) -> int:
+        """Return the position in its order at which an epoch of a loader starts."""
+        return 0
+
     def wrap_worker_init(self, init: WorkerInit | None) -> WorkerInit | None:
         """Return the function that DataLoader workers run at start in place of ``init``."""
         return init

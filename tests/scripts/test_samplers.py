@@ -197,7 +197,8 @@ RESUMED = {
     **{kind: OPTIONS[kind] for kind in ("weighted", "buckets", "stateful")},
     "unseeded": lambda: {"sampler": data.RandomSampler(DATASET)},
     "global generator": lambda: {"sampler": GlobalShuffle()},
-    "chunks": lambda: {"sampler": Restarting(lambda: (index % NUM_SAMPLES for index in range(100)))},
+    # the first checkpoint is before the short last batch, which is not in the first chunk
+    "chunks": lambda: {"sampler": Restarting(lambda: (index % NUM_SAMPLES for index in range(52)))},
 }
 
 
