@@ -29,7 +29,7 @@ _NUM_INLINE = 4
 """Loss terms whose facts fit into the row; more need a second collective."""
 _MAX_SHARED = 3
 """Backward passes in a row before which several loaders were read. From then on they count as read together."""
-_STATE, _SYNCS, _SIZE, _IS_NEW, _PASS, _DRAWN, _PROPOSAL, _VETO, _SIGNATURE, _FACTS = range(10)
+_STATE, _SYNCS, _SIZE, _IS_NEW, _PASS, _DRAWN, _ORDER, _PROPOSAL, _VETO, _SIGNATURE, _FACTS = range(11)
 """Columns of the row."""
 
 
@@ -52,7 +52,9 @@ class Veto(enum.Enum):
     GATHER = "the script calls all_gather on its batch before backward, which needs equal sizes"
     LOADERS = "the script trains on several loaders at once"
     SAMPLER = "a copy of its sampler does not yield the same indices; use a DistributedSampler"
-    ORDER = "the workers' samplers shuffle differently; give them the same seed and the same set_epoch"
+    ORDER = (
+        "the workers' samplers shuffle differently; give them the same seed and set_epoch, and a generator of their own"
+    )
     DATA = (
         "its dataset differs between workers; call torch.manual_seed(0) on all of them before the data is generated or"
         " split"
@@ -69,17 +71,19 @@ class Balancer:
     Attributes:
         weighs: a loader has been balanced, so every backward pass needs weights.
         is_uneven: an uneven plan has been scheduled.
+        feeds: the latest batch was from a balanced loader, and has advanced the `Feed`.
         veto: a reason that this worker has found since the last backward pass.
     """
 
     def __init__(self, worker: WorkerContext, loaders: Loaders, *, feed: Feed, notices: Notices) -> None:
-        self.weighs, self.is_uneven = False, bool(loaders.first_plan)
+        self.weighs = self.is_uneven = bool(loaders.first_plan)
+        self.feeds = False
         self.veto: Veto | None = None
         self._worker = worker
         self._loaders = loaders
         self._feed = feed
         self._notices = notices
-        self._num_passes = self._num_shared = 0
+        self._num_shared = 0
         self._has_gathered = False
         self._digest: tuple[object, int] = None, 0
         """The dataset that was checked last, and its digest."""
@@ -102,6 +106,7 @@ class Balancer:
         with self._loaders.lock:
             row = [*self._head(batch, terms, syncs=syncs), weights.signature(compared), *facts[:num_inline]]
             rows = self._gather(row)
+            self._loaders.num_agreements += 1
             if source is not None and not np.ptp(rows[:, _PASS]):
                 self._plan(source, rows, terms)
         if not self.weighs:
@@ -136,9 +141,7 @@ class Balancer:
         source, active, state = batch.source, self._loaders.take_active(), _State.OTHER
         veto, self.veto = self.veto, None
         if source is None:
-            return [state, syncs, batch.size, batch.is_new, 0, 0, 0, 0]
-        if not source.number:
-            source.number = self._num_passes = self._num_passes + 1
+            return [state, syncs, batch.size, batch.is_new, -1, 0, 0, 0, 0]
         if source.loader.status is Status.UNDECIDED:
             self._num_shared = self._num_shared + 1 if len(active) > 1 else 0 if active else self._num_shared
             state = _State.READY if active == {source.loader} else _State.OTHER
@@ -146,25 +149,28 @@ class Balancer:
             veto = Veto.NEGATIVES if weights.has_in_batch_negatives(terms) else veto
         elif source.loader.status is Status.BALANCED:
             state, veto = _State.BALANCED, None if source.loader.is_faithful else Veto.SAMPLER
-        proposal = self._feed.proposal
-        return [state, syncs, batch.size, batch.is_new, source.number, source.num_drawn, proposal, _VETOES.index(veto)]
+        position = source.schedule.number, source.schedule.num_drawn, source.order
+        return [state, syncs, batch.size, batch.is_new, *position, self._feed.proposal, _VETOES.index(veto)]
 
     def _plan(self, source: Pass, rows: Array, terms: Sequence[LossTerm]) -> None:
         """Decide whether a loader is balanced, and schedule the proposed sizes."""
         loader, start = source.loader, int(rows[:, _DRAWN].max())
         veto = _VETOES[int(rows[:, _VETO].max())]
+        if len(set(rows[:, _ORDER]) - {0}) > 1:
+            veto = Veto.ORDER
         if veto is None and (rows[:, _STATE] == _State.READY).all():
             veto = self._check(source)
             if veto is None:
                 self._activate(loader, terms)
         if veto is not None and loader.status is not Status.EVEN:
             loader.status = Status.EVEN
-            source.schedule((), start=start)
+            source.use((), start=start)
             self._notices.warn(f"the loader of {_name(loader)} is not balanced: {veto.value}")
-        if loader.status is Status.BALANCED:
+        self.feeds = loader.status is Status.BALANCED
+        if self.feeds:
             shape, plan = Shape(loader.global_batch, loader.num_batches, True), tuple(map(int, rows[:, _PROPOSAL]))
             if shape == self._feed.shape:
-                source.schedule(plan, start=start)
+                source.use(plan, start=start)
                 self.is_uneven |= len(set(plan)) > 1
             if rows[0, _IS_NEW] or shape != self._feed.shape:
                 self._feed.advance(shape)

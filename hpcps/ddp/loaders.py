@@ -6,8 +6,10 @@ cut each batch alike without communication. A loader stays even until it is know
 
 from __future__ import annotations
 
+import bisect
 import enum
 import threading
+import zlib
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
@@ -21,6 +23,8 @@ __all__ = ["Loaders", "Match", "Pass", "ScriptLoader", "Status", "cut"]
 
 _NUM_PASSES = 4
 """Recent passes among which a forward pass is matched."""
+_ROOM_FOR_TWO = 4
+"""From this even batch size on every worker gets at least two samples: ``squeeze()`` drops a dimension of one."""
 _NUM_PENDING = 4096
 """Unmatched batches that are kept per pass: more than any prefetch depth or accumulation window."""
 
@@ -52,6 +56,7 @@ class ScriptLoader:
         global_batch: samples of its first global batch, once it is balanced.
         plan: for the passes that begin from now on; empty: even.
         is_faithful: all replays of its sampler have reproduced this worker's own batches.
+        is_batch_first: the first dimension of the model's input has always been the local batch size.
     """
 
     def __init__(self, loaders: Loaders, dataset: Any, *, num_batches: int) -> None:
@@ -60,12 +65,43 @@ class ScriptLoader:
         self.status = Status.UNDECIDED
         self.global_batch = 0
         self.plan = loaders.first_plan
-        self.is_faithful = True
+        self.is_faithful = self.is_batch_first = True
         self._loaders = loaders
+        self._schedule = Schedule(-1, ())
 
     def split(self, batches: Iterable[Any]) -> Iterator[list[int]]:
-        plan = self.plan if torch.is_grad_enabled() else ()
-        return self._loaders.draw(Pass(self, plan), iter(batches))
+        if not torch.is_grad_enabled():
+            return self._loaders.draw(Pass(self, Schedule(-1, ())), iter(batches))
+        if self._schedule.number != self._loaders.num_agreements:
+            self._schedule = Schedule(self._loaders.num_agreements, self.plan)
+        return self._loaders.draw(Pass(self, self._schedule), iter(batches))
+
+
+class Schedule:
+    """The plans of the passes over a loader that began between the same two agreements.
+
+    They share it because one worker may have an extra pass, for example to look at a batch.
+
+    Attributes:
+        number: of agreements before they began, which is the same on all workers.
+        num_drawn: the most batches that one of them has drawn, including prefetched ones.
+    """
+
+    def __init__(self, number: int, plan: tuple[int, ...]) -> None:
+        self.number = number
+        self.num_drawn = 0
+        self._starts, self._plans = [0], [plan]
+
+    def add(self, plan: tuple[int, ...], *, start: int) -> None:
+        """Use a plan from batch ``start`` on."""
+        if plan != self._plans[-1]:
+            self._starts.append(start)
+            self._plans.append(plan)
+
+    def plan_of(self, index: int) -> tuple[int, ...]:
+        """Return the plan of a batch that is being drawn."""
+        self.num_drawn = max(self.num_drawn, index + 1)
+        return self._plans[bisect.bisect_right(self._starts, index) - 1]
 
 
 class Pass:
@@ -73,31 +109,25 @@ class Pass:
 
     Attributes:
         first: its first batch.
-        num_drawn: batches that the DataLoader has taken, including prefetched ones.
-        pending: the local sizes of those that no forward pass has been matched to.
+        order: a digest of its first global batch that was cut unevenly; 0 before that.
+        pending: the local sizes of the batches that no forward pass has been matched to.
         sizes: all local sizes so far.
-        number: its position among the passes that fed training, from 1; 0 before that.
+        is_closed: the script has dropped it before its end.
     """
 
-    def __init__(self, loader: ScriptLoader, plan: tuple[int, ...]) -> None:
+    def __init__(self, loader: ScriptLoader, schedule: Schedule) -> None:
         self.loader = loader
+        self.schedule = schedule
         self.first: GlobalBatch | None = None
-        self.num_drawn = self.number = 0
+        self.order = 0
         self.pending: deque[int] = deque(maxlen=_NUM_PENDING)
         self.sizes: set[int] = set()
-        self._plans = deque([(0, plan)])
+        self.is_closed = False
 
-    def schedule(self, plan: tuple[int, ...], *, start: int) -> None:
+    def use(self, plan: tuple[int, ...], *, start: int) -> None:
         """Use a plan from batch ``start`` on, and in the loader's later passes."""
         self.loader.plan = plan
-        if plan != self._plans[-1][1]:
-            self._plans.append((start, plan))
-
-    def next_plan(self) -> tuple[int, ...]:
-        """Return the plan of the next batch."""
-        while len(self._plans) > 1 and self._plans[1][0] <= self.num_drawn:
-            self._plans.popleft()
-        return self._plans[0][1]
+        self.schedule.add(plan, start=start)
 
 
 class Match(NamedTuple):
@@ -112,17 +142,18 @@ class Loaders:
     """The loaders of one worker.
 
     Attributes:
-        lock: hold it from reading `Pass.num_drawn` until the plan is scheduled; scripts may prefetch in a thread.
+        lock: hold it from reading `Schedule.num_drawn` until the plan is scheduled; scripts may prefetch in a thread.
         first_plan: of a new loader; only ``hpcps compare`` begins with uneven batches.
         min_batch_size: no worker gets fewer samples.
+        num_agreements: of the workers so far (``balancer.py``).
         num_draws: batches that were read with gradients enabled.
     """
 
-    def __init__(self, worker: int, *, first_plan: tuple[int, ...] = ()) -> None:
+    def __init__(self, worker: int, *, min_batch_size: int, first_plan: tuple[int, ...] = ()) -> None:
         self.first_plan = first_plan
         self.lock = threading.RLock()
-        self.min_batch_size = 1
-        self.num_draws = 0
+        self.min_batch_size = max(1, min_batch_size)
+        self.num_draws = self.num_agreements = self._matched_draws = 0
         self._worker = worker
         self._recent: deque[Pass] = deque(maxlen=_NUM_PASSES)
         self._active: set[ScriptLoader] = set()
@@ -130,11 +161,17 @@ class Loaders:
 
     def draw(self, source: Pass, batches: Iterator[GlobalBatch]) -> Iterator[list[int]]:
         """Yield this worker's part of each batch of a pass."""
-        for batch in batches:
+        try:
+            yield from self._draw(source, batches)
+        except GeneratorExit:
+            source.is_closed = True
+            raise
+
+    def _draw(self, source: Pass, batches: Iterator[GlobalBatch]) -> Iterator[list[int]]:
+        for index, batch in enumerate(batches):
             with self.lock:
                 source.first = source.first or batch
-                indices = self._part(source, batch)
-                source.num_drawn += 1
+                indices = self._part(source, batch, source.schedule.plan_of(index))
                 if torch.is_grad_enabled():
                     self.num_draws += 1
                     source.pending.append(len(indices))
@@ -159,6 +196,7 @@ class Loaders:
         with self.lock:
             source, last = self._source(leading), self._last
             self._last = Match(None, leading or 1, True) if source is None else self._take(source, leading, last)
+            self._matched_draws = self.num_draws
             return self._last
 
     def _source(self, leading: int | None) -> Pass | None:
@@ -166,28 +204,33 @@ class Loaders:
         newest, last = self._recent[-1] if self._recent else None, self._last.source
         if last is None or newest is None or newest is last:
             return newest or last
+        if newest.loader is last.loader:  # the next epoch, or a look at one batch
+            fits = leading in last.pending if last.loader.is_batch_first else bool(last.pending)
+            return last if fits and not last.is_closed else newest
         if newest.loader not in self._active:
-            return last if last.pending or not newest.pending or newest.loader is not last.loader else newest
-        continues = last.loader in self._active or leading in last.pending
-        return last if continues and last.pending and newest.loader is not last.loader else newest
+            return last
+        return last if last.pending and (last.loader in self._active or leading in last.pending) else newest
 
     def _take(self, source: Pass, leading: int | None, last: Match) -> Match:
-        if leading in source.pending:
+        if source.loader.is_batch_first and leading in source.pending:
             while source.pending.popleft() != leading:
                 pass
             return Match(source, leading, True)
-        if leading is not None and leading in source.sizes:
+        is_repeat = self.num_draws == self._matched_draws or not source.pending
+        if source.loader.is_batch_first and is_repeat and leading is not None and leading in source.sizes:
             return Match(source, leading, leading != last.size)
-        if source.pending:  # the batch dimension is not the first
+        if source.pending:  # the input is time-major, or has several views of each sample
+            source.loader.is_batch_first = False
             return Match(source, source.pending.popleft(), True)
         return Match(source, last.size, False)
 
-    def _part(self, source: Pass, batch: GlobalBatch) -> list[Any]:
-        plan = source.next_plan()
+    def _part(self, source: Pass, batch: GlobalBatch, plan: tuple[int, ...]) -> list[Any]:
         if len(set(plan)) < 2:
             return batch.own
         parts = batch.parts
         source.loader.is_faithful &= batch.is_faithful
         pooled = [index for part in parts or () for index in part]
-        own = cut(plan, self._worker, total=len(pooled), least=self.min_batch_size)
+        source.order = source.order or zlib.crc32(repr(pooled).encode())
+        least = max(self.min_batch_size, 1 + (len(pooled) >= _ROOM_FOR_TWO * len(plan)))
+        own = cut(plan, self._worker, total=len(pooled), least=least)
         return batch.own if own is None else pooled[own]

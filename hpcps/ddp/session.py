@@ -85,7 +85,10 @@ class Session(LoopHooks):
         self._balances = worker.config.heterogeneous and worker.num_workers > 1
         self._compares = worker.config.capacity.compare_batches > 0
         swings = tuple(_SWING[index % 2] for index in range(worker.num_workers))
-        self.loaders = Loaders(worker.worker_index, first_plan=swings if self._compares and self._balances else ())
+        first_plan = swings if self._compares and self._balances else ()
+        self.loaders = Loaders(
+            worker.worker_index, min_batch_size=worker.config.partition.min_share, first_plan=first_plan
+        )
         self._first_gradient: FirstGradient | None = None
         self._feed = Feed(job.loop)
         self._balancer = Balancer(worker, self.loaders, feed=self._feed, notices=self.notices)
@@ -93,7 +96,7 @@ class Session(LoopHooks):
         self._exchanged: _Model | None = None
         self._lock = threading.RLock()  # autograd has a thread for each device
         self._batch = Match(None, 0, False)
-        self._step_samples = self._num_batches = self._draws_at_begin = 0
+        self._step_samples = self._num_batches = self._draws_at_begin = self._num_unwrapped = 0
         self._is_open = self._is_weighed = self._is_closed = self._is_joining = self._has_model = False
         self._in_backward: list[_Model] = []
         self._weights: list[RemovableHandle] = []
@@ -128,7 +131,7 @@ class Session(LoopHooks):
         for index, param in enumerate(state.params.values()):
             param.register_post_accumulate_grad_hook(partial(self._on_gradient, weakref.ref(state), index))
         if any(isinstance(layer, _BatchNorm) for layer in model.modules()):
-            self.loaders.min_batch_size = 2
+            self.loaders.min_batch_size = max(2, self.loaders.min_batch_size)
 
     # --- a batch ---------------------------------------------------------------------------------------
 
@@ -164,7 +167,7 @@ class Session(LoopHooks):
         """Run before a backward pass from these losses. Collective over the workers if it follows a forward pass."""
         waiting = [state for state in self._models.values() if state.awaits_backward or state.is_running]
         if not self._has_model and self._worker.num_workers > 1 and torch.distributed.is_initialized():
-            self._stop_balancing("the script trains without DistributedDataParallel, as with FSDP or DeepSpeed")
+            self._note_backward_without_model()
         if not waiting or self._is_closed or (self._is_weighed and any(loss.numel() != 1 for loss in losses)):
             return  # a gradient that continues from a weighted loss has its weight
         self._in_backward.clear()
@@ -187,7 +190,7 @@ class Session(LoopHooks):
         if not tensor.dim() or self._is_closed:
             return None
         is_in_step = self._is_open and not self._is_weighed and any(model.training for model in self._models)
-        if is_in_step and len(tensor) == self._batch.size > 1:
+        if is_in_step and self._batch.size > 1 and len(tensor) % self._batch.size == 0:
             self._balancer.veto = Veto.GATHER
         lengths = uneven_lengths(self._worker, tensor, name=name) if self._balancer.is_uneven else None
         if lengths is not None and is_in_step:
@@ -244,6 +247,14 @@ class Session(LoopHooks):
         self._exchanged = None
         return True
 
+    def _note_backward_without_model(self) -> None:
+        """Change nothing: it may be a memory probe on one rank, before the model is wrapped."""
+        reason = "the script trains without DistributedDataParallel, as with FSDP or DeepSpeed"
+        self.notices.warn(f"nothing is balanced while {reason}")
+        self._num_unwrapped += 1
+        if self._worker.config.capacity.probe and self._num_unwrapped > self._worker.config.capacity.settle_steps:
+            self._stop_balancing(reason)
+
     def _stop_balancing(self, reason: str) -> None:
         if self._worker.config.capacity.probe:  # it would not be stopped
             raise DataError(f"cannot measure the script: {reason}; need a plain DDP training loop")
@@ -299,9 +310,9 @@ class Session(LoopHooks):
         worker, synced = self._worker, [state for state in self._in_backward if state.syncs]
         for hook in self._weights:
             hook.remove()
-        for state in self._in_backward:
+        for state in synced:  # without a reduction, the script may run another backward pass on the same graph
             state.awaits_backward = state.syncs = False
-        self._weights, self._in_backward, self._is_open = [], [], False
+        self._weights, self._in_backward, self._is_open, self._is_weighed = [], [], False, False
         worker.metrics.end_compute()
         began_s = time.monotonic()
         for state in synced:
@@ -317,7 +328,7 @@ class Session(LoopHooks):
         waited_s = max(0.0, time.monotonic() - began_s - metrics.sync_device())
         metrics.end_step(0, num_optimizers=1, waited_s=waited_s, exchange_s=waited_s, staleness=0, fields={})
         source, num_samples, self._step_samples = self._batch.source, self._step_samples, 0
-        if not (self._is_joining or self._balancer.weighs):
+        if not (self._is_joining or self._balancer.feeds):
             self._report_even(num_samples)
             self._explain_even(source.loader if source is not None else None)
         if self._first_gradient is not None:
@@ -339,7 +350,7 @@ class Session(LoopHooks):
                 "nothing is balanced: the batches do not come from a DataLoader with a known sampler; write"
                 " DataLoader(dataset, batch_size, sampler=DistributedSampler(dataset))"
             )
-        elif loader.status is Status.UNDECIDED and not self._is_weighed:
+        elif loader.status is Status.UNDECIDED and not self.loaders.num_agreements:
             self.notices.warn("nothing is balanced: the loss has no weight; write weighted(loss).backward()")
 
 

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader
 
-from hpcps.ddp.gathers import fill_output
+from hpcps.ddp.gathers import fill_output, refusal
 from hpcps.ddp.replay import with_batch_sampler
 from hpcps.ddp.session import Session
 from hpcps.torch import patches
@@ -47,8 +47,10 @@ class _Shadows:
 
 def _gather(session: Session, name: str, output: Any, tensor: torch.Tensor, group: dist.ProcessGroup | None) -> bool:
     """Gather tensors of different lengths; return False if torch can run the collective."""
-    name = f"torch.distributed.{name}"
+    is_differentiable, name = name == patches.DIFFERENTIABLE_GATHER, f"torch.distributed.{name}"
     parts = session.gather(tensor, name=name) if dist.get_world_size(group) == session.job.num_workers else None
+    if parts is not None and is_differentiable:
+        raise refusal(name, "its backward pass and Lightning's all_gather need equal sizes")
     if parts is not None and (torch.is_tensor(output) or output):
         fill_output(output, parts, name=name)
     return parts is not None

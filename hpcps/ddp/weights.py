@@ -27,7 +27,7 @@ NUM_FACTS = 4
 """Per term: what its mean is over, its divisor, its multiplier, and a digest of the reduced shape."""
 _SAME_FRAC = 1e-5
 """Relative difference below which two float32 constants count as equal."""
-_MIN_NEGATIVES = 3
+_MIN_NEGATIVES = 6
 """With fewer rows, ordinary labels are too likely to be 0, 1, ... by chance."""
 
 
@@ -78,7 +78,8 @@ def weigh(term: LossTerm, facts: Floats | None, *, samples: Floats, worker: int)
     if facts is None or not np.isfinite(facts).all():
         return Weight(by_samples[worker] if term.is_mean or term.divisors else 1.0, is_guess=not is_even)
     counts, divisors, multipliers, shapes = facts.T
-    factors, is_guess = _relative(counts) * _relative(divisors), False
+    factors = _relative(counts) * _relative(divisors)
+    is_guess = term.has_weights and not (is_even or term.is_mean) and _is_constant(factors) and np.allclose(divisors, 1)
     if term.kind is TermKind.REDUCTION and not np.ptp(shapes) and _is_constant(factors):
         factors, is_guess = by_samples, not (is_even or term.is_mean)  # the batch was reduced earlier
     if not _is_constant(multipliers):  # the script may have weighted the term itself
@@ -103,9 +104,12 @@ def describe(terms: Sequence[LossTerm]) -> str:
 def has_in_batch_negatives(terms: Sequence[LossTerm]) -> bool:
     """Return whether a cross entropy has the rows of its own batch as classes, as contrastive losses do."""
     for term in terms:
-        if term.targets is not None and len(term.shape) == 2 and _MIN_NEGATIVES <= term.shape[0] <= term.shape[1]:
-            rows = torch.arange(term.shape[0], device=term.targets.device)
-            if term.shape[1] % term.shape[0] == 0 and torch.equal(term.targets % term.shape[0], rows):
+        if term.targets is not None and len(term.shape) == 2 and _MIN_NEGATIVES <= term.shape[0] <= term.shape[1] + 1:
+            rows, classes = term.shape
+            shifts = (term.targets - torch.arange(rows, device=term.targets.device)) % rows
+            if classes % rows == 0 and len(shifts.unique()) == 1:  # the positives are on a diagonal
+                return True
+            if classes <= rows + 1 and not term.targets.any():  # or in the first column
                 return True
     return False
 

@@ -61,6 +61,7 @@ class LossTerm:
         total_weight: of a mean cross entropy or NLL loss: the class weights of its targets that are not ignored.
         multipliers: constants between the term and the loss.
         divisors: likewise.
+        has_weights: the reduced values were multiplied or divided by a constant tensor, which may normalize them.
     """
 
     kind: TermKind
@@ -73,6 +74,7 @@ class LossTerm:
     total_weight: torch.Tensor | None = None
     multipliers: tuple[Constant, ...] = ()
     divisors: tuple[Constant, ...] = ()
+    has_weights: bool = False
 
     @property
     def name(self) -> str:
@@ -114,6 +116,9 @@ def read_terms(loss: torch.Tensor) -> list[LossTerm]:
     terms, seen, stack = [], set(), [root]
     while stack:
         path = stack.pop()
+        if _is_recomputed(path.node):
+            terms.append(path)
+            continue
         inputs = _linear_inputs(path)
         if inputs is None:
             terms.append(_classify(path))
@@ -135,14 +140,9 @@ def _linear_inputs(path: LossTerm) -> list[LossTerm] | None:
     elif any(math.prod(_shape(edge)) != 1 for _, edge in edges):
         return None
     elif name in ("Mul", "Div"):
-        if [index for index, _ in edges] not in ([[0], [1]] if name == "Mul" else [[0]]):
+        if (constant := _constant_of(node)) is None:
             return None
-        constant = node._saved_self if edges[0][0] else node._saved_other
-        constant = constant if torch.is_tensor(constant) else float(constant)
-        if name == "Mul":
-            path = dataclasses.replace(path, multipliers=(*path.multipliers, constant))
-        else:
-            path = dataclasses.replace(path, divisors=(*path.divisors, constant))
+        path = _with_constant(path, node, constant)
     elif name not in _LINEAR and name != "Stack":
         return None
     return [dataclasses.replace(path, node=edge[0], output=edge[1], consumer=(node, index)) for index, edge in edges]
@@ -175,7 +175,27 @@ def _classify(path: LossTerm) -> LossTerm:
         node, num_outputs = edge[0], math.prod(shape)
         if _operation(node) not in ("Mean", "Sum") or 0 not in (getattr(node, "_saved_dim", None) or ()):
             break
-    return dataclasses.replace(path, kind=TermKind.REDUCTION, shape=shape, is_mean=is_mean, num_elems=num_elems)
+    path = dataclasses.replace(path, kind=TermKind.REDUCTION, shape=shape, is_mean=is_mean, num_elems=num_elems)
+    while (constant := _constant_of(node)) is not None:  # (x / n).sum() is x.sum() / n
+        if torch.is_tensor(constant) and constant.dim():
+            return dataclasses.replace(path, has_weights=True)
+        path, node = _with_constant(path, node, constant), next(_edges(node))[1][0]
+    return path
+
+
+def _constant_of(node: _Node) -> Constant | None:
+    """Return the constant by which a node multiplies or divides; None for any other node."""
+    inputs = [index for index, _ in _edges(node)]
+    if (_operation(node), inputs) not in (("Mul", [0]), ("Mul", [1]), ("Div", [0])) or _is_recomputed(node):
+        return None
+    constant = node._saved_self if inputs[0] else node._saved_other
+    return constant if torch.is_tensor(constant) else float(constant)
+
+
+def _with_constant(path: LossTerm, node: _Node, constant: Constant) -> LossTerm:
+    if _operation(node) == "Mul":
+        return dataclasses.replace(path, multipliers=(*path.multipliers, constant))
+    return dataclasses.replace(path, divisors=(*path.divisors, constant))
 
 
 def _is_of_parameters(node: _Node) -> bool:
@@ -196,6 +216,15 @@ def _is_of_parameters(node: _Node) -> bool:
         if not stack:
             return shapes <= leaf_shapes
     return False
+
+
+def _is_recomputed(node: _Node) -> bool:
+    """Whether reading a constant that the node has saved would run a checkpointed forward pass again."""
+    names = {"Mul": ("self", "other"), "Div": ("other",)}.get(_operation(node), ("total_weight",))
+    if getattr(node, "_saved_reduction", _MEAN) != _MEAN:
+        return False
+    hooks = (getattr(getattr(node, f"_raw_saved_{name}", None), "unpack_hook", None) for name in names)
+    return any(getattr(hook, "__module__", "") == "torch.utils.checkpoint" for hook in hooks)
 
 
 def _edges(node: _Node) -> Iterator[tuple[int, _Edge]]:

@@ -15,12 +15,14 @@ from torch.utils.data import DataLoader
 
 from hpcps.torch.autograd import uncompiled
 
-__all__ = ["watch_backward", "watch_ddp", "watch_gathers", "watch_loaders"]
+__all__ = ["DIFFERENTIABLE_GATHER", "watch_backward", "watch_ddp", "watch_gathers", "watch_loaders"]
 
 BackwardWatcher: TypeAlias = Callable[[list[torch.Tensor]], None]
 GatherWatcher: TypeAlias = Callable[[str, Any, torch.Tensor, Any], bool]
 
 _GATHERS = ("all_gather", "all_gather_into_tensor", "all_gather_single", "gather")
+DIFFERENTIABLE_GATHER = "nn.functional.all_gather"
+_FUNCTIONAL = "torch.distributed.nn.functional"
 _SYNC_BATCH_NORM = "torch.nn.modules._functions"
 """It gathers statistics of a fixed size."""
 
@@ -107,13 +109,13 @@ def _watched_gather(name: str, watcher: GatherWatcher) -> Callable[..., Any]:
 
     @functools.wraps(original)
     def gather(*args: Any, **kwargs: Any) -> Any:
-        if torch.compiler.is_compiling() or sys._getframe(1).f_globals.get("__name__") == _SYNC_BATCH_NORM:
+        if torch.compiler.is_compiling() or (caller := sys._getframe(1).f_globals.get("__name__")) == _SYNC_BATCH_NORM:
             return original(*args, **kwargs)
         bound = signature.bind(*args, **kwargs)
         bound.apply_defaults()
         output, tensor = bound.args[1::-1] if name == "gather" else bound.args[:2]
         group = bound.arguments["group"]
-        if not watcher(name, output, tensor, group):
+        if not watcher(DIFFERENTIABLE_GATHER if caller == _FUNCTIONAL else name, output, tensor, group):
             return original(*args, **kwargs)
         if bound.arguments["async_op"]:  # the script needs a handle to wait for
             return torch.distributed.all_reduce(torch.zeros(1, device=tensor.device), group=group, async_op=True)

@@ -83,7 +83,7 @@ def test_fsdp_runs_and_is_told_that_nothing_is_balanced(run_mpi):
         "fully_shard(layers, mesh=mesh)(data[:8][0]).mean().backward()\n"
     )
     job = run_mpi.launch(3, "--ddp", run_mpi.script(text), timeout_s=120)
-    assert job.rc == 0 and "nothing is balanced: the script trains without DistributedDataParallel" in job.output
+    assert job.rc == 0 and "nothing is balanced while the script trains without DistributedDataParallel" in job.output
 
 
 @pytest.mark.full

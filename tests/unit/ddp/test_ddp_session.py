@@ -48,6 +48,8 @@ def like_torchrun(script, num_workers=2, *, is_uneven=True, **settings):
 
 def with_peeks(rank, loader):
     for batch in epochs(loader):
+        if rank.index == 0:
+            next(iter(loader))
         yield batch
         if rank.index == 0:
             next(iter(loader))
@@ -70,6 +72,27 @@ LOOPS = {
 def test_a_loop_trains_on_the_global_batches_of_torchrun(name):
     run = like_torchrun(lambda rank: fit(rank, rank.wrap(make_model()), LOOPS[name](rank)))
     assert not run.warnings
+    assert set(run.ranks[0].sizes[len(run.ranks[0].sizes) // 2 :]) - {BATCH, 4}
+
+
+def test_samplers_that_drift_apart_are_found_in_a_later_epoch():
+    def script(rank):
+        model, loader = rank.wrap(make_model()), rank.loader()
+        for epoch in range(3):
+            loader.sampler.set_epoch(epoch * rank.index)
+            fit(rank, model, loader)
+
+    run = with_hpcps(script, capacity={"prior": [3, 1]})
+    assert "shuffle differently" in run.warnings and set(run.ranks[0].sizes[-13:-1]) == {BATCH}
+
+
+def test_a_backward_pass_of_one_rank_before_the_model_is_wrapped():
+    def script(rank):
+        if rank.index == 0:
+            rank.backward(make_model()(make_dataset()[:4][0]).sum())
+        return fit(rank, rank.wrap(make_model()), rank.loader())
+
+    like_torchrun(script)
 
 
 @pytest.mark.parametrize(("speeds", "sizes"), [([3, 1], [12, 4]), ([3, 2, 1], [12, 8, 4])])
@@ -282,7 +305,7 @@ def test_a_gather_before_backward_keeps_the_batches_even_or_is_refused(first_ste
         for step, (x, y) in enumerate(rank.loader()):
             out = model(x)
             if step >= first_step:
-                assert rank.session.gather(out, name="all_gather") is None
+                assert rank.session.gather(out.repeat(2, 1), name="all_gather") is None
             rank.backward(F.cross_entropy(out, y))
 
     if is_refused:

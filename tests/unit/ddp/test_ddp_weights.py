@@ -7,6 +7,7 @@ import torch
 import torch.nn.functional as F
 from ddp_ranks import BATCH, NUM_CLASSES, flat, make_dataset, make_model, with_hpcps, with_torch
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, DistributedSampler
 
 CLASS_WEIGHTS = torch.tensor([0.1, 1.0, 3.0, 0.5], dtype=torch.float64)
@@ -30,6 +31,7 @@ LIKE_TORCHRUN = {
     "sum": lambda out, y, model, rank: F.cross_entropy(out, y, reduction="sum") * 0.1,
     "generic sum": lambda out, y, model, rank: (out - hot(y)).square().sum() * 0.01,
     "sum over the local size": lambda out, y, model, rank: F.mse_loss(out, hot(y), reduction="sum") / len(y),
+    "divided before the sum": lambda out, y, model, rank: (F.cross_entropy(out, y, reduction="none") / len(y)).sum(),
     "sum times its inverse": lambda out, y, model, rank: F.mse_loss(out, hot(y), reduction="sum") * (1 / len(y)),
     "sum over a constant": lambda out, y, model, rank: F.cross_entropy(out, y, reduction="sum") / BATCH,
     "sum over a count of all ranks": lambda out, y, model, rank: (
@@ -216,8 +218,40 @@ def test_batchnorm_and_dropout_are_named_and_every_worker_gets_two_samples():
     assert min(run.ranks[1].sizes) == 2
 
 
-def test_in_batch_negatives_stay_even():
-    script = train(lambda out, y, *_: F.cross_entropy(out @ out.T, torch.arange(len(y))))
+def test_a_sum_with_weights_that_may_be_normalized_is_reported():
+    run = with_hpcps(
+        train(lambda out, y, *_: (F.cross_entropy(out, y, reduction="none") * y.double().softmax(0)).sum())
+    )
+    assert "cannot tell how the loss" in run.warnings
+
+
+def test_an_input_with_two_views_of_each_sample():
+    def script(rank):
+        model = rank.wrap(make_model())
+        for x, y in rank.loader():
+            rank.backward(F.cross_entropy(model(torch.cat([x, -x])), y.repeat(2)))
+        return torch.cat([param.grad.flatten() for param in model.parameters()])
+
+    assert_same(with_hpcps(script, loss="mean", capacity={"prior": [3, 1]}), with_torch(script)[0])
+
+
+def test_two_backward_passes_through_one_graph():
+    def script(rank):
+        model = rank.wrap(make_model())
+        for x, y in rank.loader():
+            with model.no_sync():
+                out = model(x)
+                rank.backward(F.cross_entropy(out, y), retain_graph=True)
+                rank.backward(out.square().mean())
+            rank.backward(model(x).mean())
+        return torch.cat([param.grad.flatten() for param in model.parameters()])
+
+    assert_same(with_hpcps(script), with_torch(script)[0])
+
+
+@pytest.mark.parametrize("targets", [torch.arange, lambda n: torch.arange(n).roll(4), lambda n: torch.zeros(n).long()])
+def test_in_batch_negatives_stay_even(targets):
+    script = train(lambda out, y, *_: F.cross_entropy(out @ out.T, targets(len(y))))
     run = with_hpcps(script)
     torch.testing.assert_close(run.results[0], with_torch(script)[0], atol=1e-10, rtol=0)
     assert not run.is_uneven and "in-batch negatives" in run.warnings
@@ -250,3 +284,15 @@ def test_a_loss_that_the_model_returns_among_other_outputs():
     run = with_hpcps(script)
     assert_same(run, with_torch(script)[0])
     assert not run.warnings
+
+
+def test_a_checkpointed_loss_is_not_computed_once_more():
+    calls = []
+
+    def loss_of(out, y):
+        calls.append(len(y))
+        return F.cross_entropy(out, y)
+
+    run = with_hpcps(train(lambda out, y, *_: checkpoint(loss_of, out, y, use_reentrant=False)))
+    assert len(calls) == 2 * sum(len(rank.sizes) for rank in run.ranks)
+    assert "cannot tell how the loss" in run.warnings
