@@ -1,4 +1,4 @@
-"""Builds the `Steps` of a job and registers its features: embedding tables and checkpoints.
+"""Builds the `Steps` of a job and registers its features: embedding tables, checkpoints and SyncBatchNorm.
 
 This is the only module of the dense step that imports a feature.
 """
@@ -21,6 +21,7 @@ from hpcps.torch.hooks import StepHooks
 from hpcps.torch.precision import choose_precision
 from hpcps.torch.sharding import Sharding
 from hpcps.torch.steps import Steps
+from hpcps.torch.sync_batch_norm import SyncBatchNorms
 from hpcps.torch.trained_model import TrainedModel, describe_model
 from hpcps.torch.update_site import UpdateSite
 from hpcps.worker.job import Job
@@ -34,7 +35,7 @@ def add_model(
     optimizer: torch.optim.Optimizer,
     *,
     sharded: bool,
-    sums_loss: bool,
+    loss: str,
     sharding: Sharding | None,
 ) -> TrainedModel:
     """Add a model to a job, and rebuild the `Steps` for all its models. Collective over all ranks.
@@ -47,15 +48,16 @@ def add_model(
         PlanMismatchError: another worker built another model or optimizer.
     """
     adopt_weights(module, optimizer)
-    model = describe_model(job.loop.client, module, optimizer, sharded=sharded, sums_loss=sums_loss, sharding=sharding)
+    model = describe_model(job.loop.client, module, optimizer, sharded=sharded, loss=loss, sharding=sharding)
     previous = job.loop.stepper
     if not isinstance(previous, Steps):
-        _build_steps(job, (model,))
+        _attach(job, _build_steps(job, (model,)))
         return model
     for each in previous.models if job.is_first and previous.site.on_servers else ():
         each.load_state(previous.state_dict(each)["state"], exact=True)  # the new plan resets the servers
     steps = _build_steps(job, (*previous.models, model))
     previous.close()
+    _attach(job, steps)
     steps.site.note_state()
     return model
 
@@ -109,6 +111,19 @@ def _build_steps(job: Job, models: Sequence[TrainedModel]) -> Steps:
     steps.find_parameters()
     job.loop.stepper, job.checkpoints.state = steps, state
     return steps
+
+
+def _attach(job: Job, steps: Steps) -> None:
+    """Attach to the script's losses and layers, once earlier `Steps` have released them."""
+    if job.num_workers == 1:
+        return
+    if all(model.loss == "auto" for model in steps.models):
+        steps.gradients.losses.start()
+    modules = torch.nn.ModuleList([model.module for model in steps.models]).modules()
+    if layers := [module for module in modules if isinstance(module, torch.nn.SyncBatchNorm)]:
+        norms = SyncBatchNorms(layers, job.loop, steps.gradients)
+        steps.hooks.append(norms)
+        steps.gradients.hooks.append(norms)
 
 
 def _check_compatible(models: Sequence[TrainedModel]) -> None:

@@ -22,13 +22,14 @@ from hpcps.errors import DataError
 from hpcps.torch.autograd import add_weighted_, at_end_of_backward, uncompiled
 from hpcps.torch.hooks import GradientHooks
 from hpcps.torch.inflight_gradient import InflightGradient
+from hpcps.torch.loss_weights import LossWeights
 from hpcps.torch.precision import Precision
 from hpcps.torch.reducer import Reducer
 from hpcps.torch.sharded_gradient import ShardedGradient
 from hpcps.torch.sparse_gradients import SparseGradients
 from hpcps.worker.buckets import Readiness
 from hpcps.worker.context import WorkerContext
-from hpcps.worker.step_state import LocalBatch, Phase, StepState
+from hpcps.worker.step_state import Phase, StepState
 
 __all__ = ["GroupGradients", "Trainer"]
 
@@ -59,6 +60,7 @@ class GroupGradients:
 
     Attributes:
         state: of the step. Other objects read it, and report the script's settings and optimizer steps to it.
+        losses: finds the weight of each backward pass.
         hooks: of the features that hold further gradients.
         present: per parameter, whether any member had a gradient in the last reduction.
         waited_s: how long this worker waited for that reduction.
@@ -76,6 +78,7 @@ class GroupGradients:
     ) -> None:
         self.reducer = reducer
         self.state = StepState(worker.rank, sums_loss=sums_loss)
+        self.losses = LossWeights(worker, self.state, lambda: self.reducer)
         self.hooks: list[GradientHooks] = []
         self.sparse = SparseGradients(worker.client)
         self.present: Sequence[bool] = ()
@@ -124,6 +127,7 @@ class GroupGradients:
     def detach(self) -> None:
         """Remove all hooks from the parameters, so that another optimizer can train them."""
         self.reducer.close()
+        self.losses.close()
         for hook in (*self._handles, *self._frozen_handles.values()):
             hook.remove()
         for param in self.reducer.params:
@@ -217,7 +221,7 @@ class GroupGradients:
             self.start_step()
         if not self.state.is_reduced:
             self._trainer.find_parameters()
-            self.state.join_without_gradient(self._batch().group_samples)
+            self.state.join_without_gradient(self.losses.local_batch().group_samples)
             self._reduce()
 
     # --- backward --------------------------------------------------------------------------------------
@@ -247,24 +251,16 @@ class GroupGradients:
             if scale := self.state.gradient.scale:
                 add(scale / (self._precision.scale if self._by_job else 1.0))
 
+    def backward_factors(self) -> tuple[float, float]:
+        """Return the factor for the gradients of the running backward pass, and the job's loss scale in it."""
+        return self.losses.scale, self._precision.scale if self._by_job else 1.0
+
     def _hook_new(self) -> None:
         first, params = len(self._handles), self.reducer.params
         self.state.add_parameters(len(params) - first)
         for index, param in enumerate(params[first:], first):
             hook = partial(self._on_gradient, index)
             self._handles.append(param.register_post_accumulate_grad_hook(hook))  # type: ignore[no-untyped-call]
-
-    def _batch(self) -> LocalBatch:
-        batch, num_members = self._worker.batch, len(self._worker.client.group.workers)
-        if batch.assignment is None:
-            return LocalBatch(samples=1.0, group_samples=float(num_members), num_members=num_members)
-        return LocalBatch(
-            samples=float(batch.assignment.count),
-            group_samples=float(batch.assignment.group_count),
-            share_frac=batch.assignment.batch_frac,
-            batch_id=batch.global_id,
-            num_members=num_members,
-        )
 
     def _begin(self) -> None:
         """Prepare for the first gradient of a batch: free the buffers and fix its weight."""
@@ -277,7 +273,7 @@ class GroupGradients:
                 " its gradient was reduced; continue with the next batch"
             )
         self._trainer.find_parameters()
-        state, batch, params = self.state, self._batch(), self.reducer.params
+        state, batch, params = self.state, self.losses.local_batch(), self.reducer.params
         # The script has either cleared the last gradient, or left it in p.grad to add to.
         kept = {index for index, exposed in self._exposed.tensors.items() if params[index].grad is exposed}
         was_applied = state.phase is Phase.APPLIED
@@ -292,7 +288,7 @@ class GroupGradients:
             self._add_to_reduced(bool(kept))
         self._exposed.kept, self._exposed.closed = kept, kept if closes else set()
         self._syncs = state.syncs
-        state.begin_gradient(batch, is_scaled=self._by_job and self._precision.scales, is_discarded=is_discarded)
+        self.losses.begin_gradient(is_scaled=self._by_job and self._precision.scales, is_discarded=is_discarded)
 
     def _add_to_reduced(self, is_kept: bool) -> None:
         """Begin a gradient after a reduced one that no step has applied."""
@@ -384,6 +380,8 @@ class GroupGradients:
         """All-reduce the gradients and the summary over the group."""
         began_s, metrics, client, reducer = time.monotonic(), self._worker.metrics, self._worker.client, self.reducer
         members, state = client.group.workers, self.state
+        for hook in self.hooks:
+            hook.before_reduce()
         self._complete()
         self._readiness.end_backward()
         batch_id = self._worker.batch.global_id
@@ -391,8 +389,8 @@ class GroupGradients:
         reducer.prepare(self._readiness.arrivals)
         if len(members) > 1 or not state.gradient.is_plain or self._sharded:
             self._start(reducer.buckets.count)
-        own = self._trainer.begin_reduce()
-        row, num_shared = [*own, self.sparse.has_any, *reducer.facts()], reducer.num_shared
+        own, losses = self._trainer.begin_reduce(), self.losses.facts()
+        row, num_shared = [*own, self.sparse.has_any, *losses, *reducer.facts()], reducer.num_shared
         sparse_column, member = len(own), members.index(client.rank)
         summary = state.summary(row, batch_id=batch_id, member=member, num_members=len(members), num_shared=num_shared)
         handles = [client.allreduce(summary)]
@@ -402,6 +400,7 @@ class GroupGradients:
         lag_s = metrics.sync_device() if was_sent else 0.0
         self.waited_s = max(0.0, time.monotonic() - began_s - lag_s)  # the device's lag is compute time
         summed = state.on_summary(summary, num_members=len(members), num_shared=num_shared)
+        self.losses.on_summary(summed.rows[:, sparse_column + 1 :][:, : len(losses)])
         reducer.note_present(state.gradient.present)
         self.present = reducer.finish(summed, computed=state.gradient.computed)
         reducer.decisions.begin(num_computing=sum(summed.computed), computes=state.gradient.computed)

@@ -40,6 +40,9 @@ class GradientHooks:
     def discard(self) -> None:
         """Give this worker's gradient weight 0, because a scaled loss overflowed."""
 
+    def before_reduce(self) -> None:
+        """Run before the first collective that follows a backward pass."""
+
     def start_reduce(self) -> Sequence[RequestHandle]:
         """Start the feature's communication within the group; the reduction waits for the returned handles."""
         return ()
@@ -61,6 +64,9 @@ class StepHooks:
 
     def before_fetch(self) -> None:
         """Run before the loader reads a training batch."""
+
+    def skip_batch(self) -> None:
+        """Run when the script has left a training batch without a gradient."""
 
     def prefetch(self, keys: Mapping[Any, torch.Tensor]) -> None:
         """Receive what the loader's ``rows`` function returned for the next batch."""

@@ -47,7 +47,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
             third of the traffic. Reading ``p.grad`` then raises, but this optimizer's clipping and a ``GradScaler``
             work.
         loss: ``"mean"`` if the loss is a mean over the local samples. ``"sum"`` if it is a sum, possibly divided by a
-            constant; the step's gradient is then a sum too.
+            constant; the step's gradient is then a sum too. ``"auto"`` defers to the setting ``loss``. By default the
+            autograd graph then decides: it shows class weights, ignored targets and ``reduction="sum"``, and a loss
+            that it does not explain is weighted as a mean, with one warning.
         sharding: pins parameters to servers. It gets a parameter's name, element count and updates per step, and
             returns a server index, or None to let hpcps place and migrate it. It must be the same on every worker. A
             single-process job does not call it.
@@ -74,7 +76,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         *,
         max_grad_norm: float | None = None,
         gradients: Literal["replicated", "sharded", "whole", "owned"] = "whole",
-        loss: Literal["mean", "sum"] = "mean",
+        loss: Literal["auto", "mean", "sum"] = "auto",
         sharding: Sharding | None = None,
     ) -> None:
         if job.loop.stepper is not None and job.loop.stepper.num_gradients:
@@ -86,13 +88,14 @@ class DistributedOptimizer(torch.optim.Optimizer):
             raise ConfigError(f"cannot clip to max_grad_norm {max_grad_norm}; need a number above 0 or None")
         if gradients not in ("replicated", "sharded", "whole", "owned"):
             raise ConfigError(f"cannot use gradients={gradients!r}; need 'replicated' or 'sharded'")
-        if loss not in ("mean", "sum"):
-            raise ConfigError(f"cannot use loss={loss!r}; need 'mean' or 'sum'")
+        if loss not in ("auto", "mean", "sum"):
+            raise ConfigError(f"cannot use loss={loss!r}; need 'mean' or 'sum', or 'auto'")
         self._wrapped = optimizer
         self._loop = job.loop
         self._max_grad_norm = max_grad_norm
         sharded = gradients in ("sharded", "owned")
-        self._model = add_model(job, model, optimizer, sharded=sharded, sums_loss=loss == "sum", sharding=sharding)
+        reduction = job.loop.config.loss if loss == "auto" else loss
+        self._model = add_model(job, model, optimizer, sharded=sharded, loss=reduction, sharding=sharding)
 
     def __getattr__(self, name: str) -> Any:
         """Forward all other attributes to the wrapped optimizer: state, groups, hooks, and its own methods."""

@@ -7,6 +7,7 @@ training loop calls this module, never the reverse. Features take part through `
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
@@ -24,7 +25,7 @@ from hpcps.torch.precision import Precision
 from hpcps.torch.trained_model import TrainedModel
 from hpcps.torch.update_site import UpdateSite
 from hpcps.worker.context import WorkerContext
-from hpcps.worker.step_state import Phase
+from hpcps.worker.step_state import EMPTY_DENSITY, Phase
 
 __all__ = ["Steps"]
 
@@ -54,7 +55,7 @@ class Steps:
         *,
         site: UpdateSite,
         precision: Precision,
-        hooks: Sequence[StepHooks],
+        hooks: list[StepHooks],
     ) -> None:
         self.worker = worker
         self.models = tuple(models)
@@ -136,8 +137,9 @@ class Steps:
         if loss is None or self.worker.num_workers == 1:
             return loss
         weight, local = gradients.state.gradient.weight, float(loss.detach() if torch.is_tensor(loss) else loss)
-        factor = 1.0 if model.sums_loss else weight / (gradients.state.last.total_weight or 1.0)
-        total = float(self._client.gather([local * factor if weight else 0.0], "the other workers' losses").sum())
+        factor = 1.0 if gradients.state.last.is_sum else weight / (gradients.state.last.total_weight or 1.0)
+        counts = weight > 0 and factor > math.sqrt(EMPTY_DENSITY)  # a mean over no targets is NaN
+        total = float(self._client.gather([local * factor if counts else 0.0], "the other workers' losses").sum())
         return torch.full_like(loss.detach(), total) if torch.is_tensor(loss) else total
 
     def state_dict(self, model: TrainedModel) -> dict[str, Any]:
@@ -199,7 +201,7 @@ class Steps:
 
     def backward(self, loss: torch.Tensor, **options: Any) -> None:
         """Run the backward pass with this worker's loss scale."""
-        with self.gradients.scaled():
+        with self.gradients.scaled(), self.gradients.losses.unscaled(loss):
             (loss * self.precision.scale).backward(**options)  # type: ignore[no-untyped-call]
 
     @property
@@ -211,6 +213,8 @@ class Steps:
         """End a batch. If `num_gradients` has not grown since it began, join the group's step with weight 0."""
         self.gradients.abort_failed_backward()
         if self.num_gradients <= gradients_before:
+            for hook in self.hooks:
+                hook.skip_batch()
             self._miss_batch()
             self._idle_step()
 

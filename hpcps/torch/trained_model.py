@@ -37,7 +37,7 @@ class TrainedModel:
         refusal: why servers cannot run it; None if they can.
         num_moments: elements of optimizer state per parameter element.
         sharded: each worker keeps only the part of the gradient that it pushes.
-        sums_loss: the loss is a sum over samples, not a mean.
+        loss: "mean" or "sum" over the samples, or "auto" if the graph of the loss decides.
     """
 
     module: torch.nn.Module
@@ -48,7 +48,12 @@ class TrainedModel:
     refusal: ConfigError | None
     num_moments: int
     sharded: bool
-    sums_loss: bool
+    loss: str
+
+    @property
+    def sums_loss(self) -> bool:
+        """True if the loss is declared to be a sum over samples, not a mean."""
+        return self.loss == "sum"
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
@@ -116,7 +121,7 @@ def describe_model(
     optimizer: torch.optim.Optimizer,
     *,
     sharded: bool,
-    sums_loss: bool,
+    loss: str,
     sharding: Sharding | None,
 ) -> TrainedModel:
     """Describe a model and its optimizer, and choose each parameter's codec and, if pinned, its server."""
@@ -143,5 +148,5 @@ def describe_model(
         refusal=refusal,
         num_moments=num_moments(optimizer),
         sharded=sharded,
-        sums_loss=sums_loss,
+        loss=loss,
     )

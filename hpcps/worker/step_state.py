@@ -21,9 +21,12 @@ import numpy.typing as npt
 
 from hpcps.errors import DataError
 
-__all__ = ["LocalBatch", "GroupSum", "Phase", "StepState"]
+__all__ = ["EMPTY_DENSITY", "Floats", "LocalBatch", "GroupSum", "Phase", "StepState"]
 
 Floats = npt.NDArray[np.float64]
+
+EMPTY_DENSITY = 2.0**-60
+"""The density of a batch whose targets are all ignored. It is negligible, but a step of such batches is still made."""
 
 
 class Phase(enum.Enum):
@@ -50,6 +53,10 @@ class LocalBatch:
         share_frac: the group's fraction of a full global batch.
         batch_id: identifies the global batch; 0 outside a loader.
         num_members: workers of the group.
+        density: what the loss is a mean over, such as valid tokens, per sample.
+        is_counted: the density may differ in the next batch.
+        is_sum: the loss of this batch is a sum.
+        is_rescaled: the gradient of that sum has been scaled to that of a mean.
     """
 
     samples: float
@@ -57,6 +64,15 @@ class LocalBatch:
     share_frac: float = 1.0
     batch_id: float = 0.0
     num_members: int = 1
+    density: float = 1.0
+    is_counted: bool = False
+    is_sum: bool = False
+    is_rescaled: bool = False
+
+    @property
+    def sum_scale(self) -> float:
+        """The factor for a sum. Servers weight a push by the group's fraction of the batch, which it undoes."""
+        return 1.0 / self.share_frac if self.share_frac > 0 else 1.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,6 +88,7 @@ class GroupSum:
         bucket_divisors: (first bucket, divisor) pairs from bucket 0 on; a failed backward pass changes the divisor of
             the buckets that it did not send.
         accumulates: some member accumulated several batches.
+        is_sum: the gradient is a sum over the members, not a mean.
     """
 
     total_weight: float = 0.0
@@ -81,6 +98,7 @@ class GroupSum:
     divisor: float = 1.0
     bucket_divisors: Sequence[tuple[int, float]] = ((0, 1.0),)
     accumulates: bool = False
+    is_sum: bool = False
 
     @property
     def is_partial(self) -> bool:
@@ -104,6 +122,7 @@ class _Gradient:
         first_batch_id: of the first of those batches.
         scale: the factor for the gradients of the last backward pass.
         is_plain: all factors were 1, and the group has one member.
+        is_sum: the loss of one of its batches was found to be a sum.
         is_scaled: the loss was scaled, so gradients may overflow where unscaled ones would not.
         is_discarded: they did, so the contribution has weight 0.
         lost_from: the first bucket that a failed backward pass did not send; -1 for none.
@@ -117,6 +136,7 @@ class _Gradient:
     first_batch_id: float = 0.0
     scale: float = 1.0
     is_plain: bool = True
+    is_sum: bool = False
     is_scaled: bool = False
     is_discarded: bool = False
     lost_from: int = -1
@@ -185,6 +205,14 @@ class StepState:
             self.phase is Phase.APPLIED and bool(self.gradient.applied) and optimizer_index not in self.gradient.applied
         )
 
+    def scale_of(self, batch: LocalBatch) -> float:
+        """Return the factor for the gradients of the next backward pass."""
+        if not batch.samples:
+            return 0.0
+        if self.sums_loss or (batch.is_sum and not batch.is_rescaled):
+            return batch.sum_scale
+        return batch.samples * batch.density / batch.group_samples if self.custom_weight is None else self.custom_weight
+
     # --- events ----------------------------------------------------------------------------------------
 
     def add_parameters(self, count: int) -> None:
@@ -224,18 +252,13 @@ class StepState:
         gradient.computed = True
         gradient.first_batch_id = gradient.first_batch_id or batch.batch_id
         gradient.group_weight += batch.group_samples
-        gradient.weight += batch.samples if custom is None else custom
-        if not batch.samples:
-            gradient.scale = 0.0
-        elif (
-            self.sums_loss
-        ):  # servers weight a push by the group's fraction of the batch; undo that to get the full sum
-            gradient.scale = 1.0 / batch.share_frac if batch.share_frac > 0 else 1.0
-        else:
-            gradient.scale = custom if custom is not None else batch.samples / batch.group_samples
+        gradient.weight += batch.samples * batch.density if custom is None else custom
+        gradient.scale = self.scale_of(batch)
+        gradient.is_sum |= batch.is_sum
         gradient.is_scaled |= is_scaled
         gradient.is_discarded = is_discarded
         gradient.is_plain &= batch.num_members == 1 and custom is None and gradient.scale == 1.0
+        gradient.is_plain &= self.syncs or not batch.is_counted  # the next batch may need a factor of its own
 
     def enter_backward(self) -> None:
         """Record that the gradient comes from a backward pass."""
@@ -287,10 +310,10 @@ class StepState:
         self.num_reduced += 1
         own = [gradient.computed, gradient.group_weight, batch_id, gradient.lost_from, gradient.weight, *row]
         head = [gradient.weight, has_weight, has_weight and self.custom_weight is not None]
-        head.append(gradient.first_batch_id not in (0, batch_id))
-        summary = np.zeros(4 + num_shared + num_members * len(own))
-        summary[: 4 + num_shared] = [*head, *gradient.present[:num_shared]]
-        summary[4 + num_shared + member * len(own) :][: len(own)] = own
+        head += [gradient.first_batch_id not in (0, batch_id), gradient.is_sum]
+        summary = np.zeros(5 + num_shared + num_members * len(own))
+        summary[: 5 + num_shared] = [*head, *gradient.present[:num_shared]]
+        summary[5 + num_shared + member * len(own) :][: len(own)] = own
         return summary
 
     def on_summary(self, summary: Floats, *, num_members: int, num_shared: int) -> GroupSum:
@@ -299,26 +322,28 @@ class StepState:
         Raises:
             DataError: the members are at different batches, or only some of them set a batch weight.
         """
-        weight, num_weights, num_custom, num_accumulating = summary[:4].tolist()
-        rows = summary[4 + num_shared :].reshape(num_members, -1)
+        weight, num_weights, num_custom, num_accumulating, num_sums = summary[:5].tolist()
+        is_sum = self.sums_loss or num_sums > 0
+        rows = summary[5 + num_shared :].reshape(num_members, -1)
         computed, group_weights, batch_ids, lost_from, weights = rows[:, :5].T.tolist()
         self._check(batch_ids, num_custom=num_custom, num_weights=num_weights)
         # A member may have skipped batches; the mean is over the contributions.
         full_weight = 1.0 if num_custom else max(group_weights)
 
         def divisor(lost: float) -> float:
-            return (weight - lost) / full_weight if weight > lost and (num_custom or not self.sums_loss) else 1.0
+            return (weight - lost) / full_weight if weight > lost and (num_custom or not is_sum) else 1.0
 
         failures = [(int(first), lost) for first, lost in zip(lost_from, weights, strict=True) if first >= 0]
         firsts = sorted({0, *(first for first, _ in failures)})
         self.last = GroupSum(
             total_weight=weight,
-            present=(summary[4 : 4 + num_shared] > 0).tolist(),
+            present=(summary[5 : 5 + num_shared] > 0).tolist(),
             computed=[each > 0 for each in computed],
             rows=rows[:, 5:],
             divisor=divisor(0.0),
             bucket_divisors=[(at, divisor(sum(lost for first, lost in failures if first <= at))) for at in firsts],
             accumulates=num_accumulating > 0,
+            is_sum=is_sum,
         )
         self.phase, self.custom_weight = Phase.REDUCED, None
         return self.last

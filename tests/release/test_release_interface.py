@@ -14,6 +14,8 @@ import hpcps.torch as ht
 from hpcps.core.settings import Layer, resolve
 
 PINNED = json.loads((Path(__file__).resolve().parent / "8d0fb8c.json").read_text())
+CHANGED_DEFAULTS = {"hpcps.torch.DistributedOptimizer": {"loss='mean'": "loss='auto'"}}
+"""Deliberate changes. "auto" differs from "mean" only for losses that the release weighted wrongly."""
 
 
 def broken_calls(old: list[str], new: list[str]) -> list[str]:
@@ -46,7 +48,11 @@ def test_which_changes_of_a_signature_break_a_call(new: str, broken: str) -> Non
 def test_names_take_the_same_calls() -> None:
     names = now.public_names()
     assert PINNED["names"].keys() - names.keys() == set()
-    broken = {name: broken_calls(old or [], names[name] or []) for name, old in PINNED["names"].items()}
+    pinned = {
+        name: [CHANGED_DEFAULTS.get(name, {}).get(each, each) for each in old or []]
+        for name, old in PINNED["names"].items()
+    }
+    broken = {name: broken_calls(old, names[name] or []) for name, old in pinned.items()}
     assert {name: each for name, each in broken.items() if each} == {}
     assert [name for name, old in PINNED["names"].items() if (old is None) != (names[name] is None)] == []
 

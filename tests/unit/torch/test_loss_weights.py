@@ -1,0 +1,361 @@
+"""With ``loss="auto"``, uneven batches give the gradient of one process on the pooled batch, or one warning."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import itertools
+import logging
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import torch
+from ranks import run_ranks
+from scripted_groups import cycle, follow
+from torch import nn
+from torch.nn.functional import cross_entropy, kl_div, mse_loss
+
+import hpcps.torch as ht
+from hpcps.core.config import RunConfig
+from hpcps.policy.config import CapacityConfig, StalenessConfig, WindowConfig
+from hpcps.torch.chunk_reducer import ChunkReducer
+from hpcps.worker.job import Job
+from hpcps.worker.loss_checks import WARNINGS, Finding
+
+BATCH, LENGTH, CLASSES = 12, 10, 3
+UNEVEN = RunConfig(heterogeneous=True, capacity=CapacityConfig(prior=(3.0, 2.0, 1.0), warmup_steps=1000))
+"""Local batches of 6, 4 and 2 samples. The last batch has 2 samples, so a worker gets fillers."""
+_DRAW = torch.Generator().manual_seed(1)
+X = torch.randn(4 * BATCH + 2, LENGTH, 4, generator=_DRAW, dtype=torch.float64)
+Y = torch.randint(CLASSES, X.shape[:2], generator=_DRAW)
+Y[torch.arange(LENGTH) >= torch.randint(1, LENGTH + 1, (len(X), 1), generator=_DRAW)] = -100
+WEIGHTS = torch.tensor([1.0, 10.0, 0.5], dtype=torch.float64)
+
+Loss = Callable[[nn.Module, torch.Tensor, torch.Tensor], torch.Tensor]
+
+
+def tokens(model: nn.Module, x: torch.Tensor, y: torch.Tensor, **options: Any) -> torch.Tensor:
+    return cross_entropy(model(x).flatten(0, 1), y.flatten(), **options)
+
+
+def labels(model: nn.Module, x: torch.Tensor, y: torch.Tensor, **options: Any) -> torch.Tensor:
+    return cross_entropy(model(x[:, 0]), y[:, 0], **options)
+
+
+def summed(model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+    return tokens(model, x, y, reduction="sum")
+
+
+def padded(model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+    length = int((y >= 0).sum(1).max())
+    return tokens(model, x[:, :length], y[:, :length])
+
+
+def masked(model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+    return (model(x).square().sum(2) * (y >= 0)).sum() / (y >= 0).sum()
+
+
+def penalty(model: nn.Module) -> torch.Tensor:
+    return 0.1 * sum(param.square().sum() for param in model.parameters())
+
+
+def train(
+    job: Job | None,
+    loss: Loss,
+    *,
+    y: torch.Tensor = Y,
+    num_samples: int = len(X),
+    every: int = 1,
+    no_sync: bool = False,
+    batch: int = BATCH,
+    skips: Callable[[torch.Tensor], bool] = lambda ids: False,
+    rate: float = 0.05,
+    backward: Callable[[Job, torch.Tensor], None] = lambda job, value: value.backward(),
+    options: dict[str, Any] | None = None,
+) -> torch.Tensor:
+    """Train as a worker, or without a job as one process, which leaves out the samples that ``skips`` selects."""
+    model = nn.Linear(4, CLASSES).double()
+    model.weight.data, model.bias.data = X[0, :CLASSES].clone(), X[1, 0, :CLASSES].clone()
+    optimizer: Any = torch.optim.SGD(model.parameters(), lr=rate, momentum=0.5)
+    batches: Any = [(ids,) for ids in torch.arange(num_samples).split(batch)]
+    if job is None:
+        batches = [(torch.tensor([at for at in ids if not skips(at[None])]),) for (ids,) in batches]
+    else:
+        optimizer = ht.DistributedOptimizer(optimizer, model, job, **options or {})
+        batches = ht.DistributedLoader(
+            torch.utils.data.TensorDataset(torch.arange(num_samples)), batch, job, shuffle=False
+        )
+    for index, (ids,) in enumerate(batches):
+        if skips(ids):
+            continue
+        is_last = (index + 1) % every == 0
+        with optimizer.no_sync() if job and no_sync and not is_last else contextlib.nullcontext():
+            value = loss(model, X[ids], y[ids])
+            backward(job, value) if job else value.backward()
+        if is_last:
+            optimizer.step()
+            optimizer.zero_grad()
+    if job is not None:
+        job.finish()
+    return torch.cat([param.detach().flatten() for param in model.parameters()])
+
+
+def distributed(loss: Loss, config: RunConfig = UNEVEN, **options: Any) -> torch.Tensor:
+    return run_ranks(lambda job: train(job, loss, **options), num_workers=3, config=config).results[0]
+
+
+def assert_exact(loss: Loss, config: RunConfig = UNEVEN, **options: Any) -> None:
+    torch.testing.assert_close(distributed(loss, config, **options), train(None, loss, **options), rtol=0, atol=1e-10)
+
+
+def findings(caplog: pytest.LogCaptureFixture) -> list[Finding]:
+    by_text = {text: finding for finding, text in WARNINGS.items()}
+    return [by_text[each.getMessage()] for each in caplog.records if each.getMessage() in by_text]
+
+
+EXACT: dict[str, Loss] = {
+    "class weights": lambda m, x, y: labels(m, x, y, weight=WEIGHTS),
+    "ignore_index": tokens,
+    "label smoothing": lambda m, x, y: tokens(m, x, y, weight=WEIGHTS, label_smoothing=0.1),
+    "dynamic padding": padded,
+    "classes in dim 1": lambda m, x, y: cross_entropy(m(x).transpose(1, 2), y),
+    "selected rows": lambda m, x, y: cross_entropy(m(x)[y >= 0], y[y >= 0]),
+    "masked mean": masked,
+    "divided by a constant": lambda m, x, y: tokens(m, x, y) / 4,
+    "loss scale": lambda m, x, y: tokens(m, x, y) * torch.tensor(2.0),
+    "penalty": lambda m, x, y: tokens(m, x, y) + penalty(m),
+    "two heads": lambda m, x, y: tokens(m, x, y) + 0.4 * tokens(m, -x, y),
+    "sum": summed,
+    "sum with a loss scale": lambda m, x, y: summed(m, x, y) * torch.tensor(2.0),
+    "sum with smoothing": lambda m, x, y: tokens(m, x, y, reduction="sum", label_smoothing=0.1),
+    "sum with a penalty": lambda m, x, y: summed(m, x, y) + penalty(m),
+    "sum over samples": lambda m, x, y: summed(m, x, y) / len(x),
+    "sum times 1/samples": lambda m, x, y: summed(m, x, y) * (1 / len(x)),
+    "sum over elements": lambda m, x, y: mse_loss(m(x), x[..., :3], reduction="sum") / x[..., :3].numel(),
+    "batchmean": lambda m, x, y: kl_div(m(x).log_softmax(2), x[..., :3].softmax(2), reduction="batchmean"),
+    "soft labels": lambda m, x, y: cross_entropy(m(x[:, 0]), x[:, 0, :3].softmax(1)),
+    "factor that equals one batch size": lambda m, x, y: 6 * labels(m, x, y),
+    "two means": lambda m, x, y: labels(m, x, y) + 6 * m(x).square().mean(),
+}
+
+
+@pytest.mark.parametrize("name", EXACT)
+@pytest.mark.usefixtures("both_places")
+def test_a_known_loss_is_exact_and_silent(name: str, caplog: pytest.LogCaptureFixture) -> None:
+    assert_exact(EXACT[name])
+    assert findings(caplog) == []
+
+
+WARNED: dict[str, tuple[Loss, Finding]] = {
+    "generic sum": (lambda m, x, y: m(x).square().sum() / 1000, Finding.UNKNOWN),
+    "sum over the global batch": (lambda m, x, y: summed(m, x, y) / BATCH, Finding.UNKNOWN),
+    "sum times a small tensor": (lambda m, x, y: summed(m, x, y) * (1 / (y >= 0).sum()), Finding.UNKNOWN),
+    "sum and mean": (lambda m, x, y: summed(m, x, y) + labels(m, x, y), Finding.UNKNOWN),
+    "root": (lambda m, x, y: mse_loss(m(x), x[..., :3]).sqrt(), Finding.UNKNOWN),
+    "mean times samples": (lambda m, x, y: labels(m, x, y) * len(x), Finding.TIMES_SAMPLES),
+    "mean times its fraction": (lambda m, x, y: labels(m, x, y) * (len(x) / BATCH), Finding.MISFIT),
+    "own factor": (lambda m, x, y: tokens(m, x, y) * 0.5, Finding.MISFIT),
+    "different weights": (lambda m, x, y: tokens(m, x, y) + m(x).square().mean(), Finding.MISFIT),
+    "selected values": (lambda m, x, y: m(x)[y >= 0].square().mean(), Finding.MISFIT),
+}
+
+
+@pytest.mark.parametrize("name", WARNED)
+def test_another_loss_is_weighted_as_a_mean_with_one_warning(name: str, caplog: pytest.LogCaptureFixture) -> None:
+    loss, finding = WARNED[name]
+    declared = distributed(loss, options={"loss": "mean"})
+    assert findings(caplog) == []
+    assert torch.equal(distributed(loss), declared)
+    assert findings(caplog) == [finding]
+
+
+@pytest.mark.parametrize(("loss", "declared"), [(labels, "mean"), (summed, "sum")])
+def test_auto_has_the_bits_of_the_right_declaration(loss: Loss, declared: str) -> None:
+    assert torch.equal(distributed(loss), distributed(loss, options={"loss": declared}))
+
+
+def test_the_setting_decides_unless_the_script_does(caplog: pytest.LogCaptureFixture) -> None:
+    config, loss = dataclasses.replace(UNEVEN, loss="sum"), WARNED["sum over the global batch"][0]
+    assert_exact(loss, config)
+    assert_exact(labels, config, options={"loss": "mean"})
+    declared = distributed(tokens, options={"loss": "mean"})
+    assert torch.equal(distributed(tokens, dataclasses.replace(UNEVEN, loss="mean")), declared)
+    assert findings(caplog) == []
+
+
+def test_a_single_worker_is_plain_pytorch(caplog: pytest.LogCaptureFixture) -> None:
+    for loss in (tokens, WARNED["root"][0]):
+        (found,) = run_ranks(lambda job, loss=loss: train(job, loss), num_workers=1).results
+        assert torch.equal(found, train(None, loss))
+    assert findings(caplog) == []
+
+
+def test_a_script_that_weights_its_loss_is_not_weighted_twice(caplog: pytest.LogCaptureFixture) -> None:
+    def worker(job: Job) -> torch.Tensor:
+        def loss(model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+            count = int((y >= 0).sum())
+            return tokens(model, x, y) * (count / job.sum(count) * BATCH / len(x))
+
+        return train(job, loss, num_samples=4 * BATCH)
+
+    found = run_ranks(worker, num_workers=3, config=UNEVEN).results[0]
+    torch.testing.assert_close(found, train(None, tokens, num_samples=4 * BATCH), rtol=0, atol=1e-10)
+    assert findings(caplog) == []
+
+
+def test_a_count_of_all_workers_is_noticed(caplog: pytest.LogCaptureFixture) -> None:
+    def worker(job: Job) -> torch.Tensor:
+        return train(job, lambda m, x, y: summed(m, x, y) / torch.tensor(job.sum(int((y >= 0).sum()))))
+
+    run_ranks(worker, num_workers=3, config=UNEVEN)
+    assert findings(caplog) == [Finding.GLOBAL_COUNT]
+
+
+@pytest.mark.parametrize("loss", [tokens, masked, EXACT["label smoothing"]])
+@pytest.mark.usefixtures("both_places")
+def test_a_worker_without_targets_does_not_count(loss: Loss, caplog: pytest.LogCaptureFixture) -> None:
+    y = Y.clone()
+    y[:6] = y[BATCH + 10 : 2 * BATCH] = -100
+    assert_exact(loss, y=y)
+    assert findings(caplog) == []
+
+
+@pytest.mark.usefixtures("both_places")
+def test_a_global_batch_without_targets_is_a_step_with_zero_gradient() -> None:
+    y = Y.clone()
+    y[BATCH : 2 * BATCH] = -100
+    assert_exact(tokens, y=y)
+
+
+@pytest.mark.parametrize("loss", [tokens, summed])
+@pytest.mark.parametrize("first", [0, BATCH])
+@pytest.mark.usefixtures("both_places")
+def test_a_worker_may_skip_a_batch(loss: Loss, first: int, caplog: pytest.LogCaptureFixture) -> None:
+    assert_exact(loss, skips=lambda ids: first <= ids[0] < first + 6)
+    assert findings(caplog) == []
+
+
+@pytest.mark.parametrize(
+    ("loss", "no_sync"), [(tokens, False), (summed, False), (summed, True), (EXACT["sum with a penalty"], False)]
+)
+@pytest.mark.usefixtures("both_places")
+def test_accumulation_is_exact(loss: Loss, no_sync: bool, caplog: pytest.LogCaptureFixture) -> None:
+    assert_exact(loss, every=2, no_sync=no_sync)
+    assert findings(caplog) == []
+
+
+def test_accumulation_in_no_sync_takes_the_mean_over_the_steps_targets(caplog: pytest.LogCaptureFixture) -> None:
+    found = distributed(lambda m, x, y: tokens(m, x, y) / 2, every=2, no_sync=True, num_samples=4 * BATCH)
+    torch.testing.assert_close(found, train(None, tokens, batch=2 * BATCH, num_samples=4 * BATCH), rtol=0, atol=1e-10)
+    assert findings(caplog) == [Finding.ACCUMULATED]
+
+
+@pytest.mark.parametrize("order", list(itertools.permutations([tokens, labels, summed], 2)))
+def test_two_backward_passes_of_a_step_keep_their_proportions(order: Any, caplog: pytest.LogCaptureFixture) -> None:
+    def gradient(job: Job | None) -> torch.Tensor:
+        model = nn.Linear(4, CLASSES, bias=False).double()
+        model.weight.data = X[0, :CLASSES].clone()
+        data = torch.utils.data.TensorDataset(X[:BATCH], Y[:BATCH].clamp(min=0))
+        optimizer = job and ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1), model, job)
+        for x, y in ht.DistributedLoader(data, BATCH, job) if job else [data.tensors]:
+            with optimizer.no_sync() if job else contextlib.nullcontext():
+                order[0](model, x, y).backward()
+            order[1](model, x, y).backward()
+            found = model.weight.grad.clone()
+            job and optimizer.step()
+        return found
+
+    torch.testing.assert_close(run_ranks(gradient, num_workers=3, config=UNEVEN).results[0], gradient(None))
+    assert findings(caplog) == []
+
+
+def test_workers_that_disagree_fall_back(caplog: pytest.LogCaptureFixture) -> None:
+    results = run_ranks(lambda job: train(job, summed if job.worker_index else labels), num_workers=3).results
+    assert findings(caplog) == [Finding.DISAGREEMENT]
+    assert torch.equal(results[0], results[2])
+
+
+@pytest.mark.parametrize("loss", [tokens, summed])
+def test_the_jobs_loss_scale_is_not_the_scripts_factor(loss: Loss, caplog: pytest.LogCaptureFixture) -> None:
+    config = dataclasses.replace(UNEVEN, precision=("fp16", "fp32", "bf16"))
+    assert_exact(loss, config, backward=lambda job, value: job.backward(value))
+    assert findings(caplog) == []
+
+
+@pytest.mark.parametrize("loss", [tokens, summed])
+def test_sharded_gradients(loss: Loss) -> None:
+    assert_exact(loss, options={"gradients": "sharded"})
+
+
+@pytest.mark.parametrize("loss", [tokens, summed])
+def test_servers_weight_async_workers_by_their_counts(loss: Loss, caplog: pytest.LogCaptureFixture) -> None:
+    """A single step, whose window waits for all groups, so that no gradient is stale."""
+    window = WindowConfig(quorum_frac=1.0, deadline="fixed", fixed_s=30.0)
+    config = dataclasses.replace(UNEVEN, sync_mode="async", window=window, staleness=StalenessConfig(decay="none"))
+    outcome = run_ranks(lambda job: train(job, loss, num_samples=BATCH), num_workers=3, config=config)
+    assert len(outcome.jobs[0].loop.client.grouping.groups) == 3
+    torch.testing.assert_close(outcome.results[0], train(None, loss, num_samples=BATCH), rtol=0, atol=1e-6)
+    assert findings(caplog) == []
+
+
+def test_changing_groups_push_the_counts_of_all_targets(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    follow(monkeypatch, cycle([[[1, 2], [3]], [[1], [2, 3]]]), every=1)
+    config = dataclasses.replace(UNEVEN, sync_mode="hybrid", staleness=StalenessConfig(decay="none"))
+    outcome = run_ranks(lambda job: train(job, tokens, batch=5), num_workers=3, config=config)
+    client = outcome.jobs[0].loop.client
+    assert len(client.grouping.groups) == 2
+    assert outcome.applied_weight == pytest.approx(len(client.route.shards) * int((Y >= 0).sum()))
+    assert findings(caplog) == []
+
+
+def test_a_group_of_one_notices_a_wrong_weight(caplog: pytest.LogCaptureFixture) -> None:
+    distributed(WARNED["own factor"][0], dataclasses.replace(UNEVEN, sync_mode="async"))
+    assert findings(caplog) == [Finding.MISFIT]
+
+
+def test_own_batches_are_weighted_by_their_valid_fraction(caplog: pytest.LogCaptureFixture) -> None:
+    def gradient(job: Job | None) -> torch.Tensor:
+        model = nn.Linear(4, CLASSES, bias=False).double()
+        model.weight.data = X[0, :CLASSES].clone()
+        own = slice(job.worker_index, None, 2) if job else slice(None)
+        job and ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1), model, job)
+        tokens(model, X[own], Y[own]).backward()
+        return model.weight.grad.clone()
+
+    torch.testing.assert_close(run_ranks(gradient, num_workers=2).results[0], gradient(None))
+    assert findings(caplog) == []
+
+
+@pytest.mark.parametrize(("loss", "is_scaled"), [(labels, False), (tokens, True)])
+def test_only_a_large_density_rules_out_fp16(loss: Loss, is_scaled: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls = []
+    monkeypatch.setattr(ChunkReducer, "note_scaled", lambda self: calls.append(self))
+    distributed(loss, y=Y.clamp(min=0))
+    assert bool(calls) == is_scaled
+
+
+@pytest.mark.parametrize("loss", [tokens, summed])
+def test_a_closure_returns_the_loss_of_the_pooled_batch(loss: Loss) -> None:
+    y = Y[:BATCH].clone()
+    y[10:] = -100
+
+    def first_loss(job: Job | None) -> torch.Tensor:
+        model = nn.Linear(4, CLASSES, bias=False).double()
+        model.weight.data = X[0, :CLASSES].clone()
+        optimizer: Any = torch.optim.LBFGS(model.parameters(), max_iter=1)
+        data = torch.utils.data.TensorDataset(X[:BATCH], y)
+        optimizer = ht.DistributedOptimizer(optimizer, model, job) if job else optimizer
+        for batch in ht.DistributedLoader(data, BATCH, job, shuffle=False) if job else [data.tensors]:
+            found = optimizer.step(lambda batch=batch: (value := loss(model, *batch), value.backward())[0])
+        return found.detach()
+
+    torch.testing.assert_close(run_ranks(first_loss, num_workers=3, config=UNEVEN).results[0], first_loss(None))
+
+
+def test_a_summed_loss_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level(logging.INFO, "hpcps.torch.loss_weights"):
+        distributed(summed)
+    assert caplog.text.count("the gradient is the sum over all workers") == 1
