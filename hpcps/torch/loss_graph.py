@@ -84,7 +84,7 @@ class LossTerm:
     @property
     def targets(self) -> torch.Tensor | None:
         """The class indices of a cross entropy over rows; otherwise None."""
-        return self.node._saved_target if self.name == "NllLoss" else None
+        return self.node._saved_target if self.name == "NllLoss" and self.kind is TermKind.LOSS else None
 
     def scale_gradient(self, factor: float) -> RemovableHandle:
         """Multiply the gradient of this term, but not its value. A factor of 0 also clears NaN and inf."""

@@ -52,13 +52,13 @@ def test_parameters_equal_those_of_torchrun(run_mpi, torchrun, name, way, speeds
     num_workers = speeds.count(":") + 1
     flags = [f"--worker-num={num_workers}", f"--emulate-speeds={speeds}", "--emulate-sample-s=0.01"]
     flags += [f"--capacity-prior={speeds}", f"--set=comm.reduce={'servers' if num_workers == 2 else 'auto'}"]
-    flags += ["--ddp"] if way == "unchanged" else []
+    flags += ["--set=capacity.rebalance=off", *(["--ddp"] if way == "unchanged" else [])]
     job = run(run_mpi, "hpcps", "launch", *flags, str(SCRIPTS / f"train_{name}.py"), way)
     assert "balancing the loader of" in job.output and "loss weights: NllLoss" in job.output
     assert "hpcps.ddp.notices" not in job.output, job.output
     found = results(run_mpi.folder, num_workers)
     sizes = [each.pop("sizes") for each in found]
-    assert sum(sizes[0]) > 1.5 * sum(sizes[-1])
+    assert tuple(4 * int(speed) for speed in speeds.split(":")) in zip(*sizes, strict=True)
     for ours, theirs in zip(found, torchrun(name, num_workers), strict=True):
         torch.testing.assert_close(ours, {key: theirs[key] for key in ours}, atol=1e-5, rtol=0)
 
