@@ -11,8 +11,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from hpcps.launch.environment import launcher_hint
-
 if TYPE_CHECKING:
     from hpcps.runtime.process import ProcessState
 
@@ -52,6 +50,8 @@ def warn_of_torchrun_script(program: Sequence[str]) -> None:
 @contextlib.contextmanager
 def explain_if_never_joined(process: ProcessState) -> Iterator[None]:
     """Point to ``--ddp`` if a script that runs on several ranks ends or fails without having joined a job."""
+    from hpcps.launch.environment import launcher_hint
+
     hint = launcher_hint(os.environ)
     is_reporter = hint is not None and hint.size != 1 and not hint.rank
     try:

@@ -239,7 +239,7 @@ class Session(LoopHooks):
     def _release_exchange(self) -> bool:
         """Free the exchange if the script has dropped the model that used it. Collective over the workers."""
         gc.collect()
-        is_alive = self._exchanged in self._models.values()
+        is_alive = any(state is self._exchanged for state in self._models.values())
         if self._worker.client.gather([is_alive], "the other workers' next model").any():
             return False
         if self._exchanged is not None and self._exchanged.reduction is not None:

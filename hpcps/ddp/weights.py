@@ -107,7 +107,7 @@ def has_in_batch_negatives(terms: Sequence[LossTerm]) -> bool:
         if term.targets is not None and len(term.shape) == 2 and _MIN_NEGATIVES <= term.shape[0] <= term.shape[1] + 1:
             rows, classes = term.shape
             shifts = (term.targets - torch.arange(rows, device=term.targets.device)) % rows
-            if classes % rows == 0 and len(shifts.unique()) == 1:  # the positives are on a diagonal
+            if classes % rows == 0 and (shifts == shifts[0]).all():  # the positives are on a diagonal
                 return True
             if classes <= rows + 1 and not term.targets.any():  # or in the first column
                 return True

@@ -69,7 +69,7 @@ def compare_gradients(baseline: Path, ours: Path, *, is_lossy: bool) -> str:
     )
 
 
-def _difference(first: np.ndarray, second: np.ndarray) -> float:  # type: ignore[type-arg]
+def _difference(first: np.ndarray, second: np.ndarray) -> float:
     return float(np.linalg.norm(first - second) / (np.linalg.norm(first) or 1.0))
 
 
@@ -83,7 +83,7 @@ def _measure(run: RunEvents) -> tuple[float, str]:
             " or raise --batches if it accumulates many"
         )
     late = [steps[-max(2, int(len(steps) * _MEASURED_FRAC)) :] for steps in by_rank.values()]
-    late = [steps[steps.num_samples > 0] if steps.num_samples.any() else steps for steps in late]
-    sizes = [float(np.median(steps.num_samples)) for steps in late]
-    rate = sum(float(np.median(steps.num_samples / steps.step_s)) for steps in late)
+    late = [steps[steps["num_samples"] > 0] if steps["num_samples"].any() else steps for steps in late]
+    sizes = [float(np.median(steps["num_samples"])) for steps in late]
+    rate = sum(float(np.median(steps["num_samples"] / steps["step_s"])) for steps in late)
     return rate, ":".join(f"{size:.0f}" for size in sizes)
