@@ -1,4 +1,4 @@
-"""The agreement of a DDP script's workers before each backward pass: loss weights, and the next plan.
+"""The agreement of a DDP script's workers at each backward pass: loss weights, and the next plan.
 
 Each worker contributes one row of numbers. Every decision follows from the rows alone, so all workers make it alike.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import enum
 import zlib
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 import numpy as np
 import torch
@@ -18,9 +19,10 @@ from hpcps.ddp.datasets import digest_dataset
 from hpcps.ddp.feed import Feed, Shape
 from hpcps.ddp.loaders import Loaders, Match, Pass, ScriptLoader, Status
 from hpcps.ddp.notices import Notices
+from hpcps.ddp.prediction import Prediction
 from hpcps.errors import DataError
 from hpcps.torch.loss_graph import LossTerm, TermKind, read_terms
-from hpcps.worker.client import Array
+from hpcps.worker.client import Array, RequestHandle
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["Balancer", "Veto"]
@@ -29,7 +31,7 @@ _NUM_INLINE = 4
 """Loss terms whose facts fit into the row; more need a second collective."""
 _MAX_SHARED = 3
 """Backward passes in a row before which several loaders were read. From then on they count as read together."""
-_STATE, _SYNCS, _SIZE, _IS_NEW, _PASS, _DRAWN, _ORDER, _PROPOSAL, _VETO, _SIGNATURE, _FACTS = range(11)
+_STATE, _SYNCS, _SIZE, _IS_NEW, _PASS, _DRAWN, _ORDER, _PROPOSAL, _VETO, _SHARE, _SIGNATURE, _FACTS = range(12)
 """Columns of the row."""
 
 
@@ -65,6 +67,17 @@ class Veto(enum.Enum):
 _VETOES = (None, *Veto)
 
 
+@dataclass(slots=True)
+class _Agreement:
+    """The agreement about one backward pass."""
+
+    terms: Sequence[LossTerm]
+    batch: Match
+    syncs: bool
+    facts: Sequence[float] = ()
+    sent: tuple[Array, RequestHandle] | None = None
+
+
 class Balancer:
     """One worker's part of the agreement.
 
@@ -83,51 +96,95 @@ class Balancer:
         self._loaders = loaders
         self._feed = feed
         self._notices = notices
+        self._prediction = Prediction()
+        self._deferred: _Agreement | None = None
         self._num_shared = 0
         self._has_gathered = False
         self._digest: tuple[object, int] = None, 0
         """The dataset that was checked last, and its digest."""
 
     def wants(self, batch: Match) -> bool:
-        """Return whether the workers must call `agree` for a batch."""
-        return self.weighs or (batch.source is not None and batch.source.loader.status is Status.UNDECIDED)
+        """Return whether the workers must call `weigh` for a batch."""
+        return self.weighs or _is_undecided(batch)
 
-    def agree(self, losses: Sequence[torch.Tensor], batch: Match, *, syncs: bool) -> list[RemovableHandle]:
-        """Weight the losses of the coming backward pass, and schedule the next plan. Collective over the workers.
+    def weigh(self, losses: Sequence[torch.Tensor], batch: Match, *, syncs: bool) -> list[RemovableHandle]:
+        """Weight the losses of the coming backward pass, and return the hooks that do it. Collective over the workers.
 
-        Returns: the hooks that apply the weights.
+        With predicted weights, the agreement waits for `start_deferred`.
 
         Raises:
             DataError: the workers do not make the same backward passes.
         """
-        terms, source = self._terms(losses), batch.source
-        compared = [term for term in terms if term.kind in (TermKind.LOSS, TermKind.REDUCTION)]
-        facts, num_inline = weights.term_facts(compared), _NUM_INLINE * weights.NUM_FACTS
-        with self._loaders.lock:
-            row = [*self._head(batch, terms, syncs=syncs), weights.signature(compared), *facts[:num_inline]]
-            rows = self._gather(row)
-            self._loaders.num_agreements += 1
-            if source is not None and not np.ptp(rows[:, _PASS]):
-                self._plan(source, rows, terms)
-        if not self.weighs:
-            return []
-        found = None if np.ptp(rows[:, _SIGNATURE]) else rows[:, _FACTS : _FACTS + len(facts)]
-        if found is not None and len(facts) > num_inline:
-            found = np.hstack([found, self._exchange(facts[num_inline:])])
-        columns = {term: at * weights.NUM_FACTS for at, term in enumerate(compared) if found is not None}
-        hooks = []
-        for term in terms:
-            own = found[:, columns[term] :][:, : weights.NUM_FACTS] if found is not None and term in columns else None
-            weight = weights.weigh(term, own, samples=rows[:, _SIZE], worker=self._worker.worker_index)
-            self._explain(term, weight)
-            if weight.factor != 1.0:
-                hooks.append(term.scale_gradient(weight.factor))
-        return hooks
+        self.start_deferred()  # of an earlier loss of the same backward pass
+        self.finish_deferred()
+        terms, is_new_loader = self._terms(losses), _is_undecided(batch)
+        if is_new_loader and weights.has_in_batch_negatives(terms):
+            self.veto = Veto.NEGATIVES
+        agreement = _Agreement(terms, batch, syncs)
+        if self._prediction.is_used:
+            self._deferred, factors = agreement, self._prediction.factors(terms, share=batch.share)
+        else:
+            self._start(agreement)
+            factors = [float(weight.factors[self._worker.worker_index]) for weight in self._finish(agreement)]
+        return [term.scale_gradient(factor) for term, factor in zip(terms, factors, strict=False) if factor != 1.0]
+
+    def start_deferred(self) -> None:
+        """Start the agreement of a backward pass with predicted weights, once that pass has ended."""
+        if self._deferred is not None:
+            self._start(self._deferred)
+
+    def finish_deferred(self) -> None:
+        """Complete it."""
+        agreement, self._deferred = self._deferred, None
+        if agreement is not None:
+            self._finish(agreement)
 
     def close(self) -> None:
         """Tell workers that continue to train that this one has ended. Collective over the workers."""
         if self._has_gathered:
-            self._gather([_State.ENDED])
+            self._receive(*self._send([_State.ENDED]))
+
+    def _start(self, agreement: _Agreement) -> None:
+        """Send this worker's row. No batch is drawn from then until `_finish` has scheduled the plan."""
+        compared = weights.compared(agreement.terms)
+        agreement.facts = weights.term_facts(compared)
+        self._loaders.lock.acquire()
+        head = self._head(agreement.batch, syncs=agreement.syncs)
+        inline = agreement.facts[: _NUM_INLINE * weights.NUM_FACTS]
+        agreement.sent = self._send([*head, agreement.batch.share, weights.signature(compared), *inline])
+
+    def _finish(self, agreement: _Agreement) -> list[weights.Weight]:
+        """Schedule the next plan, and return the weight of each term; none while no loader is balanced."""
+        assert agreement.sent is not None
+        try:
+            rows, source = self._receive(*agreement.sent), agreement.batch.source
+            self._loaders.num_agreements += 1
+            if source is not None and not np.ptp(rows[:, _PASS]):
+                self._plan(source, rows, agreement.terms)
+        finally:
+            self._loaders.lock.release()
+        return self._weights(agreement, rows) if self.weighs else []
+
+    def _weights(self, agreement: _Agreement, rows: Array) -> list[weights.Weight]:
+        compared, samples = weights.compared(agreement.terms), rows[:, _SIZE]
+        signature, facts = None if np.ptp(rows[:, _SIGNATURE]) else int(rows[0, _SIGNATURE]), {}
+        if signature is not None:
+            rest = agreement.facts[_NUM_INLINE * weights.NUM_FACTS :]
+            columns = np.hstack([rows[:, _FACTS:], self._exchange(rest)]) if rest else rows[:, _FACTS:]
+            facts = {
+                term: columns[:, at * weights.NUM_FACTS :][:, : weights.NUM_FACTS] for at, term in enumerate(compared)
+            }
+        found = {term: weights.weigh(term, facts.get(term), samples=samples) for term in agreement.terms}
+        for term, weight in found.items():
+            self._explain(term, weight)
+        if not self._prediction.note(
+            signature, [found[term] for term in facts], samples=samples, shares=rows[:, _SHARE]
+        ):
+            self._notices.warn(
+                "the reduction of the loss has changed, for example by its first ignored target; one batch was weighted"
+                " like the earlier ones, and from now on the workers compare their losses before each backward pass"
+            )
+        return list(found.values())
 
     def _terms(self, losses: Sequence[torch.Tensor]) -> list[LossTerm]:
         setting = self._worker.config.loss
@@ -136,8 +193,8 @@ class Balancer:
         nodes = [loss.grad_fn for loss in losses if loss.grad_fn is not None and setting == "mean"]
         return [LossTerm(kind=TermKind.UNKNOWN, node=node) for node in nodes]
 
-    def _head(self, batch: Match, terms: Sequence[LossTerm], *, syncs: bool) -> list[float]:
-        """Return the columns before the signature."""
+    def _head(self, batch: Match, *, syncs: bool) -> list[float]:
+        """Return the columns before the share."""
         source, active, state = batch.source, self._loaders.take_active(), _State.OTHER
         veto, self.veto = self.veto, None
         if source is None:
@@ -146,7 +203,6 @@ class Balancer:
             self._num_shared = self._num_shared + 1 if len(active) > 1 else 0 if active else self._num_shared
             state = _State.READY if active == {source.loader} else _State.OTHER
             veto = Veto.LOADERS if self._num_shared >= _MAX_SHARED else veto
-            veto = Veto.NEGATIVES if weights.has_in_batch_negatives(terms) else veto
         elif source.loader.status is Status.BALANCED:
             state, veto = _State.BALANCED, None if source.loader.is_faithful else Veto.SAMPLER
         position = source.schedule.number, source.schedule.num_drawn, source.order
@@ -216,9 +272,15 @@ class Balancer:
                 " the ranks, which is slightly different"
             )
 
-    def _gather(self, row: Sequence[float]) -> Array:
+    def _send(self, row: Sequence[float]) -> tuple[Array, RequestHandle]:
         self._has_gathered = True
-        rows = self._exchange([*row, *[0.0] * (_FACTS + _NUM_INLINE * weights.NUM_FACTS - len(row))])
+        rows = np.zeros((self._worker.num_workers, _FACTS + _NUM_INLINE * weights.NUM_FACTS))
+        rows[self._worker.worker_index, : len(row)] = row
+        return rows, self._worker.client.allreduce(rows.reshape(-1), everyone=True)
+
+    def _receive(self, rows: Array, handle: RequestHandle) -> Array:
+        with self._worker.metrics.waiting():
+            self._worker.client.control.wait("the other workers to reach backward", handles=(handle,))
         ended, index = rows[:, _STATE] == _State.ENDED, self._worker.worker_index
         if ended.any() and not ended[index]:
             raise DataError(
@@ -235,6 +297,10 @@ class Balancer:
     def _exchange(self, row: Sequence[float]) -> Array:
         with self._worker.metrics.waiting():
             return self._worker.client.gather(row, "the other workers to reach backward")
+
+
+def _is_undecided(batch: Match) -> bool:
+    return batch.source is not None and batch.source.loader.status is Status.UNDECIDED
 
 
 def _name(loader: ScriptLoader) -> str:

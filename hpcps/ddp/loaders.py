@@ -111,7 +111,8 @@ class Pass:
         first: its first batch.
         order: a digest of its first global batch that was cut unevenly; 0 before that.
         pending: the local sizes of the batches that no forward pass has been matched to.
-        sizes: all local sizes so far.
+        shares: the `Match.share` of each of them.
+        sizes: all local sizes so far, with the latest share of each.
         is_closed: the script has dropped it before its end.
     """
 
@@ -121,7 +122,8 @@ class Pass:
         self.first: GlobalBatch | None = None
         self.order = 0
         self.pending: deque[int] = deque(maxlen=_NUM_PENDING)
-        self.sizes: set[int] = set()
+        self.shares: deque[float] = deque(maxlen=_NUM_PENDING)
+        self.sizes: dict[int, float] = {}
         self.is_closed = False
 
     def use(self, plan: tuple[int, ...], *, start: int) -> None:
@@ -131,11 +133,19 @@ class Pass:
 
 
 class Match(NamedTuple):
-    """The batch of a forward pass; ``is_new`` is False for a further forward pass on the same batch."""
+    """The batch of a forward pass.
+
+    Args:
+        source: the pass that drew it, if any.
+        size: the local batch size.
+        is_new: False for a further forward pass on the same batch.
+        share: the size divided by the mean size of all workers.
+    """
 
     source: Pass | None
     size: int
     is_new: bool
+    share: float = 1.0
 
 
 class Loaders:
@@ -171,11 +181,12 @@ class Loaders:
         for index, batch in enumerate(batches):
             with self.lock:
                 source.first = source.first or batch
-                indices = self._part(source, batch, source.schedule.plan_of(index))
+                indices, share = self._part(source, batch, source.schedule.plan_of(index))
                 if torch.is_grad_enabled():
                     self.num_draws += 1
                     source.pending.append(len(indices))
-                    source.sizes.add(len(indices))
+                    source.shares.append(share)
+                    source.sizes[len(indices)] = share
                     self._active.add(source.loader)
                     if source in self._recent:
                         self._recent.remove(source)
@@ -214,23 +225,23 @@ class Loaders:
     def _take(self, source: Pass, leading: int | None, last: Match) -> Match:
         if source.loader.is_batch_first and leading in source.pending:
             while source.pending.popleft() != leading:
-                pass
-            return Match(source, leading, True)
+                source.shares.popleft()
+            return Match(source, leading, True, source.shares.popleft())
         is_repeat = self.num_draws == self._matched_draws or not source.pending
         if source.loader.is_batch_first and is_repeat and leading is not None and leading in source.sizes:
-            return Match(source, leading, leading != last.size)
+            return Match(source, leading, leading != last.size, source.sizes[leading])
         if source.pending:  # the input is time-major, or has several views of each sample
             source.loader.is_batch_first = False
-            return Match(source, source.pending.popleft(), True)
-        return Match(source, last.size, False)
+            return Match(source, source.pending.popleft(), True, source.shares.popleft())
+        return Match(source, last.size, False, last.share)
 
-    def _part(self, source: Pass, batch: GlobalBatch, plan: tuple[int, ...]) -> list[Any]:
+    def _part(self, source: Pass, batch: GlobalBatch, plan: tuple[int, ...]) -> tuple[list[Any], float]:
         if len(set(plan)) < 2:
-            return batch.own
+            return batch.own, 1.0
         parts = batch.parts
         source.loader.is_faithful &= batch.is_faithful
         pooled = [index for part in parts or () for index in part]
         source.order = source.order or zlib.crc32(repr(pooled).encode())
         least = max(self.min_batch_size, 1 + (len(pooled) >= _ROOM_FOR_TWO * len(plan)))
         own = cut(plan, self._worker, total=len(pooled), least=least)
-        return batch.own if own is None else pooled[own]
+        return (batch.own, 1.0) if own is None else (pooled[own], len(pooled[own]) * len(plan) / len(pooled))

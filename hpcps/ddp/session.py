@@ -176,7 +176,7 @@ class Session(LoopHooks):
             assert self._exchanged.reduction is not None
             self._exchanged.reduction.note_scaled()
         if self._balances and self._balancer.wants(self._batch):
-            self._weights += self._balancer.agree(losses, self._batch, syncs=any(state.syncs for state in waiting))
+            self._weights += self._balancer.weigh(losses, self._batch, syncs=any(state.syncs for state in waiting))
             self._batch = self._batch._replace(is_new=False)
         else:
             self.loaders.take_active()
@@ -315,6 +315,7 @@ class Session(LoopHooks):
         self._weights, self._in_backward, self._is_open, self._is_weighed = [], [], False, False
         worker.metrics.end_compute()
         began_s = time.monotonic()
+        self._balancer.start_deferred()
         for state in synced:
             if state.reduction is not None and state.is_exchanged:
                 state.reduction.finish()
@@ -322,11 +323,14 @@ class Session(LoopHooks):
                 worker.client.wait_for_workers("the other workers' gradients")
         if synced:
             at_end_of_backward(partial(self._end_step, began_s))
+        else:
+            self._balancer.finish_deferred()
 
     def _end_step(self, began_s: float) -> None:
         metrics = self._worker.metrics
         waited_s = max(0.0, time.monotonic() - began_s - metrics.sync_device())
         metrics.end_step(0, num_optimizers=1, waited_s=waited_s, exchange_s=waited_s, staleness=0, fields={})
+        self._balancer.finish_deferred()
         source, num_samples, self._step_samples = self._batch.source, self._step_samples, 0
         if not (self._is_joining or self._balancer.feeds):
             self._report_even(num_samples)

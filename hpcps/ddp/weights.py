@@ -19,7 +19,19 @@ import torch
 from hpcps.torch.host_bridge import read_together
 from hpcps.torch.loss_graph import Constant, LossTerm, TermKind
 
-__all__ = ["NUM_FACTS", "Weight", "describe", "has_in_batch_negatives", "signature", "term_facts", "weigh"]
+__all__ = [
+    "NUM_FACTS",
+    "Floats",
+    "Weight",
+    "compared",
+    "describe",
+    "has_in_batch_negatives",
+    "is_close",
+    "looks_like_mean",
+    "signature",
+    "term_facts",
+    "weigh",
+]
 
 Floats = npt.NDArray[np.float64]
 
@@ -32,12 +44,22 @@ _MIN_NEGATIVES = 6
 
 
 class Weight(NamedTuple):
-    """The factor of a term's gradient on this worker, and what the script should be told about it."""
+    """The factor of a term's gradient on each worker, and what the script should be told about it."""
 
-    factor: float
+    factors: Floats
     is_guess: bool = False
     is_by_count: bool = False
     """It follows neither the samples nor torchrun's equal weights."""
+
+
+def compared(terms: Sequence[LossTerm]) -> list[LossTerm]:
+    """Return the terms whose weight depends on their `term_facts`; the others are weighted by samples."""
+    return [term for term in terms if term.kind in (TermKind.LOSS, TermKind.REDUCTION)]
+
+
+def looks_like_mean(term: LossTerm) -> bool:
+    """Return whether a term is best weighted by samples if nothing is known of the other workers."""
+    return term.is_mean or bool(term.divisors) or term.kind in (TermKind.PARAMETERS, TermKind.UNKNOWN)
 
 
 def signature(terms: Sequence[LossTerm]) -> int:
@@ -61,22 +83,21 @@ def term_facts(terms: Sequence[LossTerm]) -> list[float]:
     ]
 
 
-def weigh(term: LossTerm, facts: Floats | None, *, samples: Floats, worker: int) -> Weight:
+def weigh(term: LossTerm, facts: Floats | None, *, samples: Floats) -> Weight:
     """Return the weight of a term.
 
     Args:
         term: this worker's.
         facts: its `term_facts` on all workers, shape [workers, NUM_FACTS]; None if the others have other terms.
         samples: the local batch size of each worker.
-        worker: the index of this one.
     """
     by_samples, is_even = _relative(samples), _is_constant(samples)
     if term.kind is TermKind.PARAMETERS:
-        return Weight(by_samples[worker])
+        return Weight(by_samples)
     if term.kind is TermKind.UNKNOWN:
-        return Weight(by_samples[worker], is_guess=True)
+        return Weight(by_samples, is_guess=True)
     if facts is None or not np.isfinite(facts).all():
-        return Weight(by_samples[worker] if term.is_mean or term.divisors else 1.0, is_guess=not is_even)
+        return Weight(by_samples if looks_like_mean(term) else np.ones_like(samples), is_guess=not is_even)
     counts, divisors, multipliers, shapes = facts.T
     factors = _relative(counts) * _relative(divisors)
     is_guess = term.has_weights and not (is_even or term.is_mean) and _is_constant(factors) and np.allclose(divisors, 1)
@@ -84,16 +105,16 @@ def weigh(term: LossTerm, facts: Floats | None, *, samples: Floats, worker: int)
         factors, is_guess = by_samples, not (is_even or term.is_mean)  # the batch was reduced earlier
     if not _is_constant(multipliers):  # the script may have weighted the term itself
         own = _relative(multipliers)
-        if _is_close(own, factors):
+        if is_close(own, factors):
             factors = np.ones_like(factors)
-        elif _is_close(own, by_samples):
+        elif is_close(own, by_samples):
             factors = factors / by_samples
         elif _is_constant(own * by_samples):
             factors = factors * by_samples
         else:
             is_guess |= _is_constant(factors) and not is_even
-    is_by_count = not any(_is_close(factors, by_samples**power) for power in (0, 1, 2))
-    return Weight(float(factors[worker]), is_guess=is_guess, is_by_count=is_by_count)
+    is_by_count = not any(is_close(factors, by_samples**power) for power in (0, 1, 2))
+    return Weight(factors, is_guess=is_guess, is_by_count=is_by_count)
 
 
 def describe(terms: Sequence[LossTerm]) -> str:
@@ -134,7 +155,8 @@ def _relative(values: Floats) -> Floats:
     return values / mean if mean else np.ones_like(values)
 
 
-def _is_close(first: Floats, second: Floats) -> bool:
+def is_close(first: Floats, second: Floats) -> bool:
+    """Return whether two arrays are equal up to the rounding of float32."""
     return bool((np.abs(first - second) <= _SAME_FRAC * np.abs(second)).all())
 
 

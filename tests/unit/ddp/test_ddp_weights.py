@@ -1,6 +1,7 @@
 """Uneven batches give torchrun's parameters, or those of one process where torchrun's are not the pooled mean."""
 
 import contextlib
+import threading
 
 import pytest
 import torch
@@ -296,3 +297,33 @@ def test_a_checkpointed_loss_is_not_computed_once_more():
     run = with_hpcps(train(lambda out, y, *_: checkpoint(loss_of, out, y, use_reentrant=False)))
     assert len(calls) == 2 * sum(len(rank.sizes) for rank in run.ranks)
     assert "cannot tell how the loss" in run.warnings
+
+
+def test_steady_weights_need_no_wait_before_backward():
+    """One worker reaches its loss only after the other has begun its backward pass."""
+    began = threading.Event()
+
+    def script(rank):
+        model = rank.wrap(make_model())
+        for step, (x, y) in enumerate(rank.loader(make_dataset(320))):
+            loss = F.cross_entropy(model(x), y)
+            if step == 15 and rank.index == 0:
+                loss.register_hook(lambda _: began.set())
+            assert step != 15 or rank.index == 0 or began.wait(20)
+            rank.backward(loss)
+
+    assert not with_hpcps(script).warnings
+
+
+def test_a_target_that_is_first_ignored_late_is_reported_and_later_batches_are_exact():
+    def script(rank):
+        model, own = rank.wrap(make_model()), make_model()
+        for step, (x, y) in enumerate(rank.loader(make_dataset(320))):
+            model.zero_grad()
+            rank.backward(F.cross_entropy(model(x), y, ignore_index=0 if step > 15 else -100))
+        (F.cross_entropy(own(x), y, ignore_index=0, reduction="sum") / rank.total((y > 0).sum())).backward()
+        return model.module[0].weight.grad, rank.total(own[0].weight.grad)
+
+    run = with_hpcps(script)
+    torch.testing.assert_close(*run.results[0])
+    assert "one batch was weighted like the earlier ones" in run.warnings
