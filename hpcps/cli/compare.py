@@ -34,7 +34,7 @@ _BASELINE_FLAGS = (
     "--heterogeneous=off", "--sync-mode=sync", "--overlap=0", "--optimizer-on=auto", "--compression=*=none",
     "--comm-mode=auto",
 )  # fmt: skip
-_NOTICE = "the script is stopped early, twice; files that it writes itself until then are written as usual"
+_NOTICE = "the script is stopped early, twice; it writes its own files as usual, and must not resume from them"
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -135,7 +135,6 @@ def _read(directory: Path, *, began_s: float) -> RunEvents:
 def _print_comparison(baseline: RunEvents, ours: RunEvents, *, name: str) -> None:
     from hpcps.telemetry.comparison import compare_gradients, compare_throughput
 
-    is_lossy = ours.runs[0].config.compression.may_be_lossy()
     print(f"\n{compare_throughput(baseline, ours, name=name)}")
-    print(compare_gradients(baseline.folder / FIRST_GRADIENT, ours.folder / FIRST_GRADIENT, is_lossy=is_lossy))
+    print(compare_gradients(baseline.folder / FIRST_GRADIENT, ours.folder / FIRST_GRADIENT, run=ours))
     print(f"\ndetails: hpcps report {baseline.folder} {ours.folder}")

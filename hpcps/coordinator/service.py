@@ -15,7 +15,16 @@ from hpcps.coordinator.divergence_monitor import DivergenceMonitor, is_single_gr
 from hpcps.coordinator.router import Router
 from hpcps.coordinator.state_machine import Coordinator, Reply
 from hpcps.core.config import RunConfig
-from hpcps.core.events import CapacityEvent, ChangeEvent, Event, LinksEvent, MovedEvent, SharesEvent, TopologyEvent
+from hpcps.core.events import (
+    CapacityEvent,
+    ChangeEvent,
+    Event,
+    LinksEvent,
+    MovedEvent,
+    ScriptEvent,
+    SharesEvent,
+    TopologyEvent,
+)
 from hpcps.core.plan import Roles, Route
 from hpcps.errors import ProtocolError
 from hpcps.policy.policies import Policies
@@ -279,4 +288,5 @@ class CoordinatorService:
         self._logged_batch_sizes |= isinstance(event, SharesEvent)
         quiet = again or isinstance(event, CapacityEvent | ChangeEvent | LinksEvent | MovedEvent)
         quiet |= isinstance(event, TopologyEvent) and not event.uplink_bytes_per_s
+        quiet |= isinstance(event, ScriptEvent) and bool(event.warning)  # the first worker has logged it
         logger.log(logging.DEBUG if quiet else logging.INFO, "%s", event)

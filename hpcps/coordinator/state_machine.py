@@ -408,10 +408,11 @@ class Coordinator:
         passes = (pass_ for loader in self._loaders.values() if loader.trains for pass_ in loader.passes.values())
         return any(pass_.left and len(pass_.ended) < len(self._workers) for pass_ in passes)
 
-    def _is_probed(self) -> bool:
+    def _is_probed(self, loader: Loader) -> bool:
         """True once all speeds are measured, or never will be because some workers get no samples."""
         if self._config.capacity.compare_batches:
-            return self.num_batches >= self._config.capacity.compare_batches
+            per_request = self._regrouping.batches_per_step if loader.is_even else 1  # such a loader counts steps
+            return self.num_batches * per_request >= self._config.capacity.compare_batches
         return self._speeds.measured or self.num_batches >= _MAX_PROBE_WARMUPS * self._config.capacity.settle_steps
 
     def _create_batch(self, loader: Loader, pass_: Pass, request: AssignmentRequest) -> None:
@@ -431,8 +432,8 @@ class Coordinator:
             position = self.position(self._positions.before_batch(request.loader, request.epoch, pass_))
             in_pass = request.loader, request.epoch
             save, ends = self.checkpoint_hook.before_batch(position, in_pass, request.index - request.done)
-        if self._config.capacity.probe and loader.trains and not beside and self._is_probed():
-            ends = pass_.num_made % self._regrouping.batches_per_step == 0
+        if self._config.capacity.probe and loader.trains and not beside and self._is_probed(loader):
+            ends = loader.is_even or pass_.num_made % self._regrouping.batches_per_step == 0
         batch = loader.make(pass_, grouping, dict(zip(self._workers, sizes, strict=True)), least=least)
         batch.checkpoint_dir, batch.ends = save, ends
         self.num_batches += loader.trains

@@ -21,6 +21,7 @@ from hpcps.core.config import RunConfig
 from hpcps.core.units import format_bit_rate, format_bytes, format_seconds
 
 __all__ = [
+    "BY_COUNT",
     "EVENT_VERSION",
     "ONE_HOST",
     "SHARED_MEMORY",
@@ -68,6 +69,8 @@ SPAN_KINDS = ("step", "compute", "reduce", "push", "apply", "answer", "share", "
 """Stored names, in the order in which they occur in a step."""
 SHARED_MEMORY, ONE_HOST = "shared memory", "the members of a group share one host"
 """The transport and the reduction's reason in a `PathEvent` on one host. Readers compare stored events with them."""
+BY_COUNT = "weighted by count"
+"""The warning of a `ScriptEvent` about a mean over tokens or class weights."""
 _MAX_LISTED = 16
 """Maximum number of ranks listed in a message."""
 
@@ -358,9 +361,15 @@ class PathEvent(Event, frozen=True, kw_only=True):
 
 
 class ScriptEvent(Event, frozen=True, kw_only=True):
-    """A decision about a DDP script: which loader is balanced, or how its loss is weighted."""
+    """A decision about a DDP script: which loader is balanced, or how its loss is weighted.
+
+    Args:
+        text: for the user.
+        warning: what it warns of, such as `BY_COUNT`; empty if it is no warning.
+    """
 
     text: str
+    warning: str = ""
 
     def __str__(self) -> str:
         return self.text

@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from hpcps.core.events import BY_COUNT
 from hpcps.ddp import weights
 from hpcps.ddp.datasets import digest_dataset
 from hpcps.ddp.feed import Feed, Shape
@@ -269,7 +270,8 @@ class Balancer:
             self._notices.warn(
                 "the loss is a mean over a count that differs between samples (tokens or class weights), and is"
                 " weighted by that count. This equals one process on the global batch; torchrun averages the means of"
-                " the ranks, which is slightly different"
+                " the ranks, which is slightly different",
+                key=BY_COUNT,
             )
 
     def _send(self, row: Sequence[float]) -> tuple[Array, RequestHandle]:

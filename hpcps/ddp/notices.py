@@ -36,6 +36,7 @@ class Notices:
         """Log a warning, unless one with the same text or ``key`` has been logged."""
         if self._is_new(key or text):
             self.warnings.append(text)
+            self._worker.client.report(ScriptEvent(text=text, warning=key or "other"))
             if self._worker.worker_index == 0:
                 logger.warning("%s", text)
 

@@ -331,19 +331,21 @@ class Session(LoopHooks):
         waited_s = max(0.0, time.monotonic() - began_s - metrics.sync_device())
         metrics.end_step(0, num_optimizers=1, waited_s=waited_s, exchange_s=waited_s, staleness=0, fields={})
         self._balancer.finish_deferred()
-        source, num_samples, self._step_samples = self._batch.source, self._step_samples, 0
+        loader = self._batch.source.loader if self._batch.source is not None else None
+        num_samples, self._step_samples = self._step_samples, 0
         if not (self._is_joining or self._balancer.feeds):
-            self._report_even(num_samples)
-            self._explain_even(source.loader if source is not None else None)
+            self._report_even(num_samples, loader)
+            self._explain_even(loader)
         if self._first_gradient is not None:
             self._first_gradient.save()
 
-    def _report_even(self, num_samples: int) -> None:
+    def _report_even(self, num_samples: int, loader: ScriptLoader | None) -> None:
         """Keep the progress line going while no loader is balanced. Collective over the workers."""
         shape = self._feed.shape
         if shape is None:
-            sizes = self._worker.client.gather([max(1, num_samples)], "the other workers' batch sizes")
-            shape = Shape(int(sizes.sum()))
+            num_steps = -(-loader.num_batches // self._num_batches) if loader is not None else 0
+            rows = self._worker.client.gather([max(1, num_samples), num_steps], "the other workers' batch sizes")
+            shape = Shape(int(rows[:, 0].sum()), int(rows[:, 1].min()))
         self._feed.advance(shape)
 
     def _explain_even(self, loader: ScriptLoader | None) -> None:

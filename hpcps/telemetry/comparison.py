@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
+from hpcps.core.events import BY_COUNT
 from hpcps.errors import DataError
 from hpcps.telemetry.reader import RunEvents
 from hpcps.telemetry.summary import diagnose
@@ -39,13 +40,15 @@ def compare_throughput(baseline: RunEvents, ours: RunEvents, *, name: str) -> st
         f" balancing to gain {diagnose(baseline).s_star:.2f} times",
         f"limit: {diagnosis}",
     ]
-    if not ours.shares and len(set(sizes.split(":"))) == 1 and ours.runs[0].config.ddp:
-        lines.append("note: the batches stayed equal; if a warning above says that nothing is balanced, fix that first")
+    warnings = [event.text for event in ours.scripts if event.warning]
+    lines += [f"warning: {text}" for text in warnings]
+    if ours.runs[0].config.heterogeneous and not (ours.shares or any("balanced" in text for text in warnings)):
+        lines.append("note: the run ended in its warm-up, before the speeds were known; raise --batches")
     return "\n".join(lines)
 
 
-def compare_gradients(baseline: Path, ours: Path, *, is_lossy: bool) -> str:
-    """Return one line that says whether the gradients in two files agree."""
+def compare_gradients(baseline: Path, ours: Path, *, run: RunEvents) -> str:
+    """Return one line that says whether the gradients in two files agree; ``run`` has written the second."""
     try:
         with np.load(baseline) as first, np.load(ours) as second:
             values, gradients = ([each[key] for each in (first, second)] for key in ("values", "gradient"))
@@ -59,12 +62,14 @@ def compare_gradients(baseline: Path, ours: Path, *, is_lossy: bool) -> str:
     found = f"relative difference {difference:.1e} on the first global batch"
     if difference <= _ROUNDING_FRAC:
         return f"gradient: agrees ({found})"
-    if is_lossy:
+    if any(event.warning == BY_COUNT for event in run.scripts):
+        return f"gradient: differs as expected ({found}): hpcps takes the mean over all tokens, DDP a mean of means"
+    if run.runs[0].config.compression.may_be_lossy():
         return f"gradient: {found}, with the error of compression; compare without --compression to check the weights"
     if difference <= _HALF_PRECISION_FRAC:
-        return f"gradient: close ({found}); expected with 16-bit arithmetic or a mean over tokens, otherwise see --loss"
+        return f"gradient: close ({found}); expected with 16-bit arithmetic, otherwise see --loss"
     return (
-        f"gradient: DIFFERS ({found}); expected with random augmentation or a mean over tokens, otherwise the loss has"
+        f"gradient: DIFFERS ({found}); expected with random augmentation, otherwise the loss has"
         " the wrong weight: see --loss"
     )
 
@@ -79,8 +84,8 @@ def _measure(run: RunEvents) -> tuple[float, str]:
     num_steps = min(map(len, by_rank.values()), default=0)
     if num_steps < _MIN_STEPS:
         raise DataError(
-            f"cannot compare: the script made {num_steps} steps, need at least {_MIN_STEPS}; let it train for longer,"
-            " or raise --batches if it accumulates many"
+            f"cannot compare: the script made {num_steps} steps, need at least {_MIN_STEPS}; turn off its resume"
+            " (the second run finds the first one's checkpoints), let it train for longer, or raise --batches"
         )
     late = [steps[-max(2, int(len(steps) * _MEASURED_FRAC)) :] for steps in by_rank.values()]
     late = [steps[steps["num_samples"] > 0] if steps["num_samples"].any() else steps for steps in late]

@@ -51,6 +51,20 @@ def test_compare_reports_both_runs_and_stops_the_script(run_mpi, capsys):
 
 
 @pytest.mark.full
+def test_compare_stops_an_accumulating_script_after_the_same_batches_and_explains_a_token_mean(run_mpi):
+    text = HEAD + (
+        "import contextlib\n"
+        "model = nn.parallel.DistributedDataParallel(nn.Linear(4, 3))\n"
+        "for step, (x, y) in enumerate(loader, 1):\n"
+        "    assert step < 40\n"
+        "    with model.no_sync() if step % 4 else contextlib.nullcontext():\n"
+        "        nn.functional.cross_entropy(model(x), x.argmax(1), ignore_index=3).backward()\n"
+    )
+    output = compare(run_mpi, "--batches=16", run_mpi.script(text))
+    assert "gradient: differs as expected" in output and "raise --batches" in output
+
+
+@pytest.mark.full
 def test_compare_finds_a_wrong_weight(run_mpi):
     script = run_mpi.script(HEAD + LOOP.format(line="", loss="(out - y).square().sum()"))
     assert "gradient: DIFFERS" in compare(run_mpi, "--loss=mean", "--batches=12", script)

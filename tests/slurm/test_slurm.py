@@ -212,3 +212,12 @@ def test_the_demo_runs_on_the_nodes_of_the_job(slurm: Slurm) -> None:
     assert code == 0, output
     assert re.findall(r"^(torch DDP|hpcps \w+) .*%", output, re.MULTILINE)[:2] == ["torch DDP", "hpcps sync"]
     assert "Real worker speeds" in output
+
+
+def test_an_unchanged_ddp_script_runs_as_a_batch_job(slurm: Slurm) -> None:
+    script = str(ROOT / "examples" / "for_torchrun.py")
+    code, output = slurm.call("hpcps", "sbatch", "--ddp", "--wait", "--output=job.out", *ON_GPUS, script, timeout_s=120)
+    output += (slurm.run.folder / "job.out").read_text(errors="replace")
+    assert code == 0, output
+    assert "balancing the loader" in output and output.count("accuracy 0.9") == 1
+    assert not list(slurm.run.folder.glob("hpcps-checkpoints-*"))

@@ -2,6 +2,8 @@
 
 import copy
 import itertools
+import sys
+import types
 
 import pytest
 import torch
@@ -314,3 +316,9 @@ def test_a_gather_before_backward_keeps_the_batches_even_or_is_refused(first_ste
     else:
         run = with_hpcps(script)
         assert not run.is_uneven and "calls all_gather" in run.warnings
+
+
+def test_an_untested_framework_version_is_named(monkeypatch):
+    monkeypatch.setitem(sys.modules, "lightning", types.SimpleNamespace(__version__="9.1.0"))
+    run = with_hpcps(lambda rank: fit(rank, rank.wrap(make_model()), itertools.islice(rank.loader(), 2)))
+    assert "tested with lightning 2.6, not with 9.1.0" in run.warnings
