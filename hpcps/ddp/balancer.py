@@ -129,6 +129,10 @@ class Balancer:
             factors = [float(weight.factors[self._worker.worker_index]) for weight in self._finish(agreement)]
         return [term.scale_gradient(factor) for term, factor in zip(terms, factors, strict=False) if factor != 1.0]
 
+    def note_new_model(self) -> None:
+        """Learn the weights again, because another model may have another loss."""
+        self._prediction = Prediction()
+
     def start_deferred(self) -> None:
         """Start the agreement of a backward pass with predicted weights, once that pass has ended."""
         if self._deferred is not None:
@@ -168,8 +172,8 @@ class Balancer:
 
     def _weights(self, agreement: _Agreement, rows: Array) -> list[weights.Weight]:
         compared, samples = weights.compared(agreement.terms), rows[:, _SIZE]
-        signature, facts = None if np.ptp(rows[:, _SIGNATURE]) else int(rows[0, _SIGNATURE]), {}
-        if signature is not None:
+        is_same_loss, facts = not np.ptp(rows[:, _SIGNATURE]), {}
+        if is_same_loss:
             rest = agreement.facts[_NUM_INLINE * weights.NUM_FACTS :]
             columns = np.hstack([rows[:, _FACTS:], self._exchange(rest)]) if rest else rows[:, _FACTS:]
             facts = {
@@ -178,9 +182,8 @@ class Balancer:
         found = {term: weights.weigh(term, facts.get(term), samples=samples) for term in agreement.terms}
         for term, weight in found.items():
             self._explain(term, weight)
-        if not self._prediction.note(
-            signature, [found[term] for term in facts], samples=samples, shares=rows[:, _SHARE]
-        ):
+        of_compared = {term: found[term] for term in compared} if is_same_loss else None
+        if not self._prediction.note(of_compared, samples=samples, shares=rows[:, _SHARE]):
             self._notices.warn(
                 "the reduction of the loss has changed, for example by its first ignored target; one batch was weighted"
                 " like the earlier ones, and from now on the workers compare their losses before each backward pass"

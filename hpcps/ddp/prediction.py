@@ -7,7 +7,7 @@ prediction ends this for the rest of the run.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 
@@ -37,31 +37,29 @@ class Prediction:
 
     def factors(self, terms: Sequence[LossTerm], *, share: float) -> list[float]:
         """Return the factor of each term, for a local batch of ``share`` times the even size."""
-        compared = weights.compared(terms)
-        known = dict(zip(compared, self._by_samples.get(weights.signature(compared), ()), strict=False))
-        return [share if known.get(term, weights.looks_like_mean(term)) else 1.0 for term in terms]
+        return [share if is_mean else 1.0 for is_mean in self._are_means(terms)]
 
-    def note(self, signature: int | None, found: Sequence[Weight], *, samples: Floats, shares: Floats) -> bool:
+    def note(self, found: Mapping[LossTerm, Weight] | None, *, samples: Floats, shares: Floats) -> bool:
         """Learn from the true weights of a batch. Returns False if predicted weights were applied and were wrong.
 
         Args:
-            signature: of the loss; None if it differs between workers.
-            found: the weights of its compared terms.
+            found: the weights of the loss's compared terms; None if the workers have different terms.
             samples: each worker's local batch size.
             shares: what each worker passed to `factors`.
         """
-        by_samples, was_used = samples / samples.mean(), self.is_used
-        is_mean = tuple(weights.is_close(weight.factors, by_samples) for weight in found)
-        is_sum = tuple(weights.is_close(weight.factors, np.ones_like(samples)) for weight in found)
-        is_right = signature is not None and weights.is_close(shares, by_samples)
-        if signature is not None and np.ptp(samples) and not was_used:
-            self._by_samples.setdefault(signature, is_mean)
-        expected = self._by_samples.get(-1 if signature is None else signature, None if np.ptp(samples) else is_mean)
-        is_right = is_right and expected is not None and all(map(_fits, expected, is_mean, is_sum))
+        by_samples, was_used, is_uneven = samples / samples.mean(), self.is_used, bool(np.ptp(samples))
+        is_right = found is not None and weights.is_close(shares, by_samples)
+        if found is not None and is_uneven and not was_used:
+            are_means = tuple(weights.is_close(weight.factors, by_samples) for weight in found.values())
+            self._by_samples.setdefault(weights.signature(list(found)), are_means)
+        if found is not None:
+            predicted = (by_samples if is_mean else np.ones_like(samples) for is_mean in self._are_means(list(found)))
+            is_right &= all(map(weights.is_close, (weight.factors for weight in found.values()), predicted))
         self._has_failed |= not is_right
-        self._num_confirmed += bool(np.ptp(samples))
+        self._num_confirmed += is_uneven
         return is_right or not was_used
 
-
-def _fits(expects_mean: bool, is_mean: bool, is_sum: bool) -> bool:
-    return is_mean if expects_mean else is_sum
+    def _are_means(self, terms: Sequence[LossTerm]) -> list[bool]:
+        compared = weights.compared(terms)
+        known = dict(zip(compared, self._by_samples.get(weights.signature(compared), ()), strict=False))
+        return [known.get(term, weights.looks_like_mean(term)) for term in terms]

@@ -213,6 +213,7 @@ class Session(LoopHooks):
         """Choose how a model's gradients are reduced."""
         worker, client, is_first = self._worker, self._worker.client, not self._num_batches
         state.is_started = True
+        self._balancer.note_new_model()
         if is_first:
             self.notices.check_frameworks()
             model_bytes = sum(param.nbytes for param in state.params.values())

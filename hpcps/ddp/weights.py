@@ -64,7 +64,7 @@ def looks_like_mean(term: LossTerm) -> bool:
 
 def signature(terms: Sequence[LossTerm]) -> int:
     """Return a digest of the structure of a loss, which is equal on workers whose terms correspond."""
-    return zlib.crc32(repr([(term.name, term.kind.name, term.is_mean) for term in terms]).encode())
+    return zlib.crc32(repr([(term.name, term.kind.name, term.is_mean, bool(term.divisors)) for term in terms]).encode())
 
 
 def term_facts(terms: Sequence[LossTerm]) -> list[float]:

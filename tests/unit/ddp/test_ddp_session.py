@@ -1,8 +1,10 @@
 """Loops, loaders and models as DDP scripts have them."""
 
 import copy
+import gc
 import itertools
 import sys
+import threading
 import types
 
 import pytest
@@ -168,7 +170,14 @@ def test_two_forward_passes_per_backward():
     like_torchrun(script)
 
 
-def test_a_model_that_replaces_another_gets_the_exchange():
+def test_a_model_that_replaces_another_gets_the_exchange(monkeypatch):
+    lock, collect = threading.Lock(), gc.collect
+
+    def collect_in_turn():  # a collection does nothing while another thread of the process is in one
+        with lock:
+            collect()
+
+    monkeypatch.setattr(gc, "collect", collect_in_turn)
     run = like_torchrun(lambda rank: torch.cat([fit(rank, rank.wrap(make_model()), rank.loader()) for _ in range(2)]))
     assert run.reductions == ["servers", "servers"]
 

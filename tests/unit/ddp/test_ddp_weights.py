@@ -327,3 +327,15 @@ def test_a_target_that_is_first_ignored_late_is_reported_and_later_batches_are_e
     run = with_hpcps(script)
     torch.testing.assert_close(*run.results[0])
     assert "one batch was weighted like the earlier ones" in run.warnings
+
+
+def test_the_loss_may_change_with_the_model_or_to_another_mean():
+    phases = [train(LIKE_TORCHRUN[name]) for name in ("sum over a count of all ranks", "sum over the local size")]
+    phases.append(train(lambda out, y, _, rank: F.mse_loss(out, hot(y)) if len(rank.sizes) > 70 else out.mean()))
+
+    def script(rank):
+        return torch.cat([phase(rank) for phase in phases])
+
+    run = with_hpcps(script, capacity={"prior": [3, 1], "rebalance": False})
+    assert_same(run, with_torch(script)[0])
+    assert not run.warnings
