@@ -171,10 +171,12 @@ def test_two_forward_passes_per_backward():
 
 
 def test_a_model_that_replaces_another_gets_the_exchange(monkeypatch):
-    lock, collect = threading.Lock(), gc.collect
+    lock, barrier, collect = threading.Lock(), threading.Barrier(2), gc.collect
 
     def collect_in_turn():  # a collection does nothing while another thread of the process is in one
+        barrier.wait(20)
         with lock:
+            nn.parallel.DistributedDataParallel._active_ddp_module = None  # threads may leave each other's model in it
             collect()
 
     monkeypatch.setattr(gc, "collect", collect_in_turn)
