@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hpcps.cli import launch, run
-from hpcps.cli.options import LAUNCHER_HELP, Request, add_flags, read_request
+from hpcps.cli.options import Request, add_flags, add_launcher_flags, read_request
 from hpcps.cli.script_kind import Kind, kind_of
 from hpcps.core.settings import DEFAULT_SOURCE
 from hpcps.errors import ConfigError, DataError, LaunchError
@@ -48,10 +48,7 @@ def make_parser() -> argparse.ArgumentParser:
         epilog=f"{_NOTICE.capitalize()}. A script that does not import hpcps runs with --ddp.",
         allow_abbrev=False,
     )
-    parser.add_argument(
-        "-n", "--num-ranks", metavar="N", help="total ranks; default: servers plus workers, or the Slurm job's tasks"
-    )
-    parser.add_argument("--launcher", choices=("srun", "mpirun"), help=LAUNCHER_HELP)
+    add_launcher_flags(parser)
     parser.add_argument(
         "--batches",
         metavar="N",

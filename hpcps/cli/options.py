@@ -33,6 +33,7 @@ __all__ = [
     "RENAMED_FLAGS",
     "Request",
     "add_flags",
+    "add_launcher_flags",
     "add_run_directory",
     "read_request",
     "split_arguments",
@@ -136,6 +137,14 @@ class _Assign(argparse.Action):
     ) -> None:
         pair = (self.setting, str(values)) if self.setting else parse_assignment(str(values))
         namespace.assignments = [*(namespace.assignments or []), pair]
+
+
+def add_launcher_flags(parser: argparse.ArgumentParser) -> None:
+    """Add the flags of a command that starts its own ranks."""
+    parser.add_argument(
+        "-n", "--num-ranks", metavar="N", help="total ranks; default: servers plus workers, or the Slurm job's tasks"
+    )
+    parser.add_argument("--launcher", choices=("srun", "mpirun"), help=LAUNCHER_HELP)
 
 
 def add_run_directory(parser: argparse.ArgumentParser) -> None:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from hpcps.cli import run
 from hpcps.cli.launch import start_ranks
-from hpcps.cli.options import LAUNCHER_HELP, add_flags, read_request
+from hpcps.cli.options import add_flags, add_launcher_flags, read_request
 from hpcps.cli.output import write_private
 from hpcps.errors import DataError
 
@@ -41,10 +41,7 @@ def make_parser() -> argparse.ArgumentParser:
         epilog=f"Checkpoints and --log-dir are not touched. {_NOTICE.capitalize()}.",
         allow_abbrev=False,
     )
-    parser.add_argument(
-        "-n", "--num-ranks", metavar="N", help="total ranks; default: servers plus workers, or the Slurm job's tasks"
-    )
-    parser.add_argument("--launcher", choices=("srun", "mpirun"), help=LAUNCHER_HELP)
+    add_launcher_flags(parser)
     parser.add_argument(
         "--out", metavar="DIR", type=Path, default="hpcps-probe", help="output directory; default: hpcps-probe"
     )

@@ -16,7 +16,6 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
 
 import torch
 from torch.utils.hooks import RemovableHandle
@@ -89,7 +88,7 @@ class LossWeights:
     def start(self) -> None:
         """Inspect the losses of this thread's backward passes from now on. Call it on all workers or on none."""
         self._is_started = True
-        watch_backward(partial(self.inspect))  # torch cannot exclude a bound method from compilation
+        watch_backward(self.inspect)
 
     def close(self) -> None:
         """Stop inspecting."""
