@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -65,9 +66,12 @@ def in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_program_runs(name: str) -> None:
     code = PROGRAMS[name]
     write_images()
+    is_seeded = threading.Barrier(2)  # threads share torch's generator: no program may draw before both have a model
 
     def run(job: Job | None) -> torch.Tensor:
         names = context(code, job)
+        if job is not None:
+            is_seeded.wait(timeout=60)
         exec(code, names)
         if job is not None:
             job.finish()
