@@ -99,6 +99,8 @@ class Balancer:
         self._notices = notices
         self._prediction = Prediction()
         self._deferred: _Agreement | None = None
+        self._verified: object = None
+        """What the last predicted weights were checked against; a steady run repeats it in every step."""
         self._num_shared = 0
         self._has_gathered = False
         self._digest: tuple[object, int] = None, 0
@@ -126,12 +128,14 @@ class Balancer:
             self._deferred, factors = agreement, self._prediction.factors(terms, share=batch.share)
         else:
             self._start(agreement)
-            factors = [float(weight.factors[self._worker.worker_index]) for weight in self._finish(agreement)]
+            rows = self._finish(agreement)
+            found = self._weights(agreement, rows) if self.weighs else []
+            factors = [float(weight.factors[self._worker.worker_index]) for weight in found]
         return [term.scale_gradient(factor) for term, factor in zip(terms, factors, strict=False) if factor != 1.0]
 
     def note_new_model(self) -> None:
         """Learn the weights again, because another model may have another loss."""
-        self._prediction = Prediction()
+        self._prediction, self._verified = Prediction(), None
 
     def start_deferred(self) -> None:
         """Start the agreement of a backward pass with predicted weights, once that pass has ended."""
@@ -141,8 +145,14 @@ class Balancer:
     def finish_deferred(self) -> None:
         """Complete it."""
         agreement, self._deferred = self._deferred, None
-        if agreement is not None:
-            self._finish(agreement)
+        if agreement is None:
+            return
+        rows = self._finish(agreement)
+        inputs = rows[:, _SIZE].tobytes() + rows[:, _SHARE:].tobytes(), [term.kind for term in agreement.terms]
+        is_complete = len(agreement.facts) <= _NUM_INLINE * weights.NUM_FACTS
+        if self.weighs and not (is_complete and inputs == self._verified):
+            self._weights(agreement, rows)
+            self._verified = inputs
 
     def close(self) -> None:
         """Tell workers that continue to train that this one has ended. Collective over the workers."""
@@ -158,8 +168,8 @@ class Balancer:
         inline = agreement.facts[: _NUM_INLINE * weights.NUM_FACTS]
         agreement.sent = self._send([*head, agreement.batch.share, weights.signature(compared), *inline])
 
-    def _finish(self, agreement: _Agreement) -> list[weights.Weight]:
-        """Schedule the next plan, and return the weight of each term; none while no loader is balanced."""
+    def _finish(self, agreement: _Agreement) -> Array:
+        """Schedule the next plan, and return the rows of all workers."""
         assert agreement.sent is not None
         try:
             rows, source = self._receive(*agreement.sent), agreement.batch.source
@@ -168,7 +178,7 @@ class Balancer:
                 self._plan(source, rows, agreement.terms)
         finally:
             self._loaders.lock.release()
-        return self._weights(agreement, rows) if self.weighs else []
+        return rows
 
     def _weights(self, agreement: _Agreement, rows: Array) -> list[weights.Weight]:
         compared, samples = weights.compared(agreement.terms), rows[:, _SIZE]

@@ -133,13 +133,17 @@ class Reduction:
         rows[workers.index(client.rank)] = facts
         reducer.wait([client.allreduce(summary)])
         summed = GroupSum(present=(summary[: len(present)] > 0).tolist(), rows=rows)
-        with torch.no_grad():
-            for index, is_present in enumerate(reducer.finish(summed, computed=True)):
-                param = reducer.params[index]
-                if is_present and param.grad is None:
-                    param.grad = torch.empty_like(param)
-                if param.grad is not None:
-                    param.grad.copy_(reducer.view(index))
+        gradients, averages = [], []
+        for index, is_present in enumerate(reducer.finish(summed, computed=True)):
+            param = reducer.params[index]
+            if is_present and param.grad is None:
+                param.grad = torch.empty_like(param)
+            if (gradient := param.grad) is not None:
+                gradients.append(gradient)
+                averages.append(reducer.view(index))
+        if gradients:
+            with torch.no_grad():
+                torch._foreach_copy_(gradients, averages)
         self._readiness.reset(reducer.buckets)
 
     def close(self) -> None:
