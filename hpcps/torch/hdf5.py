@@ -7,10 +7,11 @@ import os
 from collections.abc import Callable, Iterable
 from typing import Any
 
-import torch
 from torch.utils.data import Dataset
 
+from hpcps.errors import DataError
 from hpcps.torch.hdf5_samples import SampleFile
+from hpcps.torch.hdf5_values import is_numeric, to_values
 
 __all__ = ["HDF5Dataset"]
 
@@ -19,16 +20,18 @@ class HDF5Dataset(Dataset[Any]):
     """A dataset backed by an HDF5 file, for ``DistributedLoader`` or torch's ``DataLoader``.
 
     A sample is a tuple of tensors, as in a ``TensorDataset``. A batch is read in one call, which reads each HDF5 chunk
-    at most once. The dataset is safe to use with DataLoader workers.
+    at most once. The dataset is safe to use with DataLoader workers, and in a ``ConcatDataset`` of any number
+    of files.
 
     Args:
         path: the HDF5 file.
         keys: the names of its datasets, each with one row per sample.
-        transform: called with the tensors of one sample; returns the sample to use.
+        transform: called with the values of one sample; returns the sample to use. Numbers and rows of variable length
+            arrive as tensors, strings as ``str``, records as dicts by field name, and opaque data as ``bytes``.
 
     Raises:
-        StorageError: the file is missing, is not an HDF5 file, or was not closed by its writer.
-        DataError: a key is missing, is not numeric, or differs from the others in its number of rows.
+        StorageError: the file is missing, damaged or still being written, or needs a missing file or filter.
+        DataError: a key is missing, differs from the others in its number of rows, or needs a transform.
 
     Example:
         Read images and labels, and scale each image::
@@ -42,6 +45,13 @@ class HDF5Dataset(Dataset[Any]):
     def __init__(self, path: str | os.PathLike[str], *keys: str, transform: Callable[..., Any] | None = None) -> None:
         self._file = SampleFile(path, keys)
         self._transform = transform
+        for key, dtype in zip(keys, self._file.dtypes, strict=True):
+            if transform is None and not is_numeric(dtype):
+                raise DataError(
+                    f"cannot convert {key!r} of {self._file.path} to tensors: it has type {dtype}, need numbers; pass"
+                    " transform=, which gets a string as str, a record as a dict and a row of variable length as a"
+                    " tensor"
+                )
 
     def __len__(self) -> int:
         return self._file.num_rows
@@ -61,12 +71,10 @@ class HDF5Dataset(Dataset[Any]):
         samples = zip(*self.read(numbers), strict=True)
         return list(samples) if self._transform is None else [self._transform(*sample) for sample in samples]
 
-    def read(self, numbers: Iterable[int]) -> list[torch.Tensor]:
-        """Read some samples without the transform. Returns one tensor per key, with one row per sample."""
+    def read(self, numbers: Iterable[int]) -> list[Any]:
+        """Read some samples without the transform. Returns per key a tensor with one row per sample, or a list."""
         rows = [self._row(number) for number in numbers]
-        return [
-            torch.from_numpy(each.astype(each.dtype.newbyteorder("="), copy=False)) for each in self._file.read(rows)
-        ]
+        return [to_values(each) for each in self._file.read(rows)]
 
     def _row(self, number: int) -> int:
         try:

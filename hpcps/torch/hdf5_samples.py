@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
-import difflib
-import fcntl
+import importlib
 import os
-from collections.abc import Sequence
+import sys
+from collections.abc import Iterator, Sequence, Set
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -15,6 +14,16 @@ import numpy.typing as npt
 
 from hpcps.core.units import MiB
 from hpcps.errors import DataError, StorageError
+from hpcps.torch.hdf5_checks import (
+    PLUGINS,
+    check_closed,
+    check_storage,
+    dataset_names,
+    find_dataset,
+    open_file,
+    reading,
+)
+from hpcps.torch.hdf5_handles import max_open_files, open_datasets
 
 if TYPE_CHECKING:
     import h5py
@@ -30,45 +39,87 @@ _MAX_EXTRA_BYTES = 64 * MiB
 class SampleFile:
     """Datasets of an HDF5 file that have one row per sample.
 
-    Each process opens the file on its first read, so no open handle is used after a fork or pickled.
+    Each process opens the file when it reads, so no open handle is used after a fork or pickled.
 
     Args:
         path: the HDF5 file.
         keys: the names of its datasets, at least one.
 
+    Attributes:
+        dtypes: the element type of each dataset.
+
     Raises:
-        StorageError: the file is missing, is not an HDF5 file, or was not closed by its writer.
-        DataError: a dataset is missing, is not numeric, or differs from the others in its number of rows.
+        StorageError: the file, or a file or filter that it needs, is missing or unreadable.
+        DataError: a dataset is missing, has no rows, or differs from the others in its number of rows.
     """
 
     def __init__(self, path: str | os.PathLike[str], keys: Sequence[str]) -> None:
-        self.path = Path(path).absolute()
+        self.path = Path(os.path.expanduser(path)).absolute()
         self._keys = tuple(keys)
-        self._opened: tuple[int, h5py.File, list[h5py.Dataset]] | None = None
-        _check_closed(self.path)
-        with _open(self.path) as file:
+        check_closed(self.path)
+        with open_file(self.path) as file, reading(self.path):
             if not keys:
-                raise DataError(f"cannot read samples of {path}: no dataset is named; it has {_names(file)}")
-            lengths = [_num_rows(file, key) for key in keys]
-        for key, length in zip(keys, lengths, strict=True):
-            if length != lengths[0]:
+                raise DataError(f"cannot read samples of {path}: no dataset is named; it has {dataset_names(file)}")
+            datasets = [find_dataset(file, key) for key in keys]
+            self.num_rows = self._count_rows(datasets)
+            self.dtypes: list[np.dtype[Any]] = [dataset.dtype for dataset in datasets]
+            sources = [source for dataset in datasets for source in check_storage(dataset)]
+        self._uses_plugins = PLUGINS in sys.modules
+        self._sources = np.array([each.path for each in sources], object)
+        self._source_rows = np.array([(each.first_row, each.last_row) for each in sources]).T
+        self._all_sources = frozenset(self._sources)
+
+    def _count_rows(self, datasets: Sequence[h5py.Dataset]) -> int:
+        for key, dataset in zip(self._keys, datasets, strict=True):
+            if not dataset.shape:
                 raise DataError(
-                    f"cannot pair {keys[0]!r} with {key!r} of {path}: they have {lengths[0]} and {length} rows;"
-                    " need one row per sample in each"
+                    f"cannot convert {key!r} of {self.path} to tensors: it has type {dataset.dtype} and shape"
+                    f" {dataset.shape}, need one row per sample"
                 )
-        self.num_rows = lengths[0]
+            if len(dataset) != len(datasets[0]):
+                raise DataError(
+                    f"cannot pair {self._keys[0]!r} with {key!r} of {self.path}: they have {len(datasets[0])} and"
+                    f" {len(dataset)} rows; need one row per sample in each"
+                )
+        return len(datasets[0])
 
     def read(self, rows: Sequence[int]) -> list[Array]:
         """Read some rows of each dataset into new arrays, in the given order."""
-        if self._opened is None or self._opened[0] != os.getpid():
-            if self._opened is not None:
-                self._opened[1].close()  # inherited through a fork; HDF5 would reuse the handle
-            file = _open(self.path)
-            self._opened = os.getpid(), file, [file[key] for key in self._keys]
-        return [_read(dataset, rows) for dataset in self._opened[2]]
+        if not self._all_sources or len(self._all_sources) < max_open_files():
+            return self._read_part(rows, self._all_sources)
+        distinct, places = np.unique(np.array(rows, np.int64), return_inverse=True)
+        parts = [self._read_part(*part) for part in self._split(distinct.tolist())]
+        return [np.concatenate(arrays)[places] for arrays in zip(*parts, strict=True)]
 
-    def __getstate__(self) -> dict[str, Any]:
-        return {**self.__dict__, "_opened": None}
+    def _split(self, rows: Sequence[int]) -> Iterator[tuple[list[int], set[Path]]]:
+        """Split sorted rows into parts whose source files can be open at the same time."""
+        (first_rows, last_rows), limit = self._source_rows, max_open_files()
+        part: list[int] = []
+        sources: set[Path] = set()
+        for row in rows:
+            needed = set(self._sources[(first_rows <= row) & (row <= last_rows)])
+            if part and len(sources) + len(needed - sources) >= limit:
+                yield part, sources
+                part, sources = [], set()
+            part.append(row)
+            sources |= needed
+        yield part, sources
+
+    def _read_part(self, rows: Sequence[int], sources: Set[Path]) -> list[Array]:
+        with reading(self.path):
+            return [_read(dataset, rows) for dataset in open_datasets(self, self._open, sources)]
+
+    def _open(self) -> list[h5py.Dataset]:
+        if self._uses_plugins:
+            importlib.import_module(PLUGINS)  # a spawned DataLoader worker has not imported it yet
+        file = open_file(self.path)
+        datasets = [find_dataset(file, key) for key in self._keys]
+        if (num_rows := min(map(len, datasets))) < self.num_rows:
+            raise StorageError(
+                f"cannot read {self.path}: it had {self.num_rows} rows and now has {num_rows}; do not replace it while"
+                " it is in use"
+            )
+        return datasets
 
 
 def _read(dataset: h5py.Dataset, rows: Sequence[int]) -> Array:
@@ -78,7 +129,11 @@ def _read(dataset: h5py.Dataset, rows: Sequence[int]) -> Array:
     """
     found: Array
     span = dataset.chunks[0] if dataset.chunks else 1
-    if len(rows) > 1 and (not dataset.chunks or span * dataset.nbytes > _MAX_EXTRA_BYTES * len(dataset)):
+    if len(rows) > 1 and (
+        not dataset.chunks
+        or dataset.dtype.hasobject  # rows of variable length, whose size is unknown
+        or span * dataset.nbytes > _MAX_EXTRA_BYTES * len(dataset)
+    ):
         distinct, places = np.unique(rows, return_inverse=True)
         found = dataset[distinct][places]
         return found
@@ -92,61 +147,3 @@ def _read(dataset: h5py.Dataset, rows: Sequence[int]) -> Array:
         for row, place in chunk:
             found[place] = block[row - first]
     return found
-
-
-def _check_closed(path: Path) -> None:
-    """Reject a file that is unreadable or, judging by its lock, open for writing."""
-    try:
-        with open(path, "rb") as file:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError as error:
-        raise StorageError(_unfinished(path, "a program has it open for writing")) from error
-    except OSError as error:
-        if error.filename:  # otherwise the file exists, on a file system without locks
-            raise StorageError(f"cannot read {path}: {error.strerror}") from error
-
-
-def _open(path: Path) -> h5py.File:
-    """Open a file for reading without locking, which many cluster file systems do not support."""
-    import h5py
-
-    try:
-        return h5py.File(path, "r", locking=False)
-    except (OSError, ValueError) as error:
-        with contextlib.suppress(OSError):
-            return h5py.File(path, "r")  # this process has it open with locking, or HDF5 is too old
-        if not h5py.is_hdf5(path):
-            raise StorageError(f"cannot read {path}: it is not an HDF5 file") from error
-        raise StorageError(_unfinished(path, str(error))) from error
-
-
-def _unfinished(path: Path, reason: str) -> str:
-    return (
-        f"cannot read {path}: its writer has not closed it ({reason}); close it first, or if the writer was killed run"
-        f" `h5clear -s {path}` or write the file again"
-    )
-
-
-def _num_rows(file: h5py.File, key: str) -> int:
-    """Return the number of rows of a dataset, after checking that it can be converted to tensors."""
-    import h5py
-
-    found = file.get(key)
-    if not isinstance(found, h5py.Dataset):
-        problem = "it does not exist" if found is None else "it is a group"
-        raise DataError(f"cannot read dataset {key!r} of {file.filename}: {problem}; it has {_names(file, key)}")
-    if found.dtype.kind not in "biufc" or not found.shape:
-        raise DataError(
-            f"cannot convert {key!r} of {file.filename} to tensors: it has type {found.dtype} and shape {found.shape},"
-            " need numbers with one row per sample; store text as integer codes, and each record field as a dataset"
-        )
-    return len(found)
-
-
-def _names(file: h5py.File, key: str = "") -> str:
-    """List up to ten datasets of a file, the names most similar to ``key`` first."""
-    import h5py
-
-    names: list[str] = []
-    file.visititems(lambda name, item: names.append(name) if isinstance(item, h5py.Dataset) else None)
-    return ", ".join(map(repr, difflib.get_close_matches(key, names, n=10, cutoff=0.0))) or "no datasets"

@@ -13,6 +13,7 @@ import torch
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from hpcps.torch.hdf5 import HDF5Dataset
+from hpcps.torch.hdf5_values import to_bytes
 
 __all__ = ["digest_samples", "reads_like", "without_bypass"]
 
@@ -81,9 +82,8 @@ def digest_samples(dataset: Any) -> str:
     if reads_like(dataset, TensorDataset) or reads_like(dataset, HDF5Dataset):
         rows = torch.linspace(0, len(dataset) - 1, min(_ROWS, len(dataset)), dtype=torch.float64, device="cpu").long()
         if isinstance(dataset, HDF5Dataset):
-            some = dataset.read(rows)
-        else:
-            some = [tensor.detach()[rows.to(tensor.device)].cpu().contiguous() for tensor in dataset.tensors]
+            return _hash(*map(to_bytes, dataset.read(rows)))
+        some = [tensor.detach()[rows.to(tensor.device)].cpu().contiguous() for tensor in dataset.tensors]
         return _hash(*(rows.reshape(-1).view(torch.uint8).numpy().tobytes() for rows in some if not rows.is_complex()))
     return ""
 

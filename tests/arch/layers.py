@@ -50,7 +50,7 @@ LIBRARIES = {
     "torch": "torch ddp integrations demo embedding.base embedding.modules embedding.specs embedding.staging"
     " embedding.tables embedding.weight compression.device_encoder compression.device_replies"
     " checkpoint.script_state checkpoint.export",
-    "h5py": "checkpoint.hdf5_file telemetry.step_tables torch.hdf5_samples",
+    "h5py": "checkpoint.hdf5_file telemetry.step_tables torch.hdf5_checks torch.hdf5_samples",
     "cupy": "kernels.gpu",
     "numpy": "policy kernels transport protocol exchange comm compression telemetry worker server torch checkpoint"
     " embedding demo ddp",

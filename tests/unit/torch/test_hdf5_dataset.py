@@ -190,8 +190,8 @@ def test_workers_share_it_out_and_unlike_files_are_told(tmp_path: Path) -> None:
         (("train",), "cannot read dataset 'train' of .*: it is a group; it has 'train/images', "),
         (("labels", "few"), "cannot pair 'labels' with 'few' of .*: they have 50 and 49 rows"),
         (("one",), r"cannot convert 'one' of .* to tensors: it has type int64 and shape \(\)"),
-        (("names",), "cannot convert 'names' of .* to tensors: it has type object .* store text as integer codes"),
-        (("records",), "cannot convert 'records' of .* each record field as a dataset"),
+        (("names",), "cannot convert 'names' of .* to tensors: it has type object, need numbers; pass transform="),
+        (("records",), "cannot convert 'records' of .* a record as a dict"),
     ],
 )
 def test_unfit_keys_are_told_at_once(tmp_path: Path, keys: tuple[str, ...], said: str) -> None:
@@ -202,12 +202,13 @@ def test_unfit_keys_are_told_at_once(tmp_path: Path, keys: tuple[str, ...], said
 def test_unfit_files_are_told_at_once(tmp_path: Path) -> None:
     text, cut = tmp_path / "text.h5", written(tmp_path)
     text.write_text("no HDF5")
+    size_bytes = cut.stat().st_size
     cut.write_bytes(cut.read_bytes()[:-1000])
     for path, said in (
         (tmp_path / "none.h5", "cannot read .*/none.h5: No such file"),
         (tmp_path, "Is a directory"),
         (text, "it is not an HDF5 file"),
-        (cut, r"its writer has not closed it \(.*truncated file.*write the file again"),
+        (cut, rf"it is truncated to {size_bytes - 1000} of {size_bytes} bytes; copy or write it again"),
     ):
         with pytest.raises(StorageError, match=said):
             hpcps.HDF5Dataset(path, "labels")
