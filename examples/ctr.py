@@ -1,8 +1,8 @@
 """Will this advertisement be clicked? A DeepFM on clicks in Criteo's format, with its embedding tables on the servers.
 
-A line has a click (0 or 1), 13 counts and 26 categories, tab-separated; any may be empty. Every tenth line is for the
-test. Without a file, clicks are drawn from a model with pairwise interactions, which a logistic regression (--linear)
-cannot learn.
+A line has a click (0 or 1), 13 counts and 26 categories, tab-separated; any but the click may be empty. A header
+and blank lines are skipped, and every tenth line is for the test. Without a file, clicks are drawn from a model with
+pairwise interactions, which a logistic regression (--linear) cannot learn.
 
     hpcps launch -n 4 --server-num 2 examples/ctr.py
     hpcps launch -n 4 --server-num 2 examples/ctr.py --data train.txt --batch 4096
@@ -11,7 +11,9 @@ cannot learn.
 from __future__ import annotations
 
 import argparse
+import codecs
 import gzip
+import re
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
@@ -26,6 +28,37 @@ import hpcps
 import hpcps.torch as ht
 
 NUM_COUNTS, NUM_WORDS, DIM = 13, 26, 8
+COUNT = rb"(?:[-+]?\d+(?:\.\d*)?(?:[eE][-+]?\d\d?)?)?"
+LINE = re.compile(rb"[01](?:\.0*)?(?:\t%b){%d}(?:\t[^\t]*){%d}" % (COUNT, NUM_COUNTS, NUM_WORDS))
+
+
+def lines_of(path: Path) -> Iterator[bytes]:
+    """The lines of a plain or gzipped file without their ends; a malformed line is an error that names it."""
+    with path.open("rb") as raw, gzip.open(raw) if raw.peek(2).startswith(b"\x1f\x8b") else raw as file:
+        number = 0
+        try:
+            for number, text in enumerate(file, 1):
+                line = text.removeprefix(codecs.BOM_UTF8).rstrip(b"\r\n")
+                is_header = (
+                    number == 1 and line.lstrip(b'"')[:1].isalpha() and line.count(b"\t") == NUM_COUNTS + NUM_WORDS
+                )
+                if LINE.fullmatch(line):
+                    yield line
+                elif line.strip() and not is_header:
+                    raise ValueError(f"cannot read line {number} of {path}: {problem_of(line)}")
+        except (EOFError, zlib.error, gzip.BadGzipFile) as error:
+            raise ValueError(f"cannot read line {number + 1} of {path}: {error}; copy the file again") from error
+
+
+def problem_of(line: bytes) -> str:
+    """What is wrong with a malformed line."""
+    click, *fields = line.split(b"\t")
+    if len(fields) != NUM_COUNTS + NUM_WORDS:
+        return f"it has {1 + len(fields)} tab-separated fields, need a click, {NUM_COUNTS} counts and {NUM_WORDS} words"
+    for at, count in enumerate(fields[:NUM_COUNTS], 1):
+        if not re.fullmatch(COUNT, count):
+            return f"count {at} is {count.decode(errors='replace')!r}, need a number or nothing"
+    return f"the click is {click.decode(errors='replace')!r}, need 0 or 1"
 
 
 class Clicks(IterableDataset[bytes]):
@@ -39,8 +72,7 @@ class Clicks(IterableDataset[bytes]):
 
     def lines(self) -> Iterator[bytes]:
         if isinstance(self.source, Path):
-            with gzip.open(self.source) if self.source.suffix == ".gz" else self.source.open("rb") as file:
-                yield from file
+            yield from lines_of(self.source)
             return
         numbers = np.random.default_rng(0)
         tastes = numbers.standard_normal((NUM_WORDS, 30, 4)) / 4
@@ -53,12 +85,18 @@ class Clicks(IterableDataset[bytes]):
                 yield b"\t".join([b"%d" % click, *[b"%d" % (word % 7) for word in row[:13]], *[b"%x" % w for w in row]])
 
 
+def bucket(count: bytes) -> int:
+    """A count's number of binary digits, with its sign. pandas writes 5 as 5.0 in a column that has gaps."""
+    value = int(float(count))
+    return -value.bit_length() if value < 0 else value.bit_length()
+
+
 def read(lines: list[bytes]) -> tuple[torch.Tensor, torch.Tensor]:
-    """The id of each field's value, and the click labels; a count is bucketed by its number of binary digits."""
-    rows = [line.rstrip(b"\n").split(b"\t") for line in lines]
+    """The id of each field's value, and the click labels."""
+    rows = [line.rstrip(b"\r\n").split(b"\t") for line in lines]
     ids = [
         [
-            zlib.crc32(b"%d %d" % (at, int(word).bit_length()) if at < NUM_COUNTS and word else b"%d %b" % (at, word))
+            zlib.crc32(b"%d %d" % (at, bucket(word)) if at < NUM_COUNTS and word else b"%d %b" % (at, word))
             for at, word in enumerate(row[1:])
         ]
         for row in rows
@@ -92,6 +130,8 @@ def main() -> None:
     parser.add_argument("--batch", type=int, default=512, help="global batch size")
     parser.add_argument("--linear", action="store_true", help="a logistic regression, to compare with")
     args = parser.parse_args()
+    if args.data and not args.data.exists():
+        parser.error(f"cannot read {args.data}: there is no such file")
     source = args.data or args.samples
     with hpcps.init() as job:
         torch.manual_seed(0)
