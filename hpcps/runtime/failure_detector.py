@@ -51,6 +51,8 @@ _CONNECT_S = 3.0
 _HELLO_S = 30.0
 """Timeout for the monitor's greeting; its rank may be slow to start."""
 _LINE_BYTES = 1 << 20
+_SPARE_BACKLOG = 100
+"""Connections that may wait to be accepted besides those of the ranks."""
 _MAX_THREADS, _MAX_FRAMES = 50, 40
 """Limits on the stacks that a rank reports."""
 _HELLO = b"hpcps\n"
@@ -180,7 +182,8 @@ class _Monitor:
 
     def __init__(self, names: Sequence[str], *, local: bool) -> None:
         self._names = names
-        self._socket = socket.create_server(("127.0.0.1" if local else "", 0), backlog=len(names))
+        self._backlog = len(names) + _SPARE_BACKLOG
+        self._socket = socket.create_server(("127.0.0.1" if local else "", 0), backlog=self._backlog)
         self._token = secrets.token_hex(16)
         hosts = ["127.0.0.1"] if local else _addresses()
         address = _Address(hosts=hosts, port=self._socket.getsockname()[1], token=self._token)
@@ -188,6 +191,8 @@ class _Monitor:
         self._positions: dict[int, Position] = {}
         """The replies to the latest poll, by rank."""
         self._writers: dict[int, asyncio.StreamWriter] = {}
+        self._connections: set[asyncio.StreamWriter] = set()
+        """All open connections, including those that have not presented the token."""
         self._loop = asyncio.new_event_loop()
         self._done = asyncio.Event()
         self._is_ending = False
@@ -199,19 +204,22 @@ class _Monitor:
         """Start the monitor thread."""
         self._job = job
         self._hang_detector = HangDetector(len(self._names), job.deadline_s)
-        self._thread = threading.Thread(
-            target=self._loop.run_until_complete, args=[self._run()], name="hpcps-monitor", daemon=True
-        )
+        self._thread = threading.Thread(target=self._run_loop, name="hpcps-monitor", daemon=True)
         self._thread.start()
 
     def close(self, *, restart: bool) -> None:
         """Stop, because all ranks have finished or restart."""
         self._is_lost |= restart
-        self._loop.call_soon_threadsafe(self._done.set)
+        with contextlib.suppress(RuntimeError):  # it has stopped already
+            self._loop.call_soon_threadsafe(self._done.set)
         self._thread.join(_CONNECT_S)
 
+    def _run_loop(self) -> None:
+        with contextlib.closing(self._loop):
+            self._loop.run_until_complete(self._run())
+
     async def _run(self) -> None:
-        server = await asyncio.start_server(self._accept, sock=self._socket, limit=_LINE_BYTES)
+        server = await asyncio.start_server(self._accept, sock=self._socket, limit=_LINE_BYTES, backlog=self._backlog)
         done = asyncio.create_task(self._done.wait())
         while not (await asyncio.wait([done], timeout=_POLL_S))[0]:
             self._report_waits(self._hang_detector.poll(self._positions, time.monotonic()))
@@ -219,11 +227,14 @@ class _Monitor:
             self._broadcast(_WHERE)
         self._broadcast(_LOST if self._is_lost else _BYE)
         server.close()
-        while self._writers:
+        while len(asyncio.all_tasks()) > 1:  # each connection has a task; the ranks disconnect by themselves
+            for stranger in self._connections.difference(self._writers.values()):
+                stranger.transport.abort()
             await asyncio.sleep(0.001)
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve one rank until it disconnects; drop a connection that does not present the token."""
+        self._connections.add(writer)
         try:
             token, rank = (await asyncio.wait_for(reader.readline(), _CONNECT_S)).split()
             if secrets.compare_digest(token, self._token.encode()):
@@ -231,6 +242,7 @@ class _Monitor:
         except (OSError, ValueError, asyncio.TimeoutError):
             logger.debug("the failure detector dropped a connection that is not from a rank")
         finally:
+            self._connections.remove(writer)
             writer.close()
 
     async def _serve(self, rank: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

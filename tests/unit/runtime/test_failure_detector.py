@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import logging
 import socket
@@ -142,3 +143,24 @@ def test_who_gave_up_to_join_is_not_missed(log: pytest.LogCaptureFixture) -> Non
     time.sleep(0.5)
     assert not log.records
     assert not any(end.is_set() for end in ranks.ends)
+
+
+@pytest.mark.parametrize("restart", [False, True])
+@pytest.mark.parametrize("sent", [b"", b"GET / HT", b"token 1\n"], ids=["silent", "half a line", "wrong token"])
+def test_a_stranger_is_disconnected_when_the_job_ends(
+    log: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, sent: bytes, restart: bool
+) -> None:
+    """A task that outlives the monitor's loop would print a traceback when the process exits."""
+    monkeypatch.setattr(detector_module, "_CONNECT_S", 60.0)
+    detector = FailureDetector(0, NAMES[:1], hosts=["a"], first=0)
+    place, monitor = json.loads(detector.address), detector._monitor
+    assert monitor is not None
+    hooks = JobHooks(deadline_s=60, heartbeat_timeout_s=5, is_server=True, waits_for=str, resume_hint=str, end=print)
+    with socket.create_connection((place["hosts"][0], place["port"]), timeout=10) as stranger:
+        stranger.sendall(sent)
+        detector.join(detector.address, hooks)  # connections are accepted in order
+        detector.close(restart=restart)
+        assert not asyncio.all_tasks(monitor._loop)
+        assert monitor._loop.is_closed()
+        assert stranger.recv(1) == b""
+    assert not log.records
