@@ -24,7 +24,7 @@ from hpcps.checkpoint.hdf5_file import FileInfo
 from hpcps.checkpoint.messages import CommitReplica, FileWritten, GatherReplicas
 from hpcps.comm.channel import BulkMessage, Bytes, Channel
 
-__all__ = ["ReplicaStore", "find_holders", "write_problem"]
+__all__ = ["ReplicaStore", "find_holders", "last_written_s", "shortfall", "write_problem"]
 
 _MEMORY = Path("/dev/shm")
 
@@ -42,6 +42,41 @@ def find_holders(server: int, hosts: Sequence[str], replicas: int) -> tuple[int,
         if hosts[other] != hosts[server]:
             holders.setdefault(hosts[other], other)
     return tuple(holders.values())[:replicas]
+
+
+def shortfall(server_hosts: Sequence[str], hosts: Sequence[str], replicas: int) -> str:
+    """A warning if the servers span too few hosts for the replicas; empty: they span enough.
+
+    Args:
+        server_hosts: host of each server.
+        hosts: host of each rank.
+        replicas: the desired number of replicas.
+    """
+    used, available = list(dict.fromkeys(server_hosts)), list(dict.fromkeys([*server_hosts, *hosts]))
+    num_needed = replicas + 1
+    if len(used) >= num_needed:
+        return ""
+    remedies = []
+    if len(available) < num_needed:
+        remedies.append(f"run on {num_needed} hosts or more")
+    if len(server_hosts) < num_needed:
+        remedies.append(f"pass --server-num {num_needed}")
+    elif len(available) >= num_needed:
+        remedies.append(f"pass --server-endpoints {','.join(available[:num_needed])}")
+    return (
+        f"--replicas {replicas} needs servers on {num_needed} hosts, but they run only on {', '.join(used)}: in-memory"
+        f" checkpoints do not survive the loss of {'that host' if len(used) == 1 else 'all of these'};"
+        f" {' and '.join(remedies)}"
+    )
+
+
+def last_written_s() -> float:
+    """The Unix time of the newest in-memory checkpoint of this user's jobs on this host; 0: there is none."""
+    newest_s = 0.0
+    for folder in _glob(_MEMORY, f"hpcps-{os.getuid()}-*/server-*/*"):
+        with contextlib.suppress(OSError):  # a running job has replaced it
+            newest_s = max(newest_s, folder.stat().st_mtime)
+    return newest_s
 
 
 class ReplicaStore:
@@ -125,14 +160,25 @@ class ReplicaStore:
         ]
 
     def commit(self, message: CommitReplica) -> None:
-        """Delete the older in-memory checkpoints, then write the index of the new one, if there is one."""
+        """Write the index of the new in-memory checkpoint, if there is one, then delete the older ones.
+
+        In this order the host has a complete checkpoint whenever the server is killed.
+        """
+        has_index = self._write_index(message)
         for folder in {*self._old, *_glob(self.folder(""), "*")}:
             if folder.name != message.location:
                 shutil.rmtree(folder, ignore_errors=True)
         self._old = []
-        if message.location:
-            with contextlib.suppress(OSError):  # the previous one is deleted, so the next one may fit
+        if not has_index:
+            self._write_index(message)  # it may fit now
+
+    def _write_index(self, message: CommitReplica) -> bool:
+        try:
+            if message.location:
                 write_index(self.folder(message.location), message.index)
+        except OSError:
+            return False
+        return True
 
     def close(self, *, delete: bool) -> None:
         """Wait for running writes, and remove empty directories.

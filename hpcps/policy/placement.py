@@ -31,13 +31,15 @@ class PlaceRoles:
 
     A single rank has both roles. Otherwise servers go to the first component of a heterogeneous Slurm job, then to
     hosts without a GPU, then to hosts with the most memory. Among equal hosts they are spread by local rank, and ties
-    go to the lower rank.
+    go to the lower rank. With replicas, two things count more than memory: that the hosts with an earlier attempt's
+    in-memory checkpoints get a server to read them, and that the servers span enough hosts.
 
     Args:
         server_num: number of servers, at least 1.
         worker_num: number of workers; 0: all remaining ranks.
         server_endpoints: host or host:port of the servers in order, reused round-robin if there are too few.
         worker_endpoints: host or host:port of the workers; no worker may run elsewhere.
+        replicas: the number of other servers' hosts that are to hold each server's state.
     """
 
     def __init__(
@@ -47,6 +49,7 @@ class PlaceRoles:
         *,
         server_endpoints: tuple[str, ...] = (),
         worker_endpoints: tuple[str, ...] = (),
+        replicas: int = 0,
     ) -> None:
         if server_num < 1 or worker_num < 0:
             raise ConfigError(
@@ -57,9 +60,14 @@ class PlaceRoles:
         self._worker_num = worker_num
         self._server_endpoints = server_endpoints
         self._worker_endpoints = worker_endpoints
+        self._replicas = replicas
 
-    def decide(self, cluster: Cluster) -> RolesDecision:
+    def decide(self, cluster: Cluster, *, holders: Sequence[str] = ()) -> RolesDecision:
         """Choose the roles.
+
+        Args:
+            cluster: the hosts and ranks.
+            holders: the hosts that have in-memory checkpoints, the one with the newest first.
 
         Raises:
             LaunchError: the roles do not add up to the world size, no worker is left, or an endpoint names a host that
@@ -77,9 +85,10 @@ class PlaceRoles:
         if self._server_endpoints:
             servers, how = self._by_endpoints(cluster), "hosts given by server_endpoints"
         else:
-            order = _by_preference(cluster, worker_hosts)
+            order = _by_preference(cluster, worker_hosts, replicas=self._replicas, holders=holders)
             servers = [place.rank for place in order[: self._server_num]]
-            how = "hosts without a GPU first, then most memory, then lowest rank"
+            spread = "hosts for replicas, then " if self._replicas else ""
+            how = f"hosts without a GPU first, then {spread}most memory, then lowest rank"
             if any(place.component for place in cluster.places):
                 how = "the job's first component"
         roles = Roles(
@@ -170,21 +179,25 @@ def spread_devices(seen: Sequence[Sequence[str]], *, besides: Collection[str] = 
     return taken
 
 
-def _by_preference(cluster: Cluster, worker_hosts: set[str]) -> list[RankPlace]:
+def _by_preference(
+    cluster: Cluster, worker_hosts: set[str], *, replicas: int, holders: Sequence[str]
+) -> list[RankPlace]:
     """Sort the ranks by their suitability as servers."""
     tiers = _memory_tiers(cluster.hosts)
     gpus = {host.name: bool(host.gpus) for host in cluster.hosts}
-    return sorted(
-        cluster.places,
-        key=lambda place: (
-            place.host in worker_hosts,
-            place.component,
-            gpus[place.host],
-            tiers[place.host],
-            place.local_rank,
-            place.rank,
-        ),
-    )
+
+    def kind(place: RankPlace) -> tuple[bool, int, bool]:
+        return place.host in worker_hosts, place.component, gpus[place.host]
+
+    order = sorted(cluster.places, key=lambda place: (kind(place), tiers[place.host], place.local_rank, place.rank))
+    if not replicas:
+        return order
+    best: dict[str, RankPlace] = {}
+    for place in order:
+        best.setdefault(place.host, place)
+    hosts = dict.fromkeys([*holders, *list(best)[: replicas + 1]])
+    turns = {best[host].rank: turn for turn, host in enumerate(hosts)}
+    return sorted(order, key=lambda place: (kind(place), turns.get(place.rank, len(turns))))
 
 
 def _memory_tiers(hosts: tuple[Host, ...]) -> dict[str, int]:

@@ -17,6 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from hpcps.checkpoint.coordinator import resume_hint
+from hpcps.checkpoint.replicas import shortfall
 from hpcps.comm.channel import Channel
 from hpcps.comm.loopback import Hub, LoopbackChannel
 from hpcps.core.config import RunConfig
@@ -78,13 +79,8 @@ def run_server(context: RankContext) -> None:
     hosts = [context.world.ranks[rank].host for rank in roles.servers]
     if context.world.rank == roles.servers[0]:
         config = _with_time_limit(context.process, config)
-        if config.checkpoint.replicas >= (num_hosts := len(set(hosts))):
-            logger.warning(
-                "each server's state has %d replicas on other hosts instead of %d: the servers run on only %d hosts",
-                num_hosts - 1,
-                config.checkpoint.replicas,
-                num_hosts,
-            )
+        if warning := shortfall(hosts, [each.host for each in context.world.ranks], config.checkpoint.replicas):
+            logger.warning("%s", warning)
     with contextlib.closing(context.events), contextlib.closing(context.progress):
         server = ServerLoop(
             context.channel,

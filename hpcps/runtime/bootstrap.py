@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hpcps import kernels
+from hpcps.checkpoint.replicas import last_written_s
 from hpcps.core.cluster import Cluster, Host, RankPlace
 from hpcps.core.config import RunConfig
 from hpcps.core.emulation import check_emulation
@@ -141,8 +142,8 @@ def begin_attempt(process: ProcessState) -> None:
     shrink_to_survivors()
 
 
-def place_roles(world: World, config: RunConfig) -> RolesDecision:
-    """Decide which ranks are servers; every rank gets the same result."""
+def place_roles(world: World, config: RunConfig, *, holders: Sequence[str] = ()) -> RolesDecision:
+    """Decide which ranks are servers; every rank gets the same result. ``holders`` have in-memory checkpoints."""
     hosts: dict[str, Host] = {}
     for facts in world.ranks:
         host = Host(name=facts.host, num_cores=facts.num_cores, memory_bytes=facts.memory_bytes, gpus=facts.gpus)
@@ -153,7 +154,17 @@ def place_roles(world: World, config: RunConfig) -> RolesDecision:
     )
     endpoints = {"server_endpoints": config.server_endpoints, "worker_endpoints": config.worker_endpoints}
     cluster = Cluster(hosts=tuple(hosts.values()), places=places)
-    return PlaceRoles(config.server_num, config.worker_num, **endpoints).decide(cluster)
+    policy = PlaceRoles(config.server_num, config.worker_num, replicas=config.checkpoint.replicas, **endpoints)
+    return policy.decide(cluster, holders=holders)
+
+
+def _replica_holders(world: World) -> list[str]:
+    """The hosts that have in-memory checkpoints, the one with the newest first. Collective: all ranks."""
+    from hpcps.transport.world import gather_texts
+
+    times_s = map(float, gather_texts(world.control, repr(last_written_s())))
+    found = sorted((-time_s, facts.host) for time_s, facts in zip(times_s, world.ranks, strict=True) if time_s)
+    return list(dict.fromkeys(host for _, host in found))
 
 
 def _start_mpi(process: ProcessState, hint: LauncherHint, resolved: Resolved, *, version: str) -> World:
@@ -184,7 +195,7 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
     from hpcps.comm.start import open_channel
     from hpcps.transport.world import gather_texts
 
-    decision = place_roles(world, config)
+    decision = place_roles(world, config, holders=_replica_holders(world) if config.checkpoint.replicas else ())
     roles, rank, hosts = decision.roles, world.rank, tuple(each.host for each in world.ranks)
     check_emulation(config.emulate, roles)
     role, first = "server" if roles.is_server(rank) else "worker", roles.servers[0]

@@ -138,3 +138,26 @@ def test_a_worker_that_sees_no_device_takes_none() -> None:
 
 def test_servers_take_devices_that_no_worker_computes_on() -> None:
     assert spread_devices(["abcd", "abcd", "ab"], besides=["a", "b"]) == ["c", "d", ""]
+
+
+@pytest.mark.parametrize(
+    ("hosts", "rank_hosts", "server_num", "holders", "servers"),
+    [
+        (MIXED, "c1 c1 c2 c2 g1", 2, (), (0, 2)),
+        (MIXED, "c1 c1 c2 c2 g1", 3, (), (0, 2, 3)),
+        (MIXED, "c1 c1 g1 g2", 2, ("g2",), (0, 1)),
+        (MIXED, "c1 g1 g2 g2", 2, ("g2",), (0, 2)),
+        (dict.fromkeys("abcd", (0, 8)), "a b c d", 2, ("d",), (0, 3)),
+        (dict.fromkeys("abcd", (0, 8)), "a b c d", 2, ("d", "b", "a"), (1, 3)),
+    ],
+    ids=["two hosts", "then memory", "no GPU is taken", "among GPU hosts", "a holder", "the newest holders"],
+)
+def test_servers_with_replicas(
+    hosts: dict[str, tuple[int, int]],
+    rank_hosts: str,
+    server_num: int,
+    holders: tuple[str, ...],
+    servers: tuple[int, ...],
+) -> None:
+    decision = PlaceRoles(server_num, 0, replicas=1).decide(cluster_of(hosts, rank_hosts), holders=holders)
+    assert decision.roles.servers == servers
