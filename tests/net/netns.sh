@@ -7,6 +7,7 @@
 #   netns.sh down           end every process of the lab and remove it; harmless when there is none
 #   netns.sh exec NODE CMD ARGS...   run a command in a node, environment and working directory kept; its TMPDIR goes
 #                           with the lab
+#   netns.sh lose NODE      cut a node's link, kill its processes and drop its /dev/shm, as a power failure does
 #   netns.sh counters       one line a node: name, bytes sent, bytes received on its eth0
 #   netns.sh rate NODE|all RATE|none   limit the links, each way by itself: 1gbit, 100mbit, ... as tc writes it
 #
@@ -123,6 +124,18 @@ enter() {
         "$here/agent.sh" "$node" "$(printf '%q ' "$@")"
 }
 
+lose() {
+    local pids
+    keeper >/dev/null || die "cannot lose node '$1': there is no lab; run netns.sh up N first"
+    [ -e "$state/$1.pid" ] || die "cannot lose node '$1': no such node; see the nodes by netns.sh counters"
+    ip -n "$1" link set eth0 down
+    rm "$state/$1.pid"
+    # the node's mounts go with its last process
+    while mapfile -t pids < <(ip netns pids "$1") && [ ${#pids[@]} != 0 ]; do
+        kill -KILL "${pids[@]}" 2>/dev/null || true
+    done
+}
+
 counters() {
     local file name
     keeper >/dev/null || die "cannot read counters: there is no lab; run netns.sh up N first"
@@ -164,7 +177,8 @@ case ${1:-} in
     keep) keep "$2" ;; # by `up` alone
     down) down ;;
     exec) enter "${@:2}" ;;
+    lose) lose "${2:-}" ;;
     counters) counters ;;
     rate) rate "${2:-}" "${3:-}" ;;
-    *) die "usage: netns.sh up N | down | exec NODE CMD ARGS... | counters | rate NODE|all RATE|none" ;;
+    *) die "usage: netns.sh up N | down | exec NODE CMD ARGS... | lose NODE | counters | rate NODE|all RATE|none" ;;
 esac

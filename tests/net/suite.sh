@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # The checks that need a network: on each MPI stack a one-sided probe, tests/mpi, the digits example, the loss of a
-# host and planted faults, with every rank in a network namespace of its own. As root; the stacks come from
-# `make .mpi/openmpi .mpi/mpich`.
+# host, a restart after it and planted faults, with every rank in a network namespace of its own. As root; the stacks
+# come from `make .mpi/openmpi .mpi/mpich`.
 #
 #   tests/net/suite.sh [STACK...]      default: openmpi mpich
 #
-# Environment: TIER  quick: only the quick tier of tests/mpi (default full)
+# Environment: TIER  quick: only the quick tier of tests/mpi, and the restart on the first stack only (default full)
 #
 # A check that is missing fails. The last line is `net: N passed, N failed`, counted in checks.
 set -uo pipefail
@@ -40,6 +40,9 @@ for stack; do
         tests/net/run.sh "$stack" 4 --min-bytes 100000 -- python -m hpcps run --server-num 1 \
         --log-dir "build/reports/$stack-net/digits" examples/digits.py
     check "$stack: a host that is lost" tests/net/lost_host.sh "$stack"
+    if [ "${TIER:-full}" != quick ] || [ "$stack" = "$1" ]; then
+        check "$stack: a restart from replicas" tests/net/replicas.sh "$stack"
+    fi
 done
 check "what the doctor finds" tests/net/doctor.sh "${1:-openmpi}"
 check "a firewall between two nodes" tests/net/firewall.sh "${1:-openmpi}"

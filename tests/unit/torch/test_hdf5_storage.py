@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import pickle
 import resource
@@ -89,6 +90,7 @@ def test_more_files_than_a_process_may_open(tmp_path: Path, file_limit: int, kin
         assert numbers(dataset, sampler=order, **options) == [row + 1 for row in order]
     assert 0 < num_open(tmp_path) <= file_limit // 4
     del dataset
+    gc.collect()
     assert num_open(tmp_path) == 0
 
 
