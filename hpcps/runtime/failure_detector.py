@@ -320,6 +320,7 @@ def position(job: JobHooks) -> Position:
         for thread in (main, *(each for each in threading.enumerate()[:_MAX_THREADS] if each is not main))
         if thread.ident in frames
     }
+    frames.clear()  # it holds this frame: the cycle would keep the other frames' tensors until a garbage collection
     script = next(iter(stacks.values()))
     own = next((frame for frame in script if not frame.filename.startswith((*_LIBRARIES, "<"))), script[0])
     used = resource.getrusage(resource.RUSAGE_SELF)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import logging
 import socket
 import threading
 import time
+import weakref
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -131,6 +133,21 @@ def test_a_position_names_the_line_of_the_script() -> None:
     assert here.place.endswith("in test_a_position_names_the_line_of_the_script")
     assert "test_failure_detector.py" in here.place
     assert here.stacks[0].startswith("  MainThread: ")
+
+
+def test_a_position_keeps_no_local_variable_alive() -> None:
+    job = Ranks(["a", "a", "a"]).job(1, 1.0)
+
+    def step() -> weakref.ref:
+        gradient = threading.Event()
+        position(job)
+        return weakref.ref(gradient)
+
+    gc.disable()
+    try:
+        assert step()() is None
+    finally:
+        gc.enable()
 
 
 def test_who_gave_up_to_join_is_not_missed(log: pytest.LogCaptureFixture) -> None:
