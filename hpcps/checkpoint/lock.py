@@ -146,34 +146,38 @@ class DirectoryLock:
             self._unlock_directory()
 
     def _wait_for_lease(self) -> None:
-        began_s = time.monotonic()
-        first: _Lease | None = None
+        began_s = renewed_s = time.monotonic()
+        before: _Lease | None = None
         is_announced = False
         while not self._create():
-            waited_s = time.monotonic() - began_s
-            try:
-                lease = _Lease.decode(self._path.read_bytes())
-            except FileNotFoundError:  # just released, or a network file system does not show it yet
-                lease = _Lease()
-            except PermissionError:
-                raise self._in_use(_Lease()) from None
-            first = first or lease
+            now_s, lease = time.monotonic(), self._read_other()
             if lease.flock_scope and lease.flock_scope == _flock_scope(self._folder):
                 is_alive = not self._lock_directory()
                 is_dead = not is_alive
             else:
-                is_alive = lease != first
-                is_own = bool(lease.mpi_job) and lease.mpi_job == self._lease.mpi_job
-                is_dead = not is_alive and (waited_s >= EXPIRY_S or (is_own and lease.host != self._lease.host))
+                is_alive = before not in (None, lease)  # an earlier renewal may have been a dying holder's last
+                renewed_s = now_s if is_alive else renewed_s
+                is_own = bool(lease.mpi_job) and lease.mpi_job == self._lease.mpi_job and renewed_s == began_s
+                is_dead = now_s - renewed_s >= EXPIRY_S or (is_own and lease.host != self._lease.host)
+            before = lease
             if is_dead:
                 self._path.unlink(missing_ok=True)
                 continue
-            if waited_s >= GRACE_S and is_alive:
+            if now_s - began_s >= GRACE_S and is_alive:
                 raise self._in_use(lease)
-            if waited_s >= GRACE_S and not is_announced:
+            if now_s - renewed_s >= GRACE_S and not is_announced:
                 is_announced = True
                 logger.warning("waiting up to %.0f s for the lock of %s on %s", EXPIRY_S, lease.holder, self._folder)
             time.sleep(_POLL_S)
+
+    def _read_other(self) -> _Lease:
+        """The lease in the lock file. If the file is private to another user, its time shows the renewals."""
+        with contextlib.suppress(FileNotFoundError):  # just released, or a network file system does not show it yet
+            try:
+                return _Lease.decode(self._path.read_bytes())
+            except PermissionError:
+                return _Lease(num_renewals=self._path.stat().st_mtime_ns)
+        return _Lease()
 
     def _in_use(self, lease: _Lease) -> ConfigError:
         return ConfigError(

@@ -121,6 +121,37 @@ def test_a_lease_that_is_renewed_holds_without_file_locks(tmp_path: Path, clock:
     first.confirm()
 
 
+@pytest.mark.usefixtures("without_flock")
+def test_a_holder_that_dies_while_its_successor_waits_does_not_block_it(tmp_path: Path, clock: Clock) -> None:
+    dying = held_by_another_thread(tmp_path)
+    clock.meanwhile = lambda: dying.confirm() if clock.now_s < lock.GRACE_S - 1 else None
+    successor = DirectoryLock(tmp_path)
+    successor.acquire()
+    successor.confirm()
+    assert clock.now_s > lock.EXPIRY_S + 1
+
+
+@pytest.mark.usefixtures("without_flock")
+@pytest.mark.parametrize("is_alive", [True, False])
+def test_a_lease_that_is_private_to_another_user_holds_only_while_it_is_renewed(
+    tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch, is_alive: bool
+) -> None:
+    def refuse(_: Path) -> bytes:
+        raise PermissionError(errno.EACCES, "Permission denied")
+
+    path = tmp_path / LOCK_NAME
+    path.touch()
+    monkeypatch.setattr(Path, "read_bytes", refuse)
+    successor = DirectoryLock(tmp_path)
+    if is_alive:
+        clock.meanwhile = lambda: os.utime(path, (0, int(clock.now_s)))
+        with pytest.raises(ConfigError, match="in use by another job"):
+            successor.acquire()
+    else:
+        successor.acquire()
+        assert json.loads(path.read_text())["pid"] == os.getpid()
+
+
 def test_the_holder_renews_its_lease_by_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lock, "RENEW_S", 0.001)
     DirectoryLock(tmp_path).acquire()
