@@ -9,9 +9,9 @@ import argparse
 import sys
 import time
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
+from hpcps.core.paths import user_path
 from hpcps.core.units import format_bytes
 from hpcps.errors import HpcpsError, StorageError
 
@@ -35,11 +35,15 @@ def make_parser() -> argparse.ArgumentParser:
     verify.set_defaults(run=_verify)
     export = commands.add_parser("export", help="write the model and optimizer state for plain PyTorch")
     export.set_defaults(run=_export)
-    listing.add_argument("path", metavar="DIR", type=Path, help="the job's --checkpoint-dir")
-    verify.add_argument("path", metavar="DIR", type=Path, help="one checkpoint, or the job's --checkpoint-dir for all")
-    export.add_argument("path", metavar="DIR", type=Path, help="one checkpoint, or --checkpoint-dir for the newest")
+    listing.add_argument("path", metavar="DIR", type=user_path, help="the job's --checkpoint-dir")
+    verify.add_argument(
+        "path", metavar="DIR", type=user_path, help="one checkpoint, or the job's --checkpoint-dir for all"
+    )
     export.add_argument(
-        "out", metavar="OUT", type=Path, help="NAME.safetensors: the model; NAME.pt: a dict of model and optimizer"
+        "path", metavar="DIR", type=user_path, help="one checkpoint, or --checkpoint-dir for the newest"
+    )
+    export.add_argument(
+        "out", metavar="OUT", type=user_path, help="NAME.safetensors: the model; NAME.pt: a dict of model and optimizer"
     )
     export.add_argument(
         "--trained-rows",

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from hpcps.cli import launch, run
 from hpcps.cli.options import Request, add_flags, add_launcher_flags, read_request
 from hpcps.cli.script_kind import Kind, kind_of
+from hpcps.core.paths import user_path
 from hpcps.core.settings import DEFAULT_SOURCE
 from hpcps.errors import ConfigError, DataError, LaunchError
 from hpcps.telemetry.config import FIRST_GRADIENT
@@ -56,7 +57,7 @@ def make_parser() -> argparse.ArgumentParser:
         help=f"global batches of each run, of which the last third is timed; default: {_NUM_BATCHES}",
     )
     parser.add_argument(
-        "--out", metavar="DIR", type=Path, default="hpcps-compare", help="output directory; default: hpcps-compare"
+        "--out", metavar="DIR", type=user_path, default="hpcps-compare", help="output directory; default: hpcps-compare"
     )
     add_flags(parser)
     return parser
@@ -80,7 +81,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     options, kind = make_parser().parse_args(request.flags), kind_of(request.program)
     if not (options.batches.isdecimal() and int(options.batches) >= 12):
         raise ConfigError(f"cannot compare {options.batches!r} batches: need an integer of at least 12; write 60")
-    config, directory = request.resolved.config, options.out.expanduser().absolute()
+    config, directory = request.resolved.config, options.out.absolute()
     is_given = request.resolved.sources["ddp"] != DEFAULT_SOURCE
     is_patched = config.ddp if is_given else kind not in (Kind.NATIVE, Kind.ADAPTED)
     is_ddp = is_patched or kind is Kind.ADAPTED

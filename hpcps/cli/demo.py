@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from hpcps.cli import launch
 from hpcps.cli.output import write_private
+from hpcps.core.paths import user_path
 from hpcps.demo import WARMUP_EPOCHS
 from hpcps.errors import HpcpsError, StorageError
 
@@ -41,7 +42,11 @@ def make_parser() -> argparse.ArgumentParser:
         allow_abbrev=False,
     )
     parser.add_argument(
-        "--out", metavar="DIR", type=Path, default="hpcps-demo", help="logs, events and report (default: hpcps-demo)"
+        "--out",
+        metavar="DIR",
+        type=user_path,
+        default="hpcps-demo",
+        help="logs, events and report (default: hpcps-demo)",
     )
     parser.add_argument(
         "--epochs", metavar="N", type=_epochs, default=8, help="epochs of each run, at least 4 (default: 8)"
@@ -80,7 +85,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     from hpcps.launch.environment import launcher_hint
 
     options = make_parser().parse_args(arguments)
-    directory, hint = options.out.expanduser().absolute(), launcher_hint(environ)
+    directory, hint = options.out.absolute(), launcher_hint(environ)
     if hint is None or hint.size == 1:
         _make_directory(directory)
         speeds = options.emulate_speeds or _SPEEDS

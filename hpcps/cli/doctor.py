@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hpcps.cli.options import add_flags, read_request
+from hpcps.core.paths import user_path
 from hpcps.errors import ChannelError, ConfigError, HpcpsError, LaunchError
 
 if TYPE_CHECKING:
@@ -190,7 +191,7 @@ def _folders(config: RunConfig, *, is_alone: bool) -> dict[str, Path]:
         "--log-dir": config.log.dir or ("" if is_alone else "hpcps-run"),
         "--checkpoint-dir": config.checkpoint.dir,
     }
-    return {flag: Path(name).absolute() for flag, name in named.items() if name}
+    return {flag: user_path(name).absolute() for flag, name in named.items() if name}
 
 
 def _join() -> World:

@@ -17,6 +17,7 @@ from hpcps.cli import run
 from hpcps.cli.launch import start_ranks
 from hpcps.cli.options import add_flags, add_launcher_flags, read_request
 from hpcps.cli.output import write_private
+from hpcps.core.paths import user_path
 from hpcps.errors import DataError
 
 __all__ = ["main", "make_parser"]
@@ -43,7 +44,7 @@ def make_parser() -> argparse.ArgumentParser:
     )
     add_launcher_flags(parser)
     parser.add_argument(
-        "--out", metavar="DIR", type=Path, default="hpcps-probe", help="output directory; default: hpcps-probe"
+        "--out", metavar="DIR", type=user_path, default="hpcps-probe", help="output directory; default: hpcps-probe"
     )
     add_flags(parser)
     return parser

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hpcps.cli.output import write_private
+from hpcps.core.paths import user_path
 from hpcps.telemetry.config import DEFAULT_DIR
 
 __all__ = ["main", "make_parser"]
@@ -29,11 +30,13 @@ def make_parser() -> argparse.ArgumentParser:
         "runs",
         metavar="RUN",
         nargs="*",
-        type=Path,
+        type=user_path,
         default=[Path(DEFAULT_DIR)],
         help="the run's --log-dir; give two to compare them",
     )
-    parser.add_argument("--out", metavar="FILE", type=Path, help="output file; default: report.html in the first RUN")
+    parser.add_argument(
+        "--out", metavar="FILE", type=user_path, help="output file; default: report.html in the first RUN"
+    )
     parser.add_argument("--json", action="store_true", help="print the findings as JSON instead of writing the report")
     return parser
 

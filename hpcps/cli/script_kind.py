@@ -11,6 +11,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from hpcps.core.paths import user_path
+
 if TYPE_CHECKING:
     from hpcps.runtime.process import ProcessState
 
@@ -32,7 +34,7 @@ def kind_of(program: Sequence[str]) -> Kind:
     """Return the kind of a script or ``-m module``. Only that one file is read, so it may be wrong."""
     if not program:
         return Kind.UNKNOWN
-    path = Path(*program[1].split(".")) if program[0] == "-m" and len(program) > 1 else Path(program[0])
+    path = Path(*program[1].split(".")) if program[0] == "-m" and len(program) > 1 else user_path(program[0])
     for each in (path, Path(f"{path}.py"), path / "__main__.py"):
         with contextlib.suppress(OSError):
             if each.is_file():

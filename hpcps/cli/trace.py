@@ -7,11 +7,11 @@ import json
 import sys
 import time
 from collections.abc import Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hpcps.cli.options import add_run_directory
 from hpcps.cli.output import write_private
+from hpcps.core.paths import user_path
 from hpcps.core.units import format_seconds
 from hpcps.errors import DataError
 
@@ -34,7 +34,7 @@ def make_parser() -> argparse.ArgumentParser:
     )
     add_run_directory(parser)
     parser.add_argument("--name", help="use an existing trace, such as step-100 or request-1")
-    parser.add_argument("--out", metavar="FILE", type=Path, help="output file; default: trace.json in RUN")
+    parser.add_argument("--out", metavar="FILE", type=user_path, help="output file; default: trace.json in RUN")
     return parser
 
 

@@ -10,6 +10,7 @@ from typing import Annotated
 import msgspec
 
 from hpcps.core.cluster import HostLink
+from hpcps.core.paths import user_path
 from hpcps.core.units import format_bit_rate, format_bytes, format_seconds
 from hpcps.errors import ConfigError, DataError
 from hpcps.telemetry.reader import RunEvents
@@ -175,7 +176,7 @@ def read_profile(path: Path) -> Profile:
     """
     what, need = f"cannot read profile {str(path)!r}", "need one that hpcps probe saved; run that again"
     try:
-        profile = msgspec.json.decode(path.read_bytes(), type=Profile)
+        profile = msgspec.json.decode(user_path(path).read_bytes(), type=Profile)
     except (OSError, msgspec.MsgspecError) as error:
         raise ConfigError(f"{what}: {getattr(error, 'strerror', error)}, {need}") from error
     if profile.version != PROFILE_VERSION:

@@ -1,0 +1,24 @@
+"""Makes a user's paths absolute, so that they keep their meaning on other ranks and after ``os.chdir``."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+__all__ = ["absolute_path", "user_path"]
+
+
+def user_path(text: str | os.PathLike[str]) -> Path:
+    """A path with ``~`` expanded. As in a shell, the name of an unknown user stays as it is."""
+    return Path(os.path.expanduser(text))
+
+
+def absolute_path(path: str | os.PathLike[str], base: str = "") -> str:
+    """Expand ``~`` and make a path absolute, without resolving links. An empty path stays empty.
+
+    Args:
+        path: as the user wrote it.
+        base: the directory that it is relative to; empty: the current one.
+    """
+    text = os.fspath(path)
+    return str(Path(base, user_path(text)).absolute()) if text else ""
