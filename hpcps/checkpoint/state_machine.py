@@ -124,7 +124,7 @@ class CheckpointStateMachine:
         self.phase = Phase.OFF
         self.directory = ""
         self.decision = _NO_SAVE
-        self._requested: set[int] = set()
+        self._requested: dict[int, ResumeRequest] = {}
         self._candidates: list[Path] = []
         """Checkpoints that have not been ruled out; the first one is being tried."""
         self._candidate_batches = 0
@@ -158,10 +158,11 @@ class CheckpointStateMachine:
     # --- resume ------------------------------------------------------------------------------------
 
     def on_resume_request(self, message: ResumeRequest) -> list[Action]:
-        """A worker asks to resume; the last one starts the procedure."""
-        self._requested.add(message.rank)
+        """A worker asks to resume; the last one starts the procedure, in the directory that the first worker names."""
+        self._requested[message.rank] = message
         if len(self._requested) < len(self._workers):
             return []
+        message = self._requested[self._workers[0]]
         self._requested.clear()
         self._schedule.set_interval(every_steps=message.every_steps, every_s=message.every_s)
         self.phase = Phase.OPENING

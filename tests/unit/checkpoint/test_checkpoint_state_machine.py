@@ -221,3 +221,10 @@ def test_a_failed_in_memory_checkpoint_is_the_last_one() -> None:
     machine.on_allocated("name", now_s=2.0)
     assert written(machine, "name", problem="no space")[1:] == [DROP_REPLICAS]
     assert offer(machine, 6, now_s=1e9) == []
+
+
+@pytest.mark.parametrize("ranks", [WORKERS, WORKERS[::-1]])
+def test_the_first_worker_names_the_directory(ranks: tuple[int, int]) -> None:
+    machine = CheckpointStateMachine(WORKERS, num_servers=2, num_replicas=None, time_limit_s=0.0, now_s=0.0)
+    requests = [ResumeRequest(rank=rank, directory=f"/{rank}", every_steps=16, every_s=0.0, keep=3) for rank in ranks]
+    assert list(map(machine.on_resume_request, requests)) == [[], [do.OpenDirectory("/2", 3)]]
