@@ -15,6 +15,7 @@ class CheckpointConfig:
     """Where and how often a job saves checkpoints."""
 
     dir: str = setting("", "checkpoint directory: the job resumes from the newest and saves new ones; empty: none")
+    default_dir: str = setting("", "checkpoint directory if neither checkpoint.dir nor job.checkpoint names one")
     every: str = setting("10min", "interval: a time such as 90s, 10min or 2h, or global batches such as 500")
     keep: int = setting(3, "number of checkpoints to keep, at least 1")
     replicas: int = setting(0, "other hosts that hold each server's in-memory checkpoint; a resume uses the newest")
@@ -27,6 +28,11 @@ class CheckpointConfig:
         require(self.replicas >= 0, "checkpoint.replicas", self.replicas, "0 or more", "try 1")
         fits = self.every_steps > 0 or self.every_s > 0
         require(fits, "checkpoint.every", self.every, "a time such as 10min, or a number of batches", "try 10min")
+
+    @property
+    def is_on(self) -> bool:
+        """True if the job saves checkpoints whether or not the script names a directory."""
+        return bool(self.dir or self.default_dir)
 
     @property
     def every_steps(self) -> int:

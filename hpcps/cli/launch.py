@@ -7,51 +7,42 @@ reasons on stderr. ``--dry-run`` stops there.
 from __future__ import annotations
 
 import argparse
-import ctypes
+import dataclasses
 import itertools
 import os
 import shlex
 import signal
-import subprocess
 import sys
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from types import FrameType
+from typing import TYPE_CHECKING
 
 from hpcps.checkpoint.config import REQUEUE
+from hpcps.cli.child import FAILED, run_child, set_mask
 from hpcps.cli.options import LAUNCHER_HELP, Request, add_flags, read_request
-from hpcps.cli.run import check_program, print_settings
+from hpcps.cli.run import check_program, print_settings, program_words, with_defaults
 from hpcps.cli.script_kind import Kind, kind_of
 from hpcps.core.config import RunConfig
+from hpcps.core.paths import absolute_path
 from hpcps.core.settings import DEFAULT_SOURCE
 from hpcps.errors import ConfigError, HpcpsError, LaunchError
+
+if TYPE_CHECKING:
+    from hpcps.launch.mpirun import Command
 
 __all__ = ["main", "make_parser", "start_ranks"]
 
 _FORWARD = ("PYTHONPATH", "LD_LIBRARY_PATH", "MPI4PY_LIBMPI")
 """Variables that ranks on other hosts need to find the same Python modules and MPI library."""
 
-_FAILED, _MISUSED = 1, 2
-"""Exit codes of a launcher after any failure, and of a script with invalid arguments."""
+_MISUSED = 2
+"""Exit code of a script with invalid arguments."""
 _PEER_DIED = 14
 """Exit code of Open MPI's ranks after another rank has died."""
 
 _REQUEUE_S = 60.0
 """Time to wait for Slurm to end a requeued job; a job that exits earlier would count as failed."""
-
-_TERMINATING = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
-
-_LIBC = ctypes.CDLL(None)
-_PR_SET_PDEATHSIG = 1
-
-_KILLED = {
-    128 + signal.SIGKILL: "usually its host ran out of memory; check dmesg there",
-    128 + signal.SIGBUS: "usually /dev/shm or a file system was full",
-    128 + signal.SIGSEGV: "a library crashed; set PYTHONFAULTHANDLER=1 to see the stack",
-}
-"""The likely cause, by exit code."""
-_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -82,33 +73,35 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     try:
         request = read_request(make_parser(), arguments, environ)
         if request.requeue:
-            request = read_request(make_parser(), [*_requeue_defaults(request, environ), *arguments], environ)
+            request = _with_requeue_defaults(request, environ)
         if request.show_config:
             print_settings(request)
             return 0
         check_program(request.program, "hpcps launch")
-        words, added = _command(request, environ)
+        command = _command(request, environ)
     except HpcpsError as error:
         print(f"hpcps launch: {error}", file=sys.stderr)
         return 2 if isinstance(error, ConfigError) else 1
     if request.dry_run:
-        print(shlex.join([*(f"{name}={value}" for name, value in added.items()), *words]))
+        print(shlex.join([*(f"{name}={value}" for name, value in command.env.items()), *command.argv]))
         return 0
     before = _newest(request) if request.requeue else []
-    code, is_intended = _run_with_restarts(request, words, {**environ, **added})
+    code, is_intended = _run_with_restarts(request, command, environ)
     is_lost = (code > 128 or code == _PEER_DIED) and not is_intended
     if request.requeue and (code == REQUEUE or is_lost):
-        from hpcps.launch.slurm import is_requeued
-
-        if is_lost and is_requeued(environ) and _newest(request) == before:
-            print("hpcps launch: the job was lost again without a new checkpoint; not requeuing it", file=sys.stderr)
+        if obstacle := _why_not_requeue(request, environ, before=before if is_lost else None):
+            print(f"hpcps launch: {obstacle}; not requeuing it", file=sys.stderr)
         else:
             _requeue(environ, "lost" if is_lost else "saved")
+    elif request.requeue and not code:
+        from hpcps.checkpoint.location import remove_record
+
+        remove_record(request.resolved.config.checkpoint)
     return code
 
 
-def _requeue_defaults(request: Request, environ: Mapping[str, str]) -> list[str]:
-    """The default flags of a requeued Slurm job, for the settings that the user did not set.
+def _with_requeue_defaults(request: Request, environ: Mapping[str, str]) -> Request:
+    """Add the defaults of a Slurm job that requeues itself. The script's own arguments override them.
 
     Raises:
         ConfigError: this is not a Slurm job.
@@ -118,21 +111,41 @@ def _requeue_defaults(request: Request, environ: Mapping[str, str]) -> list[str]
     job = job_id(environ)
     if not job:
         raise ConfigError("cannot requeue the job: this is not a Slurm job; leave out --requeue")
-    wanted = {
-        "heterogeneous": "--heterogeneous=on",
-        "log.dir": f"--log-dir=hpcps-run-{job}",
-        "checkpoint.dir": f"--checkpoint-dir=hpcps-checkpoints-{job}",
-    }
-    if request.resolved.config.ddp or kind_of(request.program) is Kind.ADAPTED:
-        del wanted["checkpoint.dir"]  # such a script saves its own checkpoints
-    return [flag for name, flag in wanted.items() if request.resolved.sources[name] == DEFAULT_SOURCE]
+    sources = request.resolved.sources
+    wanted = {"heterogeneous": "on", "log.dir": f"hpcps-run-{job}"}
+    saves_itself = request.resolved.config.ddp or kind_of(request.program) is Kind.ADAPTED
+    if sources["checkpoint.dir"] == DEFAULT_SOURCE and not saves_itself:
+        wanted["checkpoint.default_dir"] = f"hpcps-checkpoints-{job}"
+    values = {name: value for name, value in wanted.items() if sources[name] == DEFAULT_SOURCE}
+    flags = (*(f"--default={name}={value}" for name, value in values.items()), *request.flags)
+    return dataclasses.replace(with_defaults(request, values, environ)[0], flags=flags)
+
+
+def _why_not_requeue(request: Request, environ: Mapping[str, str], *, before: list[Path] | None) -> str:
+    """Why another attempt would get no further, or an empty string.
+
+    Args:
+        request: the job.
+        environ: the environment.
+        before: for a job that was lost, the newest checkpoint when this attempt began.
+    """
+    from hpcps.checkpoint.location import read_record
+    from hpcps.launch.slurm import is_requeued
+
+    if read_record(request.resolved.config.checkpoint).started_over:
+        return "the job names another checkpoint directory in each attempt, and so never resumes"
+    if is_requeued(environ) and _newest(request) == before:
+        return "the job was lost again without a new checkpoint"
+    return ""
 
 
 def _newest(request: Request) -> list[Path]:
     """The newest checkpoint, if there is one."""
     from hpcps.checkpoint.directory import CheckpointDirectory  # imported late, because it loads numpy
+    from hpcps.checkpoint.location import read_record
 
-    directory = request.resolved.config.checkpoint.dir
+    config = request.resolved.config.checkpoint
+    directory = absolute_path(config.dir or read_record(config).directory or config.default_dir)
     return CheckpointDirectory(Path(directory)).newest_first()[:1] if directory else []
 
 
@@ -149,21 +162,20 @@ def _requeue(environ: Mapping[str, str], what: str) -> None:
         print(f"hpcps launch: the job was {what}{rest}", file=sys.stderr, flush=True)
     finally:
         signal.signal(signal.SIGTERM, before)
-        _set_mask(mask)
+        set_mask(mask)
     if received:
         signal.raise_signal(signal.SIGTERM)
     if not problem:
         time.sleep(_REQUEUE_S)
 
 
-def _run_with_restarts(request: Request, words: Sequence[str], environ: Mapping[str, str]) -> tuple[int, bool]:
+def _run_with_restarts(request: Request, command: Command, environ: Mapping[str, str]) -> tuple[int, bool]:
     """Run the job and restart it after failures. Returns the last exit code, and whether that exit was intended."""
     checkpoint = request.resolved.config.checkpoint
     began_s = time.monotonic()
     newest: list[Path] | None = None
-    first = words
     for left in range(request.restarts, -1, -1):
-        code, is_intended = _start(words, environ, saves=bool(checkpoint.dir))
+        code, is_intended = run_child(command.argv, {**environ, **command.env}, saves=checkpoint.is_on)
         if is_intended or not left:
             break
         before, newest = newest, _newest(request)
@@ -171,13 +183,13 @@ def _run_with_restarts(request: Request, words: Sequence[str], environ: Mapping[
         if checkpoint.time_limit and left_s <= 0:
             print("hpcps launch: the time limit has passed; not restarting the job", file=sys.stderr)
             break
-        if code in (_FAILED, _MISUSED) and newest == before:
-            text = "without a new checkpoint" if checkpoint.dir else "and has no --checkpoint-dir to show progress"
+        if code in (FAILED, _MISUSED) and newest == before:
+            text = "without a new checkpoint" if checkpoint.is_on else "and has no --checkpoint-dir to show progress"
             print(f"hpcps launch: the script failed again {text}; not restarting it", file=sys.stderr)
             break
         if checkpoint.time_limit:
-            at = len(first) - len(request.program)
-            words = [*first[:at], f"--time-limit={left_s:.0f}s", *first[at:]]
+            flags = (*request.flags, f"--time-limit={max(left_s, 1):.0f}s")
+            command = _command(dataclasses.replace(request, flags=flags), environ, explains=False)
         print(f"hpcps launch: the job failed with exit code {code}; restarting it ({left} left)", file=sys.stderr)
     return code, is_intended
 
@@ -188,14 +200,13 @@ def start_ranks(name: str, request: Request, environ: Mapping[str, str]) -> int:
     Raises:
         HpcpsError: nothing can be launched.
     """
-    words, added = _command(request, environ, name=name)
-    return _start(words, {**environ, **added}, saves=False)[0]
+    command = _command(request, environ, name=name)
+    return run_child(command.argv, {**environ, **command.env}, saves=False)[0]
 
 
-def _command(
-    request: Request, environ: Mapping[str, str], *, name: str = "run"
-) -> tuple[tuple[str, ...], Mapping[str, str]]:
-    """The command line that runs an hpcps command on each rank, and its extra variables; prints the reasons."""
+def _command(request: Request, environ: Mapping[str, str], *, name: str = "run", explains: bool = True) -> Command:
+    """The command line that runs an hpcps command on each rank; prints the reasons for its flags if it ``explains``."""
+    from hpcps.launch.arguments import protect
     from hpcps.launch.environment import installed_wheels_conflict, launcher_hint, usable_cores
     from hpcps.launch.mpirun import build_command, find_launcher, hosts_from_endpoints
     from hpcps.launch.slurm import components
@@ -215,21 +226,23 @@ def _command(
     parts = components(environ)
     num_ranks = _num_ranks(request, num_tasks=sum(part.num_tasks for part in parts))
     hosts = hosts_from_endpoints(_endpoints(request.resolved.config, num_ranks))
+    launcher = find_launcher(environ, kind=request.launcher)
+    words, reasons = protect([*request.flags, *program_words(request.program)], launcher_kind=launcher.kind)
     command = build_command(
-        find_launcher(environ, kind=request.launcher),
+        launcher,
         num_ranks=num_ranks,
-        argv=[sys.executable, "-m", "hpcps", name, *request.flags, *request.program],
+        argv=[sys.executable, "-m", "hpcps", name, *words],
         as_root=os.geteuid() == 0,
         num_cores=usable_cores(),
         hosts=hosts,
         forward=[*(name for name in _FORWARD if name in environ), *relayed],
         parts=parts,
-        saves=bool(request.resolved.config.checkpoint.dir),
+        saves=request.resolved.config.checkpoint.is_on,
         fault_tolerant=request.resolved.config.survive,
     )
-    for reason in command.reasons:
+    for reason in (*command.reasons, *reasons) if explains else ():
         print(f"hpcps launch: {reason}", file=sys.stderr)
-    return command.argv, {**command.env, **relayed}
+    return dataclasses.replace(command, env={**command.env, **relayed})
 
 
 def _num_ranks(request: Request, *, num_tasks: int = 0) -> int:
@@ -288,94 +301,3 @@ def _endpoints(config: RunConfig, num_ranks: int) -> tuple[str, ...]:
         *itertools.islice(itertools.cycle(servers), num_servers),
         *itertools.islice(itertools.cycle(workers), num_workers),
     )
-
-
-def _start(words: Sequence[str], environ: Mapping[str, str], *, saves: bool = False) -> tuple[int, bool]:
-    """Run a child process to completion, and forward signals to it.
-
-    Args:
-        words: its command line.
-        environ: its environment.
-        saves: the job checkpoints and exits on SIGUSR1, which every launcher forwards to its ranks. The first
-            terminating signal is therefore forwarded as SIGUSR1.
-
-    Returns: its exit code, and whether the exit was intended.
-    """
-    from hpcps.telemetry.console import is_terminal, relay
-
-    print(f"hpcps launch: {shlex.join(words)}", file=sys.stderr, flush=True)
-    # Signals that arrive before the child exists are queued. Ignored signals (nohup) stay ignored.
-    handlers = {number: signal.getsignal(number) for number in _SIGNALS}
-    passed = [number for number, handler in handlers.items() if handler != signal.SIG_IGN]
-    received: list[int] = []
-    waiting: list[int] = []
-    child: subprocess.Popen[bytes] | None = None
-
-    def forward() -> None:
-        while child is not None and waiting:
-            number = waiting.pop()
-            if saves and len(received) == 1 and number in _TERMINATING:
-                os.write(2, f"hpcps launch: {signal.Signals(number).name}: requesting a checkpoint\n".encode())
-                child.send_signal(signal.SIGUSR1)
-            elif number != signal.SIGINT or saves or not _terminal_interrupts():
-                child.send_signal(number)
-
-    def on_signal(number: int, _frame: FrameType | None) -> None:
-        if number != signal.SIGUSR2:  # SIGUSR2 requests a trace, not an exit
-            received.append(number)
-        waiting.append(number)
-        forward()
-
-    def prepare() -> None:
-        _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)  # end the job if this process is killed
-        for number in passed:
-            signal.signal(number, signal.SIG_DFL)
-        if saves:
-            os.setpgid(0, 0)  # so that Ctrl-C reaches only this process
-        _set_mask(mask)
-
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
-    try:
-        for number in passed:
-            signal.signal(number, on_signal)
-        source = subprocess.DEVNULL if saves else None
-        errors = subprocess.PIPE if is_terminal() else None  # the ranks cannot detect the terminal themselves
-        child = subprocess.Popen(list(words), env=dict(environ), preexec_fn=prepare, stdin=source, stderr=errors)
-        forward()
-        _set_mask(mask)
-        relay(child)
-        code = child.wait()
-    except OSError as error:
-        print(f"hpcps launch: cannot start {words[0]!r}: {error.strerror}; check that it runs", file=sys.stderr)
-        return 1, True
-    finally:
-        for number in passed:
-            signal.signal(number, handlers[number])
-        _set_mask(mask)
-    was_killed = code < 0
-    code = 128 - code if was_killed else code
-    ends = [number for number in received if number in _TERMINATING]
-    if code == REQUEUE:
-        return code, True
-    if ends and code:
-        print(f"hpcps launch: ended by {signal.Signals(ends[-1]).name}", file=sys.stderr)
-        code = 128 + ends[-1] if code in (_FAILED, 128 + signal.SIGUSR1) else code
-    elif code in _KILLED and not was_killed:
-        print(
-            f"hpcps launch: a rank was ended by {signal.Signals(code - 128).name} (the line above names it);"
-            f" {_KILLED[code]}",
-            file=sys.stderr,
-        )
-    return code, code == 0 or bool(received)
-
-
-def _set_mask(mask: Iterable[int]) -> None:
-    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-
-
-def _terminal_interrupts() -> bool:
-    """True if Ctrl-C reaches the child directly, because both processes are in the terminal's foreground group."""
-    try:
-        return os.tcgetpgrp(0) == os.getpgrp()
-    except OSError:
-        return False

@@ -65,7 +65,14 @@ def main(argv: Sequence[str] | None = None) -> int:
     """
     words = list(sys.argv[1:] if argv is None else argv)
     if words and words[0] in COMMANDS:
+        from hpcps.launch.arguments import decode
+
         run: Callable[[Sequence[str]], int] = importlib.import_module(f"hpcps.cli.{words[0]}").main
+        try:
+            words[1:] = decode(words[1:])
+        except ConfigError as error:
+            print(f"hpcps {words[0]}: {error}", file=sys.stderr)
+            return 2
         if words[0] == "run":  # the script's own exceptions, a broken pipe included, must propagate
             return run(words[1:])
         try:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import dataclasses
 import difflib
 import os
 import runpy
@@ -17,10 +18,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from hpcps.cli.options import Request, add_flags, read_request
 from hpcps.cli.script_kind import explain_if_never_joined, warn_of_torchrun_script
 from hpcps.core.config import RunConfig
-from hpcps.core.settings import show
+from hpcps.core.settings import SLURM, Layer, nested_layer, parse_assignment, resolve, show
 from hpcps.errors import ConfigError, HpcpsError, RankLost
 
-__all__ = ["check_program", "main", "make_parser", "print_settings", "report_once"]
+__all__ = ["check_program", "main", "make_parser", "print_settings", "program_words", "report_once", "with_defaults"]
 
 _NOTE = "# The script's arguments to hpcps.init(...) are not shown; they override only the defaults."
 
@@ -35,6 +36,12 @@ def make_parser() -> argparse.ArgumentParser:
         allow_abbrev=False,
     )
     add_flags(parser)
+    parser.add_argument(
+        "--default",
+        metavar="NAME=VALUE",
+        action="append",
+        help="like --set, but the script's own arguments override it",
+    )
     return parser
 
 
@@ -50,6 +57,8 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     try:
         with report_once(is_rank=hint is not None and hint.size != 1):
             request = read_request(make_parser(), arguments, environ)
+            assignments = make_parser().parse_args(request.flags).default or []
+            request, defaults = with_defaults(request, dict(map(parse_assignment, assignments)), environ)
             if not request.show_config:
                 check_program(request.program, "hpcps run")
     except HpcpsError as error:
@@ -61,8 +70,8 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
         return 0
     from hpcps.runtime.process import PROCESS
 
-    PROCESS.cli_layers = request.layers
-    if request.resolved.config.checkpoint.dir:
+    PROCESS.cli_layers, PROCESS.default_layers, PROCESS.start_dir = request.layers, (defaults,), os.getcwd()
+    if request.resolved.config.checkpoint.is_on:
         from hpcps.checkpoint.signals import interrupts
 
         interrupts.install()
@@ -70,6 +79,25 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
         warn_of_torchrun_script(request.program)
     _execute(request.program, request.resolved.config)
     return 0
+
+
+def with_defaults(request: Request, values: Mapping[str, str], environ: Mapping[str, str]) -> tuple[Request, Layer]:
+    """The request with other defaults for some settings, and the layer of these defaults.
+
+    Raises:
+        ConfigError: a setting is invalid.
+    """
+    from hpcps.launch.slurm import settings_of
+
+    defaults = nested_layer("defaults of the launch", values)
+    resolved = resolve((nested_layer(SLURM, settings_of(environ)), defaults, *request.layers))
+    return dataclasses.replace(request, resolved=resolved), defaults
+
+
+def program_words(program: Sequence[str]) -> tuple[str, ...]:
+    """The program as it follows the flags of another hpcps command."""
+    is_like_flag = bool(program) and program[0].startswith("-") and program[0] != "-m"
+    return ("--", *program) if is_like_flag else tuple(program)
 
 
 @contextlib.contextmanager
@@ -101,7 +129,7 @@ def check_program(program: Sequence[str], command: str) -> None:
     """
     if not program or (program[0] == "-m" and len(program) < 2):
         raise ConfigError(f"cannot run a script: none given, need one; write {command} [flags] script.py [arguments]")
-    script = program[0]
+    script = os.path.expanduser(program[0])
     if script == "-m" or os.path.isfile(script) or os.path.isfile(os.path.join(script, "__main__.py")):
         return
     directory, name = os.path.split(script)
@@ -142,7 +170,7 @@ def _run_once(program: Sequence[str], config: RunConfig) -> bool:
     from hpcps.runtime.process import PROCESS
 
     is_module = program[0] == "-m"
-    target = program[1] if is_module else program[0]
+    target = program[1] if is_module else os.path.expanduser(program[0])
     sys.argv = [target, *program[2 if is_module else 1 :]]
     if not getattr(sys.flags, "safe_path", False):
         sys.path[0] = os.getcwd() if is_module else os.path.dirname(os.path.realpath(target))

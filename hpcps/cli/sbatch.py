@@ -14,12 +14,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from hpcps.cli.options import LAUNCHER_HELP, add_flags, read_request, split_arguments
-from hpcps.cli.run import check_program
+from hpcps.cli.run import check_program, program_words
+from hpcps.core.paths import absolute_path
 from hpcps.errors import ConfigError, HpcpsError, LaunchError
 
 __all__ = ["main", "make_parser"]
 
-_SLURM_FLAGS = (
+_COMMON_FLAGS = (
     ("--partition", "NAMES"),
     ("--nodes", "N"),
     ("--ntasks", "N"),
@@ -39,13 +40,17 @@ _SLURM_FLAGS = (
     ("--mail-type", "EVENTS"),
     ("--mail-user", "ADDRESS"),
 )
+"""The flags of sbatch that ``--help`` lists."""
+_PROFILE = ("--capacity-prior", ".json")
 _OTHER = "--slurm"
-_OWN = ("--dry-run", "--test-only", "--wait", "--job-name")
+_OWN = ("--dry-run", "--test-only", "--wait", "--job-name", "--requeue")
 """Flags that are passed neither to Slurm as directives nor to ``hpcps launch``."""
 
 
 def make_parser() -> argparse.ArgumentParser:
     """The parser of this command's flags."""
+    from hpcps.launch.sbatch_flags import SWITCHES, WITH_VALUE
+
     parser = argparse.ArgumentParser(
         prog="hpcps sbatch",
         usage="hpcps sbatch [flags] [: flags of more nodes] script.py [arguments]",
@@ -56,10 +61,15 @@ def make_parser() -> argparse.ArgumentParser:
         " hpcps sbatch --partition=cpu --ntasks=1 : --partition=gpu --ntasks=4 --gpus-per-task=1 train.py",
         allow_abbrev=False,
     )
-    slurm = parser.add_argument_group("flags of Slurm's sbatch")
-    for flag, metavar in _SLURM_FLAGS:
+    slurm = parser.add_argument_group(
+        "flags of Slurm's sbatch", "sbatch's other flags and its short forms are passed on too, except --wrap and -m."
+    )
+    for flag, metavar in _COMMON_FLAGS:
         slurm.add_argument(flag, metavar=metavar)
-    slurm.add_argument(_OTHER, metavar="FLAG", action="append", help="any other flag, such as --slurm=--exclusive")
+    for flag in (*WITH_VALUE, *SWITCHES):
+        if flag not in (*dict(_COMMON_FLAGS), *_OWN):
+            slurm.add_argument(flag, help=argparse.SUPPRESS)  # so that a typo gets a suggestion
+    slurm.add_argument(_OTHER, metavar="FLAG", action="append", help="pass on a flag that hpcps does not know")
     parser.add_argument("--job-name", metavar="NAME", help="Slurm job name; default: the script's name")
     parser.add_argument("-n", "--num-ranks", metavar="N", help="total ranks; same as --ntasks")
     parser.add_argument("--restarts", metavar="N", help="restart a failed job up to N times")
@@ -96,20 +106,12 @@ def _script(arguments: Sequence[str], environ: Mapping[str, str]) -> tuple[str, 
     """The batch script, and the flags that say what to do with it."""
     from hpcps.launch.sbatch import JobSpec, has_task_count, script_of
 
-    parser = make_parser()
-    flags: list[str] = []
-    components: list[tuple[str, ...]] = []
-    rest = list(arguments)
-    while True:
-        found, rest = split_arguments(parser, rest)
-        components.append(tuple(_for_slurm(flag) for flag in found if _is_slurm(flag)))
-        flags += [flag for flag in found if not _is_slurm(flag)]
-        if rest[:1] != [":"]:
-            break
-        del rest[0]
+    components, flags, program = _split(arguments)
     how = [flag for flag in flags if flag.partition("=")[0] in _OWN]
     flags = [flag for flag in flags if flag not in how]
-    request = read_request(make_parser(), [*flags, *rest], environ)
+    if directory := _last("--chdir", components[0]):
+        flags, program = _for_directory(directory, flags, program)
+    request = read_request(make_parser(), [*flags, "--", *program], environ)
     if request.show_config:
         raise ConfigError("cannot show the settings of a job before it runs; use hpcps launch --show-config")
     check_program(request.program, "hpcps sbatch")
@@ -118,24 +120,80 @@ def _script(arguments: Sequence[str], environ: Mapping[str, str]) -> tuple[str, 
         components[0] += (f"--ntasks={config.worker_num + config.server_num}",)
     if not all(has_task_count(each) or any(flag.startswith("--nodes=") for flag in each) for each in components):
         raise ConfigError("cannot write the script: the number of ranks is not known; pass --worker-num, or --ntasks")
-    named = next((flag.partition("=")[2] for flag in how if flag.startswith("--job-name=")), "")
     script = request.program[1] if request.program[0] == "-m" else Path(request.program[0]).stem
     job = JobSpec(
-        name=named or script,
+        name=_last("--job-name", how) or script,
         components=tuple(components),
         command=(sys.executable, "-m", "hpcps"),
         flags=tuple(flags),
-        program=request.program,
+        program=program_words(request.program),
     )
     return script_of(job), how
 
 
-def _is_slurm(flag: str) -> bool:
-    name = flag.partition("=")[0]
-    return name in (_OTHER, "--num-ranks") or name in dict(_SLURM_FLAGS)
+def _split(arguments: Sequence[str]) -> tuple[list[tuple[str, ...]], list[str], list[str]]:
+    """Split a command line into the directives of each component, the other flags, and the program."""
+    from hpcps.launch.sbatch_flags import read_flag
+
+    parser, rest = make_parser(), list(arguments)
+    components: list[tuple[str, ...]] = [()]
+    flags: list[str] = []
+    while rest and rest[0] not in ("-m", "--") and (rest[0] == ":" or rest[0].startswith("-")):
+        if rest[0] == ":":
+            components, rest = [*components, ()], rest[1:]
+            continue
+        flag, rest = read_flag(rest)
+        is_slurm = bool(flag)
+        if not flag:
+            flag, rest = _read_other_flag(parser, rest)
+        name, _, value = flag.partition("=")
+        if name == "--wrap":
+            raise ConfigError("cannot accept flag '--wrap': hpcps sbatch writes the command; name a Python script")
+        if name == _OTHER:
+            components[-1] += (_as_directive(value),)
+        elif name == "--num-ranks":
+            components[-1] += (f"--ntasks={value}",)
+        elif is_slurm and name not in _OWN:
+            components[-1] += (flag,)
+        else:
+            flags.append(flag)
+    return components, flags, rest[1:] if rest[:1] == ["--"] else rest
 
 
-def _for_slurm(flag: str) -> str:
-    """The flag as sbatch spells it."""
-    name, _, value = flag.partition("=")
-    return value if name == _OTHER else f"--ntasks={value}" if name == "--num-ranks" else flag
+def _read_other_flag(parser: argparse.ArgumentParser, words: list[str]) -> tuple[str, list[str]]:
+    """The first flag, which is not one of sbatch's, and the words after it."""
+    count = 1 if words[0] != _OTHER and "".join(words[1:2]).startswith("-") else 2
+    try:
+        (flag,), left = split_arguments(parser, words[:count])
+    except ConfigError as error:
+        is_known = words[0].partition("=")[0].replace("_", "-") in parser._option_string_actions
+        hint = "" if is_known else f"; if your site's sbatch has this flag, write {_OTHER}={words[0]}"
+        raise ConfigError(f"{error}{hint}") from None
+    return flag, [*left, *words[count:]]
+
+
+def _as_directive(text: str) -> str:
+    """The value of ``--slurm``."""
+    if not text.startswith("-"):
+        raise ConfigError(f"cannot accept {_OTHER}={text!r}: need a flag of sbatch; write {_OTHER}=--exclusive")
+    return text
+
+
+def _last(name: str, flags: Sequence[str]) -> str:
+    """The value of a flag; the later of two wins."""
+    return next((flag.partition("=")[2] for flag in reversed(flags) if flag.startswith(f"{name}=")), "")
+
+
+def _for_directory(directory: str, flags: list[str], program: list[str]) -> tuple[list[str], list[str]]:
+    """Name the files that are read at submission by absolute paths, for a job that starts in another directory."""
+
+    def locate(path: str) -> str:
+        here, there = absolute_path(path), absolute_path(path, directory)
+        return there if os.path.exists(there) and not os.path.exists(here) else here
+
+    pairs = (flag.partition("=") for flag in flags)
+    flags = [
+        name + equals + (locate(value) if name == "--config" or (name, value[-5:]) == _PROFILE else value)
+        for name, equals, value in pairs
+    ]
+    return flags, [locate(program[0]), *program[1:]] if program and program[0] != "-m" else program

@@ -5,11 +5,18 @@
 
 from __future__ import annotations
 
+import os
+import re
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from hpcps.errors import ConfigError
+
 __all__ = ["JobSpec", "script_of", "has_task_count"]
+
+_UNPRINTABLE = re.compile("[\x00-\x08\x0a-\x1f\x7f\x85\u2028\u2029\ud800-\udfff]")
+"""Line breaks, other control characters except the tab, and bytes that are not text."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,14 +39,35 @@ class JobSpec:
 
 
 def script_of(job: JobSpec) -> str:
-    """The text of the batch script."""
-    lines = ["#!/usr/bin/env bash", f"#SBATCH {shlex.quote(f'--job-name={job.name}')}"]
+    """The text of the batch script: one line per directive, and one command.
+
+    Raises:
+        ConfigError: a directive has a line break or another control character.
+    """
+    lines = ["#!/usr/bin/env bash", _directive(f"--job-name={job.name}")]
     for index, component in enumerate(job.components):
-        lines += ["#SBATCH hetjob"] if index else []
-        lines += [f"#SBATCH {shlex.quote(flag)}" for flag in component]
-        lines += [] if index else ["#SBATCH --requeue --open-mode=append"]
-    words = shlex.join([*job.command, "launch", "--requeue", *job.flags, *job.program])
+        lines += ["#SBATCH hetjob" if index else "#SBATCH --requeue --open-mode=append"]  # later directives win
+        lines += map(_directive, component)
+    words = " ".join(map(_shell_word, [*job.command, "launch", "--requeue", *job.flags, *job.program]))
     return "\n".join([*lines, f"exec {words}", ""])
+
+
+def _directive(flag: str) -> str:
+    """Slurm reads quotes as a shell does, except that a backslash escapes within single quotes too."""
+    if _UNPRINTABLE.search(flag):
+        raise ConfigError(
+            f"cannot pass {flag!r} to Slurm: it has a line break or another control character, need one line of text;"
+            " remove that character"
+        )
+    return "#SBATCH " + shlex.quote(flag.replace("\\", "\\\\"))
+
+
+def _shell_word(word: str) -> str:
+    """Quote a word for bash, on one line."""
+    if not _UNPRINTABLE.search(word):
+        return shlex.quote(word)
+    plain = (chr(byte) if 32 <= byte < 127 and byte not in b"'\\" else f"\\x{byte:02x}" for byte in os.fsencode(word))
+    return f"$'{''.join(plain)}'"
 
 
 def has_task_count(component: Sequence[str]) -> bool:

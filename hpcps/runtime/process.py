@@ -34,6 +34,8 @@ class ProcessState:
 
     Args:
         cli_layers: the settings file and flags of ``hpcps run``; None if the script was started without it.
+        default_layers: the ``--default`` flags of ``hpcps run``, which the script's settings override.
+        start_dir: the working directory in which ``hpcps run`` started; empty if the script was started without it.
         aborter: how an uncaught error ends the job; None if there are no other ranks to end.
         job: the most recent job of this worker.
         channel: the open channel to the other ranks, if any.
@@ -47,6 +49,8 @@ class ProcessState:
     """
 
     cli_layers: tuple[Layer, ...] | None = None
+    default_layers: tuple[Layer, ...] = ()
+    start_dir: str = ""
     aborter: Aborter | None = None
     job: Job | None = None
     channel: Channel | None = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import socket
 import stat
 import sys
@@ -138,3 +139,16 @@ def test_the_demo_reports_a_wrong_number_of_speeds_once(run_mpi: RunMpi) -> None
     assert job.rc != 0
     assert job.output.count("cannot emulate speeds") == 1, job.output
     assert "still open" not in job.output
+
+
+SHOW_ARGUMENTS = (
+    "import json, os, sys\nwith open(f'{os.getpid()}.json', 'w') as file:\n    json.dump(sys.argv[1:], file)"
+)
+
+
+def test_the_launcher_leaves_the_arguments_of_the_script_alone(run_mpi: RunMpi) -> None:
+    words = ["--sep", ":", "x", "--map-by", "user", "--bind-to", "eth0", "", '"a b"', "$x\n", "\udcff"]
+    words += [*(f"data/part-{index:030d}.h5" for index in range(5000)), "--mca"]
+    job = run_mpi.launch(2, run_mpi.script(SHOW_ARGUMENTS), *words)
+    assert job.rc == 0, job.output
+    assert [json.loads(path.read_text()) for path in run_mpi.folder.glob("*.json")] == [words, words]

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from hpcps.cli import launch, run
+from hpcps.cli.child import run_child
 from hpcps.cli.main import COMMANDS, main
 from hpcps.cli.options import Request, read_request, split_arguments
 from hpcps.errors import ConfigError
@@ -362,7 +363,7 @@ def test_a_script_that_fails_twice_alike_is_not_started_again(
 
 
 def test_a_launcher_that_vanishes_is_an_error(capsys: pytest.CaptureFixture[str]) -> None:
-    assert launch._start(["/no/such/mpirun"], {}) == (1, True)
+    assert run_child(["/no/such/mpirun"], {}) == (1, True)
     assert "cannot start '/no/such/mpirun': No such file or directory" in capsys.readouterr().err
 
 

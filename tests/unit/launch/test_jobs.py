@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -14,7 +16,7 @@ from hpcps.cli.main import main
 
 JOBS = Path(__file__).resolve().parents[3] / "jobs"
 NAMES = ("train.sbatch", "train_het.sbatch", "train_mpirun.sbatch")
-SAVED = "--log-dir=hpcps-run-77 --checkpoint-dir=hpcps-checkpoints-77"
+SAVED = "--default=log.dir=hpcps-run-77 --default=checkpoint.default_dir=hpcps-checkpoints-77"
 PART = {"SLURM_JOB_ID": "77", "SLURM_JOB_NUM_NODES": "8"}
 HET = {
     "SLURM_JOB_ID": "77",
@@ -60,7 +62,7 @@ def started(slurm: Path, name: str, environ: dict[str, str]) -> str:
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    python = f"{sys.executable} -m hpcps run --heterogeneous=on"
+    python = f"{sys.executable} -m hpcps run --default=heterogeneous=on"
     return (slurm / "srun.log").read_text().strip().replace(python, "RANK")
 
 
@@ -138,10 +140,48 @@ def test_a_job_that_gets_nowhere_stays_away(
     assert not (slurm / "scontrol.log").exists()
 
 
+@pytest.mark.parametrize(
+    ("code", "saves", "started_over", "said"),
+    [
+        (137, True, False, "the job was lost and requeued"),
+        (137, False, False, "lost again without a new checkpoint; not requeuing it"),
+        (85, True, True, "another checkpoint directory in each attempt, and so never resumes; not requeuing it"),
+        (0, True, False, ""),
+    ],
+)
+def test_progress_is_read_from_the_directory_that_the_script_names(
+    slurm: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    code: int,
+    saves: bool,
+    started_over: bool,
+    said: str,
+) -> None:
+    record = slurm / "hpcps-checkpoints-77.json"
+    record.write_text(json.dumps({"directory": str(slurm / "own"), "attempt": "1", "started_over": started_over}))
+    save = "mkdir -p own/step-00000005; touch own/step-00000005/server-0.h5;" if saves else ""
+    (slurm / "srun").write_text(f'#!/bin/sh\n[ "$1" != --mpi=list ] || exit; {save} exit {code}\n')
+    for name, value in {**PART, "SLURM_RESTART_COUNT": "1"}.items():
+        monkeypatch.setenv(name, value)
+    assert main(["launch", "--requeue", "train.py"]) == code
+    assert said in capsys.readouterr().err
+    assert ((slurm / "scontrol.log").exists(), record.exists()) == ("and requeued" in said, code != 0)
+
+
+def test_every_component_gets_the_time_that_is_left(slurm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (slurm / "srun.code").write_text("137")
+    for name, value in HET.items():
+        monkeypatch.setenv(name, value)
+    assert main(["launch", "--restarts=1", "--time-limit=1h", "train.py"]) == 137
+    limits = [re.findall(r"--time-limit=(\S+) train", line) for line in (slurm / "srun.log").read_text().splitlines()]
+    assert limits[0] == ["1h", "1h"] and limits[1][0] == limits[1][1] != "1h"
+
+
 def test_what_the_user_says_counts_more(slurm: Path) -> None:
     (slurm / "run.toml").write_text('heterogeneous = false\n[checkpoint]\ndir = "runs"\n')
     line = started(slurm, "train.sbatch", {**PART, "HPCPS_CONFIG": "run.toml"})
-    assert "--log-dir=hpcps-run-77 " in line and "--checkpoint-dir" not in line and "--heterogeneous" not in line
+    assert "log.dir=hpcps-run-77 " in line and "checkpoint" not in line and "heterogeneous" not in line
 
 
 SCRIPTS = [
@@ -170,6 +210,9 @@ def test_sbatch_writes_such_a_script(slurm: Path, line: str, directives: list[st
     [
         ("train.py", "cannot write the script: the number of ranks is not known; pass --worker-num, or --ntasks"),
         ("--partitoin=gpu train.py", "cannot accept flag '--partitoin': unknown, nearest is --partition"),
+        ("-n 3 --wrap=ls train.py", "cannot accept flag '--wrap': hpcps sbatch writes the command"),
+        ("-n 3 --slurm=hetjob train.py", "cannot accept --slurm='hetjob': need a flag of sbatch"),
+        ("-n 3 -o", "cannot accept flag '-o': no value, need one; write --output=VALUE"),
         ("-n 3 trian.py", "cannot run 'trian.py': no such file"),
     ],
 )
@@ -177,3 +220,67 @@ def test_what_cannot_be_submitted(slurm: Path, capsys: pytest.CaptureFixture[str
     assert main(["sbatch", *line.split()]) == 2
     assert capsys.readouterr().err.startswith(f"hpcps sbatch: {text}")
     assert not (slurm / "sbatch.log").exists()
+
+
+def written(capsys: pytest.CaptureFixture[str], *words: str) -> list[str]:
+    """The lines of the batch script, without those that every script has."""
+    assert main(["sbatch", "--dry-run", *words]) == 0
+    return [line.removeprefix("#SBATCH ") for line in capsys.readouterr().out.split("\n")[3:-1]]
+
+
+@pytest.mark.parametrize(
+    ("line", "directives"),
+    [
+        ("--gpus-per-node=1 --gpus 4 --mem_per_cpu=4G", "--gpus-per-node=1 --gpus=4 --mem-per-cpu=4G"),
+        ("-ojob.out -e job.err -G=2 -t 1-00:00:00", "--output=job.out --error=job.err --gpus=2 --time=1-00:00:00"),
+        ("--exclusive", "--exclusive"),
+        ("--exclusive=user --nice=-5 -HQ", "--exclusive=user --nice=-5 --hold --quiet"),
+        ("--array 0-3%2 -d afterok:7", "--array=0-3%2 --dependency=afterok:7"),
+        ("-w gpu[01-04,07]", "'--nodelist=gpu[01-04,07]'"),
+        ("--requeue --no-requeue --open-mode=truncate", "--no-requeue --open-mode=truncate"),
+        ("-o ~/%j.out", "--output=/home/a/%j.out"),
+        ("--slurm --of-site=1", "--of-site=1"),
+    ],
+)
+def test_the_flags_of_sbatch_are_passed_on(
+    slurm: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], line: str, directives: str
+) -> None:
+    monkeypatch.setenv("HOME", "/home/a")
+    *found, command = written(capsys, "-n3", "--heterogeneous", *line.split(), "train.py", "-o", "x", ":")
+    assert found == ["--ntasks=3", *directives.split()]
+    assert command.endswith(" launch --requeue --heterogeneous=on train.py -o x :")
+
+
+def test_an_unknown_flag_is_told_how_to_reach_sbatch(slurm: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["sbatch", "-n3", "--of-site=1", "train.py"]) == 2
+    assert capsys.readouterr().err.endswith("write --slurm=--of-site=1\n")
+
+
+@pytest.mark.parametrize("flag", ["--job-name=", "--comment=", "-o", "--slurm=--x=", "--num-ranks="])
+@pytest.mark.parametrize("character", ["\n", "\r", "\x0b"])
+def test_a_directive_is_one_line(slurm: Path, capsys: pytest.CaptureFixture[str], flag: str, character: str) -> None:
+    assert main(["sbatch", "-n3", f"{flag}a{character}b", "train.py"]) == 2
+    assert "it has a line break or another control character" in capsys.readouterr().err
+    assert not (slurm / "sbatch.log").exists()
+
+
+def test_the_command_is_one_line_that_gives_the_script_its_arguments(
+    slurm: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    words = ["--log-dir=a\nb", "train.py", "x\n#SBATCH --hold", "it's\r\n\\n$HOME", "", "é\tb", "\udcff", "`ls` $(ls)"]
+    (slurm / "show").write_text('#!/bin/sh\nprintf "%s\\0" "$@"\n')
+    (slurm / "show").chmod(0o755)
+    monkeypatch.setattr(sys, "executable", str(slurm / "show"))
+    _, command = written(capsys, "-n3", *words)
+    shown = subprocess.run(["bash", "-c", command], capture_output=True, check=True).stdout
+    assert os.fsdecode(shown).split("\0")[4:-1] == words
+
+
+def test_a_job_in_another_directory_finds_its_files(slurm: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (slurm / "work").mkdir()
+    (slurm / "work" / "run.toml").write_text("worker_num = 2")
+    assert written(capsys, "-D", "work", "--config=run.toml", "train.py", "data") == [
+        "--chdir=work",
+        "--ntasks=3",
+        f"exec {sys.executable} -m hpcps launch --requeue --config={slurm}/work/run.toml {slurm}/train.py data",
+    ]

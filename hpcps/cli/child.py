@@ -1,0 +1,124 @@
+"""Runs the launcher as a child process: forwards signals to it, and explains its exit code."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import shlex
+import signal
+import subprocess
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from types import FrameType
+
+from hpcps.checkpoint.config import REQUEUE
+
+__all__ = ["FAILED", "run_child", "set_mask"]
+
+FAILED = 1
+"""Exit code of a launcher after any failure."""
+
+_TERMINATING = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
+
+_LIBC = ctypes.CDLL(None)
+_PR_SET_PDEATHSIG = 1
+
+_KILLED = {
+    128 + signal.SIGKILL: "usually its host ran out of memory; check dmesg there",
+    128 + signal.SIGBUS: "usually /dev/shm or a file system was full",
+    128 + signal.SIGSEGV: "a library crashed; set PYTHONFAULTHANDLER=1 to see the stack",
+}
+"""The likely cause, by exit code."""
+_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+
+
+def run_child(words: Sequence[str], environ: Mapping[str, str], *, saves: bool = False) -> tuple[int, bool]:
+    """Run a child process to completion, and forward signals to it.
+
+    Args:
+        words: its command line.
+        environ: its environment.
+        saves: the job checkpoints and exits on SIGUSR1, which every launcher forwards to its ranks. The first
+            terminating signal is therefore forwarded as SIGUSR1.
+
+    Returns: its exit code, and whether the exit was intended.
+    """
+    from hpcps.telemetry.console import is_terminal, relay
+
+    print(f"hpcps launch: {shlex.join(words)}", file=sys.stderr, flush=True)
+    # Signals that arrive before the child exists are queued. Ignored signals (nohup) stay ignored.
+    handlers = {number: signal.getsignal(number) for number in _SIGNALS}
+    passed = [number for number, handler in handlers.items() if handler != signal.SIG_IGN]
+    received: list[int] = []
+    waiting: list[int] = []
+    child: subprocess.Popen[bytes] | None = None
+
+    def forward() -> None:
+        while child is not None and waiting:
+            number = waiting.pop()
+            if saves and len(received) == 1 and number in _TERMINATING:
+                os.write(2, f"hpcps launch: {signal.Signals(number).name}: requesting a checkpoint\n".encode())
+                child.send_signal(signal.SIGUSR1)
+            elif number != signal.SIGINT or saves or not _terminal_interrupts():
+                child.send_signal(number)
+
+    def on_signal(number: int, _frame: FrameType | None) -> None:
+        if number != signal.SIGUSR2:  # SIGUSR2 requests a trace, not an exit
+            received.append(number)
+        waiting.append(number)
+        forward()
+
+    def prepare() -> None:
+        _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)  # end the job if this process is killed
+        for number in passed:
+            signal.signal(number, signal.SIG_DFL)
+        if saves:
+            os.setpgid(0, 0)  # so that Ctrl-C reaches only this process
+        set_mask(mask)
+
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+    try:
+        for number in passed:
+            signal.signal(number, on_signal)
+        source = subprocess.DEVNULL if saves else None
+        errors = subprocess.PIPE if is_terminal() else None  # the ranks cannot detect the terminal themselves
+        child = subprocess.Popen(list(words), env=dict(environ), preexec_fn=prepare, stdin=source, stderr=errors)
+        forward()
+        set_mask(mask)
+        relay(child)
+        code = child.wait()
+    except OSError as error:
+        print(f"hpcps launch: cannot start {words[0]!r}: {error.strerror}; check that it runs", file=sys.stderr)
+        return 1, True
+    finally:
+        for number in passed:
+            signal.signal(number, handlers[number])
+        set_mask(mask)
+    was_killed = code < 0
+    code = 128 - code if was_killed else code
+    ends = [number for number in received if number in _TERMINATING]
+    if code == REQUEUE:
+        return code, True
+    if ends and code:
+        print(f"hpcps launch: ended by {signal.Signals(ends[-1]).name}", file=sys.stderr)
+        code = 128 + ends[-1] if code in (FAILED, 128 + signal.SIGUSR1) else code
+    elif code in _KILLED and not was_killed:
+        print(
+            f"hpcps launch: a rank was ended by {signal.Signals(code - 128).name} (the line above names it);"
+            f" {_KILLED[code]}",
+            file=sys.stderr,
+        )
+    return code, code == 0 or bool(received)
+
+
+def set_mask(mask: Iterable[int]) -> None:
+    """Set the signals that this thread blocks."""
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _terminal_interrupts() -> bool:
+    """True if Ctrl-C reaches the child directly, because both processes are in the terminal's foreground group."""
+    try:
+        return os.tcgetpgrp(0) == os.getpgrp()
+    except OSError:
+        return False
