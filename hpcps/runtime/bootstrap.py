@@ -45,6 +45,7 @@ from hpcps.policy.placement import PlaceRoles, RolesDecision
 from hpcps.runtime.assembly import RankContext, build_single_process, build_worker, run_server
 from hpcps.runtime.failure_detector import FailureDetector
 from hpcps.runtime.failures import install_hooks
+from hpcps.runtime.paths import SCRIPT, with_absolute_paths
 from hpcps.runtime.process import Aborter, ProcessState
 from hpcps.telemetry.config import DEFAULT_DIR
 from hpcps.telemetry.displays import open_displays
@@ -90,8 +91,8 @@ def start(process: ProcessState, settings: Mapping[str, object], *, version: str
             " function and call hpcps.run(function), which keeps the servers alive"
         )
     from_slurm = nested_layer(SLURM, settings_of(os.environ))
-    resolved = resolve([from_slurm, nested_layer("script", settings), *process.overrides()])
-    config, hint = resolved.config, launcher_hint(os.environ)
+    resolved = resolve([from_slurm, *process.default_layers, nested_layer(SCRIPT, settings), *process.overrides()])
+    config, hint = with_absolute_paths(resolved, process.start_dir), launcher_hint(os.environ)
     if config.comm.reduce == "torch" and not config.ddp:
         raise ConfigError(
             "cannot use comm.reduce=torch: the script has no process group of its own; use it with --ddp or"
