@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
 
 from hpcps.core.fields import require, setting
+from hpcps.core.units import parse_seconds
+from hpcps.errors import ConfigError
 
 __all__ = ["CheckpointConfig", "REQUEUE"]
 
@@ -19,7 +20,9 @@ class CheckpointConfig:
     every: str = setting("10min", "interval: a time such as 90s, 10min or 2h, or global batches such as 500")
     keep: int = setting(3, "number of checkpoints to keep, at least 1")
     replicas: int = setting(0, "other hosts that hold each server's in-memory checkpoint; a resume uses the newest")
-    time_limit: str = setting("", "run time by which the job saves and exits, such as 2h; empty: Slurm's time limit")
+    time_limit: str = setting(
+        "", "run time by which the job saves and exits, such as 2h, 1:30:00 or 90 (minutes); empty: Slurm's time limit"
+    )
 
     def __post_init__(self) -> None:
         known = not self.time_limit or self.time_limit_s > 0
@@ -37,12 +40,12 @@ class CheckpointConfig:
     @property
     def every_steps(self) -> int:
         """Global batches between two checkpoints; 0: the interval is a time."""
-        return int(self.every) if self.every.isdecimal() else 0
+        return int(self.every) if self.every.strip().isdecimal() and len(self.every) < 20 else 0
 
     @property
     def every_s(self) -> float:
         """Time between two checkpoints; 0: the interval is a number of batches."""
-        return _seconds(self.every)
+        return 0.0 if self.every.strip().isdecimal() else _seconds(self.every)
 
     @property
     def time_limit_s(self) -> float:
@@ -52,11 +55,11 @@ class CheckpointConfig:
 
 REQUEUE = 85
 """Exit code of a job that saved a checkpoint in order to resume later."""
-_UNITS = {"s": 1.0, "min": 60.0, "h": 3600.0}
-_TIME = re.compile(r"(\d+(?:\.\d+)?)\s*(s|min|h)", re.ASCII)
 
 
 def _seconds(text: str) -> float:
-    """Parse a time such as 90s, 10min or 2h; 0 for any other text."""
-    match = _TIME.fullmatch(text)
-    return float(match[1]) * _UNITS[match[2]] if match is not None else 0.0
+    """Parse a time such as 10min or 1:30:00; 0 for any other text."""
+    try:
+        return parse_seconds(text)
+    except ConfigError:
+        return 0.0

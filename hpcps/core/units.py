@@ -3,40 +3,76 @@
 from __future__ import annotations
 
 import re
+from decimal import Decimal
 
 from hpcps.errors import ConfigError
 
-__all__ = ["GiB", "KiB", "MiB", "format_bit_rate", "format_bytes", "format_seconds", "parse_bytes"]
+__all__ = ["GiB", "KiB", "MiB", "format_bit_rate", "format_bytes", "format_seconds", "parse_bytes", "parse_seconds"]
 
 KiB = 1024
 MiB = 1024 * KiB
 GiB = 1024 * MiB
 
-_FACTORS = {
-    "": 1,
-    "b": 1,
-    "kb": 10**3,
-    "mb": 10**6,
-    "gb": 10**9,
-    "kib": KiB,
-    "mib": MiB,
-    "gib": GiB,
+_FACTORS = {"": 1, "b": 1} | {
+    prefix + suffix: base**power
+    for power, prefix in enumerate("kmgtp", 1)
+    for suffix, base in (("", 1024), ("i", 1024), ("ib", 1024), ("b", 1000))
 }
-_SIZE = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([A-Za-z]*)\s*")
+_NUMBER = r"(\d{1,20}(?:\.\d*)?(?:e[+-]?\d{1,2})?|\.\d+)"
+_SIZE = re.compile(rf"{_NUMBER}\s*([a-z]*)", re.ASCII)
+
+_UNITS_S = {
+    name: seconds
+    for seconds, names in (
+        (1e-6, "us"),
+        (1e-3, "ms"),
+        (1.0, "s sec secs second seconds"),
+        (60.0, "m min mins minute minutes"),
+        (3600.0, "h hr hrs hour hours"),
+        (86400.0, "d day days"),
+    )
+    for name in names.split()
+}
+_TERM = re.compile(rf"{_NUMBER}\s*([a-z]+)\s*", re.ASCII)
+_SLURM_TIME = re.compile(r"(?:(\d{1,9})-)?(\d{1,9}(?::\d{1,9}){0,2})", re.ASCII)
 
 
 def parse_bytes(text: str) -> int:
-    """Parse a size such as ``4MiB``, ``1.5 GB`` or ``4096``.
+    """Parse a size such as ``4MiB``, ``1.5 GB`` or ``4096``, in any letter case. As in Slurm, ``64G`` is 64 GiB.
 
     Raises:
         ConfigError: the text is not a size, or its unit is unknown.
     """
-    match = _SIZE.fullmatch(text)
-    if match is None or match[2].lower() not in _FACTORS:
+    match = _SIZE.fullmatch(text.strip().lower())
+    if match is None or match[2] not in _FACTORS:
         raise ConfigError(
-            f"cannot read size {text!r}: need a number and one of B, kB, MB, GB, KiB, MiB, GiB; write for example 4MiB"
+            f"cannot read size {text!r}: need a number and a unit such as M, MB or MiB; write for example 4MiB"
         )
-    return int(float(match[1]) * _FACTORS[match[2].lower()])
+    return int(Decimal(match[1]) * _FACTORS[match[2]])
+
+
+def parse_seconds(text: str) -> float:
+    """Parse a duration with units, such as ``90s`` or ``1h30m``, or in a format of ``sbatch --time``.
+
+    Those are ``M``, ``M:S``, ``H:M:S``, ``D-H``, ``D-H:M`` and ``D-H:M:S``, so a bare number means minutes.
+
+    Raises:
+        ConfigError: the text is not a duration.
+    """
+    rest = text.strip().lower()
+    if slurm := _SLURM_TIME.fullmatch(rest):
+        numbers = list(map(int, slurm[2].split(":")))
+        units_s = (3600, 60, 1) if slurm[1] or len(numbers) == 3 else (60, 1)
+        return 86400.0 * int(slurm[1] or 0) + sum(count * unit for count, unit in zip(numbers, units_s, strict=False))
+    total_s, at = 0.0, 0
+    while (term := _TERM.match(rest, at)) and term[2] in _UNITS_S:
+        total_s, at = total_s + float(term[1]) * _UNITS_S[term[2]], term.end()
+    if not rest or at < len(rest):
+        raise ConfigError(
+            f"cannot read time {text!r}: need numbers with units, or [DAYS-]HOURS:MINUTES:SECONDS; write for example"
+            " 1h30m"
+        )
+    return total_s
 
 
 def format_bytes(num_bytes: int) -> str:
