@@ -144,7 +144,7 @@ def add_launcher_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "-n", "--num-ranks", metavar="N", help="total ranks; default: servers plus workers, or the Slurm job's tasks"
     )
-    parser.add_argument("--launcher", choices=("srun", "mpirun"), help=LAUNCHER_HELP)
+    parser.add_argument("--launcher", type=str.lower, choices=("srun", "mpirun"), help=LAUNCHER_HELP)
 
 
 def add_run_directory(parser: argparse.ArgumentParser) -> None:
@@ -169,7 +169,7 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
         for old in (old for old, new in RENAMED_FLAGS.items() if new == flag):
             parser.add_argument(old, action=_Assign, setting=setting, metavar=metavar, help=argparse.SUPPRESS)
     parser.add_argument("--no-heterogeneous", action="store_true", help="same as --heterogeneous=off")
-    parser.add_argument("--config", metavar="FILE.toml", help="settings file; default: $HPCPS_CONFIG")
+    parser.add_argument("--config", metavar="FILE.toml", help="settings file of at most 1 MiB; default: $HPCPS_CONFIG")
     parser.add_argument(
         "--set", action=_Assign, metavar="NAME=VALUE", help="set any setting, such as comm.mode=rma; may be repeated"
     )

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import difflib
 from dataclasses import dataclass
 
-from hpcps.compression.registry import CODECS
 from hpcps.compression.spec import CodecSpec, codec_names
+from hpcps.core.deprecated_settings import accepts_deprecated
 from hpcps.core.fields import require, setting
 from hpcps.errors import ConfigError
 
@@ -21,19 +22,20 @@ def _codec_text(key: str, text: str, *, auto: bool) -> str:
     try:
         return str(CodecSpec.parse(word))
     except ConfigError as error:
-        codecs = codec_names()
-        names = [*codecs] + ["auto"] * auto
+        names = [*codec_names()] + ["auto"] * auto
         name, _, fraction = word.partition(":")
         near = [] if name in names else difflib.get_close_matches(name, names, n=1)
         if not near:
             raise ConfigError(f"cannot accept {key}: {error}") from None
-        is_sparse = near[0] in codecs and CODECS[codecs[near[0]]].default_keep_frac
-        fixed = f"{near[0]}:{fraction}" if is_sparse and fraction else near[0]
+        fixed = near[0]
+        with contextlib.suppress(ConfigError):  # keep the fraction only if that codec accepts it
+            fixed = str(CodecSpec.parse(f"{fixed}:{fraction}"))
         raise ConfigError(
             f"cannot accept {key}: got codec {text.strip()!r}, nearest is {near[0]!r}; write {fixed}"
         ) from None
 
 
+@accepts_deprecated("compression")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CompressionConfig:
     """Compression of the gradients and parameter updates that are sent between hosts."""

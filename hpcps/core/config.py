@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from hpcps.checkpoint.config import CheckpointConfig
 from hpcps.compression.config import CompressionConfig
+from hpcps.core.deprecated_settings import accepts_deprecated
 from hpcps.core.fields import require, setting
 from hpcps.embedding.config import TablesConfig
 from hpcps.policy.config import (
@@ -29,6 +30,7 @@ __all__ = ["CommConfig", "DataConfig", "EmulateConfig", "RunConfig", "SpeedChang
 _REDUCTIONS = ("auto", "mpi", "servers", "torch")
 
 
+@accepts_deprecated("comm")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommConfig:
     """Transport and gradient reduction."""

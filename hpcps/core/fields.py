@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any, TypeVar
 
+from hpcps.core.values import abbreviate
 from hpcps.errors import ConfigError
 
 __all__ = ["describe", "require", "setting"]
@@ -27,4 +28,4 @@ def describe(section: Any, name: str) -> str:
 def require(ok: bool, key: str, got: object, need: str, remedy: str) -> None:
     """Raise a ConfigError that names the setting, the value, the limit and the remedy unless ``ok``."""
     if not ok:
-        raise ConfigError(f"cannot accept {key}: got {got!r}, need {need}; {remedy}")
+        raise ConfigError(f"cannot accept {key}: got {abbreviate(got)}, need {need}; {remedy}")

@@ -12,27 +12,20 @@ from __future__ import annotations
 import dataclasses
 import difflib
 import json
-import math
-import numbers
 import operator
-import os
-import re
-import sys
 import typing
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
 
 from hpcps.core.config import RunConfig
+from hpcps.core.deprecated_settings import DEPRECATED, deprecations, upgrade
 from hpcps.core.fields import describe
-from hpcps.core.units import parse_bytes
+from hpcps.core.settings_file import MAX_DEPTH, read_toml
+from hpcps.core.values import abbreviate, reader_of
 from hpcps.errors import ConfigError
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
 
 __all__ = [
     "COMMAND_LINE",
@@ -66,8 +59,8 @@ SLURM = "first component of the Slurm job"
 
 DEFAULT_SOURCE = "default"
 
-_TRUE_WORDS = ("on", "true", "yes", "1")
-_FALSE_WORDS = ("off", "false", "no", "0")
+_WARNED: dict[typing.Any, typing.Any] = {}
+"""The registry in which `warnings` notes what it has shown."""
 
 _RENAMED = {
     "survive": "fault_tolerant",
@@ -139,6 +132,10 @@ def documented_name(name: str) -> str:
     return _RENAMED.get(name, _RENAMED.get(section, section) + dot + leaf)
 
 
+def _normalize(name: str) -> str:
+    return name.strip().lower().replace("-", "_")
+
+
 def _section(name: str) -> str:
     """The section of a dotted name; empty at the top level."""
     return name.rpartition(".")[0]
@@ -192,13 +189,16 @@ def document(name: str) -> str:
     return _find(name, "caller").doc
 
 
-def _find(name: str, source: str) -> _Setting:
+def _find(spelling: str, source: str) -> _Setting:
+    name = _normalize(spelling)
     if name in _BY_NAME:
         return _BY_NAME[name]
-    where = f"cannot accept setting {name!r} from the {source}"
+    if old := DEPRECATED.get(name):
+        return _Setting(name=name, path=old.field or name, kind=type(old.default), doc=old.advice)
+    where = f"cannot accept setting {abbreviate(spelling)} from the {source}"
     if inside := ", ".join(s.name for s in _SETTINGS if s.name.startswith(f"{documented_name(name)}.")):
         raise ConfigError(f"{where}: it is a section, need one setting; set one of {inside}")
-    near = documented_name(_nearest(name))
+    near = documented_name(_nearest(name[:100]))
     if not near:
         raise ConfigError(f"{where}: unknown, and no similar name exists; list all with hpcps run --show-config")
     place = f"section {_section(near)!r}" if _section(near) else "the top level"
@@ -217,95 +217,22 @@ def _nearest(name: str) -> str:
     return leaves[close[0]] if close else ""
 
 
-# Each reader converts a value or a string to its type, or raises ValueError or ConfigError.
-
-
-def _read_bool(value: object) -> bool:
-    if isinstance(value, bool):
-        return value
-    if isinstance(value, str) and value.strip().lower() in _TRUE_WORDS + _FALSE_WORDS:
-        return value.strip().lower() in _TRUE_WORDS
-    raise ValueError
-
-
-def _read_int(value: object) -> int:
-    if isinstance(value, str):
-        return int(value)
-    if isinstance(value, bool) or not isinstance(value, numbers.Integral):
-        raise ValueError
-    return int(value)
-
-
-def _read_bytes(value: object) -> int:
-    return parse_bytes(value) if isinstance(value, str) else _read_int(value)
-
-
-def _read_float(value: object) -> float:
-    if isinstance(value, bool) or not isinstance(value, (str, numbers.Real)):
-        raise ValueError
-    number = float(value)
-    if not math.isfinite(number):
-        raise ValueError
-    return number
-
-
-def _read_text(value: object) -> str:
-    if isinstance(value, os.PathLike):
-        value = os.fspath(value)
-    if not isinstance(value, str):
-        raise ValueError
-    return value
-
-
-def _items(value: object, separators: str) -> Sequence[object]:
-    if isinstance(value, str):
-        return [item.strip() for item in re.split(separators, value)] if value.strip() else []
-    if isinstance(value, (list, tuple)):
-        return value
-    raise ValueError
-
-
-def _read_floats(value: object) -> tuple[float, ...]:
-    return tuple(_read_float(item) for item in _items(value, "[:,]"))
-
-
-def _read_ints(value: object) -> tuple[int, ...]:
-    return tuple(_read_int(item) for item in _items(value, "[:,]"))
-
-
-def _read_texts(value: object) -> tuple[str, ...]:
-    texts = tuple(_read_text(item) for item in _items(value, ","))
-    if not all(texts):
-        raise ValueError
-    return texts
-
-
-_READERS: Mapping[object, tuple[Callable[[object], object], str, str]] = {
-    bool: (_read_bool, "on or off", "on"),
-    int: (_read_int, "an integer", "2"),
-    float: (_read_float, "a finite number", "0.5"),
-    str: (_read_text, "a string", "auto"),
-    tuple[float, ...]: (_read_floats, "finite numbers", "3:2:1:1"),
-    tuple[int, ...]: (_read_ints, "integers", "64:64:0:0"),
-    tuple[str, ...]: (_read_texts, "names separated by commas", "node1,node2"),
-}
-_BYTES_READER = (_read_bytes, "a size in bytes", "4MiB")
-
-
 def _read(setting: _Setting, value: object, source: str) -> object:
-    in_bytes = setting.kind is int and setting.name.endswith("_bytes")
-    reader, need, example = _BYTES_READER if in_bytes else _READERS[setting.kind]
+    reader = reader_of(setting.path, setting.kind)
     try:
-        return reader(value)
-    except (ValueError, ConfigError):
+        return reader.read(value)
+    except (ValueError, OverflowError, ConfigError) as error:
+        default = DEPRECATED[setting.name].default if setting.name in DEPRECATED else _value(RunConfig(), setting)
+        example = reader.example or ",".join(map(str, default if isinstance(default, tuple) else [default]))
+        need = "a smaller number" if isinstance(error, OverflowError) else reader.need
         raise ConfigError(
-            f"cannot accept {setting.name} from the {source}: got {value!r}, need {need};"
+            f"cannot accept {setting.name} from the {source}: got {abbreviate(value)}, need {need};"
             f" write for example {setting.name}={example}"
         ) from None
 
 
 def resolve(layers: Sequence[Layer]) -> Resolved:
-    """Apply the layers to the defaults, lowest first, and validate the result.
+    """Apply the layers to the defaults, lowest first, and validate the result. Warns of deprecated settings.
 
     Raises:
         ConfigError: a name is unknown, or a value has the wrong type or is out of range; names the source.
@@ -317,6 +244,12 @@ def resolve(layers: Sequence[Layer]) -> Resolved:
             setting = _find(name, layer.source)
             values[setting.path] = _read(setting, value, layer.source)
             sources[setting.path] = layer.source
+            for message in deprecations({setting.name: values[setting.path]}):
+                # Python shows a DeprecationWarning by default only if it belongs to __main__.
+                warnings.warn_explicit(message, DeprecationWarning, f"<{layer.source}>", 1, "__main__", _WARNED)
+            for implied in upgrade({setting.path: values[setting.path]}):
+                sources[implied] = layer.source if sources[implied] == DEFAULT_SOURCE else sources[implied]
+    values, sources = upgrade(values), {setting.path: sources[setting.path] for setting in _SETTINGS}
     values.setdefault("heterogeneous", values.get("ddp", False) or values.get("sync_mode", "sync") != "sync")
     if "staleness.patience" in values:
         values.setdefault("staleness.patience_s", 0.0)
@@ -348,33 +281,31 @@ def nested_layer(source: str, values: Mapping[str, object]) -> Layer:
         source: see ``Layer``.
         values: such as ``{"seed": 3, "comm": {"mode": "rma"}, "window": WindowConfig(mad_k=2)}``.
     """
-    flat: dict[str, object] = {}
-    for name, value in values.items():
-        if dataclasses.is_dataclass(value) and not isinstance(value, type):
-            value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-        if isinstance(value, Mapping):
-            inner = nested_layer(source, value).values
-            flat.update({f"{name}.{leaf}": item for leaf, item in inner.items()})
-        else:
-            flat[name] = value
-    return Layer(source=source, values=MappingProxyType(flat))
+    return Layer(source=source, values=MappingProxyType(dict(_flatten(values, (), source))))
+
+
+def _flatten(value: object, path: tuple[str, ...], source: str) -> Iterator[tuple[str, object]]:
+    if len(path) > MAX_DEPTH:
+        raise ConfigError(
+            f"cannot accept setting {abbreviate('.'.join(path))} from the {source}: it is nested deeper than the limit"
+            f" of {MAX_DEPTH} levels; flatten it"
+        )
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    if isinstance(value, Mapping):
+        for name, item in value.items():
+            yield from _flatten(item, (*path, str(name)), source)
+    else:
+        yield ".".join(path), value
 
 
 def load_toml(path: str | Path) -> Layer:
     """Read a TOML file; its tables are the sections.
 
     Raises:
-        ConfigError: the file cannot be opened or is not valid TOML; names the first syntax error.
+        ConfigError: the file cannot be opened, is too large or is not valid TOML.
     """
-    try:
-        with open(path, "rb") as stream:
-            values = tomllib.load(stream)
-    except OSError as error:
-        reason = error.strerror or str(error)
-        raise ConfigError(f"cannot read settings file {str(path)!r}: {reason}; correct its path") from error
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise ConfigError(f"cannot read settings file {str(path)!r}: {error}; need TOML, correct it") from error
-    return nested_layer(f"file {path}", values)
+    return nested_layer(f"file {path}", read_toml(path))
 
 
 def file_layers(path: str | None, environ: Mapping[str, str]) -> tuple[Layer, ...]:
@@ -384,13 +315,13 @@ def file_layers(path: str | None, environ: Mapping[str, str]) -> tuple[Layer, ..
 
 
 def parse_assignment(text: str) -> tuple[str, str]:
-    """Split ``a.b=c`` into name and value. Hyphens in the name count as underscores.
+    """Split ``a.b=c`` into name and value. The name may have hyphens for underscores, and any letter case.
 
     Raises:
         ConfigError: the ``=`` or the name is missing.
     """
     name, equals, value = text.partition("=")
-    name = name.strip().replace("-", "_")
+    name = _normalize(name)
     if not equals or not name:
         raise ConfigError(f"cannot read assignment {text!r}: need name=value; write for example comm.mode=rma")
     return name, value.strip()
@@ -412,8 +343,12 @@ def given(resolved: Resolved) -> dict[str, str]:
     }
 
 
+def _value(config: RunConfig, setting: _Setting) -> object:
+    return operator.attrgetter(setting.path)(config)
+
+
 def _shown(config: RunConfig, setting: _Setting) -> str:
-    return _literal(operator.attrgetter(setting.path)(config))
+    return _literal(_value(config, setting))
 
 
 def _literal(value: object) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from hpcps.core.deprecated_settings import accepts_deprecated
 from hpcps.core.fields import require, setting
 from hpcps.policy.decay import DECAY_RULES
 
@@ -93,6 +94,7 @@ class GroupingConfig:
         require(0 <= self.margin_frac < 1, "grouping.margin_frac", self.margin_frac, "0 to below 1", "try 0.1")
 
 
+@accepts_deprecated("routing")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoutingConfig:
     """Placement of shards on servers, and shard migration."""
@@ -140,6 +142,7 @@ _QUORUM_FRAC = 0.5
 _PULL_WAIT_FRAC, _PULL_WAIT_S = 0.5, 0.01
 
 
+@accepts_deprecated("window")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WindowConfig:
     """When a server closes an aggregation window."""
@@ -147,7 +150,7 @@ class WindowConfig:
     deadline: str = setting(
         "none",
         "none: apply the pushes that have arrived; mad: wait for the median + k MAD of past arrival offsets;"
-        " fixed: wait for window.fixed_s",
+        " fixed: wait for window.fixed_s. Setting quorum_frac, mad_k or min_history makes mad the default",
     )
     quorum_frac: float = setting(_QUORUM_FRAC, "fraction of live groups required at the deadline, above 0 to 1")
     fixed_s: float = setting(0.1, "seconds from the first push to the fixed deadline, above 0")

@@ -60,7 +60,7 @@ LIBRARIES = {
     "accelerate": "integrations.accelerate",
     "transformers": "integrations.transformers",
     "lightning": "integrations.lightning",
-    "tomli": "core.settings",
+    "tomli": "core.settings_file",
     "matplotlib": "telemetry.figures",
     "textual": "telemetry.top",
     "rich": "telemetry.top",

@@ -1,0 +1,132 @@
+"""Sizes, times, letter case and settings files, as people write them."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from hpcps.checkpoint.config import CheckpointConfig
+from hpcps.cli.main import main
+from hpcps.core.config import RunConfig
+from hpcps.core.settings import Layer, load_toml, nested_layer, reference, resolve
+from hpcps.core.settings_file import MAX_FILE_BYTES
+from hpcps.core.units import parse_bytes, parse_seconds
+from hpcps.errors import ConfigError
+
+SIZES = {
+    "4096": 4096, "7 B": 7, "2K": 2048, "512m": 512 << 20, "64G": 64 << 30, "1T": 1 << 40, "1P": 1 << 50,
+    "1.5Gi": 3 << 29, "1TiB": 1 << 40, ".5gib": 1 << 29, "1TB": 10**12, "1.001 kB": 1001, "64e9": 64 * 10**9,
+}  # fmt: skip
+TIMES_S = {
+    "90s": 90, "10m": 600, "10 MIN": 600, "1.5h": 5400, "1h30m": 5400, "1d": 86400, "1 day 2 hours": 93600,
+    "500ms": 0.5, "90": 5400, "10:30": 630, "1:00:00": 3600, "48:00:00": 172800, "1-12": 129600, "1-00:30": 88200,
+    "2-01:02:03": 176523,
+}  # fmt: skip
+
+
+def config_of(path: Path, content: bytes) -> RunConfig:
+    path.write_bytes(content)
+    return resolve([load_toml(path)]).config
+
+
+def test_sizes() -> None:
+    assert {text: parse_bytes(text) for text in SIZES} == SIZES
+
+
+def test_times() -> None:
+    assert {text: parse_seconds(text) for text in TIMES_S} == TIMES_S
+    assert {text: CheckpointConfig(time_limit=text).time_limit_s for text in TIMES_S} == TIMES_S
+
+
+@pytest.mark.parametrize("text", ["", "G", "-1G", "1 lot", "1GG", "1,5G", "9" * 5000], ids=lambda text: text[:9])
+def test_what_is_no_size_is_refused(text: str) -> None:
+    with pytest.raises(ConfigError, match="^cannot read size"):
+        parse_bytes(text)
+
+
+@pytest.mark.parametrize("text", ["", "h", "-1h", "1h30", "1:2:3:4", "1-", "1 week", "9" * 5000], ids=lambda t: t[:9])
+def test_what_is_no_time_is_refused(text: str) -> None:
+    with pytest.raises(ConfigError, match="^cannot read time"):
+        parse_seconds(text)
+
+
+def test_a_bare_interval_counts_batches() -> None:
+    intervals = [CheckpointConfig(every=text) for text in ("500", "10m", "10:00")]
+    assert [(each.every_steps, each.every_s) for each in intervals] == [(500, 0), (0, 600), (0, 600)]
+    with pytest.raises(ConfigError, match="checkpoint.every"):
+        CheckpointConfig(every="0")
+
+
+def test_every_name_and_keyword_may_be_in_capitals() -> None:
+    defaults = {row.name: json.loads(row.default) for row in reference()}
+    capitals = {name.upper(): value.upper() if isinstance(value, str) else value for name, value in defaults.items()}
+    capitals |= {"DIVERGENCE.LOSS_NAME": "loss", "CHECKPOINT.EVERY": "10min"}  # these keep their spelling
+    assert resolve([Layer(source="script", values=capitals)]).config == RunConfig()
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_file_may_have_a_byte_order_mark(tmp_path: Path, encoding: str) -> None:
+    config = config_of(tmp_path / "run.toml", 'seed = 3\r\n[Log]\r\ndir = "größe"\r\n'.encode(encoding))
+    assert (config.seed, config.log.dir) == (3, "größe")
+
+
+def test_text_may_lack_its_quotes(tmp_path: Path) -> None:
+    content = (
+        b"[checkpoint]\nevery = 500\ntime_limit = 01:30:00\ndir = 2024-05-01\n[log]\nprometheus = 9400\ndir = 1.10"
+    )
+    config = config_of(tmp_path / "run.toml", content)
+    assert config.checkpoint == CheckpointConfig(every="500", time_limit="01:30:00", dir="2024-05-01")
+    assert (config.log.prometheus, config.log.dir) == ("9400", "1.10")
+
+
+def test_the_path_of_the_file_may_begin_with_a_tilde(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "run.toml").write_text("seed = 3")
+    assert load_toml("~/run.toml").values == {"seed": 3}
+
+
+def test_strings_and_comments_are_no_nesting_and_the_size_limit_is_inclusive(tmp_path: Path) -> None:
+    text = "[{." * 20
+    content = f'log.dir = "\\"{text}" # {text}\ntables.dir = \'{text}\'\nemulate.trace = """\n"{text}"""\n#'
+    config = config_of(tmp_path / "run.toml", content.ljust(MAX_FILE_BYTES, ".").encode())
+    assert (config.log.dir, config.tables.dir, config.emulate.trace) == (f'"{text}', text, f'"{text}')
+
+
+EXCESSIVE = {
+    "arrays": ("a = " + "[" * 5000 + "]" * 5000, "the limit of 8 levels"),
+    "inline tables": ("a = " + "{a = " * 5000 + "1" + "}" * 5000, "the limit of 8 levels"),
+    "dotted key": ("a." * 100_000 + "a = 1", "the limit of 8 levels"),
+    "quoted key": ('"a" . ' * 3000 + "a = 1", "the limit of 8 levels"),
+    "header and key": ("[a.a.a.a.a]\na.a.a.a.a = 1", "the limit of 8 levels"),
+    "size": ("#" * (MAX_FILE_BYTES + 1), "the limit of 1 MiB"),
+    "digits": ("seed = " + "9" * 5000, "number"),
+    "hexadecimal digits": ("seed = 0x" + "f" * 5000, "need a smaller number"),
+    "float": ("log.progress_s = " + "9" * 400, "need a smaller number"),
+    "bytes": (f"tables.memory_bytes = '{'9' * 400}G'", "need a size"),
+    "interval": (f"checkpoint.every = '{'9' * 5000}'", "need a time"),
+    "keyword": (f"sync_mode = '{'x' * 100_000}'", "choose one"),
+    "name": ("x" * 100_000 + " = 1", "unknown"),
+    "name twice": (f"[{'x' * 100_000}]\n" * 2, "need TOML"),
+    "quotes": ('"\\' * 100_000, "need TOML"),
+    "zeros": ("\0" * 1000, "need TOML"),
+}
+
+
+@pytest.mark.parametrize("case", EXCESSIVE)
+def test_an_excessive_file_is_refused_in_one_line(
+    tmp_path: Path, case: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    path, (content, reason) = tmp_path / "run.toml", EXCESSIVE[case]
+    path.write_text(content)
+    assert main(["run", "--config", str(path), "--show-config"]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert str(path) in line and reason in line and len(line) < 400 + len(str(path))
+
+
+def test_settings_of_a_script_that_contain_themselves_are_refused() -> None:
+    settings: dict[str, object] = {}
+    settings["comm"] = settings
+    with pytest.raises(ConfigError, match="from the script: it is nested deeper than the limit of 8 levels"):
+        nested_layer("script", settings)
