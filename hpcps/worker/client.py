@@ -81,6 +81,8 @@ class WorkerClient(WorkerCollectives):
         """The smallest local batch size other than 0."""
         self.encoded_pushes: list[RequestHandle] = []
         """Recent pushes that read an encoder's buffer instead of the gradient."""
+        self.num_skipped_steps = 0
+        """Steps by which regroupings have advanced this worker's clock."""
         self._route: Route | None = None
         self._protocol = WorkerProtocol(self.rank, num_keys=0)
         self._responses = PullResponses(self._protocol, num_keys=0)
@@ -367,6 +369,7 @@ class WorkerClient(WorkerCollectives):
             self.end_of_data()
             self.wait_responses()
             clocks = self.gather([self._protocol.clock], "the other workers to regroup")
+            self.num_skipped_steps += int(clocks.max()) - self._protocol.clock
             self._protocol.on_regroup(int(clocks.max()))
             if refresh is not None:
                 refresh()

@@ -10,7 +10,9 @@ from types import TracebackType
 from typing import Any
 
 from hpcps.checkpoint.client import CheckpointClient
+from hpcps.core.config import RunConfig
 from hpcps.core.events import SummaryEvent
+from hpcps.core.plan import Roles
 from hpcps.errors import ConfigError, DataError
 from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.interfaces import Stepper
@@ -85,6 +87,38 @@ class Job:
     def num_steps(self) -> int:
         """This worker's optimizer steps so far. The steps of several optimizers on one batch count as one."""
         return self.loop.metrics.num_steps
+
+    @property
+    def clock(self) -> int:
+        """The steps of this worker's group. Unlike ``num_steps``, it is equal on all members after a regrouping too.
+
+        A regrouping advances it to the count of the fastest worker. Use it to stop at the same step on all members.
+        """
+        return self.num_steps + self.loop.client.num_skipped_steps
+
+    @property
+    def num_samples(self) -> int:
+        """The samples in this worker's optimizer steps so far."""
+        return self.loop.metrics.num_samples
+
+    @property
+    def epoch(self) -> int:
+        """The current epoch of `epochs`, from 0; after the loop, the next one. Assign it to start at another number."""
+        return self.loop.metrics.epoch
+
+    @epoch.setter
+    def epoch(self, number: int) -> None:
+        self.loop.metrics.epoch = self.loop.num_epochs = number
+
+    @property
+    def config(self) -> RunConfig:
+        """The run's settings, read-only, such as ``job.config.sync_mode``. Renamed settings have their older names."""
+        return self.loop.worker.config
+
+    @property
+    def roles(self) -> Roles:
+        """The world ranks of the servers and of the workers, as ``roles.servers`` and ``roles.workers``."""
+        return self.loop.worker.roles
 
     # --- training --------------------------------------------------------------------------------------
 
