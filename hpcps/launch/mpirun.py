@@ -150,6 +150,7 @@ def _srun(environ: Mapping[str, str], path: str, family: str) -> Launcher:
     mpi_type = "pmi2" if family == "mpich" else "pmix"
     in_step = in_slurm_step(environ)  # inside a step, SLURM_MPI_TYPE comes from srun and not from the user
     mpi_type = "" if "SLURM_MPI_TYPE" in environ and not in_step else mpi_type
+    mpi_type = environ.get("HPCPS_PMI") or mpi_type
     return Launcher(kind="srun", path=path, version="", mpi_type=mpi_type, in_step=in_step)
 
 

@@ -58,6 +58,7 @@ FOUND = [
     ("srun, MPICH in PATH", {**SRUN, **PATH_MPICH}, ALLOCATION, (), ("srun", "/usr/bin/srun", "", "pmi2")),
     ("srun, nothing known", SRUN, ALLOCATION, (), ("srun", "/usr/bin/srun", "", "pmix")),
     ("user's kind", SRUN, {**ALLOCATION, "SLURM_MPI_TYPE": "cray"}, (), ("srun", "/usr/bin/srun", "", "")),
+    ("HPCPS_PMI", SRUN, {**ALLOCATION, "HPCPS_PMI": "pmi2"}, ("openmpi",), ("srun", "/usr/bin/srun", "", "pmi2")),
     ("no srun in the job", BESIDE5, ALLOCATION, (), ("openmpi5",)),
     ("no job", {**SRUN, **BESIDE5}, {}, (), ("openmpi5",)),
 ]
