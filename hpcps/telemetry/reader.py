@@ -6,8 +6,9 @@ other mismatch raises an error that names the file and line.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Union, get_args, get_type_hints
@@ -50,6 +51,7 @@ from hpcps.core.events import (
     TraceEvent,
 )
 from hpcps.errors import DataError, HpcpsError
+from hpcps.telemetry import events_v2
 from hpcps.telemetry.step_tables import Steps, as_steps, join_steps, read_steps
 
 __all__ = ["SILENT_S", "STRETCH_STEPS", "RunEvents", "RunReader", "read_run"]
@@ -103,6 +105,8 @@ class RunEvents:
     @property
     def is_finished(self) -> bool:
         """True if every rank that wrote a file finished normally."""
+        if self.runs and self.runs[0].version == events_v2.VERSION:  # it has no end event; servers write theirs last
+            return len(self.servers) >= max(1, sum(run.role == "server" for run in self.runs))
         return len(self.ends) == len(self.runs)
 
     @property
@@ -152,7 +156,7 @@ class RunEvents:
 _FIELDS = {
     get_args(hint)[0]: name for name, hint in get_type_hints(RunEvents).items() if name not in ("folder", "steps")
 }
-_TAGS = {kind.__struct_config__.tag for kind in (*_FIELDS, StepEvent)}
+_KINDS: dict[object, type[Event]] = {kind.__struct_config__.tag: kind for kind in (*_FIELDS, StepEvent)}
 _DECODER: msgspec.json.Decoder[Any] = msgspec.json.Decoder(Union[(*_FIELDS, StepEvent)])
 
 
@@ -196,14 +200,21 @@ class RunReader:
                 f"cannot read run {str(self._folder)!r}: got no event, need files events-r000.jsonl and so on; pass the"
                 " run's --log-dir. A single process writes events only if it is started with --log-dir"
             )
-        began_s = max(file.run.began_s for file in files)
-        files = [file for file in files if file.run.began_s == began_s]
+        newest = max((file.run for file in files), key=lambda run: run.began_s)
+        files, began_s = [file for file in files if _is_same_run(file.run, newest)], newest.began_s
         found: dict[str, Any] = {name: [] for name in _FIELDS.values()}
         for event in sorted((event for file in files for event in file.events), key=lambda event: event.t_s):
             found[_FIELDS[type(event)]].append(event)
         tables = ([file.steps, *read_steps(self._folder, rank=file.run.rank, began_s=began_s)] for file in files)
         steps = join_steps(part for own in tables for part in _subsample(own, most_steps))
         return RunEvents(folder=self._folder, steps=steps, **{name: tuple(events) for name, events in found.items()})
+
+
+def _is_same_run(first: RunEvent, second: RunEvent) -> bool:
+    """In format 2 each rank has its own start time, and only a run with more ranks leaves files behind."""
+    if first.version == second.version == events_v2.VERSION:
+        return first.world_size == second.world_size
+    return first.began_s == second.began_s
 
 
 def _subsample(tables: Sequence[npt.NDArray[Any]], most_steps: int) -> Sequence[npt.NDArray[Any]]:
@@ -228,6 +239,7 @@ class _RankFile:
     def _begin(self, first: bytes) -> None:
         self._first = first
         self._num_bytes = self._num_lines = 0
+        self._is_v2 = False
         self.events: list[Event] = []
         self.steps = as_steps(())
 
@@ -265,25 +277,36 @@ class _RankFile:
 
     def _check_format(self, first: bytes) -> None:
         place = f"{str(self._path)!r} line 1"
-        head = _decode(_HEADS, first, place)
-        if (head.event, head.version) != ("run", EVENT_VERSION):
+        head = _decode(_HEADS.decode, first, place)
+        self._is_v2 = (head.event, head.v) == ("run", events_v2.VERSION)
+        if (head.event, head.version) != ("run", EVENT_VERSION) and not self._is_v2:
             raise _format_error(
                 place, f"event {head.event!r} of version {head.version or head.v}", "another hpcps wrote it"
             )
 
     def _decode_lines(self, text: bytes) -> list[Event]:
-        try:
-            return _DECODER.decode_lines(text)
-        except (msgspec.MsgspecError, HpcpsError):  # locate the bad line, or skip unknown events
-            numbered = enumerate(text.split(b"\n")[:-1], self._num_lines + 1)
-            lines = [(line, f"{str(self._path)!r} line {number}") for number, line in numbered]
-            return [_decode(_DECODER, *line) for line in lines if _decode(_HEADS, *line).event in _TAGS]
+        if not self._is_v2:
+            with contextlib.suppress(msgspec.MsgspecError, HpcpsError):
+                return _DECODER.decode_lines(text)
+        decode = _decode_v2 if self._is_v2 else _decode_known  # locate a bad line, and skip unknown events
+        numbered = enumerate(text.split(b"\n")[:-1], self._num_lines + 1)
+        events = (_decode(decode, line, f"{str(self._path)!r} line {number}") for number, line in numbered)
+        return [event for event in events if event is not None]
 
 
-def _decode(decoder: msgspec.json.Decoder[Any], line: bytes, place: str) -> Any:
+def _decode_known(line: bytes) -> Event | None:
+    return _DECODER.decode(line) if _HEADS.decode(line).event in _KINDS else None
+
+
+def _decode_v2(line: bytes) -> Event | None:
+    fields = events_v2.upgrade_line(line)
+    return msgspec.convert(fields, _KINDS[fields["event"]]) if fields["event"] in _KINDS else None
+
+
+def _decode(decode: Callable[[bytes], Any], line: bytes, place: str) -> Any:
     try:
-        return decoder.decode(line)
-    except (msgspec.MsgspecError, HpcpsError) as error:
+        return decode(line)
+    except (msgspec.MsgspecError, HpcpsError, ValueError) as error:
         raise _format_error(place, f"{line[:60]!r}", str(error)) from error
 
 

@@ -148,8 +148,8 @@ def test_a_file_that_cannot_be_read_is_an_error_with_a_remedy(tmp_path: Path) ->
 
 
 def test_events_of_another_format_are_refused(tmp_path: Path) -> None:
-    (tmp_path / "events-r000.jsonl").write_text('{"v":2,"t_s":1.0,"rank":0,"role":"server","event":"run"}\n')
-    with pytest.raises(DataError, match=r"line 1: got event 'run' of version 2, need one of event format 4"):
+    (tmp_path / "events-r000.jsonl").write_text('{"v":1,"t_s":1.0,"rank":0,"role":"server","event":"run"}\n')
+    with pytest.raises(DataError, match=r"line 1: got event 'run' of version 1, need one of event format 4"):
         read_run(tmp_path)
 
 
