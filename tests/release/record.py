@@ -1,8 +1,10 @@
 """Pin a release: run its code and keep what it writes, as NAME.tar.xz and NAME.json beside this file.
 
-    python tests/release/record.py TREE NAME [--events-only]
+    python tests/release/record.py TREE NAME [--events-only | --programs]
 
-TREE is a checkout of the release. The pins of a release are written once and never regenerated.
+TREE is a checkout of the release. --programs writes NAME.json and NAME-programs.tar.xz, with the release's examples,
+its README's program and the model that it saves, and the events of a run that adapts.
+The pins of a release are written once and never regenerated.
 """
 
 from __future__ import annotations
@@ -39,6 +41,29 @@ with hpcps.init() as job:
     if job.is_first:
         job.summary(score=0.75)
 """
+ADAPTIVE = (
+    "-n 6 --server-num 2 --heterogeneous --sync-mode hybrid --emulate-speeds 3:3:1:1 --emulate-sample-s 0.0005"
+    " --emulate-script 60:0=1 --compression 0.weight=packed,*=auto --set emulate.link_bytes_per_s=2e7"
+    " --set comm.shard_bytes=16384 --set comm.num_slots=3 --set guard.hold_steps=10"
+)
+ADAPTIVE_SCRIPT = """
+import torch, hpcps, hpcps.torch as ht
+with hpcps.init() as job:
+    model = torch.nn.Sequential(torch.nn.Linear(8, 128), torch.nn.Linear(128, 128))
+    optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
+    data, cost = torch.utils.data.TensorDataset(torch.ones(3200, 8)), 1.0 + torch.arange(3200) % 9
+    loader = ht.DistributedLoader(data, 64, job, cost=ht.LearnedCost(features=cost))
+    for epoch in job.epochs(4):
+        for (x,) in loader:
+            optimizer.zero_grad()
+            model(x).square().mean().backward()
+            optimizer.step()
+            job.log(loss=10.0**epoch)
+        if job.is_first and epoch == 0:
+            job.use_servers([0])
+    if job.is_first:
+        job.summary(score=0.75, diverged=float("nan"))
+"""
 
 
 def without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
@@ -51,6 +76,7 @@ def main() -> None:
     parser.add_argument("tree", type=Path, help="a checkout of the release")
     parser.add_argument("name", help="of the files, such as the commit")
     parser.add_argument("--events-only", action="store_true", help="for a release without checkpoints and probe")
+    parser.add_argument("--programs", action="store_true", help="record its programs and its interface instead")
     args = parser.parse_args()
     environment = {**os.environ, "PYTHONPATH": str(args.tree.resolve()), "OMP_NUM_THREADS": "1"}
     with tempfile.TemporaryDirectory() as scratch:
@@ -63,7 +89,16 @@ def main() -> None:
         assert Path(python("-c", "import hpcps; print(hpcps.__file__)").decode()).is_relative_to(args.tree.resolve())
         (folder / "train.py").write_text(SCRIPT)
         kept = ["events"]
-        if args.events_only:
+        if args.programs:
+            shutil.copytree(args.tree / "examples", folder / "examples", ignore=shutil.ignore_patterns("__pycache__"))
+            readme = (args.tree / "README.md").read_text()
+            (folder / "readme.py").write_text(readme.partition("```python\n")[2].partition("```")[0])
+            (folder / "train.py").write_text(ADAPTIVE_SCRIPT)
+            python("readme.py")
+            python(f"-m hpcps launch {ADAPTIVE} --log-dir events train.py")
+            kept += ["examples", "readme.py", "model.pt"]
+            (HERE / f"{args.name}.json").write_bytes(python("", HERE / "release_interface.py"))
+        elif args.events_only:
             python(f"-m hpcps launch {UNEVEN} --log-dir events train.py 60")
         else:
             python(f"-m hpcps launch {UNEVEN} --log-dir events --trace-at 50 train.py 1020")  # the last 20 go to HDF5
@@ -76,7 +111,7 @@ def main() -> None:
                     shutil.rmtree(later)
             kept += ["profile.json", "first_rows.npy", *CHECKPOINTED]
             (HERE / f"{args.name}.json").write_bytes(python("", HERE / "release_interface.py"))
-        with tarfile.open(HERE / f"{args.name}.tar.xz", "w:xz") as archive:
+        with tarfile.open(HERE / f"{args.name}{'-programs' * args.programs}.tar.xz", "w:xz") as archive:
             for name in kept:
                 archive.add(folder / name, name, filter=without_owner)
 

@@ -8,15 +8,21 @@ import importlib
 import inspect
 import json
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import hpcps
 import hpcps.torch
 from hpcps.cli.main import COMMANDS
 from hpcps.cli.options import read_request
-from hpcps.core import settings
-from hpcps.core.config import RunConfig
-from hpcps.worker.job import Job
+from hpcps.errors import ConfigError
+
+if Path(hpcps.__file__).with_name("core").is_dir():
+    from hpcps.core.config import RunConfig
+    from hpcps.worker.job import Job
+else:  # their paths in eb7048c
+    from hpcps.config import RunConfig
+    from hpcps.runtime.job import Job
 
 EXAMPLES = (
     "--server-num 2 --worker-num 3 --seed 7",
@@ -37,6 +43,14 @@ EXAMPLES = (
     "--checkpoint-every 10min --set checkpoint.keep=5 --set tables.memory_bytes=1GiB",
 )
 """Command lines that use every flag that stands for a setting."""
+EARLY_EXAMPLES = (
+    "--log-dir logs --comm-mode rma",
+    "--comm-mode p2p --set comm.shard_bytes=1MB --set staleness.decay=exponential",
+    "--set window.quorum_frac=0.25 --set window.deadline=fixed --set guard.enabled=off",
+    "--set capacity.follow=off --set partition.max_share=96 --set routing.servers=0:1 --set routing.move=off",
+)
+MODULES = ("config", "errors", "report.event_types", "report.events", "report.summary", "units")
+"""The modules, besides ``hpcps`` and ``hpcps.torch``, whose names a script for eb7048c may import."""
 
 
 def parameters_of(function: Any) -> list[str]:
@@ -99,7 +113,20 @@ def effect_of(line: str) -> dict[str, Any]:
     """The settings that a command line of ``hpcps run`` gives."""
     resolved = read_request(dict(parsers())["run"], line.split(), {}).resolved
     values = values_of(resolved.config)
-    return {name: values[name] for name, source in resolved.sources.items() if source == settings.COMMAND_LINE}
+    return {name: values[name] for name, source in resolved.sources.items() if source == "command line"}
+
+
+def is_accepted(line: str) -> bool:
+    try:
+        effect_of(line)
+    except ConfigError:
+        return False
+    return True
+
+
+def job_attributes() -> list[str]:
+    with hpcps.init() as job:
+        return sorted(name for name in vars(job) if not name.startswith("_"))
 
 
 if __name__ == "__main__":
@@ -107,7 +134,9 @@ if __name__ == "__main__":
         "names": public_names(),
         "flags": flags(),
         "settings": values_of(RunConfig()),
-        "command_lines": {line: effect_of(line) for line in EXAMPLES},
+        "command_lines": {line: effect_of(line) for line in (*EXAMPLES, *EARLY_EXAMPLES) if is_accepted(line)},
+        "attributes": {"Job": job_attributes()},
+        "modules": {f"hpcps.{name}": importlib.import_module(f"hpcps.{name}").__all__ for name in MODULES},
     }
     blocks = (
         f' "{title}": {{\n'

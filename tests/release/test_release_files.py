@@ -128,14 +128,63 @@ def test_a_trace_is_made_of_the_events(release: Path, tmp_path: Path) -> None:
     assert len({event["pid"] for event in json.loads((tmp_path / "trace.json").read_text())["traceEvents"]}) == 3
 
 
-@pytest.mark.xfail(raises=DataError, strict=True, reason="event format 2 has no reader yet")
-def test_events_of_format_2_open_whole(tmp_path: Path) -> None:
-    folder = unpack("eb7048c", tmp_path) / "events"
+@pytest.mark.parametrize("name", ["eb7048c", "eb7048c-programs"])
+def test_events_of_format_2_open_whole(name: str, tmp_path: Path) -> None:
+    folder = unpack(name, tmp_path) / "events"
     lines = lines_of(folder)
     assert {line["v"] for line in lines} == {2}
     run = read_run(folder)
     assert len(run.steps) == sum(line["event"] == "step" for line in lines)
-    assert run.metric("score") == 0.75
+    assert run.steps.num_samples.sum() == sum(line["num_samples"] for line in lines if line["event"] == "step")
+    assert run.is_finished and run.metric("score") == 0.75 and summarize(run).samples_per_s > 0
+    others = [line for line in lines if line["event"] != "step"]
+    read = {(event.rank, event.t_s, as_read(event)[0]): as_read(event)[1] for event in run.events}
+    assert len(read) == len(others)
+    for line in others:
+        new = read[line["rank"], line["t_s"], line["event"]]
+        shared = (line.keys() & new.keys()) - {"config"}
+        assert is_within({field: line[field] for field in shared}, new), line
+
+
+def test_settings_and_summaries_of_format_2_are_translated(tmp_path: Path) -> None:
+    run = read_run(unpack("eb7048c-programs", tmp_path) / "events")
+    config = run.runs[0].config
+    assert (config.sync_mode, config.window.deadline, config.comm.pushes_at_once) == ("hybrid", "mad", 3)
+    assert config.compression.rules == ("0.weight=none", "*=auto")
+    assert run.summaries[0].values == {"score": 0.75, "diverged": None}
+    assert all((run.groupings, run.changes, run.codecs, run.routes, run.moves, run.guards))
+
+
+def test_rare_events_of_format_2_open(tmp_path: Path) -> None:
+    folder = unpack("eb7048c", tmp_path) / "events"
+    head = {"v": 2, "t_s": 1.0, "rank": 0, "role": "server", "reason": "why"}
+    rare = [
+        {"event": "costs", "weights": [0.5, 0.5], "error": 0.25},
+        {"event": "stale", "step": 9, "staleness": 7.5, "groups": 3},
+        {"event": "unknown"},
+    ]
+    with (folder / "events-r000.jsonl").open("a") as file:
+        file.writelines(json.dumps(head | each) + "\n" for each in rare)
+    run = read_run(folder)
+    assert (run.costs[0].error_frac, run.stale[0].num_groups) == (0.25, 3)
+    with (folder / "events-r000.jsonl").open("a") as file:
+        file.write(json.dumps(head | {"event": "costs"}) + "\n")
+    with pytest.raises(DataError, match=r"events-r000.jsonl' line 15: .*a field is missing .*'error'"):
+        read_run(folder)
+
+
+def test_files_that_a_larger_run_of_format_2_left_behind_are_ignored(tmp_path: Path) -> None:
+    folder = unpack("eb7048c", tmp_path) / "events"
+    earlier = {**lines_of(folder)[0], "t_s": 1.0, "rank": 3, "world_size": 4}
+    (folder / "events-r003.jsonl").write_text(json.dumps(earlier) + "\n")
+    assert sorted(each.rank for each in read_run(folder).runs) == [0, 1, 2]
+
+
+def test_a_report_compares_formats_2_and_4(release: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    old = unpack("eb7048c-programs", tmp_path) / "events"
+    assert main(["report", str(old), str(release / "events")]) == 0
+    assert "times as fast as" in capsys.readouterr().out
+    assert "worker groups are now" in (old / "report.html").read_text()
 
 
 def test_a_profile_opens_whole_and_is_a_prior(release: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import importlib
 import json
+import operator
 from pathlib import Path
 
 import pytest
@@ -13,7 +15,15 @@ from torch.utils.data import TensorDataset
 import hpcps.torch as ht
 from hpcps.core.settings import Layer, resolve
 
-PINNED = json.loads((Path(__file__).resolve().parent / "8d0fb8c.json").read_text())
+PINNED = {name: json.loads(Path(__file__).with_name(f"{name}.json").read_text()) for name in ("eb7048c", "8d0fb8c")}
+INTERNAL = {
+    "Job": "client order stepper adopt batch_work begin_batch begin_pass end_compute end_pass end_step open_loader"
+    " request_order sample_cost take_order watch_memory",
+    "hpcps.torch.DistributedOptimizer": "begin_batch drop_gradients end_batch finish idle_step refresh refuse_regroup",
+    "hpcps.report.summary": "s_star_of_capacity",
+}
+"""Names of eb7048c by which its loader, optimizer and benchmarks called each other. They are gone."""
+GONE = {f"{owner}.{name}" for owner, names in INTERNAL.items() for name in names.split()}
 CHANGED_DEFAULTS = {"hpcps.torch.DistributedOptimizer": {"loss='mean'": "loss='auto'"}}
 """Deliberate changes. "auto" differs from "mean" only for losses that the release weighted wrongly."""
 
@@ -45,16 +55,17 @@ def test_which_changes_of_a_signature_break_a_call(new: str, broken: str) -> Non
     assert broken_calls(["a", "b=1", "*", "c=2"], new.split()) == broken.split()
 
 
-def test_names_take_the_same_calls() -> None:
+@pytest.mark.parametrize("release", PINNED)
+def test_names_take_the_same_calls(release: str) -> None:
     names = now.public_names()
-    assert PINNED["names"].keys() - names.keys() == set()
+    released = {name: old for name, old in PINNED[release]["names"].items() if name not in GONE}
+    assert released.keys() - names.keys() == set()
     pinned = {
-        name: [CHANGED_DEFAULTS.get(name, {}).get(each, each) for each in old or []]
-        for name, old in PINNED["names"].items()
+        name: [CHANGED_DEFAULTS.get(name, {}).get(each, each) for each in old or []] for name, old in released.items()
     }
     broken = {name: broken_calls(old, names[name] or []) for name, old in pinned.items()}
     assert {name: each for name, each in broken.items() if each} == {}
-    assert [name for name, old in PINNED["names"].items() if (old is None) != (names[name] is None)] == []
+    assert [name for name, old in released.items() if (old is None) != (names[name] is None)] == []
 
 
 def test_attributes_of_instances_remain() -> None:
@@ -68,16 +79,36 @@ def test_attributes_of_instances_remain() -> None:
     assert ht.run(look) == (dataset, 4, False, 0, None)
 
 
-@pytest.mark.parametrize("command", PINNED["flags"])
-def test_a_command_has_its_flags(command: str) -> None:
-    assert set(PINNED["flags"][command]) - set(now.flags()[command]) == set()
+def test_a_job_has_its_first_attributes() -> None:
+    names = [name for name in PINNED["eb7048c"]["attributes"]["Job"] if f"Job.{name}" not in GONE]
+    assert len(names) == 6
+    assert ht.run(lambda job: [name for name in names if not hasattr(job, name)]) == []
 
 
-def test_every_setting_takes_its_released_default() -> None:
-    values = now.values_of(resolve([Layer(source="release", values=PINNED["settings"])]).config)
-    assert {name: values.get(name) for name in PINNED["settings"]} == PINNED["settings"]
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize(("module", "names"), PINNED["eb7048c"]["modules"].items())
+def test_a_module_has_its_names(module: str, names: list[str]) -> None:
+    found = importlib.import_module(module)
+    assert [name for name in names if not hasattr(found, name) and f"{module}.{name}" not in GONE] == []
 
 
-@pytest.mark.parametrize("line", PINNED["command_lines"])
-def test_a_command_line_has_the_same_effect(line: str) -> None:
-    assert now.effect_of(line) == PINNED["command_lines"][line]
+@pytest.mark.parametrize("release", PINNED)
+def test_commands_have_their_flags(release: str) -> None:
+    flags = now.flags()
+    gone = {command: set(old) - set(flags[command]) for command, old in PINNED[release]["flags"].items()}
+    assert not any(gone.values()), gone
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize("release", PINNED)
+def test_every_setting_takes_its_released_default(release: str) -> None:
+    pinned = PINNED[release]["settings"]
+    config = resolve([Layer(source="release", values=pinned)]).config
+    assert json.loads(json.dumps({name: operator.attrgetter(name)(config) for name in pinned})) == pinned
+
+
+@pytest.mark.parametrize(
+    ("release", "line"), [(name, line) for name in PINNED for line in PINNED[name]["command_lines"]]
+)
+def test_a_command_line_has_the_same_effect(release: str, line: str) -> None:
+    assert now.effect_of(line) == PINNED[release]["command_lines"][line]
