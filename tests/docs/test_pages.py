@@ -16,8 +16,9 @@ from pages import DOCUMENTS, ROOT, blocks, text_of
 
 from hpcps.cli import sbatch
 from hpcps.cli.main import COMMANDS
-from hpcps.cli.options import read_request
-from hpcps.core.settings import names
+from hpcps.cli.options import RENAMED_FLAGS, read_request
+from hpcps.core.deprecated_settings import DEPRECATED
+from hpcps.core.settings import names, reference
 
 CHECK = """
 with torch.no_grad():
@@ -118,7 +119,14 @@ def test_settings_exist(document: str) -> None:
     words = re.findall(r"(?:`|--set )([a-z]+)\.([a-z_]+)\b(?!\.|\()", text_of(document))
     files = {path.parent.name + "." + path.stem for path in ROOT.glob("hpcps/*/*.py")}
     unknown = {f"{section}.{leaf}" for section, leaf in words if section in sections} - set(names()) - files
+    unknown -= set(DEPRECATED) if document.endswith("upgrade.md") else set()
     assert unknown == set()
+
+
+def test_the_upgrade_page_lists_every_old_name() -> None:
+    renamed = [each.old_name for each in reference() if each.old_name]
+    old = [*DEPRECATED, *RENAMED_FLAGS, *(re.sub(r"^guard\..*", "guard.*", name) for name in renamed)]
+    assert [name for name in old if f"`{name}`" not in text_of("docs/how-to/upgrade.md")] == []
 
 
 def test_messages_of_the_guide_are_in_the_source() -> None:
