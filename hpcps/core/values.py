@@ -9,10 +9,14 @@ import os
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import TypeVar
 
+from hpcps.core.hostlist import expand_hosts
 from hpcps.core.units import parse_bytes, parse_seconds
 
 __all__ = ["Reader", "abbreviate", "reader_of"]
+
+_T = TypeVar("_T")
 
 _TRUE_WORDS = ("on", "true", "yes", "1")
 _FALSE_WORDS = ("off", "false", "no", "0")
@@ -129,8 +133,8 @@ def _time_limit(value: object) -> str:
     return "" if text.strip().lower() in ("0", "unlimited", "infinite") else text
 
 
-def _list_of(read: Callable[[object], object], separators: str) -> Callable[[object], tuple[object, ...]]:
-    def read_list(value: object) -> tuple[object, ...]:
+def _list_of(read: Callable[[object], _T], separators: str) -> Callable[[object], tuple[_T, ...]]:
+    def read_list(value: object) -> tuple[_T, ...]:
         items: Sequence[object] = value if isinstance(value, (list, tuple)) else [value]
         if isinstance(value, str):
             items = [item.strip() for item in re.split(separators, value)] if value.strip() else []
@@ -140,6 +144,10 @@ def _list_of(read: Callable[[object], object], separators: str) -> Callable[[obj
         return found
 
     return read_list
+
+
+def _hosts(value: object) -> tuple[str, ...]:
+    return expand_hosts(_list_of(_text, ",")(value))
 
 
 _NAMES = "names separated by commas"
@@ -159,7 +167,7 @@ _BY_UNIT: Mapping[tuple[str, object], Reader] = {
     ("_bytes_per_s", tuple[float, ...]): Reader(_list_of(_rate, "[:,]"), "bytes per second", "1e8:25e6"),
     ("_s", float): Reader(_seconds, "seconds, or a time with a unit"),
     ("dir", str): Reader(_free_text, "a path", "runs/first"),
-    ("_endpoints", tuple[str, ...]): Reader(_list_of(_text, ","), _NAMES, "node1,node2"),
+    ("_endpoints", tuple[str, ...]): Reader(_hosts, f"{_NAMES}, with ascending ranges", "node1,gpu[01-04,07]"),
 }
 """By the end of the field path, and the type; the first match wins."""
 _BY_PATH: Mapping[str, Reader] = {

@@ -92,6 +92,8 @@ GOOD = [
     ("worker_endpoints", "a:1, b:2", ("a:1", "b:2")),
     ("worker_endpoints", ["a", "b"], ("a", "b")),
     ("worker_endpoints", "", ()),
+    ("worker_endpoints", "gpu[01-02,07].example:1,b", ("gpu01.example:1", "gpu02.example:1", "gpu07.example:1", "b")),
+    ("server_endpoints", ["cpu[1-2]"], ("cpu1", "cpu2")),
     ("compression.rules", "embedding.*=fp16, *=auto", ("embedding.*=fp16", "*=auto")),
     ("compression.rules", [], ()),
     ("compression.auto_codecs", "none,int8", ("none", "int8")),
@@ -143,6 +145,7 @@ BAD = [
     ("capacity.prior", True, "need finite numbers"),
     ("capacity.prior", ["inf"], "need finite numbers"),
     ("worker_endpoints", "a,,b", "need names separated by commas"),
+    ("worker_endpoints", "gpu[4-1]", "need names separated by commas, with ascending ranges"),
     ("worker_endpoints", [1], "need names separated by commas"),
 ]
 
