@@ -58,8 +58,14 @@ def deprecations(values: Mapping[str, Any]) -> Iterator[str]:
     for name, value in values.items():
         if name in DEPRECATED:
             yield f"{name} is deprecated: {DEPRECATED[name].advice}"
-        elif name in _CODEC_LISTS and any(map(_PACKED.search, value)):
+        elif name in _CODEC_LISTS and any(map(_PACKED.search, _entries(value))):
             yield f"the codec packed in {name} is deprecated: it no longer compresses; use none, which is lossless too"
+
+
+def _entries(value: object) -> list[str]:
+    """The entries of a list setting that has not been validated yet."""
+    texts = value if isinstance(value, (list, tuple)) else [value]
+    return [entry for text in texts if isinstance(text, str) for entry in text.split(",")]
 
 
 def upgrade(values: Mapping[str, Any]) -> dict[str, Any]:

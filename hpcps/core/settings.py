@@ -59,9 +59,6 @@ SLURM = "first component of the Slurm job"
 
 DEFAULT_SOURCE = "default"
 
-_WARNED: dict[typing.Any, typing.Any] = {}
-"""The registry in which `warnings` notes what it has shown."""
-
 _RENAMED = {
     "survive": "fault_tolerant",
     "capacity.follow": "capacity.rebalance",
@@ -80,7 +77,7 @@ _RENAMED = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Layer:
-    """Settings from one source.
+    """Settings from one source. It warns of deprecated ones when it is made, however often it is resolved.
 
     Args:
         source: its name in messages: ``script``, ``file run.toml``, ``command line``.
@@ -89,6 +86,11 @@ class Layer:
 
     source: str
     values: Mapping[str, object]
+
+    def __post_init__(self) -> None:
+        for message in deprecations({_normalize(name): value for name, value in self.values.items()}):
+            # Python shows a DeprecationWarning by default only if it belongs to __main__.
+            warnings.warn_explicit(message, DeprecationWarning, f"<{self.source}>", 1, "__main__")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -232,7 +234,7 @@ def _read(setting: _Setting, value: object, source: str) -> object:
 
 
 def resolve(layers: Sequence[Layer]) -> Resolved:
-    """Apply the layers to the defaults, lowest first, and validate the result. Warns of deprecated settings.
+    """Apply the layers to the defaults, lowest first, and validate the result.
 
     Raises:
         ConfigError: a name is unknown, or a value has the wrong type or is out of range; names the source.
@@ -244,9 +246,6 @@ def resolve(layers: Sequence[Layer]) -> Resolved:
             setting = _find(name, layer.source)
             values[setting.path] = _read(setting, value, layer.source)
             sources[setting.path] = layer.source
-            for message in deprecations({setting.name: values[setting.path]}):
-                # Python shows a DeprecationWarning by default only if it belongs to __main__.
-                warnings.warn_explicit(message, DeprecationWarning, f"<{layer.source}>", 1, "__main__", _WARNED)
             for implied in upgrade({setting.path: values[setting.path]}):
                 sources[implied] = layer.source if sources[implied] == DEFAULT_SOURCE else sources[implied]
     values, sources = upgrade(values), {setting.path: sources[setting.path] for setting in _SETTINGS}

@@ -157,10 +157,11 @@ def test_a_setting_of_the_mad_deadline_turns_it_on(name: str, value: float) -> N
     assert config_of({}).window.deadline == "none"
 
 
-def test_the_command_line_shows_the_warning_by_default() -> None:
-    words = [sys.executable, "-m", "hpcps", "run", "--set", "comm.num_slots=3", "--show-config"]
+def test_the_command_line_shows_the_warning_by_default_and_once(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text("import hpcps; hpcps.init().close()")
+    words = [sys.executable, "-m", "hpcps", "run", "--set", "comm.num_slots=3", str(tmp_path / "train.py")]
     done = subprocess.run(words, capture_output=True, text=True, check=True)
-    (line,) = done.stderr.splitlines()
+    (line,) = (line for line in done.stderr.splitlines() if "num_slots" in line)
     assert "DeprecationWarning: comm.num_slots is deprecated: it was renamed to comm.max_inflight_pushes" in line
 
 
