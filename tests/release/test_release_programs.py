@@ -6,13 +6,11 @@ import re
 import runpy
 import subprocess
 import sys
-from collections import defaultdict
 from pathlib import Path
 
 import pytest
 import torch
 from ranks import run_ranks
-from scripted_groups import cycle, follow
 from test_release_files import unpack
 from torch.utils.data import TensorDataset
 
@@ -23,6 +21,7 @@ from hpcps.core.config import CommConfig, RunConfig
 from hpcps.core.settings import Layer, nested_layer, resolve
 from hpcps.errors import ConfigError
 from hpcps.policy.config import RoutingConfig, WindowConfig
+from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.worker.job import Job
 
 DEPRECATED = [
@@ -72,18 +71,18 @@ def test_an_example_learns(
     assert float(re.search(r"test_(?:accuracy|auc) ([\d.]+)", capsys.readouterr().err)[1]) > least
 
 
-def train(job: Job, num_epochs: int, *, stop_at: int = 0) -> list[tuple[int, tuple[int, ...], int, int, int]]:
-    """Returns generation, group, clock, epoch and samples after each step."""
+def train(job: Job, num_epochs: int, *, stop_at: int = 0) -> list[tuple[int, int, int]]:
+    """Returns clock, epoch and samples after each step."""
     model = torch.nn.Linear(2, 1)
     optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
     loader = ht.DistributedLoader(TensorDataset(torch.ones(240, 2)), 12, job)
-    seen, client = [], job.loop.client
+    seen = []
     for _ in job.epochs(num_epochs):
         for (x,) in loader:
             optimizer.zero_grad()
             model(x).mean().backward()
             optimizer.step()
-            seen.append((client.grouping.generation, client.group.workers, job.clock, job.epoch, job.num_samples))
+            seen.append((job.clock, job.epoch, job.num_samples))
             if job.clock == stop_at:
                 job.finish()
                 return seen
@@ -94,21 +93,27 @@ def train(job: Job, num_epochs: int, *, stop_at: int = 0) -> list[tuple[int, tup
 def test_a_job_counts_steps_epochs_and_samples_and_stops_by_its_clock(place: str) -> None:
     outcome = run_ranks(lambda job: train(job, 3, stop_at=25), num_workers=2, config=RunConfig(optimizer_on=place))
     for seen, job in zip(outcome.results, outcome.jobs, strict=True):
-        assert [row[2:] for row in seen] == [(step, (step - 1) // 20, 6 * step) for step in range(1, 26)]
+        assert seen == [(step, (step - 1) // 20, 6 * step) for step in range(1, 26)]
         assert (job.config.optimizer_on, job.roles.servers, job.roles.workers) == (place, (0,), (1, 2))
 
 
-def test_the_members_of_a_group_have_one_clock_after_regroupings(monkeypatch: pytest.MonkeyPatch) -> None:
-    follow(monkeypatch, cycle([[[1], [2, 3]], [[1, 2, 3]], [[1, 2], [3]]]))
-    config = RunConfig(sync_mode="hybrid", heterogeneous=True, sync_group_size=2)
-    outcome = run_ranks(lambda job: train(job, 6), num_workers=3, config=config)
-    clocks: dict[object, list[list[int]]] = defaultdict(list)
-    for seen in outcome.results:
-        for group in {row[:2] for row in seen}:
-            clocks[group].append([row[2] for row in seen if row[:2] == group])
-        assert [row[2] for row in seen] == sorted({row[2] for row in seen})
-    assert len(clocks) > 4
-    assert all(each == members[0] for members in clocks.values() for each in members)
+def test_a_regrouping_advances_the_clock_to_that_of_the_fastest_worker() -> None:
+    def worker(job: Job) -> list[tuple[int, int]]:
+        model, seen = torch.nn.Linear(2, 1), []
+        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
+        place = {"loader": 0, "epoch": 0, "index": 0, "end": False, "start": 0, "count": 1, "group_count": 1}
+        for generation, (groups, counts) in enumerate([([[1], [2]], (1, 3)), ([[1, 2]], (2, 2))], 1):
+            job.loop.adopt(BatchAssignment(**place, batch_frac=1.0, generation=generation, groups=groups))
+            for _ in range(counts[job.worker_index]):
+                optimizer.zero_grad()
+                model(torch.ones(2)).mean().backward()
+                optimizer.step()
+            seen.append((job.num_steps, job.clock))
+        job.finish()
+        return seen
+
+    outcome = run_ranks(worker, num_workers=2, config=RunConfig(sync_mode="hybrid", sync_group_size=1))
+    assert list(outcome.results) == [[(1, 1), (3, 5)], [(3, 3), (5, 5)]]
 
 
 def test_a_single_process_may_start_at_a_later_epoch() -> None:
@@ -116,7 +121,7 @@ def test_a_single_process_may_start_at_a_later_epoch() -> None:
         with pytest.warns(DeprecationWarning, match="use roles.is_single_process"):
             assert job.roles.embedded
         job.epoch = 5
-        assert [row[2:4] for row in train(job, 2)[19::20]] == [(20, 5), (40, 6)]
+        assert [row[:2] for row in train(job, 2)[19::20]] == [(20, 5), (40, 6)]
         assert job.epoch == 7
 
 
