@@ -8,8 +8,9 @@ from typing import Any, NoReturn, Protocol, TypeVar
 import torch
 from torch.nn import functional
 
-from hpcps.embedding.weight import TableWeight, concat_chunks, iter_chunks, refuse_gradients
+from hpcps.embedding.weight import TableFacts, concat_chunks, guard, iter_chunks, refuse_gradients
 from hpcps.errors import ConfigError, DataError
+from hpcps.torch.autograd import uncompiled
 
 __all__ = ["ANY_ID", "RowSource", "ServerTable"]
 
@@ -89,7 +90,7 @@ class ServerTable(torch.nn.Module):
         self.seed = int(torch.randint(2**62, ())) if seed is None else seed
         self.first_values: Any = None
         """The initial rows, as any matrix that supports slicing; None: random initialization."""
-        self.weight: torch.nn.Parameter = TableWeight(torch.empty(0, embedding_dim))
+        self.weight = torch.nn.Parameter(torch.empty(0, embedding_dim))
         """An empty placeholder for the optimizer; the options of its parameter group apply to the rows."""
         self._unchanged = self.weight._version
         """A higher version counter of the weight means that the script has changed it in place."""
@@ -99,6 +100,7 @@ class ServerTable(torch.nn.Module):
         self._number, self._name = 0, ""
         self._has_moved = False
         """True if the rows on the servers may differ from their initial values."""
+        self._guard()
 
     @classmethod
     def from_pretrained(cls: type[_Table], embeddings: Any, *, freeze: bool = True, **options: Any) -> _Table:
@@ -167,7 +169,9 @@ class ServerTable(torch.nn.Module):
         """
         self._source, self._number, self._name = source, number, name
         self._has_moved |= self.weight.requires_grad
+        self._guard(is_live=True)
 
+    @uncompiled
     def rows(self, ids: torch.Tensor) -> torch.Tensor:
         """Return the current values of the given rows, on the CPU. Not collective: any worker may call it alone."""
         with torch.no_grad():
@@ -191,11 +195,18 @@ class ServerTable(torch.nn.Module):
 
     def __getstate__(self) -> dict[str, Any]:
         """Pickle the rows, as the initial values for another job, but not the connection to the servers."""
+        if facts := getattr(self.weight, "facts", None):
+            facts.is_pickling = True
         return {**self._state(), "_source": None, "first_values": self._matrix()}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__ |= state
         self._unchanged += self.weight._version
+        self._guard()
+
+    def _guard(self, *, is_live: bool = False) -> None:
+        shape = None if self.num_embeddings == ANY_ID else (self.num_embeddings, self.embedding_dim)
+        guard(self.weight, TableFacts(shape=shape, has_std=self.std is not None, name=self._name, is_live=is_live))
 
     def _state(self) -> dict[str, Any]:
         """The attributes for a copy, whose weight starts a new version counter."""
@@ -222,13 +233,19 @@ class ServerTable(torch.nn.Module):
 
     def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *others: Any) -> None:
         """Load the rows; an empty weight in the state dict leaves them unchanged."""
-        key = f"{prefix}weight"
+        key, hooks = f"{prefix}weight", self._load_state_dict_pre_hooks
+        for hook in hooks.values():  # they may rename or resize the matrix
+            hook(state_dict, prefix, *others)
         is_changed = self._is_changed
         if key in state_dict and not self.weight.numel():
             self._take_matrix(state_dict[key])
             is_changed &= not state_dict[key].numel()
             state_dict = {**state_dict, key: self.weight}
-        super()._load_from_state_dict(state_dict, prefix, *others)
+        self._load_state_dict_pre_hooks = {}
+        try:
+            super()._load_from_state_dict(state_dict, prefix, *others)
+        finally:
+            self._load_state_dict_pre_hooks = hooks
         self._unchanged = self.weight._version - is_changed
 
     def _take_matrix(self, matrix: torch.Tensor) -> None:
@@ -239,6 +256,7 @@ class ServerTable(torch.nn.Module):
             self._has_moved |= matrix.numel() > 0
         elif matrix.numel():
             self._source, self._has_moved = None, False
+            self._guard()
             self.initialize_from(matrix)
 
     def _refuse_late_weight(self) -> None:

@@ -16,6 +16,7 @@ from torch.nn import functional
 from hpcps import kernels
 from hpcps.embedding.base import ANY_ID, ServerTable
 from hpcps.errors import ConfigError
+from hpcps.torch.autograd import uncompiled
 
 __all__ = ["ANY_ID", "ServerEmbedding", "ServerEmbeddingBag", "ServerTable"]
 
@@ -83,6 +84,7 @@ class ServerEmbedding(ServerTable):
                 optimizer.step()
     """
 
+    @uncompiled
     def forward(self, ids: torch.Tensor) -> torch.Tensor:
         """Look up the row of each id. The result has shape ``[*ids.shape, embedding_dim]``."""
         rows, indices, padding = self._fetch(ids, self._device(ids))
@@ -132,6 +134,7 @@ class ServerEmbeddingBag(ServerTable):
             raise ConfigError(f"cannot pool with mode {mode!r}; need sum, mean or max")
         self.mode, self.include_last_offset = mode, include_last_offset
 
+    @uncompiled
     def forward(
         self,
         ids: torch.Tensor,

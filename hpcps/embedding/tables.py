@@ -28,6 +28,7 @@ from hpcps.embedding.staging import RowStaging
 from hpcps.embedding.table_spec import TableSpec
 from hpcps.embedding.weight import CHUNK_ROWS, concat_chunks, iter_chunks
 from hpcps.errors import ConfigError, DataError
+from hpcps.torch.autograd import uncompiled
 from hpcps.torch.hooks import StepHooks
 from hpcps.torch.steps import Steps
 from hpcps.worker.client import Array
@@ -349,6 +350,7 @@ class Tables(StepHooks):
     def _of(self, optimizer_index: int) -> dict[int, TrainedTable]:
         return {number: table for number, table in enumerate(self._tables) if table.optimizer_index == optimizer_index}
 
+    @uncompiled
     def _on_gradient(self, table: int, ids: Ids, staging: RowStaging | None, rows: torch.Tensor) -> None:
         gradient, rows.grad = rows.grad, None
         assert gradient is not None  # it was just accumulated

@@ -31,7 +31,8 @@ BATCHES = torch.randint(NUM_ROWS, (6, 12), generator=torch.Generator().manual_se
 @pytest.fixture
 def warnings(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     told: list[str] = []
-    monkeypatch.setattr(tables.logger, "warning", lambda text, *values: told.append(text % values))
+    for module in (tables, table_weight):
+        monkeypatch.setattr(module.logger, "warning", lambda text, *values: told.append(text % values))
     return told
 
 
@@ -267,3 +268,127 @@ def test_the_example_in_the_docstring_runs(kind: type) -> None:
 def test_initial_rows_of_another_shape_are_refused() -> None:
     with pytest.raises(ConfigError, match="need the shape of the table"):
         ht.ServerEmbedding(4, 2).initialize_from(torch.ones(3, 2))
+
+
+# --- every use of the weight ------------------------------------------------------------------------------
+
+
+def joined(job: Job, **options: Any) -> nn.Module:
+    model = model_of(ht.ServerEmbedding(NUM_ROWS, DIM, **options))
+    optimizer_of(model, job)
+    return model.table
+
+
+READS: dict[str, Callable[[Any], object]] = {
+    "scores": lambda weight: FIRST @ weight.T,
+    "linear": lambda weight: nn.functional.linear(FIRST, weight),
+    "normalized": lambda weight: FIRST @ nn.functional.normalize(weight.detach().clone()).t(),
+    "distances": lambda weight: torch.cdist(FIRST, weight.data),
+    "lookup": lambda weight: nn.functional.embedding(BATCHES, weight),
+    "row": lambda weight: weight[3],
+    "rows": lambda weight: weight[BATCHES[0]],
+    "mean": lambda weight: weight.mean(0),
+    "numpy": lambda weight: weight.detach().cpu().numpy(),
+    "list": lambda weight: weight.data.tolist(),
+    "loop": list,
+    "matrix": lambda weight: weight.data.copy_(FIRST),
+}
+WRITES: dict[str, Callable[[Any], object]] = {
+    "divided": lambda weight: weight.div_(weight.norm(dim=1, keepdim=True)),
+    "assigned": lambda weight: setattr(weight, "data", nn.functional.normalize(weight.data)),
+    "matrix": lambda weight: setattr(weight, "data", FIRST),
+    "clamped": lambda weight: weight.data.clamp_(-1, 1),
+    "slice": lambda weight: weight.data.__setitem__(slice(2), 0),
+    "foreach": lambda weight: torch._foreach_mul_([weight], 0.5),
+    "out": lambda weight: torch.mul(weight, 2, out=weight.data),
+}
+
+
+@pytest.mark.parametrize("clone", [lambda table: table, copy.deepcopy])
+def test_reading_the_weight_is_refused(clone: Callable[[Any], Any]) -> None:
+    with ht.init() as job, torch.no_grad():
+        for table in (ht.ServerEmbedding(NUM_ROWS, DIM), clone(joined(job))):
+            for read in READS.values():
+                with pytest.raises(ConfigError, match=r"it is a placeholder.* table.rows\(ids\)"):
+                    read(table.weight)
+
+
+@pytest.mark.parametrize("way", GIVES)
+def test_changing_the_weight_in_a_job_is_refused(way: str) -> None:
+    model = model_of(ht.ServerEmbedding(NUM_ROWS, DIM))
+    GIVES[way](model)
+    with ht.init() as job, torch.no_grad():
+        optimizer_of(model, job)
+        for write in WRITES.values():
+            with pytest.raises(ConfigError, match="cannot change the weight of table 'table'.* load_state_dict"):
+                write(model.table.weight)
+        for name in ("normal_", "xavier_uniform_", "kaiming_uniform_", "orthogonal_", "trunc_normal_", "zeros_"):
+            with pytest.raises(ConfigError, match="with nn.init: .* pass std="):
+                getattr(nn.init, name)(model.table.weight)
+        assert torch.equal(model.state_dict()["table.weight"], FIRST)
+
+
+@pytest.mark.filterwarnings("ignore:Initializing zero-element")
+@pytest.mark.parametrize("init", [nn.init.orthogonal_, nn.init.kaiming_uniform_])
+def test_an_init_that_skips_empty_tensors_is_refused_too(init: Callable[[Any], object]) -> None:
+    model = model_of(ht.ServerEmbedding(NUM_ROWS, DIM))
+    init(model.table.weight)
+    with ht.init() as job, pytest.raises(ConfigError, match="by changing its weight in place"):
+        optimizer_of(model, job)
+
+
+@pytest.mark.parametrize(
+    ("habit", "message"),
+    [
+        (lambda weight: weight.norm().item(), "norm leaves out the rows"),
+        (lambda weight: nn.utils.parameters_to_vector([weight, FIRST]), "cat leaves out the rows"),
+        (lambda weight: weight.register_hook(lambda _: None), "register_hook leaves out the rows"),
+        (pickle.dumps, "the saved weight of table 'table' has no rows"),
+        (lambda weight: pickle.dumps(weight.detach().cpu()), "the saved weight of table 'table' has no rows"),
+        (nn.init.normal_, "nn.init does not change the rows"),
+    ],
+)
+def test_what_scripts_do_to_all_parameters_warns_once(
+    warnings: list[str], habit: Callable[[Any], object], message: str
+) -> None:
+    with ht.init() as job:
+        table = joined(job, std=0.1)
+        habit(table.weight), habit(table.weight)
+    assert [message in each for each in warnings] == [True]
+
+
+def test_what_needs_no_rows_works_silently(warnings: list[str]) -> None:
+    with ht.init() as job:
+        table = joined(job)
+        weight = table.weight
+        assert (weight.shape, weight.size(0), len(weight), weight.numel()) == ((NUM_ROWS, DIM), NUM_ROWS, NUM_ROWS, 0)
+        assert weight.new_ones(2).tolist() == torch.ones(2).double().to(weight).tolist() == [1, 1]
+        assert "size=(0, 5)" in repr(weight) and weight.grad is None
+        table.float().requires_grad_(True).zero_grad()
+        loaded = pickle.loads(pickle.dumps(table))
+        assert torch.equal(loaded(BATCHES), table(BATCHES))
+        average = torch.optim.swa_utils.AveragedModel(table)
+        for _ in range(2):
+            average.update_parameters(table)
+            average.module.weight.data.mul_(0.9).add_(weight.data, alpha=0.1)
+    assert ["a copy of a model shares" in each for each in warnings] == [True]
+
+
+def test_a_load_hook_may_rename_the_matrix() -> None:
+    with ht.init() as job:
+        table = joined(job)
+        table.register_load_state_dict_pre_hook(lambda _, state, *__: state.update(weight=state.pop("vectors")))
+        table.load_state_dict({"vectors": FIRST})
+        assert torch.equal(table.rows(torch.arange(NUM_ROWS)), FIRST)
+
+
+@pytest.mark.full
+def test_a_model_with_a_table_may_be_compiled() -> None:
+    def script(job: Job | None) -> torch.Tensor:
+        model = model_of((ht.ServerEmbedding if job else nn.Embedding).from_pretrained(FIRST.clone(), freeze=False))
+        optimizer = optimizer_of(model, job)
+        model.table.compile(backend="aot_eager")
+        train(model, optimizer, job)
+        return model.state_dict()["table.weight"]
+
+    torch.testing.assert_close(ht.run(script), script(None))
