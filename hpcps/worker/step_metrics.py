@@ -16,6 +16,7 @@ from hpcps.telemetry.diagnosis import STEP_FIELDS
 from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.current_batch import CurrentBatch
+from hpcps.worker.loader_use import LoaderUse
 from hpcps.worker.observer import Clock, Lag, MemoryMeter, Observer, Stopwatch
 
 __all__ = ["StepMetrics"]
@@ -48,6 +49,8 @@ class StepMetrics:
         self.num_steps = 0
         self.num_samples = 0
         self.emulates = device is not None
+        workers = client.roles.workers
+        self.loader_use = LoaderUse(batch, warns=len(workers) > 1 and client.rank == workers[0])
         self._client = client
         self._events = events
         self._batch = batch
@@ -73,9 +76,12 @@ class StepMetrics:
         self._lag: Lag | None = None
         self._compute_s = 0.0
         """Time until the current batch's gradients were computed; 0 before that."""
-        self._overhead_s: deque[float] = deque(maxlen=_OVERHEAD_STEPS)
-        """Of recent steps, the time from the gradients to the next batch: clipping, logging and so on."""
+        self._overhead_s: deque[tuple[int, float]] = deque(maxlen=_OVERHEAD_STEPS)
+        """Of recent steps, the local batch size and the time per sample after the gradients: logging and so on."""
+        self._open_overhead_s: list[tuple[int, float]] = []
+        """The size of each batch since the last step and all of that time, which only for the last includes a step."""
         self._is_first_batch = True
+        self._last_count = 0
         self._step: dict[str, Any] = {}
         """Fields of the step event, until the last optimizer has stepped."""
         self._last_step: list[float] = []
@@ -126,9 +132,14 @@ class StepMetrics:
         assignment, work = self._batch.assignment, self._batch.work
         assert assignment is not None
         overhead_s = self._busy.take()
-        if not self._is_first_batch:
-            self._overhead_s.append(overhead_s)
-        self._is_first_batch = False
+        if self._last_count and not self._is_first_batch:
+            self._open_overhead_s.append((self._last_count, overhead_s))
+        if self._open_overhead_s and not self._step_batches:
+            counts, seconds = zip(*self._open_overhead_s, strict=True)
+            self._overhead_s.append((counts[-1], sum(seconds) / sum(counts)))
+            self._open_overhead_s = []
+        self._is_first_batch, self._last_count = False, assignment.count
+        self.loader_use.begin_batch(len(self._client.group.workers))
         self._busy.resume(fetch_s)
         if work is not None:
             self._group_work += work.group
@@ -177,11 +188,18 @@ class StepMetrics:
             self._pace.sleep_until_done(self._batch_began_s, self._device.seconds(self.num_steps + 1, self._batch.cost))
         self.pause()
         self._compute_s += self._busy.take()
+        self.loader_use.note_gradient()
         self._timeline.add("compute", max(self._batch_began_s, self._step_ended_s))
         if self._lag is not None:
             self._lag.end()
         if self._batch.assignment is not None:
             self._observer.end_compute(self._batch.assignment.count)
+
+    def begin_update(self) -> None:
+        """Pause for a step. The time since the gradients counts for their batch, unless the step has several."""
+        self.pause()
+        if self._compute_s and not self._step_batches and not (self._lag is not None and self._lag.is_open):
+            self._compute_s += self._busy.take()
 
     def sync_device(self) -> float:
         """Wait for the device to finish all gradients, and return how many seconds it lagged behind the host."""
@@ -274,7 +292,8 @@ class StepMetrics:
             return
         is_repeat, self._recorded = assignment is self._recorded, assignment
         if not is_repeat and self._overhead_s:
-            busy_s += statistics.median(self._overhead_s)
+            alike = [seconds for count, seconds in self._overhead_s if count == assignment.count]
+            busy_s += assignment.count * statistics.median_low(alike or [seconds for _, seconds in self._overhead_s])
         self._step_compute_s += busy_s
         if is_repeat:
             if assignment.count and self._timed:
@@ -299,6 +318,7 @@ class StepMetrics:
 
     def take(self) -> dict[str, Any]:
         """Return the measurements since the last call, as fields of an ``AssignmentRequest``."""
+        self.loader_use.check()
         names, observed = list(self._sums), self._observer.take()
         num_closed = len(self._timed) // 2 - self._num_open
         timed, self._timed = self._timed[: 2 * num_closed], self._timed[2 * num_closed :]
