@@ -11,6 +11,7 @@ from typing import Any
 
 from hpcps.protocol.shard_upload import RESIDUAL, VALUES
 from hpcps.torch.chunk_reducer import Residuals
+from hpcps.torch.server_optim import restore_numbers_
 from hpcps.torch.server_update import ServerUpdate
 from hpcps.torch.state_transfer import StateTransfer
 from hpcps.torch.steps import Steps
@@ -27,7 +28,8 @@ def save_update(steps: Steps) -> dict[str, Any]:
     update, worker = steps.site.update, steps.worker
     if not isinstance(update, WorkerUpdate):
         update.settle()
-        return {}
+        numbers = [list(map(list, model.rule.numbers)) for model in steps.models]
+        return {"numbers": numbers} if any(numbers) else {}
     transfer = update.transfer
     residuals = transfer.reducer.residuals() if transfer.reducer is not None else Residuals({}, {})
     named = {f"{RESIDUAL}{worker.worker_index}": residuals.push, _REPLY: residuals.reply}
@@ -53,6 +55,8 @@ def restore_update(steps: Steps, saved: Mapping[str, Any]) -> None:
     update, client = steps.site.update, steps.worker.client
     if isinstance(update, WorkerUpdate):
         _restore_on_workers(steps, update.transfer, saved)
+        for model, numbers in zip(steps.models, saved.get("numbers", ()), strict=False):
+            restore_numbers_(model.optimizer.state.values(), numbers)
         update.begin()
         return
     assert isinstance(update, ServerUpdate)
@@ -62,6 +66,11 @@ def restore_update(steps: Steps, saved: Mapping[str, Any]) -> None:
             if residual is not None:
                 client.compression.set_residual(shard, residual)
     update.refresh()
+    for index, model in enumerate(steps.models if "optimizers" in saved else ()):
+        if model.has_custom_optimizer:  # the workers ran it, and saved only its per-element state by shard
+            rest = saved["optimizers"][index]["state"] if steps.worker.worker_index == 0 else {}
+            held = update.state_of(model) if rest else {}
+            update.prepare_load(model, {number: {**held.get(number, {}), **each} for number, each in rest.items()})()
 
 
 def _restore_on_workers(steps: Steps, transfer: StateTransfer, saved: Mapping[str, Any]) -> None:

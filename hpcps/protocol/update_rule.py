@@ -7,7 +7,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 import msgspec
 import numpy as np
@@ -27,6 +27,8 @@ The names are torch's, for example ``2/exp_avg`` and ``2/step``.
 
 Flag: TypeAlias = bool | int | float | str | None
 """An optimizer option that is fixed before training."""
+
+NumberType: TypeAlias = Literal["bool", "int", "float"]
 
 
 class Rule(ABC):
@@ -101,12 +103,16 @@ class RuleSpec:
         option_names: unique names of the numeric options that may change during training.
         options: their initial values, finite, one row per parameter group.
         flags: the fixed options of each parameter group, as (name, value) pairs with unique names.
+        numbers: the entries of its state that are Python numbers, each with ``bool``, ``int`` or ``float``.
+        is_adaptive: `Rule.adaptive` of a kind that the servers do not know.
     """
 
     kind: str
     option_names: tuple[str, ...]
     options: tuple[tuple[float, ...], ...]
     flags: tuple[tuple[tuple[str, Flag], ...], ...]
+    numbers: tuple[tuple[str, NumberType], ...] = ()
+    is_adaptive: bool = False
 
     def __post_init__(self) -> None:
         num_names, num_groups = len(self.option_names), len(self.options)
@@ -134,12 +140,14 @@ class RuleSpec:
 
     def to_json(self) -> str:
         """The spec as JSON; `from_json` returns an equal spec."""
-        fields = {
+        fields: dict[str, object] = {
             "kind": self.kind,
             "option_names": self.option_names,
             "options": self.options,
             "flags": [dict(flags) for flags in self.flags],
         }
+        if self.numbers or self.is_adaptive:
+            fields |= {"numbers": self.numbers, "is_adaptive": self.is_adaptive}
         return json.dumps(fields, separators=(",", ":"))
 
     @classmethod
@@ -152,7 +160,7 @@ class RuleSpec:
         try:
             wire = msgspec.json.decode(text, type=_WireSpec)
             flags = tuple(tuple(group.items()) for group in wire.flags)
-            return cls(kind=wire.kind, option_names=wire.option_names, options=wire.options, flags=flags)
+            return cls(**msgspec.structs.asdict(wire) | {"flags": flags})
         except (msgspec.DecodeError, UnicodeError, ConfigError) as error:
             raise ProtocolError(
                 f"cannot read a rule: {error}; run one version of hpcps on every rank", op="read rule"
@@ -164,6 +172,8 @@ class _WireSpec(msgspec.Struct, forbid_unknown_fields=True):
     option_names: tuple[str, ...]
     options: tuple[tuple[float, ...], ...]
     flags: list[dict[str, Flag]]
+    numbers: tuple[tuple[str, NumberType], ...] = ()
+    is_adaptive: bool = False
 
 
 def split_state(state: RuleState, pieces: Sequence[Piece], *, whole: bool = False) -> list[dict[str, npt.NDArray[Any]]]:

@@ -15,9 +15,11 @@ from hpcps.embedding.modules import ServerTable
 from hpcps.embedding.specs import adopt_weights, find_tables
 from hpcps.embedding.tables import Tables
 from hpcps.errors import ConfigError
-from hpcps.policy.optimizer_place import OptimizerFacts
+from hpcps.policy.optimizer_place import OptimizerFacts, place_optimizer
 from hpcps.torch.first_gradient import FirstGradient
 from hpcps.torch.hooks import StepHooks
+from hpcps.torch.patches import watch_clipping
+from hpcps.torch.portability import check_max_norm, for_servers
 from hpcps.torch.precision import choose_precision
 from hpcps.torch.sharding import Sharding
 from hpcps.torch.steps import Steps
@@ -37,8 +39,8 @@ def add_model(
     sharded: bool,
     loss: str,
     sharding: Sharding | None,
-) -> TrainedModel:
-    """Add a model to a job, and rebuild the `Steps` for all its models. Collective over all ranks.
+) -> int:
+    """Add a model to a job, rebuild the `Steps` for all its models, and return its index. Collective over all ranks.
 
     Training starts from the first worker's parameters and optimizer state.
 
@@ -49,25 +51,27 @@ def add_model(
     """
     adopt_weights(module, optimizer)
     model = describe_model(job.loop.client, module, optimizer, sharded=sharded, loss=loss, sharding=sharding)
+    if job.num_workers > 1:
+        check_max_norm(model)
     previous = job.loop.stepper
     if not isinstance(previous, Steps):
         _attach(job, _build_steps(job, (model,)))
-        return model
+        return 0
     for each in previous.models if job.is_first and previous.site.on_servers else ():
-        each.load_state(previous.state_dict(each)["state"], exact=True)  # the new plan resets the servers
-    steps = _build_steps(job, (*previous.models, model))
+        each.load_state(previous.site.update.state_of(each), exact=True)  # the new plan resets the servers
+    steps = _build_steps(job, (*previous.models, model), previous.models if previous.site.needs_servers else ())
     previous.close()
     _attach(job, steps)
     steps.site.note_state()
-    return model
+    return len(previous.models)
 
 
-def _build_steps(job: Job, models: Sequence[TrainedModel]) -> Steps:
+def _build_steps(job: Job, models: Sequence[TrainedModel], ported: Sequence[TrainedModel] = ()) -> Steps:
+    """Build the `Steps` of some models, of which ``ported`` are already prepared for the servers."""
     worker, client = job.loop.worker, job.loop.client
     _check_compatible(models)
     params = [param for model in models for param in model.params]
     modules = [module for model in models for module in model.module.modules()]
-    specs = tuple(dataclasses.replace(spec, part=index) for index, model in enumerate(models) for spec in model.specs)
     device = params[0].device if params else torch.device("cpu")
     precision = choose_precision(
         worker.config.precision, device, worker=worker.worker_index, num_workers=worker.num_workers
@@ -81,12 +85,16 @@ def _build_steps(job: Job, models: Sequence[TrainedModel]) -> Steps:
         is_portable=all(model.refusal is None for model in models),
         has_narrow_params=any(param.itemsize == 2 for param in params),
     )
+    if place_optimizer(worker.config, facts).needs_servers:
+        models = [model if model in ported else for_servers(model, models, client) for model in models]
+        facts = dataclasses.replace(facts, is_portable=all(model.refusal is None for model in models))
+    specs = tuple(dataclasses.replace(spec, part=index) for index, model in enumerate(models) for spec in model.specs)
     hooks: list[StepHooks] = []
     site = UpdateSite(worker, models, specs, facts=facts, hooks=hooks)
     route = client.place(specs, num_moments=max(model.num_moments for model in models))
     trained_tables = find_tables(
         [model.module for model in models],
-        [(model.rule.kind, model.param_groups) for model in models],
+        [(model.rule.kind.removeprefix("torch.optim.sparse_adam:"), model.param_groups) for model in models],
         codecs={id(param): client.codec_of_rows(spec.codec) for param, spec in zip(params, specs, strict=True)},
     )
     client.register(
@@ -117,6 +125,7 @@ def _attach(job: Job, steps: Steps) -> None:
     """Attach to the script's losses and layers, once earlier `Steps` have released them."""
     if job.num_workers == 1:
         return
+    watch_clipping(steps.assigned.before_clip)
     if all(model.loss == "auto" for model in steps.models):
         steps.gradients.losses.start()
     modules = torch.nn.ModuleList([model.module for model in steps.models]).modules()

@@ -16,6 +16,7 @@ from torch.utils import dlpack
 
 from hpcps.core.plan import Route, Space, TensorSpec
 from hpcps.errors import DataError
+from hpcps.torch.aliasing import describe_shared_memory
 from hpcps.torch.arrays import as_array
 from hpcps.torch.host_bridge import Bridge, read_together
 from hpcps.worker.client import Array, Bytes
@@ -256,6 +257,8 @@ class FlatTensors:
             if param.data_ptr() != view.data_ptr()
         ]
         changed = {index for index, param in enumerate(self.params) if _state(param) != self._seen[index]}
+        if any(self.params[index].data_ptr() != self._seen[index][1] for index in changed):
+            self._check_not_tied()
         with torch.no_grad():
             local = [index for index in own if self.params[index].device == self.value_views[index].device]
             pairs = [(self.params[index], self.value_views[index]) for index in local]
@@ -267,6 +270,10 @@ class FlatTensors:
         for space in {self._spaces[index] for index in changed}.intersection(self._bridges):
             self._bridges[space].fetch_values()
         return sorted(changed)
+
+    def _check_not_tied(self) -> None:
+        if shared := describe_shared_memory(list(zip(self.names, self.params, strict=True))):
+            raise DataError(f"cannot train the model on servers: {shared}")
 
     def _check_bridges(self) -> set[Space]:
         """Return the spaces whose device values the script changed, and mark changed gradients as stale."""

@@ -64,6 +64,7 @@ class GroupGradients:
         hooks: of the features that hold further gradients.
         present: per parameter, whether any member had a gradient in the last reduction.
         waited_s: how long this worker waited for that reduction.
+        is_assigned: the last gradient came from `begin_assigned`.
     """
 
     def __init__(
@@ -83,6 +84,7 @@ class GroupGradients:
         self.sparse = SparseGradients(worker.client)
         self.present: Sequence[bool] = ()
         self.waited_s = 0.0
+        self.is_assigned = False
         self._worker = worker
         self._trainer = trainer
         self._precision = precision
@@ -168,13 +170,15 @@ class GroupGradients:
                 self.start_step()
         return self.state.phase is Phase.FAILED
 
-    def take_manual(self, params: Sequence[torch.nn.Parameter]) -> None:
-        """Use the values in ``p.grad`` if the script has set them without a backward pass."""
-        state = self.state
-        made_none = state.phase is Phase.APPLIED or not (state.gradient.computed or state.is_lost)
-        if made_none and not self._sharded and any(param.grad is not None for param in params):
-            self._begin()
-            self._worker.metrics.end_compute()
+    def begin_assigned(self) -> None:
+        """Begin a gradient that consists of the values in ``p.grad``, which the script has set without a backward."""
+        self._begin()
+        self.is_assigned = True
+        self._worker.metrics.end_compute()
+
+    def is_exposed(self, index: int) -> bool:
+        """Whether a parameter's ``p.grad`` is the tensor that `expose` has put there."""
+        return self.reducer.params[index].grad is self._exposed.tensors.get(index)
 
     def zero_grad(self, optimizer_index: int, params: Collection[int]) -> None:
         """Drop the gradients of one of several optimizers, whose parameters have these indices."""
@@ -287,7 +291,9 @@ class GroupGradients:
         elif state.is_reduced:
             self._add_to_reduced(bool(kept))
         self._exposed.kept, self._exposed.closed = kept, kept if closes else set()
-        self._syncs = state.syncs
+        self._syncs, self.is_assigned = state.syncs, False
+        if state.custom_weight is None and not state.sums_loss:
+            self._worker.metrics.loader_use.check_samples_known()
         self.losses.begin_gradient(is_scaled=self._by_job and self._precision.scales, is_discarded=is_discarded)
 
     def _add_to_reduced(self, is_kept: bool) -> None:

@@ -6,7 +6,7 @@ This is the public face of ``steps.py``.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, cast
 
@@ -20,9 +20,16 @@ from hpcps.torch.replicas import broadcast_tensors
 from hpcps.torch.server_optim import needs_unsplit
 from hpcps.torch.sharding import Sharding
 from hpcps.torch.steps import Steps
+from hpcps.torch.trained_model import State, TrainedModel
+from hpcps.torch.update import own_state
 from hpcps.worker.job import Job
 
 __all__ = ["DistributedOptimizer"]
+
+_ADD_FIRST = (
+    "give all parameter groups to the wrapped optimizer first, call requires_grad_(False) on the later ones once the"
+    " DistributedOptimizer is made, and requires_grad_(True) here"
+)
 
 
 class DistributedOptimizer(torch.optim.Optimizer):
@@ -37,8 +44,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
     pass.
 
     Args:
-        optimizer: any optimizer. Servers can run those of ``torch.optim`` except LBFGS, and their subclasses. Training
-            starts from the first worker's optimizer state. While servers hold the state, it is empty here.
+        optimizer: any optimizer. Servers can run those of ``torch.optim`` except LBFGS, and other classes that update
+            each parameter by itself. Training starts from the first worker's optimizer state. While servers hold the
+            state, it is empty here.
         model: the model. Its parameters and buffers start as the first worker's.
         job: the result of ``hpcps.init()``.
         max_grad_norm: clip the global norm of the group's mean gradient to this before each step; None for no clipping.
@@ -95,7 +103,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._max_grad_norm = max_grad_norm
         sharded = gradients in ("sharded", "owned")
         reduction = job.loop.config.loss if loss == "auto" else loss
-        self._model = add_model(job, model, optimizer, sharded=sharded, loss=reduction, sharding=sharding)
+        self._index = add_model(job, model, optimizer, sharded=sharded, loss=reduction, sharding=sharding)
 
     def __getattr__(self, name: str) -> Any:
         """Forward all other attributes to the wrapped optimizer: state, groups, hooks, and its own methods."""
@@ -107,6 +115,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def _steps(self) -> Steps:
         """The job's current `Steps`, which each further optimizer replaces."""
         return cast(Steps, self._loop.stepper)
+
+    @property
+    def _model(self) -> TrainedModel:
+        return self._steps.models[self._index]
 
     @property
     def _step_supports_amp_scaling(self) -> bool:
@@ -129,6 +141,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         finally:
             state.set_syncs(before)
 
+    @uncompiled
     def set_batch_weight(self, weight: float) -> None:
         """Weight the next gradient by something other than its sample count, for example its valid tokens.
 
@@ -199,15 +212,45 @@ class DistributedOptimizer(torch.optim.Optimizer):
         Raises:
             ConfigError: the state belongs to another model or to other optimizer settings; nothing was changed.
         """
-        groups, state = state_dict["param_groups"], state_dict["state"]
+        steps, model = self._steps, self._model
+        steps.check_state_available()
+        if _customizes_load(self._wrapped):  # only the optimizer knows what this state means
+            flags = [dict(group) for group in self.param_groups]
+            model.load(state_dict)
+            state = own_state(model)
+            if steps.site.on_servers:
+                self._wrapped.state.clear()
+            self._check_flags(flags, self.param_groups)
+            self._check_features(state)
+            self._distribute(state)
+            return
+        groups = state_dict["param_groups"]
         sizes, own = ([len(group["params"]) for group in each] for each in (groups, self.param_groups))
         if sizes != own:
             raise ConfigError(
                 f"cannot load an optimizer's state: it has parameter groups of {sizes} parameters, need {own};"
                 " make model and optimizer as when it was saved"
             )
+        self._check_flags(self.param_groups, groups)
+        numbers = {
+            saved: here
+            for group, new in zip(model.numbered_groups, groups, strict=True)
+            for here, saved in zip(group["params"], new["params"], strict=True)
+        }
+        state = {numbers.get(saved, saved): kept for saved, kept in state_dict["state"].items()}
+        self._check_features({number: state[number] for number in numbers.values() if number in state})
+        if not steps.site.on_servers:
+            if model.refusal is None and not model.has_custom_optimizer and not needs_unsplit(self._wrapped):
+                check_shapes(state, model.all_params)
+            model.load(state_dict)
+        self._distribute(state)
+        for group, new in zip(self.param_groups, groups, strict=True):
+            group.update({name: value for name, value in new.items() if name != "params"})
+
+    def _check_flags(self, groups: Sequence[Mapping[str, Any]], loaded: Sequence[Mapping[str, Any]]) -> None:
+        """Refuse loaded groups that differ in a setting that the servers have fixed."""
         fixed = {name for flags in self._model.rule.flags for name, _ in flags} - {"foreach", "fused"}
-        for index, (group, new) in enumerate(zip(self.param_groups, groups, strict=True)):
+        for index, (group, new) in enumerate(zip(groups, loaded, strict=True)):
             differing = sorted(name for name in fixed & new.keys() if group[name] != new[name])
             if differing:
                 name = differing[0]
@@ -215,32 +258,20 @@ class DistributedOptimizer(torch.optim.Optimizer):
                     f"cannot load an optimizer's state: parameter group {index} has {name}={new[name]}, need"
                     f" {group[name]}; make the optimizer with the settings that it was saved with"
                 )
-        numbers = {
-            saved: here
-            for group, new in zip(self._model.numbered_groups, groups, strict=True)
-            for here, saved in zip(group["params"], new["params"], strict=True)
-        }
-        steps, params = self._steps, self._model.all_params
-        by_param = {params[numbers[saved]]: kept for saved, kept in state.items() if saved in numbers}
-        for hook in steps.hooks:
-            hook.check_load(self._model.module, by_param)
-        state = {numbers.get(saved, saved): kept for saved, kept in state.items()}
-        if not steps.site.on_servers:
-            if (
-                self._model.refusal is None
-                and not self._model.has_custom_optimizer
-                and not needs_unsplit(self._wrapped)
-            ):
-                check_shapes(state, params)
-            self._model.load(state_dict)
-        steps.check_state_available()
+
+    def _check_features(self, state: State) -> None:
+        params = self._model.all_params
+        for hook in self._steps.hooks:
+            hook.check_load(self._model.module, {params[number]: each for number, each in state.items()})
+
+    def _distribute(self, state: State) -> None:
+        """Give the first worker's loaded state to the other workers or to the servers."""
+        steps = self._steps
         if not steps.is_closed:
             if distribute := steps.site.update.prepare_load(self._model, state):
                 self._loop.before_collective("loads the state of an optimizer")
                 distribute()
             steps.site.note_state()
-        for group, new in zip(self.param_groups, groups, strict=True):
-            group.update({name: value for name, value in new.items() if name != "params"})
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a parameter group, which starts with the first worker's values. Collective over the workers.
@@ -249,7 +280,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             ConfigError: the servers run the optimizer, or may do so later; their plan is fixed.
         """
         steps, given = self._steps, param_group["params"]
-        steps.site.check_can_add("add a parameter group", "give all parameter groups to the wrapped optimizer first")
+        steps.site.check_can_add("add a parameter group", _ADD_FIRST)
         if not isinstance(given, set):  # torch rejects a set
             given = param_group["params"] = [given] if isinstance(given, torch.Tensor) else list(given)
         params = [each[1] if isinstance(each, tuple) else each for each in given]
@@ -263,3 +294,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def __repr__(self) -> str:
         return f"DistributedOptimizer({self._wrapped!r})"
+
+
+def _customizes_load(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether an optimizer has hooks or a method of its own for ``load_state_dict``."""
+    hooks = [getattr(optimizer, f"_optimizer_load_state_dict_{when}_hooks", None) for when in ("pre", "post")]
+    return any(hooks) or type(optimizer).load_state_dict is not torch.optim.Optimizer.load_state_dict

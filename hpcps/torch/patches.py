@@ -15,9 +15,10 @@ from torch.utils.data import DataLoader
 
 from hpcps.torch.autograd import uncompiled
 
-__all__ = ["DIFFERENTIABLE_GATHER", "watch_backward", "watch_ddp", "watch_gathers", "watch_loaders"]
+__all__ = ["DIFFERENTIABLE_GATHER", "watch_backward", "watch_clipping", "watch_ddp", "watch_gathers", "watch_loaders"]
 
 BackwardWatcher: TypeAlias = Callable[[list[torch.Tensor]], None]
+ClipWatcher: TypeAlias = Callable[[list[torch.Tensor]], list[torch.Tensor]]
 GatherWatcher: TypeAlias = Callable[[str, Any, torch.Tensor, Any], bool]
 
 _GATHERS = ("all_gather", "all_gather_into_tensor", "all_gather_single", "gather")
@@ -31,6 +32,7 @@ class _Watchers(threading.local):
     """A thread's own watcher; the class attribute holds that of all other threads."""
 
     current: BackwardWatcher | None = None
+    clipping: ClipWatcher | None = None
 
 
 _watchers = _Watchers()
@@ -56,6 +58,26 @@ def watch_backward(watcher: BackwardWatcher | None, *, all_threads: bool = False
 
     backward.hpcps_patch = True  # type: ignore[attr-defined]
     torch.autograd.backward = uncompiled(backward) if all_threads else backward
+
+
+def watch_clipping(watcher: ClipWatcher | None) -> None:
+    """Let torch's clipping functions in this thread use ``watcher(gradients)`` for their gradients; None ends that.
+
+    The patch is in a helper that they all call, so it holds however the script has imported them.
+    """
+    _watchers.clipping = None if watcher is None else uncompiled(watcher)
+    module: Any = torch.nn.utils.clip_grad
+    original = module._group_tensors_by_device_and_dtype
+    if watcher is None or hasattr(original, "hpcps_patch"):
+        return
+
+    def group(lists: list[list[torch.Tensor]], *args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_compiling() and _watchers.clipping is not None:
+            lists = [_watchers.clipping(lists[0]), *lists[1:]]
+        return original(lists, *args, **kwargs)
+
+    group.hpcps_patch = True  # type: ignore[attr-defined]
+    module._group_tensors_by_device_and_dtype = group
 
 
 def watch_loaders(replace: Callable[[DataLoader[Any]], DataLoader[Any]]) -> None:

@@ -2,7 +2,7 @@
 
 Most optimizers are elementwise, so a shard may split a tensor anywhere; the others get unsplit tensors. Each piece of a
 shard is a separate parameter, so a tensor without a gradient keeps its moments and step count, as in a single process.
-A script may subclass any of these optimizers.
+Any other class gets unsplit tensors, once ``optimizer_trial.py`` has shown that it can run here.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ from __future__ import annotations
 import importlib
 import math
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, cast
 
 import numpy as np
@@ -28,11 +29,13 @@ __all__ = [
     "ELEMENTWISE",
     "UNSPLIT",
     "TorchRule",
+    "describe_class",
     "describe_optimizer",
     "make_rule",
     "needs_unsplit",
     "num_moments",
     "option_row",
+    "restore_numbers_",
 ]
 
 ELEMENTWISE = {
@@ -50,11 +53,11 @@ ELEMENTWISE = {
 }
 """Optimizers that can update part of a tensor. True: adaptive, so the update does not scale with the gradient."""
 
-UNSPLIT = {"Adafactor": True, "Muon": True}
+UNSPLIT = {"Adafactor": True, "Muon": True, "SparseAdam": True}
 """Optimizers that need unsplit tensors in their original shape. True: adaptive."""
 
 EMBEDDING_ONLY = ("SparseAdam",)
-"""Optimizers that are supported only for embedding tables."""
+"""Optimizers that need sparse gradients. Servers take the nonzero rows of a dense one (``sparse_gradients.py``)."""
 
 MOMENTS = {"SGD": 0, "ASGD": 1, "Adafactor": 0, "Adagrad": 1, "Muon": 0, "RMSprop": 1}
 """State values per parameter element, before options add more. The other supported optimizers keep two."""
@@ -67,6 +70,7 @@ _DECAY_OPTIONS = {
     "NAdam": ("betas",),
     "RAdam": ("betas",),
     "RMSprop": ("alpha",),
+    "SparseAdam": ("betas",),
 }
 """The options that are decay rates of moving averages of the gradient."""
 
@@ -81,24 +85,29 @@ _FIXED = ("ns_steps",)
 
 
 def describe_optimizer(optimizer: torch.optim.Optimizer) -> RuleSpec:
-    """Describe an optimizer for the servers.
+    """Describe an optimizer that is or derives from one of torch's, and takes dense gradients.
 
     Raises:
         ConfigError: the servers do not support this optimizer or one of its options.
     """
     own, base = type(optimizer), _base(type(optimizer))
-    if own.__name__ in EMBEDDING_ONLY and any(
-        param.numel() for group in optimizer.param_groups for param in group["params"]
-    ):
-        raise ConfigError(
-            f"cannot run {own.__name__} on servers: it is only supported for embedding tables; give it only the weights"
-            " of ServerEmbedding and ServerEmbeddingBag, and use a separate optimizer for the other parameters"
-        )
+    if base is torch.optim.SparseAdam and any(param.numel() for param in _params(optimizer)):
+        raise ConfigError(f"cannot run {own.__name__} on servers with dense gradients; use ServerEmbedding")
     if base is None:
         raise ConfigError(
             f"cannot run {own.__module__}.{own.__name__} on servers: it is not one of torch.optim's"
             f" {', '.join(sorted(ELEMENTWISE | UNSPLIT))}, or a subclass of one; use one of these"
         )
+    return describe_class(optimizer)
+
+
+def describe_class(optimizer: torch.optim.Optimizer) -> RuleSpec:
+    """Describe any optimizer by its class and its defaults.
+
+    Raises:
+        ConfigError: the servers cannot rebuild it from those.
+    """
+    own, base = type(optimizer), _base(type(optimizer))
     kind = own.__name__ if own is base else f"{own.__module__}:{own.__qualname__}"
     known = ("defaults", "param_groups", "state", "step")
     attributes = [name for name in vars(optimizer) if not name.startswith("_") and name not in known]
@@ -111,6 +120,10 @@ def describe_optimizer(optimizer: torch.optim.Optimizer) -> RuleSpec:
             " top level of a module, or of the script before hpcps.init, and put its settings into the defaults"
         )
     names = tuple(name for name, value in optimizer.defaults.items() for name in _option_names(name, value))
+    odd = [name for name, value in optimizer.defaults.items() if not _is_sendable(value)]
+    if own is not base and (odd or "lr" not in names):
+        what = f"its default {odd[0]!r} is no number, string or tuple of numbers" if odd else "it has no default 'lr'"
+        raise ConfigError(f"cannot run {own.__name__} on servers: {what}; change its defaults")
     flag_names = [name for name, value in optimizer.defaults.items() if not _option_names(name, value)]
     flags: list[tuple[tuple[str, Flag], ...]] = []
     for index, group in enumerate(optimizer.param_groups):
@@ -122,7 +135,19 @@ def describe_optimizer(optimizer: torch.optim.Optimizer) -> RuleSpec:
                 )
         flags.append(tuple((name, group[name]) for name in flag_names if name not in _LOCAL_FLAGS))
     rows = tuple(option_row(group, names) for group in optimizer.param_groups)
-    return RuleSpec(kind=kind, option_names=names, options=rows, flags=tuple(flags))
+    spec = RuleSpec(kind=kind, option_names=names, options=rows, flags=tuple(flags))
+    return replace(spec, numbers=(("step", "int"),)) if base is torch.optim.SparseAdam else spec
+
+
+def restore_numbers_(states: Iterable[dict[str, Any]], numbers: Sequence[tuple[str, str]]) -> None:
+    """Turn the entries of parameters' states that shards hold as arrays back into the optimizer's Python numbers."""
+    for state in states:
+        for name, kind in numbers:
+            if name in state:
+                number = float(state[name])  # fractional steps leave a fractional count
+                state[name] = (
+                    bool(number) if kind == "bool" else int(number) if kind == "int" and number.is_integer() else number
+                )
 
 
 def num_moments(optimizer: torch.optim.Optimizer) -> int:
@@ -134,14 +159,26 @@ def num_moments(optimizer: torch.optim.Optimizer) -> int:
 
 
 def needs_unsplit(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether an optimizer needs unsplit tensors."""
-    kind = _base(type(optimizer))
-    return kind is not None and kind.__name__ in UNSPLIT
+    """Whether an optimizer of `describe_optimizer` needs unsplit tensors. A subclass may look at their shapes."""
+    kind, params = _base(type(optimizer)), _params(optimizer)
+    if kind is None or kind is torch.optim.SparseAdam or any(param.is_complex() for param in params):
+        return False
+    return kind.__name__ in UNSPLIT or kind is not type(optimizer)
+
+
+def _params(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    return [param for group in optimizer.param_groups for param in group["params"]]
+
+
+def _is_sendable(default: object) -> bool:
+    if isinstance(default, tuple | list):
+        return all(isinstance(each, int | float | torch.Tensor | None) for each in default)
+    return isinstance(default, int | float | str | torch.Tensor | None)
 
 
 def _base(kind: type) -> type[torch.optim.Optimizer] | None:
     """Return the supported torch.optim class that ``kind`` is or derives from."""
-    known = (each for each in kind.__mro__ if each.__name__ in (*ELEMENTWISE, *UNSPLIT, *EMBEDDING_ONLY))
+    known = (each for each in kind.__mro__ if each.__name__ in (*ELEMENTWISE, *UNSPLIT))
     return next((each for each in known if each is getattr(torch.optim, each.__name__, None)), None)
 
 
@@ -157,14 +194,13 @@ def _class_of(kind: str) -> type[torch.optim.Optimizer]:
         found = found or sys.modules.get(module) or importlib.import_module(module)
         for part in name.split("."):
             found = getattr(found, part)
-        if _base(found) is not None:
+        if issubclass(found, torch.optim.Optimizer) and (module or _base(found) is not None):
             return cast(type[torch.optim.Optimizer], found)
-    except (ImportError, AttributeError):
+    except (ImportError, AttributeError, TypeError):
         pass
     raise ProtocolError(
         f"cannot create the server optimizer {kind!r}: need one of {sorted(ELEMENTWISE | UNSPLIT)}, or a"
-        " subclass defined"
-        " at the top level of a module, or of the script before hpcps.init"
+        " subclass of Optimizer defined at the top level of a module, or of the script before hpcps.init"
     )
 
 
@@ -210,10 +246,11 @@ class TorchRule(Rule):
 
     def __init__(self, shard: Shard, spec: RuleSpec, *, tensors: Sequence[TensorSpec]) -> None:
         self._class: Any = _class_of(spec.kind)
-        base = cast(type, _base(self._class))
-        self.adaptive = (ELEMENTWISE | UNSPLIT)[base.__name__]
-        self._is_whole = base.__name__ in UNSPLIT
-        self._decay_options = _DECAY_OPTIONS.get(base.__name__, ())
+        base = getattr(_base(self._class), "__name__", "")
+        self.adaptive = (ELEMENTWISE | UNSPLIT).get(base, False) or spec.is_adaptive
+        self._is_whole = any(tensors[piece.tensor].shape for piece in shard.pieces)
+        self._is_sparse = base in EMBEDDING_ONLY
+        self._decay_options = _DECAY_OPTIONS.get(base, ())
         self._spec = spec
         self._shard = shard
         self._pieces = [(piece.offset, piece.offset + piece.numel) for piece in shard.pieces]
@@ -247,7 +284,8 @@ class TorchRule(Rule):
                 self._optimizer: torch.optim.Optimizer = self._class(groups)
         else:  # a subclass may require any constructor arguments, and all its settings are in the groups
             self._optimizer = self._class.__new__(self._class)
-            torch.optim.Optimizer.__init__(self._optimizer, groups, dict.fromkeys(_LOCAL_FLAGS, False))
+            defaults = _settings(spec.option_names, spec.options[0]) | dict(spec.flags[0])
+            torch.optim.Optimizer.__init__(self._optimizer, groups, dict.fromkeys(_LOCAL_FLAGS, False) | defaults)
         # Skip the script's global optimizer hooks, which are meant for its own optimizer.
         self._step: Callable[[torch.optim.Optimizer], object] = self._class.step.__wrapped__
 
@@ -280,10 +318,10 @@ class TorchRule(Rule):
         ]
         self._rescale_counts(here, 1 / step_frac)
         # Torch's fused SGD cannot mix tensors with and without a momentum buffer.
-        begun = [bool(self._optimizer.state.get(param)) for param, _ in here]
+        begun = [":" in self._spec.kind or bool(self._optimizer.state.get(param)) for param, _ in here]
         for turn in sorted(set(begun)):
             for (param, part), has_begun in zip(here, begun, strict=True):
-                param.grad = part if has_begun is turn else None
+                param.grad = (part.to_sparse(1) if self._is_sparse else part) if has_begun is turn else None
             with cpu_default_device():
                 self._step(self._optimizer)
         self._rescale_counts(here, step_frac)
@@ -310,7 +348,8 @@ class TorchRule(Rule):
         for index, param in enumerate(self._params):
             for name, value in self._optimizer.state.get(param, {}).items():
                 if value is not None:
-                    found[f"{index}/{name}"] = value.detach().cpu().numpy()
+                    is_tensor = torch.is_tensor(value)
+                    found[f"{index}/{name}"] = value.detach().cpu().numpy() if is_tensor else np.array(float(value))
         return found
 
     def restore(self, state: RuleState) -> None:
@@ -323,6 +362,7 @@ class TorchRule(Rule):
                 self._optimizer.state[param] = {
                     name: _like(param, array, fused=id(param) in fused) for name, array in arrays.items()
                 }
+        restore_numbers_(self._optimizer.state.values(), self._spec.numbers)
 
 
 def _like(param: torch.Tensor, array: npt.NDArray[Any], *, fused: bool) -> torch.Tensor:

@@ -6,6 +6,7 @@ The parameters live in flat buffers that pull responses are written to. The scri
 from __future__ import annotations
 
 import itertools
+import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -24,16 +25,21 @@ from hpcps.torch.gradients import GroupGradients
 from hpcps.torch.hooks import StepHooks
 from hpcps.torch.inflight_gradient import InflightGradient
 from hpcps.torch.optimizer_state import join_optimizer_state, split_optimizer_state
+from hpcps.torch.server_optim import restore_numbers_
 from hpcps.torch.shard_reducer import ShardReducer
+from hpcps.torch.sparse_gradients import densify_
 from hpcps.torch.trained_model import State, TrainedModel
+from hpcps.torch.update import own_state
 from hpcps.worker.client import Array
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.interfaces import Contribution
 from hpcps.worker.server_state import init_servers, request_optimizer_state, send_optimizer_state
 from hpcps.worker.step_state import GroupSum
-from hpcps.worker.weight_edits import WeightEdits
+from hpcps.worker.weight_edits import EditComparison, WeightEdits
 
 __all__ = ["ServerUpdate"]
+
+logger = logging.getLogger(__name__)
 
 
 class ServerUpdate:
@@ -76,7 +82,9 @@ class ServerUpdate:
         )
         self.reducer = ShardReducer(self._flat, worker, owned=self._sharded)
         self._edits = WeightEdits(client.route.shards, self._values)
+        self._comparison = EditComparison(self._values)
         self._last = GroupSum()
+        self._has_pushed = False
 
     def begin(self) -> None:
         """Give all workers and the servers the first worker's values, and the servers its optimizer state."""
@@ -86,7 +94,7 @@ class ServerUpdate:
         self._flat.install()
         states: dict[int, dict[str, Array]] = {}
         for model in self._models:
-            state = model.optimizer.state_dict()["state"]
+            state = own_state(model)
             states |= self._split(model, state) if state else {}
         first = self._values
         if worker.worker_index == 0 and not worker.roles.is_single_process:
@@ -97,14 +105,15 @@ class ServerUpdate:
         self._edits.note(self._watched())
 
     def facts(self) -> list[float]:
-        return [*itertools.chain(*self._options())]
+        return [*itertools.chain(*self._options()), *self._comparison.facts]
 
     def apply(
         self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
     ) -> float:
         began_s, reducer, metrics = time.monotonic(), self.reducer, self._worker.metrics
         summed = self._last = gradients.state.last
-        changed = self._find_edits()
+        changed = self._find_edits(before_push=True)
+        self._has_pushed = True
         if not all(self._client.owns(key) for key in changed):
             raise DataError(
                 f"cannot step at rank {self._worker.rank}: the script changed weights by itself after a batch that had"
@@ -140,15 +149,23 @@ class ServerUpdate:
             self._wrap_inflight(gradients, optimizer_index)
         return time.monotonic() - began_s + reducer.take_push_wait_s()
 
-    def state_dict(self, model: TrainedModel) -> dict[str, Any]:
+    def state_of(self, model: TrainedModel) -> State:
         first, numbers = self._first_tensor(model), model.numbers
         found = join_optimizer_state(
             request_optimizer_state(self._client, self._models.index(model)),
             self._client.route.shards,
             {first + index: param for index, param in enumerate(model.params)},
         )
-        state = {numbers[tensor - first]: kept for tensor, kept in found.items()}
-        return {"state": state, "param_groups": model.optimizer.state_dict()["param_groups"]}
+        restore_numbers_(found.values(), model.rule.numbers)
+        return {numbers[tensor - first]: kept for tensor, kept in found.items()}
+
+    def state_dict(self, model: TrainedModel) -> dict[str, Any]:
+        """The script's optimizer holds the state during the call, so that its hooks and overrides see it."""
+        model.load_state(self.state_of(model), exact=True)
+        try:
+            return model.optimizer.state_dict()
+        finally:
+            model.optimizer.state.clear()
 
     def prepare_load(self, model: TrainedModel, state: State) -> Callable[[], None]:
         return partial(self._load, self._split(model, state))
@@ -192,6 +209,8 @@ class ServerUpdate:
                 continue
             if param.grad is None:
                 view.zero_()
+            elif param.grad.is_sparse:
+                densify_(view, param.grad)
             elif param.grad.data_ptr() != view.data_ptr():
                 view.copy_(param.grad)
             else:
@@ -275,17 +294,30 @@ class ServerUpdate:
             members = set() if rank in idle else {rank, *(idle if first == rank else ())}
         return (key for key in range(len(self._values)) if self._client.owner(key) in members)
 
-    def _find_edits(self) -> list[int]:
+    def _find_edits(self, *, before_push: bool = False) -> list[int]:
         """Return the shards whose weights the script has changed since the last pull responses."""
         known = {key for index in self._flat.collect() for key in self._flat.keys_of[index]}
-        changed = sorted({*self._edits.find(), *known.intersection(self._watched())})
-        if changed and (self._overlap > 0 or len(self._client.grouping.groups) > 1):
+        found = self._edits.find()
+        changed = sorted({*found, *known.intersection(self._watched())})
+        if before_push and len(self._client.group.workers) > 1:
+            self._compare_edits(is_written=bool(known), is_found=bool(found))
+        if changed and ((self._overlap > 0 and self._has_pushed) or len(self._client.grouping.groups) > 1):
             raise DataError(
                 f"cannot step at rank {self._worker.rank}: the script changed weights by itself, and the servers have"
-                " newer ones than it saw; train in sync mode without overlap, or change them before the optimizer is"
-                " made or after job.epochs"
+                " newer ones than it saw; train in sync mode without overlap, or change them before the first batch"
+                " or after job.epochs"
             )
         return changed
+
+    def _compare_edits(self, *, is_written: bool, is_found: bool) -> None:
+        begin = 1 + sum(len(model.rule.option_names) * len(model.param_groups) for model in self._models)
+        if self._comparison.differ(self._last.rows[:, begin : begin + 2]) and self._worker.worker_index == 0:
+            logger.warning(
+                "the script changes weights differently on each worker, so the servers get a mix of their changes; make"
+                " the same change on all workers, from values that they share, such as those of job.mean"
+            )
+        is_comparable = len(self._client.grouping.groups) == 1 and not self._last.is_partial
+        self._comparison.note(is_comparable=is_comparable, is_written=is_written, is_found=is_found)
 
     # --- optimizer -------------------------------------------------------------------------------------
 

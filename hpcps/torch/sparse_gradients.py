@@ -9,7 +9,18 @@ import torch
 
 from hpcps.worker.client import WorkerClient
 
-__all__ = ["SparseGradients"]
+__all__ = ["SparseGradients", "densify_"]
+
+_MARK = 1e-30
+"""Stands for 0 in a row that a sparse gradient has. It is far below the epsilon of any optimizer."""
+
+
+def densify_(dense: torch.Tensor, gradient: torch.Tensor) -> None:
+    """Write a sparse gradient into a dense one whose nonzero rows are exactly its rows, as the servers expect."""
+    gradient = gradient.coalesce()
+    values = gradient.values().to(dense)
+    dense.zero_()
+    dense[tuple(gradient.indices().to(dense.device))] = values.masked_fill(values == 0, _MARK)
 
 
 class SparseGradients:

@@ -16,11 +16,14 @@ from typing import Any
 import torch
 
 from hpcps.errors import ConfigError, DataError
+from hpcps.torch.assigned_gradients import AssignedGradients
+from hpcps.torch.autograd import uncompiled
 from hpcps.torch.buffers import BufferSync
 from hpcps.torch.devices import DeviceClock
 from hpcps.torch.flat import describe_tensor
 from hpcps.torch.gradients import GroupGradients
 from hpcps.torch.hooks import StepHooks
+from hpcps.torch.patches import watch_clipping
 from hpcps.torch.precision import Precision
 from hpcps.torch.trained_model import TrainedModel
 from hpcps.torch.update_site import UpdateSite
@@ -82,6 +85,7 @@ class Steps:
             sharded=models[0].sharded,
             sums_loss=models[0].sums_loss,
         )
+        self.assigned = AssignedGradients(self.gradients, self.models)
         self._keep_sparse()
 
     # --- called by DistributedOptimizer ----------------------------------------------------------------
@@ -100,7 +104,7 @@ class Steps:
     def clip(self, model: TrainedModel, max_norm: float) -> torch.Tensor:
         """Clip the norm of a model's reduced gradient, and return the norm before clipping."""
         self._check_not_lost()
-        if not self.gradients.state.can_apply(self.models.index(model)):
+        if not self._take_gradient(model):
             self.gradients.finish_backward()
         return self._clip(model, max_norm)
 
@@ -108,10 +112,8 @@ class Steps:
         """Step a model with the group's gradient; ``run`` is the local step, used if workers run the optimizer."""
         self._check_not_lost()
         gradients, index = self.gradients, self.models.index(model)
-        is_reduced = gradients.state.can_apply(index)
-        if not is_reduced and not gradients.abort_failed_backward():
-            gradients.take_manual(model.all_params)
-        self._metrics.pause()
+        is_reduced = self._take_gradient(model)
+        self._metrics.begin_update()
         if is_reduced or self._finish_gradient():
             if max_grad_norm is not None and gradients.state.gradient.computed:
                 self._clip(model, max_grad_norm)
@@ -124,8 +126,7 @@ class Steps:
     def evaluate(self, model: TrainedModel, closure: Callable[[], Any], *, max_grad_norm: float | None) -> Any:
         """Run a closure for an optimizer such as LBFGS, and reduce both its gradient and its loss over the group."""
         loss, gradients = closure(), self.gradients
-        if not gradients.abort_failed_backward():
-            gradients.take_manual(model.all_params)
+        self._take_gradient(model)
         gradients.finish_backward()
         if gradients.state.last.is_partial:
             raise DataError(
@@ -199,6 +200,7 @@ class Steps:
         """Return an autocast context for this worker's compute dtype."""
         return self.precision.autocast()
 
+    @uncompiled
     def backward(self, loss: torch.Tensor, **options: Any) -> None:
         """Run the backward pass with this worker's loss scale."""
         with self.gradients.scaled(), self.gradients.losses.unscaled(loss):
@@ -274,11 +276,18 @@ class Steps:
         """Detach from the models."""
         self.is_closed = True
         self.site.close()
+        watch_clipping(None)
         self.gradients.detach()
         for hook in self.hooks:
             hook.close()
 
     # --- internals -------------------------------------------------------------------------------------
+
+    def _take_gradient(self, model: TrainedModel) -> bool:
+        """Take any assigned gradients; return True if another optimizer has stepped with the model's gradient."""
+        if not self.gradients.abort_failed_backward():
+            self.assigned.take(model)
+        return self.gradients.state.can_apply(self.models.index(model))
 
     def _idle_step(self) -> None:
         """Take part in the group's step without samples."""
@@ -369,8 +378,9 @@ class Steps:
             hook.settle()
 
     def _keep_sparse(self) -> None:
-        """Keep gradients sparse for the optimizers that servers cannot run, such as SparseAdam."""
-        self.gradients.sparse.kept = {id(each) for model in self.models if model.refusal for each in model.all_params}
+        """Keep gradients sparse for SparseAdam, and for the optimizers that servers cannot run."""
+        models = [each for each in self.models if each.refusal or isinstance(each.optimizer, torch.optim.SparseAdam)]
+        self.gradients.sparse.kept = {id(param) for model in models for param in model.all_params}
 
     def _options(self) -> list[float]:
         return [number for model in self.models for number in model.options]

@@ -9,7 +9,13 @@ from hpcps.torch.gradients import GroupGradients
 from hpcps.torch.reducer import Reducer
 from hpcps.torch.trained_model import State, TrainedModel
 
-__all__ = ["Update"]
+__all__ = ["Update", "own_state"]
+
+
+def own_state(model: TrainedModel) -> State:
+    """Return the state that the script's optimizer holds, without running its ``state_dict`` hooks."""
+    state = model.optimizer.state
+    return {number: state[param] for number, param in enumerate(model.all_params) if state.get(param)}
 
 
 class Update(Protocol):
@@ -35,6 +41,9 @@ class Update(Protocol):
 
         Returns: seconds that this worker waited for other ranks.
         """
+
+    def state_of(self, model: TrainedModel) -> State:
+        """Return the optimizer's state, without running its hooks. Not collective."""
 
     def state_dict(self, model: TrainedModel) -> dict[str, Any]:
         """Return the optimizer's ``state_dict``. Not collective."""

@@ -18,6 +18,7 @@ from hpcps.torch.devices import available_memory
 from hpcps.torch.gradients import GroupGradients
 from hpcps.torch.hooks import StepHooks
 from hpcps.torch.offloaded_state import OffloadedState
+from hpcps.torch.portability import for_servers
 from hpcps.torch.server_update import ServerUpdate
 from hpcps.torch.trained_model import TrainedModel
 from hpcps.torch.update import Update
@@ -76,7 +77,7 @@ class UpdateSite:
             if model.refusal is not None and self._place.needs_servers:
                 remedy = "; try --sync-mode sync" if self._place.follows_groups else ""
                 raise ConfigError(
-                    f"{model.refusal}. Workers can run any optimizer, but this job needs the servers:"
+                    f"{model.refusal}. Workers have no such limit, but this job needs the servers:"
                     f" {self.server_reason}{remedy}"
                 )
         self._on_servers: ServerUpdate | None = None
@@ -110,7 +111,7 @@ class UpdateSite:
         """Start from the first worker's parameters and optimizer state, once the plan is registered."""
         if self._worker.config.sync_mode == "hybrid":
             survey_links(self._client)
-        if self._may_lack_memory() and not self._all(self._state_fits(beside_batch=False)):
+        if self._may_lack_memory() and not self._all(self._state_fits(beside_batch=False)) and self._can_move():
             self._note_low_memory()
         if self._place.on_servers:
             self.update = update = self._server_update()
@@ -165,7 +166,8 @@ class UpdateSite:
         if self._num_unchecked or self.on_servers:
             return
         self._worker.metrics.reset_memory_peaks()
-        if self._may_lack_memory() and len(gradients.reducer.params) == len(self._specs) and not self._all(self._fits):
+        is_planned = len(gradients.reducer.params) == len(self._specs)
+        if self._may_lack_memory() and is_planned and not self._all(self._fits) and self._can_move():
             self._note_low_memory()
             self._move_to_servers(gradients, self._place.reason)
             self._client.wait_for_workers("the servers to take the optimizer state")
@@ -243,6 +245,14 @@ class UpdateSite:
         is_free = self._worker.config.optimizer_on == "auto" and self._facts.is_portable and not self._facts.is_embedded
         may_work = not self._place.on_servers or self._place.follows_groups
         return is_free and may_work and any(model.num_moments for model in self._models)
+
+    def _can_move(self) -> bool:
+        """Return True if the servers can train the models with the plan that they have."""
+        ported = [for_servers(model, self._models, self._client) for model in self._models]
+        return all(
+            new.refusal is None and new.rule.numbers == old.rule.numbers
+            for new, old in zip(ported, self._models, strict=True)
+        )
 
     def _state_fits(self, *, beside_batch: bool) -> bool:
         """Return whether the optimizer state fits on this worker: for a first step, or beside the last batch's peak."""

@@ -21,8 +21,10 @@ from hpcps.torch.gradients import GroupGradients
 from hpcps.torch.reducer import LocalReducer, Reducer
 from hpcps.torch.replicas import Replicas
 from hpcps.torch.serialization import pack_tree, unpack_tree
+from hpcps.torch.server_optim import restore_numbers_
 from hpcps.torch.state_transfer import StateTransfer
 from hpcps.torch.trained_model import State, TrainedModel
+from hpcps.torch.update import own_state
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.exchange import GroupExchange
 
@@ -105,6 +107,9 @@ class WorkerUpdate:
         replicas.note_step()
         return waited_s + time.monotonic() - began_s
 
+    def state_of(self, model: TrainedModel) -> State:
+        return own_state(model)
+
     def state_dict(self, model: TrainedModel) -> dict[str, Any]:
         return model.optimizer.state_dict()
 
@@ -128,6 +133,8 @@ class WorkerUpdate:
     def take_over(self) -> None:
         """Reverse `hand_over`; all workers already have the servers' latest values. Collective over the workers."""
         self.transfer.take_over()
+        for model in self._models:
+            restore_numbers_(model.optimizer.state.values(), model.rule.numbers)
         self._replicas.copy_from(params=False)
 
     def _step(self, run: Callable[[], object]) -> None:

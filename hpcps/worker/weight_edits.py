@@ -14,7 +14,7 @@ from hpcps.core.plan import Shard
 from hpcps.kernels import checksum
 from hpcps.worker.client import Array
 
-__all__ = ["WeightEdits"]
+__all__ = ["EditComparison", "WeightEdits"]
 
 _FULL_CHECK_STEPS = 16
 """Check all values in this many initial steps, then once per this many; after the first edit, in every step."""
@@ -52,6 +52,47 @@ class WeightEdits:
     def _sum(self, key: int) -> int:
         values = self._values[key]
         return checksum((values if self._is_full_check else values[self._offsets[key]]).view(np.uint8))
+
+
+class EditComparison:
+    """Finds out whether the members of a group edit their weights differently, through the summary of the next step.
+
+    A member takes a checksum of all ``values`` only in the first step, when torch has seen an edit, and in every step
+    once any member has found one.
+
+    Attributes:
+        facts: this member's checksum, or 0, and whether it has found an edit.
+    """
+
+    def __init__(self, values: Sequence[Array]) -> None:
+        self.facts = [0.0, 0.0]
+        self._values = values
+        self._is_first = True
+        self._has_edits = False
+        self._has_differed = False
+
+    def differ(self, rows: Array) -> bool:
+        """Return True the first time that the members' ``facts`` show different edits."""
+        sums, found = rows.T
+        if not found.any():
+            return False
+        self._has_edits = True
+        is_new = not self._has_differed and bool((sums * found).any()) and bool(np.ptp(sums))
+        self._has_differed |= is_new
+        return is_new
+
+    def note(self, *, is_comparable: bool, is_written: bool, is_found: bool) -> None:
+        """Record the weights before a push.
+
+        Args:
+            is_comparable: all members began the step with the same weights, and their scripts ran.
+            is_written: torch has seen the script write to a parameter.
+            is_found: the values that this member watches have changed.
+        """
+        is_due = is_comparable and not self._has_differed and (self._is_first or self._has_edits or is_written)
+        sums = [checksum(each.view(np.uint8)) for each in self._values] if is_due else []
+        self.facts = [float(1 + hash(tuple(sums)) % (1 << 52)) if is_due else 0.0, float(is_found)]
+        self._is_first = False
 
 
 def _sample_offsets(shard: Shard) -> Array:
