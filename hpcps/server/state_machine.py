@@ -213,7 +213,8 @@ class ServerProtocol:
         """Load a worker's values: the initial ones, or weights that the script modified between two steps."""
         if header.clock < max(state.received.values(), default=0) or state.window.groups:
             return [Reject(header.key, token, f"values of clock {header.clock} are older than the last push")]
-        state.version = state.version + 1 if header.clock else 0  # any load before the first push is an initial one
+        is_initial = not header.clock and state.version <= 0  # before the first push, unless the job has resumed
+        state.version = 0 if is_initial else state.version + 1
         return [
             Load(header.key, token, state.version),
             Reply(header.key, state.version, ((header.sender, header.clock),), Kind.INIT),
