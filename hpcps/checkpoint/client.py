@@ -1,6 +1,7 @@
 """The worker's side of the checkpoint protocol: resumes, saves when the coordinator says so, and exits on request.
 
-It attaches to the loop through `LoopHooks` and message handlers. ``script_state.py`` defines what a worker saves.
+It attaches to the loop through `LoopHooks` and message handlers. ``script_state.py`` defines what a worker saves, and
+``replay.py`` handles the code that a resumed script runs again.
 """
 
 from __future__ import annotations
@@ -9,11 +10,12 @@ import dataclasses
 import logging
 import sys
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 import numpy as np
 
 from hpcps.checkpoint.config import REQUEUE, CheckpointConfig
+from hpcps.checkpoint.data_record import DataRecord
 from hpcps.checkpoint.loader_signals import IgnoreFirstTerm
 from hpcps.checkpoint.messages import (
     ResumeReply,
@@ -25,12 +27,14 @@ from hpcps.checkpoint.messages import (
     StopRequest,
     WorkerPaused,
 )
+from hpcps.checkpoint.replay import Replay, Script
 from hpcps.checkpoint.signals import interrupts
 from hpcps.errors import ConfigError
 from hpcps.protocol.arrays import write_arrays
-from hpcps.protocol.batch_messages import BatchAssignment
+from hpcps.protocol.batch_messages import BatchAssignment, LoaderOpen
 from hpcps.worker.client import Array
-from hpcps.worker.interfaces import LoopHooks, WorkerInit
+from hpcps.worker.current_batch import WorkerEpoch
+from hpcps.worker.interfaces import Fingerprints, LoopHooks, WorkerInit
 from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["CheckpointClient", "WorkerState"]
@@ -38,12 +42,13 @@ __all__ = ["CheckpointClient", "WorkerState"]
 logger = logging.getLogger(__name__)
 
 
-class WorkerState(Protocol):
+class WorkerState(Script, Protocol):
     """What `CheckpointClient` calls of `ScriptState`, which documents the methods and needs torch."""
 
+    def start(self) -> None: ...
     def check_savable(self) -> None: ...
-    def save(self, *, between_epochs: bool) -> bytes | None: ...
-    def restore(self, data: bytes) -> None: ...
+    def save(self, *, between_epochs: bool, loop: dict[str, Any]) -> bytes | None: ...
+    def restore(self, data: bytes) -> dict[str, Any]: ...
 
 
 class CheckpointClient(LoopHooks):
@@ -79,6 +84,8 @@ class CheckpointClient(LoopHooks):
         """Per loader, the iterations that the script repeats although the previous attempt completed them."""
         self._first_loader = 0
         """The index of the first loader that the script creates in the epoch in which it resumes."""
+        self._replay = Replay(loop, lambda: cast(WorkerState, self.state))
+        self._data = DataRecord(warns=self._is_first)
         self._num_queries = 0
         self._held: dict[str, set[int]] = {}
         """Per checkpoint path, the servers that have taken their snapshot."""
@@ -112,11 +119,13 @@ class CheckpointClient(LoopHooks):
         """Resume from the latest checkpoint, once; return whether this call did. Collective over the workers.
 
         Raises:
-            ConfigError: the checkpoint belongs to another model.
+            ConfigError: the checkpoint belongs to another model, or an object cannot be saved.
+            DataError: it lies in the middle of an epoch of other data.
         """
         config, control = self.config, self._client.control
         if self._started or not config.dir or self.state is None:
             return False
+        self.state.start()
         self._started = True
         interrupts.install()
         self._loop.before_collective("looks for a checkpoint")
@@ -135,10 +144,13 @@ class CheckpointClient(LoopHooks):
             raise ConfigError(found.refusal)
         if not found.path:
             self.state.check_savable()
+            self._data.start({}, ())
             return False
         self._first_epochs, self._skips, self._first_loader = found.epochs, found.num_repeated, found.first_loader
         self._cursors = found.cursors
-        self.state.restore(found.script_state)
+        saved = self.state.restore(found.script_state)
+        self._data.start(saved.get("data", {}), found.cursors)
+        self._replay.resume(saved.get("replay"), is_mid_epoch=any(found.cursors))
         self._saved_steps = self._loop.metrics.num_steps
         return True
 
@@ -152,13 +164,14 @@ class CheckpointClient(LoopHooks):
             loop.worker.flow.send_waypoint(f"begins epoch {number + 1}")
             place = self._query(final=False)
             loop.num_loaders = max(loop.num_loaders, self._first_loader)
-            self._save(place.path, exits=place.exits, between_epochs=True)
+            self._replay.begin_script_epoch(number)
+            self._save(place.path, "epoch", exits=place.exits)
 
     def save_final(self) -> None:
         """Save the end of training, and wait until the checkpoint is written. Collective over the workers."""
         if self.config.dir and self._started:
             if path := self._query(final=True).path:
-                self._save(path, exits=False, between_epochs=True)
+                self._save(path, "end", exits=False)
                 self._wait_written(path)
             self._saved_steps = self._loop.metrics.num_steps
             interrupts.restore()
@@ -174,17 +187,35 @@ class CheckpointClient(LoopHooks):
 
     # --- hooks -----------------------------------------------------------------------------------------
 
+    def open_loader(self, loader: LoaderOpen, fingerprints: Fingerprints | None) -> None:
+        if loader.trains:
+            sizes = loader.num_samples, loader.global_batch
+            self._data.add(loader.loader, fingerprints, sizes=sizes, is_redrawn=self._replay.in_epoch)
+
+    def restores(self, source: object) -> bool:
+        return any(source is each for each in self.objects.values())
+
     def skips_epoch(self, loader: int) -> bool:
         self.resume()
-        skips = loader < len(self._skips) and self._skips[loader] > 0
-        if skips:
-            self._skips[loader] -= 1
-        return skips
+        if (
+            self._replay.is_waiting
+            or self._replay.expects_peek
+            or loader >= len(self._skips)
+            or not self._skips[loader]
+        ):
+            return False
+        self._skips[loader] -= 1
+        self._replay.skip_pass()
+        return True
 
     def begin_epoch(self, loader: int, *, trains: bool, is_first: bool) -> int:
         self.resume()
         if trains and self.config.dir:
             interrupts.install()
+        if trains and self._started:
+            self._replay.before_order()
+        if self._replay.is_waiting:  # a pass before job.epochs is the same in every attempt
+            return 0
         number = self._first_epochs[loader] if loader < len(self._first_epochs) else 0
         if number and is_first and not self._loop.num_epochs and self._is_first:
             logger.warning(
@@ -197,6 +228,29 @@ class CheckpointClient(LoopHooks):
     def first_position(self, loader: int, epoch: int) -> int:
         return self._cursors[loader] if loader < len(self._cursors) and epoch == self._first_epochs[loader] else 0
 
+    def begin_pass(self, epoch: WorkerEpoch) -> None:
+        if not self._started:
+            return
+        resumes = epoch.first_index > 0 and not (self._replay.is_waiting or self._replay.expects_peek)
+        self._data.begin_pass(epoch.loader, resumes=resumes)
+        self._replay.begin_pass()
+        if resumes and self._is_first:
+            logger.warning(
+                "resuming in mid-epoch, after %d batches: enumerate(loader) counts from 0 again, so take the number of"
+                " a batch from loader.batch_index%s",
+                epoch.first_index,
+                ""
+                if self._replay.in_epoch
+                else ". Without job.epochs, code at the top of the epoch takes effect twice",
+            )
+
+    def end_pass(self, *, peeked: bool) -> None:
+        if self._started:
+            self._replay.end_pass(peeked=peeked)
+
+    def before_finish(self) -> None:
+        self._replay.before_finish()
+
     def wrap_worker_init(self, init: WorkerInit | None) -> WorkerInit | None:
         return IgnoreFirstTerm(init) if self.config.dir else init
 
@@ -204,7 +258,8 @@ class CheckpointClient(LoopHooks):
         self._forward_signal()
 
     def before_batch(self, assignment: BatchAssignment) -> None:
-        self._save(assignment.checkpoint_location, exits=assignment.exits, between_epochs=False)
+        self._replay.before_batch(assignment.index)
+        self._save(assignment.checkpoint_location, "batch", exits=assignment.exits)
 
     def _on_no_loader(self) -> None:
         """Without a loader a job can be saved only between the epochs of ``job.epochs``."""
@@ -236,10 +291,15 @@ class CheckpointClient(LoopHooks):
         )
         return self._places.pop()
 
-    def _save(self, path: str, *, exits: bool, between_epochs: bool) -> None:
-        """Take part in the checkpoint at ``path``, if there is one; then exit if the coordinator ends this attempt."""
+    def _save(self, path: str, place: str, *, exits: bool) -> None:
+        """Take part in the checkpoint at ``path``, if there is one; then exit if the coordinator ends this attempt.
+
+        `Replay.describe` lists the places.
+        """
         if path and self.state is not None:
-            data = self.state.save(between_epochs=between_epochs)
+            loop = {"replay": self._replay.describe(place), "data": self._data.describe()}
+            is_early = self._replay.is_replaying or (place == "batch" and not self.state.num_steps)
+            data = None if is_early else self.state.save(between_epochs=place != "batch", loop=loop)
             self._client.end_of_data()
             self._client.wait_responses()
             self._pause(path, data)
@@ -252,7 +312,7 @@ class CheckpointClient(LoopHooks):
     def _pause(self, path: str, data: bytes | None) -> None:
         """Send this worker's state and residuals, and wait for the servers' snapshots. Collective over the workers.
 
-        No push may be outstanding. ``data`` is None in the middle of a step, which cancels the checkpoint.
+        No push may be outstanding. ``data`` is None to cancel the checkpoint, as in the middle of a step.
         """
         client, compression = self._client, self._client.compression
         bodies: list[dict[str, Array]] = [{} for _ in client.roles.servers]

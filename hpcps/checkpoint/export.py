@@ -11,6 +11,7 @@ import numpy as np
 import torch
 
 from hpcps import kernels
+from hpcps.core.names import plain_name
 from hpcps.core.plan import Shard
 from hpcps.embedding.modules import ANY_ID
 from hpcps.errors import StorageError
@@ -29,7 +30,7 @@ def describe_modules(modules: Iterable[torch.nn.Module], saved: Sequence[torch.T
     numbers = {id(tensor): number for number, tensor in enumerate(saved)}
     return [
         {
-            name: numbers.get(id(tensor), tensor)
+            plain_name(name): numbers.get(id(tensor), tensor)
             for name, tensor in torch.nn.Module.state_dict(module, keep_vars=True).items()
             if isinstance(tensor, torch.Tensor)
         }
@@ -52,9 +53,11 @@ def join_states(
     shapes = found["shapes"]
     saved = [*map(_shape, values, shapes), *found["buffers"]]
     models = [
-        {name: saved[tensor] if isinstance(tensor, int) else tensor for name, tensor in model.items()}
+        {plain_name(name): saved[tensor] if isinstance(tensor, int) else tensor for name, tensor in model.items()}
         for model in found["models"]
     ]
+    for model, extra in zip(models, found.get("extra", ()), strict=False):
+        model.update(extra)
     moments = join_optimizer_state(states_by_key, tensors, dict(enumerate(shapes)))
     optimizers: States = []
     first, rests = 0, found.get("on_workers", {}).get("optimizers")
@@ -81,7 +84,7 @@ def insert_tables(
             always for tables with unbounded ids, export ``ids`` and ``rows`` of the trained rows.
     """
     for index, (name, num_rows, dim) in enumerate(sizes):
-        prefix = f"{name}." if name else ""
+        prefix = f"{plain_name(name)}." if plain_name(name) else ""
         state = next(each for each in models if tuple(each.get(f"{prefix}weight", torch.empty(())).shape) == (0, dim))
         ids, values = (np.concatenate([part[f"{index}/{word}"] for part in parts]) for word in ("ids", "values"))
         if not whole or num_rows == ANY_ID:
@@ -101,8 +104,8 @@ def insert_tables(
 def write_states(path: Path, models: States, optimizers: States) -> None:
     """Write state dicts to a file, atomically.
 
-    A ``.safetensors`` file holds only the models; several models are prefixed as in a ``ModuleList``. Any other file
-    holds ``{"model": ..., "optimizer": ...}``, with lists if there are several.
+    A ``.safetensors`` file holds only the models' tensors; several models are prefixed as in a ``ModuleList``. Any
+    other file holds ``{"model": ..., "optimizer": ...}``, with lists if there are several.
 
     Raises:
         StorageError: the file cannot be written.
@@ -119,7 +122,7 @@ def write_states(path: Path, models: States, optimizers: States) -> None:
             for at, model in enumerate(models):
                 prefix = f"{at}." if len(models) > 1 else ""
                 # safetensors rejects shared memory
-                named |= {prefix + name: tensor.clone() for name, tensor in model.items()}
+                named |= {prefix + name: each.clone() for name, each in model.items() if torch.is_tensor(each)}
             save_file(named, part, {"format": "pt"})
         else:
             found = {"model": models, "optimizer": optimizers}

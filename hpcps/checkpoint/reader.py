@@ -5,8 +5,8 @@ A server's file holds for each shard, under ``shards/<key>/``:
     values            the parameters
     memory/<name>     per-element optimizer state, for example exp_avg
     marks/<name>      for each piece, whether it has that state
-    counts/<name>     for each piece, scalar optimizer state, for example step; NaN: none
-    other/<piece>/..  optimizer state whose shape differs from the tensor's
+    counts/<name>     for each piece, scalar floating-point optimizer state, for example step; NaN: none
+    other/<piece>/..  all other optimizer state
     owed              the error-feedback residual of pushes to the server-side optimizer, if any
     residual/<name>   the residuals of the two-hop exchange: of each worker's pushes, and of the responses
 """
@@ -23,6 +23,7 @@ import numpy.typing as npt
 
 from hpcps.checkpoint.directory import Checkpoint
 from hpcps.checkpoint.hdf5_file import read_file
+from hpcps.core.names import plain_name
 from hpcps.core.plan import Piece, Route, Shard, TensorSpec
 from hpcps.errors import StorageError
 
@@ -69,7 +70,7 @@ class CheckpointReader:
             self._keys.setdefault(shard.server, []).append(shard.key)
             for index, piece in enumerate(shard.pieces):
                 spec = tensors[piece.tensor]
-                self._pieces.setdefault((spec.part, spec.name), []).append((shard, index, piece))
+                self._pieces.setdefault(_key(spec), []).append((shard, index, piece))
 
     @property
     def metadata(self) -> dict[str, Any]:
@@ -118,7 +119,7 @@ class CheckpointReader:
         )
         for index, piece in enumerate(shard.pieces):
             spec = tensors[piece.tensor]
-            for old, old_index, old_piece in self._pieces.get((spec.part, spec.name), ()):
+            for old, old_index, old_piece in self._pieces.get(_key(spec), ()):
                 begin, end = max(piece.start, old_piece.start), min(piece.stop, old_piece.stop)
                 if begin < end or piece.numel == 0:
                     target = slice(piece.offset + begin - piece.start, piece.offset + end - piece.start)
@@ -193,9 +194,9 @@ def copy_shard(
     for name, array in memory.items():
         number, _, word = name.partition("/")
         piece = shard.pieces[int(number)]
-        if array.ndim == 0:
+        if array.ndim == 0 and array.dtype.kind == "f":
             found.setdefault(f"counts/{word}", np.full(num_pieces, np.nan, array.dtype))[int(number)] = array
-        elif array.size == piece.numel:
+        elif array.ndim and array.size == piece.numel:
             whole = found.setdefault(f"memory/{word}", buffer(f"memory/{word}", array.dtype))
             whole[piece.offset : piece.offset + piece.numel] = array.reshape(-1)
             found.setdefault(f"marks/{word}", np.zeros(num_pieces, np.uint8))[int(number)] = 1
@@ -206,7 +207,7 @@ def copy_shard(
 
 def tensor_mismatches(before: Sequence[TensorSpec], now: Sequence[TensorSpec]) -> list[str]:
     """The differences that keep a model from loading another model's state, one phrase each."""
-    old, new = ({(spec.part, spec.name): (spec.numel, spec.dtype) for spec in each} for each in (before, now))
+    old, new = ({_key(spec): (spec.numel, spec.dtype) for spec in each} for each in (before, now))
     found = [f"{name} is missing" for part, name in sorted(new.keys() - old.keys())]
     found += [f"{name} is unexpected" for part, name in sorted(old.keys() - new.keys())]
     for part, name in sorted(old.keys() & new.keys()):
@@ -214,3 +215,8 @@ def tensor_mismatches(before: Sequence[TensorSpec], now: Sequence[TensorSpec]) -
             saved, here = (f"{numel} {dtype}" for numel, dtype in (old[part, name], new[part, name]))
             found.append(f"{name} has {saved}, need {here}")
     return found
+
+
+def _key(spec: TensorSpec) -> tuple[int, str]:
+    """What identifies a tensor across attempts."""
+    return spec.part, plain_name(spec.name)

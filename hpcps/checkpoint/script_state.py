@@ -1,36 +1,39 @@
 """The worker's part of a checkpoint: counters, RNG state, buffers, parameter groups, and the script's own objects.
 
 To add a field, write it in `ScriptState._pack` and read it in `ScriptState.restore`, with a default for checkpoints
-that lack it. Parameters and optimizer state are in ``update_state.py``.
+that lack it. Parameters and optimizer state are in ``update_state.py``, the rest of the models in ``model_state.py``.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from typing import Any, Protocol
 
 import torch
 
 from hpcps.checkpoint.client import CheckpointClient
 from hpcps.checkpoint.export import describe_modules
+from hpcps.checkpoint.hyperparameters import NOT_RESTORED, describe_changes, list_hyperparameters
+from hpcps.checkpoint.model_state import ModelState
+from hpcps.checkpoint.replay import RANDOM, Values
 from hpcps.checkpoint.rng_state import RngState
 from hpcps.checkpoint.update_state import restore_update, save_update
+from hpcps.core.names import plain_name
 from hpcps.errors import ConfigError
 from hpcps.torch.hooks import StepHooks
 from hpcps.torch.rng import WorkerRng
 from hpcps.torch.serialization import pack_tree, unpack_tree
+from hpcps.torch.stateful import check_stateful, is_generator, on_devices_of, read_state, small_states, write_state
 from hpcps.torch.steps import Steps
-from hpcps.torch.trained_model import TrainedModel
+from hpcps.torch.trained_model import State, TrainedModel
+from hpcps.torch.undo import Undo
 from hpcps.worker.path_trials import restore_reductions
 
 __all__ = ["ScriptState", "SnapshotHooks"]
 
 logger = logging.getLogger(__name__)
-
-_NOT_RESTORED = ("params", "foreach", "fused")
-"""Entries of a parameter group that keep this attempt's values, because it may run on other hardware."""
 
 
 class SnapshotHooks(Protocol):
@@ -62,27 +65,52 @@ class ScriptState(StepHooks):
         self._checkpoints = checkpoints
         self._snapshot_hooks = snapshot_hooks
         self._rng = RngState(steps.worker.worker_index)
+        self._model_state = ModelState(steps)
         self._restored_groups: list[set[int]] = []
         """Parameter ids of each group that `restore` has added, until the script adds that group again."""
+        self._initial: dict[str, str] = {}
+        """The hyperparameters that the first attempt began with."""
+        self._server_states: dict[TrainedModel, State] | None = None
+        """After `hold`: the optimizer state on the servers that the script has replaced since."""
+
+    @property
+    def _groups(self) -> list[dict[str, Any]]:
+        return [group for model in self._models for group in model.param_groups]
+
+    def start(self) -> None:
+        """Record how the script begins, before anything is restored.
+
+        Raises:
+            ConfigError: one of its objects has no state that can be restored.
+        """
+        objects = self._checkpoints.objects
+        for name, each in objects.items():
+            check_stateful(name, each)
+        self._rng.track(objects)
+        self._model_state = ModelState(self._steps)
+        with self._without_features():
+            self._initial = list_hyperparameters(self._groups, small_states(objects))
 
     def check_savable(self) -> None:
         """Serialize the state once, so that an object that cannot be saved fails now, not at the first checkpoint."""
         self._warn_of_scheduler()
         if self._steps.gradients.is_between_steps:
             self._steps.site.update.settle()
-            self._pack(between_epochs=False, on_workers={})
+            self._pack(between_epochs=True, on_workers={}, loop={})
 
-    def save(self, *, between_epochs: bool) -> bytes | None:
-        """Return this worker's serialized state, or None in the middle of a step."""
+    def save(self, *, between_epochs: bool, loop: dict[str, Any]) -> bytes | None:
+        """Return this worker's serialized state with the fields of its ``loop``, or None in the middle of a step."""
         if not self._steps.gradients.is_between_steps:
             return None
         on_workers = save_update(self._steps)
         for hook in self._snapshot_hooks:
             hook.settle()
-        return self._pack(between_epochs=between_epochs, on_workers=on_workers)
+        return self._pack(between_epochs=between_epochs, on_workers=on_workers, loop=loop)
 
-    def restore(self, data: bytes) -> None:
+    def restore(self, data: bytes) -> dict[str, Any]:
         """Restore what `save` returned, and the parameters that the servers have read. Collective over the workers.
+
+        Returns: the fields of the loop. The RNG state waits for `apply_random`.
 
         Raises:
             ConfigError: the checkpoint does not fit the script, its model or the mode.
@@ -102,14 +130,93 @@ class ScriptState(StepHooks):
         steps.site.note_state(has_fitted=bool(saved.get("on_workers")))
         with self._without_features():
             self._restore_script(saved)
+        return dict(saved.get("loop", {}))
+
+    # --- called by Replay ------------------------------------------------------------------------------
+
+    @property
+    def num_steps(self) -> int:
+        """The script's calls of ``step``, over all optimizers and attempts."""
+        return self._steps.num_steps
+
+    def apply_random(self) -> None:
+        """Set the generators to their restored state."""
+        self._rng.apply()
+
+    def read_values(self) -> Values:
+        """Return the RNG state, the entries of the parameter groups, and the script's small objects."""
+        objects = self._checkpoints.objects
+        found: dict[tuple[Any, ...], Any] = {RANDOM: self._rng.read()}
+        for index, group in enumerate(self._groups):
+            found |= {("group", index, key): value for key, value in group.items() if key not in NOT_RESTORED}
+        with self._without_features():
+            for name, state in small_states(objects).items():
+                is_dict = isinstance(objects[name], dict)
+                found |= {("kept", name, key): state[key] for key in state} if is_dict else {("kept", name): state}
+        values: Values = {}
+        for place, value in found.items():
+            with suppress(ConfigError):  # the next checkpoint reports it
+                values[place] = pack_tree(value)
+        return values
+
+    def write_values(self, values: Values) -> None:
+        """Set some of the values from `read_values`."""
+        groups, objects = self._groups, self._checkpoints.objects
+        for place, data in values.items():
+            value = unpack_tree(data) if data is not None else None
+            if place == RANDOM:
+                self._rng.write(*value)  # type: ignore[misc]
+                continue
+            owner = (groups if place[0] == "group" else objects)[place[1]]
+            if len(place) == 2 and data is not None:
+                write_state(owner, value)
+            elif data is not None:
+                owner[place[2]] = on_devices_of(owner.get(place[2]), value)
+            elif len(place) == 3 and place[0] == "kept":
+                owner.pop(place[2], None)
+
+    def hold(self) -> Callable[[], None]:
+        """Return a function that puts models, optimizers and the script's objects back to their current state."""
+        site, on_servers = self._steps.site, self._steps.site.on_servers
+        objects = {name: each for name, each in self._checkpoints.objects.items() if not self._is_covered(each)}
+        with self._without_features():
+            put_models_back, states = self._model_state.hold(), {name: read_state(objects[name]) for name in objects}
+        groups = [dict(group) for group in self._groups]
+        undo = Undo([states, [{**group, "params": None} for group in groups], self._params_outside()])
+        moments = [dict(model.optimizer.state) for model in self._models]
+        undo_moments = Undo(moments)
+        replaced: dict[TrainedModel, State] = {}
+        self._server_states = replaced
+
+        def put_back() -> None:
+            undo()
+            with self._without_features():
+                put_models_back()
+                for name, each in objects.items():
+                    write_state(each, states[name])
+            for group, held in zip(self._groups, groups, strict=False):
+                group.update(held)
+            if not (on_servers or site.on_servers):
+                undo_moments()
+                for model, state in zip(self._models, moments, strict=True):
+                    model.optimizer.state.clear()
+                    model.optimizer.state.update(state)
+            while replaced:
+                if load := site.update.prepare_load(*replaced.popitem()):
+                    load()
+
+        return put_back
 
     # --- step hooks ------------------------------------------------------------------------------------
 
     def begin_epoch(self, rng: WorkerRng | None) -> None:
-        self._rng.begin_epoch(rng)
+        self._rng.streams = rng
 
-    def cancel_epoch(self) -> None:
-        self._rng.cancel_epoch()
+    def check_load(self, module: torch.nn.Module, state: Mapping[torch.Tensor, Mapping[str, Any]]) -> None:
+        held, site = self._server_states, self._steps.site
+        if held is not None and site.on_servers and not self._steps.num_gradients:
+            for model in (each for each in self._models if each.module is module and each not in held):
+                held[model] = site.update.state_dict(model)["state"]
 
     def before_fetch(self) -> None:
         if self._checkpoints.config.dir:
@@ -123,21 +230,23 @@ class ScriptState(StepHooks):
 
     # --- fields ----------------------------------------------------------------------------------------
 
-    def _pack(self, *, between_epochs: bool, on_workers: dict[str, Any]) -> bytes:
+    def _pack(self, *, between_epochs: bool, on_workers: dict[str, Any], loop: dict[str, Any]) -> bytes:
         steps, models, metrics, client = self._steps, self._models, self._worker.metrics, self._worker.client
-        params, buffers = [param for model in models for param in model.params], steps.buffers.tensors
-        objects = self._checkpoints.objects
+        params, objects = [param for model in models for param in model.params], self._checkpoints.objects
         with self._without_features():
-            state = {
+            state = self._model_state.save()
+            tensors = [*params, *state["buffers"]]
+            state |= {
                 "counts": [metrics.epoch, metrics.num_steps, metrics.num_samples, steps.num_steps],
                 "random": self._rng.save(between_epochs=between_epochs),
                 "scale": steps.precision.save(),
-                "buffers": buffers,
                 "groups": [model.numbered_groups for model in models],
-                "kept": {name: each if isinstance(each, dict) else each.state_dict() for name, each in objects.items()},
+                "kept": {name: read_state(each) for name, each in objects.items()} | self._rng.named,
+                "initial": self._initial,
+                "loop": loop,
                 "numbers": [model.numbers for model in models],
                 "shapes": [param.detach().to("meta") for param in params],
-                "models": describe_modules(dict.fromkeys(model.module for model in models), [*params, *buffers]),
+                "models": describe_modules(dict.fromkeys(model.module for model in models), tensors),
                 "late": [_describe_late_params(model) for model in models],
                 "reductions": client.reductions,
                 "num_workers": self._worker.num_workers,
@@ -155,8 +264,7 @@ class ScriptState(StepHooks):
                 f"cannot resume from the checkpoint: got {', '.join(objects) or 'nothing'} for job.checkpoint to keep,"
                 f" need {', '.join(saved['kept']) or 'nothing'}; pass the same names as when it was saved"
             )
-        if [each.shape for each in self._steps.buffers.tensors] != [each.shape for each in saved["buffers"]]:
-            raise ConfigError("cannot resume from the checkpoint: its model has other buffers; build the same model")
+        self._model_state.check(saved)
         if any(each["is_trained"] for late in saved.get("late", ()) for each in late.values()):
             self._steps.site.check_can_add(
                 "resume a job that unfroze or added parameters", "resume it in the mode that saved it"
@@ -165,9 +273,9 @@ class ScriptState(StepHooks):
     def _restore_late_params(self, saved: dict[str, Any]) -> None:
         """Add the parameter groups, and unfreeze the parameters, that the script had added or unfrozen."""
         for model, groups, late in zip(self._models, saved["groups"], saved.get("late", ()), strict=False):
-            by_name = dict(model.module.named_parameters())
+            by_name = {plain_name(name): param for name, param in model.module.named_parameters()}
             for group in groups[len(model.param_groups) :]:
-                names = [late[number]["name"] for number in group["params"]]
+                names = [plain_name(late[number]["name"] or "") for number in group["params"]]
                 if not all(name in by_name for name in names):
                     raise ConfigError(
                         "cannot resume from the checkpoint: its optimizer had a further parameter group, with"
@@ -185,18 +293,35 @@ class ScriptState(StepHooks):
         self._warn_of_scheduler()
         steps, metrics = self._steps, self._worker.metrics
         metrics.epoch, metrics.num_steps, metrics.num_samples, steps.num_steps = saved["counts"]
-        for buffer, values in zip(steps.buffers.tensors, saved["buffers"], strict=True):
-            buffer.data.copy_(values)
+        self._warn_of_changes(saved)
+        self._model_state.restore(saved)
         for model, groups in zip(self._models, saved["groups"], strict=True):
             for group, old in zip(model.param_groups, groups, strict=False):
-                if group.get("lr") != old.get("lr") and "initial_lr" not in group and self._worker.worker_index == 0:
-                    text = "the learning rate is %g, as it was saved; the script has %g"
-                    logger.warning(text, old.get("lr"), group.get("lr"))
-                group.update({name: value for name, value in old.items() if name not in _NOT_RESTORED})
+                group.update(
+                    {name: value for name, value in on_devices_of(group, old).items() if name not in NOT_RESTORED}
+                )
         for name, each in self._checkpoints.objects.items():
-            (each.update if isinstance(each, dict) else each.load_state_dict)(saved["kept"][name])
-        self._rng.restore(saved["random"])
+            if not is_generator(each):
+                write_state(each, saved["kept"][name])
+        self._rng.restore(saved["random"], saved["kept"])
         steps.precision.resume_from(saved["scale"])
+
+    def _warn_of_changes(self, saved: dict[str, Any]) -> None:
+        groups = [group for groups in saved["groups"] for group in groups]
+        script, self._initial = self._initial, saved.get("initial") or list_hyperparameters(groups, {})
+        changes = describe_changes(script, initial=self._initial, saved=list_hyperparameters(groups, saved["kept"]))
+        for text in changes if self._worker.worker_index == 0 else ():
+            logger.warning("%s", text)
+
+    def _is_covered(self, kept: object) -> bool:
+        """Whether an object of the script is one of the job's own models or optimizers, or a generator."""
+        groups = kept.param_groups if isinstance(kept, torch.optim.Optimizer) else None
+        return is_generator(kept) or any(kept is model.module or groups is model.param_groups for model in self._models)
+
+    def _params_outside(self) -> list[torch.Tensor]:
+        """Return the optimizers' parameters that belong to no model."""
+        inside = {id(param) for model in self._models for param in model.module.parameters()}
+        return [param for model in self._models for param in model.all_params if id(param) not in inside]
 
     def _warn_of_scheduler(self) -> None:
         scheduled = any("initial_lr" in group for model in self._models for group in model.param_groups)

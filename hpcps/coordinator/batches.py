@@ -176,7 +176,7 @@ class Loader:
     @property
     def next_epoch(self) -> int:
         """The epoch that begins next."""
-        return max(self.newest.values(), default=self.resume_at[0] - 1) + 1
+        return max(max(self.newest.values(), default=-1) + 1, self.resume_at[0])
 
     def open(self) -> None:
         """Record the start of an epoch of the script, which may span several epochs of the loader."""

@@ -11,6 +11,7 @@ from hpcps.checkpoint.hooks import SnapshotHook
 from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.comm.channel import Array, BulkMessage
 from hpcps.core.emulation import server_device
+from hpcps.core.names import plain_name
 from hpcps.embedding.protocol import is_row_message
 from hpcps.embedding.server import RowServer
 from hpcps.embedding.snapshot import RowSnapshot
@@ -70,8 +71,10 @@ class EmbeddingFeature(Feature, SnapshotHook):
 
     def mismatches(self, index: Mapping[str, Any]) -> list[str]:
         """A checkpoint must have tables of the same names and sizes."""
-        saved = index.get("tables", [])
-        return [f"its embedding tables were {saved}, are {self._sizes}"] if saved != self._sizes else []
+        saved, own = (
+            [[plain_name(str(name)), *size] for name, *size in each] for each in (index.get("tables", []), self._sizes)
+        )
+        return [f"its embedding tables were {saved}, are {own}"] if saved != own else []
 
     def begin_snapshot(self) -> None:
         """Begin a copy-on-write snapshot of the stored rows."""

@@ -1,20 +1,28 @@
 """Synchronizes the untrained tensors of a model: buffers (such as BatchNorm statistics) and frozen parameters.
 
 They are broadcast from the first worker at the start and stay local during training. At the end ``data.buffers`` merges
-them: ``mean`` averages floats, weighted by each worker's sample count, and takes the maximum of integer counters;
-``first`` takes the first worker's; ``none`` leaves them different.
+the persistent ones: ``mean`` averages floats, weighted by each worker's sample count, and takes the maximum of integer
+counters; ``first`` takes the first worker's; ``none`` leaves them different. A buffer whose shape differs between
+workers, such as a cache that grows, is left alone.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import logging
+import zlib
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 import torch
 
+from hpcps.core.names import plain_name
+from hpcps.torch.serialization import pack_tree, unpack_tree
+from hpcps.torch.undo import assign_
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["BufferSync"]
+
+logger = logging.getLogger(__name__)
 
 
 class BufferSync:
@@ -24,31 +32,70 @@ class BufferSync:
         skip = {id(param) for param in trained}
         self._worker = worker
         self._model = model
-        self._frozen = [param for param in model.parameters() if id(param) not in skip]
+        self._frozen = {plain_name(name): param for name, param in model.named_parameters() if id(param) not in skip}
+
+    @property
+    def tensors(self) -> dict[str, torch.Tensor]:
+        """The current buffers and frozen parameters by name. Not cached, because a model may replace its buffers."""
+        return {plain_name(name): buffer for name, buffer in self._model.named_buffers()} | self._frozen
+
+    @property
+    def persistent(self) -> dict[str, torch.Tensor]:
+        """Those of `tensors` that belong in a ``state_dict``."""
+        own = {
+            id(buffer)
+            for module in self._model.modules()
+            for name, buffer in module._buffers.items()
+            if name not in module._non_persistent_buffers_set
+        }
+        return {name: each for name, each in self.tensors.items() if id(each) in own or name in self._frozen}
+
+    def load(self, saved: Mapping[str, torch.Tensor]) -> None:
+        """Set tensors by name. Training may have resized or created a buffer."""
+        tensors, modules = self.tensors, {plain_name(name): each for name, each in self._model.named_modules()}
+        for name, values in saved.items():
+            owner, _, attribute = name.rpartition(".")
+            if name in tensors:
+                assign_(tensors[name], values)
+            elif owner in modules:
+                device = next((param.device for param in self._model.parameters()), values.device)
+                modules[owner].register_buffer(attribute, values.to(device))
 
     def broadcast(self) -> None:
         """Broadcast the first worker's tensors. Collective over the workers."""
-        for tensor in self.tensors:
+        for tensor in self._alike(self.tensors).values():
             self._broadcast_one(tensor.data)
-
-    @property
-    def tensors(self) -> list[torch.Tensor]:
-        """The current buffers and frozen parameters. Not cached, because a model may replace its buffers."""
-        return [*self._model.buffers(), *self._frozen]
 
     @torch.no_grad()
     def finish(self) -> None:
-        """Merge the buffers according to ``data.buffers``. Collective over the workers."""
+        """Merge the persistent buffers according to ``data.buffers``. Collective over the workers."""
         policy = self._worker.config.data.buffers
         if policy == "none" or self._worker.num_workers == 1:
             return
-        for buffer in self._model.buffers():
+        buffers = {name: each for name, each in self.persistent.items() if name not in self._frozen}
+        alike = self._alike(buffers)
+        if len(alike) < len(buffers) and self._worker.worker_index == 0:
+            names = ", ".join(name.partition(".")[2] for name in buffers if name not in alike)
+            logger.warning("each worker keeps its own buffer %s, because its shape differs between workers", names)
+        for buffer in alike.values():
             if policy == "mean" and buffer.is_floating_point():
                 self._mean(buffer)
             elif policy == "mean" and not buffer.is_complex() and buffer.dtype != torch.bool:
                 self._largest(buffer)
             else:
                 self._broadcast_one(buffer)
+
+    def _alike(self, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        """Select the tensors that all workers have with the same shape and dtype. Collective over the workers."""
+        if self._worker.num_workers == 1:
+            return tensors
+        client, what = self._worker.client, "the buffers of the other workers"
+        own = {name: f"{tuple(tensor.shape)} {tensor.dtype}" for name, tensor in tensors.items()}
+        if not np.ptp(client.gather([zlib.crc32(repr(list(own.values())).encode())], what)):
+            return tensors
+        first = unpack_tree(client.broadcast_bytes(pack_tree(own), source=0))
+        matches = client.gather([True, *(own.get(name) == each for name, each in first.items())], what).min(axis=0)
+        return {name: tensors[name] for name, is_alike in zip(first, matches[1:], strict=True) if is_alike}
 
     def _broadcast_one(self, tensor: torch.Tensor) -> None:
         if tensor.numel():

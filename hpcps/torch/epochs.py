@@ -20,7 +20,10 @@ Batch: TypeAlias = tuple[Any, float]
 """A batch, and the seconds that reading it took (0 if unknown)."""
 
 Reader: TypeAlias = Callable[[WorkerEpoch], Iterator[Batch]]
-"""Adds each assignment to an epoch and yields its batch; in evaluation only if this worker has samples in it."""
+"""Adds each assignment to an epoch and yields its batch; in evaluation only if this worker has samples in it.
+
+The call itself draws the order of the epoch, so that a resumed job can restore the RNG state before the first batch.
+"""
 
 Rows: TypeAlias = Callable[[Any], Mapping[Any, torch.Tensor]]
 """Maps a batch to the ids that it will look up in each embedding table."""
@@ -32,15 +35,22 @@ class EpochRunner:
     Args:
         loop: this worker's training loop.
         loader: the index that ``loop.open_loader`` returned.
+        global_batch: its planned size.
         train: False for evaluation.
     """
 
-    def __init__(self, loop: TrainingLoop, loader: int, *, train: bool) -> None:
+    def __init__(self, loop: TrainingLoop, loader: int, *, global_batch: int, train: bool) -> None:
         self._loop = loop
         self._loader = loader
+        self._global_batch = global_batch
         self._train = train
         self._epoch: WorkerEpoch | None = None
         """The latest one."""
+
+    @property
+    def batch_index(self) -> int:
+        """The number of the latest batch in its epoch, from 0, including the batches of earlier attempts."""
+        return self._epoch.first_index + max(0, self._epoch.num_yielded - 1) if self._epoch is not None else 0
 
     def run(self, read: Reader, *, lookahead: int, rows: Rows | None = None) -> Iterator[Any]:
         """Yield the batches of the next epoch. ``read`` is up to ``lookahead`` batches ahead of what it yields."""
@@ -48,6 +58,7 @@ class EpochRunner:
             return
         ahead = lookahead + (rows is not None)
         epoch = self._epoch = self._loop.begin_epoch(self._loader, self._epoch, trains=self._train, lookahead=ahead)
+        epoch.first_index = -(-self._loop.first_position(epoch) // self._global_batch)
         batches = read(epoch) if rows is None else self._prefetching(read(epoch), rows)
         try:
             if self._train:
@@ -82,16 +93,18 @@ class EpochRunner:
         rng = WorkerRng(worker.worker_index) if worker.num_workers > 1 else None
         for hook in hooks:
             hook.begin_epoch(rng)
+        for loop_hook in self._loop.hooks:
+            loop_hook.begin_pass(epoch)
         try:
             yield from self._steps(epoch, batches)
             if epoch.peeked:  # another loop has restarted this epoch in the meantime, so restart here too
                 yield from restart()
         finally:
             peeked = self._loop.only_peeked(epoch)
-            for hook in hooks if peeked else ():
-                hook.cancel_epoch()
             if rng is not None:
                 rng.rewind() if peeked else rng.resync()
+            for loop_hook in self._loop.hooks if epoch is self._epoch else ():
+                loop_hook.end_pass(peeked=peeked)
 
     def _steps(self, epoch: WorkerEpoch, batches: Iterator[Batch]) -> Iterator[Any]:
         """Yield the training batches, and make sure that each one ends with a step."""

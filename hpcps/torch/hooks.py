@@ -59,9 +59,6 @@ class StepHooks:
     def begin_epoch(self, rng: WorkerRng | None) -> None:
         """Run when a training epoch begins; ``rng`` is None with a single worker."""
 
-    def cancel_epoch(self) -> None:
-        """Run when the script leaves an epoch untrained, so that the next iteration repeats it."""
-
     def before_fetch(self) -> None:
         """Run before the loader reads a training batch."""
 

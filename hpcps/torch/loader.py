@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Any, cast
 
 import numpy as np
@@ -145,7 +146,7 @@ class DistributedLoader(DataLoader[Any]):
         if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__getitem__"):
             _check_stream(dataset, needs_indices=bool(num_workers or pin_memory or cost is not None or has_sampler))
             self._index = job.loop.open_loader(STREAM_SAMPLES, cast(int, global_batch), trains=train)
-            self._runner = EpochRunner(job.loop, self._index, train=train)
+            self._runner = EpochRunner(job.loop, self._index, global_batch=cast(int, global_batch), train=train)
             self._add_attributes(options, sampler=None, batch_sampler=None, generator=generator, _dataset_kind=1)
             return
         if generator is not None and shuffle and not has_sampler and job.is_first:
@@ -165,8 +166,9 @@ class DistributedLoader(DataLoader[Any]):
             train=train,
             seed=generator.initial_seed() if isinstance(generator, torch.Generator) else None,
             costs=read_costs(dataset, cost, _num_samples(dataset)) if cost is not None else None,
-            samples=digest_samples(dataset) if job.num_workers > 1 else "",
+            digest_samples=partial(digest_samples, dataset),
         )
+        self._runner = self._splitter.runner
         self._balanced = BalancedBatchSampler(batch_sampler, self._splitter)
         sampler = getattr(batch_sampler, "sampler", SequentialSampler(cast(Any, dataset)))  # the default is torch's
         self._add_attributes(options, sampler=sampler, batch_sampler=self._balanced, generator=generator)
@@ -179,6 +181,14 @@ class DistributedLoader(DataLoader[Any]):
         for name, value in (vars(DataLoader(cast(Dataset[Any], ()))) | values).items():
             if not hasattr(self, name) or name in options:
                 vars(self)[name] = value
+
+    @property
+    def batch_index(self) -> int:
+        """The number of the current batch in its epoch, from 0.
+
+        When the job resumes in mid-epoch, it continues from the saved batch, whereas ``enumerate`` starts at 0 again.
+        """
+        return self._runner.batch_index
 
     def __len__(self) -> int:
         """Return the number of global batches in an epoch, which is the number of steps of every worker."""

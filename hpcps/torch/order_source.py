@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import copy
-from collections.abc import Iterable, Iterator, Sequence
+import hashlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, cast
 
 import numpy as np
@@ -25,6 +26,7 @@ from hpcps.torch.costs import SampleIndices
 from hpcps.torch.devices import cpu_default_device
 from hpcps.torch.orders import CHUNK_BATCHES, DrawnOrder, Order, Permutation
 from hpcps.torch.rng import SharedRng
+from hpcps.torch.stateful import is_generator
 
 __all__ = ["EpochSampler", "OrderSource"]
 
@@ -75,6 +77,7 @@ class OrderSource:
         entropy: the job's seed and the loader's index.
         seed: of the script's ``generator``, if it passed one. It does not change the default order.
         reshuffles: the default order changes with the epoch.
+        is_restored: tells whether a resumed job restores the state of a sampler or generator.
 
     Attributes:
         size: the planned size of a batch.
@@ -91,10 +94,12 @@ class OrderSource:
         entropy: tuple[int, int],
         seed: int | None,
         reshuffles: bool,
+        is_restored: Callable[[object], bool] = lambda source: False,
     ) -> None:
         _refuse_replicas(batches)
         self._batches: Any = batches
         self._entropy, self._seed, self._reshuffles = entropy, seed, reshuffles
+        self._is_restored = is_restored
         self._latest: tuple[int, DrawnOrder | None] = -1, None
         self.varies = type(batches) is not BatchSampler
         if self.varies:
@@ -134,11 +139,26 @@ class OrderSource:
         latest, order = self._latest
         if _is_repeatable(sampler):
             latest = epoch - 1
+        elif any(map(self._is_restored, self._sources())):
+            latest = max(latest, epoch - 1)
         for number in range(latest + 1, epoch + 1):  # after a resume, this replays the epochs of earlier attempts
             order = self._draw(self._batches, number, self.size)
         assert order is not None
         self._latest = epoch, order
         return order
+
+    def digest_subset(self) -> str:
+        """Hash the indices that a ``SubsetRandomSampler`` selects; empty for other samplers."""
+        if type(self._sampler) is not SubsetRandomSampler:
+            return ""
+        indices = torch.as_tensor(self._sampler.indices, device="cpu").long()
+        return hashlib.sha256(indices.sort().values.numpy().tobytes()).hexdigest()[:16]
+
+    def _sources(self) -> list[object]:
+        """Return the samplers, and the generators that they hold."""
+        samplers = [self._batches, getattr(self._batches, "sampler", self._batches)]
+        held = (each for sampler in samplers for each in getattr(sampler, "__dict__", {}).values())
+        return [*samplers, *filter(is_generator, held)]
 
     def _draw(self, batches: Any, epoch: int, size: int) -> DrawnOrder:
         seed = int(self.script_seeds(epoch).spawn(1)[0].generate_state(1)[0])

@@ -38,6 +38,10 @@ def scaled_part(start: int, stop: int, *, planned: int, actual: int) -> slice:
 class Order(Protocol):
     """One epoch's samples, the same on every worker."""
 
+    @property
+    def digest(self) -> str:
+        """A hash of the first samples."""
+
     def locate(self, assignment: BatchAssignment, *, min_size: int) -> tuple[BatchAssignment, SampleIndices]:
         """Return the assignment with its actual sizes, and the samples of the worker's group."""
 
@@ -56,6 +60,10 @@ class Permutation:
     def __init__(self, indices: SampleIndices, num_used: int) -> None:
         self._indices = indices
         self._num_used = num_used
+
+    @property
+    def digest(self) -> str:
+        return hashlib.sha256(self._indices[:CHUNK_BATCHES].tobytes()).hexdigest()[:16]
 
     def locate(self, assignment: BatchAssignment, *, min_size: int) -> tuple[BatchAssignment, SampleIndices]:
         return assignment, self._indices[assignment.group_start : assignment.group_start + assignment.group_count]
@@ -78,6 +86,7 @@ class DrawnOrder:
     Attributes:
         length: positions in the epoch; ``STREAM_SAMPLES`` until the sampler has ended.
         num_samples: samples drawn so far.
+        digest: that of the first chunk.
         digests: the first batch and the digest of each chunk, until the caller removes them.
     """
 
@@ -99,6 +108,7 @@ class DrawnOrder:
         with drawing():
             self._source: Iterator[Sequence[int]] = iter(batches)
         self._draw(first_chunk)
+        self.digest = self.digests[0][1]
         if not self._batches:
             raise DataError(
                 f"cannot begin an epoch: the {type(batches).__name__} yields no batch, need at least one; pass a"

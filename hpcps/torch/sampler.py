@@ -13,6 +13,7 @@ from hpcps.errors import DataError
 from hpcps.torch.costs import SampleIndices
 from hpcps.torch.epochs import Batch
 from hpcps.torch.orders import scaled_part
+from hpcps.torch.rng import read_random, write_random
 from hpcps.torch.splitter import ONE_TO_ONE, JobSplitter
 from hpcps.worker.current_batch import WorkerEpoch
 from hpcps.worker.job import Job
@@ -87,6 +88,13 @@ class BalancedBatchSampler(Sampler[list[int]]):
             raise AttributeError(name)
         return getattr(self.batches, name)
 
+    @property
+    def batch_index(self) -> int:
+        """The number of the current batch of `iterate` in its epoch, from 0, also when the job resumes in mid-epoch."""
+        if not isinstance(self._splitter, JobSplitter):
+            raise AttributeError("batch_index")
+        return self._splitter.runner.batch_index
+
     def arrays(self) -> Iterator[SampleIndices]:
         """Like iterating over the sampler, but yield numpy arrays, which are faster for indexing a tensor."""
         if isinstance(self._splitter, JobSplitter):
@@ -124,6 +132,7 @@ class BalancedBatchSampler(Sampler[list[int]]):
             )
 
     def _read(self, loader: Iterable[Any], epoch: WorkerEpoch) -> Iterator[Batch]:
+        restored = read_random() if epoch.first_index else None
         if isinstance(loader, DataLoader) and self._job is not None:
             own_init = loader.worker_init_fn
             loader.worker_init_fn = self._job.loop.wrap_worker_init(own_init)
@@ -133,5 +142,7 @@ class BalancedBatchSampler(Sampler[list[int]]):
                 loader.worker_init_fn = own_init
         else:
             batches = iter(loader)
+        if restored is not None:  # a DataLoader has drawn its seed, which the earlier attempt did before batch 0
+            write_random(restored)
         for batch in batches:
             yield batch, 0.0

@@ -7,7 +7,7 @@ that JSON lacks becomes an object with a single key that starts with ``$``.
 from __future__ import annotations
 
 import json
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
 from typing import Any
 
@@ -23,14 +23,14 @@ __all__ = ["pack_tree", "unpack_tree"]
 _TEXT = "text"
 
 
-def pack_tree(value: object) -> bytes:
-    """Serialize a value.
+def pack_tree(value: object, *, name: str = "state") -> bytes:
+    """Serialize a value, which an error calls ``name``.
 
     Raises:
         ConfigError: the value contains an unsupported type.
     """
     arrays: dict[str, Array] = {}
-    text = json.dumps(_write(value, arrays, "state")).encode()
+    text = json.dumps(_write(value, arrays, name)).encode()
     return write_arrays({_TEXT: np.frombuffer(text, np.uint8), **arrays})
 
 
@@ -43,6 +43,14 @@ def unpack_tree(data: bytes) -> Any:
 def _write(value: Any, arrays: dict[str, Array], where: str) -> Any:
     if value is None or isinstance(value, (bool, int, float, str)):
         return value.item() if isinstance(value, np.generic) else value
+    if isinstance(value, bytes):
+        return {"$bytes": _add(np.frombuffer(value, np.uint8), arrays)}
+    if isinstance(value, torch.dtype):
+        return {"$dtype": str(value).removeprefix("torch.")}
+    if isinstance(value, deque):
+        return {"$deque": [_write(list(value), arrays, where), value.maxlen]}
+    if isinstance(value, np.generic):
+        return {"$scalar": _write(np.asarray(value), arrays, where)}
     if isinstance(value, torch.Tensor) and value.is_meta:
         return {"$meta": [str(value.dtype), list(value.shape)]}
     if isinstance(value, torch.Tensor):
@@ -50,7 +58,7 @@ def _write(value: Any, arrays: dict[str, Array], where: str) -> Any:
         return {
             "$tensor": [_add(host.reshape(-1).view(torch.uint8).numpy(), arrays), str(host.dtype), list(host.shape)]
         }
-    if isinstance(value, np.ndarray | np.generic):
+    if isinstance(value, np.ndarray):
         array = np.ascontiguousarray(value)
         return {"$array": [_add(array.reshape(-1).view(np.uint8), arrays), array.dtype.str, list(np.shape(value))]}
     if isinstance(value, dict):
@@ -88,6 +96,8 @@ def _read(value: Any, arrays: dict[str, Array]) -> Any:
         name, dtype, shape = inner
         data, kind = torch.from_numpy(arrays[name]), getattr(torch, dtype.removeprefix("torch."))
         return data.view(kind).view(shape) if data.numel() else torch.zeros(shape, dtype=kind, device="cpu")
+    if kind == "$bytes":
+        return arrays[inner].tobytes()
     if kind == "$array":
         name, dtype, shape = inner
         return arrays[name].view(dtype).reshape(shape)
@@ -98,5 +108,8 @@ _KINDS: dict[str, Callable[[Any], Any]] = {
     "$tuple": tuple,
     "$set": set,
     "$dict": dict,
+    "$deque": lambda inner: deque(*inner),
+    "$dtype": lambda name: getattr(torch, name),
+    "$scalar": lambda array: array[()],
     "$counter": lambda pairs: Counter(dict(pairs)),
 }

@@ -11,7 +11,7 @@ sees both moments. It refuses loaders with which a batch would get the weight of
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -63,10 +63,11 @@ class JobSplitter:
         train: False for evaluation.
         seed: of the script's ``generator``, if it passed one.
         costs: of the dataset's samples, if they differ.
-        samples: the digest of the dataset; empty: not computed.
+        digest_samples: hashes the dataset; an empty digest is not compared.
 
     Attributes:
         source: draws the order of each epoch.
+        runner: runs the epochs.
     """
 
     def __init__(
@@ -78,7 +79,7 @@ class JobSplitter:
         train: bool = True,
         seed: int | None = None,
         costs: SampleCosts | None = None,
-        samples: str = "",
+        digest_samples: Callable[[], str] = str,
     ) -> None:
         if global_batch is not None and global_batch < 1:
             raise DataError(f"cannot use a global batch of {global_batch}; need at least 1")
@@ -86,6 +87,7 @@ class JobSplitter:
         self._batches, self._train, self._costs = batches, train, costs
         self._selector = SampleSelector(loop.config.partition)
         self._unclaimed: _Reading | None = None
+        self._digest_samples, self._order_digest = digest_samples, ""
         self.source = OrderSource(
             batches,
             global_batch,
@@ -94,6 +96,7 @@ class JobSplitter:
             entropy=(loop.config.seed, loop.num_loaders),
             seed=seed,
             reshuffles=train,
+            is_restored=lambda source: any(hook.restores(source) for hook in loop.hooks),
         )
         index = loop.open_loader(
             self.source.length,
@@ -101,9 +104,18 @@ class JobSplitter:
             trains=train,
             costs=costs.digest if costs is not None else "",
             num_features=costs.num_features if costs is not None else 0,
-            samples=samples,
+            samples=digest_samples() if job.num_workers > 1 else "",
+            fingerprints=self,
         )
-        self._runner = EpochRunner(loop, index, train=train)
+        self.runner = EpochRunner(loop, index, global_batch=self.source.size, train=train)
+
+    def digest_data(self) -> str:
+        """Hash the selection of samples."""
+        return self._digest_samples() + self.source.digest_subset()
+
+    def digest_order(self) -> str:
+        """Hash the order of the latest epoch."""
+        return self._order_digest
 
     def num_batches(self) -> int:
         """Return the number of global batches in an epoch, after a last one that is too small has been merged."""
@@ -117,7 +129,7 @@ class JobSplitter:
 
     def iterate(self, read: Reader, *, lookahead: int, rows: Rows | None = None) -> Iterator[Any]:
         """Yield the batches of the next epoch, which ``read`` makes of the indices from `split`."""
-        return self._runner.run(partial(self._read, read, lookahead), lookahead=lookahead, rows=rows)
+        return self.runner.run(partial(self._begin, read, lookahead), lookahead=lookahead, rows=rows)
 
     def split(self, batches: Iterable[Sequence[int]]) -> Iterator[list[int]]:
         """Yield this worker's sample indices for the epoch that `iterate` has begun."""
@@ -140,9 +152,16 @@ class JobSplitter:
                 self._check_reader(reading)
         reading.has_ended = True
 
-    def _read(self, read: Reader, lookahead: int, epoch: WorkerEpoch) -> Iterator[Batch]:
+    def _begin(self, read: Reader, lookahead: int, epoch: WorkerEpoch) -> Iterator[Batch]:
+        """Draw the order of an epoch up to its first position, and return its batches."""
+        reading = _Reading(epoch, self.source.order(epoch.number), lookahead)
+        self._order_digest = reading.order.digest
+        self._draw_ahead(reading, self._loop.first_position(epoch))
+        return self._read(read, reading)
+
+    def _read(self, read: Reader, reading: _Reading) -> Iterator[Batch]:
         """Yield the loader's batches, and check that it makes exactly one of each list of indices."""
-        reading = self._unclaimed = _Reading(epoch, self.source.order(epoch.number), lookahead)
+        self._unclaimed, epoch = reading, reading.epoch
         for batch in read(epoch):
             reading.num_loaded += 1
             if reading.num_loaded > reading.num_sampled:
@@ -168,8 +187,6 @@ class JobSplitter:
     def _assignments(self, reading: _Reading) -> Iterator[BatchAssignment]:
         """Yield the assignments of an epoch, requesting them ahead of their use."""
         loop, epoch = self._loop, reading.epoch
-        starts = (hook.first_position(epoch.loader, epoch.number) for hook in loop.hooks)
-        self._draw_ahead(reading, max(starts, default=0))
         for _ in range(loop.config.data.prefetch_steps):
             loop.request_assignment(epoch)
         while not (assignment := loop.take_assignment(epoch)).end:

@@ -26,6 +26,7 @@ class Epoch(Generic[Work]):
         number: of the epoch, from 0.
         trains: False for evaluation.
         lookahead: batches that are read, e.g. by DataLoader workers, before the first one is yielded.
+        first_index: its batches that an earlier attempt has trained on; the counts exclude them.
         num_assigned: includes the assignments that mark the end of the epoch.
         gradients_before: gradients that the script had computed when it got the latest batch.
         exited: the script left its loop before the end.
@@ -40,6 +41,7 @@ class Epoch(Generic[Work]):
     number: int
     trains: bool = True
     lookahead: int = 0
+    first_index: int = 0
     num_requested: int = 0
     num_assigned: int = 0
     num_yielded: int = 0

@@ -7,9 +7,10 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias
 
-from hpcps.protocol.batch_messages import BatchAssignment
+from hpcps.protocol.batch_messages import BatchAssignment, LoaderOpen
+from hpcps.worker.current_batch import WorkerEpoch
 
-__all__ = ["Contribution", "LoopHooks", "Stepper", "WorkerInit"]
+__all__ = ["Contribution", "Fingerprints", "LoopHooks", "Stepper", "WorkerInit"]
 
 WorkerInit: TypeAlias = Callable[[int], None]
 """The ``worker_init_fn`` of a DataLoader."""
@@ -51,8 +52,25 @@ class Stepper(Protocol):
     def close(self) -> None: ...
 
 
+class Fingerprints(Protocol):
+    """Hashes what a loader reads, on demand. A digest is empty if it is unknown."""
+
+    def digest_data(self) -> str:
+        """Hash the selection of samples."""
+
+    def digest_order(self) -> str:
+        """Hash the order of the latest epoch."""
+
+
 class LoopHooks:
     """Calls from the training loop to a feature in ``TrainingLoop.hooks``. The defaults do nothing."""
+
+    def open_loader(self, loader: LoaderOpen, fingerprints: Fingerprints | None) -> None:
+        """Run when the script has created a loader."""
+
+    def restores(self, source: object) -> bool:
+        """Return True if the feature restores the state of this object of the script when the job resumes."""
+        return False
 
     def skips_epoch(self, loader: int) -> bool:
         """Return True if the iteration over a loader that is about to start must yield nothing."""
@@ -66,6 +84,12 @@ class LoopHooks:
         """Return the position in its order at which an epoch of a loader starts."""
         return 0
 
+    def begin_pass(self, epoch: WorkerEpoch) -> None:
+        """Run when the order of a training epoch is drawn, before its first batch is read."""
+
+    def end_pass(self, *, peeked: bool) -> None:
+        """Run when the script has left a training epoch; if it only ``peeked``, the next iteration repeats it."""
+
     def wrap_worker_init(self, init: WorkerInit | None) -> WorkerInit | None:
         """Return the function that DataLoader workers run at start in place of ``init``."""
         return init
@@ -75,6 +99,9 @@ class LoopHooks:
 
     def before_batch(self, assignment: BatchAssignment) -> None:
         """Run before the script gets a training batch."""
+
+    def before_finish(self) -> None:
+        """Run before the workers end training."""
 
     def before_close(self) -> None:
         """Run before the worker leaves the job."""

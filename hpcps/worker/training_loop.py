@@ -21,7 +21,7 @@ from hpcps.worker.client import Array, WorkerClient
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.current_batch import WorkerEpoch
 from hpcps.worker.epoch import Epoch
-from hpcps.worker.interfaces import LoopHooks, Stepper, WorkerInit
+from hpcps.worker.interfaces import Fingerprints, LoopHooks, Stepper, WorkerInit
 
 __all__ = ["TrainingLoop"]
 
@@ -65,25 +65,27 @@ class TrainingLoop:
         num_features: int = 0,
         samples: str = "",
         is_even: bool = False,
+        fingerprints: Fingerprints | None = None,
     ) -> int:
         """Register a loader with the coordinator and return its index. `LoaderOpen` describes the arguments."""
         index = self.num_loaders
         self.num_loaders += 1
         if num_features:
             self.metrics.learn_costs(num_features)
-        self.client.control.send_to_coordinator(
-            LoaderOpen(
-                rank=self.client.rank,
-                loader=index,
-                num_samples=num_samples,
-                global_batch=global_batch,
-                trains=trains,
-                costs=costs,
-                num_features=num_features,
-                samples=samples,
-                is_even=is_even,
-            )
+        message = LoaderOpen(
+            rank=self.client.rank,
+            loader=index,
+            num_samples=num_samples,
+            global_batch=global_batch,
+            trains=trains,
+            costs=costs,
+            num_features=num_features,
+            samples=samples,
+            is_even=is_even,
         )
+        self.client.control.send_to_coordinator(message)
+        for hook in self.hooks:
+            hook.open_loader(message, fingerprints)
         return index
 
     def wrap_worker_init(self, init: WorkerInit | None) -> WorkerInit | None:
@@ -106,6 +108,10 @@ class TrainingLoop:
         if trains:
             self.metrics.begin_epoch()
         return epoch
+
+    def first_position(self, epoch: WorkerEpoch) -> int:
+        """Return the position in its order at which an epoch starts: 0, unless the job resumes in it."""
+        return max((hook.first_position(epoch.loader, epoch.number) for hook in self.hooks), default=0)
 
     def request_assignment(self, epoch: WorkerEpoch, *, leaves_after: int | None = None) -> None:
         """Request the next batch of an epoch, and report the measurements since the last request.
@@ -239,6 +245,8 @@ class TrainingLoop:
     def finish(self) -> None:
         """Flush all pushes, wait for all workers, and pull the final parameters. Collective over the workers."""
         self.leave_epochs(lambda epoch: epoch.exited or epoch.trains)
+        for hook in self.hooks:
+            hook.before_finish()
         self.before_collective("ends training")
         self.client.end_of_data()
         if self.stepper is not None:

@@ -1,0 +1,95 @@
+"""Reads and writes the state of a script's objects: those with a ``state_dict``, containers, tensors and generators."""
+
+from __future__ import annotations
+
+import random
+from collections import deque
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+
+from hpcps.core.names import plain_name
+from hpcps.core.units import MiB
+from hpcps.errors import ConfigError
+from hpcps.torch.undo import assign_, walk
+
+__all__ = ["check_stateful", "is_generator", "on_devices_of", "read_state", "small_states", "write_state"]
+
+_MUTABLE = (dict, list, set, deque, torch.Tensor, np.ndarray)
+"""Objects that are their own state."""
+_GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
+_MAX_SMALL_BYTES = 4 * MiB
+"""Tensor data that may be copied in every epoch."""
+
+
+def check_stateful(name: str, value: object) -> None:
+    """Raise `ConfigError` unless the state of an object can be read and written in place."""
+    if not isinstance(value, _MUTABLE + _GENERATORS) and not _has_state_dict(value):
+        raise ConfigError(
+            f"cannot save {name}: it is a {type(value).__name__}, need an object with state_dict and load_state_dict, a"
+            f" random number generator, a tensor, a list or a dict; keep numbers and text in a dict, as in"
+            f" job.checkpoint(state=state) with state = {{{name!r}: ...}}"
+        )
+
+
+def is_generator(value: object) -> bool:
+    """Whether an object is a random number generator of torch, numpy or Python."""
+    return isinstance(value, _GENERATORS)
+
+
+def read_state(source: Any) -> Any:
+    """Return the state of an object. It may share memory with the object."""
+    if isinstance(source, _MUTABLE):
+        return source
+    if isinstance(source, torch.Generator | np.random.RandomState):
+        return source.get_state()
+    if isinstance(source, np.random.Generator):
+        return source.bit_generator.state
+    return source.getstate() if isinstance(source, random.Random) else source.state_dict()
+
+
+def write_state(target: Any, state: Any) -> None:
+    """Give an object a state from `read_state`. A dict keeps the keys that the state lacks."""
+    if isinstance(target, dict):
+        assign_(target, {**target, **on_devices_of(target, state)})
+    elif isinstance(target, _MUTABLE):
+        assign_(target, state)
+    elif isinstance(target, torch.Generator | np.random.RandomState):
+        target.set_state(state)
+    elif isinstance(target, np.random.Generator):
+        target.bit_generator.state = state
+    elif isinstance(target, random.Random):
+        target.setstate(state)
+    elif isinstance(target, torch.nn.Module):
+        keys = {plain_name(key): key for key in target.state_dict()}
+        target.load_state_dict({keys.get(plain_name(key), key): value for key, value in state.items()})
+    else:
+        target.load_state_dict(state)
+
+
+def on_devices_of(current: Any, saved: Any) -> Any:
+    """Move each tensor of a saved value to the device of the tensor that it replaces; dicts are changed in place."""
+    if isinstance(current, torch.Tensor) and isinstance(saved, torch.Tensor):
+        return saved.to(current.device)
+    if isinstance(current, dict) and isinstance(saved, dict):
+        for key in saved.keys() & current.keys():
+            saved[key] = on_devices_of(current[key], saved[key])
+    return saved
+
+
+def small_states(objects: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the states that are cheap to copy, by name: none of models, optimizers and generators."""
+    excluded = (torch.nn.Module, torch.optim.Optimizer, *_GENERATORS)
+    states = {name: read_state(each) for name, each in objects.items() if not isinstance(each, excluded)}
+    return {name: state for name, state in states.items() if _num_bytes(state) <= _MAX_SMALL_BYTES}
+
+
+def _num_bytes(state: object) -> int:
+    tensors = (each for each in walk(state) if isinstance(each, torch.Tensor | np.ndarray))
+    return sum(int(np.prod(each.shape)) * each.itemsize for each in tensors)
+
+
+def _has_state_dict(value: object) -> bool:
+    return all(callable(getattr(value, name, None)) for name in ("state_dict", "load_state_dict"))
