@@ -130,6 +130,7 @@ class Script:
         self.loader = self._make_loader()
         self.validation = ht.DistributedLoader(Points(), BATCH, job, train=False)
         self.offset = 0.0
+        self.losses: list[float] = []
 
     def run(self, folder: str, every: int) -> dict[str, Any]:
         job, has = self.job, self.has
@@ -181,6 +182,8 @@ class Script:
         if has("sums an epoch's loss"):
             state["total"] = 0.0
             state["sum"].zero_()
+            self.losses = state["losses"] = []
+            state["totals"].append(-1.0)
         if has("anneals a buffer"):
             model.temperature = 0.9 * model.temperature
         if has("freezes a layer") and epoch == 1:
@@ -218,6 +221,7 @@ class Script:
             loss.backward()
             self.state["total"] += loss.item()
             self.state["sum"] += loss.detach()
+            self.losses.append(loss.item())
             if not has("accumulates") or index % 4 == 3 or index == NUM_BATCHES - 1:
                 optimizer.step()
                 optimizer.zero_grad()

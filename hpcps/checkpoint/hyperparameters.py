@@ -24,7 +24,7 @@ def list_hyperparameters(groups: Sequence[Mapping[str, Any]], states: Mapping[st
     for index, group in enumerate(groups):
         where = f" of parameter group {index}" if index else ""
         values[f"the learning rate{where}"] = group.get("initial_lr", group.get("lr"))
-        for name in (name for name in group if name not in (*NOT_RESTORED, "lr", "initial_lr")):
+        for name in (name for name in group if name not in (*NOT_RESTORED, "lr", "initial_lr", "param_names")):
             values[f"{name}{where}"] = group[name]
     for owner, state in states.items():
         for name, value in state.items() if isinstance(state, dict) else ():

@@ -93,4 +93,4 @@ class ModelState:
 
 
 def _shapes(tensors: Mapping[str, Any]) -> dict[str, list[int]]:
-    return {name: list(tensor.shape) for name, tensor in tensors.items()}
+    return {name: list(tensor.data.shape) for name, tensor in tensors.items()}  # a lazy tensor has no shape

@@ -25,10 +25,18 @@ from hpcps.errors import ConfigError
 from hpcps.torch.hooks import StepHooks
 from hpcps.torch.rng import WorkerRng
 from hpcps.torch.serialization import pack_tree, unpack_tree
-from hpcps.torch.stateful import check_stateful, is_generator, on_devices_of, read_state, small_states, write_state
+from hpcps.torch.stateful import (
+    check_stateful,
+    hold_dict,
+    is_generator,
+    on_devices_of,
+    read_state,
+    small_states,
+    write_state,
+)
 from hpcps.torch.steps import Steps
 from hpcps.torch.trained_model import State, TrainedModel
-from hpcps.torch.undo import Undo
+from hpcps.torch.undo import Undo, assign_
 from hpcps.worker.path_trials import restore_reductions
 
 __all__ = ["ScriptState", "SnapshotHooks"]
@@ -170,6 +178,8 @@ class ScriptState(StepHooks):
             owner = (groups if place[0] == "group" else objects)[place[1]]
             if len(place) == 2 and data is not None:
                 write_state(owner, value)
+            elif isinstance(value, list | dict) and type(owner.get(place[2])) is type(value):
+                assign_(owner[place[2]], on_devices_of(owner[place[2]], value))
             elif data is not None:
                 owner[place[2]] = on_devices_of(owner.get(place[2]), value)
             elif len(place) == 3 and place[0] == "kept":
@@ -179,6 +189,7 @@ class ScriptState(StepHooks):
         """Return a function that puts models, optimizers and the script's objects back to their current state."""
         site, on_servers = self._steps.site, self._steps.site.on_servers
         objects = {name: each for name, each in self._checkpoints.objects.items() if not self._is_covered(each)}
+        dicts = [hold_dict(objects.pop(name)) for name in list(objects) if isinstance(objects[name], dict)]
         with self._without_features():
             put_models_back, states = self._model_state.hold(), {name: read_state(objects[name]) for name in objects}
         groups = [dict(group) for group in self._groups]
@@ -189,18 +200,19 @@ class ScriptState(StepHooks):
         self._server_states = replaced
 
         def put_back() -> None:
-            undo()
+            for each in (undo, *dicts):
+                each()
             with self._without_features():
                 put_models_back()
-                for name, each in objects.items():
-                    write_state(each, states[name])
+                for name, state in states.items():
+                    write_state(objects[name], state)
             for group, held in zip(self._groups, groups, strict=False):
                 group.update(held)
             if not (on_servers or site.on_servers):
                 undo_moments()
-                for model, state in zip(self._models, moments, strict=True):
+                for model, own in zip(self._models, moments, strict=True):
                     model.optimizer.state.clear()
-                    model.optimizer.state.update(state)
+                    model.optimizer.state.update(own)
             while replaced:
                 if load := site.update.prepare_load(*replaced.popitem()):
                     load()

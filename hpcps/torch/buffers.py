@@ -90,7 +90,7 @@ class BufferSync:
         if self._worker.num_workers == 1:
             return tensors
         client, what = self._worker.client, "the buffers of the other workers"
-        own = {name: f"{tuple(tensor.shape)} {tensor.dtype}" for name, tensor in tensors.items()}
+        own = {name: f"{tuple(tensor.data.shape)} {tensor.dtype}" for name, tensor in tensors.items()}
         if not np.ptp(client.gather([zlib.crc32(repr(list(own.values())).encode())], what)):
             return tensors
         first = unpack_tree(client.broadcast_bytes(pack_tree(own), source=0))

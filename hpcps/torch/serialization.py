@@ -53,6 +53,8 @@ def _write(value: Any, arrays: dict[str, Array], where: str) -> Any:
         return {"$scalar": _write(np.asarray(value), arrays, where)}
     if isinstance(value, torch.Tensor) and value.is_meta:
         return {"$meta": [str(value.dtype), list(value.shape)]}
+    if isinstance(value, torch.Tensor) and (value.is_quantized or value.layout != torch.strided):
+        raise ConfigError(f"cannot save {where}: it is a sparse or quantized tensor; need a dense one")
     if isinstance(value, torch.Tensor):
         host = value.detach().cpu().contiguous()
         return {

@@ -110,8 +110,11 @@ class JobSplitter:
         self.runner = EpochRunner(loop, index, global_batch=self.source.size, train=train)
 
     def digest_data(self) -> str:
-        """Hash the selection of samples."""
-        return self._digest_samples() + self.source.digest_subset()
+        """Hash the selection of samples; empty if that is not possible, as for sparse tensors or keys that are text."""
+        try:
+            return self._digest_samples() + self.source.digest_subset()
+        except (RuntimeError, TypeError, ValueError):
+            return ""
 
     def digest_order(self) -> str:
         """Hash the order of the latest epoch."""

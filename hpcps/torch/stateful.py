@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
@@ -13,9 +13,9 @@ import torch
 from hpcps.core.names import plain_name
 from hpcps.core.units import MiB
 from hpcps.errors import ConfigError
-from hpcps.torch.undo import assign_, walk
+from hpcps.torch.undo import Undo, assign_, walk
 
-__all__ = ["check_stateful", "is_generator", "on_devices_of", "read_state", "small_states", "write_state"]
+__all__ = ["check_stateful", "hold_dict", "is_generator", "on_devices_of", "read_state", "small_states", "write_state"]
 
 _MUTABLE = (dict, list, set, deque, torch.Tensor, np.ndarray)
 """Objects that are their own state."""
@@ -67,6 +67,24 @@ def write_state(target: Any, state: Any) -> None:
         target.load_state_dict({keys.get(plain_name(key), key): value for key, value in state.items()})
     else:
         target.load_state_dict(state)
+
+
+def hold_dict(target: dict[Any, Any]) -> Callable[[], None]:
+    """Like `Undo`, but a list or dict that has replaced an entry since stays in place, and gets the held contents.
+
+    The script may still refer to it, as after ``losses = state["losses"] = []``.
+    """
+    undo, held = Undo(target), {id(each): each for each in walk(target) if isinstance(each, list | dict)}
+
+    def put_back() -> None:
+        new = {key: each for key, each in target.items() if isinstance(each, list | dict) and id(each) not in held}
+        undo()
+        for key, each in new.items():
+            if type(target.get(key)) is type(each):
+                assign_(each, target[key])
+                target[key] = each
+
+    return put_back
 
 
 def on_devices_of(current: Any, saved: Any) -> Any:
