@@ -78,8 +78,9 @@ class ScriptState(StepHooks):
         """Parameter ids of each group that `restore` has added, until the script adds that group again."""
         self._initial: dict[str, str] = {}
         """The hyperparameters that the first attempt began with."""
-        self._server_states: dict[TrainedModel, State] | None = None
-        """After `hold`: the optimizer state on the servers that the script has replaced since."""
+        self._server_states: dict[TrainedModel, State] = {}
+        """The optimizer state on the servers that the script has replaced since `hold`."""
+        self._held_steps = -1
 
     @property
     def _groups(self) -> list[dict[str, Any]]:
@@ -195,13 +196,12 @@ class ScriptState(StepHooks):
         groups = [dict(group) for group in self._groups]
         undo = Undo([states, [{**group, "params": None} for group in groups], self._params_outside()])
         moments = [dict(model.optimizer.state) for model in self._models]
-        undo_moments = Undo(moments)
-        replaced: dict[TrainedModel, State] = {}
-        self._server_states = replaced
+        undo_moments, self._held_steps = Undo(moments), self.num_steps
 
         def put_back() -> None:
-            for each in (undo, *dicts):
-                each()
+            undo()
+            for put_dict_back in dicts:
+                put_dict_back()
             with self._without_features():
                 put_models_back()
                 for name, state in states.items():
@@ -213,8 +213,8 @@ class ScriptState(StepHooks):
                 for model, own in zip(self._models, moments, strict=True):
                     model.optimizer.state.clear()
                     model.optimizer.state.update(own)
-            while replaced:
-                if load := site.update.prepare_load(*replaced.popitem()):
+            while self._server_states:
+                if load := site.update.prepare_load(*self._server_states.popitem()):
                     load()
 
         return put_back
@@ -226,7 +226,7 @@ class ScriptState(StepHooks):
 
     def check_load(self, module: torch.nn.Module, state: Mapping[torch.Tensor, Mapping[str, Any]]) -> None:
         held, site = self._server_states, self._steps.site
-        if held is not None and site.on_servers and not self._steps.num_gradients:
+        if site.on_servers and self.num_steps == self._held_steps:
             for model in (each for each in self._models if each.module is module and each not in held):
                 held[model] = site.update.state_dict(model)["state"]
 

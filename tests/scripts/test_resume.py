@@ -107,6 +107,12 @@ def test_weights_can_change_between_the_checkpoint_and_the_first_step(tmp_path: 
     check_case(case, tmp_path, lambda worker: run_ranks(worker, num_workers=num_workers, config=config).results)
 
 
+def test_state_on_the_servers_is_put_back_after_a_pass_without_steps(tmp_path: Path) -> None:
+    case = Case(habits=frozenset({"resets the optimizer", "statistics first"}), intervals=(8,))
+    config = RunConfig(optimizer_on="servers")
+    check_case(case, tmp_path, lambda worker: run_ranks(worker, num_workers=1, config=config).results)
+
+
 def test_steps_before_the_place_of_the_checkpoint_are_reported(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
