@@ -17,6 +17,7 @@ import numpy as np
 from hpcps.checkpoint.config import REQUEUE, CheckpointConfig
 from hpcps.checkpoint.data_record import DataRecord
 from hpcps.checkpoint.loader_signals import IgnoreFirstTerm
+from hpcps.checkpoint.location import choose_directory, write_record
 from hpcps.checkpoint.messages import (
     ResumeReply,
     ResumeRequest,
@@ -105,9 +106,10 @@ class CheckpointClient(LoopHooks):
     def configure(self, directory: str, *, every: str, keep: int, objects: dict[str, Any]) -> None:
         """Apply the arguments of ``job.checkpoint`` where the run's settings have their defaults."""
         given, default = self.config, CheckpointConfig()
+        directory = choose_directory(given, directory, is_open=self._started, warns=self._is_first)
         self.config = dataclasses.replace(
             given,
-            dir="" if self._loop.config.capacity.probe else given.dir or directory,
+            dir="" if self._loop.config.capacity.probe else directory,
             every=given.every if given.every != default.every else every or default.every,
             keep=given.keep if given.keep != default.keep else keep or default.keep,
         )
@@ -142,6 +144,8 @@ class CheckpointClient(LoopHooks):
         found = self._recovered.pop()
         if found.refusal:
             raise ConfigError(found.refusal)
+        if self._is_first:
+            write_record(config, resumed=bool(found.path))
         if not found.path:
             self.state.check_savable()
             self._data.start({}, ())

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
 
+from hpcps.core.paths import user_path
 from hpcps.core.settings import (
     COMMAND_LINE,
     SLURM,
@@ -78,18 +79,7 @@ RENAMED_FLAGS: Mapping[str, str] = MappingProxyType({"--survive": "--fault-toler
 _BARE_IS_ON = ("--ddp", "--heterogeneous", "--fault-tolerant")
 _BOOL_WORDS = ("on", "off", "true", "false", "yes", "no", "1", "0")
 _LAUNCH_ONLY = ("--num-ranks", "--dry-run", "--restarts", "--launcher", "--requeue")
-_SHORT = {
-    "-n": "--num-ranks",
-    "-h": "--help",
-    # Slurm's short flags, for hpcps sbatch
-    "-A": "--account",
-    "-C": "--constraint",
-    "-J": "--job-name",
-    "-N": "--nodes",
-    "-c": "--cpus-per-task",
-    "-p": "--partition",
-    "-t": "--time",
-}
+_SHORT = {"-n": "--num-ranks", "-h": "--help"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -152,7 +142,7 @@ def add_run_directory(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "run",
         metavar="RUN",
-        type=Path,
+        type=user_path,
         nargs="?",
         default=DEFAULT_DIR,
         help=f"the run's --log-dir; default: {DEFAULT_DIR}",

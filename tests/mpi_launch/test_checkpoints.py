@@ -128,3 +128,34 @@ def test_a_job_that_saved_itself_does_not_wait_for_its_loading_processes(run_mpi
     job = run_mpi.finish(*run_mpi.start(words))
     assert job.rc == 85 and "Traceback" not in job.output, job.output
     assert job.wait_until_gone(10) == []
+
+
+SWEEP = """
+import os
+import torch
+import hpcps
+import hpcps.torch as ht
+
+def train(job, name):
+    os.chdir(os.path.join(ROOT, name))
+    model = torch.nn.Linear(1, 1)
+    optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
+    assert not job.checkpoint("saved")
+    for _ in job.epochs(1):
+        for x in ht.DistributedLoader(torch.ones(8, 1), 4, job):
+            model(x).mean().backward()
+            optimizer.step()
+
+ROOT = os.getcwd()
+for name in ("one", "two"):
+    os.makedirs(os.path.join(ROOT, name), exist_ok=True)
+    hpcps.run(lambda job: train(job, name))
+"""
+
+
+def test_paths_follow_the_script_and_flags_follow_the_shell(run_mpi: RunMpi) -> None:
+    job = run_mpi.launch(2, "--log-dir=logs", run_mpi.script(SWEEP))
+    assert job.rc == 0, job.output
+    found = [*run_mpi.folder.rglob("step-00000002"), *run_mpi.folder.rglob("logs")]
+    paths = sorted(str(path.relative_to(run_mpi.folder)) for path in found)
+    assert paths == ["logs", "one/saved/step-00000002", "two/saved/step-00000002"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import signal
+import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -162,6 +163,27 @@ def test_a_job_that_is_put_back_goes_on(slurm: Slurm) -> None:
     slurm.wait_for_start(job, number=2)
     assert slurm.wait(job) == "COMPLETED", slurm.output(job)
     assert is_done_once(slurm.run.folder) and slurm.leaves_nothing(job)
+
+
+def test_hpcps_sbatch_leaves_text_and_the_directory_of_the_script_alone(slurm: Slurm) -> None:
+    words, comment, folder = [":", "--bind-to", "a\n#SBATCH --hold"], "it's#\\\"$x", slurm.run.folder
+    lines = f"    import sys; assert sys.argv[1:] == {words}\n    job.checkpoint('runs/a')\n    for epoch"
+    script = slurm.run.script(SCRIPT.replace("    for epoch", lines))
+    flags = [*ON_GPUS, "--exclusive", "--mem-per-cpu=100M", "--parsable", "--comment", comment]
+    code, job = slurm.call(sys.executable, "-m", "hpcps", "sbatch", *flags, script, *words)
+    assert code == 0, job
+    job, end_s = job.strip(), time.monotonic() + 60
+    slurm.marks[job] = slurm.run.marks[-1]
+    while not (folder / "there").exists():
+        assert time.monotonic() < end_s, slurm.output(job)
+        time.sleep(0.1)
+    assert slurm.facts(job)["Comment"] == comment
+    slurm.call("scontrol", "requeue", job)
+    (folder / "hurry").touch()
+    slurm.wait_for_start(job, number=2)
+    assert slurm.wait(job) == "COMPLETED", slurm.output(job)
+    assert f"resuming from {folder}/runs/a/step-" in slurm.output(job)
+    assert is_done_once(folder) and not list(folder.glob("hpcps-checkpoints-*"))
 
 
 def test_a_cancelled_job_stays_away(slurm: Slurm) -> None:

@@ -284,3 +284,11 @@ def test_a_job_in_another_directory_finds_its_files(slurm: Path, capsys: pytest.
         "--ntasks=3",
         f"exec {sys.executable} -m hpcps launch --requeue --config={slurm}/work/run.toml {slurm}/train.py data",
     ]
+
+
+def test_endpoints_may_be_host_lists(
+    slurm: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("SLURM_JOB_ID", "77")
+    assert main(["launch", "--dry-run", "--server-endpoints=s", "--worker-endpoints=n[08-09,11]", "train.py"]) == 0
+    assert " --ntasks=4 --distribution=arbitrary --nodelist=s,n08,n09,n11 " in capsys.readouterr().out
