@@ -221,6 +221,8 @@ class CheckpointClient(LoopHooks):
         if self._replay.is_waiting:  # a pass before job.epochs is the same in every attempt
             return 0
         number = self._first_epochs[loader] if loader < len(self._first_epochs) else 0
+        if loader < len(self._skips):  # passes are left to skip only for a peek, which has the number of the next one
+            number -= self._skips[loader]
         if number and is_first and not self._loop.num_epochs and self._is_first:
             logger.warning(
                 "resuming in epoch %d, but the script counts epochs by itself: write for epoch in job.epochs(n), which"

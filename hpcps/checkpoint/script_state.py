@@ -228,7 +228,7 @@ class ScriptState(StepHooks):
         held, site = self._server_states, self._steps.site
         if site.on_servers and self.num_steps == self._held_steps:
             for model in (each for each in self._models if each.module is module and each not in held):
-                held[model] = site.update.state_dict(model)["state"]
+                held[model] = site.update.state_of(model)
 
     def before_fetch(self) -> None:
         if self._checkpoints.config.dir:

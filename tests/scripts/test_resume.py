@@ -113,6 +113,11 @@ def test_state_on_the_servers_is_put_back_after_a_pass_without_steps(tmp_path: P
     check_case(case, tmp_path, lambda worker: run_ranks(worker, num_workers=1, config=config).results)
 
 
+def test_a_peek_before_a_skipped_pass_draws_the_order_of_that_pass(tmp_path: Path) -> None:
+    case = Case(habits=frozenset({"peeks", "two passes"}), loader="kept generator", intervals=(9,))
+    check_case(case, tmp_path, lambda worker: run_ranks(worker, num_workers=1).results)
+
+
 def test_steps_before_the_place_of_the_checkpoint_are_reported(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
