@@ -223,7 +223,7 @@ class CheckpointClient(LoopHooks):
         number = self._first_epochs[loader] if loader < len(self._first_epochs) else 0
         if loader < len(self._skips):  # passes are left to skip only for a peek, which has the number of the next one
             number -= self._skips[loader]
-        if number and is_first and not self._loop.num_epochs and self._is_first:
+        if number and is_first and not self._loop.uses_epochs and self._is_first:
             logger.warning(
                 "resuming in epoch %d, but the script counts epochs by itself: write for epoch in job.epochs(n), which"
                 " starts at that epoch too, or count from job.num_steps",
@@ -269,7 +269,7 @@ class CheckpointClient(LoopHooks):
 
     def _on_no_loader(self) -> None:
         """Without a loader a job can be saved only between the epochs of ``job.epochs``."""
-        has_epochs = self._loop.num_epochs > 0
+        has_epochs = self._loop.uses_epochs
         if not has_epochs:
             interrupts.restore()
         if self.config.dir and self._is_first:

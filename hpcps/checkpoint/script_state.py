@@ -26,12 +26,14 @@ from hpcps.torch.hooks import StepHooks
 from hpcps.torch.rng import WorkerRng
 from hpcps.torch.serialization import pack_tree, unpack_tree
 from hpcps.torch.stateful import (
+    MAX_SMALL_ITEMS,
     check_stateful,
     hold_dict,
     is_generator,
+    is_small,
     on_devices_of,
+    plain_states,
     read_state,
-    small_states,
     write_state,
 )
 from hpcps.torch.steps import Steps
@@ -42,6 +44,9 @@ from hpcps.worker.path_trials import restore_reductions
 __all__ = ["ScriptState", "SnapshotHooks"]
 
 logger = logging.getLogger(__name__)
+
+_TOO_LARGE = b""
+"""In `Values`, a value that exists but is not rewound."""
 
 
 class SnapshotHooks(Protocol):
@@ -98,7 +103,7 @@ class ScriptState(StepHooks):
         self._rng.track(objects)
         self._model_state = ModelState(self._steps)
         with self._without_features():
-            self._initial = list_hyperparameters(self._groups, small_states(objects))
+            self._initial = list_hyperparameters(self._groups, plain_states(objects))
 
     def check_savable(self) -> None:
         """Serialize the state once, so that an object that cannot be saved fails now, not at the first checkpoint."""
@@ -159,19 +164,21 @@ class ScriptState(StepHooks):
         for index, group in enumerate(self._groups):
             found |= {("group", index, key): value for key, value in group.items() if key not in NOT_RESTORED}
         with self._without_features():
-            for name, state in small_states(objects).items():
-                is_dict = isinstance(objects[name], dict)
+            for name, state in plain_states(objects).items():
+                is_dict = isinstance(objects[name], dict) and len(state) <= MAX_SMALL_ITEMS
                 found |= {("kept", name, key): state[key] for key in state} if is_dict else {("kept", name): state}
         values: Values = {}
         for place, value in found.items():
             with suppress(ConfigError):  # the next checkpoint reports it
-                values[place] = pack_tree(value)
+                values[place] = pack_tree(value) if place[0] != "kept" or is_small(value) else _TOO_LARGE
         return values
 
     def write_values(self, values: Values) -> None:
         """Set some of the values from `read_values`."""
         groups, objects = self._groups, self._checkpoints.objects
         for place, data in values.items():
+            if _TOO_LARGE in (data, values.get(place[:2])):
+                continue
             value = unpack_tree(data) if data is not None else None
             if place == RANDOM:
                 self._rng.write(*value)  # type: ignore[misc]

@@ -133,17 +133,16 @@ class Reduction:
         rows[workers.index(client.rank)] = facts
         reducer.wait([client.allreduce(summary)])
         summed = GroupSum(present=(summary[: len(present)] > 0).tolist(), rows=rows)
-        gradients, averages = [], []
+        pairs: dict[torch.dtype, list[tuple[torch.Tensor, torch.Tensor]]] = {}
         for index, is_present in enumerate(reducer.finish(summed, computed=True)):
             param = reducer.params[index]
             if is_present and param.grad is None:
                 param.grad = torch.empty_like(param)
             if (gradient := param.grad) is not None:
-                gradients.append(gradient)
-                averages.append(reducer.view(index))
-        if gradients:
-            with torch.no_grad():
-                torch._foreach_copy_(gradients, averages)
+                pairs.setdefault(gradient.dtype, []).append((gradient, reducer.view(index)))
+        with torch.no_grad():
+            for same in pairs.values():  # on CUDA, some versions of torch assume the first tensor's dtype for all
+                torch._foreach_copy_([own for own, _ in same], [average for _, average in same])
         self._readiness.reset(reducer.buckets)
 
     def close(self) -> None:

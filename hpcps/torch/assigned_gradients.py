@@ -5,7 +5,9 @@ No hook sees them, so the group reduces them when they are first used: by a step
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
+from typing import TypeGuard
 
 import torch
 
@@ -17,6 +19,8 @@ from hpcps.worker.step_state import Phase
 
 __all__ = ["AssignedGradients"]
 
+logger = logging.getLogger(__name__)
+
 
 class AssignedGradients:
     """Finds the assigned gradients of a job's ``models``."""
@@ -24,12 +28,18 @@ class AssignedGradients:
     def __init__(self, gradients: GroupGradients, models: Sequence[TrainedModel]) -> None:
         self._gradients = gradients
         self._models = models
+        self._has_checked = False
 
     def take(self, model: TrainedModel) -> None:
         """Begin a gradient from ``p.grad`` if a model's optimizer needs one that no backward pass has provided."""
         gradients, state = self._gradients, self._gradients.state
         if state.phase is Phase.REDUCED or state.can_apply(self._models.index(model)):
-            is_assigned = self._adds_to_reduced(model)
+            added = self._added_to_reduced(model)
+            is_assigned = bool(added)
+            if added and not gradients.is_assigned and (state.sums_loss or model.sharded):
+                # The rest of p.grad is the group's sum or a placeholder, and cannot be reduced again.
+                is_assigned = model.sharded and _has_values(added)
+                self._check_unsummed(added)
         else:
             made_none = state.phase is Phase.APPLIED or not (state.gradient.computed or state.is_lost)
             is_assigned = made_none and any(_is_full(param.grad) for param in model.all_params)
@@ -63,18 +73,31 @@ class AssignedGradients:
         """Whether a backward pass has given every parameter its part of the reduced gradient."""
         return not self._gradients.is_assigned and all(self._gradients.present)
 
-    def _adds_to_reduced(self, model: TrainedModel) -> bool:
-        """Whether the script has set a ``p.grad`` that it cannot have derived from the reduced gradient."""
+    def _check_unsummed(self, added: list[torch.Tensor]) -> None:
+        if self._gradients.state.sums_loss and not self._has_checked and _has_values(added):
+            logger.warning(
+                'with loss="sum", a p.grad that the script sets after backward is not summed over the workers; make it'
+                " a term of the loss"
+            )
+        self._has_checked = True
+
+    def _added_to_reduced(self, model: TrainedModel) -> list[torch.Tensor]:
+        """Return each ``p.grad`` that the script has set and cannot have derived from the reduced gradient."""
         gradients, state = self._gradients, self._gradients.state
         if self._is_complete() or state.last.is_partial:  # members without samples wait for the step
-            return False
+            return []
         own, may_be_stale = set(map(id, model.all_params)), gradients.is_assigned and not state.sums_loss
-        return any(
-            id(param) in own and _is_full(param.grad) and not gradients.is_exposed(index)
+        return [
+            param.grad
             for index, (param, present) in enumerate(zip(gradients.reducer.params, gradients.present, strict=False))
-            if may_be_stale or not present
-        )
+            if (may_be_stale or not present) and id(param) in own and _is_full(param.grad)
+            if not gradients.is_exposed(index)
+        ]
 
 
-def _is_full(gradient: torch.Tensor | None) -> bool:
+def _has_values(gradients: list[torch.Tensor]) -> bool:
+    return any(bool(each.any()) for each in gradients)
+
+
+def _is_full(gradient: torch.Tensor | None) -> TypeGuard[torch.Tensor]:
     return gradient is not None and not isinstance(gradient, ShardedGradient)

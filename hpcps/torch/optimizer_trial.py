@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import logging
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -23,7 +24,11 @@ from hpcps.torch.server_optim import TorchRule, describe_class
 
 __all__ = ["try_on_servers"]
 
+logger = logging.getLogger(__name__)
+
+_REMEDY = "keep only tensors and numbers, in self.state[param]"
 _NUM_STEPS = 3
+_FALLBACK_RATE = 0.01
 _MAX_DIM = 3
 """Elements per dimension of a trial tensor."""
 _GRADIENT_FACTOR = 100.0
@@ -84,11 +89,15 @@ def try_on_servers(optimizer: torch.optim.Optimizer) -> RuleSpec:
     Raises:
         ConfigError: they do not; says why.
     """
-    spec, name = describe_class(optimizer), type(optimizer).__name__
+    described, name = describe_class(optimizer), type(optimizer).__name__
+    optimizer = _with_full_rates(optimizer)
+    spec = describe_class(optimizer)
     try:
         with cpu_default_device():
             trial = _Trial(optimizer)
-            why = _why_not_stored(trial.optimizer, optimizer)
+            why, changed = _why_not_stored(trial.optimizer), _changed_option(trial.optimizer, optimizer)
+            if changed and not _extends_torch(optimizer):
+                why = f"its step changes {changed!r} in a parameter group; {_REMEDY}"
             spec = dataclasses.replace(spec, numbers=_numbers(trial.optimizer))
             if not why and not _is_close(_on_servers(trial, spec), trial.updates) and not _is_random(trial, optimizer):
                 why = (
@@ -103,7 +112,26 @@ def try_on_servers(optimizer: torch.optim.Optimizer) -> RuleSpec:
         ) from error
     if why:
         raise ConfigError(f"cannot run {name} on servers: {why}")
-    return dataclasses.replace(spec, is_adaptive=bool(larger < _GRADIENT_FACTOR**0.5 * trial.updates.norm()))
+    if changed:
+        logger.warning(
+            "the step of %s changes %r in a parameter group, but on the servers: the script does not see that, and"
+            " checkpoints do not save it; %s",
+            name,
+            changed,
+            _REMEDY,
+        )
+    is_adaptive = bool(larger < _GRADIENT_FACTOR**0.5 * trial.updates.norm())
+    return dataclasses.replace(described, numbers=spec.numbers, is_adaptive=is_adaptive)
+
+
+def _with_full_rates(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
+    """Return a shallow copy with the learning rates after a warm-up: steps at a rate of 0 would prove nothing."""
+    full = type(optimizer).__new__(type(optimizer))
+    vars(full).update(vars(optimizer), param_groups=[dict(group) for group in optimizer.param_groups])
+    for group in full.param_groups:
+        if (rate := group.get("lr")) is not None:
+            group["lr"] = rate * 0 + (max(float(rate), float(group.get("initial_lr", 0))) or _FALLBACK_RATE)
+    return full
 
 
 def _numbers(stepped: torch.optim.Optimizer) -> tuple[tuple[str, Any], ...]:
@@ -112,19 +140,29 @@ def _numbers(stepped: torch.optim.Optimizer) -> tuple[tuple[str, Any], ...]:
     return tuple(sorted({name: type(each).__name__ for name, each in entries if type(each) in _NUMBERS}.items()))
 
 
-def _why_not_stored(stepped: torch.optim.Optimizer, original: torch.optim.Optimizer) -> str:
-    """Return why a shard cannot hold the state of an optimizer that has stepped; empty if it can."""
-    remedy = "keep only tensors and numbers, in self.state[param]"
+def _extends_torch(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether its class derives from one of torch's algorithms."""
+    bases = (each for each in type(optimizer).__mro__ if each is not torch.optim.Optimizer)
+    return any(each.__module__.startswith("torch.optim") for each in bases)
+
+
+def _changed_option(stepped: torch.optim.Optimizer, original: torch.optim.Optimizer) -> str:
+    """Return an entry of a parameter group that the steps have changed; empty if there is none."""
     for group, before in zip(stepped.param_groups, original.param_groups, strict=True):
         for name, value in _options(group).items():
             if name not in before or repr(value) != repr(_options(before)[name]):
-                return f"its step changes {name!r} in a parameter group; {remedy}"
+                return name
+    return ""
+
+
+def _why_not_stored(stepped: torch.optim.Optimizer) -> str:
+    """Return why a shard cannot hold the state of an optimizer that has stepped; empty if it can."""
     for param, state in stepped.state.items():
         if not (torch.is_tensor(param) and isinstance(state, dict)):
-            return f"it keeps state[{param!r}], which belongs to no parameter; {remedy}"
+            return f"it keeps state[{param!r}], which belongs to no parameter; {_REMEDY}"
         for name, value in state.items():
             if not (value is None or torch.is_tensor(value) or type(value) in _NUMBERS):
-                return f"its state {name!r} is a {type(value).__name__}; {remedy}"
+                return f"its state {name!r} is a {type(value).__name__}; {_REMEDY}"
     return ""
 
 

@@ -15,13 +15,25 @@ from hpcps.core.units import MiB
 from hpcps.errors import ConfigError
 from hpcps.torch.undo import Undo, assign_, walk
 
-__all__ = ["check_stateful", "hold_dict", "is_generator", "on_devices_of", "read_state", "small_states", "write_state"]
+__all__ = [
+    "check_stateful",
+    "hold_dict",
+    "is_generator",
+    "on_devices_of",
+    "read_state",
+    "is_small",
+    "plain_states",
+    "MAX_SMALL_ITEMS",
+    "write_state",
+]
 
 _MUTABLE = (dict, list, set, deque, torch.Tensor, np.ndarray)
 """Objects that are their own state."""
 _GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 _MAX_SMALL_BYTES = 4 * MiB
 """Tensor data that may be copied in every epoch."""
+MAX_SMALL_ITEMS = 2048
+"""The same for the entries of lists and dicts."""
 
 
 def check_stateful(name: str, value: object) -> None:
@@ -97,16 +109,23 @@ def on_devices_of(current: Any, saved: Any) -> Any:
     return saved
 
 
-def small_states(objects: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the states that are cheap to copy, by name: none of models, optimizers and generators."""
+def plain_states(objects: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the states by name, without those of models, optimizers and generators."""
     excluded = (torch.nn.Module, torch.optim.Optimizer, *_GENERATORS)
-    states = {name: read_state(each) for name, each in objects.items() if not isinstance(each, excluded)}
-    return {name: state for name, state in states.items() if _num_bytes(state) <= _MAX_SMALL_BYTES}
+    return {name: read_state(each) for name, each in objects.items() if not isinstance(each, excluded)}
 
 
-def _num_bytes(state: object) -> int:
-    tensors = (each for each in walk(state) if isinstance(each, torch.Tensor | np.ndarray))
-    return sum(int(np.prod(each.shape)) * each.itemsize for each in tensors)
+def is_small(state: object) -> bool:
+    """Whether a state is cheap enough to serialize in every epoch."""
+    num_bytes = num_items = 0
+    for each in walk(state):
+        if isinstance(each, torch.Tensor | np.ndarray):
+            num_bytes += int(np.prod(each.shape)) * each.itemsize
+        elif isinstance(each, dict | list | tuple | set | deque):
+            num_items += len(each)
+        if num_bytes > _MAX_SMALL_BYTES or num_items > MAX_SMALL_ITEMS:
+            return False
+    return True
 
 
 def _has_state_dict(value: object) -> bool:

@@ -134,6 +134,7 @@ class Job:
             raise DataError(f"cannot run {count} epochs; need 0 or more; change the argument of job.epochs")
         metrics = self.loop.metrics
         self.checkpoints.resume()
+        self.loop.uses_epochs |= count > 0
         first, self.loop.num_epochs = self.loop.num_epochs, self.loop.num_epochs + count
         if metrics.num_steps and metrics.epoch >= self.loop.num_epochs and first == 0 and count and self.is_first:
             text = f"all {count} epochs are already complete; increase the count, or use another checkpoint directory"
@@ -159,7 +160,7 @@ class Job:
             every: the interval: a time such as ``10min``, or a number of global batches.
             keep: how many of the latest checkpoints are kept.
             kept: further state to save, by name: objects with ``state_dict`` and ``load_state_dict``, such as a
-                scheduler, a scaler or a model average, and dicts of numbers, strings and tensors.
+                scheduler, a scaler or a model average; random number generators; tensors, lists and dicts.
 
         Returns:
             Whether the job resumed from a checkpoint.
@@ -167,6 +168,7 @@ class Job:
         Raises:
             ConfigError: the latest checkpoint belongs to another model, there is no optimizer yet, or the directory is
                 not accessible.
+            DataError: it was saved in the middle of an epoch, and the training data has changed.
         """
         if self.loop.stepper is None:
             raise ConfigError(

@@ -47,6 +47,8 @@ class TrainingLoop:
         self.stepper: Stepper | None = None
         self.hooks: list[LoopHooks] = []
         self.num_epochs = self.num_loaders = 0
+        self.uses_epochs = False
+        """The script has called ``job.epochs``."""
         self.location = ""
         self._epochs = worker.batch.open_epochs
         self._warned_peek = False

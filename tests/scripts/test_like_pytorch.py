@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -126,6 +127,14 @@ class Counting(torch.optim.SGD):
         return super().step(closure)
 
 
+class OwnCounting(torch.optim.Optimizer):
+    def __init__(self, params: Any, lr: float) -> None:
+        super().__init__(params, {"lr": lr})
+
+    def step(self, closure: Any = None) -> Any:
+        self.param_groups[0]["count"] = self.param_groups[0].get("count", 0) + 1
+
+
 class Exempting(torch.optim.SGD):
     def step(self, closure: Any = None) -> Any:
         for param in (each for group in self.param_groups if group.get("exempt") for each in group["params"]):
@@ -196,7 +205,7 @@ def test_they_resume(tmp_path: Path, name: str, before: str, after: str) -> None
     [
         (Normalized, "no norm or sum over several parameters"),
         (Exempting, "put all settings there"),
-        (Counting, "its step changes 'count' in a parameter group"),
+        (OwnCounting, "its step changes 'count' in a parameter group"),
         (Closing, "without a closure .* raised TypeError"),
     ],
 )
@@ -207,6 +216,24 @@ def test_the_trial_names_what_servers_would_get_wrong(kind: type, message: str) 
         try_on_servers(optimizer)
     torch.testing.assert_close(weights(model), weights(make_model()), rtol=0, atol=0)
     assert not optimizer.state and "count" not in optimizer.param_groups[0]
+
+
+def test_a_subclass_may_count_in_its_group_with_a_warning(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(logging.getLogger("hpcps"), "propagate", True)
+    assert try_on_servers(Counting(make_model().parameters(), lr=0.1)).kind.endswith(":Counting")
+    assert "checkpoints do not save it" in caplog.text
+
+
+def test_the_trial_is_not_fooled_by_a_warm_up_from_zero() -> None:
+    normalized, adaptive = (kind(make_model().parameters(), lr=0.1) for kind in (Normalized, Factored))
+    for optimizer in (normalized, adaptive):
+        torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: step / 10)
+    with pytest.raises(ConfigError, match="no norm or sum over several parameters"):
+        try_on_servers(normalized)
+    assert try_on_servers(adaptive).is_adaptive
+    assert adaptive.param_groups[0]["lr"] == 0
 
 
 def test_the_trial_finds_adaptive_optimizers_and_accepts_noise() -> None:
@@ -433,6 +460,27 @@ def test_assigned_gradients_are_pooled_before_they_are_used(way: str, clip: str,
         return weights(model)
 
     check(script, optimizer_on=place)
+
+
+@pytest.mark.parametrize("options", [{"loss": "sum"}, {"loss": "mean"}, {"gradients": "sharded"}], ids=str)
+def test_missing_gradients_may_be_filled_with_zeros(options: dict[str, str]) -> None:
+    def script(job: Job | None) -> list[torch.Tensor]:
+        model = make_model()
+        params = list(model.parameters())
+        optimizer = wrap(torch.optim.SGD(params, lr=0.01), model, job, **options)
+        for x, y in batches(job):
+            optimizer.zero_grad()
+            errors = (model(x) - y).square()
+            (errors.sum() if options.get("loss") == "sum" else errors.mean()).backward(inputs=params[2:])
+            for param in params:
+                if param.grad is None:
+                    param.grad = torch.zeros_like(param)
+                elif "loss" in options:
+                    param.grad = param.grad * 0.5
+            optimizer.step()
+        return weights(model)
+
+    check(script)
 
 
 def test_assigned_gradients_cannot_be_sharded() -> None:

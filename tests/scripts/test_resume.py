@@ -107,6 +107,45 @@ def test_weights_can_change_between_the_checkpoint_and_the_first_step(tmp_path: 
     check_case(case, tmp_path, lambda worker: run_ranks(worker, num_workers=num_workers, config=config).results)
 
 
+def test_a_script_that_numbers_its_epochs_resumes_in_mid_epoch(tmp_path: Path) -> None:
+    def script(job: Job) -> torch.Tensor:
+        model = nn.Linear(4, 1, bias=False)
+        nn.init.constant_(model.weight, 0.1)
+        optimizer, loader = ht.DistributedOptimizer(sgd(model), model, job), ht.DistributedLoader(POINTS, 8, job)
+        job.checkpoint(str(tmp_path), every=14, keep=100)
+        for epoch in range(job.num_steps // 10, 3):
+            job.epoch = epoch
+            for (x,) in loader:
+                optimizer.zero_grad()
+                (model(x) - 1).square().mean().backward()
+                optimizer.step()
+        job.finish()
+        return model.weight.detach().clone()
+
+    (whole,) = run_ranks(script, num_workers=1).results
+    for later in sorted(tmp_path.glob("step-*"))[1:]:
+        shutil.rmtree(later)
+    assert torch.equal(run_ranks(script, num_workers=1).results[0], whole)
+
+
+def test_a_long_history_is_saved_but_not_copied_in_every_epoch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    history, packed, pack = [float(number) for number in range(5000)], [], script_state.pack_tree
+    monkeypatch.setattr(script_state, "pack_tree", lambda value: packed.append(value) or pack(value))
+    interrupt(tmp_path, make_kept=lambda _: {"state": {"losses": history}})
+    assert packed and not any(each is history for each in packed)
+    state = {"losses": []}
+    run(tmp_path, make_kept=lambda _: {"state": state})
+    assert state == {"losses": history}
+
+
+def test_data_may_differ_in_its_last_bits(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    interrupt(tmp_path)
+    rounded = data.TensorDataset(torch.nextafter(POINTS.tensors[0], 2 * POINTS.tensors[0]))
+    (got,) = run(tmp_path, make_loader=lambda job: ht.DistributedLoader(rounded, 8, job))
+    assert got["batches"] == [(1, index) for index in range(4, 10)]
+    assert "other samples" not in caplog.text
+
+
 def test_state_on_the_servers_is_put_back_after_a_pass_without_steps(tmp_path: Path) -> None:
     case = Case(habits=frozenset({"resets the optimizer", "statistics first"}), intervals=(8,))
     config = RunConfig(optimizer_on="servers")
