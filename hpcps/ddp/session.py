@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import gc
 import threading
-import time
 import weakref
 from collections.abc import Sequence
 from functools import partial
@@ -32,10 +31,9 @@ from hpcps.ddp.loaders import Loaders, Match, Pass, ScriptLoader, Status
 from hpcps.ddp.notices import Notices
 from hpcps.ddp.reduction import Reduction, choose_reduction, needs_torch
 from hpcps.ddp.replay import RankBatches, is_sharded, with_batch_sampler
+from hpcps.ddp.timing import Timing
 from hpcps.errors import DataError
-from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.torch.autograd import at_end_of_backward, uncompiled
-from hpcps.torch.devices import DeviceClock
 from hpcps.torch.first_gradient import FirstGradient
 from hpcps.torch.sampler import BalancedBatchSampler
 from hpcps.worker.interfaces import LoopHooks
@@ -90,13 +88,14 @@ class Session(LoopHooks):
             worker.worker_index, min_batch_size=worker.config.partition.min_share, first_plan=first_plan
         )
         self._first_gradient: FirstGradient | None = None
+        self._timing = Timing(worker)
         self._feed = Feed(job.loop)
         self._balancer = Balancer(worker, self.loaders, feed=self._feed, notices=self.notices)
         self._models: weakref.WeakKeyDictionary[DistributedDataParallel, _Model] = weakref.WeakKeyDictionary()
         self._exchanged: _Model | None = None
         self._lock = threading.RLock()  # autograd has a thread for each device
         self._batch = Match(None, 0, False)
-        self._step_samples = self._num_batches = self._draws_at_begin = self._num_unwrapped = 0
+        self._draws_at_begin = self._num_unwrapped = 0
         self._is_open = self._is_weighed = self._is_closed = self._is_joining = self._has_model = False
         self._in_backward: list[_Model] = []
         self._weights: list[RemovableHandle] = []
@@ -141,6 +140,7 @@ class Session(LoopHooks):
             self._stop_balancing("the process group of a DDP model does not have all workers")
             return
         self._models[model] = state = _Model(model)
+        self._timing.add_model(model)
         for index, param in enumerate(state.params.values()):
             param.register_post_accumulate_grad_hook(partial(self._on_gradient, weakref.ref(state), index))
         if any(isinstance(layer, BatchNorm) for layer in model.modules()):
@@ -165,13 +165,14 @@ class Session(LoopHooks):
         if not state.is_started:
             self._start(model, state, reason)
         if not (self._is_open and self._is_same_batch()):
-            self._begin_batch(leading_length(inputs))
+            self._begin_batch(inputs)
         state.is_running = state.awaits_backward = True
         state.syncs |= syncs
         state.is_exchanged = state.reduction is not None and not reason
         state.bypasses = syncs and state.is_exchanged
         if state.bypasses:
             model.require_backward_grad_sync = False
+        self._timing.begin_forward(model)
 
     def end_forward(self, model: DistributedDataParallel) -> None:
         """Run after a model's forward pass, also after one that raised."""
@@ -179,6 +180,7 @@ class Session(LoopHooks):
             if state.bypasses:
                 model.require_backward_grad_sync = model.require_forward_param_sync = True
             state.is_running = state.bypasses = False
+            self._timing.end_forward(model)
 
     def weigh(self, losses: Sequence[torch.Tensor]) -> None:
         """Run before a backward pass from these losses. Collective over the workers if it follows a forward pass."""
@@ -228,6 +230,7 @@ class Session(LoopHooks):
         self._is_closed = True
         if not self._has_model and self._worker.num_workers > 1 and not self.notices.warnings:
             self.notices.warn("nothing was balanced: the script made no DistributedDataParallel model in this process")
+        self._timing.close()
         self._balancer.close()
         if self._exchanged is not None and self._exchanged.reduction is not None:
             self._exchanged.reduction.close()
@@ -236,7 +239,7 @@ class Session(LoopHooks):
 
     def _start(self, model: DistributedDataParallel, state: _Model, reason: str) -> None:
         """Choose how a model's gradients are reduced."""
-        worker, client, is_first = self._worker, self._worker.client, not self._num_batches
+        worker, client, is_first = self._worker, self._worker.client, not self._timing.num_batches
         state.is_started = True
         self._balancer.note_new_model()
         if is_first:
@@ -246,8 +249,6 @@ class Session(LoopHooks):
             if self._compares:
                 self._first_gradient = FirstGradient(worker, list(self._models))
                 self._first_gradient.before_fetch()
-            if model.device.type != "cpu":
-                worker.metrics.watch_device(DeviceClock(model.device))
         if self._balances and (layers := size_dependent_layers(model)):
             self.notices.say(f"results are not identical to torchrun's: the model has {layers}")
         if worker.num_workers == 1 or not state.params:
@@ -294,24 +295,19 @@ class Session(LoopHooks):
         """Whether the open batch is still current: a script may drop a batch after its forward pass."""
         return self.loaders.num_draws == self._draws_at_begin
 
-    def _begin_batch(self, leading: int | None) -> None:
-        worker, place = self._worker, self._place
+    def _begin_batch(self, inputs: object) -> None:
+        place = self._place
         if place is None:
-            self._batch = self.loaders.match(leading)
+            self._batch = self.loaders.match(leading_length(inputs))
         else:  # the step is timed as one batch
             self._batch = Match(place.source, place.step_samples, self._step != (place.source, place.step))
             self._step = place.source, place.step
         self._is_open, self._is_weighed, self._draws_at_begin = True, False, self.loaders.num_draws
         self._in_backward.clear()
         if self._batch.is_new:
-            worker.metrics.micro_batch, self._num_collectives = place.size if place is not None else 0, -1
-            self._num_batches += 1
-            self._step_samples += self._batch.size
-            worker.metrics.record_batch()
-            worker.batch.set(_assignment(self._num_batches, self._batch.size, worker.num_workers), None, nested=False)
-            worker.metrics.begin_batch(fetch_s=0.0)
-        else:
-            worker.metrics.resume()
+            self._num_collectives = -1
+        micro_batch = place.size if place is not None else 0
+        self._timing.begin_batch(self._batch.size, inputs, is_new=self._batch.is_new, micro_batch=micro_batch)
 
     @uncompiled
     def _on_gradient(self, model: weakref.ref[_Model], index: int, _: torch.Tensor) -> None:
@@ -339,7 +335,7 @@ class Session(LoopHooks):
 
     def _end_compute(self) -> None:
         """Run at the end of backward, before DDP waits for its own all-reduce."""
-        worker, synced = self._worker, [state for state in self._in_backward if state.syncs]
+        synced = [state for state in self._in_backward if state.syncs]
         for hook in self._weights:
             hook.remove()
         for state in synced:  # without a reduction, the script may run another backward pass on the same graph
@@ -348,28 +344,24 @@ class Session(LoopHooks):
         if (place := self._place) is not None and not (place.is_last or synced):
             self._num_collectives = num_collectives() if self._num_collectives < 0 else self._num_collectives
             return
-        worker.metrics.end_compute()
-        began_s = time.monotonic()
+        self._timing.end_compute()
         if place is not None and self._balances and self._balancer.wants(self._batch):
             self._balancer.defer_step(self._batch._replace(is_new=place.is_last), syncs=bool(synced))
         self._balancer.start_deferred()
         for state in synced:
             if state.reduction is not None and state.is_exchanged:
                 state.reduction.finish()
-            elif worker.metrics.emulates and not self._is_joining:  # DDP's all-reduce has not seen the emulated time
-                worker.client.wait_for_workers("the other workers' gradients")
+            elif not self._is_joining:
+                self._timing.wait_for_emulated()
         if synced:
-            at_end_of_backward(partial(self._end_step, began_s))
+            at_end_of_backward(self._end_step)
         else:
             self._balancer.finish_deferred()
 
-    def _end_step(self, began_s: float) -> None:
-        metrics = self._worker.metrics
-        waited_s = max(0.0, time.monotonic() - began_s - metrics.sync_device())
-        metrics.end_step(0, num_optimizers=1, waited_s=waited_s, exchange_s=waited_s, staleness=0, fields={})
+    def _end_step(self) -> None:
+        num_samples = self._timing.end_step()
         self._balancer.finish_deferred()
         loader = self._batch.source.loader if self._batch.source is not None else None
-        num_samples, self._step_samples = self._step_samples, 0
         if not (self._is_joining or self._balancer.feeds):
             self._report_even(num_samples, loader)
             self._explain_even(loader)
@@ -380,7 +372,7 @@ class Session(LoopHooks):
         """Keep the progress line going while no loader is balanced. Collective over the workers."""
         shape = self._feed.shape
         if shape is None:
-            num_steps = -(-loader.num_batches // self._num_batches) if loader is not None else 0
+            num_steps = -(-loader.num_batches // self._timing.num_batches) if loader is not None else 0
             rows = self._worker.client.gather([max(1, num_samples), num_steps], "the other workers' batch sizes")
             shape = Shape(int(rows[:, 0].sum()), int(rows[:, 1].min()))
         self._feed.advance(shape)
@@ -395,11 +387,3 @@ class Session(LoopHooks):
             )
         elif loader.status is Status.UNDECIDED and not self.loaders.num_agreements:
             self.notices.warn("nothing is balanced: the loss has no weight; write weighted(loss).backward()")
-
-
-def _assignment(index: int, size: int, num_workers: int) -> BatchAssignment:
-    """Describe a batch for the step metrics."""
-    return BatchAssignment(
-        loader=0, epoch=0, index=index, end=False, start=0, count=size, group_count=size * num_workers, batch_frac=1.0,
-        generation=0, groups=[],
-    )  # fmt: skip

@@ -25,6 +25,9 @@ __all__ = ["StepMetrics"]
 _OVERHEAD_STEPS = 15
 """Steps over which the median of the script's overhead is taken, so that an evaluation does not show in it."""
 
+_MAX_DISCOUNT_FRAC = 0.25
+"""If hpcps itself took more of a batch's time, the rest is too uncertain to show the speed."""
+
 
 class StepMetrics:
     """Timings and counters of one worker.
@@ -71,6 +74,7 @@ class StepMetrics:
         self._count_graphs: Callable[[], int | None] = lambda: None
         self._num_graphs: int | None = None
         self._has_compiled = False
+        self._discount_s = 0.0
         self._num_open = 0
         """Trailing batches of ``_timed``, accumulated ones, that the device may still be computing."""
         self._recorded: BatchAssignment | None = None
@@ -202,6 +206,10 @@ class StepMetrics:
         if runs:
             self.resume()
 
+    def discount(self, seconds: float) -> None:
+        """Record that hpcps itself spent this much host time in the current batch."""
+        self._discount_s += seconds
+
     def end_compute(self) -> None:
         """Record that the gradients are computed, and pause. An emulated device sleeps first."""
         if (
@@ -312,9 +320,13 @@ class StepMetrics:
         A step may accumulate several batches, and several optimizers may step on one batch.
         """
         assignment, busy_s = self._batch.assignment, self._compute_s
+        discount_s = self._discount_s
         self._compute_s = 0.0
+        self._discount_s = 0.0
         if assignment is None or busy_s == 0:
             return
+        shows_speed = discount_s <= _MAX_DISCOUNT_FRAC * busy_s
+        busy_s -= discount_s if shows_speed else 0.0
         is_repeat, self._recorded = assignment is self._recorded, assignment
         overhead_s = 0.0
         if not is_repeat and self._overhead_s:
@@ -331,8 +343,8 @@ class StepMetrics:
         self._step_batches += 1
         self._num_unreported += assignment.count
         if assignment.count:
-            self._timed += [self._batch.cost, busy_s]
-            size = assignment.count if self._batch.work is None and not self.micro_batch else 0
+            self._timed += [self._batch.cost if shows_speed else 0.0, busy_s]
+            size = assignment.count if self._batch.work is None and not self.micro_batch and shows_speed else 0
             self._shapes.append((size, overhead_s, self._has_compiled))
             self._num_open += self._lag is not None and self._lag.is_open
             known = self._batch.work.features if self._batch.work is not None else ()
