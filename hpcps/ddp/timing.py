@@ -1,16 +1,28 @@
-"""Times the batches and steps of a DDP script for the worker's `StepMetrics`."""
+"""Times the batches and steps of a DDP script for the worker's `StepMetrics`.
+
+The clock stops for every wait for another rank. ``torch/wait_patches.py`` reports those that begin in Python. DDP waits
+for its all-reduce in a callback at the end of backward, so callbacks around that one stop and start the clock.
+"""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 
+import torch
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.hooks import RemovableHandle
 
 from hpcps.protocol.batch_messages import BatchAssignment
+from hpcps.torch.autograd import uncompiled
 from hpcps.torch.devices import DeviceClock
+from hpcps.torch.wait_patches import unwatch_waits, watch_waits
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["Timing"]
+
+_NESTING_STEPS = 3
+"""Steps after which a model without nested backward passes is spared the hooks that look for them."""
 
 
 class Timing:
@@ -26,13 +38,21 @@ class Timing:
         self._metrics = worker.metrics
         self._step_samples = 0
         self._computed_s = 0.0
-        self._has_clock = False
+        self._clock: DeviceClock | None = None
+        self._stream: object = None
+        """The one that the script trains on."""
+        self._nesting_hooks: list[RemovableHandle] = []
+        self._nesting_until = 0
+        self._graph_task = -1
 
     def add_model(self, model: DistributedDataParallel) -> None:
-        """Watch a model's device."""
-        if model.device.type != "cpu" and not self._has_clock:
-            self._has_clock = True
-            self._metrics.watch_device(DeviceClock(model.device))
+        """Watch a model's device and backward passes."""
+        if model.device.type != "cpu" and self._clock is None:
+            self._clock = DeviceClock(model.device)
+            self._metrics.watch_device(self._clock)
+        trained = [param for param in model.parameters() if param.requires_grad]
+        self._nesting_hooks += [param.register_post_accumulate_grad_hook(self._on_gradient) for param in trained]
+        self._nesting_until = self._metrics.num_steps + _NESTING_STEPS
 
     def begin_batch(self, size: int, inputs: object, *, is_new: bool, micro_batch: int = 0) -> None:
         """Run before the first forward pass on a batch, and before the first one after each backward pass.
@@ -55,9 +75,21 @@ class Timing:
 
     def begin_forward(self, model: DistributedDataParallel) -> None:
         """Run last before a training forward pass."""
+        watch_waits(self)
+        if self._clock is not None:
+            self._stream = self._clock.stream()
 
     def end_forward(self, model: DistributedDataParallel) -> None:
         """Run after any forward pass, also after one that raised."""
+
+    def begin_wait(self) -> bool:
+        """Stop the clock for a collective, unless it is on a side stream, beside which training continues."""
+        return (self._clock is None or self._clock.stream() == self._stream) and self._metrics.begin_wait()
+
+    @uncompiled
+    def end_wait(self) -> None:
+        """Start the clock again."""
+        self._metrics.end_wait()
 
     def discount(self, seconds: float) -> None:
         """Record, before `end_compute`, that hpcps itself spent this much host time in the batch."""
@@ -67,6 +99,8 @@ class Timing:
         """Run at the end of backward, before any wait for the reduction."""
         self._metrics.end_compute()
         self._computed_s = time.monotonic()
+        if torch._C._current_graph_task_id() != -1:
+            _after_queued_callbacks(self._resume)
 
     def wait_for_emulated(self) -> None:
         """Wait for slower emulated devices, whose time DDP's all-reduce has not seen. Collective over the workers."""
@@ -75,14 +109,44 @@ class Timing:
 
     def end_step(self) -> int:
         """Run after DDP's own end of backward, and return this worker's samples in the step."""
-        waited_s = max(0.0, time.monotonic() - self._computed_s - self._metrics.sync_device())
-        self._metrics.end_step(0, num_optimizers=1, waited_s=waited_s, exchange_s=waited_s, staleness=0, fields={})
+        metrics = self._metrics
+        exchange_s = max(0.0, time.monotonic() - self._computed_s - metrics.sync_device())
+        metrics.end_step(
+            0, num_optimizers=1, waited_s=metrics.waited_s(), exchange_s=exchange_s, staleness=0, fields={}
+        )
+        while self._nesting_hooks and metrics.num_steps >= self._nesting_until:
+            self._nesting_hooks.pop().remove()
         num_samples = self._step_samples
         self._step_samples = 0
         return num_samples
 
     def close(self) -> None:
         """Stop timing."""
+        unwatch_waits(self)
+
+    @uncompiled
+    def _resume(self) -> None:
+        self._metrics.resume()
+
+    @uncompiled
+    def _on_gradient(self, _: torch.Tensor) -> None:
+        graph_task = torch._C._current_graph_task_id()
+        if graph_task != self._graph_task:
+            self._graph_task = graph_task
+            _after_queued_callbacks(self._end_graph_task)
+
+    @uncompiled
+    def _end_graph_task(self) -> None:
+        """With reentrant checkpointing, DDP waits at the end of the nested pass that has made the last gradient."""
+        if torch._C._current_autograd_node() is not None:
+            self._nesting_hooks.clear()  # they stay registered
+            if self.begin_wait():
+                _after_queued_callbacks(self.end_wait)
+
+
+def _after_queued_callbacks(callback: Callable[[], None]) -> None:
+    """Run a callback at the end of the innermost backward pass."""
+    torch.autograd.Variable._execution_engine.queue_callback(callback)
 
 
 def _assignment(index: int, size: int, num_workers: int) -> BatchAssignment:

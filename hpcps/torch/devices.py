@@ -93,17 +93,29 @@ class DeviceClock:
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._module = accelerator(device)
+        self._is_capturing = getattr(self._module, "is_current_stream_capturing", lambda: False)
+        self._last: Any = None
+
+    def stream(self) -> Any:
+        """Return this thread's current stream."""
+        return self._module.current_stream(self._device)
 
     def mark(self) -> Any:
         """Record an event after all work queued so far."""
-        event = self._module.Event(enable_timing=True)
-        event.record(self._module.current_stream(self._device))
-        return event
+        if not self._is_capturing():  # an event inside a CUDA graph has no time
+            self._last = self._module.Event(enable_timing=True)
+            self._last.record(self.stream())
+        return self._last
+
+    def has_reached(self, event: Any) -> bool:
+        """Return whether the work before an event is done."""
+        return not self._is_capturing() and bool(event.query())
 
     def seconds(self, since: Any, until: Any) -> float:
-        """Return the time between two events; waits for the second."""
-        if not until.query():
-            until.synchronize()
+        """Return the time between two events; waits for them."""
+        for event in (until, since):  # they may be on different streams
+            if not event.query():
+                event.synchronize()
         return float(since.elapsed_time(until)) / 1e3
 
 

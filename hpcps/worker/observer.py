@@ -1,4 +1,4 @@
-"""Measures a worker's busy time, device lag, link use and memory for its reports to the coordinator.
+"""Measures a worker's link use and memory for its reports to the coordinator.
 
 This module makes no decisions and keeps only what the next report needs.
 """
@@ -6,10 +6,8 @@ This module makes no decisions and keeps only what the next report needs.
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
 
 from hpcps.comm.channel import Channel
 from hpcps.core.host_memory import released_memory
@@ -17,7 +15,7 @@ from hpcps.policy.memory import FitMemory
 from hpcps.transport.link import LinkUse
 from hpcps.worker.link_monitor import LinkMonitor
 
-__all__ = ["Clock", "Lag", "MemoryMeter", "Observer", "Observation", "Stopwatch", "released_memory"]
+__all__ = ["MemoryMeter", "Observer", "Observation", "released_memory"]
 
 logger = logging.getLogger(__name__)
 
@@ -45,87 +43,6 @@ class Observation:
     links: list[float]
     max_samples: int
     awaits_memory: bool
-
-
-class Stopwatch:
-    """Measures a worker's own work, excluding its waits for others. It starts running when created."""
-
-    def __init__(self) -> None:
-        self._seconds = 0.0
-        self._since_s: float | None = time.monotonic()
-
-    @property
-    def is_running(self) -> bool:
-        """Whether the stopwatch is running."""
-        return self._since_s is not None
-
-    def pause(self) -> None:
-        """Stop counting. Idempotent."""
-        if self._since_s is not None:
-            self._seconds += time.monotonic() - self._since_s
-            self._since_s = None
-
-    def resume(self, seconds: float = 0.0) -> None:
-        """Continue counting, after adding ``seconds``."""
-        self.pause()
-        self._seconds += seconds
-        self._since_s = time.monotonic()
-
-    def deduct(self, seconds: float) -> None:
-        """Subtract time from the current total, down to zero."""
-        if self._since_s is not None:
-            self.resume()
-        self._seconds = max(0.0, self._seconds - seconds)
-
-    def take(self) -> float:
-        """Return the time counted since the last call."""
-        running = self._since_s is not None
-        self.pause()
-        seconds, self._seconds = self._seconds, 0.0
-        if running:
-            self.resume()
-        return seconds
-
-
-class Clock(Protocol):
-    """The clock of a device that runs asynchronously to the host."""
-
-    def mark(self) -> Any:
-        """Record an event after all work queued so far."""
-
-    def seconds(self, since: Any, until: Any) -> float:
-        """Return the time between two events; waits for the second."""
-
-
-class Lag:
-    """Measures how far a device lags behind the host, which finishes a gradient as soon as its kernels are queued."""
-
-    def __init__(self, clock: Clock) -> None:
-        self._clock = clock
-        self._ended: list[tuple[Any, float]] = []
-        """For each gradient since the last ``take``: its end event, and the host time up to it."""
-        self.begin()
-
-    @property
-    def is_open(self) -> bool:
-        """Whether ``take`` has anything to return."""
-        return bool(self._ended)
-
-    def begin(self) -> None:
-        """Mark the start of a batch. The device is idle unless earlier batches are still open."""
-        if not self._ended:
-            self._began, self._began_s = self._clock.mark(), time.monotonic()
-
-    def end(self) -> None:
-        """Mark that the host has queued a whole gradient."""
-        self._ended.append((self._clock.mark(), time.monotonic() - self._began_s))
-
-    def take(self) -> list[float]:
-        """Return the device's lag in seconds after each gradient since the last call; waits for the device."""
-        ended, self._ended = self._ended, []
-        behind = [max(0.0, self._clock.seconds(self._began, until) - host_s) for until, host_s in ended]
-        self.begin()
-        return behind
 
 
 class Observer:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import statistics
 import time
-from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -14,19 +12,14 @@ from hpcps.core.events import StepEvent
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.telemetry.diagnosis import STEP_FIELDS
 from hpcps.telemetry.event_log import EventLog
+from hpcps.worker.batch_times import BatchTimes, TimedBatch
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.current_batch import CurrentBatch
 from hpcps.worker.loader_use import LoaderUse
-from hpcps.worker.observer import Clock, Lag, MemoryMeter, Observer, Stopwatch
-from hpcps.worker.shape_cost import ShapeCost
+from hpcps.worker.observer import MemoryMeter, Observer
+from hpcps.worker.stopwatch import Clock, Span, Stopwatch
 
 __all__ = ["StepMetrics"]
-
-_OVERHEAD_STEPS = 15
-"""Steps over which the median of the script's overhead is taken, so that an evaluation does not show in it."""
-
-_MAX_DISCOUNT_FRAC = 0.25
-"""If hpcps itself took more of a batch's time, the rest is too uncertain to show the speed."""
 
 
 class StepMetrics:
@@ -66,21 +59,13 @@ class StepMetrics:
         self._device = device
         self._pace = EmulatedPacer()
         self._observer = Observer(client.channel, num_servers=num_servers)
-        self._timed: list[float] = []
-        """Cost and seconds of each batch, interleaved."""
-        self._shapes: list[tuple[int, float, bool]] = []
-        """Of each batch in ``_timed``: the size that determines its shapes or 0, its overhead, and if it compiled."""
-        self._shape_cost = ShapeCost()
+        self._times = BatchTimes()
+        self._timed = TimedBatch()
+        """The current batch, since it was last recorded."""
         self._count_graphs: Callable[[], int | None] = lambda: None
         self._num_graphs: int | None = None
-        self._has_compiled = False
-        self._discount_s = 0.0
-        self._num_open = 0
-        """Trailing batches of ``_timed``, accumulated ones, that the device may still be computing."""
         self._recorded: BatchAssignment | None = None
         """The last batch whose samples were counted."""
-        self._features: list[float] = []
-        self._num_features = 0
         self._num_unreported = 0
         self._sums: dict[str, float] = {}
         self._weights: dict[str, float] = {}
@@ -88,13 +73,9 @@ class StepMetrics:
         self._batch_began_s = self._step_ended_s = self._step_closed_s = time.monotonic()
         self._busy = Stopwatch()
         """Time since the last gradient, without the waits for other ranks."""
-        self._lag: Lag | None = None
-        self._compute_s = 0.0
-        """Time until the current batch's gradients were computed; 0 before that."""
-        self._overhead_s: deque[tuple[int, float]] = deque(maxlen=_OVERHEAD_STEPS)
-        """Of recent steps, the local batch size and the time per sample after the gradients: logging and so on."""
-        self._open_overhead_s: list[tuple[int, float]] = []
-        """The size of each batch since the last step and all of that time, which only for the last includes a step."""
+        self._waits: list[Span] = []
+        """Those waits, up to each gradient of the step."""
+        self._wait_began_s = 0.0
         self._is_first_batch = True
         self._last_count = 0
         self._step: dict[str, Any] = {}
@@ -116,12 +97,11 @@ class StepMetrics:
 
     def learn_costs(self, num_features: int) -> None:
         """Report ``num_features`` features per batch from now on, from which the coordinator learns sample costs."""
-        self._num_features = num_features
-        self._features = [0.0] * (num_features * (len(self._timed) // 2))
+        self._times.num_features = num_features
 
     def watch_device(self, clock: Clock) -> None:
-        """Measure with a device's clock too, because the host does not wait for the device's backward pass."""
-        self._lag = Lag(clock)
+        """Measure with a device's clock, because the host does not wait for the device's backward pass."""
+        self._busy.use(clock)
 
     def watch_memory(self, meter: MemoryMeter, num_failures: Callable[[], int] = lambda: 0) -> None:
         """Measure the memory use of batches, so that no local batch size exceeds this worker's memory.
@@ -151,14 +131,9 @@ class StepMetrics:
         """Start timing the current batch; reading it took ``fetch_s``."""
         assignment, work = self._batch.assignment, self._batch.work
         assert assignment is not None
-        overhead_s = self._busy.take()
-        has_compiled, self._has_compiled = self._has_new_graphs(), False
-        if self._last_count and not self._is_first_batch and not has_compiled:
-            self._open_overhead_s.append((self._last_count, overhead_s))
-        if self._open_overhead_s and not self._step_batches:
-            counts, seconds = zip(*self._open_overhead_s, strict=True)
-            self._overhead_s.append((counts[-1], sum(seconds) / sum(counts)))
-            self._open_overhead_s = []
+        overhead = self._busy.take()
+        if not self._has_new_graphs() and self._last_count and not self._is_first_batch:
+            self._timed.before = self._last_count, overhead
         self._is_first_batch, self._last_count = False, assignment.count
         self.loader_use.begin_batch(len(self._client.group.workers))
         self._busy.resume(fetch_s)
@@ -167,8 +142,6 @@ class StepMetrics:
             self._group_samples += assignment.group_count
         self._observer.begin_batch(assignment.count, alike=work is None and not self.micro_batch)
         self._batch_began_s = time.monotonic() - fetch_s
-        if self._lag is not None:
-            self._lag.begin()
 
     @property
     def ran_out_of_memory(self) -> bool:
@@ -190,25 +163,42 @@ class StepMetrics:
         """Restart the clock when the script continues."""
         self._busy.resume()
 
+    def begin_wait(self) -> bool:
+        """Begin a wait of the host or the stream for other ranks. Returns False, and does nothing, during a pause."""
+        if not self._busy.is_running:
+            return False
+        self._busy.pause()
+        self._wait_began_s = time.monotonic()
+        return True
+
+    def end_wait(self) -> None:
+        """End the wait that `begin_wait` has begun."""
+        self._batch_began_s += time.monotonic() - self._wait_began_s  # an emulated device does not compute meanwhile
+        self._busy.resume()
+
     @contextmanager
     def waiting(self) -> Iterator[None]:
-        """Exclude a wait for other ranks from the time of the current batch.
-
-        With an asynchronous device nothing is excluded, because the device keeps computing during the wait.
-        """
-        if self._lag is not None:
+        """Exclude a wait for other ranks from the batch's time. What a device computes meanwhile still counts."""
+        has_begun = self.begin_wait()
+        try:
             yield
-            return
-        runs, began_s = self._busy.is_running, time.monotonic()
-        self.pause()
-        yield
-        self._batch_began_s += time.monotonic() - began_s
-        if runs:
-            self.resume()
+        finally:
+            if has_begun:
+                self.end_wait()
+
+    def waited_s(self) -> float:
+        """Return the time of all pauses in this step, after `sync_device`.
+
+        On a device, those after the last gradient count for the next step, because reading them now would block.
+        """
+        if self._busy.clock is None:
+            self._waits.append(self._busy.take_waits())
+        return sum(span.seconds() for span in self._waits)
 
     def discount(self, seconds: float) -> None:
         """Record that hpcps itself spent this much host time in the current batch."""
-        self._discount_s += seconds
+        self._timed.discount_s += seconds
+        self._batch_began_s += seconds  # or an emulated device would hide the time that is deducted
 
     def end_compute(self) -> None:
         """Record that the gradients are computed, and pause. An emulated device sleeps first."""
@@ -216,36 +206,25 @@ class StepMetrics:
             self._device is not None and self._batch.assignment is not None
         ):  # pad the step to the time of the emulated device
             self._pace.sleep_until_done(self._batch_began_s, self._device.seconds(self.num_steps + 1, self._batch.cost))
-        self.pause()
-        self._compute_s += self._busy.take()
-        self._has_compiled |= self._has_new_graphs()
+        self._timed.compute.append(self._busy.finish())
+        self._waits.append(self._busy.take_waits())
+        self._timed.has_compiled |= self._has_new_graphs()
         self.loader_use.note_gradient()
         self._timeline.add("compute", max(self._batch_began_s, self._step_ended_s))
-        if self._lag is not None:
-            self._lag.end()
         if self._batch.assignment is not None:
             self._observer.end_compute(self._batch.assignment.count)
 
     def begin_update(self) -> None:
         """Pause for a step. The time since the gradients counts for their batch, unless the step has several."""
         self.pause()
-        if self._compute_s and not self._step_batches and not (self._lag is not None and self._lag.is_open):
-            self._compute_s += self._busy.take()
+        # On a device it counts as overhead, because reading it in this step would need another wait.
+        if self._timed.compute and not self._step_batches and self._busy.clock is None:
+            self._timed.compute.append(self._busy.take())
 
     def sync_device(self) -> float:
         """Wait for the device to finish all gradients, and return how many seconds it lagged behind the host."""
-        lags = self._lag.take() if self._lag is not None and self._lag.is_open else []
-        if not lags:
-            return 0.0
-        lag_s, earlier_s = lags[-1], 0.0
-        if self._num_open:  # the earlier lag belongs to the earlier batches
-            earlier_s = lags[-2] if len(lags) > 1 else 0.0
-            for back in range(self._num_open):
-                self._timed[-1 - 2 * back] += earlier_s / self._num_open
-            self._step_compute_s += earlier_s
-            self._num_open = 0
-        self._compute_s = max(0.0, self._compute_s + lag_s - earlier_s)
-        self._busy.deduct(lag_s)  # in that time the script did other work, or waited for the device
+        lag_s = self._busy.sync()
+        self._read_times()
         return lag_s
 
     def end_step(
@@ -293,6 +272,7 @@ class StepMetrics:
         self._num_batches += self._step_batches
         self._client.end_step(exchange_s=exchange_s, step_s=now_s - self._step_ended_s)
         self._step_ended_s = now_s
+        self._waits.clear()
         self.resume()
         self._batches_per_step = max(self._batches_per_step, self._step_batches)
         self._step_samples, self._step_batches, self._step_compute_s = 0, 0, 0.0
@@ -319,36 +299,28 @@ class StepMetrics:
 
         A step may accumulate several batches, and several optimizers may step on one batch.
         """
-        assignment, busy_s = self._batch.assignment, self._compute_s
-        discount_s = self._discount_s
-        self._compute_s = 0.0
-        self._discount_s = 0.0
-        if assignment is None or busy_s == 0:
+        assignment = self._batch.assignment
+        work = self._batch.work
+        timed = self._timed
+        if not timed.compute:
+            timed.before = None
             return
-        shows_speed = discount_s <= _MAX_DISCOUNT_FRAC * busy_s
-        busy_s -= discount_s if shows_speed else 0.0
-        is_repeat, self._recorded = assignment is self._recorded, assignment
-        overhead_s = 0.0
-        if not is_repeat and self._overhead_s:
-            alike = [seconds for count, seconds in self._overhead_s if count == assignment.count]
-            overhead_s = assignment.count * statistics.median_low(alike or [seconds for _, seconds in self._overhead_s])
-        busy_s += overhead_s
-        self._step_compute_s += busy_s
-        if is_repeat:
-            if assignment.count and self._timed:
-                self._timed[-1] += busy_s
-                self._shapes[-1] = *self._shapes[-1][:2], self._has_compiled
+        self._timed = TimedBatch()
+        if assignment is None:
             return
-        self._step_samples += assignment.count
-        self._step_batches += 1
-        self._num_unreported += assignment.count
-        if assignment.count:
-            self._timed += [self._batch.cost if shows_speed else 0.0, busy_s]
-            size = assignment.count if self._batch.work is None and not self.micro_batch and shows_speed else 0
-            self._shapes.append((size, overhead_s, self._has_compiled))
-            self._num_open += self._lag is not None and self._lag.is_open
-            known = self._batch.work.features if self._batch.work is not None else ()
-            self._features += known or [0.0] * self._num_features
+        timed.count = assignment.count
+        timed.cost = self._batch.cost
+        timed.features = work.features if work is not None else ()
+        timed.size = assignment.count if work is None and not self.micro_batch else 0
+        timed.begins_step = not self._step_batches
+        timed.is_repeat = assignment is self._recorded
+        self._recorded = assignment
+        self._times.add(timed)
+        self._read_times()
+        if not timed.is_repeat:
+            self._step_samples += assignment.count
+            self._step_batches += 1
+            self._num_unreported += assignment.count
 
     # --- reports ---------------------------------------------------------------------------------------
 
@@ -362,7 +334,9 @@ class StepMetrics:
         """Return the measurements since the last call, as fields of an ``AssignmentRequest``."""
         self.loader_use.check()
         names, observed = list(self._sums), self._observer.take(has_stepped=self.num_steps > 0)
-        timed, features = self._take_timed()
+        if self._count_graphs() is not None:
+            self._times.shape_cost.expect_compilation()
+        timed, features = self._times.take()
         report = {
             "timed": timed,
             "features": features,
@@ -378,26 +352,16 @@ class StepMetrics:
             "links": observed.links,
             "max_samples": observed.max_samples,
             "awaits_memory": observed.awaits_memory,
-            "shape_cost_s": self._shape_cost.cost_s,
+            "shape_cost_s": self._times.shape_cost.cost_s,
             "micro_batch": self.micro_batch,
         }
         self._sums, self._weights, self._num_unreported, self._staleness = {}, {}, 0, 0
         self._last_step = []
         return report
 
-    def _take_timed(self) -> tuple[list[float], list[float]]:
-        """Return the times and features of the finished batches, with zero work for those that compiled or tuned."""
-        num_closed, width = len(self._shapes) - self._num_open, self._num_features
-        timed, self._timed = self._timed[: 2 * num_closed], self._timed[2 * num_closed :]
-        features, self._features = self._features[: width * num_closed], self._features[width * num_closed :]
-        shapes, self._shapes = self._shapes[:num_closed], self._shapes[num_closed:]
-        if self._count_graphs() is not None:
-            self._shape_cost.expect_compilation()
-        for index, (size, overhead_s, has_compiled) in enumerate(shapes):
-            if not self._shape_cost.record(size, timed[2 * index + 1] - overhead_s, has_compiled=has_compiled):
-                timed[2 * index] = 0.0
-                features[width * index : width * (index + 1)] = [0.0] * width
-        return timed, features
+    def _read_times(self) -> None:
+        if not self._busy.is_behind:
+            self._step_compute_s += self._times.read(on_device=self._busy.clock is not None)
 
     def _has_new_graphs(self) -> bool:
         before, self._num_graphs = self._num_graphs, self._count_graphs()

@@ -1,0 +1,134 @@
+"""Turns the measured spans of batches into the times from which the coordinator learns a worker's speed."""
+
+from __future__ import annotations
+
+import statistics
+from collections import deque
+from dataclasses import dataclass, field
+
+from hpcps.worker.shape_cost import ShapeCost
+from hpcps.worker.stopwatch import Span
+
+__all__ = ["BatchTimes", "TimedBatch"]
+
+_OVERHEAD_STEPS = 15
+"""Steps over which the median of the script's overhead is taken, so that an evaluation does not show in it."""
+
+_MAX_DISCOUNT_FRAC = 0.25
+"""If hpcps itself took more of a batch's time, the rest is too uncertain to show the speed."""
+
+_MAX_DEVICE_DISCOUNT_FRAC = 0.1
+"""The same on a device, whose kernels may have hidden that host time."""
+
+
+@dataclass(slots=True, kw_only=True)
+class TimedBatch:
+    """The measurements of one batch.
+
+    Attributes:
+        compute: the work up to each of its gradients.
+        before: the size of the previous batch, and the work between that one's gradients and this batch.
+        count: its samples.
+        cost: their work, in units of a mean sample.
+        features: from which costs are learned, if any.
+        size: the size that determines its shapes, or 0.
+        discount_s: host time that hpcps itself spent in it.
+        begins_step: it is the first of a step.
+        is_repeat: it continues the previous batch, for another optimizer.
+        has_compiled: the compiler made a graph during it.
+        is_distorted: ``discount_s`` was too large to be deducted.
+        compute_s: the sum of ``compute``, once that has been read.
+        overhead_s: the usual work after the gradients of such a batch.
+    """
+
+    compute: list[Span] = field(default_factory=list)
+    before: tuple[int, Span] | None = None
+    count: int = 0
+    cost: float = 0.0
+    features: tuple[float, ...] = ()
+    size: int = 0
+    discount_s: float = 0.0
+    begins_step: bool = False
+    is_repeat: bool = False
+    has_compiled: bool = False
+    is_distorted: bool = False
+    compute_s: float = 0.0
+    overhead_s: float = 0.0
+
+
+class BatchTimes:
+    """The batches of one worker since its last report.
+
+    Attributes:
+        num_features: reported for each batch.
+        shape_cost: what a new local batch size costs.
+    """
+
+    def __init__(self) -> None:
+        self.num_features = 0
+        self.shape_cost = ShapeCost()
+        self._unread: list[TimedBatch] = []
+        self._unreported: list[TimedBatch] = []
+        self._overhead_s: deque[tuple[int, float]] = deque(maxlen=_OVERHEAD_STEPS)
+        """Of recent steps, the local batch size and the time per sample after the gradients: logging and so on."""
+        self._open_overhead_s: list[tuple[int, float]] = []
+        """The size of each batch since the last step and all of that time, which only for the last includes a step."""
+
+    def add(self, batch: TimedBatch) -> None:
+        """Add a batch that the device may still be computing."""
+        self._unread.append(batch)
+
+    def read(self, *, on_device: bool) -> float:
+        """Read the spans of the added batches, which the device must have finished, and return their total time."""
+        max_discount_frac = _MAX_DEVICE_DISCOUNT_FRAC if on_device else _MAX_DISCOUNT_FRAC
+        total_s = 0.0
+        for batch in self._unread:
+            batch.compute_s = sum(span.seconds() for span in batch.compute)
+            batch.is_distorted = batch.discount_s > max_discount_frac * batch.compute_s
+            if not batch.is_distorted:
+                batch.compute_s -= batch.discount_s
+            if not batch.is_repeat:
+                batch.overhead_s = self._usual_overhead_s(batch)
+            if batch.count:
+                self._keep(batch)
+            total_s += batch.compute_s + batch.overhead_s
+        self._unread.clear()
+        return total_s
+
+    def take(self) -> tuple[list[float], list[float]]:
+        """Return the work and seconds of the batches that were read, interleaved, and their features.
+
+        A batch that does not show the speed, because it compiled for example, has zero work.
+        """
+        timed: list[float] = []
+        features: list[float] = []
+        for batch in self._unreported:
+            size = 0 if batch.is_distorted and not batch.has_compiled else batch.size
+            is_normal = self.shape_cost.record(size, batch.compute_s, has_compiled=batch.has_compiled)
+            shows_speed = is_normal and not batch.is_distorted
+            timed += [batch.cost if shows_speed else 0.0, batch.compute_s + batch.overhead_s]
+            has_features = shows_speed and len(batch.features) == self.num_features
+            features += batch.features if has_features else [0.0] * self.num_features
+        self._unreported.clear()
+        return timed, features
+
+    def _keep(self, batch: TimedBatch) -> None:
+        if not batch.is_repeat:
+            self._unreported.append(batch)
+        elif self._unreported:
+            first = self._unreported[-1]
+            first.compute_s += batch.compute_s
+            first.has_compiled |= batch.has_compiled
+            first.is_distorted |= batch.is_distorted
+
+    def _usual_overhead_s(self, batch: TimedBatch) -> float:
+        if batch.before is not None:
+            self._open_overhead_s.append((batch.before[0], batch.before[1].seconds()))
+        if self._open_overhead_s and batch.begins_step:
+            counts, times_s = zip(*self._open_overhead_s, strict=True)
+            self._overhead_s.append((counts[-1], sum(times_s) / sum(counts)))
+            self._open_overhead_s = []
+        if not self._overhead_s:
+            return 0.0
+        alike = [seconds for count, seconds in self._overhead_s if count == batch.count]
+        return batch.count * statistics.median_low(alike or [seconds for _, seconds in self._overhead_s])
