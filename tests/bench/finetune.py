@@ -16,21 +16,16 @@ import json
 import sys
 from pathlib import Path
 
-from runs import DATA, ROOT, Figure, run_program
+from runs import DATA, DDP_LAUNCHERS, ROOT, Figure, run_program
 
 NUM_TIMED = 6
-LAUNCHERS = {
-    "torchrun": "torch.distributed.run --rdzv-backend=c10d --rdzv-endpoint=127.0.0.1:0 --local-addr=127.0.0.1"
-    " --nproc-per-node=2",
-    "hpcps": "hpcps launch --ddp --worker-num=2 --log-dir={out}",
-}
 
 
 def run(name: str, text: Path) -> tuple[float, float]:
     """Returns samples per second and the validation loss."""
     out = ROOT / "out" / "bench-finetune" / name
     out.mkdir(parents=True, exist_ok=True)
-    launcher = [word.format(out=out) for word in LAUNCHERS[name].split()]
+    launcher = [word.format(out=out) for word in DDP_LAUNCHERS[name].split()]
     script = [str(Path(__file__).with_name("finetune_script.py")), str(text), str(out)]
     run_program([sys.executable, "-m", *launcher, *script], name=name, limit_s=1800, log=out / "run.log")
     result = json.loads((out / "result.json").read_text())

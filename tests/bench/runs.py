@@ -18,6 +18,12 @@ from hpcps.telemetry.reader import RunEvents, read_run
 ROOT = Path(__file__).resolve().parents[2]
 DATA = Path(os.environ.get("HPCPS_DATA", ROOT.parent / "shared" / "data"))
 """Folder of public data sets that the project does not carry: beside the project, or where HPCPS_DATA says."""
+DDP_LAUNCHERS = {
+    "torchrun": "torch.distributed.run --rdzv-backend=c10d --rdzv-endpoint=127.0.0.1:0 --local-addr=127.0.0.1"
+    " --nproc-per-node=2",
+    "hpcps": "hpcps launch --ddp --worker-num=2 --log-dir={out}",
+}
+"""The arguments of ``python -m`` that start a DDP script on two workers."""
 TAIL_LINES = 40
 _RESULT = "result "
 
