@@ -28,6 +28,7 @@ from hpcps.core.cluster import HostLink
 from hpcps.errors import ChannelError, RankLost
 from hpcps.exchange.endpoint import Endpoint
 from hpcps.exchange.ring import Ring
+from hpcps.exchange.small_sums import MAX_BYTES, MAX_MEMBERS, SmallSums
 from hpcps.exchange.sums import Sums
 from hpcps.transport.backoff import Backoff
 from hpcps.transport.chunking import pieces
@@ -126,6 +127,11 @@ class MpiChannel(Channel):
         self._progress, self._messenger = transport.progress, transport.messenger
         transport.handlers |= dict.fromkeys((Tag.CONTROL, Tag.PUSH, Tag.RESPONSE, Tag.BULK), self._on_message)
         self._sums = Sums(transport)
+        self._small_sums: dict[bool, SmallSums] = {}
+        """By ``everyone``. A fault-tolerant job keeps MPI's collectives, which fail when a member dies."""
+        if 1 < len(workers) <= MAX_MEMBERS and set(workers) <= {world.rank, *self._local_ranks} and not fault_tolerant:
+            self._small_sums[False] = SmallSums(transport, workers, tag=Tag.GROUP_SUM)
+            self._small_sums[True] = SmallSums(transport, workers, tag=Tag.WORKERS_SUM)
         self.exchange = Endpoint(transport, timeline=self.timeline)
         if is_worker:
             self._join(self._workers)
@@ -205,8 +211,12 @@ class MpiChannel(Channel):
 
     def allreduce(self, buffer: Array, *, everyone: bool = False) -> RequestHandle:
         self.counters.reduced_bytes += buffer.nbytes
-        start = partial(self._comms.allreduce, everyone=everyone)
-        return self._in_pieces(buffer, start, size=len(self._workers) if everyone else self._group_size)
+        size = len(self._workers) if everyone else self._group_size
+        if self._small_sums and size == len(self._workers) and 0 < buffer.nbytes <= MAX_BYTES:
+            handle = RequestHandle()
+            self._progress.call(partial(self._small_sums[everyone].begin, buffer, partial(self.finish, handle)))
+            return handle
+        return self._in_pieces(buffer, partial(self._comms.allreduce, everyone=everyone), size=size)
 
     def broadcast(self, buffer: Array, root: int) -> RequestHandle:
         start = partial(self._comms.broadcast, root=self._workers.index(root))

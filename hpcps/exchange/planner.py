@@ -20,6 +20,8 @@ __all__ = ["Topology", "find_topology", "make_collective_plan", "make_plan", "pa
 
 _LOCAL_BYTES = MiB
 """Chunk size within one node: the parts stay in cache between the sum and the copies."""
+_MIN_LOCAL_BYTES = 512 * KiB
+"""With one node, announcing a smaller chunk during backward costs more than summing it afterwards."""
 _MIN_RAW_BYTES = 32 * KiB
 _CHUNKS_PER_HOST = 6
 """A small gradient is split finer than the link requires, down to the size above, so that every host gets its fraction.
@@ -109,7 +111,8 @@ def make_plan(
         placement = place_in_racks(rates, volume)
         wire_bytes = chunk_bytes(min(_bottleneck_rate(rates, host, placement) for host in range(len(topology.nodes))))
     spread = len(hosts[0]) if is_local else _CHUNKS_PER_HOST * min(len(hosts), MAX_FAN_IN)
-    bound_bytes = min(most_bytes or volume.raw_bytes, max(_MIN_RAW_BYTES, -(-volume.raw_bytes // spread)))
+    min_bytes = _MIN_LOCAL_BYTES if is_local else _MIN_RAW_BYTES
+    bound_bytes = min(most_bytes or volume.raw_bytes, max(min_bytes, -(-volume.raw_bytes // spread)))
     ranges = _cut(segments, wire_bytes, bound_bytes, ready_at)
     sizes = [end - begin for _, begin, end in ranges]
     racks: tuple[tuple[int, ...], ...] = ()

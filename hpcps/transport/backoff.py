@@ -15,9 +15,11 @@ _IDLE_AFTER = 400
 _LONGEST_IDLE_S = 0.010
 """Longest sleep of an idle rank. Only the first message after a long pause is delayed by this much."""
 _WAKEUP_FIRST_S, _WAKEUP_INFLIGHT_S, _WAKEUP_LONGEST_S = 0.001, 0.010, 0.1
-"""Sleep bounds when every arrival triggers a wakeup; the sleep doubles each time. The first sleeps are short because
+"""Sleep bounds when every arrival triggers a wakeup; the sleep grows each time. The first sleeps are short because
 MPI may receive a message inside the very call that reports none, and no second wakeup follows.
 """
+_WAKEUP_GROWTH = 8.0
+"""With nothing in flight; otherwise the sleep doubles. Each empty poll interrupts the training thread."""
 _IDLE_GROWTH = 1.02
 """Slow growth, so that a one-second pause adds only a few milliseconds of latency."""
 
@@ -57,7 +59,8 @@ class Backoff:
             return 0.0
         if self._has_wakeups and not needs_polling:
             longest_s = _WAKEUP_INFLIGHT_S if has_inflight else _WAKEUP_LONGEST_S
-            return min(_WAKEUP_FIRST_S * 2.0 ** min(self._polls - self._free_polls - 1, 7), longest_s)
+            growth = 2.0 if has_inflight else _WAKEUP_GROWTH
+            return min(_WAKEUP_FIRST_S * growth ** min(self._polls - self._free_polls - 1, 7), longest_s)
         if self._polls > _IDLE_AFTER and not has_inflight:
             self._sleep_s = min(self._sleep_s * _IDLE_GROWTH, _LONGEST_IDLE_S)
         else:
