@@ -36,6 +36,8 @@ from hpcps.core.events import (
     NetworkEvent,
     OptimizerEvent,
     RunEvent,
+    ScriptEvent,
+    SharesEvent,
 )
 from hpcps.core.units import format_bit_rate, format_seconds
 from hpcps.policy.config import CapacityConfig
@@ -48,7 +50,7 @@ STEP_FIELDS = ("step", "num_samples", "compute_s", "wait_s", "step_s", "push_byt
 """The fields of a step that the diagnosis uses."""
 _STEP, _COMPUTE, _WHOLE = map(STEP_FIELDS.index, ("step", "compute_s", "step_s"))
 BALANCED_FRAC = 0.10
-"""A run is balanced if no cause costs this fraction of the ideal throughput."""
+"""A run is balanced if no cause costs this fraction of the ideal throughput, and nothing holds its sizes back."""
 REPORTED_FRAC = 0.05
 """Smaller losses are not reported."""
 BUSY_FRAC = 0.6
@@ -92,8 +94,8 @@ class Finding:
     """One cause of lost throughput.
 
     Args:
-        kind: balanced, shares, memory, slowest, varies, throttled, server, groups, interface, link, links, model,
-            exchange, pauses or, for a single process, optimizer.
+        kind: balanced, even, shares, memory, slowest, varies, throttled, server, groups, interface, link, links,
+            model, exchange, pauses or, for a single process, optimizer.
         lost_frac: fraction of the ideal throughput that it costs.
         brief: short description for the progress line.
         text: full description with the evidence.
@@ -203,11 +205,15 @@ class Evidence:
         self._network = NetworkEvent(links=(), hosts=())
         self._ports: dict[str, dict[str, float]] = {}
         self._on_workers = False
+        self._why_even = ""
+        """Why a DDP script's batches stay even, with the remedy."""
+        self._has_later_sizes = False
+        """Sizes were chosen after that warning, so it may concern an earlier loader."""
         self._plan: ExchangeEvent | None = None
         """The plan of the two-hop exchange, which is used while the optimizer runs on the workers."""
 
     def note(self, event: Event) -> None:
-        """Record any event. Events of one type must arrive in time order."""
+        """Record any event. Events must arrive in time order."""
         match event:
             case RunEvent():
                 self._began_s, self._ports[event.host] = event.began_s, event.ports_bytes_per_s
@@ -219,6 +225,11 @@ class Evidence:
                 self._plan = event
             case CapacityEvent():
                 self._capacity = event
+            case ScriptEvent() if event.warning.startswith("even"):
+                self._why_even = event.text
+                self._has_later_sizes = False
+            case SharesEvent():
+                self._has_later_sizes = True
             case GroupingEvent():
                 self._members = event.groups
             case ChangeEvent():
@@ -249,15 +260,16 @@ class Evidence:
         members = [(group, each) for group in groups for each in group.workers]
         uneven = sum(each.speed * (group.compute_s - each.compute_s) / each.step_s for group, each in members)
         between = sum(each.speed * group.exchange_s / each.step_s for group, each in members)
-        findings = [
-            _memory(self._capacity, uneven / possible) or self._straggler(groups, uneven / possible, s_star=s_star),
-            self._exchange(groups, between / possible),
-            *self._throttled(workers),
-        ]
-        findings = sorted(
-            (each for each in findings if each.lost_frac >= REPORTED_FRAC), key=lambda each: -each.lost_frac
+        waiting = (
+            self._kept_even(workers, uneven / possible)
+            or _memory(self._capacity, uneven / possible)
+            or self._straggler(groups, uneven / possible, s_star=s_star)
         )
-        if not findings or findings[0].lost_frac < BALANCED_FRAC:
+        findings = [waiting, self._exchange(groups, between / possible), *self._throttled(workers)]
+        findings = [each for each in findings if each.lost_frac >= REPORTED_FRAC or each.kind == "even"]
+        findings.sort(key=lambda each: -each.lost_frac)
+        is_held_back = waiting.kind in ("even", "shares", "memory") or (waiting.kind == "slowest" and _is_even(workers))
+        if all(each.lost_frac < BALANCED_FRAC for each in findings) and not (is_held_back and waiting in findings):
             part = f"balanced: {min(1.0, rate / possible):.0%} of"
             brief, text = f"{part} ideal throughput", f"{part} this cluster's ideal throughput"
             findings.insert(0, Finding(kind="balanced", lost_frac=0.0, brief=brief, text=text))
@@ -285,6 +297,18 @@ class Evidence:
         members = ({rank: rows[rank] for rank in group if rank in rows} for group in self._members or first)
         return [group for group in map(_Group.of, filter(None, members)) if group.workers]
 
+    def _kept_even(self, workers: Sequence[WorkerTimes], lost_frac: float) -> Finding | None:
+        """Describe a DDP script that hpcps does not balance, even if that costs nothing."""
+        if not self._why_even or (self._has_later_sizes and not _is_even(workers)):
+            return None
+        return Finding(
+            kind="even",
+            lost_frac=lost_frac,
+            brief=f"batches stay even, {lost_frac:.0%} lost to stragglers",
+            text=f"{lost_frac:.0%} of the throughput is lost waiting for stragglers",
+            remedy=self._why_even,
+        )
+
     def _straggler(self, groups: Sequence[_Group], lost_frac: float, *, s_star: float) -> Finding:
         """Describe the throughput lost to waiting for the slowest member of a group."""
         widest = max(groups, key=lambda group: group.compute_s - min(each.compute_s for each in group.workers))
@@ -304,6 +328,8 @@ class Evidence:
         if not self._config.heterogeneous:
             kind, text = "shares", f"{text}, because all workers have the same batch size"
             remedy = f"--heterogeneous adapts the batch sizes, for up to {s_star:.2f} times the throughput"
+        elif not self._config.capacity.follow:
+            remedy = f"capacity.rebalance=off keeps the sizes of the warm-up; switch it on, or {remedy}"
         brief = f"{lost_frac:.0%} lost to straggler rank {rank}"
         return Finding(kind=kind, lost_frac=lost_frac, brief=brief, text=text, remedy=remedy)
 
@@ -432,6 +458,11 @@ class Evidence:
         least = OUTLIER_FACTOR * max(bytes_per_s, own.get(used, 0.0))
         fast = [name for name, ports in self._ports.items() if max(ports.values(), default=0.0) >= least]
         return max(own, key=lambda port: own[port]) if used and host in fast and len(fast) > 1 else ""
+
+
+def _is_even(workers: Sequence[WorkerTimes]) -> bool:
+    sizes = [worker.num_samples for worker in workers]
+    return max(sizes) - min(sizes) < 1
 
 
 def _memory(capacity: CapacityEvent | None, lost_frac: float) -> Finding | None:

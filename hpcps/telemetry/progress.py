@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import struct
 import time
 from collections import defaultdict, deque
@@ -14,11 +15,13 @@ from hpcps.core.config import RunConfig
 from hpcps.core.events import ProgressEvent
 from hpcps.protocol.batch_messages import AssignmentRequest
 from hpcps.telemetry.console import Console
-from hpcps.telemetry.diagnosis import STEP_FIELDS, Diagnosis, Evidence
+from hpcps.telemetry.diagnosis import BALANCED_FRAC, STEP_FIELDS, Diagnosis, Evidence, Finding
 from hpcps.telemetry.displays import Display
 from hpcps.telemetry.event_log import EventLog
 
 __all__ = ["ProgressMeter"]
+
+logger = logging.getLogger(__name__)
 
 KEPT_STEPS = 25
 """Number of recent steps per worker in the diagnosis."""
@@ -57,6 +60,7 @@ class ProgressMeter:
         self._num_unsettled: dict[int, int] = defaultdict(lambda: config.capacity.settle_steps)
         self._steps: dict[int, deque[bytes]] = defaultdict(lambda: deque(maxlen=KEPT_STEPS))
         self._num_shown = self._num_reuses = 0
+        self._has_explained_even = False
         self._diagnosis: Diagnosis | None = None
         self._counts: dict[int, tuple[float, int]] = {}
         """By rank: the time of its last report, on its own clock, and its total number of samples."""
@@ -111,6 +115,8 @@ class ProgressMeter:
         progress.sums, progress.weights = dict.fromkeys(progress.sums, 0.0), dict.fromkeys(progress.weights, 0.0)
         progress.staleness = 0
         self._events.write(event)
+        if diagnosis is not None:
+            self._explain_even(diagnosis.findings[0])
         for display in self._displays:
             display.show(event, diagnosis)
 
@@ -119,6 +125,12 @@ class ProgressMeter:
         displays, self._displays = self._displays, []
         for display in displays:
             display.close()
+
+    def _explain_even(self, finding: Finding) -> None:
+        """Log once what even batches cost, with the reason and the remedy, for which the progress line has no room."""
+        if finding.kind == "even" and finding.lost_frac >= BALANCED_FRAC and not self._has_explained_even:
+            self._has_explained_even = True
+            logger.info("%s", finding)
 
     def _diagnose(self, *, is_last: bool) -> Diagnosis | None:
         self._num_reuses -= 1

@@ -39,10 +39,10 @@ def compare(runs: Sequence[DiagnosedRun]) -> str:
     """Describe the speedup of the balanced run, or else of the first, over the other; empty for a single run."""
     if len(runs) < 2:
         return ""
-    first, second = runs = sorted(runs, key=lambda judged: not judged.run.runs[0].config.heterogeneous)
+    first, second = runs = sorted(runs, key=lambda judged: not _balances(judged))
     gain = first.diagnosis.samples_per_s / second.diagnosis.samples_per_s
     text = f"{first.name} is {gain:.2f} times as fast as {second.name}"
-    balanced, equal = (judged.run.runs[0].config.heterogeneous for judged in runs)
+    balanced, equal = map(_balances, runs)
     sizes = [sum(worker.num_samples for worker in judged.diagnosis.workers) for judged in runs]
     if max(sizes) > 1.2 * min(sizes):
         text += f", with {sizes[0]:,.0f} versus {sizes[1]:,.0f} samples per step"
@@ -51,6 +51,10 @@ def compare(runs: Sequence[DiagnosedRun]) -> str:
         rest = f"so this is {gain / best:.0%} of it" if gain <= 1.05 * best else "so the runs differ in other ways too"
         text += f"; the ideal speedup from balancing is {best:.2f} (S*), {rest}"
     return text
+
+
+def _balances(judged: DiagnosedRun) -> bool:
+    return judged.run.runs[0].config.heterogeneous and all(each.kind != "even" for each in judged.diagnosis.findings)
 
 
 def _numbers(judged: DiagnosedRun) -> dict[str, str]:

@@ -12,8 +12,9 @@ from made_runs import made_run, recorded
 
 from hpcps.core.cluster import HostLink
 from hpcps.core.config import RunConfig
-from hpcps.core.events import CapacityEvent, NetworkEvent
+from hpcps.core.events import CapacityEvent, Event, NetworkEvent, ScriptEvent, SharesEvent
 from hpcps.errors import DataError
+from hpcps.policy.config import CapacityConfig
 from hpcps.telemetry.diagnosis import Evidence
 from hpcps.telemetry.reader import RunEvents, read_run
 from hpcps.telemetry.summary import diagnose
@@ -201,3 +202,31 @@ def test_memory_is_named_where_it_explains_the_wait(gain: float, kind: str) -> N
         " micro-batches give up to 1.75 times the throughput: pass micro_batch= to DistributedLoader, or"
         " micro_batches=True to the adapter of Trainer or accelerate"
     )
+
+
+KEPT_EVEN = ScriptEvent(text="the loss compares samples; pass --loss mean", warning="even-loss")
+LATER_SIZES = SharesEvent(step=9, workers=(1, 2), counts=(48, 16), reason="")
+
+
+@pytest.mark.parametrize(
+    ("events", "sizes", "slow_s", "said"),
+    [
+        ([KEPT_EVEN], (32, 32), 3.0, f"^50% of the throughput is lost waiting for stragglers; {KEPT_EVEN}"),
+        ([KEPT_EVEN], (32, 32), 1.0, f"^0% .*; {KEPT_EVEN}"),
+        ([KEPT_EVEN, LATER_SIZES], (32, 32), 1.0, f"^0% .*; {KEPT_EVEN}"),
+        ([KEPT_EVEN, LATER_SIZES], (48, 16), 1.0, "^balanced"),
+        ([ScriptEvent(text="untested version", warning="other")], (32, 32), 1.0, "^balanced"),
+        ([], (32, 32), 1.2, "^9% of the throughput is lost waiting for straggler rank 2; capacity.rebalance=off"),
+    ],
+)
+def test_a_job_with_sizes_held_even_is_not_called_balanced(
+    events: list[Event], sizes: tuple[int, int], slow_s: float, said: str
+) -> None:
+    evidence = Evidence(RunConfig(heterogeneous=True, capacity=CapacityConfig(follow=False)))
+    for event in events:
+        evidence.note(event)
+    diagnosis = evidence.diagnose(
+        {1: [[1, sizes[0], 1.0, 0, slow_s, 0, 0]], 2: [[1, sizes[1], slow_s, 0, slow_s, 0, 0]]}
+    )
+    assert re.search(said, str(diagnosis))
+    assert any("balanced" in each.brief for each in diagnosis.findings) == (said == "^balanced")
