@@ -15,20 +15,13 @@ from functools import partial
 from hpcps.coordinator.batches import Loader, Pass
 from hpcps.coordinator.size_limits import SizeLimits
 from hpcps.coordinator.speeds import Report, Speeds
+from hpcps.coordinator.warmup import Warmup
 from hpcps.core.config import RunConfig
 from hpcps.core.events import SharesEvent
 from hpcps.core.plan import Grouping
 from hpcps.errors import PlanError
 from hpcps.policy.capacity import CapacityFit
-from hpcps.policy.partition import (
-    BatchSizes,
-    Partition,
-    equal_batch_sizes,
-    even_within,
-    smallest_cap,
-    upper_bounds,
-    warmup_batch_sizes,
-)
+from hpcps.policy.partition import BatchSizes, Partition, equal_batch_sizes, even_within, smallest_cap
 from hpcps.policy.shapes import FewShapes
 from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen
 from hpcps.protocol.control import Done
@@ -93,6 +86,7 @@ class BatchSizer:
     Attributes:
         least: the minimum local batch size of a worker that gets any samples.
         limits: takes the workers' reports of memory, micro-batches and shapes.
+        warmup: takes their steps until all speeds are known.
     """
 
     def __init__(
@@ -113,6 +107,7 @@ class BatchSizer:
         self._report = report
         self.min_batch_size = config.partition.min_share
         self.limits = SizeLimits(config.partition, workers)
+        self.warmup = Warmup(config.capacity, workers, limits=self.limits, partition=partition, report=report)
         self._behind = dict.fromkeys(workers, 0)
         """Each worker's lag in batches at the last rebalancing."""
         self._reported_s_star = self._reported_memory_gain = 1.0
@@ -156,17 +151,20 @@ class BatchSizer:
         decide = partial(
             self._partition.decide,
             total=batch,
-            current=loader.batch_sizes or equal_batch_sizes(batch, len(self._workers)),
+            current=loader.batch_sizes or loader.early_sizes or equal_batch_sizes(batch, len(self._workers)),
             caps=caps,
             least=self.min_batch_size,
             dead_band_frac=min(max(self._config.capacity.dead_band_frac, self._speeds.noise_frac), 0.99),
             multiples=self.limits.multiples(loader),
         )
         sizes = decide(fits)
+        if not loader.batch_sizes and sizes.counts == loader.early_sizes:
+            sizes = decide(fits, current=None)  # the dead band must not preserve the error of the early estimate
         capacity = self._config.capacity
         self._first_step = step if self._first_step is None else self._first_step
         if (
             sizes.is_undecided
+            and self.warmup.alternates
             and not loader.batch_sizes
             and capacity.follow
             and step - self._first_step < capacity.history_steps
@@ -210,7 +208,7 @@ class BatchSizer:
         is_first = not loader.batch_sizes and (self._first_step is None or index % jump_steps == 0)
         if is_first or (loader.review_step is not None and step >= loader.review_step):
             self.rebalance(loader, grouping, step=step)
-        return loader.batch_sizes or self._warmup(loader, index)
+        return loader.batch_sizes or self.warmup.sizes(loader, index=index, step=step, least=self.min_batch_size)
 
     def next_batch(
         self, loader: Loader, grouping: Grouping, pass_: Pass, *, step: int
@@ -223,7 +221,7 @@ class BatchSizer:
         left = pass_.num_samples - pass_.cursor
         if left >= 2 * loader.global_batch or not loader.trains:
             return sizes, ()
-        high = self._high(loader)
+        high = self.limits.high(loader)
         if left < loader.global_batch and self.limits.has_costly_shapes(loader):
             sizes = even_within(loader.global_batch, high)
         return sizes, high
@@ -281,19 +279,6 @@ class BatchSizer:
                 rank=message.rank,
             )
 
-    def _high(self, loader: Loader) -> list[int]:
-        max_size, caps = self._config.partition.max_share, self.limits.caps(loader)
-        return upper_bounds(loader.global_batch, len(caps), max_share=max_size, caps=caps)
-
-    def _warmup(self, loader: Loader, index: int) -> tuple[int, ...]:
-        """The sizes of a warm-up batch. If shapes are expensive, they do not vary."""
-        total, high, multiples = loader.global_batch, self._high(loader), self.limits.multiples(loader)
-        if not self.limits.has_costly_shapes(loader) or total < len(high):
-            return warmup_batch_sizes(total, len(high), index, caps=high, multiples=multiples)
-        if loader.last_sizes and all(0 < size <= most for size, most in zip(loader.last_sizes, high, strict=True)):
-            return loader.last_sizes
-        return even_within(total, high, multiples=multiples if self._config.partition.multiple else None)
-
     def _with_few_shapes(
         self, loader: Loader, fits: Sequence[CapacityFit], sizes: BatchSizes, *, step: int
     ) -> BatchSizes:
@@ -307,7 +292,7 @@ class BatchSizer:
             sizes.counts,
             current=loader.batch_sizes,
             shapes=self.limits.shapes(loader),
-            high=self._high(loader),
+            high=self.limits.high(loader),
             step=step,
             waited_steps=step - since,
         )

@@ -23,7 +23,7 @@ __all__ = ["Batch", "Loader", "Part", "Pass"]
 MAX_USED_SIZES = 64
 """Bounds the memory of a run that rebalances often; its shapes are cheap, so the record is not needed."""
 _MAX_TEMPLATES = 6
-"""The warm-up cycles through up to this many splits."""
+"""A probe cycles through up to this many splits."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -175,6 +175,10 @@ class Loader:
     """Digest of the samples; empty: not computed."""
     is_even: bool = False
     """The script cuts its batches itself, so they cannot be balanced."""
+    is_script: bool = False
+    """It belongs to a DDP script; see `LoaderOpen`."""
+    early_sizes: tuple[int, ...] = ()
+    """The sizes during the warm-up; empty while they are equal."""
     batch_sizes: tuple[int, ...] = ()
     """Each worker's local batch size for a full global batch; empty until the speeds are known."""
     used_sizes: set[tuple[int, ...]] = field(default_factory=set)

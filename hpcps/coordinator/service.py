@@ -111,7 +111,8 @@ class CoordinatorService:
         self._own_messages: list[ControlMessage] = []
         self._indices: dict[tuple[int, int], int] = {}
         self._requests: deque[AssignmentRequest] = deque()
-        self._logged_batch_sizes = False
+        self._logged_sizes: set[bool] = set()
+        """The console shows the first sizes of the warm-up (True), and the first after it (False)."""
 
     @property
     def has_facts(self) -> bool:
@@ -314,8 +315,10 @@ class CoordinatorService:
     def _report(self, event: Event) -> None:
         self._events.write(event)
         self._progress.evidence.note(event)
-        again = isinstance(event, SharesEvent) and self._logged_batch_sizes
-        self._logged_batch_sizes |= isinstance(event, SharesEvent)
+        again = False
+        if isinstance(event, SharesEvent):
+            again = event.is_early in self._logged_sizes
+            self._logged_sizes.add(event.is_early)
         quiet = again or isinstance(event, CapacityEvent | ChangeEvent | LinksEvent | MovedEvent)
         quiet |= isinstance(event, TopologyEvent) and not event.uplink_bytes_per_s
         quiet |= isinstance(event, ScriptEvent) and bool(event.warning)  # the first worker has logged it

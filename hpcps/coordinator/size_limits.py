@@ -99,6 +99,11 @@ class SizeLimits:
         raised = even_within(total, high, weights=list(map(smallest_cap, measured, high)))
         return [smallest_cap(cap and max(cap, n), own) for cap, n, own in zip(measured, raised, given, strict=True)]
 
+    def high(self, loader: Loader) -> list[int]:
+        """Each worker's maximum local batch size under all limits; without any, the global batch."""
+        caps = self.caps(loader)
+        return upper_bounds(loader.global_batch, len(caps), max_share=self._config.max_share, caps=caps)
+
     def memory_bound(self, counts: Sequence[int]) -> tuple[int, ...]:
         """World ranks of the workers whose measured memory cap is below these sizes."""
         rows = zip(self._workers, self._all(), counts, strict=True)
@@ -108,9 +113,14 @@ class SizeLimits:
         """The multiples for a loader's sizes; None if any size will do. A micro-batch size replaces the setting."""
         given, reported = self._config.multiple, self._all()
         default = default_multiple(loader.global_batch // len(reported)) if self.has_costly_shapes(loader) else 1
+        has_pairs = loader.is_script and loader.global_batch % (2 * len(reported)) == 0
+        default = max(default, 2) if has_pairs else default
         sizes = tuple(own.micro_batch or given or default for own in reported)
         is_strict = given > 1 or any(own.needs_whole for own in reported)
-        multiples = Multiples(sizes=sizes, is_strict=is_strict, may_halve=set(sizes) == {default})
+        is_default = set(sizes) == {default}
+        multiples = Multiples(
+            sizes=sizes, is_strict=is_strict, may_halve=is_default, keeps_pairs=has_pairs and is_default
+        )
         return multiples if max(sizes) > 1 and not loader.costs else None
 
     def has_costly_shapes(self, loader: Loader) -> bool:

@@ -348,6 +348,8 @@ class Speeds:
         line = self._fit.decide(steps) or (self._fit.decide_early(steps) if worker.may_end_early else None)
         if line is None:
             return False
+        if not self._config.probe:  # a profile states the error instead
+            line = self._fit.simplify(line, steps)
         self.num_changes += 1
         self._unmeasured.discard(rank)
         worker.level = LevelState.of_fit([step.seconds / line.seconds(step.work) for step in steps])

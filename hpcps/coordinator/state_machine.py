@@ -34,6 +34,7 @@ from hpcps.policy.partition import smallest_cap
 from hpcps.policy.policies import Policies
 from hpcps.policy.speed_classes import WorkerFacts
 from hpcps.protocol.batch_messages import (
+    PROMPT_BATCHES,
     STREAM_SAMPLES,
     AssignmentRequest,
     BarrierEnter,
@@ -133,6 +134,7 @@ class Coordinator:
             message.num_samples, message.global_batch, message.trains, costs=message.costs, samples=message.samples
         )
         loader.is_even = message.is_even
+        loader.is_script = message.is_script
         self._positions.seek(message.loader, loader)
         known = self._loaders.setdefault(message.loader, loader)
         check_same_data(message, known)
@@ -326,6 +328,8 @@ class Coordinator:
         if index > num_made or (self._ssp and loader.trains and not self._may_take(request, pass_)):
             return False
         if index == num_made:
+            if self._awaits_reports(loader, pass_):
+                return False
             self._create_batch(loader, pass_, request)
         batch, plan, with_groups = pass_.assign(rank, index), list[Batch](), False
         if loader.trains:
@@ -333,12 +337,18 @@ class Coordinator:
             if group.index not in batch.begun:
                 batch.begun.add(group.index)
                 self._backlog.wake(group.workers if len(group.workers) > 1 else ())
-            if self._plans.max_steps > 1 and not (self._ssp or loader.costs):
+            if self._plans.are_used(loader) and not (self._ssp or loader.costs):
                 plan = self._plan(loader, pass_, request, batch)
             with_groups = self._regrouping.assign(rank, batch.grouping.generation, num_batches=1 + len(plan))
             self._leads.assign(rank, pass_.offset + index, num_following=len(plan))
         self._replies.append((rank, self._assignments.of_batch(request, batch, with_groups=with_groups, plan=plan)))
         return True
+
+    def _awaits_reports(self, loader: Loader, pass_: Pass) -> bool:
+        """True if the next batch should wait for the straggler's latest time, which a DDP script is about to send."""
+        if not loader.is_script or loader.is_even or self._speeds.known or self.num_batches >= PROMPT_BATCHES:
+            return False
+        return bool(pass_.batches)  # some worker has not reported the previous one
 
     def _plan(self, loader: Loader, pass_: Pass, request: AssignmentRequest, first: Batch) -> list[Batch]:
         """Assign a worker the batches after the requested one, up to a checkpoint or a change of groups."""
@@ -421,6 +431,8 @@ class Coordinator:
         if self._config.sync_mode == "hybrid":
             self._regrouping.stalls.record(request.rank, steps)
         if self._config.heterogeneous:
+            if not self._speeds.known:
+                self._sizer.warmup.record(request.rank, steps)
             num_changes = self._speeds.num_changes
             moved = self._speeds.record(request.rank, steps, link_s=request.link_s, micro_batch=request.micro_batch)
             if renewed:

@@ -505,6 +505,11 @@ class SharesEvent(Event, frozen=True, kw_only=True):
     counts: tuple[int, ...]
     reason: str
 
+    @property
+    def is_early(self) -> bool:
+        """Whether the sizes are those of the warm-up."""
+        return self.reason.startswith("warm-up")
+
     def __str__(self) -> str:
         sizes = ", ".join(f"{count} on rank {rank}" for rank, count in zip(self.workers, self.counts, strict=True))
         if len(self.workers) > _MAX_LISTED:

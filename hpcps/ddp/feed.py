@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from hpcps.protocol.batch_messages import STREAM_SAMPLES
+from hpcps.protocol.batch_messages import PROMPT_BATCHES, STREAM_SAMPLES
 from hpcps.worker.current_batch import WorkerEpoch
 from hpcps.worker.training_loop import TrainingLoop
 
@@ -27,15 +27,29 @@ class Feed:
 
     Attributes:
         shape: of the latest batch; None before the first.
-        proposal: the local batch size that the coordinator proposes for that shape.
     """
 
     def __init__(self, loop: TrainingLoop) -> None:
         self.shape: Shape | None = None
-        self.proposal = 0
+        self._size = 0
+        self._num_batches = 0
         self._loop = loop
         self._loaders: dict[Shape, int] = {}
         self._epochs: dict[Shape, WorkerEpoch] = {}
+
+    @property
+    def proposal(self) -> int:
+        """The local batch size that the coordinator proposes for `shape`; 0 before the first batch.
+
+        At the start of a job it is the reply to the latest `advance`, so that a straggler is relieved one step sooner.
+        """
+        if self.shape is None or not self.shape.is_balanced or self._num_batches > PROMPT_BATCHES:
+            return self._size
+        epoch = self._epochs[self.shape]
+        if not epoch.has_open_requests:  # the job has closed
+            return self._size
+        upcoming = self._loop.preview_assignment(epoch)
+        return self._size if upcoming.end else upcoming.count
 
     def advance(self, shape: Shape) -> None:
         """Count a batch, report the measurements, and take the next proposal."""
@@ -51,7 +65,8 @@ class Feed:
         epoch = self._epochs[shape]
         epoch.num_done, epoch.num_yielded = epoch.num_assigned, epoch.num_assigned + 1  # the next one is requested now
         loop.request_assignment(epoch)
-        self.proposal = assignment.count
+        self._size = assignment.count
+        self._num_batches += 1
         for hook in loop.hooks:
             hook.before_batch(assignment)
 
@@ -60,7 +75,7 @@ class Feed:
         if shape not in self._loaders:
             num_samples = shape.global_batch * shape.num_batches or STREAM_SAMPLES
             self._loaders[shape] = loop.open_loader(
-                num_samples, shape.global_batch, trains=True, is_even=not shape.is_balanced
+                num_samples, shape.global_batch, trains=True, is_even=not shape.is_balanced, is_script=True
             )
         epoch = loop.begin_epoch(self._loaders[shape], self._epochs.get(shape), trains=True, lookahead=0)
         self._epochs[shape], loop.metrics.epoch = epoch, epoch.number

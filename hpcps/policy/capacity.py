@@ -28,7 +28,7 @@ CONE_FACTOR = 3.0
 
 MIN_GAP_FRAC = 0.2
 """Minimum gap between two batch sizes that gives a slope, as a fraction of the larger size. With 10 % noise and ten
-steps per size, a gap of 0.2 gives the slope to about 30 %. The warm-up sizes are 0.4 apart.
+steps per size, a gap of 0.2 gives the slope to about 30 %. The sizes of a probe are 0.4 apart.
 """
 
 RESHAPE_GAP_FRAC = 0.4
@@ -168,6 +168,18 @@ class FitCapacity:
         line = self._fit(steps, None)
         agree = all(abs(step.seconds / line.seconds(step.work) - 1) <= EARLY_ERROR_FRAC for step in steps)
         return line if agree and max(sizes) - min(sizes) >= MIN_GAP_FRAC * max(sizes) else None
+
+    def simplify(self, line: CapacityFit, steps: Sequence[TimedStep]) -> CapacityFit:
+        """Drop a first line's fixed cost unless it exceeds two standard errors.
+
+        The warm-up leaves equal sizes after a few steps, so its slope may be mostly noise. A slope that is too small
+        moves too many samples after a change of speed, whereas the mean cost errs towards too few.
+        """
+        if line.fixed_s >= 2 * line.slope_error_s * statistics.fmean(step.work for step in steps):
+            return line
+        per_sample_s = statistics.median(step.seconds / step.work for step in steps)
+        reason = f"no significant fixed cost in {len(steps)} steps, all cost taken as per sample"
+        return replace(line, fixed_s=0.0, per_sample_s=per_sample_s, slope_error_s=0.0, reason=reason)
 
     def _fit(self, steps: Sequence[TimedStep], prior: CapacityFit | None) -> CapacityFit:
         pairs = [(step.work, step.seconds) for step in steps]

@@ -23,8 +23,8 @@ __all__ = [
 class CapacityConfig:
     """Measurement of worker speeds."""
 
-    warmup_steps: int = setting(20, "number of timed steps before the first speed estimate, at least 20")
-    drop_steps: int = setting(2, "number of initial steps that are not timed, at least 1")
+    warmup_steps: int = setting(20, "number of timed steps before the first fit of the speed model, at least 20")
+    drop_steps: int = setting(2, "number of initial steps that the speed model ignores, at least 1")
     interval_steps: int = setting(100, "steps between periodic refits of the speed estimate, at least 1")
     dead_band_frac: float = setting(
         0.05, "local batch sizes change only if that saves this fraction of the step time, 0 to below 1"

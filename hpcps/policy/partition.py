@@ -218,7 +218,7 @@ def warmup_batch_sizes(
     caps: Sequence[int] = (),
     multiples: Multiples | None = None,
 ) -> tuple[int, ...]:
-    """Return the local batch sizes of a warm-up step: nearly equal, but varied so that a slope can be fitted.
+    """Return the local batch sizes of a probe's step: nearly equal, but varied so that a slope can be fitted.
 
     Neighbors exchange a quarter of their batch, which preserves the sum. With an odd number of workers, the last three
     rotate through larger, smaller and equal sizes:

@@ -10,6 +10,7 @@ import msgspec
 from hpcps.protocol.control_base import ControlMessage, Sender
 
 __all__ = [
+    "PROMPT_BATCHES",
     "STREAM_SAMPLES",
     "RowMigrationRequest",
     "AssignmentRequest",
@@ -26,6 +27,8 @@ __all__ = [
 
 STREAM_SAMPLES = 2**62
 """The ``num_samples`` of a dataset of unknown length."""
+PROMPT_BATCHES = 12
+"""The first batches of a DDP script. Each is split once all workers have requested it, and proposed at once."""
 
 _Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
 Slice: TypeAlias = tuple[_Count, _Count, _Count, _Count, _Count, Annotated[float, msgspec.Meta(ge=0, le=1)]]
@@ -47,6 +50,7 @@ class LoaderOpen(ControlMessage):
             1 over all samples. 0: costs are given, or uniform.
         samples: digest of the samples; empty: not computed.
         is_even: the script cuts its batches itself, so they cannot be balanced.
+        is_script: it belongs to a DDP script, whose workers step together and were written for equal sizes.
     """
 
     rank: int
@@ -58,6 +62,7 @@ class LoaderOpen(ControlMessage):
     num_features: int = 0
     samples: str = ""
     is_even: bool = False
+    is_script: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -36,7 +36,7 @@ class RunSummary:
         samples_per_s: total steady-state throughput.
         num_samples: samples in the steady state.
         num_steps: steps in the steady state, summed over workers.
-        before: each worker's median times in its timed steps before the steady state, in rank order.
+        before: each worker's median times in its timed steps before balancing, in rank order.
         after: each worker's median times in the steady state, in rank order.
         staleness_mean: in versions; over pushes if the servers report it, otherwise over worker steps.
         staleness_max: maximum staleness, in versions.
@@ -70,6 +70,8 @@ def summarize(run: RunEvents) -> RunSummary:
                 rank=rank,
             )
         early = own[: len(own) - len(late)]
+        if run.shares and run.shares[0].is_early and len(set(run.shares[0].counts)) > 1:
+            early = early[: max(run.shares[0].step, CapacityConfig().drop_steps + 1)]
         before.append(_times_of(early[CapacityConfig().drop_steps :]))
         after.append(_times_of(late))
         parts.append(late)
@@ -103,7 +105,7 @@ def diagnose(run: RunEvents) -> Diagnosis:
         some = late if len(late) >= MIN_STEPS else own[-min(MIN_STEPS, max(1, len(own) - 1)) :]
         steps[rank] = np.column_stack([some[name] for name in STEP_FIELDS])
     evidence = Evidence(run.runs[0].config if run.runs else RunConfig())
-    for event in run.events:
+    for event in sorted(run.events, key=lambda event: event.t_s):
         evidence.note(event)
     diagnosis = evidence.diagnose(steps)
     if diagnosis is None:
@@ -141,7 +143,7 @@ def efficiency(measured_speedup: float, s_star: float) -> float:
 
 def _settled_s(run: RunEvents) -> float:
     """Return the time of the first speed-based batch sizes, or minus infinity if there were none."""
-    return next((shares.t_s for shares in run.shares if not shares.reason.startswith("warm-up")), float("-inf"))
+    return next((shares.t_s for shares in run.shares if not shares.is_early), float("-inf"))
 
 
 def _steady(steps: Steps, since_s: float) -> Steps:

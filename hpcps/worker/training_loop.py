@@ -11,6 +11,7 @@ import logging
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 
 from hpcps.core.config import RunConfig
 from hpcps.core.plan import Roles
@@ -75,6 +76,7 @@ class TrainingLoop:
         num_features: int = 0,
         samples: str = "",
         is_even: bool = False,
+        is_script: bool = False,
         fingerprints: Fingerprints | None = None,
     ) -> int:
         """Register a loader with the coordinator and return its index. `LoaderOpen` describes the arguments."""
@@ -92,6 +94,7 @@ class TrainingLoop:
             num_features=num_features,
             samples=samples,
             is_even=is_even,
+            is_script=is_script,
         )
         self.client.control.send_to_coordinator(message)
         for hook in self.hooks:
@@ -163,6 +166,16 @@ class TrainingLoop:
             # The groups came with another assignment, possibly of an epoch that the script only peeked at.
             assignment = replace(assignment, groups=self._latest_groups[1])
         epoch.on_assignment(assignment, waited_s=time.monotonic() - began_s)
+        return assignment
+
+    def preview_assignment(self, epoch: WorkerEpoch) -> BatchAssignment:
+        """Wait for the next batch assignment of an epoch, and leave it for `take_assignment`."""
+        control = self.client.control
+        peek = partial(control.peek_assignment, epoch.loader, epoch.number, epoch.num_assigned)
+        control.process()
+        while (assignment := epoch.next_planned() or peek()) is None:
+            with self.metrics.waiting():
+                control.wait(f"batch {epoch.num_assigned} of epoch {epoch.number}", until=lambda: peek() is not None)
         return assignment
 
     def _report_position(self, request: PositionRequest) -> None:

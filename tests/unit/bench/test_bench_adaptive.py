@@ -20,6 +20,7 @@ from runs import DATA  # noqa: E402
 
 from hpcps.core.emulation import read_trace  # noqa: E402
 from hpcps.core.events import SharesEvent, StepEvent  # noqa: E402
+from hpcps.policy.early_speeds import MIN_STEPS  # noqa: E402
 from hpcps.telemetry.reader import RunEvents  # noqa: E402
 from hpcps.telemetry.step_tables import as_steps  # noqa: E402
 
@@ -78,7 +79,7 @@ def test_new_shares_hold_from_the_first_batch_that_nobody_has_drawn() -> None:
     replayed = replay.replay(unit_s, config, global_batch=400, steps_per_row=1)
     first = next(event for _, event in replayed.events if isinstance(event, SharesEvent))
     settled = next(at for at, row in enumerate(replayed.counts.tolist(), start=1) if row == [100, 300])
-    assert settled == config.capacity.settle_steps + 3 == first.step + 1
+    assert settled == MIN_STEPS + 3 == first.step + 1
 
 
 def test_shares_that_do_not_follow_stay() -> None:

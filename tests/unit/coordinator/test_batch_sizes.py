@@ -136,7 +136,7 @@ def test_without_following_the_split_of_the_warm_up_stays() -> None:
     for _ in range(150):
         job.step(LIKE)
     assert job.counts == split
-    assert len(job.named("shares")) == 1
+    assert [str(each["reason"]).startswith("warm-up") for each in job.named("shares")] == [True, False]
 
 
 def test_given_caps_hold_in_the_warm_up_and_after() -> None:

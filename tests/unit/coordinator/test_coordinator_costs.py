@@ -180,9 +180,9 @@ def test_evaluation_is_shared_out_by_cost_over_equal_members() -> None:
     assert one.unit_s == two.unit_s == [0.25, 0.25]
 
 
-def test_members_see_different_sizes_while_speeds_are_unknown() -> None:
+def test_members_see_different_sizes_in_a_probe() -> None:
     made = Coordinator(
-        RunConfig(heterogeneous=True),
+        RunConfig(heterogeneous=True, capacity=CapacityConfig(probe=True)),
         (1, 2),
         Policies.of(RunConfig(heterogeneous=True)),
         report=lambda event: None,

@@ -154,7 +154,7 @@ def test_local_batches_are_whole_micro_batches(noise: float) -> None:
     job = Job([Device(micro_batch=2) for _ in range(4)], 56)
     assert job.run((3, 2, 1, 1), 25 if noise else 11, sample_s=0.075, noise=noise) == [24, 16, 8, 8]
     assert job.run((3, 2, 1, 1), 100, sample_s=0.075, noise=noise) == [24, 16, 8, 8]
-    assert set(job.devices[0].sizes) == {10, 18, 24}
+    assert set(job.devices[0].sizes) == {14, 24}
 
 
 @pytest.mark.parametrize("multiple", [0, 8])
@@ -217,6 +217,7 @@ def test_a_shape_must_recover_its_cost() -> None:
 
 def test_autotuning_is_found_by_its_time() -> None:
     job = Job([Device(shape_s=5.0) for _ in range(2)], 64)
+    assert job.run((1, 3), 40) == [16, 48]  # one slow size could be a stall
     assert job.run((3, 1), 40) == [48, 16]
     assert [device.cost.cost_s for device in job.devices] == pytest.approx([5.0, 5.0])
     for speed in (2.8, 2.6, 2.4, 2.6):

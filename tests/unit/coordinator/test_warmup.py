@@ -1,0 +1,138 @@
+"""The first steps of a job, and the sizes of a DDP script, with simulated devices and the real coordinator."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import pytest
+
+from hpcps.coordinator.state_machine import Coordinator
+from hpcps.core.config import RunConfig
+from hpcps.policy.config import CapacityConfig, PartitionConfig
+from hpcps.policy.policies import Policies
+from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen
+
+
+def open_job(
+    num_workers: int, batch: int, *, is_script: bool = False, multiple: int = 0, **capacity: Any
+) -> Coordinator:
+    config = RunConfig(
+        heterogeneous=True, capacity=CapacityConfig(**capacity), partition=PartitionConfig(multiple=multiple)
+    )
+    job = Coordinator(config, range(num_workers), Policies.of(config), report=lambda event: None)
+    for rank in range(num_workers):
+        job.on_loader(
+            LoaderOpen(rank=rank, loader=0, num_samples=10**6, global_batch=batch, trains=True, is_script=is_script)
+        )
+    return job
+
+
+def ask(job: Coordinator, rank: int, index: int, **fields: Any) -> list[Any]:
+    empty = {"timed": [], "logged": [], "sums": [], "weights": [], "staleness": 0, "done": index}
+    return job.on_request(AssignmentRequest(rank=rank, loader=0, epoch=0, index=index, num_epochs=1, **empty | fields))
+
+
+def run(
+    speeds: Sequence[float],
+    batch: int,
+    *,
+    sample_s: float = 0.01,
+    extra_s: Callable[[int, int], float] = lambda rank, step: 0.0,
+    noise: float = 0.0,
+    seed: int = 0,
+    **options: Any,
+) -> list[list[int]]:
+    """Return the sizes of 30 steps. Each batch is requested two steps ahead."""
+    job = open_job(len(speeds), batch, **options)
+    rng = random.Random(seed)
+    sizes = [[0] * len(speeds) for _ in range(30)]
+    for index in range(len(sizes)):
+        for rank, speed in enumerate(speeds):
+            size = sizes[index - 2][rank]
+            seconds = size * sample_s / speed * math.exp(rng.gauss(0, noise)) + extra_s(rank, index - 2)
+            for to, reply in ask(job, rank, index, timed=[size, seconds] if size else []):
+                sizes[index][to] = reply.count
+    return sizes
+
+
+@pytest.mark.parametrize("speeds", [(3, 1), (1, 1.5), (3, 2, 1, 1), (2,) * 15 + (1,)])
+@pytest.mark.parametrize("sample_s", [0.01, 0.0002])
+def test_a_clear_difference_is_balanced_within_eight_steps(speeds: tuple[float, ...], sample_s: float) -> None:
+    for seed in range(3):
+        sizes = run(speeds, 32 * len(speeds), sample_s=sample_s, noise=0.03, seed=seed)
+        assert max(each[speeds.index(min(speeds))] for each in sizes) == 32, "the straggler's batch never grows"
+        for each in sizes[7:]:
+            assert max(size / speed for size, speed in zip(each, speeds, strict=True)) < 1.1 * sum(each) / sum(speeds)
+
+
+@pytest.mark.parametrize("num_workers", [2, 8])
+def test_equal_workers_stay_equal_despite_noise_a_slow_start_and_a_stall(num_workers: int) -> None:
+    def extra_s(rank: int, step: int) -> float:
+        return 3.0 * ((rank, step) in [(0, 0), (1, 6)])
+
+    for seed in range(5):
+        sizes = run((1,) * num_workers, 32 * num_workers, extra_s=extra_s, noise=0.05, seed=seed)
+        assert sizes == [[32] * num_workers] * 30
+
+
+def test_a_long_start_is_corrected_or_skipped_by_the_setting() -> None:
+    def extra_s(rank: int, step: int) -> float:
+        return 1.0 * (rank == 1 and step < 4)
+
+    assert run((1, 1), 64, extra_s=extra_s)[10:] == [[32, 32]] * 20
+    assert run((1, 1), 64, extra_s=extra_s, drop_steps=4) == [[32, 32]] * 30
+
+
+def test_a_fixed_cost_is_approached_without_overshoot() -> None:
+    slow = [each[1] for each in run((3, 1), 64, extra_s=lambda rank, step: 0.1)]
+    assert slow == sorted(slow, reverse=True)
+    assert slow[-1] == 16
+
+
+def test_a_prior_holds_for_the_whole_warm_up() -> None:
+    assert run((1, 3), 64, prior=(3.0, 1.0), warmup_steps=500) == [[48, 16]] * 30
+
+
+def test_a_probe_alternates_until_noise_cannot_hide_a_gain() -> None:
+    assert run((3, 1), 64, probe=True)[:20] == [[40, 24], [24, 40]] * 10
+    assert run((1, 1), 64, probe=True, noise=0.3)[-1] != [32, 32]
+
+
+@pytest.mark.parametrize(
+    ("batch", "options", "expected"),
+    [
+        (20, {"is_script": True}, [16, 4]),
+        (20, {"is_script": True, "prior": (3.0, 1.0)}, [16, 4]),
+        (20, {"is_script": True, "multiple": 1}, [15, 5]),
+        (20, {}, [15, 5]),
+        (22, {"is_script": True}, [17, 5]),  # the script's own size is odd
+        (4, {"is_script": True}, [3, 1]),  # 2 and 2 would take twice as long
+    ],
+)
+def test_a_script_keeps_even_numbers_where_that_costs_little(
+    batch: int, options: dict[str, Any], expected: list[int]
+) -> None:
+    assert run((3, 1), batch, **options)[7:] == [expected] * 23
+
+
+@pytest.mark.parametrize("num_workers", [2, 40])
+def test_the_first_batches_of_a_script_wait_for_the_last_worker(num_workers: int) -> None:
+    job = open_job(num_workers, 80, is_script=True)
+    assert all(ask(job, rank, 0) for rank in range(num_workers))
+    assert not any(ask(job, rank, 1) for rank in range(1, num_workers))
+    assert sorted(rank for rank, _ in ask(job, 0, 1)) == list(range(num_workers))
+
+
+@pytest.mark.parametrize(("step_s", "length"), [(0.01, 8), (0.07, 4), (0.3, 1)])
+def test_a_script_with_short_steps_asks_less_often_after_the_warm_up(step_s: float, length: int) -> None:
+    job = open_job(2, 64, is_script=True)
+    asked = [0]
+    while (index := asked[-1]) < 48:
+        first, second = (reply for rank in (0, 1) for _, reply in ask(job, rank, index, sent_s=index * step_s))
+        assert len(first.plan) == len(second.plan)
+        asked.append(index + 1 + len(first.plan))
+    assert asked[:30] == list(range(30))
+    assert asked[-1] - asked[-2] == length
