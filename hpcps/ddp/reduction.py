@@ -113,16 +113,17 @@ class Reduction:
                 f"cannot reduce gradients at rank {self._client.rank}: {self._names[index]} got one more gradient than"
                 " in earlier steps; use torch.utils.checkpoint with use_reentrant=False"
             )
-        self._take(index)
         stop = self._readiness.note(index)
-        if self._reducer.may_overlap:
+        # A single chunk cannot overlap with backward, and its copies are faster in a row than between the layers.
+        if self._reducer.may_overlap and self._reducer.buckets.count > 1:
+            self._take(index)
             self._start(stop)
 
     def finish(self) -> None:
         """Send the rest, and put the average over the workers into ``p.grad``. Collective over the workers."""
         reducer, client, workers = self._reducer, self._client, self._client.roles.workers
         for index in range(len(reducer.params)):
-            if index not in self._taken:  # unused in this backward pass, but it may have accumulated earlier ones
+            if index not in self._taken:  # even an unused one may have accumulated earlier backward passes
                 self._take(index)
         self._readiness.end_backward()
         reducer.prepare(self._readiness.arrivals)
