@@ -103,7 +103,9 @@ def test_fsdp_runs_and_is_told_that_nothing_is_balanced(run_mpi):
 @pytest.mark.full
 def test_a_gather_into_the_loss_is_refused_by_name(run_mpi):
     line = "step > 5 and dist.all_gather([torch.empty_like(out) for _ in range(2)], out)"
-    job = run_mpi.launch(3, "--ddp", run_mpi.script(HEAD + LOOP.format(line=line, loss=MSE)), timeout_s=120)
+    job = run_mpi.launch(
+        3, "--ddp", "--capacity-prior=3:1", run_mpi.script(HEAD + LOOP.format(line=line, loss=MSE)), timeout_s=120
+    )
     assert job.rc and "cannot run torch.distributed.all_gather" in job.output
 
 
@@ -132,7 +134,9 @@ def test_a_compiled_model(run_mpi, flags):
         "torch.testing.assert_close(model.module.weight.grad, plain.weight.grad, rtol=1e-4, atol=1e-4)\n"
     )
     command = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "hpcps", "launch", "-n3", "--set=comm.reduce=servers"]
-    job = run_mpi.finish(*run_mpi.start([*command, *flags, run_mpi.script(text)]), timeout_s=240)
+    job = run_mpi.finish(
+        *run_mpi.start([*command, "--capacity-prior=3:1", *flags, run_mpi.script(text)]), timeout_s=240
+    )
     assert job.rc == 0 and "balancing the loader" in job.output, job.output
 
 

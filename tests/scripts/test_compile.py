@@ -124,7 +124,7 @@ def test_a_compiled_optimizer_step(which: str) -> None:
             batches.append(indices)
         return batches, flat(model)
 
-    config = resolve([nested_layer("test", {"heterogeneous": True})]).config
+    config = resolve([nested_layer("test", {"heterogeneous": True, "capacity": {"prior": [3, 1]}})]).config
     results = run_ranks(worker, num_workers=2, config=config).results
     assert which == "wrapper" or graphs
     for _, weights in results:
