@@ -8,10 +8,15 @@ import shlex
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Iterable, Mapping, Sequence
 from types import FrameType
+from typing import TYPE_CHECKING
 
 from hpcps.checkpoint.config import REQUEUE
+
+if TYPE_CHECKING:
+    from hpcps.launch.signal_relay import SignalSender
 
 __all__ = ["FAILED", "OUT_OF_MEMORY", "run_child", "set_mask"]
 
@@ -21,6 +26,9 @@ OUT_OF_MEMORY = 253
 """Exit code that srun(1) reserves for a task that exceeded the job's memory. Versions that return 1 say why."""
 
 _TERMINATING = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
+
+_ABORT_S = 5.0
+"""Time after the grace period in which a job ends by itself."""
 
 _LIBC = ctypes.CDLL(None)
 _PR_SET_PDEATHSIG = 1
@@ -34,7 +42,9 @@ _KILLED = {
 _SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 
 
-def run_child(words: Sequence[str], environ: Mapping[str, str], *, saves: bool = False) -> tuple[int, bool]:
+def run_child(
+    words: Sequence[str], environ: Mapping[str, str], *, saves: bool = False, sender: SignalSender | None = None
+) -> tuple[int, bool]:
     """Run a child process to completion, and forward signals to it.
 
     Args:
@@ -42,9 +52,12 @@ def run_child(words: Sequence[str], environ: Mapping[str, str], *, saves: bool =
         environ: its environment.
         saves: the job checkpoints and exits on SIGUSR1, which every launcher forwards to its ranks. The first
             terminating signal is therefore forwarded as SIGUSR1.
+        sender: takes the first terminating signal to the scripts. The child is then terminated only after the grace
+            period, or by a further Ctrl-C.
 
     Returns: its exit code, and whether the exit was intended.
     """
+    from hpcps.launch.signal_relay import GRACE_S
     from hpcps.telemetry.console import is_terminal, relay
 
     print(f"hpcps launch: {shlex.join(words)}", file=sys.stderr, flush=True)
@@ -54,27 +67,41 @@ def run_child(words: Sequence[str], environ: Mapping[str, str], *, saves: bool =
     received: list[int] = []
     waiting: list[int] = []
     child: subprocess.Popen[bytes] | None = None
+    deadline: threading.Timer | None = None
+    has_own_group = saves or sender is not None
+
+    def send(child: subprocess.Popen[bytes], number: int) -> None:
+        nonlocal deadline
+        if saves and len(received) == 1 and number in _TERMINATING:
+            os.write(2, f"hpcps launch: {signal.Signals(number).name}: requesting a checkpoint\n".encode())
+            child.send_signal(signal.SIGUSR1)
+        elif number in _TERMINATING and deadline is None and sender is not None and sender.send(number):
+            deadline = threading.Timer(GRACE_S + _ABORT_S, child.terminate)
+            deadline.start()
+        elif number in _TERMINATING and deadline is not None:
+            # Slurm, shells and timeout(1) repeat their signals; only a user's repetition means "now".
+            if number == signal.SIGINT and _terminal_interrupts():
+                child.send_signal(number)
+        elif number != signal.SIGINT or has_own_group or not _terminal_interrupts():
+            child.send_signal(number)
 
     def forward() -> None:
         while child is not None and waiting:
-            number = waiting.pop()
-            if saves and len(received) == 1 and number in _TERMINATING:
-                os.write(2, f"hpcps launch: {signal.Signals(number).name}: requesting a checkpoint\n".encode())
-                child.send_signal(signal.SIGUSR1)
-            elif number != signal.SIGINT or saves or not _terminal_interrupts():
-                child.send_signal(number)
+            send(child, waiting[0])
+            del waiting[0]
 
     def on_signal(number: int, _frame: FrameType | None) -> None:
         if number != signal.SIGUSR2:  # SIGUSR2 requests a trace, not an exit
             received.append(number)
         waiting.append(number)
-        forward()
+        if len(waiting) == 1:  # else this handler has interrupted another, which forwards both signals
+            forward()
 
     def prepare() -> None:
         _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)  # end the job if this process is killed
         for number in passed:
             signal.signal(number, signal.SIG_DFL)
-        if saves:
+        if has_own_group:
             os.setpgid(0, 0)  # so that Ctrl-C reaches only this process
         set_mask(mask)
 
@@ -82,9 +109,11 @@ def run_child(words: Sequence[str], environ: Mapping[str, str], *, saves: bool =
     try:
         for number in passed:
             signal.signal(number, on_signal)
-        source = subprocess.DEVNULL if saves else None
+        source = subprocess.DEVNULL if saves or (has_own_group and os.isatty(0)) else None
         errors = subprocess.PIPE if is_terminal() else None  # the ranks cannot detect the terminal themselves
         child = subprocess.Popen(list(words), env=dict(environ), preexec_fn=prepare, stdin=source, stderr=errors)
+        if sender is not None:
+            sender.start()
         forward()
         set_mask(mask)
         relay(child)
@@ -93,6 +122,8 @@ def run_child(words: Sequence[str], environ: Mapping[str, str], *, saves: bool =
         print(f"hpcps launch: cannot start {words[0]!r}: {error.strerror}; check that it runs", file=sys.stderr)
         return 1, True
     finally:
+        if deadline is not None:
+            deadline.cancel()
         for number in passed:
             signal.signal(number, handlers[number])
         set_mask(mask)
@@ -101,6 +132,8 @@ def run_child(words: Sequence[str], environ: Mapping[str, str], *, saves: bool =
     ends = [number for number in received if number in _TERMINATING]
     if code == REQUEUE:
         return code, True
+    if deadline is not None and not code:
+        code = FAILED  # the scripts have ended cleanly, but their training is incomplete
     if ends and code:
         print(f"hpcps launch: ended by {signal.Signals(ends[-1]).name}", file=sys.stderr)
         code = 128 + ends[-1] if code in (FAILED, 128 + signal.SIGUSR1) else code
@@ -121,7 +154,7 @@ def set_mask(mask: Iterable[int]) -> None:
 
 
 def _terminal_interrupts() -> bool:
-    """True if Ctrl-C reaches the child directly, because both processes are in the terminal's foreground group."""
+    """True if this process is in the terminal's foreground group, all of which Ctrl-C reaches."""
     try:
         return os.tcgetpgrp(0) == os.getpgrp()
     except OSError:

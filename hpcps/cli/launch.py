@@ -7,6 +7,7 @@ reasons on stderr. ``--dry-run`` stops there.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import dataclasses
 import itertools
 import os
@@ -35,6 +36,9 @@ __all__ = ["main", "make_parser", "start_ranks"]
 
 _FORWARD = ("PYTHONPATH", "LD_LIBRARY_PATH", "MPI4PY_LIBMPI")
 """Variables that ranks on other hosts need to find the same Python modules and MPI library."""
+
+_ALLOCATIONS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "PE_HOSTFILE")
+"""Variables of the schedulers from which a launcher takes its hosts."""
 
 _MISUSED = 2
 """Exit code of a script with invalid arguments."""
@@ -188,7 +192,7 @@ def _run_with_restarts(request: Request, command: Command, environ: Mapping[str,
     began_s = time.monotonic()
     newest: list[Path] | None = None
     for left in range(request.restarts, -1, -1):
-        code, is_intended = run_child(command.argv, {**environ, **command.env}, saves=checkpoint.is_on)
+        code, is_intended = _run_once(request, command, environ)
         if is_intended or not left:
             break
         before, newest = newest, _newest(request)
@@ -207,6 +211,25 @@ def _run_with_restarts(request: Request, command: Command, environ: Mapping[str,
     return code, is_intended
 
 
+def _run_once(request: Request, command: Command, environ: Mapping[str, str]) -> tuple[int, bool]:
+    """Run the job. Returns its exit code, and whether that exit was intended."""
+    from hpcps.launch.signal_relay import ADDRESS_VARIABLE, SignalSender
+
+    config = request.resolved.config
+    environ = {**environ, **command.env}
+    if not _relays_signals(request):
+        return run_child(command.argv, environ, saves=config.checkpoint.is_on)
+    is_local = not (config.server_endpoints or any(name in environ for name in _ALLOCATIONS))
+    with contextlib.closing(SignalSender(is_local=is_local)) as sender:
+        return run_child(command.argv, {**environ, ADDRESS_VARIABLE: sender.address}, sender=sender)
+
+
+def _relays_signals(request: Request) -> bool:
+    """Whether terminating signals go to the scripts, and not to the launcher."""
+    config = request.resolved.config
+    return not (config.checkpoint.is_on or config.survive or request.num_ranks == 1 or request.dry_run)
+
+
 def start_ranks(name: str, request: Request, environ: Mapping[str, str]) -> int:
     """Run another hpcps command on several ranks, and return its exit code.
 
@@ -222,6 +245,7 @@ def _command(request: Request, environ: Mapping[str, str], *, name: str = "run",
     from hpcps.launch.arguments import protect
     from hpcps.launch.environment import installed_wheels_conflict, launcher_hint, usable_cores
     from hpcps.launch.mpirun import build_command, find_launcher, hosts_from_endpoints
+    from hpcps.launch.signal_relay import ADDRESS_VARIABLE
     from hpcps.launch.slurm import components
     from hpcps.telemetry.console import RELAY_VARIABLE, is_terminal
 
@@ -241,6 +265,7 @@ def _command(request: Request, environ: Mapping[str, str], *, name: str = "run",
     hosts = hosts_from_endpoints(_endpoints(request.resolved.config, num_ranks))
     launcher = find_launcher(environ, kind=request.launcher)
     words, reasons = protect([*request.flags, *program_words(request.program)], launcher_kind=launcher.kind)
+    address = [ADDRESS_VARIABLE] if name == "run" and _relays_signals(request) else []
     command = build_command(
         launcher,
         num_ranks=num_ranks,
@@ -248,7 +273,7 @@ def _command(request: Request, environ: Mapping[str, str], *, name: str = "run",
         as_root=os.geteuid() == 0,
         num_cores=usable_cores(),
         hosts=hosts,
-        forward=[*(name for name in _FORWARD if name in environ), *relayed],
+        forward=[*(name for name in _FORWARD if name in environ), *relayed, *address],
         parts=parts,
         saves=request.resolved.config.checkpoint.is_on,
         fault_tolerant=request.resolved.config.survive,

@@ -7,11 +7,12 @@ command line, and the runtime reports errors in the script.
 from __future__ import annotations
 
 import argparse
+import atexit
 import contextlib
 import dataclasses
 import difflib
+import io
 import os
-import runpy
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -143,8 +144,13 @@ def _execute(program: Sequence[str], config: RunConfig) -> None:
     """Run the script or module; in a fault-tolerant job, run it again whenever a rank is lost."""
     from hpcps.runtime.bootstrap import begin_attempt
     from hpcps.runtime.failures import exit_if_fault_tolerant
+    from hpcps.runtime.interpreter import flush_files
     from hpcps.runtime.process import PROCESS
 
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True)  # under srun and MPICH it is a pipe
+    # The job keeps the script's objects alive, and the last garbage collection may close a file before its buffer.
+    atexit.register(flush_files, closes_archives=True)
     directory = os.getcwd()
     begin_attempt(PROCESS)
     try:
@@ -162,28 +168,21 @@ def _execute(program: Sequence[str], config: RunConfig) -> None:
 
 
 def _run_once(program: Sequence[str], config: RunConfig) -> bool:
-    """Run the script or module as ``__main__``, with the arguments and the path that Python would give it.
+    """Run the script or module as ``__main__``.
 
     Returns: False if a rank was lost.
     """
     from hpcps.runtime.failures import abort_on_error
+    from hpcps.runtime.interpreter import run_as_main
     from hpcps.runtime.process import PROCESS
 
-    is_module = program[0] == "-m"
-    target = program[1] if is_module else os.path.expanduser(program[0])
-    sys.argv = [target, *program[2 if is_module else 1 :]]
-    if not getattr(sys.flags, "safe_path", False):
-        sys.path[0] = os.getcwd() if is_module else os.path.dirname(os.path.realpath(target))
     try:
         with abort_on_error(PROCESS), explain_if_never_joined(PROCESS):
             if config.capacity.compare_batches:
                 _seed()
             if config.ddp:
                 _patch_torch()
-            if is_module:
-                runpy.run_module(target, run_name="__main__", alter_sys=True)
-            else:
-                runpy.run_path(target, run_name="__main__")
+            run_as_main(program)
         return True
     except RankLost:
         return False

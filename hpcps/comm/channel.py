@@ -170,6 +170,10 @@ class Channel(abc.ABC):
         """Report that another rank has died: current and future waits raise ``RankLost``. Thread-safe."""
         self._fail(RankLost())
 
+    def interrupt(self, error: ChannelError) -> None:
+        """Make current and future waits raise an error. Thread-safe."""
+        self._fail(error)
+
     def abandon(self) -> None:
         """Give up the channel after ``RankLost``, without completing anything. No other call may follow."""
         self._inbox.clear()

@@ -8,7 +8,10 @@ from typing import TYPE_CHECKING, cast
 
 import hpcps
 from hpcps.ddp.environment import torchrun_environment
+from hpcps.runtime.failures import intercept_os_exit
+from hpcps.runtime.interpreter import unbuffer_output
 from hpcps.runtime.process import ProcessState
+from hpcps.runtime.process_groups import ScriptConnections
 
 if TYPE_CHECKING:
     from hpcps.ddp.session import Session
@@ -29,6 +32,10 @@ def join(process: ProcessState) -> Session:
         gpus = None if job.device == "cpu" else (int(job.device.rpartition(":")[2]), len(gpu_identities()))
         os.environ.update(torchrun_environment(os.environ, hosts=hosts, worker=index, port=port, gpus=gpus))
         process.ddp_session = Session(job)
+        unbuffer_output()
+        if process.channel is not None:
+            process.script_connections = ScriptConnections(store_port=port)
+            intercept_os_exit(process)
     return cast("Session", process.ddp_session)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import socket
 import struct
@@ -11,7 +12,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-__all__ = ["on_timeout", "silent_peers", "warn_of_silent_peers"]
+__all__ = ["host_addresses", "on_timeout", "silent_peers", "warn_of_silent_peers"]
+
+_SIOCGIFADDR = 0x8915
 
 _SYN_SENT = "02"
 """The state of an unanswered connection attempt in /proc/net/tcp."""
@@ -61,3 +64,14 @@ def warn_of_silent_peers(rank: int, *, after_s: float) -> Iterator[None]:
 
     with on_timeout(after_s, warn):
         yield
+
+
+def host_addresses() -> list[str]:
+    """The IPv4 addresses of this host, loopback last."""
+    found = []
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        for _, name in reversed(socket.if_nameindex()):
+            with suppress(OSError):  # the interface has no address
+                reply = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("256s", name.encode()[:15]))
+                found.append(socket.inet_ntoa(reply[20:24]))
+    return found

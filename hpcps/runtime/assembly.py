@@ -23,11 +23,13 @@ from hpcps.comm.loopback import Hub, LoopbackChannel
 from hpcps.core.config import RunConfig
 from hpcps.core.host_memory import free_memory, frozen_heap
 from hpcps.core.plan import Roles
+from hpcps.launch.signal_relay import ADDRESS_VARIABLE, SignalReceiver
 from hpcps.launch.slurm import seconds_left
 from hpcps.policy.placement import spread_devices
 from hpcps.runtime.failure_detector import FailureDetector, JobHooks
 from hpcps.runtime.failures import abort_with_error, disconnect, end_job
 from hpcps.runtime.process import ProcessState
+from hpcps.runtime.shutdown import RankShutdown, Supervisor
 from hpcps.server.loop import ServerLoop
 from hpcps.telemetry.event_log import EventLog
 from hpcps.telemetry.progress import ProgressMeter
@@ -115,7 +117,12 @@ def build_worker(context: RankContext) -> Job:
         disconnect(process, channel)
 
     job = Job(loop, events=events, device=device, close=close, abort=partial(abort_with_error, process))
-    _join_detector(context, waits_for=lambda: channel.waits_for, checkpoint_dir=lambda: job.checkpoints.config.dir)
+    _join_detector(
+        context,
+        waits_for=lambda: channel.waits_for,
+        checkpoint_dir=lambda: job.checkpoints.config.dir,
+        num_steps=lambda: loop.metrics.num_steps,
+    )
     return _register(process, job)
 
 
@@ -183,7 +190,13 @@ def _with_time_limit(process: ProcessState, config: RunConfig) -> RunConfig:
     return dataclasses.replace(config, checkpoint=dataclasses.replace(config.checkpoint, time_limit=f"{left_s:.0f}s"))
 
 
-def _join_detector(context: RankContext, *, waits_for: Callable[[], str], checkpoint_dir: Callable[[], str]) -> None:
+def _join_detector(
+    context: RankContext,
+    *,
+    waits_for: Callable[[], str],
+    checkpoint_dir: Callable[[], str],
+    num_steps: Callable[[], int] = lambda: 0,
+) -> None:
     """Connect to the failure detector. If that fails, each wait of the channel keeps its own deadline instead."""
     config, channel = context.config, context.channel
     who = "the job" if config.survive else "the same command"
@@ -196,12 +209,38 @@ def _join_detector(context: RankContext, *, waits_for: Callable[[], str], checkp
         waits_for=waits_for,
         resume_hint=lambda: resume_hint(checkpoint_dir(), who=who, copied=config.checkpoint.replicas > 0),
     )
+    if not (config.survive or config.checkpoint.is_on):  # such jobs have their own response to signals
+        shutdown = RankShutdown(channel, context.detector.send, is_server=hooks.is_server, num_steps=num_steps)
+        hooks = dataclasses.replace(hooks, shutdown=shutdown, supervisor=_supervisor(context))
     try:
         context.detector.join(context.detector_address, hooks)
     except OSError as error:
         logger.warning("the first server is unreachable over TCP (%s), so dead ranks and hangs are found late", error)
         return
     context.process.detector, channel.deadline_s = context.detector, math.inf
+    if hooks.shutdown is not None:
+        _watch_signals(context.process, hooks.shutdown, hooks.supervisor)
+
+
+def _supervisor(context: RankContext) -> Supervisor | None:
+    """The supervisor, if this rank is the first server."""
+
+    def abort(code: int) -> None:
+        context.detector.leave()
+        context.channel.abort(code)
+
+    return Supervisor(context.roles.workers, abort) if context.world.rank == context.roles.servers[0] else None
+
+
+def _watch_signals(process: ProcessState, shutdown: RankShutdown, supervisor: Supervisor | None) -> None:
+    """Until the job closes, stop it on a signal to this rank, and on the first server also on one to the launch."""
+    process.shutdown = shutdown
+    shutdown.guard_signals()
+    process.at_disconnect.callback(shutdown.close)
+    if supervisor is not None:
+        receiver = SignalReceiver(os.environ.get(ADDRESS_VARIABLE, ""), partial(shutdown.report_signal, "hpcps launch"))
+        process.at_disconnect.callback(receiver.close)
+        process.at_disconnect.callback(supervisor.close)
 
 
 def _gpu_index(world: World, roles: Roles) -> int | None:

@@ -13,13 +13,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import fcntl
 import json
 import logging
 import os
 import secrets
 import socket
-import struct
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -29,8 +27,10 @@ from functools import partial
 import msgspec
 
 from hpcps.checkpoint.signals import interrupts
+from hpcps.launch.sockets import host_addresses
 from hpcps.policy.hang_detection import HangDetector, HangStatus, Position
 from hpcps.runtime.positions import read_position
+from hpcps.runtime.shutdown import Note, RankShutdown, Supervisor, call_after
 
 __all__ = ["FailureDetector", "JobHooks", "position"]
 
@@ -57,7 +57,8 @@ _LOST = b"lost\n"
 _WHERE = b"where\n"
 _ABORTING = "%s was lost (killed, or its host failed); the job ends: %s"
 _RESTARTING = "%s was lost (killed, or its host failed); the others run the script again without it: %s"
-_SIOCGIFADDR = 0x8915
+_NOTE = b"["
+"""How the notes of ``shutdown.py`` begin."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,6 +73,8 @@ class JobHooks:
         resume_hint: returns a sentence that says from where the job can resume.
         end: aborts the job; its argument is True if a rank was lost, for which the launcher might wait.
         restart: makes this rank restart without the lost one; None: end the job instead.
+        shutdown: receives the notes to this rank.
+        supervisor: receives the notes of all ranks, on the monitor's rank.
     """
 
     deadline_s: float
@@ -81,6 +84,8 @@ class JobHooks:
     resume_hint: Callable[[], str]
     end: Callable[[bool], None]
     restart: Callable[[], None] | None = None
+    shutdown: RankShutdown | None = None
+    supervisor: Supervisor | None = None
 
 
 class _Address(msgspec.Struct):
@@ -109,6 +114,7 @@ class FailureDetector:
         """The rank that reports the loss of the monitor's rank: one on another host, if there is any."""
         self._monitor = _Monitor(names, local=len(set(hosts)) == 1) if rank == first else None
         self._socket: socket.socket | None = None
+        self._sending = threading.RLock()
         self._done = False
         self.address = self._monitor.address if self._monitor is not None else ""
         """The address that the other ranks need; empty except on the monitor's rank."""
@@ -127,21 +133,28 @@ class FailureDetector:
         os.register_at_fork(after_in_child=partial(_close_in_child, self._socket))
         threading.Thread(target=self._follow, args=[self._socket, job], name="hpcps-detector", daemon=True).start()
 
+    def send(self, note: Note) -> None:
+        """Send a note to the supervisor. Any thread."""
+        self._write(msgspec.json.encode(note) + b"\n")
+
     def leave(self) -> None:
         """Announce that this rank is exiting and has reported why, so that it does not count as lost."""
         self._done = True
-        if self._socket is not None:
-            with contextlib.suppress(OSError):
-                self._socket.sendall(_BYE)
+        self._write(_BYE)
+        if self._monitor is not None and self._socket is not None:
+            self._monitor.has_said_bye.wait(_CONNECT_S)
 
     def close(self, *, restart: bool = False) -> None:
         """Disconnect, because all ranks have finished or, with ``restart``, because one was lost."""
         self._done = True
-        if self._socket is not None:
-            with contextlib.suppress(OSError):
-                self._socket.sendall(_LOST if restart else _BYE)
+        self._write(_LOST if restart else _BYE)
         if self._monitor is not None:
             self._monitor.close(restart=restart)
+
+    def _write(self, line: bytes) -> None:
+        if self._socket is not None:
+            with self._sending, contextlib.suppress(OSError):
+                self._socket.sendall(line)
 
     def _follow(self, connection: socket.socket, job: JobHooks) -> None:
         """Answer the monitor's polls until the connection ends, then restart or end this rank."""
@@ -152,7 +165,11 @@ class FailureDetector:
                 if line == _WHERE:  # json, not msgspec.json, which rejects file names that are not UTF-8
                     now, now_s = position(job), time.monotonic()
                     reply, before, before_s = now.after(before, now_s - before_s), now, now_s
-                    connection.sendall(json.dumps(dataclasses.asdict(reply)).encode() + b"\n")
+                    self._write(json.dumps(dataclasses.asdict(reply)).encode() + b"\n")
+                elif job.shutdown is not None and line.startswith(_NOTE):
+                    job.shutdown.receive(msgspec.json.decode(line, type=Note))
+                elif job.shutdown is not None and ends:
+                    job.shutdown.close()
         if job.restart is not None and not (self._done or ends):
             if self._rank == self._reporter and line != _LOST:
                 logger.error(_RESTARTING, self._names[self._first], job.resume_hint())
@@ -164,7 +181,7 @@ class FailureDetector:
 
     def _end_soon(self, job: JobHooks, seconds: float) -> None:
         """End this rank after a delay, unless it has finished by then."""
-        _after(seconds, lambda: None if self._done else job.end(True))
+        call_after(seconds, lambda: None if self._done else job.end(True))
 
 
 class _Monitor:
@@ -180,7 +197,7 @@ class _Monitor:
         self._backlog = len(names) + _SPARE_BACKLOG
         self._socket = socket.create_server(("127.0.0.1" if local else "", 0), backlog=self._backlog)
         self._token = secrets.token_hex(16)
-        hosts = ["127.0.0.1"] if local else _addresses()
+        hosts = ["127.0.0.1"] if local else host_addresses()
         address = _Address(hosts=hosts, port=self._socket.getsockname()[1], token=self._token)
         self.address = msgspec.json.encode(address).decode()
         self._positions: dict[int, Position] = {}
@@ -192,8 +209,14 @@ class _Monitor:
         self._done = asyncio.Event()
         self._is_ending = False
         """A rank has announced its exit, so all others will exit too."""
+        self.has_said_bye = threading.Event()
+        """The ranks have been told so, and will not report the monitor's rank as lost."""
         self._is_lost = False
         """A rank was lost, and all others disconnect to restart."""
+        self._is_aborting = False
+        """A rank was lost, and the launcher's signals to the others are only the consequence."""
+        self._notes = b""
+        """Those that were broadcast, for ranks that connect later."""
 
     def start(self, job: JobHooks) -> None:
         """Start the monitor thread."""
@@ -217,6 +240,8 @@ class _Monitor:
         server = await asyncio.start_server(self._accept, sock=self._socket, limit=_LINE_BYTES, backlog=self._backlog)
         done = asyncio.create_task(self._done.wait())
         while not (await asyncio.wait([done], timeout=_POLL_S))[0]:
+            if self._job.supervisor is not None:
+                self._positions = dict(self._job.supervisor.without_final_waits(self._positions))
             self._report_waits(self._hang_detector.poll(self._positions, time.monotonic()))
             self._positions = {}
             self._broadcast(_WHERE)
@@ -246,10 +271,14 @@ class _Monitor:
         if await reader.readline() != _HERE:
             return  # the rank timed out waiting for the greeting
         self._writers[rank] = writer
+        writer.write(self._notes)
         line, launcher_s = b"", _LAUNCHER_S
         try:
             while (line := await reader.readline()) not in (b"", _BYE, _LOST):
-                self._positions[rank] = msgspec.convert(json.loads(line), Position)
+                if line.startswith(_NOTE):
+                    self._pass_on(line)
+                else:
+                    self._positions[rank] = msgspec.convert(json.loads(line), Position)
         except OSError:  # the host is unresponsive, so the launcher will not end the job
             launcher_s = _OUTPUT_S
         del self._writers[rank]
@@ -259,6 +288,7 @@ class _Monitor:
             if not self._is_ending:
                 self._broadcast(_BYE)
             self._is_ending = True
+            self.has_said_bye.set()
         elif self._job.restart is not None and not self._is_ending:
             self._is_lost = True
             self._broadcast(_LOST)
@@ -266,9 +296,16 @@ class _Monitor:
                 logger.error(_RESTARTING, self._names[rank], self._job.resume_hint())
         else:
             interrupts.discard()
-            _after(_END_S if self._is_ending else launcher_s, self._end_lost)
+            self._is_aborting = True
+            call_after(_END_S if self._is_ending else launcher_s, self._end_lost)
             if not self._is_ending:
                 logger.error(_ABORTING, self._names[rank], self._job.resume_hint())
+
+    def _pass_on(self, line: bytes) -> None:
+        supervisor = None if self._is_ending or self._is_aborting else self._job.supervisor
+        if supervisor is not None and supervisor.receive(msgspec.json.decode(line, type=Note)):
+            self._notes += line
+            self._broadcast(line)
 
     def _end_lost(self) -> None:
         if not self._done.is_set():
@@ -293,7 +330,7 @@ class _Monitor:
             ", ".join([*where, *silent[:3]]) or "all ranks wait",
         )
         if status.hangs:
-            _after(_LAUNCHER_S, partial(self._job.end, False))
+            call_after(_LAUNCHER_S, partial(self._job.end, False))
             for rank, each in sorted(self._positions.items()):
                 logger.error("%s:\n%s", self._names[rank], "\n".join(each.stacks))
             logger.error(
@@ -309,29 +346,11 @@ def position(job: JobHooks) -> Position:
     return read_position(waits_for=job.waits_for(), is_server=job.is_server)
 
 
-def _after(seconds: float, function: Callable[[], None]) -> None:
-    """Call a function after a delay, from a daemon thread."""
-    timer = threading.Timer(seconds, function)
-    timer.daemon = True
-    timer.start()
-
-
 def _close_in_child(connection: socket.socket) -> None:
     """Close the connection in a forked child, so that DataLoader workers do not keep it open after the rank dies."""
     descriptor = connection.detach()
     if descriptor >= 0:
         os.close(descriptor)
-
-
-def _addresses() -> list[str]:
-    """The IPv4 addresses of this host, loopback last."""
-    found = []
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        for _, name in reversed(socket.if_nameindex()):
-            with contextlib.suppress(OSError):  # the interface has no address
-                reply = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("256s", name.encode()[:15]))
-                found.append(socket.inet_ntoa(reply[20:24]))
-    return found
 
 
 def _connect(hosts: Sequence[str], port: int, greeting: bytes) -> socket.socket:

@@ -17,12 +17,15 @@ import traceback
 from collections.abc import Callable, Iterator
 from functools import partial
 from types import TracebackType
-from typing import TypeGuard
+from typing import NoReturn, TypeGuard
 
 from hpcps.comm.channel import Channel
 from hpcps.errors import ConfigError, HpcpsError, LaunchError, RankLost
 from hpcps.launch.environment import is_fault_tolerant, kill_launcher, launcher_hint, notify_launcher
+from hpcps.launch.signal_relay import GRACE_S
+from hpcps.runtime.interpreter import finish_script, flush_files
 from hpcps.runtime.process import Aborter, ProcessState
+from hpcps.runtime.shutdown import call_after
 
 __all__ = [
     "abort_on_error",
@@ -31,6 +34,7 @@ __all__ = [
     "end_job",
     "exit_if_fault_tolerant",
     "install_hooks",
+    "intercept_os_exit",
 ]
 
 logger = logging.getLogger(__name__)
@@ -41,6 +45,7 @@ _LOST = 128 + signal.SIGKILL
 """Exit code after a rank died, if the launcher does not report its own."""
 _RANK_0_GRACE_S = 3.0
 """Time that rank 0 gets to report a start-up error and abort, before another rank does."""
+_OS_EXIT = os._exit
 
 
 @contextlib.contextmanager
@@ -60,6 +65,9 @@ def abort_on_error(process: ProcessState) -> Iterator[None]:
             if error.code not in (0, None):
                 raise
             clean_exit = error
+        if process.script_connections is not None:  # its threads and exit handlers may still train or run collectives
+            _finish_script(process)
+            _announce_end(process, 0)
         if process.job is not None:
             process.job.close()
         if process.aborter is not None and process.aborter.abort is _abort_outside_job:
@@ -86,6 +94,25 @@ def install_hooks(process: ProcessState, *, rank: int, abort: Callable[[int], No
     atexit.register(_on_exit, process)
 
 
+def intercept_os_exit(process: ProcessState) -> None:
+    """Make a DDP script's ``os._exit`` wait for the other scripts, which the launcher would kill even for code 0."""
+    pid = os.getpid()
+
+    def exit_with_job(status: int) -> NoReturn:
+        if os.getpid() == pid and process.job is not None and threading.current_thread() is threading.main_thread():
+            from hpcps.transport.world import finalize
+
+            try:
+                _announce_end(process, status % 256)
+                process.job.close()
+                finalize()
+            except BaseException as error:
+                abort_with_error(process, error)
+        _OS_EXIT(status)
+
+    os._exit = exit_with_job
+
+
 def abort_with_error(process: ProcessState, error: BaseException) -> None:
     """Report an error with this rank's number, then end every rank of the job. Returns if there are none to end."""
     aborter = process.aborter
@@ -99,13 +126,24 @@ def abort_with_error(process: ProcessState, error: BaseException) -> None:
     code = error.code if isinstance(error, SystemExit) and isinstance(error.code, int) else _FAILED
     report = "".join(traceback.format_exception(error))
     lines = "".join(f"[rank {aborter.rank}] {line}\n" for line in report.rstrip().split("\n"))
-    sys.stdout.flush()
-    sys.stderr.write(lines)
-    sys.stderr.flush()
-    logger.error("this rank ends the job with code %d: %r", code, error)
-    if process.detector is not None:
-        process.detector.leave()
-    aborter.abort(code or _FAILED)
+    shutdown = process.shutdown
+    is_stopping = shutdown is not None and shutdown.stop is not None
+    if not (is_stopping and isinstance(error, SystemExit | KeyboardInterrupt)):  # the first server has said why
+        sys.stdout.flush()
+        sys.stderr.write(lines)
+        sys.stderr.flush()
+        logger.error("this rank ends the job with code %d: %r", code, error)
+    code = code or _FAILED
+    try:
+        if process.job is not None or not process.has_joined:  # a server runs no script
+            # A thread or an exit handler may wait for ranks that wait for this one.
+            timer = call_after(GRACE_S, partial(_abort, process, code))
+            _finish_script(process)
+            timer.cancel()
+            if process.script_connections is not None or is_stopping:
+                _announce_end(process, code)
+    finally:
+        _abort(process, code)
 
 
 def end_job(channel: Channel, lost_rank: bool) -> None:
@@ -119,6 +157,8 @@ def disconnect(process: ProcessState, channel: Channel) -> None:
     """Close the channel and the failure detector at the normal end of a job."""
     channel.close()
     process.channel = None
+    process.shutdown = None
+    process.at_disconnect.close()
     if process.detector is not None:
         process.detector.close()
         process.detector = None
@@ -145,12 +185,48 @@ def exit_if_fault_tolerant(error: BaseException | None = None) -> None:
         sys.stderr.write(f"{error.code}\n")
     elif error is not None:
         traceback.print_exception(error)
-    threading._shutdown()  # type: ignore[attr-defined]
-    atexit._run_exitfuncs()
+    finish_script()
     sys.stdout.flush()
     sys.stderr.flush()
     leave_launcher()
     os._exit(code)
+
+
+def _finish_script(process: ProcessState) -> None:
+    """Run the script's part of Python's shutdown, unless that has begun."""
+    if process.shutdown is not None:
+        process.shutdown.is_exiting = True
+    if process.is_exiting:
+        flush_files(closes_archives=True)
+    else:
+        process.is_exiting = True
+        finish_script()
+
+
+def _announce_end(process: ProcessState, code: int) -> None:
+    """Let the other ranks notice that this script has ended. Returns only if the job can close normally."""
+    shutdown = process.shutdown
+    if threading.current_thread() is threading.main_thread():
+        for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
+            if shutdown is not None and signal.getsignal(number) != signal.SIG_DFL:  # its handlers have ended with it
+                signal.signal(number, signal.SIG_IGN)
+    if shutdown is not None:
+        shutdown.report_end(code)
+    if process.script_connections is not None:
+        process.script_connections.close()
+    if shutdown is not None and (code or shutdown.is_killed):
+        time.sleep(2 * GRACE_S)  # the first server aborts the job before that
+        code = code or _FAILED
+    if code:
+        _abort(process, code)
+
+
+def _abort(process: ProcessState, code: int) -> None:
+    os._exit = _OS_EXIT  # the last resort of an abort
+    if process.detector is not None:
+        process.detector.leave()
+    if process.aborter is not None:
+        process.aborter.abort(code)
 
 
 def _on_uncaught(
@@ -164,7 +240,8 @@ def _on_uncaught(
 
 def _on_exit(process: ProcessState) -> None:
     """Abort a job that the script left open, because it would keep all other ranks waiting."""
-    if process.aborter is not None:
+    if process.aborter is not None and not process.is_exiting:
+        process.is_exiting = True
         error = LaunchError(
             f"cannot end rank {process.aborter.rank}: the script has finished, but the job is still open; write"
             " 'with hpcps.init() as job:' or call job.close()",

@@ -5,9 +5,10 @@ A process can run several jobs in turn (``hpcps.run``), and a fault-tolerant job
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from hpcps.core.settings import Layer, file_layers
@@ -15,6 +16,8 @@ from hpcps.core.settings import Layer, file_layers
 if TYPE_CHECKING:
     from hpcps.comm.channel import Channel
     from hpcps.runtime.failure_detector import FailureDetector
+    from hpcps.runtime.process_groups import ScriptConnections
+    from hpcps.runtime.shutdown import RankShutdown
     from hpcps.worker.job import Job
 
 __all__ = ["PROCESS", "Aborter", "ProcessState"]
@@ -40,7 +43,11 @@ class ProcessState:
         job: the most recent job of this worker.
         channel: the open channel to the other ranks, if any.
         detector: the failure detector; None if there are no other ranks, or it could not connect.
+        shutdown: this rank's part in ending the job; None without a detector, and if signals request checkpoints.
+        at_disconnect: what is closed together with the channel.
+        script_connections: those of a DDP script that has other ranks.
         has_joined: this process has been part of a job.
+        is_exiting: Python's exit handlers run, or have run.
         servers_exited: the server processes exit with the current job, so no other job can follow.
         hosts: the host of each rank of the most recent job.
         ddp_session: this worker's view of a DDP script, if it runs one.
@@ -55,7 +62,11 @@ class ProcessState:
     job: Job | None = None
     channel: Channel | None = None
     detector: FailureDetector | None = None
+    shutdown: RankShutdown | None = None
+    at_disconnect: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
+    script_connections: ScriptConnections | None = None
     has_joined: bool = False
+    is_exiting: bool = False
     servers_exited: bool = False
     hosts: tuple[str, ...] = ()
     ddp_session: object = None

@@ -29,6 +29,7 @@ __all__ = [
     "RankFacts",
     "World",
     "abort_world",
+    "finalize",
     "gather_texts",
     "gather_values",
     "leave_launcher",
@@ -209,6 +210,13 @@ def shrink_to_survivors() -> None:
     _survivors = cast("MPI.Intracomm", before.Shrink())
     if _survivors.size == before.size:
         raise LaunchError("cannot recover: MPI failed although no rank died; see the logs of the ranks")
+
+
+def finalize() -> None:
+    """Finalize MPI in a process that skips Python's shutdown. Collective: all ranks."""
+    from mpi4py import MPI
+
+    MPI.Finalize()
 
 
 def leave_launcher() -> None:

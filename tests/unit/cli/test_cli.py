@@ -191,6 +191,7 @@ def guarded(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     monkeypatch.setattr("hpcps.runtime.failures.abort_on_error", guard)
     monkeypatch.setattr("hpcps.runtime.bootstrap.begin_attempt", lambda _: None)
     monkeypatch.setattr(process, "PROCESS", process.ProcessState())
+    monkeypatch.setitem(sys.modules, "__main__", sys.modules["__main__"])
     monkeypatch.setattr(sys, "argv", ["before"])
     monkeypatch.setattr(sys, "path", ["first", *sys.path])
     return seen

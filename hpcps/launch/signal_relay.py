@@ -1,0 +1,100 @@
+"""Carries a terminating signal from ``hpcps launch`` to the job's first server, past the launcher.
+
+On such a signal mpirun and srun kill the ranks within about a second, which leaves a script no time to save. The only
+signal that every launcher forwards is SIGUSR1, which scripts use for other purposes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import secrets
+import socket
+import threading
+from collections.abc import Callable
+
+from hpcps.launch.sockets import host_addresses
+
+__all__ = ["ADDRESS_VARIABLE", "GRACE_S", "SignalReceiver", "SignalSender"]
+
+logger = logging.getLogger(__name__)
+
+GRACE_S = 30.0
+"""Time that scripts get to end after a signal; torchrun's default."""
+ADDRESS_VARIABLE = "HPCPS_SIGNAL_RELAY"
+
+_CONNECT_S = 3.0
+_HELLO = b"hpcps launch\n"
+
+
+class SignalSender:
+    """The end in ``hpcps launch``. It listens on loopback only if the job ``is_local``.
+
+    Attributes:
+        address: the value of `ADDRESS_VARIABLE` for the ranks.
+    """
+
+    def __init__(self, *, is_local: bool) -> None:
+        self._listener = socket.create_server(("127.0.0.1" if is_local else "", 0))
+        self._token = secrets.token_hex(16)
+        self._connection: socket.socket | None = None
+        hosts = ["127.0.0.1"] if is_local else host_addresses()
+        self.address = ",".join([self._token, str(self._listener.getsockname()[1]), *hosts])
+
+    def start(self) -> None:
+        """Accept the first server of each job that the script runs, in a background thread."""
+        threading.Thread(target=self._serve, name="hpcps-relay", daemon=True).start()
+
+    def send(self, number: int) -> bool:
+        """Send a signal; return False if no job is connected."""
+        connection = self._connection
+        with contextlib.suppress(OSError):
+            return connection is not None and connection.send(bytes([number])) == 1
+        return False
+
+    def close(self) -> None:
+        """Stop listening."""
+        with contextlib.suppress(OSError), self._listener:
+            self._listener.shutdown(socket.SHUT_RDWR)  # wakes the thread
+
+    def _serve(self) -> None:
+        with contextlib.suppress(OSError):
+            while True:
+                with self._listener.accept()[0] as connection, contextlib.suppress(OSError):
+                    connection.settimeout(_CONNECT_S)
+                    connection.sendall(_HELLO)
+                    if secrets.compare_digest(connection.recv(len(self._token)), self._token.encode()):
+                        connection.settimeout(None)
+                        self._connection = connection
+                        connection.recv(1)  # until the job closes
+
+
+class SignalReceiver:
+    """The end in the first server. It connects and calls ``report`` from a background thread."""
+
+    def __init__(self, address: str, report: Callable[[int], None]) -> None:
+        self._connection: socket.socket | None = None
+        self._is_closed = False
+        if address:
+            threading.Thread(target=self._follow, args=[address, report], name="hpcps-relay", daemon=True).start()
+
+    def close(self) -> None:
+        """Disconnect, so that signals go to the launcher again."""
+        self._is_closed = True
+        if self._connection is not None:
+            with contextlib.suppress(OSError):
+                self._connection.shutdown(socket.SHUT_RDWR)
+
+    def _follow(self, address: str, report: Callable[[int], None]) -> None:
+        token, port, *hosts = address.split(",")
+        for host in hosts:
+            with contextlib.suppress(OSError), socket.create_connection((host, int(port)), _CONNECT_S) as connection:
+                if connection.recv(len(_HELLO)) != _HELLO:  # another host has the same address
+                    continue
+                connection.sendall(token.encode())
+                connection.settimeout(None)
+                self._connection = connection
+                while not self._is_closed and (received := connection.recv(1)):
+                    report(received[0])
+                return
+        logger.info("hpcps launch is unreachable over TCP, so a signal to it ends the job without a grace period")
