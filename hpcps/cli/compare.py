@@ -1,6 +1,7 @@
 """``hpcps compare``: run the first batches of a script twice, with equal batches and with hpcps, and compare them.
 
-Each run is a launch of its own, which a ``SystemExit`` ends inside the training loop.
+Each run is a launch of its own, which a ``SystemExit`` ends inside the training loop. A loss that is a mean over a
+count needs a third run as its reference, because DDP computes another gradient for it.
 """
 
 from __future__ import annotations
@@ -9,19 +10,22 @@ import argparse
 import os
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hpcps.cli import launch, run
 from hpcps.cli.options import Request, add_flags, add_launcher_flags, read_request
 from hpcps.cli.script_kind import Kind, kind_of
+from hpcps.core.events import BY_COUNT
 from hpcps.core.paths import user_path
 from hpcps.core.settings import DEFAULT_SOURCE
 from hpcps.errors import ConfigError, DataError, LaunchError
-from hpcps.telemetry.config import FIRST_GRADIENT
+from hpcps.telemetry.config import GRADIENT_SAMPLES
 
 if TYPE_CHECKING:
+    from hpcps.telemetry.gradient_check import Recording
     from hpcps.telemetry.reader import RunEvents
 
 __all__ = ["main", "make_parser"]
@@ -35,7 +39,15 @@ _BASELINE_FLAGS = (
     "--heterogeneous=off", "--sync-mode=sync", "--overlap=0", "--optimizer-on=auto", "--compression=*=none",
     "--comm-mode=auto",
 )  # fmt: skip
-_NOTICE = "the script is stopped early, twice; it writes its own files as usual, and must not resume from them"
+_POOLED_FLAGS = (*_BASELINE_FLAGS, "--set=comm.reduce=torch", "--heterogeneous=on", "--set=capacity.compare_even=on")
+_NOTICE = "each run stops the script early; it writes its own files as usual, and must not resume from them"
+
+
+class _RunFailed(Exception):
+    """A run has ended with this exit code."""
+
+    def __init__(self, code: int) -> None:
+        self.code = code
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -44,8 +56,8 @@ def make_parser() -> argparse.ArgumentParser:
         prog="hpcps compare",
         usage="hpcps compare [flags] script.py [arguments]",
         description="Train the first batches of a script with equal batches on plain DDP, then with hpcps and the given"
-        " flags. Print both throughputs, what limits the gain, and whether the first gradient agrees. A script that was"
-        " written for hpcps is compared with equal batches and MPI's allreduce.",
+        " flags. Print both throughputs, what limits the gain, and whether gradients and replicas agree. A script that"
+        " was written for hpcps is compared with equal batches and MPI's allreduce.",
         epilog=f"{_NOTICE.capitalize()}. A script that does not import hpcps runs with --ddp.",
         allow_abbrev=False,
     )
@@ -95,17 +107,53 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     baseline = [*_BASELINE_FLAGS, f"--set=comm.reduce={'torch' if is_ddp else 'mpi'}"]
     read_request(launch.make_parser(), flags, environ)  # refuse wrong flags before the baseline runs
     print(f"hpcps compare: {_NOTICE}", file=sys.stderr)
-    runs = []
-    for label, own, out in ((name, baseline, directory / "baseline"), ("hpcps", [], directory / "hpcps")):
-        print(f"hpcps compare: running {label}", file=sys.stderr, flush=True)
-        began_s = time.time()
-        (out / FIRST_GRADIENT).unlink(missing_ok=True)
-        if code := launch.main([*flags, *own, f"--log-dir={out}", "--", *request.program], environ):
-            print(f"hpcps compare: the run with {label} failed", file=sys.stderr)
-            return code
-        runs.append(_read(out, began_s=began_s))
-    _print_comparison(runs[0], runs[1], name=name)
+    run_script = partial(_run, flags=flags, program=request.program, directory=directory, environ=environ)
+    try:
+        _compare(run_script, baseline, name=name)
+    except _RunFailed as failure:
+        return failure.code
     return 0
+
+
+def _compare(
+    run_script: Callable[[str, str, Sequence[str]], RunEvents], baseline_flags: Sequence[str], *, name: str
+) -> None:
+    from hpcps.telemetry.comparison import compare_throughput
+    from hpcps.telemetry.gradient_check import check_gradients, check_replicas, gradients_differ
+
+    baseline = run_script(name, "baseline", baseline_flags)
+    ours = run_script("hpcps", "hpcps", ())
+    throughput = compare_throughput(baseline, ours, name=name)
+    expected = _recordings(baseline)
+    found = _recordings(ours)
+    pooled = None
+    if any(event.warning == BY_COUNT for event in ours.scripts) and gradients_differ(expected, found):
+        pooled = _recordings(run_script("equal batches, weighted by their counts", "pooled", _POOLED_FLAGS))
+    print(f"\n{throughput}")
+    print(check_gradients(expected, found, pooled=pooled, is_lossy=ours.runs[0].config.compression.may_be_lossy()))
+    print(check_replicas(expected, found))
+    print(f"\ndetails: hpcps report {baseline.folder} {ours.folder}")
+
+
+def _run(
+    label: str,
+    folder: str,
+    own_flags: Sequence[str],
+    *,
+    flags: Sequence[str],
+    program: Sequence[str],
+    directory: Path,
+    environ: Mapping[str, str],
+) -> RunEvents:
+    print(f"hpcps compare: running {label}", file=sys.stderr, flush=True)
+    began_s = time.time()
+    out = directory / folder
+    for stale in out.glob(GRADIENT_SAMPLES.format("*")):
+        stale.unlink()
+    if code := launch.main([*flags, *own_flags, f"--log-dir={out}", "--", *program], environ):
+        print(f"hpcps compare: the run with {label} failed", file=sys.stderr)
+        raise _RunFailed(code)
+    return _read(out, began_s=began_s)
 
 
 def _shared_flags(request: Request, *, is_patched: bool, num_batches: int) -> list[str]:
@@ -130,9 +178,8 @@ def _read(directory: Path, *, began_s: float) -> RunEvents:
     return events
 
 
-def _print_comparison(baseline: RunEvents, ours: RunEvents, *, name: str) -> None:
-    from hpcps.telemetry.comparison import compare_gradients, compare_throughput
+def _recordings(events: RunEvents) -> list[Recording]:
+    from hpcps.telemetry.gradient_check import read_recordings
 
-    print(f"\n{compare_throughput(baseline, ours, name=name)}")
-    print(compare_gradients(baseline.folder / FIRST_GRADIENT, ours.folder / FIRST_GRADIENT, run=ours))
-    print(f"\ndetails: hpcps report {baseline.folder} {ours.folder}")
+    first = events.runs[0]
+    return read_recordings(events.folder, num_workers=max(1, first.world_size - first.config.server_num))

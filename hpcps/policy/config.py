@@ -39,8 +39,9 @@ class CapacityConfig:
     follow: bool = setting(True, "adapt local batch sizes to speed changes; off: keep the sizes from the warm-up")
     probe: bool = setting(False, "stop the script after the warm-up and save nothing; set by hpcps probe")
     compare_batches: int = setting(
-        0, "with probe, save the first gradient and stop after this many batches instead; set by hpcps compare"
+        0, "with probe, save the first gradients and stop after this many batches instead; set by hpcps compare"
     )
+    compare_even: bool = setting(False, "keep the batches of those gradients even; set by hpcps compare")
 
     def __post_init__(self) -> None:
         require(self.warmup_steps >= 20, "capacity.warmup_steps", self.warmup_steps, "at least 20", "raise it")

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 
 from hpcps.core.fields import require, setting
 
-__all__ = ["LogConfig", "DEFAULT_DIR", "FIRST_GRADIENT"]
+__all__ = ["LogConfig", "DEFAULT_DIR", "GRADIENT_SAMPLES"]
 
-FIRST_GRADIENT = "first-gradient.npz"
-"""The file in the log directory that ``hpcps compare`` reads."""
+GRADIENT_SAMPLES = "gradient-samples-w{}.npz"
+"""The file of each worker in the log directory that ``hpcps compare`` reads."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,6 +1,5 @@
-"""``--ddp`` and ``hpcps compare`` from the command line, and what they say about scripts that do not fit."""
+"""``--ddp`` from the command line, and what it says about scripts that do not fit."""
 
-import re
 import sys
 
 import pytest
@@ -10,7 +9,6 @@ from hpcps.cli.main import main
 from hpcps.cli.script_kind import Kind, kind_of
 
 EXAMPLE = str(ROOT / "examples" / "for_torchrun.py")
-SPEEDS = ("--emulate-speeds=3:1", "--emulate-sample-s=0.003")
 HEAD = """
 import torch, torch.distributed as dist
 from torch import nn
@@ -30,51 +28,6 @@ for step, (x, y) in enumerate(loader):
 print("the script has ended")
 """
 MSE = "nn.functional.mse_loss(out, y)"
-
-
-def compare(run_mpi, *words):
-    command = [sys.executable, "-m", "hpcps", "compare", "--worker-num=2", *SPEEDS, *words]
-    job = run_mpi.finish(*run_mpi.start(command), timeout_s=240)
-    assert job.rc == 0, job.output
-    return job.output
-
-
-def test_compare_reports_both_runs_and_stops_the_script(run_mpi, capsys):
-    output = compare(
-        run_mpi, "--capacity-prior=3:1", "--batches=12", run_mpi.script(HEAD + LOOP.format(line="", loss=MSE))
-    )
-    assert re.search(r"^torch DDP +[\d.,]+  8:8\nhpcps +[\d.,]+  12:4$", output, re.MULTILINE), output
-    assert "gain: " in output and "limit: " in output and "gradient: agrees" in output
-    assert "the script has ended" not in output
-    assert main(["report", str(run_mpi.folder / "hpcps-compare" / "hpcps")]) == 0
-    assert "it is the script's own" in capsys.readouterr().out
-
-
-@pytest.mark.full
-def test_compare_stops_an_accumulating_script_after_the_same_batches_and_explains_a_token_mean(run_mpi):
-    text = HEAD + (
-        "import contextlib\n"
-        "model = nn.parallel.DistributedDataParallel(nn.Linear(4, 3))\n"
-        "for step, (x, y) in enumerate(loader, 1):\n"
-        "    assert step < 40\n"
-        "    with model.no_sync() if step % 4 else contextlib.nullcontext():\n"
-        "        nn.functional.cross_entropy(model(x), x.argmax(1), ignore_index=3).backward()\n"
-    )
-    output = compare(run_mpi, "--batches=16", run_mpi.script(text))
-    assert "gradient: differs as expected" in output and "raise --batches" in output
-
-
-@pytest.mark.full
-def test_compare_finds_a_wrong_weight(run_mpi):
-    script = run_mpi.script(HEAD + LOOP.format(line="", loss="(out - y).square().sum()"))
-    assert "gradient: DIFFERS" in compare(run_mpi, "--loss=mean", "--batches=12", script)
-
-
-@pytest.mark.full
-@pytest.mark.parametrize(("name", "baseline"), [("digits", "equal batches, MPI allreduce"), ("with_ddp", "torch DDP")])
-def test_compare_takes_scripts_for_hpcps(run_mpi, name, baseline):
-    output = compare(run_mpi, "--batches=12", str(ROOT / "examples" / f"{name}.py"))
-    assert f"\n{baseline}  " in output and "gradient: agrees" in output, output
 
 
 @pytest.mark.full

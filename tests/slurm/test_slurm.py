@@ -194,6 +194,23 @@ def test_a_cancelled_job_stays_away(slurm: Slurm) -> None:
     assert slurm.facts(job)["Restarts"] == "0"
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("flags", [[], ["--batch", "--signal=TERM"]], ids=["ranks", "launch"])
+def test_a_ddp_script_saves_on_sigterm(slurm: Slurm, flags: list[str]) -> None:
+    script = ROOT / "tests" / "integrations" / "scripts" / "ending.py"
+    job = slurm.submit(
+        *ON_GPUS, str(JOBS / "train.sbatch"), "--ddp", str(script), "endless", "handlers", "sums", "saves"
+    )
+    end_s = time.monotonic() + 60
+    while not (slurm.run.folder / "trains-0").exists():
+        assert time.monotonic() < end_s, slurm.output(job)
+        time.sleep(0.1)
+    slurm.call("scancel", *flags, job)
+    slurm.wait(job)
+    assert slurm.leaves_nothing(job)
+    assert (slurm.run.folder / "saved-0").exists(), slurm.output(job)
+
+
 def test_a_lost_node_is_named_and_the_job_goes_on(slurm: Slurm) -> None:
     job = submit_slow(slurm, "--checkpoint-every", "10")
     lose_node("slurm-5")

@@ -1,0 +1,56 @@
+"""The verdicts of ``hpcps compare``."""
+
+import numpy as np
+import pytest
+
+from hpcps.telemetry.gradient_check import Recording, check_gradients, check_replicas, read_recordings
+
+
+def run(gradients=(1, 1, 1), *, shift=2, values=(1, 1, 1), ends=(2, 2), is_low_precision=False):
+    """Two workers with one parameter. The last of three steps moves ``shift`` samples."""
+    return [
+        Recording(
+            sizes=np.array([8, 8, size]),
+            values=np.array(values, float)[:, None],
+            gradients=np.array(gradients, float)[:, None],
+            replicas=np.array([[end]], float),
+            is_low_precision=is_low_precision,
+        )
+        for size, end in zip((8 + shift, 8 - shift), ends, strict=True)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("ours", "text"),
+    [
+        (run(), "agrees (relative difference up to 0.0e+00 in 3 steps, 1 with uneven batches)"),
+        (run((1, 1, 1.01)), "first in step 3: the loss has the wrong weight"),
+        (run((1, 2, 1)), "first in step 2: its batches were even"),
+        (run((1, 1, np.nan)), "DIFFERS"),
+        (run((1, 1, 1.01), is_low_precision=True), "agrees within the rounding"),
+        (run((1, 1, 1.1), is_low_precision=True), "DIFFERS"),
+        (run((1, np.inf, 0.5), is_low_precision=True), "never uneven"),
+        (run(shift=0), "never uneven"),
+        (run((1, 1, 2), values=(1, 1, 2)), "never uneven"),
+        (run(values=(2, 2, 2)), "not compared; the runs start from different parameters"),
+        (run(()), "not compared; it is sharded"),
+        ([], "not compared; a worker left no samples"),
+    ],
+)
+def test_gradients(ours, text):
+    assert text in check_gradients(run(shift=0), ours)
+
+
+def test_neither_a_token_mean_nor_compression_excuses_a_difference():
+    baseline = run(shift=0)
+    pooled = run((2, 2, 2), shift=0)
+    assert "gradient: agrees" in check_gradients(baseline, run((2, 2, 2)), pooled=pooled)
+    assert "gradient: DIFFERS" in check_gradients(baseline, run((2, 2, 3)), pooled=pooled)
+    assert "gradient: not verified" in check_gradients(baseline, run((2, 2, 2)), is_lossy=True)
+
+
+def test_replicas(tmp_path):
+    assert "equal on all 2" in check_replicas(run(), run(ends=(2, 2 + 1e-6)))
+    assert "depends on the local batch size" in check_replicas(run(), run(ends=(2, 2.1)))
+    assert "with equal batches too" in check_replicas(run(ends=(2, 3)), run(ends=(2, np.nan)))
+    assert "not compared" in check_replicas(run(), read_recordings(tmp_path, num_workers=2))
