@@ -7,7 +7,7 @@ for its all-reduce in a callback at the end of backward, so callbacks around tha
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
@@ -37,6 +37,8 @@ class Timing:
         self._worker = worker
         self._metrics = worker.metrics
         self._step_samples = 0
+        self._even_size = 0
+        self._last_even_size = 0
         self._computed_s = 0.0
         self._clock: DeviceClock | None = None
         self._stream: object = None
@@ -54,7 +56,7 @@ class Timing:
         self._nesting_hooks += [param.register_post_accumulate_grad_hook(self._on_gradient) for param in trained]
         self._nesting_until = self._metrics.num_steps + _NESTING_STEPS
 
-    def begin_batch(self, size: int, inputs: object, *, is_new: bool, micro_batch: int = 0) -> None:
+    def begin_batch(self, size: int, inputs: object, *, is_new: bool, micro_batch: int = 0, share: float = 0.0) -> None:
         """Run before the first forward pass on a batch, and before the first one after each backward pass.
 
         Args:
@@ -62,16 +64,21 @@ class Timing:
             inputs: of the model.
             is_new: False if the batch or the step of micro-batches continues.
             micro_batch: the size of those micro-batches; 0 for an ordinary batch.
+            share: its size over the mean size of all workers; 0: unknown, and the first batch has the mean size.
         """
         if not is_new:
+            self._metrics.add_inputs(_count_elems(inputs) if micro_batch else 0)
             self._metrics.resume()
             return
         self.num_batches += 1
         self._step_samples += size
+        even_size = round(size / share) if share else self._even_size or size
+        self._even_size = max(even_size, self._last_even_size)  # the last batch of an epoch may be short
+        self._last_even_size = even_size
         self._metrics.micro_batch = micro_batch
         self._metrics.record_batch()
         self._worker.batch.set(_assignment(self.num_batches, size, self._worker.num_workers), None, nested=False)
-        self._metrics.begin_batch(fetch_s=0.0)
+        self._metrics.begin_batch(fetch_s=0.0, num_elems=_count_elems(inputs), even_size=self._even_size)
 
     def begin_forward(self, model: DistributedDataParallel) -> None:
         """Run last before a training forward pass."""
@@ -142,6 +149,15 @@ class Timing:
             self._nesting_hooks.clear()  # they stay registered
             if self.begin_wait():
                 _after_queued_callbacks(self.end_wait)
+
+
+def _count_elems(inputs: object) -> int:
+    """Return the number of elements in the tensors among a model's inputs."""
+    if isinstance(inputs, torch.Tensor):
+        return inputs.numel()
+    if isinstance(inputs, list | tuple):
+        return sum(map(_count_elems, inputs))
+    return sum(map(_count_elems, inputs.values())) if isinstance(inputs, Mapping) else 0
 
 
 def _after_queued_callbacks(callback: Callable[[], None]) -> None:

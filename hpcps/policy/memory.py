@@ -1,24 +1,31 @@
 """Estimates the largest batch that fits in a worker's memory from the peak usage of its first batches.
 
-The caller measures the peaks. The estimate assumes samples of uniform size; it is not used if memory depends on a
-sample's content.
+The caller measures the peaks. `FitMemory` is for samples of uniform size, `FitPaddedMemory` for shapes that vary.
 """
 
 from __future__ import annotations
 
 import math
+import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from hpcps.core.units import format_bytes
 
-__all__ = ["FitMemory", "MemoryCap"]
+__all__ = ["FitMemory", "FitPaddedMemory", "MemoryCap", "PaddedPeak"]
 
 RESERVE_FRAC = 0.1
 """Fraction of memory kept free for fragmentation and variation between batches."""
 
 MIN_GAP_FRAC = 0.2
 """Minimum gap between two batch sizes, as a fraction of the larger; allocator rounding hides smaller gaps."""
+
+_POWERS = (1.0, 1.1, 1.25, 1.5, 1.75, 2.0)
+_MIN_PEAKS = 4
+_MIN_RISE_FRAC = 0.05
+_MIN_CORRELATION = 0.98
+"""A fit to the width needs that many peaks, the highest that far above the lowest, and this correlation."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,3 +73,53 @@ class FitMemory:
         cap = max(largest, math.floor(fits))
         reason = f"{how}; {format_bytes(total_bytes)} with a {RESERVE_FRAC:.0%} reserve fits {cap}"
         return MemoryCap(max_samples=cap, reason=reason)
+
+
+class PaddedPeak(NamedTuple):
+    """The peak memory of a batch with ``width`` input elements per sample."""
+
+    num_samples: int
+    width: float
+    peak_bytes: int
+
+
+class FitPaddedMemory:
+    """Find the batch size that fits in 90 % of the available memory even if its samples are as wide as they get.
+
+    The peak is fitted as a fixed part plus a part per sample that grows with a power of the width: 1 for most layers, 2
+    for attention without a fused kernel. Without a good fit, all memory is assumed to grow with the square.
+    """
+
+    def decide(self, peaks: Sequence[PaddedPeak], total_bytes: int, *, max_width: float, even_size: int) -> MemoryCap:
+        """Return the cap. A size that has already run may exceed it, because its batches may have been narrow.
+
+        Args:
+            peaks: at least one.
+            total_bytes: memory available to this process.
+            max_width: of any later batch.
+            even_size: the script's own batch size, which is the lowest cap.
+        """
+        fixed, power = _fit_peaks(peaks)
+        top = max(peaks, key=lambda each: each.peak_bytes)
+        per_sample = max(1.0, (top.peak_bytes - fixed) / top.num_samples * (max_width / top.width) ** power)
+        cap = max(even_size, math.floor(((1 - RESERVE_FRAC) * total_bytes - fixed) / per_sample))
+        reason = (
+            f"shapes vary: {format_bytes(round(fixed))} plus {format_bytes(round(per_sample))} per sample of up to"
+            f" {max_width:,.0f} input elements, in {format_bytes(total_bytes)} with a {RESERVE_FRAC:.0%} reserve; the"
+            f" script's own size is {even_size}"
+        )
+        return MemoryCap(max_samples=cap, reason=reason)
+
+
+def _fit_peaks(peaks: Sequence[PaddedPeak]) -> tuple[float, float]:
+    """Return the fixed bytes and the power of the width."""
+    used = [float(each.peak_bytes) for each in peaks]
+    fits = [(_MIN_CORRELATION, _POWERS[-1], 0.0)]
+    for power in _POWERS:
+        sizes = [each.num_samples * each.width**power for each in peaks]
+        # Peaks that hardly differ are those of the gradients, below which the activations grow unseen.
+        if len(set(sizes)) >= _MIN_PEAKS and max(used) > (1 + _MIN_RISE_FRAC) * min(used):
+            fixed = statistics.linear_regression(sizes, used).intercept
+            fits.append((round(statistics.correlation(sizes, used), 9), power, fixed))
+    _, power, fixed = max(fits)
+    return min(max(0.0, fixed), min(used)), power

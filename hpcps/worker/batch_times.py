@@ -6,6 +6,7 @@ import statistics
 from collections import deque
 from dataclasses import dataclass, field
 
+from hpcps.worker.padding import PaddedTime
 from hpcps.worker.shape_cost import ShapeCost
 from hpcps.worker.stopwatch import Span
 
@@ -32,6 +33,7 @@ class TimedBatch:
         cost: their work, in units of a mean sample.
         features: from which costs are learned, if any.
         size: the size that determines its shapes, or 0.
+        num_elems: of its inputs, padding included; 0: unknown.
         discount_s: host time that hpcps itself spent in it.
         begins_step: it is the first of a step.
         is_repeat: it continues the previous batch, for another optimizer.
@@ -47,6 +49,7 @@ class TimedBatch:
     cost: float = 0.0
     features: tuple[float, ...] = ()
     size: int = 0
+    num_elems: int = 0
     discount_s: float = 0.0
     begins_step: bool = False
     is_repeat: bool = False
@@ -67,6 +70,7 @@ class BatchTimes:
     def __init__(self) -> None:
         self.num_features = 0
         self.shape_cost = ShapeCost()
+        self._padded = PaddedTime()
         self._unread: list[TimedBatch] = []
         self._unreported: list[TimedBatch] = []
         self._overhead_s: deque[tuple[int, float]] = deque(maxlen=_OVERHEAD_STEPS)
@@ -103,6 +107,9 @@ class BatchTimes:
         timed: list[float] = []
         features: list[float] = []
         for batch in self._unreported:
+            if batch.num_elems and not (batch.is_distorted or batch.has_compiled):
+                width = batch.num_elems / batch.count
+                batch.compute_s = self._padded.usual_s(batch.count, width, seconds=batch.compute_s)
             size = 0 if batch.is_distorted and not batch.has_compiled else batch.size
             is_normal = self.shape_cost.record(size, batch.compute_s, has_compiled=batch.has_compiled)
             shows_speed = is_normal and not batch.is_distorted

@@ -6,14 +6,16 @@ This module makes no decisions and keeps only what the next report needs.
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from hpcps.comm.channel import Channel
 from hpcps.core.host_memory import released_memory
-from hpcps.policy.memory import FitMemory
+from hpcps.policy.memory import FitMemory, FitPaddedMemory, MemoryCap, PaddedPeak
 from hpcps.transport.link import LinkUse
 from hpcps.worker.link_monitor import LinkMonitor
+from hpcps.worker.padding import Widths
 
 __all__ = ["MemoryMeter", "Observer", "Observation", "released_memory"]
 
@@ -27,6 +29,12 @@ NUM_SIZES = 4
 
 FIRST_REPEAT = 8
 """The first batch at which a known size is measured again: with loss scaling, the optimizer state appears late."""
+
+NUM_PADDED_PEAKS = 32
+"""Where shapes vary, the latest peaks that are fitted."""
+
+CAP_RISE_FRAC = 0.1
+"""Where shapes vary, a cap rises only by more than this, because each new cap makes the coordinator plan again."""
 
 FITS_FRAC = 0.8
 """After a batch runs out of memory, the local batch size is capped at this fraction of it."""
@@ -66,6 +74,10 @@ class Observer:
         self._peaks: dict[int, int] = {}
         self._provisional: set[int] = set()
         """Sizes with one measurement. That batch may autotune, and holds the outputs of a batch of another size."""
+        self._widths = Widths()
+        self._width = 0.0
+        self._even_size = 0
+        self._padded_peaks: deque[PaddedPeak] = deque(maxlen=NUM_PADDED_PEAKS)
         self._measures = False
         self._expects_peaks: bool | None = None
         """Whether batches will give a cap; None until the meter has been tried."""
@@ -89,6 +101,7 @@ class Observer:
     def reset_peaks(self) -> None:
         """Measure the peak of each batch size again."""
         self._peaks, self._provisional, self._max_samples = {}, set(), 0
+        self._padded_peaks.clear()
 
     @property
     def ran_out_of_memory(self) -> bool:
@@ -102,8 +115,19 @@ class Observer:
             self._below_failure = int(FITS_FRAC * num_samples)
             logger.warning("%d samples do not fit in memory: at most %d from now on", num_samples, self._below_failure)
 
-    def begin_batch(self, num_samples: int, *, alike: bool) -> None:
-        """Start a batch. ``alike`` says whether all its samples need the same memory."""
+    def begin_batch(self, num_samples: int, *, alike: bool, width: float = 0.0, even_size: int = 0) -> None:
+        """Start a batch.
+
+        Args:
+            num_samples: its size.
+            alike: its memory follows from its size and width.
+            width: its input elements per sample; 0: unknown, and assumed to be constant.
+            even_size: with a width, the size that the batch would have without balancing.
+        """
+        self._width = width
+        if width and self._expects_peaks is not False:
+            self._widths.add(num_samples, width)
+            self._even_size = even_size
         self._num_batches += 1
         self._measures = False
         if not alike:
@@ -118,20 +142,12 @@ class Observer:
         if seen is None:
             return
         peak_bytes, total_bytes = seen
-        if num_samples not in self._peaks:
-            self._provisional.add(num_samples)
-        elif num_samples in self._provisional:
-            self._provisional.remove(num_samples)
-            self._peaks[num_samples] = min(peak_bytes, self._peaks[num_samples])
-        if (rise := peak_bytes - self._peaks.setdefault(num_samples, peak_bytes)) > 0:  # for example, optimizer state
-            self._peaks = {size: earlier + rise for size, earlier in self._peaks.items()}
-        cap = FitMemory().decide(list(self._peaks.items()), total_bytes)
-        self._expects_peaks = cap is not None
-        if cap is None or (num_samples in self._provisional and 0 < self._max_samples < cap.max_samples):
-            return
-        if cap.max_samples != self._max_samples:
-            self._max_samples = cap.max_samples
-            logger.info("at most %d samples fit in memory (%s)", cap.max_samples, cap.reason)
+        if self._width and peak_bytes:
+            self._padded_peaks.append(PaddedPeak(num_samples, self._width, peak_bytes))
+        if self._widths.vary and self._padded_peaks:
+            self._fit_padded(total_bytes)
+        else:
+            self._fit_uniform(num_samples, peak_bytes, total_bytes=total_bytes)
 
     def end_step(self, num_batches: int) -> None:
         """End a step, and split its link time evenly over its batches."""
@@ -157,8 +173,42 @@ class Observer:
         self._link_s, self._links = [], []
         return observation
 
+    def _fit_padded(self, total_bytes: int) -> None:
+        cap = FitPaddedMemory().decide(
+            self._padded_peaks, total_bytes, max_width=self._widths.bound(), even_size=self._even_size
+        )
+        if not self._max_samples <= cap.max_samples <= (1 + CAP_RISE_FRAC) * self._max_samples:
+            self._set_cap(cap)
+
+    def _fit_uniform(self, num_samples: int, peak_bytes: int, *, total_bytes: int) -> None:
+        if num_samples not in self._peaks:
+            self._provisional.add(num_samples)
+        elif num_samples in self._provisional:
+            self._provisional.remove(num_samples)
+            self._peaks[num_samples] = min(peak_bytes, self._peaks[num_samples])
+        if (rise := peak_bytes - self._peaks.setdefault(num_samples, peak_bytes)) > 0:  # for example, optimizer state
+            self._peaks = {size: earlier + rise for size, earlier in self._peaks.items()}
+        cap = FitMemory().decide(list(self._peaks.items()), total_bytes)
+        self._expects_peaks = cap is not None
+        if cap is None or (num_samples in self._provisional and 0 < self._max_samples < cap.max_samples):
+            return
+        self._set_cap(cap)
+
+    def _set_cap(self, cap: MemoryCap) -> None:
+        if cap.max_samples != self._max_samples:
+            self._max_samples = cap.max_samples
+            logger.info("at most %d samples fit in memory (%s)", cap.max_samples, cap.reason)
+
     def _is_due(self, num_samples: int) -> bool:
-        """Whether a batch is measured: the first two of a new size, and batches 8, 16, 32 and so on."""
+        """Whether a batch is measured: the first two of a new size, and batches 8, 16, 32 and so on.
+
+        Where shapes vary: the first ones, any that is larger or wider than those measured, and every 32nd.
+        """
+        if self._widths.vary:
+            peaks = self._padded_peaks
+            is_widest = all(self._width > each.width for each in peaks)
+            is_largest = all(num_samples * self._width > each.num_samples * each.width for each in peaks)
+            return is_widest or is_largest or len(peaks) < NUM_PADDED_PEAKS or not self._num_batches % NUM_PADDED_PEAKS
         if num_samples in self._provisional:
             return True
         if self._num_batches >= FIRST_REPEAT and self._num_batches.bit_count() == 1:

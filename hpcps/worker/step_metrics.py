@@ -127,8 +127,14 @@ class StepMetrics:
         self.record_batch()
         self._is_first_batch = True
 
-    def begin_batch(self, *, fetch_s: float) -> None:
-        """Start timing the current batch; reading it took ``fetch_s``."""
+    def begin_batch(self, *, fetch_s: float, num_elems: int = 0, even_size: int = 0) -> None:
+        """Start timing the current batch.
+
+        Args:
+            fetch_s: the time that reading it took.
+            num_elems: of the model's inputs, padding included; 0: unknown.
+            even_size: with ``num_elems``, the size that the batch would have without balancing.
+        """
         assignment, work = self._batch.assignment, self._batch.work
         assert assignment is not None
         overhead = self._busy.take()
@@ -140,8 +146,16 @@ class StepMetrics:
         if work is not None:
             self._group_work += work.group
             self._group_samples += assignment.group_count
-        self._observer.begin_batch(assignment.count, alike=work is None and not self.micro_batch)
+        self.add_inputs(num_elems)
+        alike = work is None and not self.micro_batch
+        width = num_elems / assignment.count if alike and assignment.count else 0.0
+        self._observer.begin_batch(assignment.count, alike=alike, width=width, even_size=even_size)
         self._batch_began_s = time.monotonic() - fetch_s
+
+    def add_inputs(self, num_elems: int) -> None:
+        """Count the input elements of a further micro-batch of the current batch."""
+        if not self.emulates:  # an emulated device takes its time per sample
+            self._timed.num_elems += num_elems
 
     @property
     def ran_out_of_memory(self) -> bool:
@@ -304,6 +318,7 @@ class StepMetrics:
         timed = self._timed
         if not timed.compute:
             timed.before = None
+            timed.num_elems = 0
             return
         self._timed = TimedBatch()
         if assignment is None:

@@ -1,0 +1,87 @@
+"""The stopwatch on a modelled stream, and the times that are reported from its spans."""
+
+from __future__ import annotations
+
+import pytest
+
+from hpcps.worker import stopwatch
+from hpcps.worker.batch_times import BatchTimes, TimedBatch
+from hpcps.worker.stopwatch import Span, Stopwatch
+
+
+class Stream:
+    """A host's clock and its device's. An event is the time at which the device reaches it."""
+
+    host_s = 0.0
+    end_s = 0.0
+
+    def monotonic(self):
+        return self.host_s
+
+    def queue(self, seconds):
+        self.end_s = self.mark() + seconds
+
+    def mark(self):
+        return max(self.host_s, self.end_s)
+
+    def has_reached(self, event):
+        return event <= self.host_s
+
+    def seconds(self, since, until):
+        self.host_s = max(self.host_s, until)
+        return until - since
+
+
+@pytest.fixture
+def watch(monkeypatch):
+    stream = Stream()
+    monkeypatch.setattr(stopwatch, "time", stream)
+    made = Stopwatch()
+    made.use(stream)
+    return made
+
+
+@pytest.mark.parametrize(("host_wait_s", "stream_wait_s", "idle_s"), [(0, 5, 5), (1, 0, 0), (7, 0, 4)])
+def test_a_wait_is_the_time_that_the_device_lost(watch, host_wait_s, stream_wait_s, idle_s):
+    stream = watch.clock
+    stream.queue(3)
+    watch.pause()
+    stream.host_s += host_wait_s
+    stream.queue(stream_wait_s)
+    watch.resume()
+    stream.queue(2)
+    work = watch.finish()
+    assert stream.host_s == host_wait_s, "nothing has waited for the device"
+    assert watch.sync() == 5 + idle_s - host_wait_s
+    assert (work.seconds(), watch.take_waits().seconds()) == (5, idle_s)
+
+
+@pytest.mark.parametrize(("fetch_s", "cost_s"), [(2, 0), (4, 1)])
+def test_a_fetch_counts_only_where_the_device_is_idle(watch, fetch_s, cost_s):
+    watch.clock.queue(3)
+    watch.finish()
+    watch.clock.host_s += fetch_s
+    watch.resume(fetch_s)
+    assert watch.finish().seconds() == cost_s
+
+
+def test_a_long_evaluation_releases_its_events(watch):
+    for _ in range(5000):
+        watch.clock.host_s += 1
+        watch.pause()
+        watch.resume()
+    work = watch.take()
+    assert work.known_s > 3000
+    assert work.seconds() == 5000
+
+
+@pytest.mark.parametrize(
+    ("discount_s", "on_device", "timed"), [(2, False, [8, 8]), (5, False, [0, 10]), (2, True, [0, 10])]
+)
+def test_own_time_is_deducted_or_the_batch_is_left_out(discount_s, on_device, timed):
+    times = BatchTimes()
+    span = Span()
+    span.known_s = 10
+    times.add(TimedBatch(compute=[span], count=8, cost=8, size=8, discount_s=discount_s))
+    times.read(on_device=on_device)
+    assert times.take() == (timed, [])
