@@ -433,7 +433,8 @@ at::Tensor copy_from(const at::Tensor& from, const at::Tensor& to, bool non_bloc
     (from.is_cpu() ? bytes_in : bytes_out) += from.nbytes();
     num_waits += waits;
   }
-  if (waits) queue.host_wait(number);
+  if (waits && counts) queue.host_wait(number);
+  else if (waits) queue.wait(number);  // a real operator does not block the host, so no simulated time passes
   return to;
 }
 
@@ -520,3 +521,5 @@ struct Start {
 } start;
 
 }  // namespace
+
+#include "process_group.h"

@@ -21,7 +21,8 @@ import kernels
 import pytest
 import standin
 import torch
-from clocks import TICK_S, simulate_time
+from clocks import simulate_time
+from host_clock import HostClock
 
 import hpcps.compression.device_encoder
 
@@ -31,18 +32,6 @@ if not torch.cuda.is_available():
         hpcps.compression.device_encoder.find_module = kernels.StandinModule
     else:
         collect_ignore_glob = ["test_*.py"]
-
-
-class HostClock:
-    """The simulated time of the rank that uses the current device; it advances when the rank waits for the device."""
-
-    def monotonic(self) -> float:
-        return torch.ops.standin.host_time(TICK_S)
-
-    perf_counter = monotonic
-
-    def sleep(self, seconds: float) -> None:
-        torch.ops.standin.host_time(seconds)
 
 
 @pytest.fixture

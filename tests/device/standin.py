@@ -9,6 +9,7 @@ import types
 from pathlib import Path
 
 import torch
+import torch.distributed as dist
 
 SOURCE = Path(__file__).with_name("accelerator.cpp")
 BUILT = Path(__file__).resolve().parents[2] / "build" / "device"
@@ -16,7 +17,7 @@ BUILT = Path(__file__).resolve().parents[2] / "build" / "device"
 
 def build() -> Path:
     """Compile the library, unless it is there for this source and this torch."""
-    words = SOURCE.read_bytes() + torch.__version__.encode()
+    words = SOURCE.read_bytes() + SOURCE.with_name("process_group.h").read_bytes() + torch.__version__.encode()
     library = BUILT / f"standin-{hashlib.sha256(words).hexdigest()[:16]}.so"
     if not library.exists():
         BUILT.mkdir(parents=True, exist_ok=True)
@@ -24,7 +25,7 @@ def build() -> Path:
         root = Path(torch.__file__).parent
         includes = [f"-I{root}/include", f"-I{root}/include/torch/csrc/api/include"]
         links = [f"-L{root}/lib", "-ltorch_cpu", "-lc10", f"-Wl,-rpath,{root}/lib"]
-        flags = ["-std=c++20", "-O1", "-fPIC", "-shared", "-w"]
+        flags = ["-std=c++20", "-O0", "-fPIC", "-shared", "-w"]
         subprocess.run(["g++", *flags, *includes, str(SOURCE), *links, "-o", str(part)], check=True)
         part.replace(library)
     return library
@@ -50,6 +51,12 @@ class Stream(torch.Stream):
         return self.stream_id
 
 
+def init_process_group() -> None:
+    """Make the default process group: that of `process_group.h` for the current device, and gloo for the CPU."""
+    dist.init_process_group("cpu:gloo")
+    torch.ops.standin.add_backend(dist.group.WORLD.group_name, dist.new_group().group_name, dist.new_group().group_name)
+
+
 def load() -> None:
     """Make ``torch.device("standin")`` work in this process. Once is enough."""
     torch.ops.load_library(build())
@@ -72,6 +79,7 @@ def load() -> None:
         "Event": torch.Event,
         "stream": lambda stream: stream,
         "current_stream": accelerator.current_stream,
+        "synchronize": accelerator.synchronize,
         "empty_cache": lambda: None,
         "mem_get_info": accelerator.get_memory_info,
         "memory_reserved": accelerator.memory_reserved,

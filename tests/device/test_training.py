@@ -265,6 +265,31 @@ def test_the_time_of_the_device_is_the_workers(
         assert seconds == pytest.approx([rank * num_batches * BUSY_S] * len(seconds), rel=1e-3)
 
 
+@pytest.mark.usefixtures("simulated")
+def test_the_wait_of_sync_batch_norm_is_no_work(monkeypatch: pytest.MonkeyPatch) -> None:
+    def worker(job: Job) -> None:
+        wait = job.loop.client.control.wait
+
+        def wait_long(what: str, *arguments: Any, **options: Any) -> Any:
+            torch.ops.standin.host_time(10 * BUSY_S * ("SyncBatchNorm" in what))
+            return wait(what, *arguments, **options)
+
+        monkeypatch.setattr(job.loop.client.control, "wait", wait_long)
+        place = torch.device("standin", job.worker_index)
+        torch.standin.set_device(place.index)
+        model = torch.nn.SyncBatchNorm(POINTS.shape[1]).to(place)
+        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
+        for (x,) in ht.DistributedLoader(torch.utils.data.TensorDataset(POINTS), 12, job):
+            torch.ops.standin.work(BUSY_S)
+            model(x.to(place)).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+
+    steps = run_ranks(worker, num_workers=2).of_event("step")
+    assert min(each["step_s"] for each in steps) > 10 * BUSY_S
+    assert [each["compute_s"] for each in steps] == pytest.approx([BUSY_S] * len(steps), rel=1e-2)
+
+
 @pytest.mark.usefixtures("both_places")
 def test_a_device_that_lags_more_than_the_host_waited_gives_no_negative_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     catch_up = StepMetrics.sync_device

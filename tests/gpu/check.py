@@ -1,9 +1,9 @@
 """`make gpu-check`: builds, tests and benchmarks everything on a machine with a GPU, in under 10 minutes.
 
 Builds the extension in place for the local GPU (if nvcc is available), times every kernel against a device copy through
-CuPy and the extension, trains whole jobs, checks each gradient path under MPI against plain PyTorch, and runs tests/gpu
-and tests/device. Prints lines `figure NAME VALUE BAR ok|SHORT` at the end; only a failed test fails the run. Without a
-GPU it runs the tests on the CPU. Installs nothing.
+CuPy and the extension, trains whole jobs, checks each gradient path under MPI and a DDP script against plain
+PyTorch, and runs tests/gpu and tests/device. Prints lines `figure NAME VALUE BAR ok|SHORT` at the end; only a failed
+test fails the run. Without a GPU it runs the tests on the CPU. Installs nothing.
 
     python tests/gpu/check.py [--elems N] [--no-build]
 """
@@ -29,6 +29,7 @@ import numpy as np
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 WHOLE_JOBS = ROOT / "tests" / "bench" / "on_gpu.py"
+DDP_SCRIPT = ROOT / "tests" / "device" / "ddp_script.py"
 sys.path[:0] = [str(ROOT), str(HERE)]
 
 LIMIT_S = 590
@@ -43,6 +44,11 @@ PATHS = {
     "one-sided pushes": ["--optimizer-on", "servers", "--comm-mode", "rma"],
 }
 """The flags of each job that must equal plain PyTorch. Ranks on threads, as in tests/device, have no MPI or NCCL."""
+DDP_JOBS = {
+    "a DDP script with SyncBatchNorm and a scaler": ("torch", "SyncBatchNorm", "scaler", "item"),
+    "a DDP script that accumulates, reduced by hpcps": ("servers", "accumulation", "all_reduce", "item"),
+}
+"""The value of ``comm.reduce``, and the arguments of the script."""
 NEEDED = ("msgspec", "threadpoolctl")
 """What hpcps itself needs to train, beside torch and numpy."""
 TURNS, REPEATS = 5, 10
@@ -96,14 +102,17 @@ def run_tests(until_s: float) -> int:
 
 
 def run_paths(until_s: float) -> list[str]:
-    """Train with a server and two workers under MPI, on each gradient path. Returns those that failed."""
+    """Train with a server and two workers under MPI, on each gradient path and by DDP. Returns what failed."""
     if importlib.util.find_spec("mpi4py") is None:
         print("gpu-check: NCCL and MPI's paths left out: mpi4py is not installed", flush=True)
         return []
     launch = [sys.executable, "-m", "hpcps", "launch", "-n", "3", "--server-num", "1"]
     search = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
     script = str(HERE / "pooled_batch.py")
-    return [what for what, flags in PATHS.items() if run(what, [*launch, *flags, script], until_s, PYTHONPATH=search)]
+    jobs = {what: [*flags, script] for what, flags in PATHS.items()}
+    for what, (reduce, *habits) in DDP_JOBS.items():
+        jobs[what] = ["--ddp", "--set", f"comm.reduce={reduce}", str(DDP_SCRIPT), *habits]
+    return [what for what, words in jobs.items() if run(what, [*launch, *words], until_s, PYTHONPATH=search)]
 
 
 def build(capability: str, until_s: float) -> int:

@@ -139,6 +139,13 @@ def test_a_path_that_fails_is_named(monkeypatch):
     assert check.run_paths(0.0) == ["one-sided pushes"]
 
 
+def test_a_ddp_script_runs(monkeypatch):
+    monkeypatch.setattr(check, "run", lambda what, words, until_s, **settings: int("--ddp" in words))
+    monkeypatch.setattr(check.importlib.util, "find_spec", lambda name: object())
+    assert check.run_paths(0.0) == list(check.DDP_JOBS)
+    assert check.DDP_SCRIPT.exists()
+
+
 def test_pytest_without_plugins_is_enough(monkeypatch):
     commands = []
     monkeypatch.setattr(check, "run", lambda what, words, until_s: commands.append(words))
