@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
+from typing import Any
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
@@ -52,7 +53,7 @@ class Timing:
         if model.device.type != "cpu" and self._clock is None:
             self._clock = DeviceClock(model.device)
             self._metrics.watch_device(self._clock)
-        trained = [param for param in model.parameters() if param.requires_grad]
+        trained: list[Any] = [param for param in model.parameters() if param.requires_grad]
         self._nesting_hooks += [param.register_post_accumulate_grad_hook(self._on_gradient) for param in trained]
         self._nesting_until = self._metrics.num_steps + _NESTING_STEPS
 

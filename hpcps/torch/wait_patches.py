@@ -69,7 +69,7 @@ def _install() -> None:
         (dist.Work, ["wait", "synchronize", "block_current_stream"]),
         (torch._C.Future, ["wait"]),
         # DDP calls its process group from C++ in these.
-        (dist.Reducer, ["_rebuild_buckets", "_delay_all_reduce"]),
+        (torch._C._distributed_c10d.Reducer, ["_rebuild_buckets", "_delay_all_reduce"]),
         (dist, ["_broadcast_coalesced", "_verify_params_across_processes"]),
     ]
     for owner, names in places:

@@ -157,9 +157,10 @@ class TrainingLoop:
     def take_assignment(self, epoch: WorkerEpoch) -> BatchAssignment:
         """Wait for the next batch assignment of an epoch."""
         began_s = time.monotonic()
-        assignment = epoch.next_planned() or self.client.control.wait_assignment(
-            epoch.loader, epoch.number, epoch.num_assigned
-        )
+        assignment = epoch.next_planned()
+        if assignment is None:
+            with self.metrics.waiting():
+                assignment = self.client.control.wait_assignment(epoch.loader, epoch.number, epoch.num_assigned)
         if assignment.groups:
             self._latest_groups = assignment.generation, assignment.groups
         elif self.client.grouping.generation < assignment.generation == self._latest_groups[0]:

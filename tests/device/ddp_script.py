@@ -82,7 +82,7 @@ class Work(nn.Module):
 class Net(nn.Sequential):
     def forward(self, x):
         if "checkpointing" in HABITS:
-            return checkpoint(super().forward, x.requires_grad_(), use_reentrant=True)
+            return checkpoint(super().forward, x.requires_grad_(), use_reentrant=True, preserve_rng_state=False)
         return super().forward(x)
 
 

@@ -80,6 +80,7 @@ def load() -> None:
         "stream": lambda stream: stream,
         "current_stream": accelerator.current_stream,
         "synchronize": accelerator.synchronize,
+        "get_amp_supported_dtype": lambda: [torch.float16, torch.bfloat16],
         "empty_cache": lambda: None,
         "mem_get_info": accelerator.get_memory_info,
         "memory_reserved": accelerator.memory_reserved,
