@@ -14,6 +14,7 @@ from hpcps.policy.config import CapacityConfig
 from hpcps.policy.early_speeds import KEPT_STEPS, SURE_STEPS, EarlySpeeds, estimate_early
 from hpcps.policy.partition import Partition, even_within, warmup_batch_sizes
 from hpcps.policy.shapes import FewShapes
+from hpcps.telemetry.config import NUM_COMPARED_STEPS
 
 __all__ = ["Warmup"]
 
@@ -67,7 +68,10 @@ class Warmup:
         """
         high = self._limits.high(loader)
         is_costly = self._limits.has_costly_shapes(loader)
-        if loader.global_batch < len(high) or (self.alternates and not is_costly):  # workers take turns, to be timed
+        # hpcps compare needs uneven batches on equal devices too; a DDP script cuts them itself.
+        is_compared = self._config.compare_batches > 0 and step < NUM_COMPARED_STEPS and not loader.is_script
+        alternates = (self.alternates or is_compared) and not is_costly
+        if loader.global_batch < len(high) or alternates:  # workers take turns, to be timed
             multiples = self._limits.multiples(loader)
             return warmup_batch_sizes(loader.global_batch, len(high), index, caps=high, multiples=multiples)
         last = loader.last_sizes

@@ -6,8 +6,10 @@ from dataclasses import dataclass
 
 from hpcps.core.fields import require, setting
 
-__all__ = ["LogConfig", "DEFAULT_DIR", "GRADIENT_SAMPLES"]
+__all__ = ["LogConfig", "DEFAULT_DIR", "GRADIENT_SAMPLES", "NUM_COMPARED_STEPS"]
 
+NUM_COMPARED_STEPS = 4
+"""Steps with uneven batches whose gradients ``hpcps compare`` checks."""
 GRADIENT_SAMPLES = "gradient-samples-w{}.npz"
 """The file of each worker in the log directory that ``hpcps compare`` reads."""
 

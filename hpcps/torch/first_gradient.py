@@ -17,7 +17,7 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
-from hpcps.telemetry.config import GRADIENT_SAMPLES
+from hpcps.telemetry.config import GRADIENT_SAMPLES, NUM_COMPARED_STEPS
 from hpcps.torch.autograd import uncompiled
 from hpcps.torch.hooks import StepHooks
 from hpcps.torch.sharded_gradient import ShardedGradient
@@ -27,8 +27,6 @@ __all__ = ["FirstGradient"]
 
 _MAX_ELEMS = 1024
 """Evenly spaced elements that are saved per parameter."""
-_NUM_UNEVEN_STEPS = 4
-"""Recording ends after these, or after half of the run, whose last third is timed."""
 _UNEVEN = 50, 30
 """Proportions of the workers' batches, in turn."""
 
@@ -142,11 +140,12 @@ class FirstGradient(StepHooks):
     def _has_enough(self, *, num_batches: int) -> bool:
         worker = self._worker
         if not worker.config.ddp:  # its warm-up is uneven from the first step, and its updates cannot be undone
-            return bool(self._norms) or len(self._sizes) >= _NUM_UNEVEN_STEPS
+            return bool(self._norms) or len(self._sizes) >= NUM_COMPARED_STEPS
         with worker.metrics.waiting():
             rows = worker.client.gather([self._sizes[-1], num_batches], "the other workers' batch sizes")
         self._num_uneven += bool(np.ptp(rows[:, 0]))
-        return self._num_uneven >= _NUM_UNEVEN_STEPS or 2 * rows[:, 1].max() >= worker.config.capacity.compare_batches
+        # At most half of the run, because its last third is timed.
+        return self._num_uneven >= NUM_COMPARED_STEPS or 2 * rows[:, 1].max() >= worker.config.capacity.compare_batches
 
     @uncompiled
     def _undo_update(self, *_: object) -> None:
