@@ -108,23 +108,22 @@ class Reduction:
         Raises:
             DataError: part of that gradient has already been sent.
         """
+        if self._reducer.buckets.count == 1:
+            return  # a single chunk cannot overlap with backward, and one copy of all gradients is faster
         if self._readiness.is_late(index):
             raise DataError(
                 f"cannot reduce gradients at rank {self._client.rank}: {self._names[index]} got one more gradient than"
                 " in earlier steps; use torch.utils.checkpoint with use_reentrant=False"
             )
+        self._take(index)
         stop = self._readiness.note(index)
-        # A single chunk cannot overlap with backward, and its copies are faster in a row than between the layers.
-        if self._reducer.may_overlap and self._reducer.buckets.count > 1:
-            self._take(index)
+        if self._reducer.may_overlap:
             self._start(stop)
 
     def finish(self) -> None:
         """Send the rest, and put the average over the workers into ``p.grad``. Collective over the workers."""
         reducer, client, workers = self._reducer, self._client, self._client.roles.workers
-        for index in range(len(reducer.params)):
-            if index not in self._taken:  # even an unused one may have accumulated earlier backward passes
-                self._take(index)
+        self._take_rest()
         self._readiness.end_backward()
         reducer.prepare(self._readiness.arrivals)
         self._start(reducer.buckets.count)
@@ -149,6 +148,24 @@ class Reduction:
     def close(self) -> None:
         """Release the resources after the last sum."""
         self._reducer.close()
+
+    def _take_rest(self) -> None:
+        """Take the gradients that `on_gradient` has not; even an unused parameter may have accumulated one."""
+        views: list[torch.Tensor] = []
+        gradients: list[torch.Tensor] = []
+        for index, param in enumerate(self._reducer.params):
+            if index in self._taken:
+                continue
+            gradient = param.grad
+            if gradient is None or gradient.is_sparse or gradient.dtype != torch.float32 or not gradient.is_cpu:
+                self._take(index)
+            elif gradient.numel():
+                views.append(self._reducer.view(index))
+                gradients.append(gradient)
+        if views:
+            with torch.no_grad():
+                torch._foreach_copy_(views, gradients)
+                torch._foreach_mul_(views, self._scale)
 
     def _take(self, index: int) -> None:
         gradient, view = self._reducer.params[index].grad, self._reducer.view(index)

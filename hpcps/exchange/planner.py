@@ -112,7 +112,8 @@ def make_plan(
         wire_bytes = chunk_bytes(min(_bottleneck_rate(rates, host, placement) for host in range(len(topology.nodes))))
     spread = len(hosts[0]) if is_local else _CHUNKS_PER_HOST * min(len(hosts), MAX_FAN_IN)
     min_bytes = _MIN_LOCAL_BYTES if is_local else _MIN_RAW_BYTES
-    bound_bytes = min(most_bytes or volume.raw_bytes, max(min_bytes, -(-volume.raw_bytes // spread)))
+    whole_bytes = max(volume.raw_bytes, min_bytes) if is_local else volume.raw_bytes  # `_cut` rounds sizes down
+    bound_bytes = min(most_bytes or whole_bytes, max(min_bytes, -(-volume.raw_bytes // spread)))
     ranges = _cut(segments, wire_bytes, bound_bytes, ready_at)
     sizes = [end - begin for _, begin, end in ranges]
     racks: tuple[tuple[int, ...], ...] = ()
