@@ -38,6 +38,9 @@ class Timing:
         self._worker = worker
         self._metrics = worker.metrics
         self._step_samples = 0
+        self._num_elems = 0
+        # A probe needs absolute times, and training needs their ratios.
+        self._pools_width = worker.num_workers > 1 and not worker.config.capacity.probe
         self._even_size = 0
         self._last_even_size = 0
         self._computed_s = 0.0
@@ -67,8 +70,10 @@ class Timing:
             micro_batch: the size of those micro-batches; 0 for an ordinary batch.
             share: its size over the mean size of all workers; 0: unknown, and the first batch has the mean size.
         """
+        num_elems = _count_elems(inputs) if is_new or micro_batch else 0
+        self._num_elems += num_elems
         if not is_new:
-            self._metrics.add_inputs(_count_elems(inputs) if micro_batch else 0)
+            self._metrics.add_inputs(num_elems)
             self._metrics.resume()
             return
         self.num_batches += 1
@@ -79,11 +84,12 @@ class Timing:
         self._metrics.micro_batch = micro_batch
         self._metrics.record_batch()
         self._worker.batch.set(_assignment(self.num_batches, size, self._worker.num_workers), None, nested=False)
-        self._metrics.begin_batch(fetch_s=0.0, num_elems=_count_elems(inputs), even_size=self._even_size)
+        self._metrics.begin_batch(fetch_s=0.0, num_elems=num_elems, even_size=self._even_size)
 
     def begin_forward(self, model: DistributedDataParallel) -> None:
         """Run last before a training forward pass."""
         watch_waits(self)
+        self._pools_width &= not model._join_config.enable  # another worker may have no batch
         if self._clock is not None:
             self._stream = self._clock.stream()
 
@@ -116,12 +122,15 @@ class Timing:
             self._worker.client.wait_for_workers("the other workers' gradients")
 
     def end_step(self) -> int:
-        """Run after DDP's own end of backward, and return this worker's samples in the step."""
+        """Run after DDP's own end of backward, and return the step's local samples. The first call is collective."""
         metrics = self._metrics
         exchange_s = max(0.0, time.monotonic() - self._computed_s - metrics.sync_device())
         metrics.end_step(
             0, num_optimizers=1, waited_s=metrics.waited_s(), exchange_s=exchange_s, staleness=0, fields={}
         )
+        if self._pools_width:
+            self._pools_width = False
+            metrics.agree_on_width(self._step_samples, self._num_elems)
         while self._nesting_hooks and metrics.num_steps >= self._nesting_until:
             self._nesting_hooks.pop().remove()
         num_samples = self._step_samples

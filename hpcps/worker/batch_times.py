@@ -65,12 +65,13 @@ class BatchTimes:
     Attributes:
         num_features: reported for each batch.
         shape_cost: what a new local batch size costs.
+        padded: what padding costs.
     """
 
     def __init__(self) -> None:
         self.num_features = 0
         self.shape_cost = ShapeCost()
-        self._padded = PaddedTime()
+        self.padded = PaddedTime()
         self._unread: list[TimedBatch] = []
         self._unreported: list[TimedBatch] = []
         self._overhead_s: deque[tuple[int, float]] = deque(maxlen=_OVERHEAD_STEPS)
@@ -109,7 +110,7 @@ class BatchTimes:
         for batch in self._unreported:
             if batch.num_elems and not (batch.is_distorted or batch.has_compiled):
                 width = batch.num_elems / batch.count
-                batch.compute_s = self._padded.usual_s(batch.count, width, seconds=batch.compute_s)
+                batch.compute_s = self.padded.usual_s(batch.count, width, seconds=batch.compute_s)
             size = 0 if batch.is_distorted and not batch.has_compiled else batch.size
             is_normal = self.shape_cost.record(size, batch.compute_s, has_compiled=batch.has_compiled)
             shows_speed = is_normal and not batch.is_distorted

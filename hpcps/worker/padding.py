@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections import Counter, deque
+from collections.abc import Sequence
 
 __all__ = ["PaddedTime", "Widths"]
 
@@ -24,7 +25,10 @@ _MIN_TRUNCATED = 5
 _MIN_LOG_GAP = 0.05
 """Two widths that differ by less say nothing about the time that width costs."""
 
+_NUM_COMMON = 32
 _NUM_RECENT = 128
+"""Between these numbers of batches, the usual width moves from the common one to the mean of the recent ones."""
+
 _PRIOR_BATCHES = 8
 """The mean width of a batch size starts as that of all sizes, with the weight of this many batches."""
 
@@ -72,20 +76,29 @@ class PaddedTime:
 
     Time is taken to follow a power of the width. The exponent comes from consecutive batches of one size, so a change
     of speed spoils only one pair. The usual width depends on the size, because a larger batch has more padding.
+
+    The mean of a few widths differs between workers and moves with each batch, which would look like a difference in
+    speed or like a fixed time per step. So all workers begin with one constant width.
     """
 
     def __init__(self) -> None:
+        self._common_width = 0.0
         self._recent: deque[tuple[int, float, float]] = deque(maxlen=_NUM_RECENT)
         self._exponents: deque[float] = deque([1.0, 1.0], maxlen=_NUM_RECENT)
         self._varies = False
+
+    def begin(self, sizes: Sequence[float], num_elems: Sequence[float]) -> None:
+        """Take the common width from the samples and input elements of each worker's first step."""
+        self._common_width = sum(num_elems) / max(1.0, sum(sizes))
+        self._varies |= len(set(sizes)) == 1 and len(set(num_elems)) > 1
 
     def usual_s(self, num_samples: int, width: float, *, seconds: float) -> float:
         """Record a batch, and return its time at the usual width of its size."""
         if self._recent and self._recent[-1][0] == num_samples:
             _, last_width, last_s = self._recent[-1]
+            self._varies |= width != last_width
             gap = math.log(width / last_width)
             if abs(gap) >= _MIN_LOG_GAP and min(seconds, last_s) > 0:
-                self._varies = True
                 self._exponents.append(math.log(seconds / last_s) / gap)
         self._recent.append((num_samples, width, seconds))
         if not self._varies:
@@ -93,4 +106,7 @@ class PaddedTime:
         overall = sum(each for _, each, _ in self._recent) / len(self._recent)
         alike = [each for size, each, _ in self._recent if 4 * abs(size - num_samples) <= num_samples]
         usual = (sum(alike) + _PRIOR_BATCHES * overall) / (len(alike) + _PRIOR_BATCHES)
+        if self._common_width:
+            own_frac = max(0, len(self._recent) - _NUM_COMMON) / (_NUM_RECENT - _NUM_COMMON)
+            usual = own_frac * usual + (1 - own_frac) * self._common_width
         return seconds * math.pow(usual / width, min(2.0, max(0.0, statistics.median(self._exponents))))

@@ -157,6 +157,12 @@ class StepMetrics:
         if not self.emulates:  # an emulated device takes its time per sample
             self._timed.num_elems += num_elems
 
+    def agree_on_width(self, num_samples: int, num_elems: int) -> None:
+        """Pool the size of the first step's inputs, as the unit of work. Collective over the workers."""
+        with self.waiting():
+            rows = self._client.gather([num_samples, num_elems], "the other workers' first step")
+        self._times.padded.begin(*rows.T.tolist())
+
     @property
     def ran_out_of_memory(self) -> bool:
         """True once a batch did not fit; from then on, the cap should reach the coordinator without delay."""

@@ -65,6 +65,16 @@ def test_time_shows_the_speed_and_not_the_lengths(power):
     assert usual_s[80:] == pytest.approx(slowdowns[80:] * widths.mean() ** power, rel=0.1)
 
 
+def test_the_first_batches_show_the_ratio_of_the_speeds_and_no_fixed_time():
+    widths = np.random.default_rng(0).lognormal(0, 0.4, (2, 24))
+    for own, unit_s, later in zip(widths, (1, 2), (10, 6), strict=True):
+        fit = PaddedTime()
+        fit.begin([EVEN, EVEN], EVEN * widths[:, 0])
+        for size, width in zip([EVEN] * 4 + [later] * 20, own, strict=True):
+            usual_s = fit.usual_s(size, width, seconds=unit_s * size * width)
+            assert usual_s == pytest.approx(unit_s * size * widths[:, 0].mean())
+
+
 def test_an_input_that_is_not_per_sample_is_no_padding():
     fit = PaddedTime()
     widths = Widths()
