@@ -37,6 +37,10 @@ batch sizes change because the worker's speed did, which biases the slope: a 10 
 the slope off by half.
 """
 
+WIDE_FIXED_SIGMAS = 2.0
+NARROW_FIXED_SIGMAS = 6.0
+"""Standard errors that confirm a first fixed cost, with sizes `RESHAPE_GAP_FRAC` apart and with closer ones."""
+
 SIGMA_OF_SLOPE = 1.25 * 1.48
 """Standard error of a median slope relative to least squares, times standard deviation over MAD."""
 
@@ -170,12 +174,15 @@ class FitCapacity:
         return line if agree and max(sizes) - min(sizes) >= MIN_GAP_FRAC * max(sizes) else None
 
     def simplify(self, line: CapacityFit, steps: Sequence[TimedStep]) -> CapacityFit:
-        """Drop a first line's fixed cost unless it exceeds two standard errors.
+        """Drop a first line's fixed cost unless the steps show it clearly.
 
-        The warm-up leaves equal sizes after a few steps, so its slope may be mostly noise. A slope that is too small
-        moves too many samples after a change of speed, whereas the mean cost errs towards too few.
+        The warm-up runs its sizes one after another, so the slope may be mostly noise or drift. A slope that is too
+        small moves too many samples after a change of speed, whereas the mean cost errs towards too few.
         """
-        if line.fixed_s >= 2 * line.slope_error_s * statistics.fmean(step.work for step in steps):
+        works = [step.work for step in steps]
+        is_wide = max(works) - min(works) >= RESHAPE_GAP_FRAC * max(works)
+        sigmas = WIDE_FIXED_SIGMAS if is_wide else NARROW_FIXED_SIGMAS
+        if line.fixed_s >= sigmas * line.slope_error_s * statistics.fmean(works):
             return line
         per_sample_s = statistics.median(step.seconds / step.work for step in steps)
         reason = f"no significant fixed cost in {len(steps)} steps, all cost taken as per sample"

@@ -160,3 +160,17 @@ def test_a_share_of_one_sample_does_not_make_samples_dear() -> None:
     fit = FitCapacity(CONFIG).decide(steps)
     assert fit is not None
     assert fit.seconds(256) < 0.0021
+
+
+def test_drift_during_the_warm_up_is_not_taken_for_a_fixed_cost() -> None:
+    """Measured on a core that became faster just as its batch grew."""
+    times_ms = {
+        32: [148, 155],
+        42: [194, 189, 197, 185, 180, 179, 193, 198, 162, 167, 158, 165, 163, 186],
+        46: [203, 178, 127, 123],
+    }
+    steps = [TimedStep(work=size, seconds=ms / 1000) for size, own in times_ms.items() for ms in own]
+    policy = FitCapacity(CapacityConfig())
+    line = policy.decide(steps)
+    assert line is not None and line.fixed_s > 0.15
+    assert policy.simplify(line, steps).seconds(21) == pytest.approx(0.09, rel=0.05)
