@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import datetime
+import threading
+import types
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -15,6 +18,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 from hpcps.core.settings import nested_layer, resolve
+from hpcps.ddp import gathers
 from hpcps.ddp.session import Session
 
 NUM_FEATURES, NUM_CLASSES, BATCH = 6, 4, 8
@@ -51,8 +55,8 @@ class Rank:
         model.register_forward_pre_hook(lambda _, args: self.sizes.append(len(args[0])) if model.training else None)
         if session is not None:
             session.add_model(model)
-            model.register_forward_pre_hook(lambda each, args: session.begin_forward(each, args))
-            model.register_forward_hook(lambda each, *_: session.end_forward(each), always_call=True)
+            model.register_forward_pre_hook(lambda each, *inputs: session.begin_forward(each, inputs), with_kwargs=True)
+            model.register_forward_hook(lambda each, _, out: session.end_forward(each, out), always_call=True)
         return model
 
     def loader(self, dataset: Any = None, *, batch: int = BATCH, seed: int = 0, **options: Any) -> DataLoader:
@@ -63,8 +67,18 @@ class Rank:
 
     def backward(self, loss: torch.Tensor, **options: Any) -> None:
         if self.session is not None:
-            self.session.weigh([loss])
+            self.session.weigh([loss], [options.get("gradient")])
         loss.backward(**options)
+
+    def gather(self, tensor: torch.Tensor) -> torch.Tensor:
+        parts = None if self.session is None else self.session.gather(tensor, name="all_gather")
+        if parts is None:
+            parts = [torch.empty_like(tensor) for _ in range(self.size)]
+            self.all_gather(parts, tensor)
+        return torch.cat(parts)
+
+    def all_gather(self, parts: list[torch.Tensor], tensor: torch.Tensor) -> None:
+        self.group.allgather([parts], [tensor]).wait()
 
     def total(self, tensor: torch.Tensor) -> torch.Tensor:
         tensor = tensor.detach().clone()
@@ -114,14 +128,21 @@ def with_torch(script: Callable[[Rank], Any], num_workers: int = 2) -> list[Any]
 
 
 def with_hpcps(script: Callable[[Rank], Any], num_workers: int = 2, **settings: Any) -> Run:
-    """The warm-up changes the local batch sizes with every batch."""
+    """Unless ``capacity`` is given, a prior makes the first worker the fastest, whatever the host's load."""
     store, ranks = dist.HashStore(), [None] * num_workers
-    config = resolve([nested_layer("test", {"ddp": True, "comm": {"reduce": "servers"}, **settings})]).config
+    capacity = {"prior": [3, 1, 2, 1][:num_workers], "rebalance": False, "warmup_steps": 1000}
+    defaults = {"ddp": True, "comm": {"reduce": "servers"}, "capacity": capacity}
+    config = resolve([nested_layer("test", defaults | settings)]).config
+
+    local = threading.local()
+    default_group = types.SimpleNamespace(all_gather=lambda *args: local.rank.all_gather(*args))
 
     def worker(job):
         rank = ranks[job.worker_index] = _rank(store, job.worker_index, num_workers)
         rank.session = Session(job)
+        local.rank = rank
         return script(rank)
 
-    outcome = run_ranks(worker, num_workers=num_workers, config=config)
+    with mock.patch.object(gathers, "distributed_c10d", default_group):
+        outcome = run_ranks(worker, num_workers=num_workers, config=config)
     return Run(outcome.results, ranks, outcome)

@@ -11,29 +11,24 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
-import torch
 from torch.utils.hooks import RemovableHandle
 
-from hpcps.core.events import BY_COUNT
-from hpcps.ddp import weights
-from hpcps.ddp.accumulation import AccumulatingLoader
 from hpcps.ddp.datasets import digest_dataset
 from hpcps.ddp.feed import Feed, Shape
+from hpcps.ddp.guards import NUM_SAMPLED, DriftGuard, PassGuard
 from hpcps.ddp.loaders import Loaders, Match, Pass, ScriptLoader, Status
 from hpcps.ddp.notices import Notices
-from hpcps.ddp.prediction import Prediction
+from hpcps.ddp.weighting import NUM_COLUMNS, LossReading, LossWeighting
 from hpcps.errors import DataError
-from hpcps.torch.loss_graph import LossTerm, TermKind, read_terms
 from hpcps.worker.client import Array, RequestHandle
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["Balancer", "Veto"]
 
-_NUM_INLINE = 4
-"""Loss terms whose facts fit into the row; more need a second collective."""
 _MAX_SHARED = 3
 """Backward passes in a row before which several loaders were read. From then on they count as read together."""
-_STATE, _SYNCS, _SIZE, _IS_NEW, _PASS, _DRAWN, _ORDER, _PROPOSAL, _VETO, _SHARE, _SIGNATURE, _FACTS = range(12)
+_STATE, _SYNCS, _SIZE, _IS_NEW, _PASS, _DRAWN, _ORDER, _PROPOSAL, _VETO, _SHARE, _SAMPLED = range(11)
+_LOSS = _SAMPLED + NUM_SAMPLED
 """Columns of the row."""
 
 
@@ -49,11 +44,6 @@ class _State(enum.IntEnum):
 class Veto(enum.Enum):
     """A reason to keep a loader's batches even."""
 
-    NEGATIVES = (
-        "the loss compares the samples of a local batch with each other (in-batch negatives), so it depends on the"
-        " batch size; --loss mean balances it anyway"
-    )
-    GATHER = "the script calls all_gather on its batch before backward, which needs equal sizes"
     LOADERS = "the script trains on several loaders at once"
     SAMPLER = "a copy of its sampler does not yield the same indices; use a DistributedSampler"
     ORDER = (
@@ -77,11 +67,10 @@ _VETOES = (None, *Veto)
 class _Agreement:
     """The agreement about one backward pass."""
 
-    terms: Sequence[LossTerm]
+    loss: LossReading | None
+    """None for a step of whole micro-batches, whose losses need no weights."""
     batch: Match
     syncs: bool
-    is_weighted: bool = True
-    facts: Sequence[float] = ()
     sent: tuple[Array, RequestHandle] | None = None
 
 
@@ -93,20 +82,26 @@ class Balancer:
         is_uneven: an uneven plan has been scheduled.
         feeds: the latest batch was from a balanced loader, and has advanced the `Feed`.
         veto: a reason that this worker has found since the last backward pass.
+        replicas: notices parameters that drift apart.
+        fixed_plan: proportions that replace the coordinator's proposals, for ``hpcps compare``.
     """
 
-    def __init__(self, worker: WorkerContext, loaders: Loaders, *, feed: Feed, notices: Notices) -> None:
-        self.weighs = self.is_uneven = bool(loaders.first_plan)
+    def __init__(
+        self, worker: WorkerContext, loaders: Loaders, *, feed: Feed, notices: Notices, weighting: LossWeighting
+    ) -> None:
+        self.weighs = False
+        self.is_uneven = False
         self.feeds = False
         self.veto: Veto | None = None
+        self.replicas = DriftGuard()
+        self.fixed_plan: tuple[int, ...] = ()
+        self._passes = PassGuard()
         self._worker = worker
         self._loaders = loaders
         self._feed = feed
         self._notices = notices
-        self._prediction = Prediction()
+        self._weighting = weighting
         self._deferred: _Agreement | None = None
-        self._verified: object = None
-        """What the last predicted weights were checked against; a steady run repeats it in every step."""
         self._num_shared = 0
         self._has_gathered = False
         self._digest: tuple[object, int] = None, 0
@@ -116,7 +111,7 @@ class Balancer:
         """Return whether the workers must call `weigh` for a batch."""
         return self.weighs or _is_undecided(batch)
 
-    def weigh(self, losses: Sequence[torch.Tensor], batch: Match, *, syncs: bool) -> list[RemovableHandle]:
+    def weigh(self, loss: LossReading, batch: Match, *, syncs: bool) -> list[RemovableHandle]:
         """Weight the losses of the coming backward pass, and return the hooks that do it. Collective over the workers.
 
         With predicted weights, the agreement waits for `start_deferred`.
@@ -126,26 +121,21 @@ class Balancer:
         """
         self.start_deferred()  # of an earlier loss of the same backward pass
         self.finish_deferred()
-        terms, is_new_loader = self._terms(losses), _is_undecided(batch)
-        if is_new_loader and weights.has_in_batch_negatives(terms):
-            self.veto = Veto.NEGATIVES
-        agreement = _Agreement(terms, batch, syncs)
-        if self._prediction.is_used:
-            self._deferred, factors = agreement, self._prediction.factors(terms, share=batch.share)
-        else:
-            self._start(agreement)
-            rows = self._finish(agreement)
-            found = self._weights(agreement, rows) if self.weighs else []
-            factors = [float(weight.factors[self._worker.worker_index]) for weight in found]
-        return [term.scale_gradient(factor) for term, factor in zip(terms, factors, strict=False) if factor != 1.0]
+        agreement = _Agreement(loss, batch, syncs)
+        if loss.is_predicted:
+            self._deferred = agreement
+            return self._weighting.apply_predicted(loss)
+        self._start(agreement)
+        rows = self._finish(agreement)
+        # A mean over a count is weighted from the first batch on, so that it has one meaning in the whole run.
+        is_on_trial = batch.source is not None and _is_undecided(batch) and batch.source.loader.global_batch > 0
+        if not (self.weighs or is_on_trial):
+            return []
+        return self._weighting.apply(loss, rows[:, _LOSS:], samples=rows[:, _SIZE], shares=rows[:, _SHARE])
 
     def defer_step(self, batch: Match, *, syncs: bool) -> None:
         """Let `start_deferred` begin the agreement of a step of whole micro-batches, whose losses need no weights."""
-        self._deferred = _Agreement((), batch, syncs, is_weighted=False)
-
-    def note_new_model(self) -> None:
-        """Learn the weights again, because another model may have another loss."""
-        self._prediction, self._verified = Prediction(), None
+        self._deferred = _Agreement(None, batch, syncs)
 
     def start_deferred(self) -> None:
         """Start the agreement of a backward pass with predicted weights, once that pass has ended."""
@@ -158,11 +148,8 @@ class Balancer:
         if agreement is None:
             return
         rows = self._finish(agreement)
-        inputs = rows[:, _SIZE].tobytes() + rows[:, _SHARE:].tobytes(), [term.kind for term in agreement.terms]
-        is_complete = len(agreement.facts) <= _NUM_INLINE * weights.NUM_FACTS
-        if self.weighs and agreement.is_weighted and not (is_complete and inputs == self._verified):
-            self._weights(agreement, rows)
-            self._verified = inputs
+        if self.weighs and agreement.loss is not None:
+            self._weighting.verify(agreement.loss, rows[:, _LOSS:], samples=rows[:, _SIZE], shares=rows[:, _SHARE])
 
     def close(self) -> None:
         """Tell workers that continue to train that this one has ended. Collective over the workers."""
@@ -171,12 +158,13 @@ class Balancer:
 
     def _start(self, agreement: _Agreement) -> None:
         """Send this worker's row. No batch is drawn from then until `_finish` has scheduled the plan."""
-        compared = weights.compared(agreement.terms)
-        agreement.facts = weights.term_facts(compared)
+        loss_columns = self._weighting.columns(agreement.loss)
+        is_checked = self.weighs and agreement.syncs
+        sampled = self.replicas.sample(is_uneven=self.is_uneven) if is_checked else []
+        sampled += [0.0] * (NUM_SAMPLED - len(sampled))
         self._loaders.lock.acquire()
         head = self._head(agreement.batch, syncs=agreement.syncs)
-        inline = agreement.facts[: _NUM_INLINE * weights.NUM_FACTS]
-        agreement.sent = self._send([*head, agreement.batch.share, weights.signature(compared), *inline])
+        agreement.sent = self._send([*head, agreement.batch.share, *sampled, *loss_columns])
 
     def _finish(self, agreement: _Agreement) -> Array:
         """Schedule the next plan, and return the rows of all workers."""
@@ -184,38 +172,14 @@ class Balancer:
         try:
             rows, source = self._receive(*agreement.sent), agreement.batch.source
             self._loaders.num_agreements += 1
+            self.replicas.check(rows[:, _SAMPLED:_LOSS])
+            if self.is_uneven and agreement.loss is not None:
+                self._passes.note(rows[:, _IS_NEW])
             if source is not None and not np.ptp(rows[:, _PASS]):
-                self._plan(source, rows, agreement.terms)
+                self._plan(source, rows, agreement.loss)
         finally:
             self._loaders.lock.release()
         return rows
-
-    def _weights(self, agreement: _Agreement, rows: Array) -> list[weights.Weight]:
-        compared, samples = weights.compared(agreement.terms), rows[:, _SIZE]
-        is_same_loss, facts = not np.ptp(rows[:, _SIGNATURE]), {}
-        if is_same_loss:
-            rest = agreement.facts[_NUM_INLINE * weights.NUM_FACTS :]
-            columns = np.hstack([rows[:, _FACTS:], self._exchange(rest)]) if rest else rows[:, _FACTS:]
-            facts = {
-                term: columns[:, at * weights.NUM_FACTS :][:, : weights.NUM_FACTS] for at, term in enumerate(compared)
-            }
-        found = {term: weights.weigh(term, facts.get(term), samples=samples) for term in agreement.terms}
-        for term, weight in found.items():
-            self._explain(term, weight)
-        of_compared = {term: found[term] for term in compared} if is_same_loss else None
-        if not self._prediction.note(of_compared, samples=samples, shares=rows[:, _SHARE]):
-            self._notices.warn(
-                "the reduction of the loss has changed, for example by its first ignored target; one batch was weighted"
-                " like the earlier ones, and from now on the workers compare their losses before each backward pass"
-            )
-        return list(found.values())
-
-    def _terms(self, losses: Sequence[torch.Tensor]) -> list[LossTerm]:
-        setting = self._worker.config.loss
-        if setting == "auto":
-            return [term for loss in losses for term in read_terms(loss)]
-        nodes = [loss.grad_fn for loss in losses if loss.grad_fn is not None and setting == "mean"]
-        return [LossTerm(kind=TermKind.UNKNOWN, node=node) for node in nodes]
 
     def _head(self, batch: Match, *, syncs: bool) -> list[float]:
         """Return the columns before the share."""
@@ -232,23 +196,29 @@ class Balancer:
         position = source.schedule.number, source.schedule.num_drawn, source.order
         return [state, syncs, batch.size, batch.is_new, *position, self._feed.proposal, _VETOES.index(veto)]
 
-    def _plan(self, source: Pass, rows: Array, terms: Sequence[LossTerm]) -> None:
+    def _plan(self, source: Pass, rows: Array, loss: LossReading | None) -> None:
         """Decide whether a loader is balanced, and schedule the proposed sizes."""
         loader, start = source.loader, int(rows[:, _DRAWN].max())
         veto = _VETOES[int(rows[:, _VETO].max())]
         if len(set(rows[:, _ORDER]) - {0}) > 1:
             veto = Veto.ORDER
-        if veto is None and (rows[:, _STATE] == _State.READY).all():
-            veto = self._check(source)
-            if veto is None:
-                self._activate(loader, terms)
-        if veto is not None and loader.status is not Status.EVEN:
+        verdict = self._weighting.verdict(rows[:, _LOSS:])
+        reason = verdict.reason if veto is None else veto.value
+        if not reason and (rows[:, _STATE] == _State.READY).all():
+            veto = None if loader.global_batch else self._check(source)
+            if veto is not None:
+                reason = veto.value
+            elif verdict.is_safe:
+                self._activate(loader, loss)
+        if reason and loader.status is not Status.EVEN:
             loader.status = Status.EVEN
             source.use((), start=start)
-            self._notices.warn(f"the loader of {_name(loader)} is not balanced: {veto.value}")
+            text = f"the loader of {_name(loader)} is not balanced: {reason}"
+            self._notices.warn_even(text)
         self.feeds = loader.status is Status.BALANCED
         if self.feeds:
             shape, plan = Shape(loader.global_batch, loader.num_batches, True), tuple(map(int, rows[:, _PROPOSAL]))
+            plan = self.fixed_plan or plan
             if shape == self._feed.shape:
                 source.use(plan, start=start)
                 self.is_uneven |= len(set(plan)) > 1
@@ -266,7 +236,8 @@ class Balancer:
         size = len(loader.dataset) if hasattr(loader.dataset, "__len__") else 0
         row = [source.first.is_faithful, order, size, self._digest[1], loader.num_batches]
         faithful, orders, sizes, digests, num_batches = self._exchange(row).T
-        loader.global_batch, loader.num_batches = len(pooled), int(num_batches.min())
+        loader.global_batch = len(pooled)
+        loader.num_batches = int(num_batches.min())
         vetoes = {
             Veto.SAMPLER: not faithful.all(),
             Veto.DATA: np.ptp(sizes) or (digests.all() and np.ptp(digests)),
@@ -275,34 +246,17 @@ class Balancer:
         }
         return next((veto for veto, holds in vetoes.items() if holds), None)
 
-    def _activate(self, loader: ScriptLoader, terms: Sequence[LossTerm]) -> None:
+    def _activate(self, loader: ScriptLoader, loss: LossReading | None) -> None:
         loader.status, self.weighs = Status.BALANCED, True
-        given = {"mean": "by samples (--loss mean)", "sum": "none (--loss sum)"}
         self._notices.say(f"balancing the loader of {_name(loader)}: global batches of {loader.global_batch} samples")
-        if isinstance(loader, AccumulatingLoader):
+        if loss is None:
             self._notices.say("a faster worker runs more micro-batches per step; their losses need no weights")
         else:
-            self._notices.say(f"loss weights: {given.get(self._worker.config.loss) or weights.describe(terms)}")
-
-    def _explain(self, term: LossTerm, weight: weights.Weight) -> None:
-        if weight.is_guess and self._worker.config.loss == "auto":
-            self._notices.warn(
-                f"cannot tell how the loss ({term.name}) is reduced over the batch, so its weight may be wrong; pass"
-                " --loss mean if it is a mean over the local samples, or --loss sum if it is a sum or is normalized"
-                " over all ranks",
-                key="guess",
-            )
-        if weight.is_by_count:
-            self._notices.warn(
-                "the loss is a mean over a count that differs between samples (tokens or class weights), and is"
-                " weighted by that count. This equals one process on the global batch; torchrun averages the means of"
-                " the ranks, which is slightly different",
-                key=BY_COUNT,
-            )
+            self._notices.say(f"loss weights: {self._weighting.describe(loss)}")
 
     def _send(self, row: Sequence[float]) -> tuple[Array, RequestHandle]:
         self._has_gathered = True
-        rows = np.zeros((self._worker.num_workers, _FACTS + _NUM_INLINE * weights.NUM_FACTS))
+        rows = np.zeros((self._worker.num_workers, _LOSS + NUM_COLUMNS))
         rows[self._worker.worker_index, : len(row)] = row
         return rows, self._worker.client.allreduce(rows.reshape(-1), everyone=True)
 

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, Protocol
 
 import torch
 
+from hpcps.ddp.guards import SkipGuard
 from hpcps.ddp.replay import GlobalBatch
 from hpcps.torch.sampler import scaled_part
 
@@ -25,6 +26,8 @@ _NUM_PASSES = 4
 """Recent passes among which a forward pass is matched."""
 _ROOM_FOR_TWO = 4
 """From this even batch size on every worker gets at least two samples: ``squeeze()`` drops a dimension of one."""
+_EVEN = 0.0
+"""Stands for the share of a batch that was not cut."""
 _NUM_PENDING = 4096
 """Unmatched batches that are kept per pass: more than any prefetch depth or accumulation window."""
 
@@ -63,10 +66,12 @@ class ScriptLoader:
         loaders: all of this worker.
         dataset: the loader's.
         num_batches: per epoch; 0 if unknown.
-        global_batch: samples of its first global batch, once it is balanced.
+        global_batch: samples of its first global batch, once the workers have compared their loaders; 0 before.
         plan: for the passes that begin from now on; empty: even.
         is_faithful: all replays of its sampler have reproduced this worker's own batches.
         is_batch_first: the first dimension of the model's input has always been the local batch size.
+        has_repeats: two forward passes have followed each other without a draw.
+        num_delivered: batches that the script has received and no forward pass has taken; None if unknown.
     """
 
     def __init__(self, loaders: Loaders, dataset: Any, *, num_batches: int) -> None:
@@ -74,18 +79,27 @@ class ScriptLoader:
         self.num_batches = num_batches
         self.status = Status.UNDECIDED
         self.global_batch = 0
-        self.plan = loaders.first_plan
-        self.is_faithful = self.is_batch_first = True
+        self.plan: tuple[int, ...] = ()
+        self.is_faithful = True
+        self.is_batch_first = True
+        self.has_repeats = False
+        self.num_delivered: int | None = None
         self.loaders = loaders
         self._schedule = Schedule(-1, ())
 
     def split(self, batches: Iterable[Any]) -> Iterator[list[int]]:
         return self.loaders.draw(self.begin_pass(), iter(batches))
 
+    def note_delivery(self) -> None:
+        """Record that the script has received a batch, which DataLoader workers draw long before."""
+        if torch.is_grad_enabled():
+            self.num_delivered = (self.num_delivered or 0) + 1
+
     def begin_pass(self) -> Pass:
         """Return a new pass, which stays even under ``torch.no_grad()``."""
         if not torch.is_grad_enabled():
             return Pass(self, Schedule(-1, ()))
+        self.num_delivered = self.num_delivered or None  # a wrapper of the sampler may hide this pass's deliveries
         if self._schedule.number != self.loaders.num_agreements:
             self._schedule = Schedule(self.loaders.num_agreements, self.plan)
         return Pass(self, self._schedule)
@@ -154,12 +168,14 @@ class Match(NamedTuple):
         size: the local batch size.
         is_new: False for a further forward pass on the same batch.
         share: the size divided by the mean size of all workers.
+        is_uneven: the batch was cut by a plan. All workers agree on this, also one whose share is 1.
     """
 
     source: Pass | None
     size: int
     is_new: bool
     share: float = 1.0
+    is_uneven: bool = False
 
 
 class Loaders:
@@ -168,15 +184,15 @@ class Loaders:
     Attributes:
         worker: its index.
         lock: hold it from reading `Schedule.num_drawn` until the plan is scheduled; scripts may prefetch in a thread.
-        first_plan: of a new loader; only ``hpcps compare`` begins with uneven batches.
+        skips: notices uneven batches that are never trained on.
         min_batch_size: no worker gets fewer samples.
         num_agreements: of the workers so far (``balancer.py``).
         unclaimed: what `AccumulatingLoader.track` hands to the pass that it is about to begin.
         num_draws: batches that were read with gradients enabled.
     """
 
-    def __init__(self, worker: int, *, min_batch_size: int, first_plan: tuple[int, ...] = ()) -> None:
-        self.first_plan = first_plan
+    def __init__(self, worker: int, *, min_batch_size: int) -> None:
+        self.skips = SkipGuard()
         self.lock = threading.RLock()
         self.min_batch_size = max(1, min_batch_size)
         self.num_draws = self.num_agreements = self._matched_draws = 0
@@ -201,6 +217,7 @@ class Loaders:
                 indices, share = self._part(source, batch, source.schedule.plan_of(index))
                 if torch.is_grad_enabled():
                     self.note_draw(source)
+                    self.skips.note_draw(share or 1.0)
                     source.pending.append(len(indices))
                     source.shares.append(share)
                     source.sizes[len(indices)] = share
@@ -228,12 +245,20 @@ class Loaders:
         with self.lock:
             source, last = self._source(leading), self._last
             self._last = Match(None, leading or 1, True) if source is None else self._take(source, leading, last)
+            if self._last.share != _EVEN:
+                self._last = self._last._replace(is_uneven=source is not None)
+            else:
+                self._last = self._last._replace(share=1.0)
+            self.skips.note_forward(self._last.share, num_prefetched=len(source.pending) if source else 0)
             self._matched_draws = self.num_draws
             return self._last
 
     def _source(self, leading: int | None) -> Pass | None:
         """Return the pass that was read last, unless the script continues with what it prefetched from another."""
         newest, last = self._recent[-1] if self._recent else None, self._last.source
+        if newest is not None and newest.is_closed:  # a look at one batch, if another pass is under way
+            others = (each for each in reversed(self._recent) if each.loader is self._recent[-1].loader)
+            newest = next((each for each in others if each.pending and not each.is_closed), newest)
         if last is None or newest is None or newest is last:
             return newest or last
         if newest.loader is last.loader:  # the next epoch, or a look at one batch
@@ -244,25 +269,37 @@ class Loaders:
         return last if last.pending and (last.loader in self._active or leading in last.pending) else newest
 
     def _take(self, source: Pass, leading: int | None, last: Match) -> Match:
-        if source.loader.is_batch_first and leading in source.pending:
-            while source.pending.popleft() != leading:
-                source.shares.popleft()
-            return Match(source, leading, True, source.shares.popleft())
-        is_repeat = self.num_draws == self._matched_draws or not source.pending
-        if source.loader.is_batch_first and is_repeat and leading is not None and leading in source.sizes:
-            return Match(source, leading, leading != last.size, source.sizes[leading])
-        if source.pending:  # the input is time-major, or has several views of each sample
-            source.loader.is_batch_first = False
-            return Match(source, source.pending.popleft(), True, source.shares.popleft())
-        return Match(source, last.size, False, last.share)
+        loader = source.loader
+        is_undrawn = self.num_draws == self._matched_draws
+        loader.has_repeats |= is_undrawn
+        may_be_new = bool(source.pending) and loader.num_delivered != 0
+        if loader.is_batch_first and may_be_new and leading in source.pending:
+            while source.pending[0] != leading:
+                self.skips.note_drop(self._pop(source).share or 1.0)
+            return self._pop(source)
+        is_repeat = loader.has_repeats or not may_be_new
+        if loader.is_batch_first and is_repeat and leading is not None and leading in source.sizes:
+            is_same = leading == last.size and last.source is source
+            share = (last.share if last.is_uneven else _EVEN) if is_same else source.sizes[leading]
+            return Match(source, leading, leading != last.size, share)
+        if may_be_new:  # the input is time-major, or has several views of each sample
+            loader.is_batch_first = False
+            return self._pop(source)
+        return Match(source, last.size, False, last.share if last.is_uneven else _EVEN)
+
+    def _pop(self, source: Pass) -> Match:
+        loader = source.loader
+        if loader.num_delivered:
+            loader.num_delivered -= 1
+        return Match(source, source.pending.popleft(), True, source.shares.popleft())
 
     def _part(self, source: Pass, batch: GlobalBatch, plan: tuple[int, ...]) -> tuple[list[Any], float]:
         if len(set(plan)) < 2:
-            return batch.own, 1.0
+            return batch.own, _EVEN
         parts = batch.parts
         source.loader.is_faithful &= batch.is_faithful
         pooled = [index for part in parts or () for index in part]
         source.order = source.order or zlib.crc32(repr(pooled).encode())
         least = max(self.min_batch_size, 1 + (len(pooled) >= _ROOM_FOR_TWO * len(plan)))
         own = cut(plan, self.worker, total=len(pooled), least=least)
-        return (batch.own, 1.0) if own is None else (pooled[own], len(pooled[own]) * len(plan) / len(pooled))
+        return (batch.own, _EVEN) if own is None else (pooled[own], len(pooled[own]) * len(plan) / len(pooled))

@@ -40,6 +40,10 @@ class Notices:
             if self._worker.worker_index == 0:
                 logger.warning("%s", text)
 
+    def warn_even(self, text: str) -> None:
+        """Log why batches stay even. The progress line and the diagnosis repeat it."""
+        self.warn(text, key=f"even: {text}")
+
     def check_frameworks(self) -> None:
         """Warn about the imported frameworks whose version is not tested."""
         for name, tested in TESTED_VERSIONS.items():

@@ -4,12 +4,11 @@
     loss       the workers agree on weights and on the next plan (``balancer.py``)
     backward   hooks on the parameters send the gradients; its end closes the step
 
-The script keeps its optimizer, parameters and checkpoints.
+``phases.py`` has the phases that these events lead through. The script keeps its optimizer, parameters and checkpoints.
 """
 
 from __future__ import annotations
 
-import gc
 import threading
 import weakref
 from collections.abc import Sequence
@@ -21,20 +20,25 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 from torch.utils.hooks import RemovableHandle
 
-from hpcps.core.events import OptimizerEvent, PathEvent
+from hpcps.core.events import OptimizerEvent
 from hpcps.ddp.accumulation import AccumulatingLoader, Place, num_collectives
 from hpcps.ddp.balancer import Balancer, Veto
 from hpcps.ddp.feed import Feed, Shape
-from hpcps.ddp.gathers import gather_parts, refusal, uneven_lengths
+from hpcps.ddp.gathers import gather_parts, uneven_lengths
 from hpcps.ddp.inspection import BatchNorm, is_scaled, leading_length, size_dependent_layers
 from hpcps.ddp.loaders import Loaders, Match, Pass, ScriptLoader, Status
+from hpcps.ddp.models import Models, ModelState
 from hpcps.ddp.notices import Notices
-from hpcps.ddp.reduction import Reduction, choose_reduction, needs_torch
+from hpcps.ddp.phases import Event, Phase
+from hpcps.ddp.reduction import Reduction, needs_torch
 from hpcps.ddp.replay import RankBatches, is_sharded, with_batch_sampler
 from hpcps.ddp.timing import Timing
+from hpcps.ddp.weighting import LossWeighting
 from hpcps.errors import DataError
 from hpcps.torch.autograd import at_end_of_backward, uncompiled
 from hpcps.torch.first_gradient import FirstGradient
+from hpcps.torch.op_trace import untraced
+from hpcps.torch.patches import watch_fetches
 from hpcps.torch.sampler import BalancedBatchSampler
 from hpcps.worker.interfaces import LoopHooks
 from hpcps.worker.job import Job
@@ -42,30 +46,6 @@ from hpcps.worker.job import Job
 __all__ = ["Session"]
 
 _Loader = TypeVar("_Loader", bound=DataLoader[Any])
-_SWING = 50, 30
-"""Proportions of the uneven first batch whose gradient ``hpcps compare`` checks."""
-
-
-class _Model:
-    """The state of one DDP model.
-
-    Attributes:
-        params: those that DDP reduces, by name.
-        reduction: None while DDP's own all-reduce is used.
-        awaits_backward: a training forward pass has run since its last gradients.
-        syncs: that backward pass ends with a reduction.
-        is_exchanged: which is the hpcps exchange.
-        bypasses: the running forward pass was told not to prepare DDP's all-reduce.
-    """
-
-    def __init__(self, model: DistributedDataParallel) -> None:
-        named = model.module.named_parameters()
-        self.params = {name: each for name, each in named if each.requires_grad}
-        for name in model.parameters_to_ignore:
-            self.params.pop(name, None)
-        self.reduction: Reduction | None = None
-        self.is_started = self.is_running = self.awaits_backward = self.syncs = False
-        self.is_exchanged = self.bypasses = False
 
 
 class Session(LoopHooks):
@@ -82,22 +62,23 @@ class Session(LoopHooks):
         self.notices = Notices(worker)
         self._balances = worker.config.heterogeneous and worker.num_workers > 1
         self._compares = worker.config.capacity.compare_batches > 0
-        swings = tuple(_SWING[index % 2] for index in range(worker.num_workers))
-        first_plan = swings if self._compares and self._balances else ()
-        self.loaders = Loaders(
-            worker.worker_index, min_batch_size=worker.config.partition.min_share, first_plan=first_plan
-        )
+        self.loaders = Loaders(worker.worker_index, min_batch_size=worker.config.partition.min_share)
         self._first_gradient: FirstGradient | None = None
         self._timing = Timing(worker)
         self._feed = Feed(job.loop)
-        self._balancer = Balancer(worker, self.loaders, feed=self._feed, notices=self.notices)
-        self._models: weakref.WeakKeyDictionary[DistributedDataParallel, _Model] = weakref.WeakKeyDictionary()
-        self._exchanged: _Model | None = None
+        self._weighting = LossWeighting(worker, notices=self.notices, discount=self._timing.discount)
+        self._balancer = Balancer(
+            worker, self.loaders, feed=self._feed, notices=self.notices, weighting=self._weighting
+        )
+        self._models = Models(worker, self.notices)
         self._lock = threading.RLock()  # autograd has a thread for each device
         self._batch = Match(None, 0, False)
-        self._draws_at_begin = self._num_unwrapped = 0
-        self._is_open = self._is_weighed = self._is_closed = self._is_joining = self._has_model = False
-        self._in_backward: list[_Model] = []
+        self._phase = Phase.BETWEEN_BATCHES
+        self._draws_at_begin = 0
+        self._num_unwrapped = 0
+        self._uses_join = False
+        self._has_model = False
+        self._in_backward: list[ModelState] = []
         self._weights: list[RemovableHandle] = []
         self._place: Place | None = None
         self._step: tuple[Pass, int] | None = None
@@ -128,18 +109,20 @@ class Session(LoopHooks):
             splitter = AccumulatingLoader(
                 self.loaders, loader.dataset, num_batches=num_batches, num_accumulated=num_accumulated
             )
+        watch_fetches()
         global_batches: Any = RankBatches(batches, loader.dataset)
         return with_batch_sampler(loader, BalancedBatchSampler(global_batches, splitter))
 
     def add_model(self, model: DistributedDataParallel) -> None:
         """Begin to watch a model's gradients."""
         self._has_model = True
-        if model in self._models or self._is_closed:
+        if model in self._models.states or self._is_closed:
             return
         if model.process_group.size() != self._worker.num_workers:
             self._stop_balancing("the process group of a DDP model does not have all workers")
             return
-        self._models[model] = state = _Model(model)
+        state = ModelState(model)
+        self._models.states[model] = state
         self._timing.add_model(model)
         for index, param in enumerate(state.params.values()):
             param.register_post_accumulate_grad_hook(partial(self._on_gradient, weakref.ref(state), index))
@@ -154,17 +137,21 @@ class Session(LoopHooks):
 
     def begin_forward(self, model: DistributedDataParallel, inputs: object) -> None:
         """Run before a model's forward pass. The first one in training is collective over the workers."""
-        state = self._models.get(model)
-        if state is None or not torch.is_grad_enabled() or self._is_closed:
+        state = self._models.states.get(model)
+        if state is None or self._is_closed:
             return
-        self._is_joining = model._join_config.enable
+        if not torch.is_grad_enabled():
+            self.loaders.skips.note_forward()
+            return
+        self._uses_join = model._join_config.enable
         syncs, reason = model.require_backward_grad_sync, needs_torch(model, is_first=not state.is_started)
-        if self._is_joining:
+        if self._uses_join:
             reason = "the script uses Join"
             self._stop_balancing(reason)
         if not state.is_started:
             self._start(model, state, reason)
-        if not (self._is_open and self._is_same_batch()):
+        continues = self._phase.has_open_batch and self._is_same_batch()
+        if not continues:
             self._begin_batch(inputs)
         state.is_running = state.awaits_backward = True
         state.syncs |= syncs
@@ -172,33 +159,38 @@ class Session(LoopHooks):
         state.bypasses = syncs and state.is_exchanged
         if state.bypasses:
             model.require_backward_grad_sync = False
+        is_weighted = self._place is None and self._balances and self._balancer.wants(self._batch)
+        batch = self._batch._replace(is_new=False) if continues else self._batch
+        self._weighting.begin_forward(inputs, batch if is_weighted else None)
         self._timing.begin_forward(model)
 
-    def end_forward(self, model: DistributedDataParallel) -> None:
+    def end_forward(self, model: DistributedDataParallel, outputs: object = None) -> None:
         """Run after a model's forward pass, also after one that raised."""
-        if (state := self._models.get(model)) is not None:
+        if (state := self._models.states.get(model)) is not None:
             if state.bypasses:
                 model.require_backward_grad_sync = model.require_forward_param_sync = True
             state.is_running = state.bypasses = False
-            self._timing.end_forward(model)
+            self._weighting.end_forward(outputs)
 
-    def weigh(self, losses: Sequence[torch.Tensor]) -> None:
+    def weigh(self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None] = ()) -> None:
         """Run before a backward pass from these losses. Collective over the workers if it follows a forward pass."""
-        waiting = [state for state in self._models.values() if state.awaits_backward or state.is_running]
+        waiting = [state for state in self._models.states.values() if state.awaits_backward or state.is_running]
         if not self._has_model and self._worker.num_workers > 1 and torch.distributed.is_initialized():
             self._note_backward_without_model()
-        if not waiting or self._is_closed or (self._is_weighed and any(loss.numel() != 1 for loss in losses)):
+        if not waiting or self._is_closed or (self._phase.is_weighted and any(loss.numel() != 1 for loss in losses)):
             return  # a gradient that continues from a weighted loss has its weight
         self._in_backward.clear()
-        self._is_weighed = True
-        if not self._worker.metrics.num_steps and self._exchanged and is_scaled(losses):
-            assert self._exchanged.reduction is not None
-            self._exchanged.reduction.note_scaled()
+        self._phase = self._phase.after(Event.LOSS_IS_READ)
+        if not self._worker.metrics.num_steps and self._models.exchange is not None:
+            with untraced():
+                if is_scaled(losses):
+                    self._models.exchange.note_scaled()
         if self._place is not None:
             if self._num_collectives not in (-1, num_collectives()):
                 self._balancer.veto = Veto.COLLECTIVES
         elif self._balances and self._balancer.wants(self._batch):
-            self._weights += self._balancer.weigh(losses, self._batch, syncs=any(state.syncs for state in waiting))
+            loss = self._weighting.read(losses, gradients, self._batch)
+            self._weights += self._balancer.weigh(loss, self._batch, syncs=any(state.syncs for state in waiting))
             self._batch = self._batch._replace(is_new=False)
         else:
             self.loaders.take_active()
@@ -207,7 +199,7 @@ class Session(LoopHooks):
         """Run before an ``all_gather`` over all workers. Returns their tensors if the lengths differ, else None.
 
         Raises:
-            DataError: the lengths differ between a forward pass and its backward pass.
+            DataError: it is called between the micro-batches of an uneven step.
         """
         if not tensor.dim() or self._is_closed:
             return None
@@ -216,68 +208,58 @@ class Session(LoopHooks):
                 f"cannot run {name} between the micro-batches of a step: workers differ in their number; call it only"
                 " if accelerator.sync_gradients, or pass micro_batches=False"
             )
-        is_in_step = self._is_open and not self._is_weighed and any(model.training for model in self._models)
-        if is_in_step and self._batch.size > 1 and len(tensor) % self._batch.size == 0:
-            self._balancer.veto = Veto.GATHER
+        if self._balances and place is None:
+            self._weighting.before_gather()
         lengths = uneven_lengths(self._worker, tensor, name=name) if self._balancer.is_uneven else None
-        if lengths is not None and is_in_step:
-            raise refusal(name, "a loss that is computed from them would assume equal sizes")
-        return None if lengths is None else gather_parts(tensor, lengths)
+        if lengths is None:
+            return None
+        parts = gather_parts(tensor, lengths)
+        self._weighting.after_uneven_gather(parts, name=name)
+        return parts
 
     def before_close(self) -> None:
         if self._is_closed:
             return
-        self._is_closed = True
+        self._phase = self._phase.after(Event.JOB_CLOSES)
         if not self._has_model and self._worker.num_workers > 1 and not self.notices.warnings:
-            self.notices.warn("nothing was balanced: the script made no DistributedDataParallel model in this process")
+            self.notices.warn_even(
+                "nothing was balanced: the script made no DistributedDataParallel model in this process"
+            )
         self._timing.close()
+        self._weighting.close()
         self._balancer.close()
-        if self._exchanged is not None and self._exchanged.reduction is not None:
-            self._exchanged.reduction.close()
+        self._models.close()
+        self.loaders.skips.close()
 
     # --- internals -------------------------------------------------------------------------------------
 
-    def _start(self, model: DistributedDataParallel, state: _Model, reason: str) -> None:
-        """Choose how a model's gradients are reduced."""
-        worker, client, is_first = self._worker, self._worker.client, not self._timing.num_batches
+    @property
+    def _is_closed(self) -> bool:
+        return self._phase is Phase.CLOSED
+
+    def _start(self, model: DistributedDataParallel, state: ModelState, reason: str) -> None:
+        """Run at a model's first training forward pass. Collective over the workers."""
         state.is_started = True
-        self._balancer.note_new_model()
-        if is_first:
+        self._weighting.note_new_model()
+        if not getattr(model, "_comm_hooks", None):  # with local SGD, replicas differ on purpose
+            self._balancer.replicas.watch(list(state.params.values()))
+        if not self._timing.num_batches:
             self.notices.check_frameworks()
             model_bytes = sum(param.nbytes for param in state.params.values())
-            client.report(OptimizerEvent(on="workers", reason="it is the script's own", model_bytes=model_bytes))
+            event = OptimizerEvent(on="workers", reason="it is the script's own", model_bytes=model_bytes)
+            self._worker.client.report(event)
             if self._compares:
-                self._first_gradient = FirstGradient(worker, list(self._models))
+                self._first_gradient = FirstGradient(self._worker, list(self._models.states))
                 self._first_gradient.before_fetch()
+                self._balancer.fixed_plan = self._first_gradient.plan
         if self._balances and (layers := size_dependent_layers(model)):
             self.notices.say(f"results are not identical to torchrun's: the model has {layers}")
-        if worker.num_workers == 1 or not state.params:
-            return
-        if self._exchanged is not None and not (reason or self._release_exchange()):
-            reason = "the exchange serves one DDP model at a time"
-        if reason:
-            client.report(PathEvent(what="reduction", chosen="torch", reason=reason, optimizer_on="workers"))
-        else:
-            state.reduction = choose_reduction(client, model, state.params)
-            self._exchanged = state if state.reduction is not None else None
-        if state.reduction is None and worker.config.compression.may_be_lossy():
-            self.notices.warn(f"--compression has no effect on {type(model.module).__name__}: torch reduces it")
-
-    def _release_exchange(self) -> bool:
-        """Free the exchange if the script has dropped the model that used it. Collective over the workers."""
-        gc.collect()
-        is_alive = any(state is self._exchanged for state in self._models.values())
-        if self._worker.client.gather([is_alive], "the other workers' next model").any():
-            return False
-        if self._exchanged is not None and self._exchanged.reduction is not None:
-            self._exchanged.reduction.close()
-        self._exchanged = None
-        return True
+        self._models.choose_reduction(model, needs_torch=reason)
 
     def _note_backward_without_model(self) -> None:
         """Change nothing: it may be a memory probe on one rank, before the model is wrapped."""
         reason = "the script trains without DistributedDataParallel, as with FSDP or DeepSpeed"
-        self.notices.warn(f"nothing is balanced while {reason}")
+        self.notices.warn_even(f"nothing is balanced while {reason}")
         self._num_unwrapped += 1
         if self._worker.config.capacity.probe and self._num_unwrapped > self._worker.config.capacity.settle_steps:
             self._stop_balancing(reason)
@@ -289,7 +271,7 @@ class Session(LoopHooks):
             raise DataError(f"cannot balance the batches any longer: {reason}; pass --heterogeneous off")
         if self._balances:
             self._balances = False
-            self.notices.warn(f"nothing is balanced: {reason}")
+            self.notices.warn_even(f"nothing is balanced: {reason}")
 
     def _is_same_batch(self) -> bool:
         """Whether the open batch is still current: a script may drop a batch after its forward pass."""
@@ -302,15 +284,18 @@ class Session(LoopHooks):
         else:  # the step is timed as one batch
             self._batch = Match(place.source, place.step_samples, self._step != (place.source, place.step))
             self._step = place.source, place.step
-        self._is_open, self._is_weighed, self._draws_at_begin = True, False, self.loaders.num_draws
+        self._phase = self._phase.after(Event.BATCH_BEGINS)
+        self._draws_at_begin = self.loaders.num_draws
         self._in_backward.clear()
         if self._batch.is_new:
             self._num_collectives = -1
         micro_batch = place.size if place is not None else 0
-        self._timing.begin_batch(self._batch.size, inputs, is_new=self._batch.is_new, micro_batch=micro_batch)
+        batch = self._batch
+        share = batch.share if place is None else 0.0
+        self._timing.begin_batch(batch.size, inputs, is_new=batch.is_new, micro_batch=micro_batch, share=share)
 
     @uncompiled
-    def _on_gradient(self, model: weakref.ref[_Model], index: int, _: torch.Tensor) -> None:
+    def _on_gradient(self, model: weakref.ref[ModelState], index: int, _: torch.Tensor) -> None:
         state = model()
         if state is None or self._is_closed or not (state.awaits_backward or state.is_running):
             return
@@ -321,8 +306,8 @@ class Session(LoopHooks):
             if reduction is not None:
                 reduction.on_gradient(index)
 
-    def _enter_backward(self, state: _Model, reduction: Reduction | None) -> None:
-        if self._balancer.is_uneven and not self._is_weighed and self._place is None:
+    def _enter_backward(self, state: ModelState, reduction: Reduction | None) -> None:
+        if self._balancer.is_uneven and not self._phase.is_weighted and self._place is None:
             raise DataError(
                 "cannot use this gradient: the batches are uneven, and the loss has no weight; write"
                 " weighted(loss).backward() with hpcps.integrations.ddp.weighted"
@@ -340,7 +325,9 @@ class Session(LoopHooks):
             hook.remove()
         for state in synced:  # without a reduction, the script may run another backward pass on the same graph
             state.awaits_backward = state.syncs = False
-        self._weights, self._in_backward, self._is_open, self._is_weighed = [], [], False, False
+        self._weights = []
+        self._in_backward = []
+        self._phase = self._phase.after(Event.BACKWARD_ENDS)
         if (place := self._place) is not None and not (place.is_last or synced):
             self._num_collectives = num_collectives() if self._num_collectives < 0 else self._num_collectives
             return
@@ -351,7 +338,7 @@ class Session(LoopHooks):
         for state in synced:
             if state.reduction is not None and state.is_exchanged:
                 state.reduction.finish()
-            elif not self._is_joining:
+            elif not self._uses_join:
                 self._timing.wait_for_emulated()
         if synced:
             at_end_of_backward(self._end_step)
@@ -362,11 +349,12 @@ class Session(LoopHooks):
         num_samples = self._timing.end_step()
         self._balancer.finish_deferred()
         loader = self._batch.source.loader if self._batch.source is not None else None
-        if not (self._is_joining or self._balancer.feeds):
+        if not (self._uses_join or self._balancer.feeds):
             self._report_even(num_samples, loader)
             self._explain_even(loader)
         if self._first_gradient is not None:
             self._first_gradient.save()
+            self._balancer.fixed_plan = self._first_gradient.plan
 
     def _report_even(self, num_samples: int, loader: ScriptLoader | None) -> None:
         """Keep the progress line going while no loader is balanced. Collective over the workers."""
@@ -381,9 +369,9 @@ class Session(LoopHooks):
         if not self._balances:
             return
         if loader is None:
-            self.notices.warn(
+            self.notices.warn_even(
                 "nothing is balanced: the batches do not come from a DataLoader with a known sampler; write"
                 " DataLoader(dataset, batch_size, sampler=DistributedSampler(dataset))"
             )
         elif loader.status is Status.UNDECIDED and not self.loaders.num_agreements:
-            self.notices.warn("nothing is balanced: the loss has no weight; write weighted(loss).backward()")
+            self.notices.warn_even("nothing is balanced: the loss has no weight; write weighted(loss).backward()")

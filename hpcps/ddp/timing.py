@@ -93,9 +93,6 @@ class Timing:
         if self._clock is not None:
             self._stream = self._clock.stream()
 
-    def end_forward(self, model: DistributedDataParallel) -> None:
-        """Run after any forward pass, also after one that raised."""
-
     def begin_wait(self) -> bool:
         """Stop the clock for a collective, unless it is on a side stream, beside which training continues."""
         return (self._clock is None or self._clock.stream() == self._stream) and self._metrics.begin_wait()

@@ -74,10 +74,7 @@ def weighted(loss: torch.Tensor) -> torch.Tensor:
 def gather(tensor: torch.Tensor) -> torch.Tensor:
     """Concatenate a tensor of every worker along the first dimension, which may differ. Collective.
 
-    Use it after backward in place of ``all_gather``, which needs equal sizes.
-
-    Raises:
-        DataError: it is called on uneven batches between a forward pass and its backward pass.
+    Use it after backward in place of ``all_gather``, which needs equal sizes. The result must not feed the loss.
     """
     tensor = torch.atleast_1d(tensor.detach()).contiguous()  # type: ignore[no-untyped-call]
     parts = SESSION.gather(tensor, name="gather") if SESSION is not None else None
@@ -141,9 +138,9 @@ def _before_forward(model: Any, args: object, kwargs: object) -> None:
         _begin(model, (args, kwargs))
 
 
-def _after_forward(model: Any, *_: object) -> None:
+def _after_forward(model: Any, _: object, outputs: object) -> None:
     if SESSION is not None:
-        _end(model)
+        _end(model, outputs)
 
 
 if SESSION is not None:

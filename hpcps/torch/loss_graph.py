@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 import torch
 from torch.utils.hooks import RemovableHandle
 
-__all__ = ["Constant", "LossTerm", "TermKind", "read_terms"]
+__all__ = ["Constant", "LossTerm", "TermKind", "reaches", "read_terms"]
 
 Constant: TypeAlias = torch.Tensor | float
 """A number in the graph. A tensor may be on a device, and reading it then waits for that device."""
@@ -61,7 +61,8 @@ class LossTerm:
         total_weight: of a mean cross entropy or NLL loss: the class weights of its targets that are not ignored.
         multipliers: constants between the term and the loss.
         divisors: likewise.
-        has_weights: the reduced values were multiplied or divided by a constant tensor, which may normalize them.
+        sequence_numbers: of the nodes whose constants and counts the term includes.
+        is_recomputed: reading its constants would run a checkpointed forward pass again.
     """
 
     kind: TermKind
@@ -74,7 +75,8 @@ class LossTerm:
     total_weight: torch.Tensor | None = None
     multipliers: tuple[Constant, ...] = ()
     divisors: tuple[Constant, ...] = ()
-    has_weights: bool = False
+    sequence_numbers: tuple[int, ...] = ()
+    is_recomputed: bool = False
 
     @property
     def name(self) -> str:
@@ -82,9 +84,9 @@ class LossTerm:
         return _operation(self.node)
 
     @property
-    def targets(self) -> torch.Tensor | None:
-        """The class indices of a cross entropy over rows; otherwise None."""
-        return self.node._saved_target if self.name == "NllLoss" and self.kind is TermKind.LOSS else None
+    def is_zero(self) -> bool:
+        """Whether the host knows that it is multiplied by 0, as scripts do to give every parameter a gradient."""
+        return any(not each for each in self.multipliers if not torch.is_tensor(each) or each.is_cpu)
 
     def scale_gradient(self, factor: float) -> RemovableHandle:
         """Multiply the gradient of this term, but not its value. A factor of 0 also clears NaN and inf."""
@@ -106,18 +108,23 @@ class LossTerm:
         return handle
 
 
-def read_terms(loss: torch.Tensor) -> list[LossTerm]:
-    """Return the terms of a loss, in an order that depends only on how the script combined them."""
+def read_terms(loss: torch.Tensor, gradient: torch.Tensor | None = None) -> list[LossTerm]:
+    """Return the terms of a loss, in an order that depends only on how the script combined them.
+
+    A scalar ``gradient``, the argument of ``backward``, multiplies every term.
+    """
     if loss.grad_fn is None:
         return []
     root = LossTerm(kind=TermKind.UNKNOWN, node=loss.grad_fn, output=loss.output_nr)
     if loss.numel() != 1:
         return [root]
+    if gradient is not None:
+        root = dataclasses.replace(root, multipliers=(gradient,))
     terms, seen, stack = [], set(), [root]
     while stack:
         path = stack.pop()
         if _is_recomputed(path.node):
-            terms.append(path)
+            terms.append(dataclasses.replace(path, is_recomputed=True))
             continue
         inputs = _linear_inputs(path)
         if inputs is None:
@@ -126,6 +133,22 @@ def read_terms(loss: torch.Tensor) -> list[LossTerm]:
             seen.add((path.node, path.output))
             stack += reversed(inputs)
     return terms
+
+
+def reaches(terms: Sequence[LossTerm], params: Sequence[torch.Tensor]) -> bool:
+    """Return whether the gradient of some terms may reach one of these parameters."""
+    wanted = set(map(id, params))
+    stack = [term.node for term in terms]
+    seen = set(stack)
+    while stack:
+        node = stack.pop()
+        # A custom function may hide its parameters, as reentrant checkpointing does.
+        if hasattr(node, "_forward_cls") or id(getattr(node, "variable", None)) in wanted:
+            return True
+        inputs = {edge[0] for _, edge in _edges(node)} - seen
+        seen |= inputs
+        stack += inputs
+    return False
 
 
 def _linear_inputs(path: LossTerm) -> list[LossTerm] | None:
@@ -158,6 +181,7 @@ def _classify(path: LossTerm) -> LossTerm:
         return dataclasses.replace(
             path,
             kind=TermKind.LOSS,
+            sequence_numbers=(*path.sequence_numbers, node._sequence_nr()),
             shape=shape,
             is_mean=is_mean,
             num_elems=math.prod(shape) // max(1, num_classes) if is_mean else 1,
@@ -170,6 +194,7 @@ def _classify(path: LossTerm) -> LossTerm:
     while True:
         edge = next(_edges(node))[1]
         shape = _shape(edge)
+        path = dataclasses.replace(path, sequence_numbers=(*path.sequence_numbers, node._sequence_nr()))
         if _operation(node) == "Mean":
             num_elems, is_mean = num_elems * math.prod(shape) // max(1, num_outputs), True
         node, num_outputs = edge[0], math.prod(shape)
@@ -178,7 +203,7 @@ def _classify(path: LossTerm) -> LossTerm:
     path = dataclasses.replace(path, kind=TermKind.REDUCTION, shape=shape, is_mean=is_mean, num_elems=num_elems)
     while (constant := _constant_of(node)) is not None:  # (x / n).sum() is x.sum() / n
         if torch.is_tensor(constant) and constant.dim():
-            return dataclasses.replace(path, has_weights=True)
+            break
         path, node = _with_constant(path, node, constant), next(_edges(node))[1][0]
     return path
 
@@ -193,9 +218,10 @@ def _constant_of(node: _Node) -> Constant | None:
 
 
 def _with_constant(path: LossTerm, node: _Node, constant: Constant) -> LossTerm:
+    numbers = (*path.sequence_numbers, node._sequence_nr())
     if _operation(node) == "Mul":
-        return dataclasses.replace(path, multipliers=(*path.multipliers, constant))
-    return dataclasses.replace(path, divisors=(*path.divisors, constant))
+        return dataclasses.replace(path, multipliers=(*path.multipliers, constant), sequence_numbers=numbers)
+    return dataclasses.replace(path, divisors=(*path.divisors, constant), sequence_numbers=numbers)
 
 
 def _is_of_parameters(node: _Node) -> bool:

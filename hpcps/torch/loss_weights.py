@@ -11,6 +11,7 @@ here, so members may skip batches.
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import logging
 import math
 from collections import deque
@@ -22,8 +23,9 @@ from torch.utils.hooks import RemovableHandle
 
 from hpcps.torch.devices import record_event
 from hpcps.torch.host_bridge import read_together
+from hpcps.torch.loss_counts import is_empty
 from hpcps.torch.loss_form import BatchTerm, LossForm, LossKind, describe_loss
-from hpcps.torch.loss_graph import read_terms
+from hpcps.torch.loss_graph import reaches, read_terms
 from hpcps.torch.patches import watch_backward
 from hpcps.torch.reducer import Reducer
 from hpcps.worker.context import WorkerContext
@@ -146,7 +148,7 @@ class LossWeights:
 
     # --- a step ----------------------------------------------------------------------------------------
 
-    def inspect(self, losses: Sequence[torch.Tensor]) -> None:
+    def inspect(self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None] = ()) -> None:
         """Find the weight of a backward pass that is about to start. It may never reach a trained parameter."""
         while self._handles:
             self._handles.pop().remove()
@@ -154,9 +156,8 @@ class LossWeights:
         if not self._inspects(batch):
             return
         try:
-            terms = [
-                term for loss in (losses if self._unscaled is None else [self._unscaled]) for term in read_terms(loss)
-            ]
+            given = itertools.zip_longest(losses if self._unscaled is None else [self._unscaled], gradients)
+            terms = [term for loss, gradient in given for term in read_terms(loss, gradient)]
         except RuntimeError:  # the graph is freed or modified, which backward will report
             return
         form = describe_loss(terms, int(batch.samples) if batch.batch_id else None)
@@ -218,6 +219,9 @@ class LossWeights:
         factor = batch.sum_scale * batch.group_samples / batch.samples
         is_sum = earlier is None or earlier.is_sum
         is_rescaled = not is_sum or any(param.grad is not None for param in self._reducer().params)
+        scaled = [each.term for each in form.terms] if is_rescaled else form.penalties
+        if factor != 1 and scaled and not reaches([each.term for each in form.terms], self._reducer().params):
+            factor = 1.0  # the script trains something of its own, such as a probe
         if factor != 1 and is_rescaled:
             self._handles += [each.term.scale_gradient(factor) for each in form.terms]
         elif factor != 1:
@@ -238,6 +242,7 @@ class LossWeights:
         counts, is_late = self._counts.read(form.terms)
         if not all(0 <= count < math.inf for count in counts):
             form, counts = LossForm(kind=LossKind.UNKNOWN), []
+        counts = [0.0 if _is_clamped(term, count) else count for term, count in zip(form.terms, counts, strict=True)]
         findings, density = Finding.LATE if is_late else Finding(0), 1.0
         is_same_loss = earlier is not None and earlier.signature == form.signature
         if earlier is not None and (not is_same_loss or earlier.batch_id == batch.batch_id != 0):
@@ -307,12 +312,19 @@ def _differs(count: float, num_elems: int, dtype: torch.dtype) -> bool:
     return count != num_elems and count != torch.tensor(float(num_elems), device="cpu").to(dtype).item()
 
 
+def _is_clamped(term: BatchTerm, count: float) -> bool:
+    """Whether the script has replaced a count of 0 by a small number."""
+    return term.count is not None and not term.term.is_mean and 0 < count <= 1 and is_empty(term.term)
+
+
 def _density(term: BatchTerm, count: float, batch: LocalBatch) -> float:
     """Return a term's count per sample. Without a loader the samples are unknown, and batches count as equal."""
     if count:
         return count / (batch.samples if batch.batch_id else max(1, term.num_elems))
     # If all targets are ignored, the gradient is zero and the optimizer steps. Any other division by 0 yields NaN.
-    is_finite = term.term.is_mean and not term.term.multipliers and term.term.node._saved_weight is None
+    if not term.term.is_mean:
+        return EMPTY_DENSITY if term.count is not None and bool(term.count) else 0.0  # the script has clamped it
+    is_finite = not term.term.multipliers and term.term.node._saved_weight is None
     return EMPTY_DENSITY if is_finite else 0.0
 
 

@@ -12,12 +12,22 @@ from typing import Any, TypeAlias
 import torch
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
+from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from hpcps.torch.autograd import uncompiled
 
-__all__ = ["DIFFERENTIABLE_GATHER", "watch_backward", "watch_clipping", "watch_ddp", "watch_gathers", "watch_loaders"]
+__all__ = [
+    "DIFFERENTIABLE_GATHER",
+    "is_fetching",
+    "watch_backward",
+    "watch_clipping",
+    "watch_ddp",
+    "watch_fetches",
+    "watch_gathers",
+    "watch_loaders",
+]
 
-BackwardWatcher: TypeAlias = Callable[[list[torch.Tensor]], None]
+BackwardWatcher: TypeAlias = Callable[[list[torch.Tensor], list[torch.Tensor | None]], None]
 ClipWatcher: TypeAlias = Callable[[list[torch.Tensor]], list[torch.Tensor]]
 GatherWatcher: TypeAlias = Callable[[str, Any, torch.Tensor, Any], bool]
 
@@ -33,13 +43,14 @@ class _Watchers(threading.local):
 
     current: BackwardWatcher | None = None
     clipping: ClipWatcher | None = None
+    is_fetching = False
 
 
 _watchers = _Watchers()
 
 
 def watch_backward(watcher: BackwardWatcher | None, *, all_threads: bool = False) -> None:
-    """Call ``watcher`` with the losses before each outermost backward pass that this thread starts; None ends that."""
+    """Call ``watcher(losses, gradients)`` before each outermost backward pass of this thread; None ends that."""
     if all_threads:
         _Watchers.current = None if watcher is None else staticmethod(uncompiled(watcher))
     else:
@@ -53,7 +64,10 @@ def watch_backward(watcher: BackwardWatcher | None, *, all_threads: bool = False
         current = _watchers.current
         if current is not None and torch._C._current_graph_task_id() == -1:
             losses = tensors if isinstance(tensors, list | tuple) else [tensors]
-            current([each for each in losses if torch.is_tensor(each)])
+            given = args[0] if args else kwargs.get("grad_tensors")
+            gradients = given if isinstance(given, list | tuple) else [given] * len(losses)
+            pairs = [pair for pair in zip(losses, gradients, strict=False) if torch.is_tensor(pair[0])]
+            current([loss for loss, _ in pairs], [gradient for _, gradient in pairs])
         original(tensors, *args, **kwargs)
 
     backward.hpcps_patch = True  # type: ignore[attr-defined]
@@ -91,13 +105,39 @@ def watch_loaders(replace: Callable[[DataLoader[Any]], DataLoader[Any]]) -> None
     DataLoader.__iter__ = iterate  # type: ignore[method-assign]
 
 
+@functools.cache
+def watch_fetches() -> None:
+    """From now on, let `is_fetching` tell when a loader reads a batch, and call ``note_delivery`` of its splitter."""
+    original = _BaseDataLoaderIter.__next__
+
+    @functools.wraps(original)
+    def fetch(iterator: _BaseDataLoaderIter) -> Any:
+        outer = _watchers.is_fetching
+        _watchers.is_fetching = True
+        try:
+            batch = original(iterator)
+        finally:
+            _watchers.is_fetching = outer
+        splitter = getattr(getattr(iterator, "_index_sampler", None), "splitter", None)
+        if splitter is not None and hasattr(splitter, "note_delivery"):
+            splitter.note_delivery()
+        return batch
+
+    _BaseDataLoaderIter.__next__ = fetch  # type: ignore[method-assign, assignment]
+
+
+def is_fetching() -> bool:
+    """Return whether this thread is inside a loader."""
+    return _watchers.is_fetching
+
+
 def watch_ddp(
     *,
     made: Callable[[DistributedDataParallel], None],
     before_forward: Callable[[DistributedDataParallel, object], None],
-    after_forward: Callable[[DistributedDataParallel], None],
+    after_forward: Callable[[DistributedDataParallel, object], None],
 ) -> None:
-    """Report each new DDP model, and each of its forward passes with the inputs."""
+    """Report each new DDP model, and each of its forward passes with the inputs and the outputs."""
     original_init, original_forward = DistributedDataParallel.__init__, DistributedDataParallel.forward
     before_forward, after_forward = uncompiled(before_forward), uncompiled(after_forward)
 
@@ -109,10 +149,12 @@ def watch_ddp(
     @functools.wraps(original_forward)
     def forward(model: DistributedDataParallel, *args: Any, **kwargs: Any) -> Any:
         before_forward(model, (args, kwargs))
+        outputs = None
         try:
-            return original_forward(model, *args, **kwargs)  # type: ignore[no-untyped-call]
+            outputs = original_forward(model, *args, **kwargs)  # type: ignore[no-untyped-call]
         finally:
-            after_forward(model)
+            after_forward(model, outputs)
+        return outputs
 
     DistributedDataParallel.__init__ = init  # type: ignore[method-assign, assignment]
     DistributedDataParallel.forward = forward  # type: ignore[method-assign, assignment]

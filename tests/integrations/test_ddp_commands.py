@@ -55,7 +55,8 @@ def test_fsdp_runs_and_is_told_that_nothing_is_balanced(run_mpi):
 
 @pytest.mark.full
 def test_a_gather_into_the_loss_is_refused_by_name(run_mpi):
-    line = "step > 5 and dist.all_gather([torch.empty_like(out) for _ in range(2)], out)"
+    line = "parts = [torch.ones_like(y), torch.ones_like(y)]; step > 5 and dist.all_gather(parts, y)"
+    line += "; y = torch.cat(parts)[dist.get_rank() * len(y) :][: len(y)]"
     job = run_mpi.launch(
         3, "--ddp", "--capacity-prior=3:1", run_mpi.script(HEAD + LOOP.format(line=line, loss=MSE)), timeout_s=120
     )

@@ -312,13 +312,13 @@ def test_a_loss_without_its_weight_is_refused():
 
 
 @pytest.mark.parametrize(("first_step", "is_refused"), [(0, False), (5, True)])
-def test_a_gather_before_backward_keeps_the_batches_even_or_is_refused(first_step, is_refused):
+def test_a_gather_into_the_loss_keeps_the_batches_even_or_is_refused(first_step, is_refused):
     def script(rank):
         model = rank.wrap(make_model())
         for step, (x, y) in enumerate(rank.loader()):
             out = model(x)
             if step >= first_step:
-                assert rank.session.gather(out.repeat(2, 1), name="all_gather") is None
+                out = out * rank.gather(out.detach())[rank.index * len(x) :][: len(x)]
             rank.backward(F.cross_entropy(out, y))
 
     if is_refused:
@@ -327,6 +327,20 @@ def test_a_gather_before_backward_keeps_the_batches_even_or_is_refused(first_ste
     else:
         run = with_hpcps(script)
         assert not run.is_uneven and "calls all_gather" in run.warnings
+
+
+@pytest.mark.parametrize("first_step", [0, 7])
+def test_a_gather_for_a_log_is_balanced_and_returns_the_global_batch(first_step):
+    def script(rank):
+        model, logged = rank.wrap(make_model()), []
+        for step, (x, y) in enumerate(rank.loader()):
+            losses = F.cross_entropy(model(x), y, reduction="none")
+            if step >= first_step:
+                logged.append(rank.gather(losses.detach()).mean())
+            rank.backward(losses.mean())
+        return torch.cat([model.module[0].weight.grad.flatten(), torch.stack(logged)])
+
+    assert not like_torchrun(script).warnings
 
 
 def test_an_untested_framework_version_is_named(monkeypatch):

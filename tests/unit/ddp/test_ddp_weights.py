@@ -11,6 +11,8 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, DistributedSampler
 
+from hpcps.errors import DataError
+
 CLASS_WEIGHTS = torch.tensor([0.1, 1.0, 3.0, 0.5], dtype=torch.float64)
 
 
@@ -145,11 +147,14 @@ def opaque(factor):
     return train(lambda out, y, *_: OpaqueSum.apply(F.cross_entropy(out, y, reduction="none"), factor(y)))
 
 
-def test_an_unknown_loss_is_taken_for_a_mean_with_one_warning():
-    script = opaque(lambda y: 1 / len(y))
+def assert_even(script, reason):
     run = with_hpcps(script)
-    assert_same(run, with_torch(script)[0])
-    assert run.warnings.count("--loss sum") == 1
+    torch.testing.assert_close(run.results[0], with_torch(script)[0], atol=1e-10, rtol=0)
+    assert not run.is_uneven and reason in run.warnings and len(run.warnings.splitlines()) == 1
+
+
+def test_an_unknown_loss_stays_even_with_one_warning():
+    assert_even(opaque(lambda y: 1 / len(y)), "--loss sum")
 
 
 @pytest.mark.parametrize(("setting", "factor"), [("sum", lambda y: 0.1), ("mean", lambda y: 1 / len(y))])
@@ -180,9 +185,14 @@ def test_a_multiplier_of_each_rank_is_kept():
     torch.testing.assert_close(*run.results[0])
 
 
-def test_a_term_that_only_some_workers_have_is_reported():
-    run = with_hpcps(train(lambda out, y, model, rank: F.cross_entropy(out, y) + (out.mean() if rank.index else 0)))
-    assert "cannot tell how the loss" in run.warnings
+def test_a_term_that_only_some_workers_have_keeps_its_weight():
+    def loss_of(out, y, model, rank):
+        is_rare = y == 0
+        count = rank.total(is_rare.sum()).clamp(min=1)
+        return out.square().mean() + (out[is_rare].square().sum() / count if is_rare.any() else out.sum() * 0)
+
+    script = train(loss_of)
+    assert_same(with_hpcps(script), with_torch(script)[0])
 
 
 class Total(torch.autograd.Function):
@@ -219,11 +229,98 @@ def test_batchnorm_and_dropout_are_named_and_every_worker_gets_two_samples():
     assert min(run.ranks[1].sizes) == 2
 
 
-def test_a_sum_with_weights_that_may_be_normalized_is_reported():
-    run = with_hpcps(
-        train(lambda out, y, *_: (F.cross_entropy(out, y, reduction="none") * y.double().softmax(0)).sum())
-    )
-    assert "cannot tell how the loss" in run.warnings
+def each(out, y):
+    return F.cross_entropy(out, y, reduction="none")
+
+
+NOT_SEPARABLE = {
+    "normalized weights": (lambda out, y: (each(out, y) * y.double().softmax(0)).sum(), "statistic"),
+    "whitened rewards": (lambda out, y: (each(out, y) * (y - y.double().mean())).mean(), "statistic"),
+    "a mean that Python has read": (lambda out, y: (out - out.mean().item()).square().mean(), "statistic"),
+    "root of a mean": (lambda out, y: each(out, y).mean().sqrt(), "statistic"),
+    "hard examples": (lambda out, y: each(out, y).topk(2).values.mean(), "statistic"),
+    "dice": (
+        lambda out, y: (1 - (out.sigmoid() * hot(y)).sum(0) / (out.sigmoid() + hot(y)).sum(0)).mean(),
+        "statistic",
+    ),
+    "smoothed count": (lambda out, y: (each(out, y) * (y > 0)).sum() / ((y > 0).sum() + 1), "statistic"),
+    "negatives without a gradient": (lambda out, y: (out @ hot(y).T).logsumexp(1).mean(), "in-batch negatives"),
+    "distances": (lambda out, y: torch.cdist(out, out + 1).mean(), "in-batch negatives"),
+    "neighbors": (lambda out, y: (out - out.roll(1, 0)).square().mean(), "reorders"),
+    "weights by place": (lambda out, y: (each(out, y) * torch.arange(len(y))).mean(), "place of a sample"),
+    "hidden batch size": (lambda out, y: (each(out, y) / len(y) + out.abs().sum(1) / len(y)).sum(), "batch size"),
+}
+
+
+@pytest.mark.parametrize("name", NOT_SEPARABLE)
+def test_a_loss_that_is_no_sum_over_samples_stays_even(name):
+    loss_of, reason = NOT_SEPARABLE[name]
+    assert_even(train(lambda out, y, *_: loss_of(out, y)), reason)
+
+
+def test_a_gradient_that_the_script_averages_itself_keeps_the_batches_even():
+    def script(rank):
+        model = rank.wrap(make_model())
+        weight = model.module[0].weight
+        for x, y in rank.loader():
+            (extra,) = torch.autograd.grad(model.module(x).square().mean(), weight)
+            rank.backward(F.cross_entropy(model(x), y))
+            with torch.no_grad():
+                weight -= 0.1 * rank.total(extra)
+        return flat(model)
+
+    assert_even(script, "without loss.backward()")
+
+
+def test_the_argument_of_backward_is_part_of_the_loss():
+    def script(rank):
+        model = rank.wrap(make_model())
+        for x, y in rank.loader():
+            rank.backward(each(model(x), y).sum(), gradient=torch.tensor(1 / len(y), dtype=torch.float64))
+        return model.module[0].weight.grad
+
+    assert_same(with_hpcps(script), with_torch(script)[0])
+
+
+def test_a_later_term_is_checked_and_ends_the_job_if_it_is_unsafe():
+    def with_later(term):
+        return train(lambda out, y, _, rank: F.cross_entropy(out, y) + (term(out) if len(rank.sizes) > 7 else 0))
+
+    script = with_later(lambda out: out.square().mean())
+    assert_same(with_hpcps(script), with_torch(script)[0])
+    with pytest.raises(DataError, match="in-batch negatives.* --heterogeneous off"):
+        with_hpcps(with_later(lambda out: (out @ out.T).mean()))
+
+
+def test_a_model_that_divides_by_its_batch_size_ends_at_the_first_uneven_batch():
+    class Scaled(nn.Module):
+        def forward(self, x):
+            return x / len(x)
+
+    with pytest.raises(DataError, match="equals the batch size"):
+        with_hpcps(train(LIKE_TORCHRUN["mean"], layers=lambda rank: [Scaled()]))
+
+
+@pytest.mark.parametrize("uses_count", [True, False])
+def test_an_opaque_loss_is_a_sum_if_it_is_divided_by_the_count_of_transformers(uses_count):
+    class WithLoss(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.layers = make_model()
+
+        def forward(self, x, y, num_items_in_batch):
+            total = OpaqueSum.apply(each(self.layers(x), y), 1.0)
+            return total / (num_items_in_batch if uses_count else len(y))
+
+    def script(rank):
+        model = rank.wrap(WithLoss())
+        for x, y in rank.loader():
+            rank.backward(model(x, y, num_items_in_batch=rank.total(y.sum())))
+        return model.module.layers[0].weight.grad
+
+    run = with_hpcps(script)
+    torch.testing.assert_close(run.results[0], with_torch(script)[0], atol=1e-10, rtol=0)
+    assert run.is_uneven == uses_count
 
 
 def test_an_input_with_two_views_of_each_sample():

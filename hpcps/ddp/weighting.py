@@ -1,0 +1,286 @@
+"""The loss's part of the workers' agreement: whether uneven batches are safe, and the weight of each backward pass.
+
+    read       the parts of the loss, each with the rule that a trial has shown (``loss_trial.py``)
+    columns    this worker's numbers for the agreement
+    verdict    from all workers' numbers: may batches be cut?
+    apply      from those numbers: scale the gradient of each part (``weights.py``)
+
+In a steady run the weights are predicted (``prediction.py``), and `LossWeighting.verify` follows backward.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch.utils.hooks import RemovableHandle
+
+from hpcps.core.events import BY_COUNT
+from hpcps.ddp import weights
+from hpcps.ddp.gathers import refusal
+from hpcps.ddp.loaders import Match, Status
+from hpcps.ddp.loss_trial import LossTrial, Objection
+from hpcps.ddp.notices import Notices
+from hpcps.ddp.prediction import Prediction
+from hpcps.ddp.weights import NUM_FACTS, Floats, Part, Weight
+from hpcps.errors import DataError
+from hpcps.torch.loss_graph import LossTerm, TermKind, read_terms
+from hpcps.torch.loss_proof import Count
+from hpcps.torch.op_trace import untraced
+from hpcps.worker.context import WorkerContext
+
+__all__ = ["NUM_COLUMNS", "LossReading", "LossWeighting", "Verdict"]
+
+_NUM_INLINE = 4
+"""Parts whose facts fit into the agreement; more need a second collective."""
+_HAS_PASSED, _IN_DOUBT, _OBJECTION, _IS_LATE, _NUM_PARTS, _FACTS = range(6)
+NUM_COLUMNS = _FACTS + _NUM_INLINE * NUM_FACTS
+_OBJECTIONS = (None, *Objection)
+
+
+class Verdict(NamedTuple):
+    """Whether all workers' losses are shown to allow uneven batches, or else the reason against them, once known."""
+
+    is_safe: bool
+    reason: str
+
+
+@dataclass(slots=True)
+class LossReading:
+    """The loss of one backward pass.
+
+    Attributes:
+        is_predicted: its weights need no agreement before backward.
+    """
+
+    batch: Match
+    is_predicted: bool
+    parts: list[Part] = field(default_factory=list)
+    facts: list[float] = field(default_factory=list)
+
+
+class LossWeighting:
+    """The loss weights of one worker.
+
+    Args:
+        worker: this worker.
+        notices: what the user is told.
+        discount: receives the time that the analysis has added to a batch.
+    """
+
+    def __init__(self, worker: WorkerContext, *, notices: Notices, discount: Callable[[float], None]) -> None:
+        self._worker = worker
+        self._notices = notices
+        self._setting = worker.config.loss
+        self._trial = LossTrial(worker.num_workers, checks_terms=self._setting == "auto", discount=discount)
+        self._prediction = Prediction()
+        self._tried_loader: Callable[[], object] = lambda: None
+        self._gather_name = ""
+        self._own_multipliers: set[int] = set()
+        self._verified = b""
+        """What the last predicted weights were checked against; a steady run repeats it in every step."""
+
+    def note_new_model(self) -> None:
+        """Learn the weights again, because another model may have another loss."""
+        self._prediction = Prediction()
+        self._own_multipliers.clear()
+        self._verified = b""
+
+    def begin_forward(self, inputs: object, batch: Match | None) -> None:
+        """Run before a training forward pass; ``batch`` is None if its loss will not be read."""
+        if batch is None:
+            self._trial.stop()
+            return
+        loader = batch.source.loader if batch.source is not None else None
+        if loader is not None and loader is not self._tried_loader():
+            self._tried_loader = weakref.ref(loader)
+            if not batch.is_uneven and loader.status is Status.UNDECIDED:  # the next phase may have another loss
+                self._trial.restart()
+                self.note_new_model()
+        self._trial.begin_forward(inputs, batch)
+
+    def end_forward(self, outputs: object) -> None:
+        """Run after any forward pass."""
+        self._trial.end_forward(outputs)
+
+    def before_gather(self) -> None:
+        """Run before the script's gather."""
+        self._trial.before_gather()
+
+    def after_uneven_gather(self, parts: Sequence[torch.Tensor], *, name: str) -> None:
+        """Run after a gather of tensors whose lengths differ."""
+        self._gather_name = name
+        self._trial.after_uneven_gather(parts)
+
+    def read(
+        self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None], batch: Match
+    ) -> LossReading:
+        """Run before a backward pass from these losses, which starts with these gradients."""
+        reading = LossReading(batch, is_predicted=self._prediction.is_used(is_uneven=batch.is_uneven))
+        if reading.is_predicted and not (batch.is_uneven or self._trial.is_running):
+            return reading  # the gradient is torchrun's as it stands
+        with untraced():
+            reading.parts = self._read_parts(losses, gradients, batch)
+        return reading
+
+    def columns(self, loss: LossReading | None) -> list[float]:
+        """Return at most `NUM_COLUMNS` numbers. A step of whole micro-batches has no loss, and is safe."""
+        if loss is None:
+            return [True]
+        trial = self._trial
+        if loss.parts:
+            with untraced():
+                loss.facts = weights.facts_of(loss.parts, num_samples=loss.batch.size)
+        head = [
+            trial.has_passed,
+            trial.is_in_doubt,
+            _OBJECTIONS.index(trial.objection),
+            trial.has_cut_wrongly,
+            len(loss.parts),
+        ]
+        return [*head, *loss.facts[: _NUM_INLINE * NUM_FACTS]]
+
+    def verdict(self, columns: Floats) -> Verdict:
+        """Judge all workers' `columns`."""
+        objection = _OBJECTIONS[int(columns[:, _OBJECTION].max())]
+        if objection is not None:
+            return Verdict(False, objection.value)
+        return Verdict(bool(columns[:, _HAS_PASSED].all()), "")
+
+    def apply(self, loss: LossReading, columns: Floats, *, samples: Floats, shares: Floats) -> list[RemovableHandle]:
+        """Weight the coming backward pass, and return the hooks that do it. Collective over the workers.
+
+        Raises:
+            DataError: the batch is uneven, and its loss does not allow that.
+        """
+        found = self._weigh(loss, columns, samples=samples, shares=shares)
+        return _scale([(part, float(weight.factors[self._worker.worker_index])) for part, weight in found])
+
+    def apply_predicted(self, loss: LossReading) -> list[RemovableHandle]:
+        """Like `apply`, without the other workers."""
+        return _scale([(part, self._prediction.factor(part, share=loss.batch.share)) for part in loss.parts])
+
+    def verify(self, loss: LossReading, columns: Floats, *, samples: Floats, shares: Floats) -> None:
+        """Check predicted weights after backward. Collective over the workers.
+
+        Raises:
+            DataError: as for `apply`.
+        """
+        inputs = samples.tobytes() + shares.tobytes() + columns.tobytes()
+        if not loss.batch.is_uneven or (inputs == self._verified and columns[:, _NUM_PARTS].max() <= _NUM_INLINE):
+            return
+        self._verified = inputs
+        found = self._weigh(loss, columns, samples=samples, shares=shares)
+        used = [(self._prediction.factor(part, share=loss.batch.share), weight) for part, weight in found]
+        index = self._worker.worker_index
+        if any(not weights.is_close(np.array(factor), weight.factors[index]) for factor, weight in used):
+            self._notices.warn(
+                "the reduction of the loss has changed, for example by its first ignored target; one batch was weighted"
+                " like the earlier ones, and from now on the workers compare their losses before each backward pass"
+            )
+
+    def describe(self, loss: LossReading) -> str:
+        """Say how a loss is weighted."""
+        given = {"mean": "by samples (--loss mean)", "sum": "none (--loss sum)"}
+        return given.get(self._setting) or weights.describe(loss.parts)
+
+    def close(self) -> None:
+        """End a running trial."""
+        self._trial.stop()
+
+    def _read_parts(
+        self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None], batch: Match
+    ) -> list[Part]:
+        if self._setting != "auto":
+            self._trial.rules(losses, (), batch)
+            whole = [LossTerm(kind=TermKind.UNKNOWN, node=loss.grad_fn) for loss in losses if loss.grad_fn is not None]
+            return [Part(1, Count.SAMPLES, whole)] if whole and self._setting == "mean" else []
+        given = [*gradients, *[None] * (len(losses) - len(gradients))]
+        terms = [term for pair in zip(losses, given, strict=True) for term in read_terms(*pair) if not term.is_zero]
+        return _parts(terms, self._trial.rules(losses, terms, batch))
+
+    def _weigh(
+        self, loss: LossReading, columns: Floats, *, samples: Floats, shares: Floats
+    ) -> list[tuple[Part, Weight]]:
+        self._check(columns)
+        if columns[:, _IN_DOUBT : _OBJECTION + 1].any() and not loss.batch.is_uneven:
+            return []  # as under torchrun
+        table = self._all_facts(loss, columns)
+        found = []
+        for part in loss.parts:
+            is_part = table[:, :, 0] == part.key
+            facts = np.where(is_part[:, :, None], table, 0.0).sum(axis=1)
+            if weights.has_own_multiplier(facts, samples=samples):
+                self._own_multipliers.add(part.key)
+            weight = weights.weigh(part, facts, samples=samples, keeps_multiplier=part.key in self._own_multipliers)
+            found.append((part, weight))
+        if np.ptp(table[:, :, 0], axis=0).any():
+            self._prediction.has_failed = True
+        else:
+            self._prediction.note(found, samples=samples, shares=shares, is_uneven=loss.batch.is_uneven)
+        if not all(weight.is_known for _, weight in found):
+            if loss.batch.is_uneven:
+                raise _too_late(Objection.UNKNOWN)
+            self._trial.objection = Objection.UNKNOWN
+            return []
+        self._explain(found)
+        return found
+
+    def _check(self, columns: Floats) -> None:
+        is_late = columns[:, _IS_LATE] > 0
+        objection = _OBJECTIONS[int(columns[is_late, _OBJECTION].max(initial=0))]
+        if objection is Objection.GATHER:
+            raise refusal(self._gather_name or "all_gather", "a loss that is computed from them assumes equal sizes")
+        if objection is not None:
+            raise _too_late(objection)
+
+    def _all_facts(self, loss: LossReading, columns: Floats) -> Floats:
+        """Return the facts of all parts, shape [workers, parts, NUM_FACTS]. Collective if there are many parts."""
+        width = int(columns[:, _NUM_PARTS].max()) * NUM_FACTS
+        table = columns[:, _FACTS:][:, :width]
+        if width > _NUM_INLINE * NUM_FACTS:
+            row = [*loss.facts, *[0.0] * (width - len(loss.facts))]
+            with self._worker.metrics.waiting():
+                table = self._worker.client.gather(row, "the other workers to reach backward")
+        return table.reshape(len(columns), width // NUM_FACTS, NUM_FACTS)
+
+    def _explain(self, found: Sequence[tuple[Part, Weight]]) -> None:
+        if self._trial.reorders_inputs:
+            self._notices.say("results are not identical to torchrun's: the script mixes the samples of a local batch")
+        if any(weight.is_by_count for _, weight in found):
+            self._notices.warn(
+                "the loss is a mean over a count that differs between samples (tokens or class weights), and is"
+                " weighted by that count. This equals one process on the global batch; torchrun averages the means of"
+                " the ranks, which is slightly different",
+                key=BY_COUNT,
+            )
+
+
+def _parts(terms: Sequence[LossTerm], rules: Sequence[tuple[int, Count]]) -> list[Part]:
+    """Number terms with the same operations, and merge penalties: a script may have one for each parameter."""
+    parts: list[Part] = []
+    occurrences: dict[int, int] = {}
+    for term, (key, count) in zip(terms, rules, strict=True):
+        last = parts[-1].terms[0] if parts else None
+        is_penalty = last is not None and last.kind is term.kind is TermKind.PARAMETERS
+        if last is not None and is_penalty and last.multipliers is term.multipliers and last.divisors is term.divisors:
+            parts[-1].terms.append(term)
+            continue
+        occurrences[key] = occurrences.get(key, 0) + 1
+        parts.append(Part(key + (occurrences[key] << 32), count, [term]))
+    return parts
+
+
+def _scale(factors: Sequence[tuple[Part, float]]) -> list[RemovableHandle]:
+    return [term.scale_gradient(factor) for part, factor in factors if factor != 1.0 for term in part.terms]
+
+
+def _too_late(objection: Objection) -> DataError:
+    return DataError(
+        "cannot weight the loss of an uneven batch, which behaves unlike that of the first batches: "
+        f"{objection.value}. Pass --heterogeneous off to keep the batches even"
+    )
