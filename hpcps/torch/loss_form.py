@@ -17,7 +17,7 @@ import torch
 
 from hpcps.torch.loss_graph import Constant, LossTerm, TermKind
 
-__all__ = ["BatchTerm", "LossForm", "LossKind", "describe_loss"]
+__all__ = ["BatchTerm", "LossForm", "LossKind", "as_multiplier", "describe_loss"]
 
 
 class LossKind(enum.IntEnum):
@@ -105,6 +105,18 @@ def describe_loss(terms: Sequence[LossTerm], samples: int | None) -> LossForm:
         is_multiplied=bool(factors),
         is_times_samples=rows > 1 and rows in factors and rows not in _numbers(own[0].divisors),
     )
+
+
+def as_multiplier(gradient: torch.Tensor) -> torch.Tensor:
+    """Return a scalar argument of ``backward`` as autograd would have saved it in ``loss * number``."""
+    number = float(gradient.item())
+    size = round(1 / number) if 2.0**-53 < number < 1 else 0
+    if size and math.isclose(number * size, 1.0, rel_tol=torch.finfo(gradient.dtype).eps):
+        number = 1 / size  # undo the rounding to the tensor's dtype
+    with torch.enable_grad():  # only autograd makes a tensor that `_is_number` accepts
+        product = torch.ones((), device="cpu", requires_grad=True) * number
+    wrapped: torch.Tensor = product.grad_fn._saved_other  # type: ignore[union-attr]
+    return wrapped
 
 
 def _as_mean(term: LossTerm, samples: int | None, factors: Sequence[float]) -> BatchTerm | None:

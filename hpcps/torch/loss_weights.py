@@ -24,7 +24,7 @@ from torch.utils.hooks import RemovableHandle
 from hpcps.torch.devices import record_event
 from hpcps.torch.host_bridge import read_together
 from hpcps.torch.loss_counts import is_empty
-from hpcps.torch.loss_form import BatchTerm, LossForm, LossKind, describe_loss
+from hpcps.torch.loss_form import BatchTerm, LossForm, LossKind, as_multiplier, describe_loss
 from hpcps.torch.loss_graph import reaches, read_terms
 from hpcps.torch.patches import watch_backward
 from hpcps.torch.reducer import Reducer
@@ -90,6 +90,8 @@ class LossWeights:
         self._gradient: object = None
         self._has_large_scales: bool | None = None
         self._has_summed = False
+        self._has_passed_factor = False
+        """The script has called ``backward`` with a scalar other than 1."""
 
     def start(self, *, only_micro: bool = False) -> None:
         """Inspect the losses of this thread's backward passes from now on. Call it on all workers or on none.
@@ -157,7 +159,7 @@ class LossWeights:
             return
         try:
             given = itertools.zip_longest(losses if self._unscaled is None else [self._unscaled], gradients)
-            terms = [term for loss, gradient in given for term in read_terms(loss, gradient)]
+            terms = [term for loss, gradient in given for term in read_terms(loss, self._multiplier(gradient))]
         except RuntimeError:  # the graph is freed or modified, which backward will report
             return
         form = describe_loss(terms, int(batch.samples) if batch.batch_id else None)
@@ -207,6 +209,14 @@ class LossWeights:
         if self._only_micro and batch.micro is None:
             return False
         return self._is_started and self._checks.is_trusted and self._state.custom_weight is None and batch.samples > 0
+
+    def _multiplier(self, gradient: torch.Tensor | None) -> torch.Tensor | None:
+        """Return the factor that the argument of ``backward`` stands for. A tensor on a device is not read."""
+        if gradient is None or gradient.numel() != 1 or not gradient.is_cpu:
+            return gradient
+        # A 1 is ``ones_like(loss)``, unless other values have shown that it may be 1 / samples.
+        self._has_passed_factor |= gradient.item() != 1
+        return as_multiplier(gradient) if self._has_passed_factor else None
 
     def _are_loss_scales(self, factors: Sequence[torch.Tensor]) -> bool:
         """Whether the tensors that multiply a sum are loss scales, not inverse counts. Reads only the first it gets."""

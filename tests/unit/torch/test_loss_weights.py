@@ -359,3 +359,35 @@ def test_a_summed_loss_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.INFO, "hpcps.torch.loss_weights"):
         distributed(summed)
     assert caplog.text.count("the gradient is the sum over all workers") == 1
+
+
+@pytest.mark.parametrize("guard", [lambda count: count.clamp(min=1), lambda count: count.double() + 1e-12])
+def test_a_clamped_count_of_no_targets_is_zero(guard: Any, caplog: pytest.LogCaptureFixture) -> None:
+    y = Y.clone()
+    y[:6] = y[BATCH + 10 : 3 * BATCH] = -100
+    y[BATCH + 10, 0] = 1
+    assert_exact(lambda m, x, y: (m(x).square().sum(2) * (y >= 0)).sum() / guard((y >= 0).sum()), y=y)
+    assert findings(caplog) == []
+
+
+def test_the_argument_of_backward_is_a_factor_of_the_loss(caplog: pytest.LogCaptureFixture) -> None:
+    def worker(job: Job) -> torch.Tensor:
+        sizes = []
+        return train(
+            job,
+            lambda m, x, y: sizes.append(len(x)) or summed(m, x, y),
+            backward=lambda job, value: value.backward(torch.tensor(1 / sizes[-1])),
+        )
+
+    found = run_ranks(worker, num_workers=3, config=UNEVEN).results[0]
+    torch.testing.assert_close(found, train(None, EXACT["sum over samples"]), rtol=0, atol=1e-6)
+    assert findings(caplog) == []
+
+
+def test_a_backward_pass_of_another_model_is_unchanged() -> None:
+    def worker(job: Job) -> torch.Tensor:
+        model = nn.Linear(4, CLASSES)
+        ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1), model, job)
+        return train(None, EXACT["sum with a penalty"])
+
+    assert torch.equal(run_ranks(worker, num_workers=2).results[0], train(None, EXACT["sum with a penalty"]))

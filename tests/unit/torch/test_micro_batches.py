@@ -426,3 +426,13 @@ def test_kept_steps_and_sync_batch_norm_are_refused() -> None:
 def test_a_bad_size_is_refused(size: Any) -> None:
     with pytest.raises(DataError, match="need a whole number of at least 1"):
         run_ranks(lambda job: ht.DistributedLoader(IDS, BATCH, job, micro_batch=size), num_workers=1)
+
+
+@pytest.mark.parametrize("num_workers", [1, 3])
+def test_a_micro_batch_with_a_clamped_count_has_no_weight(num_workers: int, caplog: pytest.LogCaptureFixture) -> None:
+    def loss(model: nn.Module, ids: torch.Tensor) -> torch.Tensor:
+        mask = ids % 5 == 0
+        return (model(X[ids, 0]).square().sum(1) * mask).sum() / mask.sum().clamp(min=1)
+
+    assert_exact(plain(loss), UNEVEN if num_workers > 1 else RunConfig(), num_workers=num_workers)
+    assert warnings(caplog) == []
