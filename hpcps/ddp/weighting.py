@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 import numpy as np
@@ -81,6 +81,8 @@ class LossWeighting:
         self._tried_loader: Callable[[], object] = lambda: None
         self._gather_name = ""
         self._own_multipliers: set[int] = set()
+        self._counted: set[int] = set()
+        """Sums whose divisor has turned out to be a local count; a trace does not show that of a Python number."""
         self._verified = b""
         """What the last predicted weights were checked against; a steady run repeats it in every step."""
 
@@ -88,6 +90,7 @@ class LossWeighting:
         """Learn the weights again, because another model may have another loss."""
         self._prediction = Prediction()
         self._own_multipliers.clear()
+        self._counted.clear()
         self._verified = b""
 
     def begin_forward(self, inputs: object, batch: Match | None) -> None:
@@ -201,7 +204,8 @@ class LossWeighting:
             return [Part(1, Count.SAMPLES, whole)] if whole and self._setting == "mean" else []
         given = [*gradients, *[None] * (len(losses) - len(gradients))]
         terms = [term for pair in zip(losses, given, strict=True) for term in read_terms(*pair) if not term.is_zero]
-        return _parts(terms, self._trial.rules(losses, terms, batch))
+        parts = _parts(terms, self._trial.rules(losses, terms, batch))
+        return [replace(part, count=Count.DIVISOR) if part.key in self._counted else part for part in parts]
 
     def _weigh(
         self, loss: LossReading, columns: Floats, *, samples: Floats, shares: Floats
@@ -217,6 +221,8 @@ class LossWeighting:
             if weights.has_own_multiplier(facts, samples=samples):
                 self._own_multipliers.add(part.key)
             weight = weights.weigh(part, facts, samples=samples, keeps_multiplier=part.key in self._own_multipliers)
+            if part.count is Count.NOTHING and weight.is_by_count and weight.is_known:
+                self._counted.add(part.key)
             found.append((part, weight))
         if np.ptp(table[:, :, 0], axis=0).any():
             self._prediction.has_failed = True

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
@@ -30,7 +31,8 @@ _SAME_FRAC = 1e-5
 """Relative difference below which two float32 constants count as equal."""
 
 
-class Part(NamedTuple):
+@dataclass(slots=True)
+class Part:
     """Terms of a loss that get one weight: a single term, or penalties with the same constants.
 
     Args:
@@ -40,7 +42,7 @@ class Part(NamedTuple):
     """
 
     key: int
-    count: Count  # type: ignore[assignment]
+    count: Count
     terms: list[LossTerm]
 
 

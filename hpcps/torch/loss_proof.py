@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 import zlib
-from typing import NamedTuple
+from dataclasses import dataclass
 
 import torch
 
@@ -38,7 +38,8 @@ class Count(enum.IntEnum):
     """It is a sum, and one of its divisors is a local count."""
 
 
-class Rule(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Rule:
     """How to weight a term, or why that cannot be done."""
 
     count: Count = Count.NOTHING

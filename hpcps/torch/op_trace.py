@@ -126,7 +126,7 @@ class OpTrace(TorchDispatchMode):
         except (RuntimeError, NotImplementedError):  # sparse and nested tensors
             return None
         if storage._cdata not in self._storages:
-            self._storages[storage._cdata] = StorageWeakRef(storage)
+            self._storages[storage._cdata] = StorageWeakRef(storage)  # type: ignore[no-untyped-call]
         base = value._base
         is_parameter = isinstance(value if base is None else base, torch.nn.Parameter)
         return View(storage._cdata, tuple(value.shape), strides, value.dtype, value.requires_grad, is_parameter)

@@ -57,7 +57,7 @@ class SampleFlow:
         self._of_this_batch: set[int] = set()
         """Storages that count as constants if the next batch uses them too."""
         self._read: dict[float, Label] = {}
-        """The numbers that the script has read from tensors."""
+        """The fractions that the script has read from tensors. Whole numbers equal a constant too often."""
         self._unweighted: set[int] = set()
         self._visible: frozenset[int] = frozenset()
         self._cleared: frozenset[float] = frozenset()
@@ -94,7 +94,9 @@ class SampleFlow:
         if view.is_parameter:
             return SHARED
         if view.storage not in self._labels:
-            self._store(view, self._by_shape(view))
+            seed = self._by_shape(view)
+            is_helper = self._depth and seed.kind is Kind.ROWS and not view.requires_grad  # a mask or a table
+            self._store(view, seed._replace(is_guess=True) if is_helper else seed)
         label, stride = self._labels[view.storage]
         if label.kind is not Kind.ROWS:
             return label
@@ -112,13 +114,13 @@ class SampleFlow:
 
     def _on_mark(self, op: Op) -> None:
         if op.name == FORWARD:
-            self._depth += 1
             if op.args["is_new"]:
                 self._begin_batch()
             for view in op.outputs:
                 self._check_input(view)
             if not any(self.label(view).kind is Kind.ROWS for view in op.outputs):
                 self.input_cause = max(self.input_cause, Cause.UNTRACKED)
+            self._depth += 1
         elif op.name == OUTPUTS:
             self._depth = max(0, self._depth - 1)
             for view in op.outputs:
@@ -171,7 +173,7 @@ class SampleFlow:
         if self._is_in_batch and len(self._labels) > known and op.name not in ("_to_copy", "copy", "_pin_memory"):
             self._of_this_batch.update(each.view.storage for each in operands if not each.view.is_parameter)
         if op.name == "_local_scalar_dense":
-            if isinstance(op.value, int | float) and abs(op.value) not in (0, 1) and operands:
+            if isinstance(op.value, float) and not op.value.is_integer() and operands:
                 self._read[op.value] = self._read[round(op.value, 9)] = operands[0].label
             return
         if "batch_norm" in op.name:  # its statistics are the layer's own affair, which the user is told about
@@ -209,8 +211,10 @@ class SampleFlow:
         if label.cause is Cause.REORDERED and self.reorders_inputs and op.node < 0:
             return None  # the targets of mixup
         if self._depth and label.kind is Kind.MIXED and not label.is_certain and op.name in _LAYERS:
-            rows = self._by_shape(output)
-            return rows._replace(is_guess=False) if rows.kind is Kind.ROWS else Label(Kind.ROWS, is_ragged=True)
+            length = output.shape[0] if output.shape else 0
+            if length and not length % self._size:
+                return Label(Kind.ROWS, inner=length // self._size, num_rows=self._size)
+            return Label(Kind.ROWS, is_ragged=True)
         return label
 
     def _combine(self, op: Op, operands: list[Operand], output: View) -> Label:
@@ -248,8 +252,8 @@ class SampleFlow:
         """Return the numbers among an operator's arguments that the script has computed from its batch."""
         if self._depth or not op.is_pointwise:
             return []
-        numbers = [(name, each) for name, each in op.args.items() if isinstance(each, float) or op.name == "div"]
-        found = [(name, self.label_of_number(each)) for name, each in numbers if isinstance(each, int | float)]
+        numbers = [(name, each) for name, each in op.args.items() if isinstance(each, float)]
+        found = [(name, self.label_of_number(each)) for name, each in numbers]
         scalar = op.outputs[0]._replace(shape=(), strides=(), requires_grad=False)
         return [Operand(name, scalar, label) for name, label in found if label.kind is not Kind.SHARED]
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
@@ -126,7 +126,7 @@ def label_of_totals(op: Op, operands: Sequence[Operand]) -> Label:
 
 def label_of_rows(op: Op, operands: Sequence[Operand], output: View) -> Label:
     """Return the label of an operator's result. Its operands have rows, or are shared."""
-    rows = [each for each in operands if each.label.kind is Kind.ROWS]
+    rows = _rows(operands)
     first = rows[0]
     if op.name in _PRODUCTS:
         return _product(op, operands)
@@ -159,10 +159,15 @@ def label_of_rows(op: Op, operands: Sequence[Operand], output: View) -> Label:
     return mixed(Cause.UNTRACKED)
 
 
+def _rows(operands: Sequence[Operand]) -> list[Operand]:
+    """Return the operands with rows. One whose shape only suggests rows yields to the others."""
+    rows = [each for each in operands if each.label.kind is Kind.ROWS]
+    return [each for each in rows if not each.label.is_guess] or rows
+
+
 def _broadcast(operands: Sequence[Operand], output: View, *, keeps_index: bool = False) -> Label:
     """Align the operands at their last dimensions. Rows that then lie along two dimensions form pairs."""
-    rows = [each for each in operands if each.label.kind is Kind.ROWS]
-    rows = [each for each in rows if not each.label.is_guess] or rows
+    rows = _rows(operands)
     places = {each.label.dim - len(each.view.shape) for each in rows}
     if len(places) > 1:
         return mixed(Cause.PAIRS)
@@ -218,10 +223,10 @@ def _loss_function(op: Op, operands: Sequence[Operand], output: View) -> Label:
 
 
 def _along_dims(op: Op, operands: Sequence[Operand], output: View) -> Label:
-    rows = [each for each in operands if each.label.kind is Kind.ROWS]
+    rows = _rows(operands)
     label = rows[0].label._replace(is_index=False)
     rank = len(rows[0].view.shape)
-    given = op.args.get("dim", op.args.get("dims"))
+    given: Any = op.args.get("dim", op.args.get("dims"))
     if op.name == "stack":
         label = _broadcast(operands, rows[0].view)
         return label._replace(dim=label.dim + (given % (rank + 1) <= label.dim))
@@ -236,7 +241,7 @@ def _along_dims(op: Op, operands: Sequence[Operand], output: View) -> Label:
     if op.name == "mean":
         return Label(Kind.MEAN, is_ragged=label.is_ragged, node=op.node)
     if op.name == "cat":
-        return label if len(rows) == len(operands) else mixed(Cause.POSITION)
+        return label if all(each.label.kind is Kind.ROWS for each in operands) else mixed(Cause.POSITION)
     if op.name == "index_select" and operands[-1].label.is_index:
         return label._replace(is_ragged=label.is_ragged or operands[-1].label.is_ragged)
     return mixed(Cause.REORDERED if op.name in ("flip", "roll", "index_select", "gather") else Cause.STATISTIC)
