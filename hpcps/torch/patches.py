@@ -1,4 +1,4 @@
-"""The only module that replaces attributes of torch. Each function takes the code to run in the patched call."""
+"""Replaces attributes of torch. Each function takes the code to run in the patched call."""
 
 from __future__ import annotations
 
