@@ -39,6 +39,11 @@ class SkipGuard:
         self._num_dropped = 0
         self._lookahead = 1
 
+    @property
+    def has_used_any(self) -> bool:
+        """Whether a forward pass has taken an uneven batch."""
+        return any(self._has_used.values())
+
     def note_draw(self, share: float) -> None:
         """Count an uneven batch, of ``share`` times the even size.
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import bisect
 import enum
+import itertools
 import threading
 import zlib
 from collections import deque
@@ -230,6 +231,15 @@ class Loaders:
         """Record that a pass has been read with gradients enabled."""
         self.num_draws += 1
         self._active.add(source.loader)
+
+    @property
+    def has_stopped_at_uneven(self) -> bool:
+        """Whether the script has received its first uneven batch, and has run no model since."""
+        source = self._last.source
+        if source is None or self.skips.has_used_any:
+            return False
+        received = itertools.islice(source.shares, source.loader.num_delivered or 0)
+        return any(share not in (_EVEN, 1.0) for share in received)
 
     def take_active(self) -> set[ScriptLoader]:
         """Return the loaders that have been read with gradients enabled since the last call."""

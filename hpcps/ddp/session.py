@@ -225,6 +225,11 @@ class Session(LoopHooks):
             self.notices.warn_even(
                 "nothing was balanced: the script made no DistributedDataParallel model in this process"
             )
+        if self.loaders.has_stopped_at_uneven:  # a limit on the number of steps may explain it too
+            self.notices.warn(
+                "the script has left its loop at the first uneven batch; if it tests the batch size, as with `if len(x)"
+                " != batch_size: break`, training is incomplete: use drop_last=True, or pass --heterogeneous off"
+            )
         self._timing.close()
         self._weighting.close()
         self._balancer.close()

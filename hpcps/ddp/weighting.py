@@ -1,6 +1,6 @@
 """The loss's part of the workers' agreement: whether uneven batches are safe, and the weight of each backward pass.
 
-    read       the parts of the loss, each with the rule that a trial has shown (``loss_trial.py``)
+    read       the parts of the loss, each with the rule that a trial has shown (``torch/loss_trial.py``)
     columns    this worker's numbers for the agreement
     verdict    from all workers' numbers: may batches be cut?
     apply      from those numbers: scale the gradient of each part (``weights.py``)
@@ -23,13 +23,13 @@ from hpcps.core.events import BY_COUNT
 from hpcps.ddp import weights
 from hpcps.ddp.gathers import refusal
 from hpcps.ddp.loaders import Match, Status
-from hpcps.ddp.loss_trial import LossTrial, Objection
 from hpcps.ddp.notices import Notices
 from hpcps.ddp.prediction import Prediction
 from hpcps.ddp.weights import NUM_FACTS, Floats, Part, Weight
 from hpcps.errors import DataError
 from hpcps.torch.loss_graph import LossTerm, TermKind, read_terms
 from hpcps.torch.loss_proof import Count
+from hpcps.torch.loss_trial import LossTrial, Objection
 from hpcps.torch.op_trace import untraced
 from hpcps.worker.context import WorkerContext
 

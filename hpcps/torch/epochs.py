@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeAlias
 
 import torch
 
 from hpcps.torch.hooks import StepHooks
+from hpcps.torch.loss_trial import NUM_BATCHES
 from hpcps.torch.rng import WorkerRng
 from hpcps.torch.steps import Steps
 from hpcps.worker.current_batch import WorkerEpoch
@@ -123,13 +125,21 @@ class EpochRunner:
             assignment, work = epoch.pop()
             self._loop.begin_batch(epoch, assignment, fetch_s=fetch_s if assignment.count else 0.0, work=work)
             epoch.gradients_before = stepper.num_gradients if stepper is not None else 0
-            yield batch[0]
+            with self._audit(epoch, batch[0]):
+                yield batch[0]
             if epoch.peeked:
                 return
             self._loop.metrics.pause()
             if self._loop.stepper is not None:
                 self._loop.stepper.end_batch(epoch.gradients_before)
             epoch.num_done += 1
+
+    def _audit(self, epoch: WorkerEpoch, batch: object) -> AbstractContextManager[None]:
+        """Trace the loader's first batches. A resumed job traces the same ones, so that it runs the same kernels."""
+        steps = self._loop.stepper
+        if epoch.number or self.batch_index >= NUM_BATCHES or not isinstance(steps, Steps):
+            return nullcontext()
+        return steps.gradients.losses.audited(batch)
 
     def _evaluate_on(self, epoch: WorkerEpoch, batches: Iterator[Batch]) -> Iterator[Any]:
         """Yield the evaluation batches that have samples for this worker."""

@@ -23,6 +23,7 @@ from torch.utils.hooks import RemovableHandle
 
 from hpcps.torch.devices import record_event
 from hpcps.torch.host_bridge import read_together
+from hpcps.torch.loss_audit import LossAudit
 from hpcps.torch.loss_counts import is_empty
 from hpcps.torch.loss_form import BatchTerm, LossForm, LossKind, as_multiplier, describe_loss
 from hpcps.torch.loss_graph import reaches, read_terms
@@ -79,6 +80,8 @@ class LossWeights:
         self._is_started = self._only_micro = False
         self._checks = LossChecks()
         self._counts = _CountReader()
+        self._audit = LossAudit(worker)
+        self._is_coupled = False
         self._unscaled: torch.Tensor | None = None
         self._handles: list[RemovableHandle] = []
         self._next: _Reading | None = None
@@ -105,6 +108,7 @@ class LossWeights:
         """Stop inspecting."""
         if self._is_started:
             watch_backward(None)
+            self._audit.end_batch()
 
     @contextmanager
     def unscaled(self, loss: torch.Tensor) -> Iterator[None]:
@@ -114,6 +118,17 @@ class LossWeights:
             yield
         finally:
             self._unscaled = None
+
+    @contextmanager
+    def audited(self, batch: object) -> Iterator[None]:
+        """Follow the samples of a batch to its loss, while the script has that batch."""
+        local = self.local_batch()
+        if self._inspects(local) and not self._worker.metrics.micro_batch:
+            self._audit.begin_batch(batch, size=int(local.samples))
+        try:
+            yield
+        finally:
+            self._audit.end_batch()
 
     def local_batch(self) -> LocalBatch:
         """Return this worker's part of the current batch, weighted by its samples."""
@@ -152,6 +167,7 @@ class LossWeights:
 
     def inspect(self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None] = ()) -> None:
         """Find the weight of a backward pass that is about to start. It may never reach a trained parameter."""
+        self._audit.pause()
         while self._handles:
             self._handles.pop().remove()
         batch, self._next = self.local_batch(), None
@@ -162,6 +178,7 @@ class LossWeights:
             terms = [term for loss, gradient in given for term in read_terms(loss, self._multiplier(gradient))]
         except RuntimeError:  # the graph is freed or modified, which backward will report
             return
+        self._is_coupled |= self._audit.mixes_samples(losses, terms)
         form = describe_loss(terms, int(batch.samples) if batch.batch_id else None)
         if form.kind is LossKind.SUM and not self._are_loss_scales(form.loss_scales):
             form = LossForm(kind=LossKind.UNKNOWN)
@@ -194,7 +211,10 @@ class LossWeights:
     def facts(self) -> list[float]:
         """Return this member's numbers for the summary, the same count on all members."""
         last = self._last if self._gradient is self._state.gradient and self._state.gradient.computed else None
-        return [*(LossReport() if last is None else last.report)] if self._is_started else []
+        report = LossReport() if last is None else last.report
+        if self._is_coupled:
+            report = report._replace(findings=int(report.findings) | Finding.COUPLED)
+        return [*report] if self._is_started else []
 
     def on_summary(self, rows: Floats) -> None:
         """Compare the members' `facts`, and warn of what is new."""

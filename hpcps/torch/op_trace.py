@@ -10,7 +10,7 @@ import functools
 import os
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -88,15 +88,23 @@ class OpTrace(TorchDispatchMode):
         self._ops: list[Op] = []
         self._storages: dict[int, StorageWeakRef] = {}
         """A weak reference keeps the address of a freed storage from being reused."""
-        self._is_stopped = False
-        self._thread = threading.get_ident()
+        self._is_stopped = True
+        self._thread = 0
         watch_fetches()
-        _set_modes([self, *_take_modes()])  # at the bottom, because the script's own modes leave from the top
+        self.resume()
 
     @classmethod
     def ignore_compile_internals(cls) -> bool:
         """Let ``torch.compile`` work as usual: an eager step might not fit in memory."""
         return True
+
+    def resume(self) -> None:
+        """Record on this thread again after `stop`."""
+        if self._is_stopped:
+            self._is_stopped = False
+            self._thread = threading.get_ident()
+            # at the bottom, because the script's own modes leave from the top
+            _set_modes([self, *(mode for mode in _take_modes() if mode is not self)])
 
     def stop(self) -> None:
         """End the recording."""
@@ -119,7 +127,7 @@ class OpTrace(TorchDispatchMode):
         if isinstance(value, list | tuple):
             return [self.describe(each) for each in value]
         if not isinstance(value, torch.Tensor):
-            return [self.describe(each) for each in value.values()] if hasattr(value, "values") else value
+            return [self.describe(each) for each in value.values()] if isinstance(value, Mapping) else value
         try:
             storage = value.untyped_storage()
             strides = value.stride()

@@ -37,6 +37,18 @@ def test_skipped_uneven_batches_end_the_job(skips, size):
         with_hpcps(train(step, size=size))
 
 
+@pytest.mark.parametrize("stops_at_size", [True, False])
+def test_a_loop_that_ends_at_the_first_uneven_batch_is_named(stops_at_size):
+    def script(rank):
+        model = rank.wrap(make_model())
+        for step, (x, y) in enumerate(rank.loader(make_dataset(400))):
+            if len(x) != BATCH if stops_at_size else step == 15:
+                break
+            rank.backward(F.cross_entropy(model(x), y))
+
+    assert ("training is incomplete" in with_hpcps(script).warnings) == stops_at_size
+
+
 def test_a_learning_rate_that_counts_local_samples_ends_the_job():
     def step(rank, model, optimizer, x, y):
         optimizer.param_groups[0]["lr"] += 1e-3 * len(x)

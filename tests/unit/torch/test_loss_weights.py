@@ -158,6 +158,11 @@ WARNED: dict[str, tuple[Loss, Finding]] = {
     "own factor": (lambda m, x, y: tokens(m, x, y) * 0.5, Finding.MISFIT),
     "different weights": (lambda m, x, y: tokens(m, x, y) + m(x).square().mean(), Finding.MISFIT),
     "selected values": (lambda m, x, y: m(x)[y >= 0].square().mean(), Finding.MISFIT),
+    "in-batch negatives": (
+        lambda m, x, y: cross_entropy(m(x[:, 0]) @ m(x[:, 1]).T, torch.arange(len(x))),
+        Finding.COUPLED,
+    ),
+    "centered": (lambda m, x, y: (m(x) - m(x).mean(0)).square().mean(), Finding.COUPLED),
 }
 
 

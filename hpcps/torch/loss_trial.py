@@ -1,4 +1,4 @@
-"""Traces a few batches of a DDP script to show that its loss allows uneven batches (``torch/loss_proof.py``).
+"""Traces a few batches of a script to show that its loss allows uneven batches (``loss_proof.py``).
 
 A trial takes two batches: the first shows which tensors are constants, and the second is judged. The first trial runs
 before any batch is cut. Another one runs when an unknown term or gather appears, and on the first uneven batch if the
@@ -13,19 +13,19 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from types import FrameType
+from typing import Protocol
 
 import torch
 
-from hpcps.ddp.loaders import Match
 from hpcps.torch.loss_graph import LossTerm
-from hpcps.torch.loss_proof import Count, Rule, assumed_rule, prove, term_key
+from hpcps.torch.loss_proof import Count, Rule, assumed_rule, mixes_samples, prove, term_key
 from hpcps.torch.op_trace import OpTrace
 from hpcps.torch.sample_flow import BACKWARD, FORWARD, GATHERED, OUTPUTS, SampleFlow, is_multiple
 from hpcps.torch.sample_labels import Cause
 
-__all__ = ["LossTrial", "Objection"]
+__all__ = ["NUM_BATCHES", "LossTrial", "Objection", "TriedBatch"]
 
-_NUM_BATCHES = 2
+NUM_BATCHES = 2
 _MAX_TRIALS = 4
 """Trials that one unknown term may cause without appearing in a judged batch."""
 _SUMS = (Count.NOTHING, Count.DIVISOR)
@@ -59,6 +59,17 @@ _BY_CAUSE = {
 }
 
 
+class TriedBatch(Protocol):
+    """The local batch of a forward pass. It is not new in a further pass, and uneven if a plan has cut it."""
+
+    @property
+    def size(self) -> int: ...
+    @property
+    def is_new(self) -> bool: ...
+    @property
+    def is_uneven(self) -> bool: ...
+
+
 class LossTrial:
     """One worker's trials.
 
@@ -73,6 +84,7 @@ class LossTrial:
         objection: what a trial has found.
         has_cut_wrongly: an uneven batch has been trained, or is about to be, although there is an objection.
         reorders_inputs: the script mixes the samples of its input, as mixup does.
+        mixes_samples: differentiable code has clearly made the loss of one sample depend on another.
     """
 
     def __init__(self, num_workers: int, *, checks_terms: bool, discount: Callable[[float], None]) -> None:
@@ -81,6 +93,7 @@ class LossTrial:
         self.objection: Objection | None = None
         self.has_cut_wrongly = False
         self.reorders_inputs = False
+        self.mixes_samples = False
         self._num_workers = num_workers
         self._checks_terms = checks_terms
         self._discount = discount
@@ -103,14 +116,15 @@ class LossTrial:
         """Whether operators are being recorded."""
         return self._trace is not None
 
-    def begin_forward(self, inputs: object, batch: Match) -> None:
+    def begin_forward(self, inputs: object, batch: TriedBatch) -> None:
         """Run before a training forward pass."""
-        if batch.is_new and self._trace is not None and self._num_batches >= _NUM_BATCHES:
+        if batch.is_new and self._trace is not None and self._num_batches >= NUM_BATCHES:
             self._finish(self._trace)
         is_other_size = batch.is_uneven and self._factors_size not in (0, batch.size)
         if self.objection is None and (is_other_size or self._assumed or not self.has_passed):
             self._start()
         if self._trace is not None:
+            self._trace.resume()
             self._num_batches += batch.is_new
             self._size = batch.size
             self._num_items = _num_items(inputs)
@@ -136,7 +150,9 @@ class LossTrial:
         if self._trace is not None:
             self._trace.mark(GATHERED, list(parts))
 
-    def rules(self, losses: Sequence[torch.Tensor], terms: Sequence[LossTerm], batch: Match) -> list[tuple[int, Count]]:
+    def rules(
+        self, losses: Sequence[torch.Tensor], terms: Sequence[LossTerm], batch: TriedBatch
+    ) -> list[tuple[int, Count]]:
         """Run before a backward pass, and return the key and the rule of each term."""
         keys = [term_key(term) for term in terms]
         if self._trace is not None:
@@ -165,6 +181,11 @@ class LossTrial:
         self._factors.clear()
         self._factors_size = 0
 
+    def pause(self) -> None:
+        """Record nothing until the next `begin_forward`."""
+        if self._trace is not None:
+            self._trace.stop()
+
     def stop(self) -> None:
         """End the running trial without a result."""
         if self._trace is not None:
@@ -189,7 +210,7 @@ class LossTrial:
         self._assumed = {key: (count, num_trials + 1) for key, (count, num_trials) in self._assumed.items()}
 
     def _judge(
-        self, trace: OpTrace, losses: Sequence[torch.Tensor], keys: Mapping[LossTerm, int], batch: Match
+        self, trace: OpTrace, losses: Sequence[torch.Tensor], keys: Mapping[LossTerm, int], batch: TriedBatch
     ) -> None:
         flow = self._flow
         visible = [number for term in keys for number in term.sequence_numbers]
@@ -204,10 +225,11 @@ class LossTrial:
             return
         self._check_factors(flow.factors, batch)
         self.is_in_doubt = False
-        if self._num_batches < _NUM_BATCHES:
+        if self._num_batches < NUM_BATCHES:
             self.is_in_doubt = not self.has_passed and any((flow.input_cause, *(each.cause for each in rules.values())))
             self._first_rules = {keys[term]: rule.count for term, rule in rules.items() if not rule.cause}
             return
+        self.mixes_samples |= any(mixes_samples(term, flow) for term in keys)
         if flow.input_cause and not self.has_passed:
             is_sliced = flow.input_cause is Cause.UNTRACKED
             self._object(Objection.PARTS if is_sliced else _BY_CAUSE[flow.input_cause])
@@ -229,7 +251,7 @@ class LossTrial:
         if self.objection is None:
             self._assumed.setdefault(key, (count, 0))
 
-    def _check_factors(self, factors: set[float], batch: Match) -> None:
+    def _check_factors(self, factors: set[float], batch: TriedBatch) -> None:
         """Find a constant that has followed the batch size from the even batches to this one."""
         if not self.has_passed:
             self._factors |= factors
