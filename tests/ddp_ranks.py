@@ -128,7 +128,7 @@ def with_torch(script: Callable[[Rank], Any], num_workers: int = 2) -> list[Any]
 
 
 def with_hpcps(script: Callable[[Rank], Any], num_workers: int = 2, **settings: Any) -> Run:
-    """Unless ``capacity`` or ``emulate`` is given, a prior makes the first worker the fastest, whatever the host's load."""
+    """Without ``capacity`` or ``emulate``, a prior makes the first worker the fastest, whatever the host's load."""
     store, ranks = dist.HashStore(), [None] * num_workers
     capacity = {"prior": [3, 1, 2, 1][:num_workers], "rebalance": False, "warmup_steps": 1000}
     defaults = {"ddp": True, "comm": {"reduce": "servers"}, "capacity": {} if "emulate" in settings else capacity}

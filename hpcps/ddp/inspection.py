@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 import torch
+
+from hpcps.torch.nested import tensors_in
 
 __all__ = ["BatchNorm", "is_scaled", "leading_length", "size_dependent_layers"]
 
@@ -14,10 +16,7 @@ _MIN_LOSS_SCALE = 128.0
 
 def leading_length(inputs: object) -> int | None:
     """Return the length of the first tensor among a model's inputs."""
-    if torch.is_tensor(inputs):
-        return inputs.size(0) if inputs.dim() else None
-    values = inputs.values() if isinstance(inputs, Mapping) else inputs if isinstance(inputs, list | tuple) else ()
-    return next((length for length in map(leading_length, values) if length is not None), None)
+    return next((tensor.size(0) for tensor in tensors_in(inputs) if tensor.dim()), None)
 
 
 def is_scaled(losses: Sequence[torch.Tensor]) -> bool:

@@ -32,6 +32,12 @@ class Notices:
         if self._is_new(text):
             self._worker.client.report(ScriptEvent(text=text))
 
+    def say_differs(self, layers: str) -> None:
+        """Name the layers that make a result depend on the cut, unless an earlier notice has named them."""
+        start = "results are not identical to torchrun's: the model has "
+        if not any(text.startswith(start) and layers in text for text in self._given):
+            self.say(start + layers)
+
     def warn(self, text: str, *, key: str = "") -> None:
         """Log a warning, unless one with the same text or ``key`` has been logged."""
         if self._is_new(key or text):

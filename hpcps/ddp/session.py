@@ -258,7 +258,7 @@ class Session(LoopHooks):
                 self._first_gradient.before_fetch()
                 self._balancer.fixed_plan = self._first_gradient.plan
         if self._balances and (layers := size_dependent_layers(model)):
-            self.notices.say(f"results are not identical to torchrun's: the model has {layers}")
+            self.notices.say_differs(layers)
         self._models.choose_reduction(model, needs_torch=reason)
 
     def _note_backward_without_model(self) -> None:

@@ -7,7 +7,7 @@ for its all-reduce in a callback at the end of backward, so callbacks around tha
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -17,6 +17,7 @@ from torch.utils.hooks import RemovableHandle
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.torch.autograd import uncompiled
 from hpcps.torch.devices import DeviceClock
+from hpcps.torch.nested import tensors_in
 from hpcps.torch.wait_patches import unwatch_waits, watch_waits
 from hpcps.worker.context import WorkerContext
 
@@ -70,7 +71,7 @@ class Timing:
             micro_batch: the size of those micro-batches; 0 for an ordinary batch.
             share: its size over the mean size of all workers; 0: unknown, and the first batch has the mean size.
         """
-        num_elems = _count_elems(inputs) if is_new or micro_batch else 0
+        num_elems = sum(tensor.numel() for tensor in tensors_in(inputs)) if is_new or micro_batch else 0
         self._num_elems += num_elems
         if not is_new:
             self._metrics.add_inputs(num_elems)
@@ -156,15 +157,6 @@ class Timing:
             self._nesting_hooks.clear()  # they stay registered
             if self.begin_wait():
                 _after_queued_callbacks(self.end_wait)
-
-
-def _count_elems(inputs: object) -> int:
-    """Return the number of elements in the tensors among a model's inputs."""
-    if isinstance(inputs, torch.Tensor):
-        return inputs.numel()
-    if isinstance(inputs, list | tuple):
-        return sum(map(_count_elems, inputs))
-    return sum(map(_count_elems, inputs.values())) if isinstance(inputs, Mapping) else 0
 
 
 def _after_queued_callbacks(callback: Callable[[], None]) -> None:

@@ -37,7 +37,7 @@ __all__ = ["NUM_COLUMNS", "LossReading", "LossWeighting", "Verdict"]
 
 _NUM_INLINE = 4
 """Parts whose facts fit into the agreement; more need a second collective."""
-_HAS_PASSED, _IN_DOUBT, _OBJECTION, _IS_LATE, _NUM_PARTS, _FACTS = range(6)
+_HAS_PASSED, _IN_DOUBT, _OBJECTION, _IS_LATE, _HAS_READ, _NUMBERS, _NUM_PARTS, _FACTS = range(8)
 NUM_COLUMNS = _FACTS + _NUM_INLINE * NUM_FACTS
 _OBJECTIONS = (None, *Objection)
 
@@ -143,6 +143,8 @@ class LossWeighting:
             trial.is_in_doubt,
             _OBJECTIONS.index(trial.objection),
             trial.has_cut_wrongly,
+            trial.has_read_statistic,
+            trial.numbers_digest,
             len(loss.parts),
         ]
         return [*head, *loss.facts[: _NUM_INLINE * NUM_FACTS]]
@@ -150,6 +152,9 @@ class LossWeighting:
     def verdict(self, columns: Floats) -> Verdict:
         """Judge all workers' `columns`."""
         objection = _OBJECTIONS[int(columns[:, _OBJECTION].max())]
+        digests = columns[:, _NUMBERS]
+        if objection is None and columns[:, _HAS_READ].any() and digests.all() and np.ptp(digests):
+            objection = Objection.NUMBER
         if objection is not None:
             return Verdict(False, objection.value)
         return Verdict(bool(columns[:, _HAS_PASSED].all()), "")
@@ -257,6 +262,8 @@ class LossWeighting:
     def _explain(self, found: Sequence[tuple[Part, Weight]]) -> None:
         if self._trial.reorders_inputs:
             self._notices.say("results are not identical to torchrun's: the script mixes the samples of a local batch")
+        if self._trial.has_batch_norm:
+            self._notices.say_differs("BatchNorm")
         if any(weight.is_by_count for _, weight in found):
             self._notices.warn(
                 "the loss is a mean over a count that differs between samples (tokens or class weights), and is"

@@ -120,19 +120,9 @@ def read_terms(loss: torch.Tensor, gradient: torch.Tensor | None = None) -> list
         return [root]
     if gradient is not None:
         root = dataclasses.replace(root, multipliers=(gradient,))
-    terms, seen, stack = [], set(), [root]
-    while stack:
-        path = stack.pop()
-        if _is_recomputed(path.node):
-            terms.append(dataclasses.replace(path, is_recomputed=True))
-            continue
-        inputs = _linear_inputs(path)
-        if inputs is None:
-            terms.append(_classify(path))
-        elif (path.node, path.output) not in seen:
-            seen.add((path.node, path.output))
-            stack += reversed(inputs)
-    return terms
+    terms, junctions = _walk(root, stops=set())
+    # One hook cannot weight two paths, so a value that the loss uses twice becomes a term of each path.
+    return _walk(root, stops=junctions)[0] if junctions else terms
 
 
 def reaches(terms: Sequence[LossTerm], params: Sequence[torch.Tensor]) -> bool:
@@ -149,6 +139,29 @@ def reaches(terms: Sequence[LossTerm], params: Sequence[torch.Tensor]) -> bool:
         seen |= inputs
         stack += inputs
     return False
+
+
+def _walk(root: LossTerm, *, stops: set[_Edge]) -> tuple[list[LossTerm], set[_Edge]]:
+    """Return the terms below a root, and the linear values that several paths reach."""
+    terms: list[LossTerm] = []
+    seen: set[_Edge] = set()
+    junctions: set[_Edge] = set()
+    stack = [root]
+    while stack:
+        path = stack.pop()
+        edge = path.node, path.output
+        if _is_recomputed(path.node):
+            terms.append(dataclasses.replace(path, is_recomputed=True))
+        elif edge in stops:
+            terms.append(path)
+        elif (inputs := _linear_inputs(path)) is None:
+            terms.append(_classify(path))
+        elif edge in seen:
+            junctions.add(edge)
+        else:
+            seen.add(edge)
+            stack += reversed(inputs)
+    return terms, junctions
 
 
 def _linear_inputs(path: LossTerm) -> list[LossTerm] | None:

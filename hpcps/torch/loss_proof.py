@@ -84,6 +84,8 @@ def prove(term: LossTerm, flow: SampleFlow, trace: OpTrace, *, num_items: float 
     divisors = [_label_of_constant(each, flow, trace) for each in term.divisors]
     if cause := max(each.cause for each in (label, *multipliers, *divisors)):
         return Rule(cause=cause)
+    if any(each.is_routed for each in (label, *multipliers, *divisors)):
+        return Rule(cause=Cause.STATISTIC)
     counts = [each for each in divisors if each.kind is not Kind.SHARED]
     if any(each.kind is Kind.MEAN for each in counts) or len(counts) > (label.kind is Kind.SUM):
         return Rule(cause=Cause.STATISTIC)

@@ -10,7 +10,7 @@ import functools
 import os
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -19,6 +19,7 @@ import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from hpcps.torch.nested import tensors_in
 from hpcps.torch.patches import is_fetching, watch_fetches
 
 __all__ = ["Op", "OpTrace", "View", "untraced", "views_in"]
@@ -114,7 +115,7 @@ class OpTrace(TorchDispatchMode):
 
     def mark(self, name: str, tensors: object = (), **args: Any) -> None:
         """Add a record that stands for no operator."""
-        self._ops.append(Op(name=name, args=args, outputs=list(views_in(self.describe(tensors)))))
+        self._ops.append(Op(name=name, args=args, outputs=list(views_in(self.describe([*tensors_in(tensors)])))))
 
     def take(self) -> list[Op]:
         """Return the records since the last call."""
@@ -123,11 +124,11 @@ class OpTrace(TorchDispatchMode):
         return ops
 
     def describe(self, value: Any) -> Any:
-        """Replace the tensors in nested containers by their `View`, or by None if they have no plain storage."""
+        """Replace the tensors in nested lists by their `View`, or by None if they have no plain storage."""
         if isinstance(value, list | tuple):
             return [self.describe(each) for each in value]
         if not isinstance(value, torch.Tensor):
-            return [self.describe(each) for each in value.values()] if isinstance(value, Mapping) else value
+            return value
         try:
             storage = value.untyped_storage()
             strides = value.stride()

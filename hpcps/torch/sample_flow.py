@@ -2,7 +2,7 @@
 
 Every storage gets a label (``sample_labels.py``). A tensor that was made outside the trace has rows if its shape fits
 the batch size, unless an earlier batch has used it too. Inside a model, code often routes tokens in ways that no rule
-follows, so there the result of a layer has rows again, unless differentiable code has clearly mixed the samples.
+follows, so there the result of a layer has rows again, unless real values of several samples were clearly combined.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 
+from hpcps.torch.number_flow import NumberFlow
 from hpcps.torch.op_trace import Op, View, views_in
 from hpcps.torch.sample_labels import SHARED, Cause, Kind, Label, Operand, label_of_rows, label_of_totals, mixed
 
@@ -26,6 +27,11 @@ GATHERED = "<gathered>"
 
 _FACTORIES = ("empty", "zeros", "ones", "full", "rand", "new_", "lift_fresh", "scalar_tensor", "normal")
 _LAYERS = ("mm", "addmm", "convolution", "embedding")
+_STATISTICS = (
+    "max", "min", "amax", "amin", "aminmax", "std", "var", "std_mean", "var_mean", "median", "linalg_vector_norm",
+    "logsumexp", "_softmax", "_log_softmax",
+)  # fmt: skip
+"""Operators that no routing of tokens applies across samples."""
 _MAX_VIEWS = 4
 """A leading dimension of up to this many batch sizes is taken for concatenated views of each sample."""
 
@@ -40,6 +46,9 @@ class SampleFlow:
         by_node: the label of each differentiable result since the last `follow`, by its node's sequence number.
         factors: the Python numbers that have scaled batch data since then, apart from those of its ``visible`` nodes.
         input_cause: why an input of a model was mixed since then, if one was.
+        numbers: the Python numbers behind each tensor, apart from the divisors of ``visible`` nodes.
+        has_read_statistic: the script has read a statistic of its batch, other than a loss, into Python.
+        has_batch_norm: batch statistics have normalized a layer.
         reorders_inputs: the script mixes its input with a reordered copy, as mixup does.
         has_unweighted_update: a gradient from a backward pass without weights has reached a parameter.
     """
@@ -48,6 +57,9 @@ class SampleFlow:
         self.by_node: dict[int, Label] = {}
         self.factors: set[float] = set()
         self.input_cause = Cause.NONE
+        self.numbers = NumberFlow()
+        self.has_read_statistic = False
+        self.has_batch_norm = False
         self.reorders_inputs = False
         self.has_unweighted_update = False
         self._num_workers = num_workers
@@ -59,6 +71,7 @@ class SampleFlow:
         self._read: dict[float, Label] = {}
         """The fractions that the script has read from tensors. Whole numbers equal a constant too often."""
         self._unweighted: set[int] = set()
+        self._differentiable: set[int] = set()
         self._visible: frozenset[int] = frozenset()
         self._cleared: frozenset[float] = frozenset()
         self._depth = 0
@@ -88,6 +101,8 @@ class SampleFlow:
             else:
                 self._follow_unweighted(op)
                 self._on_op(op)
+                if not op.is_backward:
+                    self.numbers.follow(op, takes_own=op.name != "div" or op.node not in self._visible)
 
     def label(self, view: View) -> Label:
         """Return the current label of a tensor."""
@@ -126,7 +141,11 @@ class SampleFlow:
             for view in op.outputs:
                 label = self.label(view)
                 is_lost = label.kind is Kind.MIXED and not label.is_certain
-                if is_lost or label.is_guess or (op.args["is_opaque"] and not label.is_certain):
+                if (
+                    is_lost
+                    or (label.is_guess and label.kind is Kind.ROWS)
+                    or (op.args["is_opaque"] and not label.is_certain)
+                ):
                     found = self._by_shape(view)
                     self._store(view, found._replace(is_guess=False) if found.kind is Kind.ROWS else label)
         elif op.name == BACKWARD:
@@ -141,6 +160,9 @@ class SampleFlow:
             if self._labels[storage][0].cause is not Cause.GATHER:
                 self._labels[storage] = SHARED, 0
         self._of_this_batch.clear()
+        for storage, (label, _) in self._labels.items():
+            if label.is_guess and label.kind in (Kind.SUM, Kind.MEAN):  # a running average of the first batch
+                self._labels[storage] = label._replace(is_guess=False), 0
         self._is_in_batch = True
 
     def _check_input(self, view: View) -> None:
@@ -173,10 +195,10 @@ class SampleFlow:
         if self._is_in_batch and len(self._labels) > known and op.name not in ("_to_copy", "copy", "_pin_memory"):
             self._of_this_batch.update(each.view.storage for each in operands if not each.view.is_parameter)
         if op.name == "_local_scalar_dense":
-            if isinstance(op.value, float) and not op.value.is_integer() and operands:
-                self._read[op.value] = self._read[round(op.value, 9)] = operands[0].label
+            self._on_read(op.value, operands)
             return
         if "batch_norm" in op.name:  # its statistics are the layer's own affair, which the user is told about
+            self.has_batch_norm |= bool(op.args.get("training")) and operands[0].label.kind is Kind.ROWS
             self._store(op.outputs[0], operands[0].label if op.outputs[0].shape == operands[0].view.shape else SHARED)
             return
         for position, output in enumerate(op.outputs):
@@ -185,10 +207,21 @@ class SampleFlow:
                 self._labels.pop(output.storage, None)
                 self._of_this_batch.discard(output.storage)
                 continue
+            if any(each.label.is_routed for each in operands) and not _is_layer(op, operands):
+                label = label._replace(is_routed=True)
             self._store(output, label)
             if op.node >= 0:
+                self._differentiable.add(output.storage)
                 self.by_node.setdefault(op.node, label)
                 self._of_this_batch.add(output.storage)
+
+    def _on_read(self, value: object, operands: Sequence[Operand]) -> None:
+        for _, view, label in operands:
+            if isinstance(value, float) and not value.is_integer():
+                self._read[value] = label
+                self._read[round(value, 9)] = label
+            is_local = label.kind is not Kind.SHARED and not label.is_guess and not isinstance(value, bool)
+            self.has_read_statistic |= is_local and view.storage not in self._differentiable
 
     def _result(self, op: Op, operands: list[Operand], output: View) -> Label | None:
         """Return the label of a result; None if its shape is to decide."""
@@ -203,6 +236,8 @@ class SampleFlow:
             return next(each.label for each in operands if each.view.requires_grad)
         operands += self._read_operands(op)
         data = [each for each in operands if each.label.kind is not Kind.SHARED]
+        if not data and any(each.label.is_pooled for each in operands):
+            return self._from_pooled(op)
         if not data:
             return operands[0].label if op.name in ("_to_copy", "clone") else SHARED
         if self._scales_by_size(op, operands, data[0].view):
@@ -218,26 +253,38 @@ class SampleFlow:
         return label
 
     def _combine(self, op: Op, operands: list[Operand], output: View) -> Label:
-        if self._depth and any(each.label.kind is Kind.ROWS for each in operands):  # masks, positions and routes
-            operands = [
-                each._replace(label=SHARED, view=each.view._replace(strides=(0,) * len(each.view.shape)))
-                if not (each.view.requires_grad or each.label.is_certain or each.label.kind is Kind.ROWS)
-                and op.name != "index"
-                else each
-                for each in operands
-            ]
+        is_guess = all(each.label.is_guess for each in operands if each.label.kind is not Kind.SHARED)
+        is_routed = False
+        if self._depth and op.name != "index" and any(each.label.kind is Kind.ROWS for each in operands):
+            is_routed = any(_may_route(each) and _is_of_samples(each.label) for each in operands)
+            operands = [_as_shared(each) if _may_route(each) else each for each in operands]
         labels = [each.label for each in operands]
         kinds = {label.kind for label in labels} - {Kind.SHARED}
         if Kind.MIXED in kinds:
-            return max(labels, key=lambda label: (label.is_certain, label.cause))
+            label = max(labels, key=lambda label: (label.is_certain, label.cause))
+            return label._replace(is_guess=is_guess)
         if Kind.ROWS not in kinds:
             label = label_of_totals(op, operands)
         elif len(kinds) > 1:
             label = mixed(Cause.STATISTIC)
         else:
             label = label_of_rows(op, operands, output)
-        is_clear = label.cause is Cause.PAIRS or (label.cause is Cause.STATISTIC and kinds != {Kind.ROWS})
-        return label._replace(is_certain=True) if is_clear and op.node >= 0 else label
+        if label.kind is Kind.ROWS:
+            return label._replace(is_routed=is_routed)
+        is_statistic = label.cause is Cause.STATISTIC and (kinds != {Kind.ROWS} or op.name in _STATISTICS)
+        is_real = not is_guess and all(each.view.dtype.is_floating_point for each in operands)
+        is_certain = (is_statistic and is_real) or (op.node >= 0 and label.cause is Cause.PAIRS)
+        return label._replace(is_certain=is_certain, is_guess=is_guess and op.node < 0, is_routed=is_routed)
+
+    def _from_pooled(self, op: Op) -> Label:
+        """Label a function of a sum over all ranks, which scripts divide by ``len(x) * world_size``."""
+        number = op.args.get("other") if op.name in ("mul", "div") else None
+        if isinstance(number, int | float) and number:
+            value = max(abs(number), 1 / abs(number))
+            if abs(number) not in self._cleared and is_multiple(value, self._size) and value != self._num_workers:
+                self.factors.add(abs(number))
+                return mixed(Cause.SIZE)._replace(is_certain=True)
+        return SHARED._replace(is_pooled=True)
 
     def _new_tensor(self, op: Op, output: View) -> Label | None:
         number = op.args.get("fill_value", op.args.get("s", op.value))
@@ -304,11 +351,30 @@ def is_multiple(number: float, size: int) -> bool:
     return math.isfinite(ratio) and round(ratio) > 0 and math.isclose(ratio, round(ratio), rel_tol=1e-6)
 
 
+def _is_layer(op: Op, operands: Sequence[Operand]) -> bool:
+    return op.name in _LAYERS and any(each.label.kind is Kind.SHARED for each in operands)
+
+
+def _is_of_samples(label: Label) -> bool:
+    return label.kind is not Kind.SHARED and not label.is_guess
+
+
+def _may_route(operand: Operand) -> bool:
+    """Whether an operand inside a model may be a mask, a table of positions or a route of tokens."""
+    view, label = operand.view, operand.label
+    is_total = label.kind is not Kind.MIXED and _is_of_samples(label) and view.dtype.is_floating_point
+    return not (view.requires_grad or label.is_certain or label.kind is Kind.ROWS or is_total)
+
+
+def _as_shared(operand: Operand) -> Operand:
+    return operand._replace(label=SHARED, view=operand.view._replace(strides=(0,) * len(operand.view.shape)))
+
+
 def _collective(op: Op, operands: Sequence[Operand]) -> Label:
     """A sum over all ranks does not depend on the cut. Rows and means of other ranks do."""
     is_in_place = not any(each.name.startswith("input") for each in operands)
     labels = [each.label for each in operands if is_in_place or each.name.startswith("input")]
     if all(label.kind in (Kind.SHARED, Kind.SUM, Kind.COUNT) or label.is_guess for label in labels):
-        return SHARED
+        return SHARED._replace(is_pooled=any(label.kind in (Kind.SUM, Kind.COUNT) for label in labels))
     is_mean = all(label.kind is Kind.MEAN for label in labels) or "reduce" in op.name
     return mixed(Cause.STATISTIC if is_mean else Cause.GATHER)._replace(is_certain=not is_mean)

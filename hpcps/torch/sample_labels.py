@@ -53,8 +53,10 @@ class Label(NamedTuple):
         num_rows: after which the samples repeat along that dimension, as in ``cat([x, x])``.
         is_ragged: the number of rows, or the count of a mean, depends on the data.
         is_index: it holds row numbers in their order, as from ``arange`` or ``nonzero``.
-        is_guess: only its shape suggests that it has rows.
-        is_certain: the model's own differentiable code mixes samples, so a later layer does not clear the label.
+        is_guess: only its shape, or that of its sources, suggests that it depends on samples.
+        is_certain: code has clearly mixed the samples, so a later layer does not clear the label.
+        is_routed: it has met something that may only route samples inside a model. A later layer clears this.
+        is_pooled: it is a sum over all ranks.
         node: the autograd node that took a mean.
         literal: the Python number that it was made from.
     """
@@ -68,6 +70,8 @@ class Label(NamedTuple):
     is_guess: bool = False
     cause: Cause = Cause.NONE
     is_certain: bool = False
+    is_routed: bool = False
+    is_pooled: bool = False
     node: int = -1
     literal: float = 0.0
 
@@ -210,6 +214,8 @@ def _loss_function(op: Op, operands: Sequence[Operand], output: View) -> Label:
         return mixed(Cause.POSITION)
     if any(each.label.dim for each in rows) and "nll" in op.name:
         return mixed(Cause.STATISTIC)  # the samples are its classes
+    if len({each.label.dim for each in rows if each.view.shape == rows[0].view.shape}) > 1:
+        return mixed(Cause.PAIRS)  # it has broadcast [n, 1] against [n]
     label = rows[0].label
     is_mean = op.args["reduction"] == 1
     if op.name.endswith("backward"):

@@ -1,0 +1,178 @@
+"""Losses that couple samples without a gradient, through Python, or only later, inside a model and outside it."""
+
+import dataclasses
+import types
+
+import pytest
+import torch
+import torch.nn.functional as F
+from ddp_ranks import flat, make_dataset, make_model, with_hpcps, with_torch
+from torch import nn
+
+from hpcps.errors import DataError
+from hpcps.torch import loss_trial, sample_flow
+
+
+def each(out, y):
+    return F.cross_entropy(out, y, reduction="none")
+
+
+class WithLoss(nn.Module):
+    """Returns its loss, as Lightning's modules and transformers' models do."""
+
+    def __init__(self, loss):
+        super().__init__()
+        self.network = make_model()
+        self.loss = loss
+
+    def forward(self, x, y, context):
+        return self.loss(self.network(x), y, context)
+
+
+def train(loss, *, is_inside=False, num_steps=10):
+    def script(rank):
+        model = rank.wrap(WithLoss(loss) if is_inside else make_model())
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        context = types.SimpleNamespace(rank=rank, state=0.0)
+        for context.step, (x, y) in enumerate(rank.loader(make_dataset(16 * num_steps))):
+            context.reward = 2 * x[:, 0] + 1
+            optimizer.zero_grad()
+            rank.backward(model(x, y, context) if is_inside else loss(model(x), y, context))
+            optimizer.step()
+        return flat(model)
+
+    return script
+
+
+def run_like_torch(script):
+    run = with_hpcps(script)
+    torch.testing.assert_close(run.results[0], with_torch(script)[0], atol=1e-10, rtol=0)
+    return run
+
+
+def baseline(read):
+    def loss(out, y, context):
+        value = (each(out, y) * (context.reward - context.state)).mean()
+        context.state = 0.9 * context.state + 0.1 * read(context.reward.mean())
+        return value
+
+    return loss
+
+
+def global_mean(out, y, context):
+    mean = context.rank.total(context.reward.sum()) / (len(out) * context.rank.size)
+    return (each(out, y) * (context.reward - mean)).mean()
+
+
+def balanced_classes(out, y, context):
+    targets = (y > 1).double()
+    weight = torch.tensor((len(y) - targets.sum().item() + 1) / (targets.sum().item() + 1))
+    return F.binary_cross_entropy_with_logits(out[:, 0], targets, pos_weight=weight)
+
+
+COUPLED = {
+    "over the maximum": (lambda out, y, c: (each(out, y) * c.reward / c.reward.abs().max()).mean(), "statistic"),
+    "class frequencies": (lambda out, y, c: (each(out, y) / y.bincount(minlength=4)[y]).mean(), "statistic"),
+    "softmax over the batch": (lambda out, y, c: (each(out, y) * c.reward.softmax(0)).sum(), "statistic"),
+    "hard examples": (lambda out, y, c: ((v := each(out, y)) * (v > v.detach().median())).mean(), "statistic"),
+    "detached neighbor": (lambda out, y, c: F.mse_loss(out, out.detach().roll(1, 0)), "statistic|reorders"),
+    "running baseline": (baseline(torch.clone), "statistic"),
+    "running baseline in Python": (baseline(float), "in Python"),
+    "class balance in Python": (balanced_classes, "in Python"),
+    "mean times a count": (lambda out, y, c: F.cross_entropy(out, y) * (0.1 * int(y.sum())), "in Python"),
+    "global mean by the local size": (global_mean, "equals the batch size"),
+    "broadcast in a loss function": (lambda out, y, c: F.mse_loss(out[:, :1], c.reward), "with each other"),
+    "every other batch": (lambda out, y, c: each(out, y).mean() if c.step % 2 else (out @ out.T).mean(), "each other"),
+}
+
+
+@pytest.mark.filterwarnings("ignore:Using a target size")
+@pytest.mark.parametrize("is_inside", [False, True], ids=["outside", "inside"])
+@pytest.mark.parametrize("name", COUPLED)
+def test_the_batches_stay_even(name, is_inside):
+    loss, reasons = COUPLED[name]
+    run = run_like_torch(train(loss, is_inside=is_inside))
+    assert not run.is_uneven and any(reason in run.warnings for reason in reasons.split("|")), run.warnings
+
+
+def used_twice(out, y, context):
+    total = 0.5 * F.cross_entropy(out, y, reduction="sum")
+    return total / len(y) + 0.01 * total
+
+
+def with_logs(out, y, context):
+    context.state = (out.argmax(1) == y).sum().item()
+    return (each(out, y) * 0.7 + out.square().mean(1)).mean()
+
+
+SAFE = {
+    "a value that is used twice": used_twice,
+    "a logged accuracy": with_logs,
+    "an annealed factor": lambda out, y, c: (each(out, y) + 0.01 * (1 + c.step) * out.square().mean(1)).mean(),
+}
+
+
+@pytest.mark.parametrize("is_inside", [False, True], ids=["outside", "inside"])
+@pytest.mark.parametrize("name", SAFE)
+def test_a_similar_safe_loss_is_balanced(name, is_inside):
+    run = run_like_torch(train(SAFE[name], is_inside=is_inside))
+    assert run.is_uneven and not run.warnings
+
+
+def test_a_constant_that_follows_the_batch_size_ends_the_job():
+    def loss(out, y, context):
+        return (each(out, y) * torch.full((len(y),), 0.1 / len(y))).sum()
+
+    with pytest.raises(DataError, match="equals the batch size"):
+        with_hpcps(train(loss))
+
+
+def test_a_change_that_no_graph_shows_is_found_by_the_next_trial(monkeypatch):
+    def loss(out, y, context):
+        values = each(out, y)
+        return (values * (torch.ones_like(values) if context.step < 8 else values <= values.detach().median())).mean()
+
+    monkeypatch.setattr(loss_trial, "_RETRIAL_BATCHES", 8)
+    run = with_hpcps(train(loss, num_steps=24))
+    assert run.is_uneven and run.ranks[0].sizes[-1] == 8 and "earlier gradients may differ" in run.warnings
+
+
+def test_a_term_that_is_too_rare_to_be_traced_is_named():
+    def loss(out, y, context):
+        return each(out, y).mean() + ((out @ out.T).logsumexp(1).mean() if context.step == 7 else 0)
+
+    run = with_hpcps(train(loss, num_steps=24))
+    assert run.ranks[0].sizes[-1] == 8 and "too rarely to be traced" in run.warnings
+
+
+def test_a_failure_of_the_analysis_keeps_the_batches_even(monkeypatch):
+    monkeypatch.setattr(sample_flow, "label_of_rows", lambda *_: [][0])
+    run = run_like_torch(train(lambda out, y, context: each(out, y).mean()))
+    assert not run.is_uneven and "cannot tell how the loss is reduced" in run.warnings
+
+
+@dataclasses.dataclass
+class Box:
+    values: torch.Tensor
+
+    def __len__(self):
+        return len(self.values)
+
+
+class Boxed(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.network = make_model()
+
+    def forward(self, box):
+        return Box(self.network(box.values))
+
+
+def test_inputs_and_outputs_may_be_dataclasses():
+    def script(rank):
+        model = rank.wrap(Boxed())
+        for x, y in rank.loader():
+            rank.backward(F.cross_entropy(model(Box(x)).values, y))
+        return model.module.network[0].weight.grad
+
+    assert run_like_torch(script).is_uneven
