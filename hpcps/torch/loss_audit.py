@@ -29,7 +29,8 @@ class LossAudit:
     """One worker's trial. It records only from the delivery of a batch to its first backward pass."""
 
     def __init__(self, worker: WorkerContext) -> None:
-        self._trial = LossTrial(worker.num_workers, checks_terms=True, discount=worker.metrics.discount)
+        # The estimate of speeds allows for slow first batches, and a deduction would drop their reports.
+        self._trial = LossTrial(worker.num_workers, checks_terms=True, discount=lambda _: None)
         self._batch: _Batch | None = None
 
     def begin_batch(self, batch: object, *, size: int) -> None:
