@@ -23,9 +23,19 @@ class NumberFlow:
     def __init__(self) -> None:
         self._by_storage: dict[int, frozenset[float]] = {}
 
-    def follow(self, op: Op, *, takes_own: bool = True) -> None:
-        """Pass the numbers of an operator's operands on to its results, and with ``takes_own`` its own too."""
-        found = self.numbers_of(views_in(op.args.values()))
+    def follow(self, op: Op, *, is_visible: bool) -> None:
+        """Pass an operator's numbers, and those of its operands, on to its results.
+
+        Local counts are expected in a collective, in the statistics of BatchNorm, and among the constants of a term,
+        whose node ``is_visible``. Of these only a multiplier is followed.
+        """
+        operands = [] if op.is_collective else list(views_in(op.args.values()))
+        if "batch_norm" in op.name:
+            operands = operands[:1]
+        elif is_visible:
+            operands = [view for view in operands if view.requires_grad]
+        found = self.numbers_of(operands)
+        takes_own = not (is_visible and op.name == "div")
         is_real = any(view.dtype.is_floating_point for view in op.outputs)  # whole numbers are often padded lengths
         if takes_own and is_real and (op.is_pointwise or op.name in _LITERALS):
             own = {abs(each) for each in (*op.args.values(), op.value) if type(each) in (int, float)}

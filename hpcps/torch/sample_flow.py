@@ -102,7 +102,7 @@ class SampleFlow:
                 self._follow_unweighted(op)
                 self._on_op(op)
                 if not op.is_backward:
-                    self.numbers.follow(op, takes_own=op.name != "div" or op.node not in self._visible)
+                    self.numbers.follow(op, is_visible=op.name in ("mul", "div") and op.node in self._visible)
 
     def label(self, view: View) -> Label:
         """Return the current label of a tensor."""

@@ -107,6 +107,8 @@ def with_logs(out, y, context):
 
 SAFE = {
     "a value that is used twice": used_twice,
+    "the size as a tensor": lambda out, y, c: each(out, y).sum() / torch.tensor(float(len(y))),
+    "the size of all ranks": lambda out, y, c: each(out, y).sum() / c.rank.total(torch.tensor(float(len(y)))),
     "a logged accuracy": with_logs,
     "an annealed factor": lambda out, y, c: (each(out, y) + 0.01 * (1 + c.step) * out.square().mean(1)).mean(),
 }
