@@ -128,6 +128,8 @@ class LossTrial:
         self._rules: dict[int, Count] = {}
         self._first_rules: dict[int, Count] = {}
         self._first_causes: dict[int, Cause] = {}
+        self._is_scheduled = False
+        """The running trial is one of those at intervals, which judge the known terms again."""
         self._num_untraced = 0
         self._assumed: dict[int, tuple[Count, int]] = {}
         """Of terms that were weighted without proof: the rule that was used, and the trials that they have caused."""
@@ -230,7 +232,9 @@ class LossTrial:
             self._trace = OpTrace()
             self._flow = SampleFlow(self._num_workers)
             self._num_batches = 0
-            self._num_untraced = 0
+            self._is_scheduled = self._num_untraced >= _RETRIAL_BATCHES
+            if self._is_scheduled:
+                self._num_untraced = 0
 
     @contextmanager
     def _doubting(self) -> Iterator[None]:
@@ -292,7 +296,7 @@ class LossTrial:
         for term, key in keys.items():
             if key not in known:
                 self._adopt(key, rules[term], is_uneven=batch.is_uneven)
-            elif rules[term].cause in (Cause.STATISTIC, Cause.PAIRS):
+            elif self._is_scheduled and rules[term].cause in (Cause.STATISTIC, Cause.PAIRS):
                 self._object(Objection.CHANGED)  # not fatal, because a size that equals another length can mislead
 
     def _adopt(self, key: int, rule: Rule, *, is_uneven: bool) -> None:
