@@ -26,6 +26,7 @@ import torch
 from torch.utils.hooks import unserializable_hook
 
 from hpcps.errors import ConfigError
+from hpcps.torch.nested import tensors_in
 from hpcps.worker.client import Array
 
 __all__ = ["CHUNK_ROWS", "TableFacts", "TableWeight", "concat_chunks", "guard", "iter_chunks", "refuse_gradients"]
@@ -192,7 +193,7 @@ def _caller(frame: FrameType) -> str:
 
 def _checked(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], caller: str) -> Any:
     """Run a call of the script, unless its result would need the rows."""
-    tensors = list(_tensors((args, kwargs)))
+    tensors = list(tensors_in((args, kwargs)))
     guarded = [each for each in tensors if isinstance(each, _Guarded) and each.facts and not each.numel()]
     name = getattr(function, "__name__", "")
     is_setter = name == "__set__"
@@ -225,7 +226,7 @@ def _checked(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], calle
 def _guard_result(result: Any, name: str, tensors: list[torch.Tensor], source: _Guarded) -> Any:
     """Return the result of an operation on a weight, with its empty tensors guarded."""
     assert source.facts is not None
-    results = list(_tensors(result))
+    results = list(tensors_in(result))
     if name in _OMITTING or (results and not any(each.dim() for each in results)):
         _warn(source.facts, f"{name} leaves out the rows of {_title(source.facts)}, which are on the servers; {_READ}")
     elif any(each.numel() and each.dim() for each in (*tensors, *results)):
@@ -258,14 +259,6 @@ def _derive(tensor: torch.Tensor, source: _Guarded) -> torch.Tensor:
     tensor.__class__ = _Guarded
     vars(tensor).update(facts=source.facts, weight=source.weight)
     return tensor
-
-
-def _tensors(value: Any) -> Iterator[torch.Tensor]:
-    if isinstance(value, torch.Tensor):
-        yield value
-    elif isinstance(value, dict | list | tuple):
-        for each in value.values() if isinstance(value, dict) else value:
-            yield from _tensors(each)
 
 
 def _title(facts: TableFacts) -> str:
