@@ -38,6 +38,11 @@ MAX_HALVINGS = 1200
 SLOPE_SIGMAS = 2.0
 """Uncertainty allowed for in the per-sample cost, in standard errors."""
 
+CLEAR_GAIN_FRAC = 0.25
+"""From this expected gain over equal sizes on, uncertainty alone does not bring a job back to them. A straggler with few
+samples always has an uncertain cost per sample, and equal sizes would stall the job until that is measured again.
+"""
+
 WARMUP_SWING = 4
 """A warm-up batch size differs from the equal size by one part in this many: 0.75 and 1.25 times the equal size."""
 
@@ -137,7 +142,8 @@ class Partition:
         current = even if tuple(current) == equal else tuple(current)
         part = 1.0 if current == even else 0.5  # hysteresis against returning to equal sizes
         gain = saved(even, part * SLOPE_SIGMAS)
-        if is_legal(even) and gain < part * dead_band_frac:
+        is_clear = current != even and saved(even, 0.0) >= CLEAR_GAIN_FRAC
+        if is_legal(even) and gain < part * dead_band_frac and not is_clear:
             why = f"equal batch sizes: the worst-case gain of other sizes is {max(gain, 0):.1%}{note}"
             is_undecided = saved(even, -SLOPE_SIGMAS) > dead_band_frac
             return sizes(counts=even, finish_s=finish_s(fits, even), reason=why, is_undecided=is_undecided)

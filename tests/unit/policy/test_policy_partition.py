@@ -108,6 +108,15 @@ def test_shares_leave_equal_for_a_sure_gain_alone(
     assert ("equal batch sizes: the worst-case gain of other sizes" in shares.reason) is (counts == (32, 32))
 
 
+def test_an_uncertain_cost_per_sample_does_not_give_a_straggler_the_equal_batch() -> None:
+    """The straggler was last seen at 2 samples, so 16 might take hardly longer; they are expected to take 62 ms."""
+    fits = [
+        CapacityFit(fixed_s=0.0174, per_sample_s=0.00048, slope_error_s=0.00032, known=30),
+        CapacityFit(fixed_s=0.0097, per_sample_s=0.0033, slope_error_s=0.0024, known=2),
+    ]
+    assert partition()(fits, 32, current=(30, 2)).counts[1] <= 6
+
+
 def test_shares_end_equal_where_others_gain_next_to_nothing() -> None:
     less = [CapacityFit(fixed_s=20.0, per_sample_s=0.05), CapacityFit(fixed_s=20.5, per_sample_s=0.05)]
     assert partition()(less, 64, current=(62, 2)).counts == (32, 32)
