@@ -144,6 +144,8 @@ def label_of_rows(op: Op, operands: Sequence[Operand], output: View) -> Label:
         return Label(Kind.ROWS, is_ragged=True, is_index=op.name == "nonzero")
     if "dist" in op.name and (len(rows) > 1 or "pdist" in op.name) and first.label.dim >= len(first.view.shape) - 2:
         return mixed(Cause.PAIRS)
+    if any(_is_sequence(op, each) for each in rows):
+        return mixed(Cause.PAIRS)
     if isinstance(op.args.get("reduction"), int):
         return _loss_function(op, operands, output)
     if op.is_pointwise or op.name in ("copy", "masked_fill", "where"):
@@ -167,6 +169,21 @@ def _rows(operands: Sequence[Operand]) -> list[Operand]:
     """Return the operands with rows. One whose shape only suggests rows yields to the others."""
     rows = [each for each in operands if each.label.kind is Kind.ROWS]
     return [each for each in rows if not each.label.is_guess] or rows
+
+
+def _is_sequence(op: Op, operand: Operand) -> bool:
+    """Whether fused attention or a fused RNN takes the samples for a sequence, as with a wrong ``batch_first``."""
+    label = operand.label
+    shape = operand.view.shape
+    if "scaled_dot_product" in op.name and operand.name == "key":
+        dim = len(shape) - 2
+    elif "rnn" in op.name and operand.name == "input" and len(shape) == 3:
+        dim = int(bool(op.args.get("batch_first")) and "mkldnn" not in op.name)  # oneDNN's input is always time-major
+    else:
+        return False
+    # A sequence that happens to be as long as the batch may have been taken for it.
+    is_clear = not (label.is_guess or label.is_ragged) and label.num_rows > 1 and shape.count(label.num_rows) == 1
+    return is_clear and label.dim == dim and shape[dim] == label.num_rows
 
 
 def _broadcast(operands: Sequence[Operand], output: View, *, keeps_index: bool = False) -> Label:

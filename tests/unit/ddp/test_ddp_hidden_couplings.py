@@ -7,6 +7,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from ddp_ranks import flat, make_dataset, make_model, with_hpcps, with_torch
+from ranks import seeded
 from torch import nn
 
 from hpcps.errors import DataError
@@ -151,6 +152,43 @@ def test_a_failure_of_the_analysis_keeps_the_batches_even(monkeypatch):
     monkeypatch.setattr(sample_flow, "label_of_rows", lambda *_: [][0])
     run = run_like_torch(train(lambda out, y, context: each(out, y).mean()))
     assert not run.is_uneven and "cannot tell how the loss is reduced" in run.warnings
+
+
+class OverTokens(nn.Module):
+    """Reads 6 tokens of each sample. If ``batch_first`` contradicts the layout, it reads across the samples instead."""
+
+    def __init__(self, kind, *, batch_first, is_time_major):
+        super().__init__()
+        self.is_time_major = is_time_major
+        with seeded(0):
+            self.embed = nn.Linear(1, 10)
+            self.head = nn.Linear(10, 4)
+            if kind == "lstm":
+                self.layer = nn.LSTM(10, 10, batch_first=batch_first)
+            else:
+                self.layer = nn.TransformerEncoderLayer(10, 2, 12, dropout=0.0, batch_first=batch_first)
+
+    def forward(self, x):
+        tokens = self.embed(x.float()[..., None])
+        tokens = self.layer(tokens.transpose(0, 1) if self.is_time_major else tokens)
+        tokens = tokens[0] if isinstance(tokens, tuple) else tokens
+        return self.head(tokens.mean(0 if self.is_time_major else 1))
+
+
+@pytest.mark.parametrize("is_time_major", [False, True], ids=["batch-major", "time-major"])
+@pytest.mark.parametrize("batch_first", [False, True])
+@pytest.mark.parametrize("kind", ["attention", "lstm"])
+def test_a_layer_that_reads_across_the_samples_keeps_the_batches_even(kind, batch_first, is_time_major):
+    def script(rank):
+        model = rank.wrap(OverTokens(kind, batch_first=batch_first, is_time_major=is_time_major))
+        for x, y in rank.loader(make_dataset(96)):
+            model.zero_grad()
+            rank.backward(F.cross_entropy(model(x), y))
+        return model.module.embed.weight.grad
+
+    run = with_hpcps(script)
+    torch.testing.assert_close(run.results[0], with_torch(script)[0])
+    assert run.is_uneven == (batch_first != is_time_major), run.warnings
 
 
 @dataclasses.dataclass
