@@ -39,8 +39,8 @@ SLOPE_SIGMAS = 2.0
 """Uncertainty allowed for in the per-sample cost, in standard errors."""
 
 CLEAR_GAIN_FRAC = 0.25
-"""From this expected gain over equal sizes on, uncertainty alone does not bring a job back to them. A straggler with few
-samples always has an uncertain cost per sample, and equal sizes would stall the job until that is measured again.
+"""From this expected gain over equal sizes on, uncertainty alone does not bring a job back to them. A straggler with
+few samples always has an uncertain cost per sample, and equal sizes would stall the job until that is measured again.
 """
 
 WARMUP_SWING = 4
