@@ -53,10 +53,6 @@ class Veto(enum.Enum):
         "its dataset differs between workers; call torch.manual_seed(0) on all of them before the data is generated or"
         " split"
     )
-    COLLECTIVES = (
-        "the script runs a collective between the micro-batches of a step, so all workers need the same number of them;"
-        " run it once per step, or pass micro_batches=False"
-    )
     SMALL = "its batches are too small to be cut; raise the batch size"
 
 
@@ -67,8 +63,7 @@ _VETOES = (None, *Veto)
 class _Agreement:
     """The agreement about one backward pass."""
 
-    loss: LossReading | None
-    """None for a step of whole micro-batches, whose losses need no weights."""
+    loss: LossReading
     batch: Match
     syncs: bool
     sent: tuple[Array, RequestHandle] | None = None
@@ -81,7 +76,6 @@ class Balancer:
         weighs: a loader has been balanced, so every backward pass needs weights.
         is_uneven: an uneven plan has been scheduled.
         feeds: the latest batch was from a balanced loader, and has advanced the `Feed`.
-        veto: a reason that this worker has found since the last backward pass.
         replicas: notices parameters that drift apart.
         fixed_plan: proportions that replace the coordinator's proposals, for ``hpcps compare``.
     """
@@ -92,7 +86,6 @@ class Balancer:
         self.weighs = False
         self.is_uneven = False
         self.feeds = False
-        self.veto: Veto | None = None
         self.replicas = DriftGuard()
         self.fixed_plan: tuple[int, ...] = ()
         self._passes = PassGuard()
@@ -133,10 +126,6 @@ class Balancer:
             return []
         return self._weighting.apply(loss, rows[:, _LOSS:], samples=rows[:, _SIZE], shares=rows[:, _SHARE])
 
-    def defer_step(self, batch: Match, *, syncs: bool) -> None:
-        """Let `start_deferred` begin the agreement of a step of whole micro-batches, whose losses need no weights."""
-        self._deferred = _Agreement(None, batch, syncs)
-
     def start_deferred(self) -> None:
         """Start the agreement of a backward pass with predicted weights, once that pass has ended."""
         if self._deferred is not None:
@@ -148,7 +137,7 @@ class Balancer:
         if agreement is None:
             return
         rows = self._finish(agreement)
-        if self.weighs and agreement.loss is not None:
+        if self.weighs:
             self._weighting.verify(agreement.loss, rows[:, _LOSS:], samples=rows[:, _SIZE], shares=rows[:, _SHARE])
 
     def close(self) -> None:
@@ -173,7 +162,7 @@ class Balancer:
             rows, source = self._receive(*agreement.sent), agreement.batch.source
             self._loaders.num_agreements += 1
             self.replicas.check(rows[:, _SAMPLED:_LOSS])
-            if self.is_uneven and agreement.loss is not None:
+            if self.is_uneven:
                 self._passes.note(rows[:, _IS_NEW])
             if source is not None and not np.ptp(rows[:, _PASS]):
                 self._plan(source, rows, agreement.loss)
@@ -184,7 +173,7 @@ class Balancer:
     def _head(self, batch: Match, *, syncs: bool) -> list[float]:
         """Return the columns before the share."""
         source, active, state = batch.source, self._loaders.take_active(), _State.OTHER
-        veto, self.veto = self.veto, None
+        veto = None
         if source is None:
             return [state, syncs, batch.size, batch.is_new, -1, 0, 0, 0, 0]
         if source.loader.status is Status.UNDECIDED:
@@ -196,7 +185,7 @@ class Balancer:
         position = source.schedule.number, source.schedule.num_drawn, source.order
         return [state, syncs, batch.size, batch.is_new, *position, self._feed.proposal, _VETOES.index(veto)]
 
-    def _plan(self, source: Pass, rows: Array, loss: LossReading | None) -> None:
+    def _plan(self, source: Pass, rows: Array, loss: LossReading) -> None:
         """Decide whether a loader is balanced, and schedule the proposed sizes."""
         loader, start = source.loader, int(rows[:, _DRAWN].max())
         veto = _VETOES[int(rows[:, _VETO].max())]
@@ -246,13 +235,10 @@ class Balancer:
         }
         return next((veto for veto, holds in vetoes.items() if holds), None)
 
-    def _activate(self, loader: ScriptLoader, loss: LossReading | None) -> None:
+    def _activate(self, loader: ScriptLoader, loss: LossReading) -> None:
         loader.status, self.weighs = Status.BALANCED, True
         self._notices.say(f"balancing the loader of {_name(loader)}: global batches of {loader.global_batch} samples")
-        if loss is None:
-            self._notices.say("a faster worker runs more micro-batches per step; their losses need no weights")
-        else:
-            self._notices.say(f"loss weights: {self._weighting.describe(loss)}")
+        self._notices.say(f"loss weights: {self._weighting.describe(loss)}")
 
     def _send(self, row: Sequence[float]) -> tuple[Array, RequestHandle]:
         self._has_gathered = True

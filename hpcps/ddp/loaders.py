@@ -188,7 +188,6 @@ class Loaders:
         skips: notices uneven batches that are never trained on.
         min_batch_size: no worker gets fewer samples.
         num_agreements: of the workers so far (``balancer.py``).
-        unclaimed: what `AccumulatingLoader.track` hands to the pass that it is about to begin.
         num_draws: batches that were read with gradients enabled.
     """
 
@@ -198,7 +197,6 @@ class Loaders:
         self.min_batch_size = max(1, min_batch_size)
         self.num_draws = self.num_agreements = self._matched_draws = 0
         self.worker = worker
-        self.unclaimed: object = None
         self._recent: deque[Pass] = deque(maxlen=_NUM_PASSES)
         self._active: set[ScriptLoader] = set()
         self._last = Match(None, 0, False)
@@ -246,6 +244,10 @@ class Loaders:
         with self.lock:
             active, self._active = self._active, set()
         return active
+
+    def cuts_active(self) -> bool:
+        """Return whether a loader that `take_active` returns has an uneven plan."""
+        return any(len(set(loader.plan)) > 1 for loader in self.take_active())
 
     def match(self, leading: int | None) -> Match:
         """Find the batch of a training forward pass whose first input has this length.

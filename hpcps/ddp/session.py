@@ -21,25 +21,24 @@ from torch.utils.data import DataLoader
 from torch.utils.hooks import RemovableHandle
 
 from hpcps.core.events import OptimizerEvent
-from hpcps.ddp.accumulation import AccumulatingLoader, Place, num_collectives
-from hpcps.ddp.balancer import Balancer, Veto
+from hpcps.ddp.balancer import Balancer
 from hpcps.ddp.feed import Feed, Shape
 from hpcps.ddp.gathers import gather_parts, uneven_lengths
 from hpcps.ddp.inspection import BatchNorm, is_scaled, leading_length, size_dependent_layers
-from hpcps.ddp.loaders import Loaders, Match, Pass, ScriptLoader, Status
+from hpcps.ddp.loaders import Loaders, Match, ScriptLoader, Status
+from hpcps.ddp.micro.collectives import unintercepted
 from hpcps.ddp.models import Models, ModelState
 from hpcps.ddp.notices import Notices
 from hpcps.ddp.phases import Event, Phase
+from hpcps.ddp.place import Place
 from hpcps.ddp.reduction import Reduction, needs_torch
-from hpcps.ddp.replay import RankBatches, is_sharded, with_batch_sampler
+from hpcps.ddp.shadows import balanced_copy
 from hpcps.ddp.timing import Timing
 from hpcps.ddp.weighting import LossWeighting
 from hpcps.errors import DataError
 from hpcps.torch.autograd import at_end_of_backward, uncompiled
 from hpcps.torch.first_gradient import FirstGradient
 from hpcps.torch.op_trace import untraced
-from hpcps.torch.patches import watch_fetches
-from hpcps.torch.sampler import BalancedBatchSampler
 from hpcps.worker.interfaces import LoopHooks
 from hpcps.worker.job import Job
 
@@ -81,37 +80,15 @@ class Session(LoopHooks):
         self._in_backward: list[ModelState] = []
         self._weights: list[RemovableHandle] = []
         self._place: Place | None = None
-        self._step: tuple[Pass, int] | None = None
+        self._step: object = None
         """Of the last micro-batch that had a training forward pass."""
-        self._num_collectives = -1
-        """Torch's count after the first micro-batch of the step; -1 before that."""
         job.loop.hooks.append(self)
 
     # --- loaders and models ----------------------------------------------------------------------------
 
-    def balance(self, loader: _Loader, *, num_accumulated: int = 1) -> _Loader:
-        """Return a copy of a loader that is balanced once it feeds training, or the loader itself if none can be.
-
-        With ``num_accumulated`` above 1, the number of batches in a step is balanced, and not their size. The caller
-        must then read it through `AccumulatingLoader.track` and call `set_place`.
-        """
-        batches, worker = loader.batch_sampler, self._worker
-        if batches is None or isinstance(batches, BalancedBatchSampler) or self._is_closed:
-            return loader
-        if not is_sharded(batches, rank=worker.worker_index, world_size=worker.num_workers):
-            return loader
-        try:
-            num_batches = len(batches)  # type: ignore[arg-type]
-        except (TypeError, NotImplementedError):
-            num_batches = 0
-        splitter = ScriptLoader(self.loaders, loader.dataset, num_batches=num_batches)
-        if num_accumulated > 1:
-            splitter = AccumulatingLoader(
-                self.loaders, loader.dataset, num_batches=num_batches, num_accumulated=num_accumulated
-            )
-        watch_fetches()
-        global_batches: Any = RankBatches(batches, loader.dataset)
-        return with_batch_sampler(loader, BalancedBatchSampler(global_batches, splitter))
+    def balance(self, loader: _Loader) -> _Loader:
+        """Return a copy of a loader that is balanced once it feeds training, or the loader itself if none can be."""
+        return loader if self._is_closed else balanced_copy(loader, self.loaders, num_workers=self._worker.num_workers)
 
     def add_model(self, model: DistributedDataParallel) -> None:
         """Begin to watch a model's gradients."""
@@ -131,8 +108,18 @@ class Session(LoopHooks):
 
     # --- a batch ---------------------------------------------------------------------------------------
 
+    @property
+    def fixed_plan(self) -> tuple[int, ...]:
+        """The proportions that ``hpcps compare`` imposes; empty otherwise."""
+        return self._balancer.fixed_plan
+
+    def may_move_batches(self, model: DistributedDataParallel) -> bool:
+        """Return whether a step of whole micro-batches may begin for a model (``micro/``)."""
+        is_wanted = self._balances and self._worker.config.partition.micro_batches and not self._is_closed
+        return is_wanted and self._place is None and model in self._models.states and not model._join_config.enable
+
     def set_place(self, place: Place | None) -> None:
-        """Announce the micro-batch that the script gets next; None when it has left the loop over them."""
+        """Announce the whole micro-batch that the script gets next; None when it is done with it."""
         self._place = place
 
     def begin_forward(self, model: DistributedDataParallel, inputs: object) -> None:
@@ -149,7 +136,10 @@ class Session(LoopHooks):
             reason = "the script uses Join"
             self._stop_balancing(reason)
         if not state.is_started:
-            self._start(model, state, reason)
+            with unintercepted():
+                self._start(model, state, reason)
+        if self._place is not None:
+            self._place.begin_forward(inputs, syncs=syncs)
         continues = self._phase.has_open_batch and self._is_same_batch()
         if not continues:
             self._begin_batch(inputs)
@@ -171,6 +161,8 @@ class Session(LoopHooks):
                 model.require_backward_grad_sync = model.require_forward_param_sync = True
             state.is_running = state.bypasses = False
             self._weighting.end_forward(outputs)
+            if self._place is not None:
+                self._place.end_forward(outputs)
 
     def weigh(self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None] = ()) -> None:
         """Run before a backward pass from these losses. Collective over the workers if it follows a forward pass."""
@@ -186,8 +178,7 @@ class Session(LoopHooks):
                 if is_scaled(losses):
                     self._models.exchange.note_scaled()
         if self._place is not None:
-            if self._num_collectives not in (-1, num_collectives()):
-                self._balancer.veto = Veto.COLLECTIVES
+            self._timing.discount(self._place.begin_backward(losses))
         elif self._balances and self._balancer.wants(self._batch):
             loss = self._weighting.read(losses, gradients, self._batch)
             self._weights += self._balancer.weigh(loss, self._batch, syncs=any(state.syncs for state in waiting))
@@ -196,19 +187,10 @@ class Session(LoopHooks):
             self.loaders.take_active()
 
     def gather(self, tensor: torch.Tensor, *, name: str) -> list[torch.Tensor] | None:
-        """Run before an ``all_gather`` over all workers. Returns their tensors if the lengths differ, else None.
-
-        Raises:
-            DataError: it is called between the micro-batches of an uneven step.
-        """
-        if not tensor.dim() or self._is_closed:
+        """Run before an ``all_gather`` over all workers. Returns their tensors if the lengths differ, else None."""
+        if not tensor.dim() or self._is_closed or self._place is not None:
             return None
-        if (place := self._place) is not None and place.is_uneven and not place.is_last:
-            raise DataError(
-                f"cannot run {name} between the micro-batches of a step: workers differ in their number; call it only"
-                " if accelerator.sync_gradients, or pass micro_batches=False"
-            )
-        if self._balances and place is None:
+        if self._balances:
             self._weighting.before_gather()
         lengths = uneven_lengths(self._worker, tensor, name=name) if self._balancer.is_uneven else None
         if lengths is None:
@@ -287,13 +269,12 @@ class Session(LoopHooks):
         if place is None:
             self._batch = self.loaders.match(leading_length(inputs))
         else:  # the step is timed as one batch
-            self._batch = Match(place.source, place.step_samples, self._step != (place.source, place.step))
-            self._step = place.source, place.step
+            source = self.loaders.match(leading_length(inputs)).source if place.shape is None else None
+            self._batch = Match(source, place.step_samples, self._step is not place.step)
+            self._step = place.step
         self._phase = self._phase.after(Event.BATCH_BEGINS)
         self._draws_at_begin = self.loaders.num_draws
         self._in_backward.clear()
-        if self._batch.is_new:
-            self._num_collectives = -1
         micro_batch = place.size if place is not None else 0
         batch = self._batch
         share = batch.share if place is None else 0.0
@@ -333,12 +314,11 @@ class Session(LoopHooks):
         self._weights = []
         self._in_backward = []
         self._phase = self._phase.after(Event.BACKWARD_ENDS)
-        if (place := self._place) is not None and not (place.is_last or synced):
-            self._num_collectives = num_collectives() if self._num_collectives < 0 else self._num_collectives
-            return
+        if (place := self._place) is not None:
+            place.end_backward(self._timing.end_micro_batch(place.done_samples), synced=bool(synced))
+            if not (place.is_last or synced):
+                return
         self._timing.end_compute()
-        if place is not None and self._balances and self._balancer.wants(self._batch):
-            self._balancer.defer_step(self._batch._replace(is_new=place.is_last), syncs=bool(synced))
         self._balancer.start_deferred()
         for state in synced:
             if state.reduction is not None and state.is_exchanged:
@@ -354,7 +334,11 @@ class Session(LoopHooks):
         num_samples = self._timing.end_step()
         self._balancer.finish_deferred()
         loader = self._batch.source.loader if self._batch.source is not None else None
-        if not (self._uses_join or self._balancer.feeds):
+        if self._place is not None and self._place.shape is not None:
+            self._feed.advance(self._place.shape)
+        elif self._place is not None:
+            self._report_even(num_samples, loader)
+        elif not (self._uses_join or self._balancer.feeds):
             self._report_even(num_samples, loader)
             self._explain_even(loader)
         if self._first_gradient is not None:

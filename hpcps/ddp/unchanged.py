@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import weakref
 from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.utils.data import DataLoader
 
 from hpcps.ddp.gathers import fill_output, refusal
-from hpcps.ddp.replay import with_batch_sampler
+from hpcps.ddp.micro.frameworks import watch_frameworks
 from hpcps.ddp.session import Session
+from hpcps.ddp.shadows import Shadows
 from hpcps.torch import patches
 
 __all__ = ["install"]
@@ -20,29 +19,11 @@ __all__ = ["install"]
 
 def install(session: Session) -> None:
     """Report the script's loaders, models, losses and gathers to a session."""
-    patches.watch_loaders(_Shadows(session).of)
+    patches.watch_loaders(Shadows(session.balance).of)
     patches.watch_ddp(made=session.add_model, before_forward=session.begin_forward, after_forward=session.end_forward)
     patches.watch_backward(session.weigh, all_threads=True)
     patches.watch_gathers(partial(_gather, session))
-
-
-class _Shadows:
-    """Balanced copies that are iterated in place of the script's loaders, which stay unchanged."""
-
-    def __init__(self, session: Session) -> None:
-        self._session = session
-        self._known: weakref.WeakKeyDictionary[DataLoader[Any], DataLoader[Any]] = weakref.WeakKeyDictionary()
-
-    def of(self, loader: DataLoader[Any]) -> DataLoader[Any]:
-        before = self._known.get(loader)
-        if before is None or getattr(before.batch_sampler, "batches").batches is not loader.batch_sampler:  # noqa: B009
-            shadow = self._session.balance(loader)
-        else:  # the script may have changed other attributes
-            shadow = with_batch_sampler(loader, before.batch_sampler)
-            shadow._iterator = before._iterator  # persistent workers
-        if shadow is not loader:
-            self._known[loader] = shadow
-        return shadow
+    watch_frameworks(session)
 
 
 def _gather(session: Session, name: str, output: Any, tensor: torch.Tensor, group: dist.ProcessGroup | None) -> bool:

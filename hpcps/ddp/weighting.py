@@ -130,10 +130,8 @@ class LossWeighting:
             reading.parts = self._read_parts(losses, gradients, batch)
         return reading
 
-    def columns(self, loss: LossReading | None) -> list[float]:
-        """Return at most `NUM_COLUMNS` numbers. A step of whole micro-batches has no loss, and is safe."""
-        if loss is None:
-            return [True]
+    def columns(self, loss: LossReading) -> list[float]:
+        """Return at most `NUM_COLUMNS` numbers."""
         trial = self._trial
         if loss.parts:
             with untraced():

@@ -7,8 +7,9 @@ from typing import Any
 
 import torch
 
-from hpcps.ddp.accumulation import AccumulatingLoader, Place
-from hpcps.errors import ConfigError, DataError, NotBuiltError
+from hpcps.ddp.micro.accelerate_loop import dealt_batches, needs_equal_counts, new_steps
+from hpcps.ddp.micro.steps import WholeSteps
+from hpcps.errors import ConfigError, NotBuiltError
 from hpcps.integrations import ddp
 
 try:
@@ -34,24 +35,12 @@ def check_data_parallel(accelerator: Any) -> None:
         )
 
 
-def needs_equal_counts(accelerator: Any, num_accumulated: int) -> str:
-    """Return why all workers must run the same number of batches per step, or ""."""
-    state = accelerator.gradient_state
-    reasons = {
-        "there is no accumulation; set gradient_accumulation_steps to 2 or more": num_accumulated < 2,
-        "every batch is reduced; leave out sync_each_batch": state.plugin_kwargs.get("sync_each_batch"),
-        "a stateful loader counts its batches; leave out use_stateful_dataloader": accelerator.use_stateful_dataloader,
-    }
-    return next((reason for reason, holds in reasons.items() if holds), "")
-
-
 class _MicroBatchLoader:
-    """Tells an accelerator the place of each batch of a prepared loader. Its other attributes are that loader's."""
+    """Yields the batches of a prepared loader that are dealt to this worker. Its other attributes are that loader's."""
 
-    def __init__(
-        self, loader: Any, splitter: AccumulatingLoader, accelerator: Accelerator, *, num_skipped: int = 0
-    ) -> None:
-        self.loader, self.splitter, self.num_skipped = loader, splitter, num_skipped
+    def __init__(self, loader: Any, steps: WholeSteps, accelerator: Accelerator) -> None:
+        self.loader = loader
+        self.steps = steps
         self._accelerator = accelerator
 
     @property  # type: ignore[misc]
@@ -69,16 +58,7 @@ class _MicroBatchLoader:
         return len(self.loader)
 
     def __iter__(self) -> Iterator[Any]:
-        accelerator, place = self._accelerator, None
-        outer, has_accumulated = accelerator._place, accelerator._has_accumulated
-        try:
-            for batch, place in self.splitter.track(self.loader, num_skipped=self.num_skipped):
-                accelerator._set_place(place)
-                yield batch
-        finally:
-            if accelerator._place is place:  # an evaluation may run inside the training loop
-                accelerator._set_place(outer)
-                accelerator._has_accumulated = has_accumulated
+        return dealt_batches(iter(self.loader), self.loader, self._accelerator, steps=self.steps)
 
 
 class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
@@ -102,9 +82,6 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         if micro_batches and not self.gradient_state.sync_with_dataloader:
             raise ConfigError("cannot use micro_batches=True: steps span epochs; leave out sync_with_dataloader=False")
         self._micro_batches = micro_batches
-        self._place: Place | None = None
-        """Of the batch that the script has, if its loader balances their number."""
-        self._has_accumulated = False
 
     def prepare_model(self, *args: Any, **kwargs: Any) -> Any:
         model = super().prepare_model(*args, **kwargs)
@@ -115,41 +92,18 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
         if isinstance(data_loader, _MicroBatchLoader):
             return data_loader
-        loader = super().prepare_data_loader(data_loader, *args, **kwargs)
-        num_accumulated = self.gradient_accumulation_steps if self._micro_batches else 1
-        loader = ddp.balance_loader(loader, num_accumulated=num_accumulated)
-        splitter = ddp.accumulating(loader)
-        return loader if splitter is None else _MicroBatchLoader(loader, splitter, self)
+        loader = ddp.balance_loader(super().prepare_data_loader(data_loader, *args, **kwargs))
+        session = ddp.any_session()
+        if session is None or not self._micro_batches:
+            return loader
+        return _MicroBatchLoader(loader, new_steps(session, loader, self), self)
 
     def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
         if not isinstance(dataloader, _MicroBatchLoader):
             return super().skip_first_batches(dataloader, num_batches)
-        skipping = super().skip_first_batches(dataloader.loader, num_batches)
-        return _MicroBatchLoader(skipping, dataloader.splitter, self, num_skipped=dataloader.num_skipped + num_batches)
-
-    def _set_place(self, place: Place | None) -> None:
-        self._place, self._has_accumulated = place, False
-        ddp.set_place(place)
-
-    def _do_sync(self) -> None:
-        """Decide in ``accumulate`` whether the backward pass reduces."""
-        if self._place is None:
-            super()._do_sync()
-        elif self._has_accumulated:
-            raise DataError(
-                "cannot balance the number of micro-batches: accelerator.accumulate is entered twice after one batch;"
-                " enter it once for each batch, without reading ahead, or pass micro_batches=False"
-            )
-        else:
-            self._has_accumulated, self.step = True, 0
-            self.gradient_state._set_sync_gradients(self._place.is_last)
+        return _MicroBatchLoader(super().skip_first_batches(dataloader.loader, num_batches), dataloader.steps, self)
 
     def backward(self, loss: torch.Tensor, **kwargs: Any) -> None:
-        if self._place is not None and not self._has_accumulated:
-            raise DataError(
-                "cannot balance the number of micro-batches: backward is called outside accelerator.accumulate(model);"
-                " put the body of the loop into that context, or pass micro_batches=False"
-            )
         super().backward(ddp.weighted(loss), **kwargs)
 
     def gather(self, tensor: Any) -> Any:

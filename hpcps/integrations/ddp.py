@@ -4,25 +4,29 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+import sys
 import warnings
 import weakref
-from typing import Any, TypeVar
+from collections.abc import Iterable, Iterator
+from typing import Any, TypeVar, cast
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
-from hpcps.ddp.accumulation import AccumulatingLoader, Place
 from hpcps.ddp.join import join
+from hpcps.ddp.micro.own_loop import run_step
+from hpcps.ddp.micro.steps import ddp_of
 from hpcps.ddp.session import Session
 from hpcps.errors import ConfigError
 from hpcps.launch.environment import launcher_hint
 from hpcps.runtime.process import PROCESS
 from hpcps.torch.autograd import uncompiled
 
-__all__ = ["balance", "gather", "weighted"]
+__all__ = ["balance", "gather", "micro_batches", "weighted"]
 
 _Loader = TypeVar("_Loader", bound=DataLoader[Any])
+_Batch = TypeVar("_Batch")
 
 
 def _join() -> Session | None:
@@ -61,6 +65,32 @@ def balance(loader: _Loader, model: torch.nn.Module) -> _Loader:
     return balance_loader(loader)
 
 
+def micro_batches(batches: Iterable[_Batch], model: torch.nn.Module) -> Iterator[_Batch]:
+    """Yield the micro-batches that this worker runs in one optimizer step: more on a faster worker. Collective.
+
+    The gradient is reduced in the backward pass of the last one, so the loop needs no ``no_sync``. Under torchrun it
+    yields the given batches. Without ``--ddp``, pass every loss through `weighted`.
+
+    Args:
+        batches: all that this worker would run in the step under torchrun.
+        model: the ``DistributedDataParallel`` model, compiled or not. Any other model gets the given batches.
+
+    Example:
+        for x, y in micro_batches([get_batch() for _ in range(8)], model):
+            (loss_of(model(x), y) / 8).backward()
+    """
+    if not isinstance(model, torch.nn.Module):
+        raise ConfigError(
+            f"cannot deal micro-batches for a {type(model).__name__}; write micro_batches(batches, model)"
+        )
+    attach(model)
+    found = ddp_of(model)
+    if found is None:
+        return iter(batches)
+    caller = sys._getframe(1)
+    return run_step(batches, found, session=any_session(), site=f"{caller.f_code.co_filename}:{caller.f_lineno}")
+
+
 def weighted(loss: torch.Tensor) -> torch.Tensor:
     """Weight the gradient of a loss by this worker's part of the global batch, and return the loss, unchanged in value.
 
@@ -84,31 +114,20 @@ def gather(tensor: torch.Tensor) -> torch.Tensor:
     return torch.cat(parts)
 
 
-def balance_loader(loader: _Loader, *, num_accumulated: int = 1) -> _Loader:
-    """Return a balanced copy of a torch or accelerate loader, or the loader itself if its sampler is unknown.
-
-    `Session.balance` describes ``num_accumulated``.
-    """
+def balance_loader(loader: _Loader) -> _Loader:
+    """Return a balanced copy of a torch or accelerate loader, or the loader itself if its sampler is unknown."""
     if SESSION is None or not isinstance(loader, DataLoader):
         return loader
     base = vars(loader).get("base_dataloader")
     if base is None:
-        return SESSION.balance(loader, num_accumulated=num_accumulated)
-    # accelerate has made this wrapper for the call
-    vars(loader)["base_dataloader"] = SESSION.balance(base, num_accumulated=num_accumulated)
+        return SESSION.balance(loader)
+    vars(loader)["base_dataloader"] = SESSION.balance(base)  # accelerate has made this wrapper for the call
     return loader
 
 
-def accumulating(loader: object) -> AccumulatingLoader | None:
-    """Return the splitter of a result of `balance_loader` if it balances the number of micro-batches."""
-    splitter = getattr(getattr(loader, "batch_sampler", None), "splitter", None)
-    return splitter if isinstance(splitter, AccumulatingLoader) else None
-
-
-def set_place(place: Place | None) -> None:
-    """Call `Session.set_place`."""
-    if SESSION is not None:
-        SESSION.set_place(place)
+def any_session() -> Session | None:
+    """Return the session of the adapters, or that of ``--ddp``."""
+    return cast("Session | None", PROCESS.ddp_session)
 
 
 def attach(model: torch.nn.Module) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 import torch
 
 from hpcps.ddp.gathers import refusal
+from hpcps.ddp.micro.lightning_loop import DeferredRun
 from hpcps.errors import NotBuiltError
 from hpcps.integrations import ddp
 
@@ -30,6 +31,9 @@ class DDPStrategy(strategies.DDPStrategy):  # type: ignore[misc]
     def configure_ddp(self) -> None:
         super().configure_ddp()
         ddp.attach(self.model)
+        if ddp.SESSION is not None:
+            loop = self.lightning_module.trainer.fit_loop.epoch_loop.automatic_optimization
+            loop.run = DeferredRun(loop, ddp.SESSION)
 
     def process_dataloader(self, dataloader: Any) -> Any:
         return ddp.balance_loader(super().process_dataloader(dataloader))

@@ -74,6 +74,9 @@ class PartitionConfig:
         "local batch sizes are multiples of this; 0: automatic, with few sizes if a new one needs compilation or"
         " autotuning; 1: any size, whatever a new one costs",
     )
+    micro_batches: bool = setting(
+        True, "move whole micro-batches between the workers of a DDP script that accumulates; off: only cut batches"
+    )
 
     def __post_init__(self) -> None:
         require(self.min_share >= 0, "partition.min_batch_size", self.min_share, "0 or more", "raise it")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import weakref
 from collections.abc import Callable, Collection
@@ -17,6 +18,7 @@ from hpcps.worker.observer import released_memory
 __all__ = [
     "DeviceClock",
     "accelerator",
+    "activation_headroom",
     "device_name",
     "gpu_identities",
     "is_event_done",
@@ -30,6 +32,8 @@ __all__ = [
 ]
 
 
+_USABLE_FRAC = 0.8
+"""Of the free memory; the rest is left for fragmentation."""
 _last_peaks: dict[torch.device, int] = {}
 """The peak that `memory_meter` last read before it reset torch's counter."""
 
@@ -172,6 +176,18 @@ def available_memory(device: torch.device, of_host: Callable[[], int], *, at_pea
     if at_peak:
         used_bytes = max(module.max_memory_allocated(device), _last_peaks.get(device, 0))
     return int(module.mem_get_info(device)[0] + module.memory_reserved(device) - used_bytes)
+
+
+def activation_headroom(device: torch.device) -> float:
+    """Return by which factor a batch may exceed the largest of the last step; infinite on the CPU.
+
+    Call it between steps: all memory that was in use at the peak and is free now counts as activations.
+    """
+    module = accelerator(device)
+    if not hasattr(module, "mem_get_info"):
+        return math.inf
+    at_peak, now = (available_memory(device, int, at_peak=each) or 0 for each in (True, False))
+    return 1 + _USABLE_FRAC * max(0, at_peak) / (now - at_peak) if now > at_peak else 1.0
 
 
 def oom_counter(name: str) -> Callable[[], int]:

@@ -220,12 +220,16 @@ class StepMetrics:
         self._timed.discount_s += seconds
         self._batch_began_s += seconds  # or an emulated device would hide the time that is deducted
 
+    def end_micro_batch(self, done_samples: int) -> Span:
+        """Record that the gradients of so many samples of the batch are computed; return the work since the last."""
+        self._emulate(done_samples)
+        self._timed.compute.append(self._busy.take())
+        return self._timed.compute[-1]
+
     def end_compute(self) -> None:
         """Record that the gradients are computed, and pause. An emulated device sleeps first."""
-        if (
-            self._device is not None and self._batch.assignment is not None
-        ):  # pad the step to the time of the emulated device
-            self._pace.sleep_until_done(self._batch_began_s, self._device.seconds(self.num_steps + 1, self._batch.cost))
+        if self._batch.assignment is not None:
+            self._emulate(self._batch.cost)
         self._timed.compute.append(self._busy.finish())
         self._waits.append(self._busy.take_waits())
         self._timed.has_compiled |= self._has_new_graphs()
@@ -379,6 +383,10 @@ class StepMetrics:
         self._sums, self._weights, self._num_unreported, self._staleness = {}, {}, 0, 0
         self._last_step = []
         return report
+
+    def _emulate(self, cost: float) -> None:
+        if self._device is not None:
+            self._pace.sleep_until_done(self._batch_began_s, self._device.seconds(self.num_steps + 1, cost))
 
     def _read_times(self) -> None:
         if not self._busy.is_behind:

@@ -35,8 +35,8 @@ MAY_IMPORT = {
     "embedding": "kernels policy.config protocol comm.channel compression worker server torch checkpoint.hooks"
     " checkpoint.reader",
     "runtime": "kernels policy transport comm launch telemetry worker server torch checkpoint",
-    "ddp": "root policy.partition protocol worker torch runtime.process runtime.failures runtime.interpreter"
-    " runtime.process_groups",
+    "ddp": "root policy.partition policy.dealing protocol worker torch runtime.process runtime.failures"
+    " runtime.interpreter runtime.process_groups",
     "integrations": "ddp torch.autograd launch.environment runtime.process",
     "forecast": "policy compression.rules compression.spec coordinator.cluster_facts coordinator.stalls telemetry",
     "demo": "torch worker.job",

@@ -1,0 +1,98 @@
+"""Whole micro-batches for Lightning's automatic optimization with ``accumulate_grad_batches``.
+
+As for the ``Trainer`` of transformers, the batches of a step are deferred to its last one.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+from hpcps.ddp.inspection import leading_length
+from hpcps.ddp.micro.steps import WholeSteps, accumulates_enough, ddp_of, with_last
+from hpcps.ddp.session import Session
+
+__all__ = ["DeferredRun", "patch"]
+
+_PER_BATCH = ("on_train_batch_start", "on_train_batch_end")
+"""Hooks that would see a batch before it has run."""
+
+
+def patch(module: Any, *, session: Session) -> None:
+    """Give every optimization loop a `DeferredRun`."""
+    original = module._AutomaticOptimization.__init__
+
+    @functools.wraps(original)
+    def init(loop: Any, *args: Any, **kwargs: Any) -> None:
+        original(loop, *args, **kwargs)
+        loop.run = DeferredRun(loop, session)
+
+    module._AutomaticOptimization.__init__ = init
+
+
+class DeferredRun:
+    """Stands in for the ``run`` method of an optimization loop."""
+
+    def __init__(self, loop: Any, session: Session) -> None:
+        self._loop = loop
+        self._session = session
+        self._model: Any = None
+        self._steps: WholeSteps | None = None
+        self._calls: list[Any] = []
+
+    def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
+        """A copy of the trainer, as in a checkpoint of the whole module, gets the plain method."""
+        return functools.partial, (type(self._loop).run, self._loop)
+
+    def __call__(self, optimizer: Any, batch_idx: int, kwargs: Any) -> Any:
+        loop = self._loop
+        trainer = loop.trainer
+        if trainer.strategy.model is not self._model:
+            self._begin(kwargs)
+        steps = self._steps
+        if steps is None or self._ddp is None or not (steps.is_active and self._session.may_move_batches(self._ddp)):
+            return type(loop).run(loop, optimizer, batch_idx, kwargs)
+        if (zero_grad := loop._make_zero_grad_fn(batch_idx, optimizer)) is not None:
+            self._calls = []
+            if trainer.fit_loop._should_accumulate():  # else the step has one batch, whose closure does it
+                zero_grad()
+        self._calls.append(kwargs)
+        if trainer.fit_loop._should_accumulate():
+            return {}
+        calls = self._calls
+        self._calls = []
+        with steps.running(with_last(calls, len(calls)), self._ddp, count=len(calls)) as dealt:
+            for own, is_last in dealt:
+                trainer._logger_connector.on_batch_start(own["batch"])  # self.log weights by its size
+                if is_last:
+                    outputs = type(loop).run(loop, optimizer, batch_idx, own)
+                else:
+                    with self._ddp.no_sync():
+                        loop._make_closure(own, optimizer, batch_idx)()
+        return outputs
+
+    def _begin(self, kwargs: Any) -> None:
+        trainer = self._loop.trainer
+        num_accumulated = trainer.accumulate_grad_batches
+        self._model = trainer.strategy.model
+        self._ddp = ddp_of(self._model)
+        self._steps = None
+        self._calls = []
+        if "batch" not in kwargs or not accumulates_enough(num_accumulated, leading_length(kwargs) or 1):
+            return
+        if hook := _own_hook([trainer.lightning_module, *trainer.callbacks]):
+            self._session.notices.say(f"whole micro-batches are not moved: {hook} expects each batch to run at once")
+            return
+        num_batches = trainer.num_training_batches
+        num_steps = -(-num_batches // num_accumulated) if isinstance(num_batches, int) else 0
+        self._steps = WholeSteps(self._session, num_steps=num_steps)
+
+
+def _own_hook(owners: list[Any]) -> str:
+    """Name a hook around each batch that is not Lightning's own; "" if there is none."""
+    for owner in owners:
+        for name in _PER_BATCH:
+            if not getattr(getattr(owner, name), "__module__", "").startswith(("lightning.", "pytorch_lightning.")):
+                return f"{type(owner).__name__}.{name}"
+    return ""

@@ -1,0 +1,175 @@
+"""One worker's run through the micro-batches of a step. It watches them, and handles the collectives between them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from hpcps.ddp.feed import Shape
+from hpcps.ddp.micro.collectives import Collective, intercept, num_collectives
+from hpcps.ddp.micro.flow import BatchFlow
+from hpcps.ddp.micro.trial import Objection, Trial, late_objection
+from hpcps.errors import DataError
+from hpcps.worker.stopwatch import Span
+
+__all__ = ["MicroBatch", "Step"]
+
+
+@dataclass(slots=True, kw_only=True)
+class Step:
+    """What the micro-batches of one step share.
+
+    Attributes:
+        group: the model's process group.
+        num_drawn: micro-batches that this worker has drawn.
+        num_samples: of those that it runs.
+        shape: of the step of all workers, or None in the first trial.
+        trial: collects evidence, if the step is part of one.
+        sites: None if the workers run in lockstep; else where collectives are known to allow a local answer.
+        batches: those that have begun.
+        has_synced: the gradient has been reduced.
+    """
+
+    group: Any
+    num_drawn: int
+    num_samples: int
+    shape: Shape | None = None
+    trial: Trial | None = None
+    sites: set[str] | None = None
+    batches: list[MicroBatch] = field(default_factory=list)
+    has_synced: bool = False
+
+
+class MicroBatch:
+    """The `Place` of a micro-batch, and the context in which it runs.
+
+    Attributes:
+        work: up to the end of each of its backward passes.
+        overhead_s: the part of it that hpcps has spent.
+        calls: the sites of its collectives before its first backward pass, and after it.
+    """
+
+    def __init__(self, step: Step, *, size: int, is_last: bool) -> None:
+        self.step: object = step
+        self.size = size
+        self.step_samples = step.num_samples
+        self.done_samples: int = size + (step.batches[-1].done_samples if step.batches else 0)
+        self.is_last = is_last
+        self.shape = step.shape
+        self.work: list[Span] = []
+        self.overhead_s = 0.0
+        self.calls: tuple[list[str], list[str]] = [], []
+        self._step = step
+        self._index = len(step.batches)
+        self._flow: BatchFlow | None = None
+        self._inputs: object = None
+        self._has_forward = False
+        self._new_site = ""
+        self._num_collectives = 0
+        """What the process group should have counted."""
+
+    def begin(self, batch: object) -> None:
+        """Run before the script gets the batch."""
+        step = self._step
+        step.batches.append(self)
+        if step.trial is not None:
+            self._num_collectives = num_collectives(step.group)
+            if self._index < step.trial.num_traced:
+                self._flow = step.trial.flow
+                self._flow.begin(batch)
+        if step.trial is not None or step.sites is not None:
+            intercept(self._on_collective)
+
+    def end(self) -> None:
+        """Run when the script is done with it, also after an exception."""
+        intercept(None)
+        trial = self._step.trial
+        if trial is not None and not self.is_last:
+            self._check_unseen(trial)
+        if self._flow is not None and trial is not None:
+            trial.end_traced(is_last=self.is_last)
+        elif self._flow is not None:
+            self._flow.read()
+        self._flow = None
+
+    def begin_forward(self, inputs: object, *, syncs: bool) -> None:
+        self._has_forward = True
+        self._inputs = inputs if self._flow is not None else None
+        if syncs and not self.is_last:
+            self._object(Objection.SYNCS)
+
+    def end_forward(self, outputs: object) -> None:
+        if self._flow is not None and self._inputs is not None:
+            self._flow.note_model(self._inputs, outputs)
+        self._inputs = None
+
+    def begin_backward(self, losses: Sequence[torch.Tensor]) -> float:
+        step = self._step
+        flow = self._flow
+        if step.trial is not None and not step.has_synced:
+            self._check_unseen(step.trial)
+        if flow is None:
+            return 0.0
+        flow.note_loss(losses)
+        if step.sites is not None:
+            self._flow = None
+            if late_objection(flow.read(), num_workers=step.group.size(), num_accumulated=step.num_drawn):
+                raise _too_late(f"the collective at {self._new_site} may feed the gradient")
+        overhead_s = flow.take_overhead_s()
+        self.overhead_s += overhead_s
+        return overhead_s
+
+    def end_backward(self, work: Span, *, synced: bool) -> None:
+        self.work.append(work)
+        self._step.has_synced |= synced and self.is_last
+
+    def _on_collective(self, call: Collective) -> Any:
+        step = self._step
+        if step.has_synced:  # all workers are in their last micro-batch
+            return call.run()
+        if step.sites is None:
+            return self._watch(call)
+        if not call.has_local_answer or (call.site not in step.sites and (self.work or not self._has_forward)):
+            raise _too_late(f"the script calls {call.name} at {call.site} between the micro-batches of a step")
+        if call.site not in step.sites and self._flow is None:
+            self._new_site = call.site
+            self._flow = BatchFlow(is_late=True)
+            self._flow.begin(())
+        handle = call.answer_locally()
+        if self._flow is not None:
+            self._flow.note_collective(call.outputs)
+        return handle
+
+    def _watch(self, call: Collective) -> Any:
+        self.calls[bool(self.work)].append(call.site)
+        if not call.has_local_answer:
+            self._object(Objection.IRREGULAR)
+        before = num_collectives(self._step.group)
+        handle = call.run()
+        self._num_collectives += num_collectives(self._step.group) - before
+        if self._flow is not None:
+            self._flow.note_collective(call.outputs)
+        return handle
+
+    def _check_unseen(self, trial: Trial) -> None:
+        """Find collectives from backward, compiled code or C++. DDP has its own in the first forward pass of a step."""
+        found = num_collectives(self._step.group)
+        if found != self._num_collectives and (self._index or self.work):
+            trial.object(Objection.IRREGULAR)
+        self._num_collectives = found
+
+    def _object(self, objection: Objection) -> None:
+        if self._step.trial is not None:
+            self._step.trial.object(objection)
+        elif self._step.sites is not None:
+            raise _too_late(objection.value)
+
+
+def _too_late(reason: str) -> DataError:
+    return DataError(
+        f"cannot continue with different numbers of micro-batches on the workers: {reason}, unlike in the first steps;"
+        " do that only after a step's last backward pass, or pass --set partition.micro_batches=off"
+    )

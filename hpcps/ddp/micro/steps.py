@@ -1,0 +1,237 @@
+"""The optimizer steps of one training loop, whose micro-batches are dealt to the workers.
+
+    trial     the first steps run as under torchrun, and show whether batches may move (``trial.py``)
+    offer     the workers tell each other their batches' shapes, their cost models and their memory (``dealer.py``)
+    run       each runs its hand, and reduces the gradient in the last micro-batch (``running.py``)
+
+If the first trial fails, the loop is left to the session, which may cut its batches instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import AbstractContextManager, closing
+from typing import TypeVar
+
+import numpy as np
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from hpcps.ddp.feed import Shape
+from hpcps.ddp.guards import NUM_SAMPLED, DriftGuard
+from hpcps.ddp.inspection import leading_length
+from hpcps.ddp.micro.dealer import Dealer, Hand, Offers, features_of
+from hpcps.ddp.micro.running import MicroBatch, Step
+from hpcps.ddp.micro.trial import Objection, Trial
+from hpcps.ddp.session import Session
+from hpcps.errors import DataError
+from hpcps.policy.dealing import Floats
+from hpcps.torch.autograd import uncompiled
+
+__all__ = ["WholeSteps", "accumulates_enough", "ddp_of", "with_last"]
+
+_Batch = TypeVar("_Batch")
+_FINE_STEPS = 4
+"""Accumulation steps from which whole batches balance about as well as batch sizes do."""
+_TRIAL_INTERVAL = 512
+"""Steps after which the trial is repeated."""
+_OBJECTION, _IS_COMPLETE, _DIGEST, _SAMPLED = range(4)
+_OBJECTIONS = (None, *Objection)
+
+
+def accumulates_enough(num_accumulated: int, batch_size: int) -> bool:
+    """Return whether moving whole batches is preferred to cutting them."""
+    return num_accumulated >= max(2, min(_FINE_STEPS, batch_size))
+
+
+def ddp_of(model: torch.nn.Module) -> DistributedDataParallel | None:
+    """Return the first DDP module of a model, which may be compiled."""
+    return next((each for each in model.modules() if isinstance(each, DistributedDataParallel)), None)
+
+
+def with_last(batches: Iterable[_Batch], count: int) -> Iterator[tuple[_Batch, bool]]:
+    """Yield each of ``count`` batches, and whether it is the last."""
+    return ((batch, number == count) for number, batch in enumerate(batches, start=1))
+
+
+class WholeSteps:
+    """The steps of one loop on one worker.
+
+    Args:
+        session: this worker's.
+        num_steps: per epoch; 0 if unknown.
+
+    Attributes:
+        is_active: False once the loop is left to the session.
+        is_uneven: the workers may differ in their number of micro-batches in the current step.
+        has_moved: a batch has moved, so that a worker's losses are no longer a fixed share of the step's.
+    """
+
+    def __init__(self, session: Session, *, num_steps: int = 0) -> None:
+        self.is_active = True
+        self.is_uneven = False
+        self.has_moved = False
+        self._session = session
+        self._worker = session.job.loop.worker
+        self._num_steps = num_steps
+        self._dealer = Dealer(self._worker)
+        self._replicas = DriftGuard()
+        self._trial: Trial | None = Trial(self._worker.num_workers)
+        self._has_begun = False
+        self._shape: Shape | None = None
+        """Known once the first trial has passed."""
+        self._sites: set[str] = set()
+        self._num_dealt = 0
+        self._may_move = True
+
+    def object(self, objection: Objection) -> None:
+        """Record an objection that the caller has found, if a trial is running."""
+        if self._trial is not None:
+            self._trial.object(objection)
+
+    def running(
+        self, drawn: Iterator[tuple[_Batch, bool]], model: DistributedDataParallel, *, count: int
+    ) -> AbstractContextManager[Iterator[tuple[_Batch, bool]]]:
+        """Return a context with the micro-batches that this worker runs in one step. Collective over the workers.
+
+        The caller must let the backward pass of the last one, and of no other, reduce the gradient.
+
+        Args:
+            drawn: this worker's batches under torchrun, each with whether it is the last. In the first step none is
+                read ahead, because the loop may turn out not to train.
+            model: the model that they train.
+            count: their number; an upper bound will do.
+
+        Returns:
+            The context, whose value yields each batch and whether it is the last.
+        """
+        return closing(self._step(drawn, model, count))
+
+    def _step(
+        self, drawn: Iterator[tuple[_Batch, bool]], model: DistributedDataParallel, count: int
+    ) -> Generator[tuple[_Batch, bool], None, None]:
+        self.is_uneven = False
+        if not (self.is_active and torch.is_grad_enabled() and self._session.may_move_batches(model)):
+            yield from drawn
+        elif not self._has_begun:
+            self._has_begun = True
+            if not getattr(model, "_comm_hooks", None):  # with local SGD, replicas differ on purpose
+                self._replicas.watch([each for each in model.parameters() if each.requires_grad])
+            step = Step(group=model.process_group, num_drawn=count, num_samples=0, trial=self._trial)
+            yield from self._run(step, drawn, model)
+        elif batches := [batch for batch, _ in drawn]:
+            step, hand = self._deal(batches, model)
+            placed = with_last(hand.batches, len(hand.sizes))
+            yield from self._run(step, placed, model) if self.is_active else placed
+
+    @uncompiled
+    def _deal(self, batches: list[_Batch], model: DistributedDataParallel) -> tuple[Step, Hand]:
+        if self._session.loaders.cuts_active():
+            self.object(Objection.UNEVEN)
+        offers = self._dealer.offer(batches, self._extras())
+        self._check_replicas(offers)
+        if self._trial is not None:
+            self._judge(self._trial, offers)
+        elif self._may_move and not self._num_dealt % _TRIAL_INTERVAL:
+            self._trial = Trial(self._worker.num_workers)
+        hand = Hand(iter(batches), [leading_length(batch) or 1 for batch in batches], has_moved=False)
+        step = Step(group=model.process_group, num_drawn=len(batches), num_samples=0, trial=self._trial)
+        if self._trial is None and self._may_move:
+            self._num_dealt += 1
+            hand = self._dealer.hand(offers, model, speeds=self._session.fixed_plan)
+            self._explain(hand)
+            self.is_uneven = self.has_moved
+            step.sites = self._sites if self.is_uneven else None
+        step.shape = self._shape
+        step.num_samples = sum(hand.sizes)
+        return step, hand
+
+    def _extras(self) -> list[float]:
+        trial = self._trial
+        head = [0, 0, 0] if trial is None else [_OBJECTIONS.index(trial.objection), trial.is_complete, trial.digest]
+        sampled = self._replicas.sample(is_uneven=self.has_moved)
+        return [*head, *sampled, *[0.0] * (NUM_SAMPLED - len(sampled))]
+
+    def _check_replicas(self, offers: Offers) -> None:
+        try:
+            self._replicas.check(offers.extras[:, _SAMPLED:])
+        except DataError:
+            raise DataError(
+                "cannot move micro-batches any longer: the workers' parameters drift apart, so the update depends on"
+                " their number, as with a learning rate that counts them; count optimizer steps instead, or pass --set"
+                " partition.micro_batches=off"
+            ) from None
+
+    def _judge(self, trial: Trial, offers: Offers) -> None:
+        """End the trial if the workers' evidence allows that."""
+        notices = self._session.notices
+        objection = _OBJECTIONS[int(offers.extras[:, _OBJECTION].max())]
+        if objection is None and np.ptp(offers.extras[:, _DIGEST]):
+            objection = Objection.NUMBER
+        if objection is None and not offers.can_be_sent:
+            objection = Objection.UNSENDABLE
+        if objection is None and not offers.extras[:, _IS_COMPLETE].all():
+            return
+        self._trial = None
+        self._sites |= trial.sites
+        if objection is not None:
+            detail = f": it holds {self._dealer.unsendable}" if objection is Objection.UNSENDABLE else ""
+            late = "; the gradients of earlier steps may differ from torchrun's" if self.has_moved else ""
+            self._may_move = False
+            self.is_active = self._shape is not None
+            tell = notices.warn_even if self.is_active else notices.say  # the session may still cut the batches
+            tell(f"whole micro-batches are not moved: {objection.value}{detail}{late}")
+        elif self._shape is None:
+            self._shape = Shape(offers.num_samples, self._num_steps, True)
+            notices.say(
+                f"balancing whole micro-batches: {len(offers.owners)} per step; a faster worker runs more micro-batches"
+                " per step, and their losses need no weights"
+            )
+
+    def _explain(self, hand: Hand) -> None:
+        self.has_moved |= hand.has_moved
+        if self._dealer.unsendable:
+            self._session.notices.warn(f"a micro-batch stays on its worker: it holds {self._dealer.unsendable}")
+        if self.has_moved and self._sites:
+            self._session.notices.say(
+                "collectives inside a micro-batch do not feed the gradient, and are answered locally: the metrics that"
+                " they log cover this worker's micro-batches, and sums over the ranks are scaled up from those"
+            )
+
+    def _run(
+        self, step: Step, placed: Iterator[tuple[_Batch, bool]], model: DistributedDataParallel
+    ) -> Iterator[tuple[_Batch, bool]]:
+        features = []
+        try:
+            for batch, is_last in placed:
+                size = leading_length(batch) or 1
+                step.num_samples = step.num_samples or size * step.num_drawn
+                features.append(features_of(batch))  # the script may take the batch apart
+                place = MicroBatch(step, size=size, is_last=is_last)
+                self._session.set_place(place)
+                place.begin(batch)
+                try:
+                    yield batch, is_last
+                finally:
+                    place.end()
+                    self._session.set_place(None)
+                if step.trial is not None and self._shape is None and not any(each.work for each in step.batches):
+                    self.is_active = False  # an evaluation, which only some workers may run
+                    yield from placed
+                    return
+        finally:
+            self._end(step, features, model)
+
+    def _end(self, step: Step, features: list[Floats], model: DistributedDataParallel) -> None:
+        if not (step.batches and self.is_active):
+            self._has_begun &= bool(step.batches) or self._shape is not None
+            return
+        if step.trial is not None and step.batches[-1].is_last:
+            step.trial.end_step([each.calls for each in step.batches])
+            if not step.has_synced:
+                step.trial.object(Objection.SYNCS)
+        if step.has_synced:  # so the device has finished, and reading the times does not wait
+            seconds = np.array([sum(span.seconds() for span in each.work) - each.overhead_s for each in step.batches])
+            seconds[0] *= self._worker.metrics.num_steps > 1  # the first one loads kernels
+            self._dealer.learn(np.array(features), seconds, device=model.device)
+        step.batches.clear()  # they refer to the step

@@ -1,0 +1,100 @@
+"""Whole micro-batches for the ``Trainer`` of transformers and all its subclasses.
+
+Its loop stays as it is, so its loader, counters and checkpoints are torchrun's. Only the calls of ``training_step`` are
+deferred: the last one of a step runs the calls that this worker is dealt.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from typing import Any
+
+import torch
+
+from hpcps.ddp.micro.accelerate_loop import needs_equal_counts
+from hpcps.ddp.micro.steps import WholeSteps, accumulates_enough, ddp_of, with_last
+from hpcps.ddp.session import Session
+
+__all__ = ["deferred_steps", "patch"]
+
+
+def patch(module: Any, *, session: Session) -> None:
+    """Use `deferred_steps` in every ``Trainer.train``."""
+    original = module.Trainer.train
+
+    @functools.wraps(original)
+    def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        with deferred_steps(trainer, session):
+            return original(trainer, *args, **kwargs)
+
+    module.Trainer.train = train
+
+
+@contextmanager
+def deferred_steps(trainer: Any, session: Session, *, attach: Callable[[Any], None] | None = None) -> Iterator[None]:
+    """Move a trainer's micro-batches, if it accumulates enough or the adapter's ``micro_batches`` says so.
+
+    ``attach`` reports its model to the session, unless the patches do.
+    """
+    num_accumulated = trainer.args.gradient_accumulation_steps
+    is_wanted = getattr(trainer, "_micro_batches", None)
+    if is_wanted is None:
+        is_wanted = accumulates_enough(num_accumulated, trainer.args.per_device_train_batch_size)
+    if not is_wanted or needs_equal_counts(trainer.accelerator, num_accumulated):
+        yield
+        return
+    own = vars(trainer).get("training_step")
+    trainer.training_step = _DeferredStep(trainer, session, attach)  # on the instance, so before every subclass
+    try:
+        yield
+    finally:
+        del trainer.training_step
+        if own is not None:
+            trainer.training_step = own
+
+
+class _DeferredStep:
+    """Stands in for ``training_step``."""
+
+    def __init__(self, trainer: Any, session: Session, attach: Callable[[Any], None] | None) -> None:
+        self.__wrapped__ = trainer.training_step
+        self._trainer = trainer
+        self._session = session
+        self._attach = attach
+        self._model: Any = None
+        self._steps = WholeSteps(session)
+        self._calls: list[tuple[tuple[Any, ...], dict[str, Any]]] = []
+
+    def __call__(self, model: Any, *args: Any, **kwargs: Any) -> Any:
+        trainer = self._trainer
+        if model is not self._model:  # auto_find_batch_size starts again with another
+            self._begin(model)
+        if self._ddp is None or not (self._steps.is_active and self._session.may_move_batches(self._ddp)):
+            return self.__wrapped__(model, *args, **kwargs)
+        self._calls.append((args, kwargs))  # num_items_in_batch may differ between workers, and moves with the batch
+        loss = torch.zeros((), device=trainer.args.device)
+        if not self._ddp.require_backward_grad_sync:
+            return loss
+        calls = self._calls
+        self._calls = []
+        with self._steps.running(with_last(calls, len(calls)), self._ddp, count=len(calls)) as dealt:
+            for (own_args, own_kwargs), is_last in dealt:
+                trainer.accelerator.gradient_state._set_sync_gradients(is_last)
+                with nullcontext() if is_last else self._ddp.no_sync():
+                    loss = loss + self.__wrapped__(model, *own_args, **own_kwargs)
+        # A worker's own sum grows with its number of micro-batches, and the Trainer reports it as the loss.
+        return trainer.accelerator.reduce(loss, "mean") if self._steps.has_moved else loss
+
+    def _begin(self, model: Any) -> None:
+        if self._attach is not None:
+            self._attach(model)
+        state = self._trainer.state
+        has_epochs = 0 < state.num_train_epochs <= state.max_steps and self._trainer.args.max_steps <= 0
+        self._model = model
+        self._ddp = ddp_of(model)
+        self._steps = WholeSteps(
+            self._session, num_steps=state.max_steps // state.num_train_epochs if has_epochs else 0
+        )
+        self._calls = []

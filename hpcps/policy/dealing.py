@@ -1,0 +1,144 @@
+"""Deals the micro-batches of a step to workers, so that the step is short and few of them travel.
+
+A batch is described by its *features*: 1, the elements of its tensors, and those elements times the sequence length.
+A worker's time for a batch is a sum of them with coefficients that are not negative.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any, TypeAlias
+
+import numpy as np
+
+__all__ = ["NUM_FEATURES", "CostFit", "deal", "predict"]
+
+Floats: TypeAlias = np.ndarray[Any, np.dtype[np.float64]]
+Ints: TypeAlias = np.ndarray[Any, np.dtype[np.int64]]
+
+NUM_FEATURES = 3
+_FORMS = ((1,), (0, 1), (0,), (1, 2), (0, 1, 2))
+"""The features of each candidate model. The first ones extrapolate more safely."""
+_BETTER_FRAC = 0.8
+"""A later model must leave less than this much of the squared error."""
+_DECAY = 0.8
+"""Weight of a step's timings relative to those of the next."""
+_HISTORY = 256
+_MAX_SURPRISE = 3.0
+"""A timing counts as at most this multiple of its prediction, so one stall does not starve a worker."""
+_TICKS = 1e9
+"""Of the longest batch. Sums of integers are the same on every CPU."""
+_NEVER = 2**52
+_MOVE_GAIN_FRAC = 0.005
+_STEP_GAIN_FRAC = 0.02
+"""Smaller gains, of one move and of all together, are within the error of the predictions."""
+
+
+class CostFit:
+    """The cost model of one worker, from its recent micro-batches.
+
+    Attributes:
+        coefficients: seconds per unit of each feature; all zero before the first timing.
+    """
+
+    def __init__(self) -> None:
+        self.coefficients: Floats = np.zeros(NUM_FEATURES)
+        self._history: deque[tuple[float, ...]] = deque(maxlen=_HISTORY)
+        self._num_steps = 0
+
+    def add_step(self, features: Floats, seconds: Floats) -> None:
+        """Fit again with the micro-batches of one more step, shapes [batches, NUM_FEATURES] and [batches]."""
+        if not len(seconds):
+            return
+        if self.coefficients.any():
+            seconds = np.minimum(seconds, _MAX_SURPRISE * (features @ self.coefficients))
+        self._num_steps += 1
+        self._history += [(self._num_steps, each, *row) for each, row in zip(seconds, features, strict=True)]
+        table = np.array(self._history)
+        roots = _DECAY ** ((self._num_steps - table[:, 0]) / 2)
+        self.coefficients = _fit(table[:, 2:] * roots[:, None], table[:, 1] * roots)
+
+
+def _fit(features: Floats, seconds: Floats) -> Floats:
+    best = np.zeros(NUM_FEATURES)
+    least_error = np.inf
+    scales = np.maximum(features.max(axis=0), 1e-30)
+    for form in _FORMS:
+        if len(form) > 1 and len(seconds) < 2 * len(form):
+            continue
+        columns = list(form)
+        found = np.zeros(NUM_FEATURES)
+        found[columns] = np.linalg.lstsq((features / scales)[:, columns], seconds, rcond=1e-6)[0] / scales[columns]
+        error = np.square(features @ found - seconds).sum() + 1e-9 * np.square(seconds).sum()
+        if (found >= 0).all() and error < _BETTER_FRAC * least_error:
+            best = found
+            least_error = error
+    return best
+
+
+def predict(coefficients: Floats, features: Floats) -> Floats:
+    """Return the seconds of each batch on each worker, shape [workers, batches].
+
+    It adds elementwise, because a matrix product rounds differently on different CPUs.
+    """
+    seconds = np.zeros((len(coefficients), len(features)))
+    for column in range(NUM_FEATURES):
+        seconds += coefficients[:, column, None] * features[None, :, column]
+    return seconds
+
+
+def deal(seconds: Floats, owners: Ints, *, max_counts: Ints) -> Ints:
+    """Return the worker that runs each batch. Every worker keeps at least one.
+
+    Args:
+        seconds: of each batch on each worker, its transfer included, shape [workers, batches]; infinite where it
+            cannot run.
+        owners: the worker that has drawn each batch.
+        max_counts: no worker receives a batch beyond this many.
+    """
+    is_allowed = np.isfinite(seconds)
+    longest_s = max(seconds[is_allowed].max(), 1e-30)
+    ticks = np.where(is_allowed, np.rint(seconds / longest_s * _TICKS), _NEVER).astype(np.int64)
+    runners = owners.copy()
+    loads = np.zeros(len(ticks), np.int64)
+    np.add.at(loads, owners, ticks[owners, np.arange(len(owners))])
+    even_ticks = loads.max()
+    while _move(ticks, runners, loads, max_counts) or _swap(ticks, runners, loads):
+        pass
+    return runners if loads.max() < (1 - _STEP_GAIN_FRAC) * even_ticks else owners
+
+
+def _move(ticks: Ints, runners: Ints, loads: Ints, max_counts: Ints) -> bool:
+    """Give one batch of the busiest worker to another, if that helps."""
+    busiest = int(loads.argmax())
+    own = np.flatnonzero(runners == busiest)
+    ends = np.maximum(loads[:, None] + ticks[:, own], loads[busiest] - ticks[busiest, own])
+    ends[np.bincount(runners, minlength=len(loads)) >= max_counts] = _NEVER
+    receiver, index = np.unravel_index(ends.argmin(), ends.shape)
+    if len(own) < 2 or ends[receiver, index] >= (1 - _MOVE_GAIN_FRAC) * loads[busiest]:
+        return False
+    _reassign(ticks, runners, loads, batch=int(own[index]), worker=int(receiver))
+    return True
+
+
+def _swap(ticks: Ints, runners: Ints, loads: Ints) -> bool:
+    """Exchange one batch of the busiest worker for a cheaper one, if that helps."""
+    busiest = int(loads.argmax())
+    own = np.flatnonzero(runners == busiest)
+    others = np.flatnonzero(runners != busiest)
+    partners = runners[others]
+    own_ends = loads[busiest] - ticks[busiest, own] + ticks[busiest, others, None]
+    partner_ends = (loads[partners] - ticks[partners, others])[:, None] + ticks[np.ix_(partners, own)]
+    ends = np.maximum(own_ends, partner_ends)
+    taken, given = np.unravel_index(ends.argmin(), ends.shape)
+    if ends[taken, given] >= (1 - _MOVE_GAIN_FRAC) * loads[busiest]:
+        return False
+    _reassign(ticks, runners, loads, batch=int(own[given]), worker=int(partners[taken]))
+    _reassign(ticks, runners, loads, batch=int(others[taken]), worker=busiest)
+    return True
+
+
+def _reassign(ticks: Ints, runners: Ints, loads: Ints, *, batch: int, worker: int) -> None:
+    loads[runners[batch]] -= ticks[runners[batch], batch]
+    loads[worker] += ticks[worker, batch]
+    runners[batch] = worker

@@ -1,0 +1,322 @@
+"""Whole micro-batches move between workers, or stay for a reason. Either way the parameters are torchrun's."""
+
+from __future__ import annotations
+
+import itertools
+import time
+
+import pytest
+import torch
+import torch.distributed as dist
+from ddp_ranks import NUM_CLASSES, NUM_FEATURES, Rank, flat, make_model, with_hpcps, with_torch
+from torch.nn.functional import cross_entropy
+
+from hpcps.ddp.micro import dealer, steps
+from hpcps.ddp.micro.own_loop import run_step
+from hpcps.errors import DataError
+
+NUM_ACCUMULATED = 4
+NUM_STEPS = 7
+
+
+def stream(rank: Rank, sizes=(1, 2, 3)):
+    generator = torch.Generator().manual_seed(rank.index)
+    while True:
+        size = sizes[torch.randint(len(sizes), (), generator=generator)]
+        inputs = torch.randn(size, NUM_FEATURES, generator=generator, dtype=torch.float64)
+        yield {"x": inputs, "y": torch.randint(NUM_CLASSES, (size,), generator=generator)}
+
+
+def plain(rank, model, batch, state):
+    return cross_entropy(model(batch["x"]), batch["y"]) / NUM_ACCUMULATED
+
+
+def training(loss_of=plain, *, source=stream, after=None, before_step=None, middle=(), **options):
+    def script(rank: Rank):
+        model = rank.wrap(make_model(*(make() for make in middle)), **options)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
+        batches = source(rank)
+        state = {"optimizer": optimizer, "count": 0, "log": []}
+        for state["step"] in range(NUM_STEPS):
+            drawn = list(itertools.islice(batches, NUM_ACCUMULATED))
+            if before_step is not None:
+                before_step(rank, drawn, state)
+            for batch in run_step(drawn, model, session=rank.session, site=""):
+                loss = loss_of(rank, model, batch, state)
+                rank.backward(loss)
+                state["count"] += 1
+                if after is not None:
+                    after(rank, loss.detach(), state)
+            optimizer.step()
+            optimizer.zero_grad()
+        return flat(model), state["count"], state["log"]
+
+    return script
+
+
+def compare(script, num_workers=2, **settings):
+    run = with_hpcps(script, num_workers, **settings)
+    for ours, theirs in zip(run.results, with_torch(script, num_workers), strict=True):
+        torch.testing.assert_close(ours[0], theirs[0], atol=1e-6, rtol=0)
+    counts = [each[1] for each in run.results]
+    assert sum(counts) == num_workers * NUM_ACCUMULATED * NUM_STEPS
+    return run, counts
+
+
+@pytest.mark.parametrize(("num_workers", "reduce"), [(2, "servers"), (3, "torch")])
+def test_a_faster_worker_runs_more_batches_of_a_stream(num_workers, reduce):
+    run, counts = compare(training(), num_workers, comm={"reduce": reduce})
+    assert counts[0] > 1.4 * counts[1]
+    assert "balancing whole micro-batches" in run.notes and not run.warnings
+
+
+def pairs(rank, model, batch, state):
+    outputs = model(batch["x"])
+    return cross_entropy(outputs @ outputs.T, torch.arange(len(outputs))) + outputs.std()
+
+
+def own_count(rank, model, batch, state):
+    return (
+        cross_entropy(model(batch["x"]), batch["y"], reduction="sum") / (batch["y"] + 1).sum().item() / len(batch["y"])
+    )
+
+
+def unused(rank, model, batch, state):
+    return model(batch["x"])[:, batch["y"][0]].sum()
+
+
+@pytest.mark.parametrize("loss_of", [pairs, own_count, unused])
+def test_any_loss_of_the_batch_alone_is_moved(loss_of):
+    _, counts = compare(training(loss_of, find_unused_parameters=True), comm={"reduce": "torch"})
+    assert counts[0] > counts[1]
+
+
+def logs(rank, model, batch, state):
+    loss = plain(rank, model, batch, state)
+    num_samples = rank.total(torch.tensor(len(batch["y"])))
+    state["log"].append(rank.gather(loss.detach()[None]).mean().item() if num_samples > 0 else 0.0)
+    state["own"] = loss.item()
+    return loss
+
+
+def logs_first(rank, model, batch, state):
+    state["log"].append(rank.total(batch["x"].sum()).item())
+    return 0.3 * plain(rank, model, batch, state)
+
+
+def logs_after(rank, loss, state):
+    state["log"].append(rank.total(loss).item())
+
+
+def logs_late(rank, model, batch, state):
+    return (logs if state["step"] == 4 else plain)(rank, model, batch, state)
+
+
+@pytest.mark.parametrize(
+    "script", [training(logs), training(logs_first), training(after=logs_after)], ids=["before", "first", "after"]
+)
+def test_metrics_do_not_force_equal_counts(script):
+    run, counts = compare(script)
+    assert counts[0] > 1.3 * counts[1]
+    assert "cover this worker's micro-batches" in run.notes
+    assert len(run.results[0][2]) == counts[0]
+
+
+def test_a_local_answer_is_the_workers_own_mean():
+    def check(rank, loss, state):
+        assert state["step"] < 2 or state["log"][-1] == pytest.approx(state["own"]) or rank.session is None
+
+    compare(training(logs, after=check))
+
+
+def test_a_metric_that_first_appears_later_is_answered_too():
+    _, counts = compare(training(logs_late))
+    assert counts[0] > counts[1]
+
+
+def gathered_rewards(rank, model, batch, state):
+    rewards = batch["x"].sum()[None]
+    return plain(rank, model, batch, state) * (rewards - rank.gather(rewards).mean())
+
+
+def global_count(rank, model, batch, state):
+    return plain(rank, model, batch, state) / rank.total(batch["y"].sum() + 3).item()
+
+
+def constant_count(rank, model, batch, state):
+    return plain(rank, model, batch, state) / rank.total(torch.tensor(7 + 10 * rank.index)).item()
+
+
+def adaptive_weight(rank, model, batch, state):
+    loss = plain(rank, model, batch, state)
+    state["log"].append(rank.total(loss).item())
+    return state["weight"] * loss
+
+
+def adapt(rank, drawn, state):
+    state["weight"] = 1.5 + sum(state["log"])
+
+
+def hidden_state(rank, model, batch, state):
+    outputs = model(batch["x"] + state.get("hidden", 0.0))
+    state["hidden"] = outputs.detach().mean()
+    return cross_entropy(outputs, batch["y"])
+
+
+def counted(rank, model, batch, state):
+    return plain(rank, model, batch, state) * 0.9 ** state["count"]
+
+
+def by_rank(rank, model, batch, state):
+    return plain(rank, model, batch, state) * (0.3 + rank.index)
+
+
+def count_own_tokens(rank, drawn, state):
+    state["tokens"] = sum(batch["x"].abs().sum() for batch in drawn)
+
+
+def by_own_tokens(rank, model, batch, state):
+    return plain(rank, model, batch, state) / state["tokens"]
+
+
+def draws_itself(rank, model, batch, state):
+    return plain(rank, model, next(state.setdefault("stream", stream(rank))), state)
+
+
+def sometimes(rank, loss, state):
+    if state["count"] % 6 == 1:
+        rank.total(loss)
+
+
+def barrier(rank, loss, state):
+    rank.group.barrier(dist.BarrierOptions()).wait()
+
+
+def with_handle(rank):
+    return ({**batch, "handle": object()} for batch in stream(rank))
+
+
+@pytest.mark.parametrize(
+    ("script", "reason"),
+    [
+        (training(gathered_rewards), "feeds the gradient"),
+        (training(global_count), "a number that differs"),
+        (training(constant_count), "feeds the gradient"),
+        (training(adaptive_weight, before_step=adapt), "a number that differs"),
+        (training(hidden_state), "depends on an earlier micro-batch"),
+        (training(counted), "a number that differs"),
+        (training(by_rank), "a number that differs"),
+        (training(by_own_tokens, before_step=count_own_tokens), "a number that differs"),
+        (training(draws_itself), "not computed from the tensors of the batch"),
+        (training(after=sometimes), "runs a collective between"),
+        (training(after=barrier), "runs a collective between"),
+        (training(source=with_handle), "cannot be sent: it holds a object"),
+    ],
+    ids=lambda each: each if isinstance(each, str) else "",
+)
+def test_batches_stay_with_a_reason(script, reason):
+    run, counts = compare(script)
+    assert counts[0] == counts[1]
+    assert reason in run.notes
+
+
+def test_one_batch_that_cannot_be_sent_stays_alone():
+    def source(rank):
+        return ({**batch, "extra": {1} if number == 9 else None} for number, batch in enumerate(stream(rank)))
+
+    run, counts = compare(training(source=source))
+    assert counts[0] > counts[1] and "stays on its worker: it holds a set" in run.warnings
+
+
+def feeds_late(rank, model, batch, state):
+    return (gathered_rewards if state["step"] > 3 else plain)(rank, model, batch, state)
+
+
+def barrier_late(rank, loss, state):
+    if state["step"] > 3:
+        barrier(rank, loss, state)
+
+
+def own_schedule(rank, loss, state):
+    state["optimizer"].param_groups[0]["lr"] *= 0.9
+
+
+@pytest.mark.parametrize(
+    ("script", "cause"),
+    [
+        (training(feeds_late), "may feed the gradient"),
+        (training(after=barrier_late), "calls barrier at .*test_micro_steps.py"),
+        (training(after=own_schedule), "parameters drift apart"),
+    ],
+    ids=["feeds", "barrier", "schedule"],
+)
+def test_what_shows_only_later_ends_the_job(script, cause):
+    with pytest.raises(DataError, match=f"{cause}.*partition.micro_batches=off"):
+        with_hpcps(script)
+
+
+def test_the_trial_is_repeated(monkeypatch):
+    def late_counter(rank, model, batch, state):
+        return (counted if state["step"] >= 3 else plain)(rank, model, batch, state)
+
+    monkeypatch.setattr(steps, "_TRIAL_INTERVAL", 2)
+    run = with_hpcps(training(late_counter))
+    assert "gradients of earlier steps may differ" in run.warnings
+
+
+def test_a_repeated_trial_that_passes_lets_batches_move_again(monkeypatch):
+    monkeypatch.setattr(steps, "_TRIAL_INTERVAL", 2)
+    _, counts = compare(training(source=lambda rank: stream(rank, (2,))))
+    assert counts == [3 * 4 + 4 * 6, 3 * 4 + 4 * 2]
+
+
+@pytest.mark.parametrize("settings", [{"heterogeneous": False}, {"partition": {"micro_batches": False}}])
+def test_a_setting_keeps_the_counts_equal(settings):
+    _, counts = compare(training(), **settings)
+    assert counts[0] == counts[1]
+
+
+def test_a_worker_gets_no_batch_beyond_its_memory(monkeypatch):
+    def source(rank):
+        return stream(rank, (2 + rank.index,))
+
+    monkeypatch.setattr(dealer, "activation_headroom", lambda _: 1.2)
+    _, counts = compare(training(source=source))
+    assert counts[0] == counts[1]
+    monkeypatch.setattr(dealer, "activation_headroom", lambda _: 1.6)
+    _, counts = compare(training(source=source))
+    assert counts[0] > counts[1]
+
+
+def test_measured_speeds_decide_without_a_prior():
+    script = training(source=lambda rank: stream(rank, (2,)))
+    _, counts = compare(script, emulate={"speeds": [1, 4], "sample_s": 0.03})
+    assert counts[1] > 1.5 * counts[0]
+
+
+def test_equal_workers_with_unequal_lengths_are_balanced():
+    def takes_its_time(rank, model, batch, state):
+        loss = plain(rank, model, batch, state)
+        time.sleep(0.005 * len(batch["x"]))  # stands for the computation
+        return loss
+
+    _, counts = compare(training(takes_its_time, source=lambda rank: stream(rank, (3 + 9 * rank.index,))), capacity={})
+    assert counts[0] > counts[1]
+
+
+def test_a_loop_that_is_refused_is_still_cut():
+    def script(rank):
+        model = rank.wrap(make_model())
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
+        batches = iter(rank.loader(batch=4))
+        for _ in range(12):
+            for x, y in run_step(itertools.islice(batches, 2), model, session=rank.session, site=""):
+                rank.backward(cross_entropy(model(x), y))
+                barrier(rank, None, None)
+            optimizer.step()
+            optimizer.zero_grad()
+        return flat(model)
+
+    run = with_hpcps(script)
+    assert run.is_uneven and "runs a collective between" in run.notes
+    torch.testing.assert_close(run.results, with_torch(script), atol=1e-6, rtol=0)
