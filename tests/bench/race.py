@@ -17,7 +17,7 @@ model, and hpcps is told nothing of speeds or links. "Tuned" DDP has local batch
     race_script_int8_mixed              its throughput with int8 over that of plain DDP
     race_torchrun_one-host              its step over that under torchrun, on equal workers and one host
     race_native_full-memory             throughput with micro-batches over that of DDP with accumulation
-    race_trainer_full-memory            the same under the Trainer adapter
+    race_trainer_full-memory            the same for an unchanged Trainer script
     race_memory_large                   the largest peak resident memory of a worker over that of DDP's
 
 Contestants take turns, and each number is the median of the runs. By default a course runs those that its figures need.
@@ -59,7 +59,7 @@ HPCPS_FLAGS = {
     "mpi": "--heterogeneous on --set comm.reduce=mpi",
     "async-rma": "--sync-mode async --comm-mode rma",
     "async-p2p": "--sync-mode async --comm-mode p2p",
-    "trainer": "--heterogeneous on",
+    "trainer": "--ddp --heterogeneous on",
     "script": "--ddp",
     "script-int8": "--ddp --compression *=int8",
 }

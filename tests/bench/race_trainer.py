@@ -1,4 +1,4 @@
-"""The race's model under the ``Trainer`` adapter, with the arguments that DDP with accumulation would have."""
+"""The race's model in an unchanged ``Trainer`` script, with the arguments that DDP with accumulation would have."""
 
 from __future__ import annotations
 
@@ -11,9 +11,7 @@ from pathlib import Path
 import torch
 from race_courses import COURSES, TAIL_STEPS
 from race_rank import BUCKET_MB, Network, make_optimizer, make_samples, write_worker
-from transformers import TrainerCallback, TrainingArguments
-
-from hpcps.integrations.transformers import Trainer
+from transformers import Trainer, TrainerCallback, TrainingArguments
 
 
 class Model(Network):

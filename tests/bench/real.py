@@ -1,12 +1,15 @@
 """Unchanged DDP scripts with real computation on two really unequal devices (real_device.py). All steps are timed.
 
-A pair is one run under hpcps --ddp and one of the baseline; the order alternates. A figure is the median over the pairs
-of hpcps' time over the baseline's. The baseline is torchrun, on unequal devices with local batch sizes that were tuned
-before the clock started. It needs two idle x86 cores, and MNIST's test set in HPCPS_DATA/images.
+A round is one run under hpcps --ddp and one of each baseline; the order alternates. A figure is the rounds' median.
+The baselines run under torchrun: as they are, with local batch sizes that were tuned before the clock started, with
+transformers' batch_rebalance, or after the Python file of --rival. It needs two idle x86 cores, MNIST's test set in
+HPCPS_DATA/images and WikiText-2 in HPCPS_DATA/text. The lora cases need trl, peft and datasets.
 
     figure                  what it is
-    real_CASE_all           all steps, the first ones and the warm-up included
-    real_CASE_last_third    the last third of the steps
+    real_CASE_all           hpcps' time over the baseline's: all steps, the first ones and the warm-up included
+    real_CASE_last_third    the same for the last third of the steps
+    real_CASE_vs_BASELINE   the baseline's time over hpcps', all steps
+    real_CASE_parameters    the largest difference from torchrun's trained parameters in any round, in units of 1e-5
 
     python tests/bench/real.py [--cases convnet short] [--pairs 5]
 """
@@ -20,12 +23,18 @@ import shutil
 import statistics
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from runs import DATA, DDP_LAUNCHERS, ROOT, Figure, run_program
 
-CONTESTANTS = {"hpcps": ("hpcps", ""), "torchrun": ("torchrun", ""), "tuned": ("torchrun", "TUNED=1")}
+CONTESTANTS = {
+    "hpcps": ("hpcps", ""),
+    "torchrun": ("torchrun", ""),
+    "tuned": ("torchrun", "TUNED=1"),
+    "rebalance": ("torchrun", "SAMPLING=batch_rebalance"),
+    "rival": ("torchrun", "RIVAL={rival}"),
+}
 """The launcher of each, and its environment variables."""
 WINDOWS = {"all": 1, "last_third": 3}
 """A window is the last of so many equal parts of the steps."""
@@ -33,13 +42,21 @@ WINDOWS = {"all": 1, "last_third": 3}
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Case:
-    """A script with its environment variables, a data file that it needs, a baseline, and the bars by window."""
+    """A script with its environment variables, and a data file that it needs.
+
+    ``bars`` bound hpcps' time over that of ``baseline``, by window. ``speedups`` are the least speedups, by baseline.
+    """
 
     variables: str
-    baseline: str
-    bars: Mapping[str, float]
+    baseline: str = "torchrun"
+    bars: Mapping[str, float] = field(default_factory=dict)
+    speedups: Mapping[str, float] = field(default_factory=dict)
     script: str = "real_convnet.py"
     data: str = "images/t10k-images-idx3-ubyte.gz"
+
+
+def lora(variables: str, **speedups: float) -> Case:
+    return Case(variables=variables, speedups=speedups, script="real_lora.py", data="text/wikitext-2.valid.txt.gz")
 
 
 CASES = {
@@ -49,6 +66,11 @@ CASES = {
         variables="WIDTH=64 BATCH=32 STEPS=200 DEVICES=equal", baseline="torchrun", bars={"all": 1.03}
     ),
     "short-equal": Case(variables="WIDTH=32 BATCH=16 STEPS=600 DEVICES=equal", baseline="torchrun", bars={"all": 1.03}),
+    "fsdp": Case(variables="WIDTH=64 BATCH=64 STEPS=60 FSDP=1", baseline="tuned", bars={"all": 1.10}),
+    "lora": lora("", torchrun=1.4, rival=1.0),
+    "lora-stream": lora("STREAM=1", torchrun=1.4, rival=1.0),
+    "lora-batch-8": lora("BATCH=8", torchrun=1.4, rebalance=1.0),
+    "lora-equal": lora("DEVICES=equal", torchrun=1.0),
 }
 
 
@@ -56,42 +78,61 @@ def mean_step_s(steps_s: Sequence[float], window: str) -> float:
     return statistics.fmean(steps_s[-(len(steps_s) // WINDOWS[window]) :])
 
 
-def run(name: str, contestant: str, *, pair: int) -> list[float]:
-    """Returns the time of every step."""
+def run(name: str, contestant: str, *, pair: int, rival: Path | None) -> dict[str, list[float]]:
+    """Returns what `real_device.Clock` has saved."""
     case = CASES[name]
     launcher, own_variables = CONTESTANTS[contestant]
     out = ROOT / "out" / "bench-real" / f"{name}-{contestant}-{pair}"
     shutil.rmtree(out, ignore_errors=True)
-    variables = f"OMP_NUM_THREADS=1 GLOO_SOCKET_IFNAME=lo {case.variables} {own_variables}".split()
+    variables = f"OMP_NUM_THREADS=1 GLOO_SOCKET_IFNAME=lo HF_HUB_OFFLINE=1 {case.variables}".split()
+    variables += [each.format(rival=rival) for each in own_variables.split()]
     words = ["env", *variables, f"HPCPS_DATA={DATA.resolve()}", f"RESULT={out / 'result.json'}", sys.executable, "-m"]
     words += [word.format(out=out) for word in DDP_LAUNCHERS[launcher].split()]
     run_program([*words, str(Path(__file__).with_name(case.script))], name=out.name, limit_s=400, log=out / "run.log")
     result = json.loads((out / "result.json").read_text())
     times = ", ".join(f"{window} {1000 * mean_step_s(result['steps_s'], window):6.1f}" for window in WINDOWS)
     print(f"{name:<14}{contestant:<9} ms per step: {times}; last local batch {result['sizes'][-1]}", flush=True)
-    return result["steps_s"]
+    return result
 
 
-def measure(name: str, num_pairs: int) -> list[Figure]:
+def measure(name: str, num_pairs: int, rival: Path | None) -> list[Figure]:
     case = CASES[name]
-    ratios: dict[str, list[float]] = {window: [] for window in case.bars}
-    for pair in range(num_pairs):
-        order = ("hpcps", case.baseline) if pair % 2 else (case.baseline, "hpcps")
-        steps_s = {contestant: run(name, contestant, pair=pair) for contestant in order}
-        for window, own in ratios.items():
-            own.append(mean_step_s(steps_s["hpcps"], window) / mean_step_s(steps_s[case.baseline], window))
+    speedups = {other: bar for other, bar in case.speedups.items() if rival is not None or other != "rival"}
+    order = [*dict.fromkeys([case.baseline, *speedups]), "hpcps"]
+    rounds = [
+        {each: run(name, each, pair=pair, rival=rival) for each in order[:: -1 if pair % 2 else 1]}
+        for pair in range(num_pairs)
+    ]
+
+    def ratio(one: str, other: str, window: str) -> float:
+        steps_s = [(each[one]["steps_s"], each[other]["steps_s"]) for each in rounds]
+        return statistics.median(mean_step_s(ours, window) / mean_step_s(theirs, window) for ours, theirs in steps_s)
+
     prefix = f"real_{name.replace('-', '_')}"
-    return [
-        Figure(name=f"{prefix}_{window}", value=statistics.median(ratios[window]), bar=bar, at_most=True)
+    figures = [
+        Figure(name=f"{prefix}_{window}", value=ratio("hpcps", case.baseline, window), bar=bar, at_most=True)
         for window, bar in case.bars.items()
     ]
+    figures += [
+        Figure(name=f"{prefix}_vs_{other}", value=ratio(other, "hpcps", "all"), bar=bar)
+        for other, bar in speedups.items()
+    ]
+    if rounds[0]["hpcps"]["parameters"]:
+        pairs = (zip(each["hpcps"]["parameters"], each["torchrun"]["parameters"], strict=True) for each in rounds)
+        difference = max(abs(ours - theirs) for values in pairs for ours, theirs in values)
+        figures.append(Figure(name=f"{prefix}_parameters", value=difference / 1e-5, bar=1.0, at_most=True))
+    return figures
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Time unchanged DDP scripts under hpcps --ddp and under torchrun.")
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--pairs", type=int, default=5, help="pairs of runs per case")
+    parser.add_argument("--rival", type=Path, help="a Python file that patches Trainer, to race in the lora cases")
     args = parser.parse_args()
+    rival = args.rival and args.rival.resolve()
+    if rival is not None and not rival.is_file():
+        parser.error(f"got --rival {args.rival}, need a Python file")
     if args.pairs < 1:
         parser.error(f"got --pairs {args.pairs}, need at least 1")
     if len(os.sched_getaffinity(0)) < 2:
@@ -99,7 +140,7 @@ def main() -> None:
     for path in (DATA / CASES[name].data for name in args.cases):
         if not path.exists():
             sys.exit(f"bench: cannot train: there is no {path}; set HPCPS_DATA")
-    figures = [figure for name in args.cases for figure in measure(name, args.pairs)]
+    figures = [figure for name in args.cases for figure in measure(name, args.pairs, rival)]
     print("\n".join(figure.line() for figure in figures))
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 RANK = int(os.environ["RANK"])
@@ -34,6 +35,7 @@ class Clock:
         self._sizes.append(local_batch)
         self._ended_s = now_s
 
-    def save(self) -> None:
+    def save(self, *, parameters: Sequence[float] = ()) -> None:
         if RANK == 0:
-            Path(os.environ["RESULT"]).write_text(json.dumps({"steps_s": self._steps_s, "sizes": self._sizes}))
+            result = {"steps_s": self._steps_s, "sizes": self._sizes, "parameters": list(parameters)}
+            Path(os.environ["RESULT"]).write_text(json.dumps(result))

@@ -88,6 +88,20 @@ def test_accelerate_with_more_micro_batches_on_the_faster_worker_equals_torchrun
         torch.testing.assert_close(ours, {key: theirs[key] for key in ours}, atol=1e-5, rtol=0)
 
 
+@pytest.mark.timeout(2 * LIMIT_S)
+def test_unchanged_loops_move_whole_micro_batches_and_equal_torchrun(run_mpi, torchrun):
+    flags = ["--ddp", "--worker-num=2", "--capacity-prior=3:1", "--set=capacity.warmup_steps=1000"]
+    job = run(run_mpi, "hpcps", "launch", *flags, str(SCRIPTS / "train_whole.py"))
+    for text in ("answered locally", "feeds the gradient", "of train_whole.py may depend on the number of iterations"):
+        assert text in job.output
+    found = results(run_mpi.folder, 2)
+    fast, slow = (each.pop("counts") for each in found)
+    assert {name for name in fast if fast[name] == slow[name]} == {"whitening", "counting"}
+    assert all(fast[name] > 1.8 * slow[name] for name in fast.keys() - {"whitening", "counting"})
+    for ours, theirs in zip(found, torchrun("whole", 2), strict=True):
+        torch.testing.assert_close(ours, {key: theirs[key] for key in ours}, atol=1e-5, rtol=0)
+
+
 @pytest.mark.full
 @pytest.mark.parametrize("name", FRAMEWORKS)
 def test_the_example_of_an_adapter_is_balanced(run_mpi, name):

@@ -59,6 +59,7 @@ class _ForwardTrace(OpTrace):  # type: ignore[no-untyped-call]
     """Leaves out backward passes, and adds the value of each one-element tensor that was made outside the trace."""
 
     has_fetched = False
+    notes_values = True
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if self._is_stopped or torch._C._current_graph_task_id() != -1:
@@ -70,7 +71,7 @@ class _ForwardTrace(OpTrace):  # type: ignore[no-untyped-call]
         return super().__torch_dispatch__(func, types, args, kwargs)
 
     def note_values(self, args: Iterable[Any]) -> None:
-        for each in args:
+        for each in args if self.notes_values else ():
             is_single = type(each) is torch.Tensor and each.layout is torch.strided and each.numel() == 1
             if is_single and not (each.requires_grad or each.is_complex() or each.is_meta or each.is_nested):
                 storage = each.untyped_storage()
@@ -92,6 +93,7 @@ class BatchFlow:
         self.prior_numbers: set[float] = set()
         self._is_late = is_late
         self._trace = _ForwardTrace()
+        self._trace.notes_values = not is_late
         self._trace.stop()
         self._origins: dict[int, _Origin] = {}
         self._index = -1

@@ -39,7 +39,7 @@ class CountsBatches(transformers.TrainerCallback):
             assert len(self.trainer.get_train_dataloader()) == len(train_dataloader)
 
 
-def train(make_model, kind=Trainer, resume=None, saves=False, **options):
+def train(make_model, kind=Trainer, resume=None, saves=False):
     torch.manual_seed(0)
     tokens = torch.randint(1, 30, (300, 8))
     labels = tokens[:, 0] % 2 if make_model is bert else tokens.masked_fill(tokens > tokens[:, :1] + 8, -100)
@@ -61,7 +61,6 @@ def train(make_model, kind=Trainer, resume=None, saves=False, **options):
         disable_tqdm=True,
         report_to=[],
         include_num_input_tokens_seen="all",
-        **options,
     )
     dataset = [{"input_ids": each, "labels": label} for each, label in zip(tokens, labels, strict=True)]
     optimizer = common.make_optimizer(model)
@@ -82,7 +81,6 @@ common.save(
     resumed=train(gpt2, resume="checkpoints/checkpoint-2"),
     classifier=train(bert),
     logged=torch.tensor(logged[:1]),
-    own_tokens=train(gpt2, average_tokens_across_devices=not common.USES_ADAPTER),
     own_loss=train(gpt2, OwnLoss),
     counts=counts,
     sizes=sizes,
