@@ -478,7 +478,7 @@ def _memory(capacity: CapacityEvent | None, lost_frac: float) -> Finding | None:
         brief=f"{lost_frac:.0%} lost to the memory limit of rank {rank}",
         text=f"{lost_frac:.0%} of the throughput is lost because memory limits rank {rank} to {cap} samples{others}",
         remedy=f"micro-batches give up to {capacity.memory_gain:.2f} times the throughput: pass micro_batch= to"
-        " DistributedLoader, or micro_batches=True to the adapter of Trainer or accelerate",
+        " DistributedLoader, or accumulate gradients over smaller batches in a DDP script",
     )
 
 
