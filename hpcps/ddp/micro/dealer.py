@@ -1,7 +1,6 @@
 """The workers' agreement on who runs which micro-batch of a step, and the transfer of those that move.
 
-Each worker contributes one row of numbers, and every decision follows from the rows alone. The batches travel in one
-all-to-all of the script's process group.
+Each worker contributes one row of numbers, and every decision follows from the rows alone.
 """
 
 from __future__ import annotations
@@ -16,7 +15,8 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from hpcps.ddp.inspection import leading_length
-from hpcps.ddp.micro.packing import Packed, Packer, Unsendable
+from hpcps.ddp.packing import Packed, Packer, Unsendable
+from hpcps.ddp.transfer import transfer
 from hpcps.policy.dealing import NUM_FEATURES, CostFit, Floats, Ints, deal, predict
 from hpcps.torch.devices import activation_headroom
 from hpcps.torch.nested import tensors_in
@@ -195,21 +195,12 @@ class Dealer:
         workers = range(len(offers.heads))
         num_bytes = np.where(runners != offers.owners, offers.table[:, _BYTES], 0).astype(np.int64)
         is_own = offers.owners == index
-        out_bytes = [int(num_bytes[is_own & (runners == each)].sum()) for each in workers]
+        own = [(runner, packed) for runner, packed in zip(runners[is_own], offers.packed, strict=True) if packed]
+        outgoing = [[packed for runner, packed in own if runner == each != index] for each in workers]
         in_bytes = [int(num_bytes[(offers.owners == each) & (runners == index)].sum()) for each in workers]
-        group = model.process_group
-        device = torch.device("cpu") if torch.device("cpu") in group._device_types else model.device
         began_s = time.monotonic()
         with self._worker.metrics.waiting():
-            sent = torch.zeros(sum(out_bytes), dtype=torch.uint8, device=device)
-            start = 0
-            for runner, packed in sorted(zip(runners[is_own], offers.packed, strict=True), key=lambda pair: pair[0]):
-                if runner != index and packed is not None:
-                    packed.write(sent[start : start + packed.num_bytes])
-                    start += packed.num_bytes
-            received = torch.empty(sum(in_bytes), dtype=torch.uint8, device=device)
-            group.alltoall_base(received, sent, in_bytes, out_bytes).wait()
-            received = received.cpu()
+            received = transfer(outgoing, in_bytes, group=model.process_group, device=model.device)
         if len(received) >= _TIMED_BYTES:
             self._s_per_byte = (time.monotonic() - began_s) / len(received)
         return torch.split(received, num_bytes[(runners == index) & ~is_own].tolist()) if len(received) else ()

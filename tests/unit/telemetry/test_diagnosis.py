@@ -200,7 +200,7 @@ def test_memory_is_named_where_it_explains_the_wait(gain: float, kind: str) -> N
     assert kind != "memory" or str(diagnosis) == (
         "43% of the throughput is lost because memory limits rank 1 to 12 samples (2 ranks are limited);"
         " micro-batches give up to 1.75 times the throughput: pass micro_batch= to DistributedLoader, or"
-        " micro_batches=True to the adapter of Trainer or accelerate"
+        " accumulate gradients over smaller batches in a DDP script"
     )
 
 

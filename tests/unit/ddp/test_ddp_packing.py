@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from hpcps.ddp.micro.packing import Packer, Unsendable
+from hpcps.ddp.packing import Packer, Unsendable
 
 Pair = collections.namedtuple("Pair", ["x", "y"])
 

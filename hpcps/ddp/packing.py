@@ -15,7 +15,7 @@ import msgspec
 import numpy as np
 import torch
 
-__all__ = ["Packed", "Packer", "Unsendable"]
+__all__ = ["Packed", "Packer", "Unsendable", "assemble", "contents"]
 
 _ALIGN_BYTES = 16
 """Every part starts at a multiple of the largest element."""
@@ -103,7 +103,7 @@ class Packer:
             return [place, str(tensors[-1].dtype).removeprefix("torch."), list(tensors[-1].shape)]
         if depth > _MAX_DEPTH:
             raise Unsendable("a container that holds itself")
-        form, items = _contents(value)
+        form, items = contents(value)
         name = f"{kind.__module__}.{kind.__qualname__}"
         if name not in self._classes:
             _check_rebuilds(value, form)
@@ -117,7 +117,7 @@ class Packer:
         if form in ("host", "device", "array", "scalar"):
             tensor = reader.take(getattr(torch, name), rest).to(device if form == "device" else "cpu", copy=True)
             return tensor if form in ("host", "device") else tensor.numpy()[... if form == "array" else ()]
-        return _assemble(self._classes[name], form, [self._build(each, reader, device) for each in rest])
+        return assemble(self._classes[name], form, [self._build(each, reader, device) for each in rest])
 
 
 def _aligned(num_bytes: int) -> int:
@@ -139,7 +139,7 @@ def _plain_tensor(value: Any) -> torch.Tensor:
     return value
 
 
-def _contents(value: Any) -> tuple[str, list[Any]]:
+def contents(value: Any) -> tuple[str, list[Any]]:
     """Return the form of a container and its items; keys and values alternate."""
     if isinstance(value, Mapping):
         return "mapping", [each for pair in value.items() for each in pair]
@@ -157,7 +157,8 @@ def _pairs(items: list[Any]) -> Iterator[tuple[Any, Any]]:
     return zip(items[::2], items[1::2], strict=True)
 
 
-def _assemble(kind: Any, form: str, items: list[Any]) -> Any:
+def assemble(kind: Any, form: str, items: list[Any]) -> Any:
+    """Build a container from what `contents` has returned."""
     if form == "fields":
         value = object.__new__(kind)
         for name, each in _pairs(items):
@@ -167,9 +168,9 @@ def _assemble(kind: Any, form: str, items: list[Any]) -> Any:
 
 
 def _check_rebuilds(value: Any, form: str) -> None:
-    items = _contents(value)[1]
+    items = contents(value)[1]
     try:
-        rebuilt = _contents(_assemble(type(value), form, items))[1]
+        rebuilt = contents(assemble(type(value), form, items))[1]
     except Exception as error:  # the class is the script's
         raise Unsendable(f"a {type(value).__name__}, which cannot be built from its items") from error
     if len(rebuilt) != len(items) or any(ours is not theirs for ours, theirs in zip(rebuilt, items, strict=True)):
