@@ -265,6 +265,12 @@ class Loaders:
             self._matched_draws = self.num_draws
             return self._last
 
+    def forget_passes(self) -> None:
+        """Match no forward pass to the batches so far: they run as whole micro-batches, and on any worker."""
+        with self.lock:
+            self._recent.clear()
+            self._last = Match(None, 0, False)
+
     def _source(self, leading: int | None) -> Pass | None:
         """Return the pass that was read last, unless the script continues with what it prefetched from another."""
         newest, last = self._recent[-1] if self._recent else None, self._last.source

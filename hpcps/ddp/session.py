@@ -109,6 +109,11 @@ class Session(LoopHooks):
     # --- a batch ---------------------------------------------------------------------------------------
 
     @property
+    def ddp_models(self) -> list[DistributedDataParallel]:
+        """Those that the script holds, oldest first."""
+        return [each for each in self._models.states if isinstance(each, DistributedDataParallel)]
+
+    @property
     def fixed_plan(self) -> tuple[int, ...]:
         """The proportions that ``hpcps compare`` imposes; empty otherwise."""
         return self._balancer.fixed_plan

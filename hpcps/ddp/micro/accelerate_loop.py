@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from hpcps.ddp.micro.loop_source import read_loop
-from hpcps.ddp.micro.steps import WholeSteps, accumulates_enough, ddp_of
+from hpcps.ddp.micro.steps import WholeSteps, accumulates_enough
 from hpcps.ddp.micro.trial import Objection
 from hpcps.ddp.session import Session
 
@@ -77,7 +77,7 @@ def dealt_batches(batches: Iterator[Any], loader: Any, accelerator: Any, *, step
 
     while steps.is_active and not has_ended:
         count = accelerator.gradient_accumulation_steps
-        model = next(filter(None, map(ddp_of, accelerator._models)), None)
+        model = steps.wrapper_of(accelerator._models)
         if model is None or accelerator.step % count:  # the script has left an earlier loop in the middle of a step
             yield from (batch for batch, _ in draw(1))
             continue

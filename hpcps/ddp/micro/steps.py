@@ -9,7 +9,7 @@ If the first trial fails, the loop is left to the session, which may cut its bat
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing
 from typing import TypeVar
 
@@ -84,6 +84,12 @@ class WholeSteps:
         self._num_dealt = 0
         self._may_move = True
 
+    def wrapper_of(self, modules: Sequence[torch.nn.Module]) -> DistributedDataParallel | None:
+        """Return the latest of the script's DDP models that is or wraps one of some modules, compiled or not."""
+        parts = {id(part) for module in modules for part in (module, getattr(module, "_orig_mod", module))}
+        found = (each for each in reversed(self._session.ddp_models) if {id(each), id(each.module)} & parts)
+        return next(found, None)
+
     def object(self, objection: Objection) -> None:
         """Record an objection that the caller has found, if a trial is running."""
         if self._trial is not None:
@@ -134,6 +140,8 @@ class WholeSteps:
             self._judge(self._trial, offers)
         elif self._may_move and not self._num_dealt % _TRIAL_INTERVAL:
             self._trial = Trial(self._worker.num_workers)
+        if self._shape is not None:
+            self._session.loaders.forget_passes()
         hand = Hand(iter(batches), [leading_length(batch) or 1 for batch in batches], has_moved=False)
         step = Step(group=model.process_group, num_drawn=len(batches), num_samples=0, trial=self._trial)
         if self._trial is None and self._may_move:
