@@ -96,7 +96,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         session = ddp.any_session()
         if session is None or not self._micro_batches:
             return loader
-        return _MicroBatchLoader(loader, new_steps(session, loader, self), self)
+        return _MicroBatchLoader(loader, new_steps(session, loader, self, may_cut=False), self)
 
     def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
         if not isinstance(dataloader, _MicroBatchLoader):

@@ -54,12 +54,13 @@ def patch(module: Any, *, session: Session) -> None:
         kind.__iter__ = patched(kind.__iter__)
 
 
-def new_steps(session: Session, loader: Any, accelerator: Any) -> WholeSteps:
+def new_steps(session: Session, loader: Any, accelerator: Any, *, may_cut: bool = True) -> WholeSteps:
     """Return the steps of a loop over a loader."""
     try:
-        return WholeSteps(session, num_steps=-(-len(loader) // accelerator.gradient_accumulation_steps))
+        num_steps = -(-len(loader) // accelerator.gradient_accumulation_steps)
     except TypeError:
-        return WholeSteps(session)
+        num_steps = 0
+    return WholeSteps(session, num_steps=num_steps, may_cut=may_cut)
 
 
 def dealt_batches(batches: Iterator[Any], loader: Any, accelerator: Any, *, steps: WholeSteps) -> Iterator[Any]:

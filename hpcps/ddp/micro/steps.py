@@ -60,6 +60,7 @@ class WholeSteps:
     Args:
         session: this worker's.
         num_steps: per epoch; 0 if unknown.
+        may_cut: False if the script has asked for batches that keep their size.
 
     Attributes:
         is_active: False once the loop is left to the session.
@@ -67,19 +68,20 @@ class WholeSteps:
         has_moved: a batch has moved, so that a worker's losses are no longer a fixed share of the step's.
     """
 
-    def __init__(self, session: Session, *, num_steps: int = 0) -> None:
+    def __init__(self, session: Session, *, num_steps: int = 0, may_cut: bool = True) -> None:
         self.is_active = True
         self.is_uneven = False
         self.has_moved = False
         self._session = session
         self._worker = session.job.loop.worker
         self._num_steps = num_steps
+        self._may_cut = may_cut
         self._dealer = Dealer(self._worker)
         self._replicas = DriftGuard()
         self._trial: Trial | None = Trial(self._worker.num_workers)
         self._has_begun = False
         self._shape: Shape | None = None
-        """Known once the first trial has passed."""
+        """Known once it is decided that the batches stay whole."""
         self._sites: set[str] = set()
         self._num_dealt = 0
         self._may_move = True
@@ -186,6 +188,8 @@ class WholeSteps:
             detail = f": it holds {self._dealer.unsendable}" if objection is Objection.UNSENDABLE else ""
             late = "; the gradients of earlier steps may differ from torchrun's" if self.has_moved else ""
             self._may_move = False
+            if self._shape is None and not self._may_cut:
+                self._shape = Shape(offers.num_samples, self._num_steps)
             self.is_active = self._shape is not None
             tell = notices.warn_even if self.is_active else notices.say  # the session may still cut the batches
             tell(f"whole micro-batches are not moved: {objection.value}{detail}{late}")

@@ -94,7 +94,7 @@ class _DeferredStep:
         has_epochs = 0 < state.num_train_epochs <= state.max_steps and self._trainer.args.max_steps <= 0
         self._model = model
         self._ddp = ddp_of(model)
-        self._steps = WholeSteps(
-            self._session, num_steps=state.max_steps // state.num_train_epochs if has_epochs else 0
-        )
+        num_steps = state.max_steps // state.num_train_epochs if has_epochs else 0
+        may_cut = not getattr(self._trainer, "_micro_batches", None)
+        self._steps = WholeSteps(self._session, num_steps=num_steps, may_cut=may_cut)
         self._calls = []
