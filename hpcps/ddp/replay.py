@@ -1,29 +1,34 @@
 """Recovers torchrun's global batches from one rank's batch sampler, by replaying copies of it as the other ranks.
 
-The script's own sampler advances exactly as it would under torchrun. The copies run only when a batch is cut unevenly.
+The script's own sampler advances exactly as it would under torchrun, and only its state is saved and restored. The
+copies run only when a batch is cut. Together they hold about one index per sample, whatever the number of ranks.
 """
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterable, Iterator
+import inspect
+import itertools
+from collections.abc import Iterable, Iterator, Sized
 from functools import cached_property
 from typing import Any, TypeVar
 
 from torch.utils.data import DataLoader
 
-from hpcps.torch.rng import read_random, write_random
+from hpcps.ddp.samplers import Batches, copies_for_ranks, copy_sampler, rank_holders
+from hpcps.torch.rng import States, read_random, write_random
 
-__all__ = ["GlobalBatch", "RankBatches", "is_sharded", "with_batch_sampler"]
+__all__ = ["GlobalBatch", "RankBatches", "RankEpoch", "is_sharded", "with_batch_sampler"]
 
 _Loader = TypeVar("_Loader", bound=DataLoader[Any])
-_MAX_WRAPPERS = 8
+_MAX_RECORDED = 4
+"""An epoch is recorded if it has at most this many indices per sample of the dataset."""
+_SETTINGS = (int, float, str)
 
 
 def is_sharded(batch_sampler: object, *, rank: int, world_size: int) -> bool:
     """Return whether a batch sampler is known to yield the part of ``rank`` among ``world_size`` ranks."""
-    found = _find_rank(batch_sampler)
-    return found is not None and (getattr(found[0], found[1]), getattr(found[0], found[2])) == (rank, world_size)
+    return any((each.rank, each.world_size) == (rank, world_size) for each in rank_holders(batch_sampler))
 
 
 def with_batch_sampler(loader: _Loader, batch_sampler: object) -> _Loader:
@@ -33,22 +38,10 @@ def with_batch_sampler(loader: _Loader, batch_sampler: object) -> _Loader:
     return other
 
 
-def _find_rank(sampler: object) -> tuple[object, str, str] | None:
-    """Return the sampler that selects a rank's samples, and the names of its rank and world-size attributes."""
-    for _ in range(_MAX_WRAPPERS):
-        fields = getattr(sampler, "__dict__", {})
-        if {"rank", "num_replicas"} <= fields.keys():  # DistributedSampler, and the many samplers modeled on it
-            return sampler, "rank", "num_replicas"
-        if type(sampler).__name__ == "BatchSamplerShard":  # accelerate and Trainer
-            return sampler, "process_index", "num_processes"
-        sampler = fields.get("batch_sampler", fields.get("sampler", fields.get("batches")))
-    return None
-
-
 class RankBatches:
     """The global batches of a batch sampler for which `is_sharded` holds. Other attributes are that sampler's."""
 
-    def __init__(self, batches: Iterable[Iterable[Any]], dataset: object) -> None:
+    def __init__(self, batches: Batches, dataset: object) -> None:
         self.batches = batches
         self._dataset = dataset
 
@@ -60,10 +53,57 @@ class RankBatches:
             raise AttributeError(name)
         return getattr(self.batches, name)
 
-    def __iter__(self) -> Iterator[GlobalBatch]:
-        replay = _Replay(self.batches, self._dataset)
-        for index, own in enumerate(self.batches):
-            yield GlobalBatch(list(own), replay, index)
+    def __iter__(self) -> RankEpoch:
+        return RankEpoch(self.batches, self._dataset)
+
+
+class RankEpoch:
+    """One iteration over the script's batch sampler, which may be endless."""
+
+    def __init__(self, batches: Batches, dataset: object) -> None:
+        self._batches = batches
+        self._dataset = dataset
+        self._index = 0
+        # A generator reads the sampler's state only at its first batch; any other __iter__ may change it at once.
+        self._replay = None if inspect.isgeneratorfunction(type(batches).__iter__) else _Replay(batches, dataset)
+        self._own: Any = iter(batches)
+
+    def __iter__(self) -> RankEpoch:
+        return self
+
+    def __next__(self) -> GlobalBatch:
+        replay = self._replay = self._replay or _Replay(self._batches, self._dataset)
+        own = replay.draw(self._own, self._index)
+        self._index += 1
+        return GlobalBatch(own, replay, self._index - 1)
+
+    def keeping_state(self, parts: Iterator[list[Any]]) -> Iterator[list[Any]]:
+        """Return an iterator over the parts of these batches that saves and resumes like the sampler's."""
+        if self._replay is None or not (hasattr(self._own, "state_dict") and hasattr(self._own, "load_state_dict")):
+            return parts
+        return _Resumable(parts, self._own, self._replay)
+
+
+class _Resumable:
+    """torchdata saves the iterator of a batch sampler, and restores a new one before its first batch."""
+
+    def __init__(self, parts: Iterator[list[Any]], own: Any, replay: _Replay) -> None:
+        self._parts = parts
+        self._own = own
+        self._replay = replay
+
+    def __iter__(self) -> _Resumable:
+        return self
+
+    def __next__(self) -> list[Any]:
+        return next(self._parts)
+
+    def state_dict(self) -> Any:
+        return self._own.state_dict()
+
+    def load_state_dict(self, state: object) -> None:
+        self._replay.loaded = read_random(), copy.deepcopy(state)
+        self._own.load_state_dict(state)
 
 
 class GlobalBatch:
@@ -92,46 +132,113 @@ class GlobalBatch:
 
 
 class _Replay:
-    """One epoch of every rank's batch sampler, starting from the state of this rank's and of the generators."""
+    """One iteration of every rank's batch sampler, starting from the state of this rank's and of the generators.
 
-    def __init__(self, batches: Iterable[Iterable[Any]], dataset: object) -> None:
-        found = _find_rank(batches)
-        assert found is not None
-        self.rank: int = getattr(found[0], found[1])
-        self._world_size: int = getattr(found[0], found[2])
-        self._dataset = dataset
-        self._random = read_random()
-        self._iterators: list[Iterator[Iterable[Any]]] = []
-        self._position = 0
+    A copy may hold a permutation of the whole dataset. So the copies run one after the other, and only their batches
+    are kept. They run side by side if they can share that permutation, or if the iteration has no known end.
+
+    Attributes:
+        loaded: the generators and the state with which the iterator was resumed.
+    """
+
+    def __init__(self, batches: Batches, dataset: object) -> None:
+        self._holders = rank_holders(batches)
+        self.rank = self._holders[0].rank
         self.is_usable = True
+        self.loaded: tuple[States, object] | None = None
+        self._shares = [type(each.sampler).__name__ for each in self._holders] == ["BatchSamplerShard"]
+        self._dataset = dataset
+        self._random_at_iter = read_random()
+        self._random_at_draw = self._random_at_iter
+        self._first_size = 0
+        self._recorded: list[list[list[Any]]] | None = None
+        self._num_recorded = 0
+        self._running: list[tuple[Batches, Iterator[list[Any]]]] = []
+        self._position = 0
+        self._settings: list[dict[str, Any]] = []
+        """The attributes of each rank holder after the latest batch."""
+        self._changes: dict[int, list[dict[str, Any]]] = {}
+        """By batch: those that the script has set before it, as with ``set_epoch`` inside an endless iteration."""
         try:
-            self._start = self._copy(batches)
+            self._start = copy_sampler(batches, dataset)
         except Exception:  # a script's sampler may hold anything; it is then not balanced
             self.is_usable = False
 
-    def parts_at(self, index: int) -> list[list[Any]] | None:
-        parts: list[Iterable[Any] | None] = [None]
-        while self.is_usable and self._position <= index:
-            parts = [next(each, None) for each in self._iterators] if self._position else self._first_parts()
-            self._position += 1
-        found = [list(part) for part in parts if part is not None]
-        return found if len(found) == self._world_size else None
+    def draw(self, iterator: Iterator[Iterable[Any]], index: int) -> list[Any]:
+        """Return the next batch of the script's own iterator."""
+        if not index:
+            self._random_at_draw = read_random()
+        changes = [
+            _changed(vars(each.sampler), before) for each, before in zip(self._holders, self._settings, strict=False)
+        ]
+        if any(changes):
+            self._changes[index] = changes
+        own = list(next(iterator))
+        self._first_size = self._first_size or len(own)
+        self._settings = [dict(vars(each.sampler)) for each in self._holders]
+        return own
 
-    def _first_parts(self) -> list[Iterable[Any] | None]:
-        """Start all copies. Samplers shuffle at their first batch, possibly with the global generators."""
-        outside, parts = read_random(), []
+    def parts_at(self, index: int) -> list[list[Any]] | None:
+        if not self.is_usable:
+            return None
         try:
-            for rank in range(self._world_size):
-                twin = self._copy(self._start)
-                found = _find_rank(twin)
-                assert found is not None
-                setattr(found[0], found[1], rank)
-                write_random(self._random)
-                self._iterators.append(iter(twin))
-                parts.append(next(self._iterators[-1], None))
+            if self._recorded is None:
+                self._recorded = self._record()
+            if index < self._num_recorded:
+                parts = [each[index] for each in self._recorded if index < len(each)]
+            else:
+                parts = self._run_to(index)
+        except Exception:  # a copy may fail as another rank, for example on a file that only that rank has
+            self.is_usable = False
+            return None
+        return parts if len(parts) == self._holders[0].world_size else None
+
+    def _record(self) -> list[list[list[Any]]]:
+        try:
+            num_batches = len(self._start)  # type: ignore[arg-type]
+        except (TypeError, NotImplementedError):
+            return []
+        num_samples = len(self._dataset) if isinstance(self._dataset, Sized) else 0
+        if self._shares or num_batches * self._first_size * self._holders[0].world_size > _MAX_RECORDED * num_samples:
+            return []
+        self._num_recorded = num_batches
+        outside = read_random()
+        try:
+            return [list(itertools.islice(self._begin(each), num_batches)) for each in self._copies()]
         finally:
             write_random(outside)
-        return parts
 
-    def _copy(self, batches: Iterable[Iterable[Any]]) -> Iterable[Iterable[Any]]:
-        return copy.deepcopy(batches, {id(self._dataset): self._dataset})
+    def _run_to(self, index: int) -> list[list[Any]]:
+        if not self._running:
+            outside = read_random()
+            try:
+                self._running = [(each, self._begin(each)) for each in self._copies()]
+            finally:
+                write_random(outside)
+        parts: list[list[Any] | None] = []
+        while self._position <= index:
+            if changes := self._changes.pop(self._position, None):
+                for twin, _ in self._running:
+                    for holder, changed in zip(rank_holders(twin), changes, strict=True):
+                        vars(holder.sampler).update(changed)
+            parts = [next(each, None) for _, each in self._running]
+            self._position += 1
+        return [part for part in parts if part is not None]
+
+    def _copies(self) -> Iterator[Batches]:
+        return copies_for_ranks(self._start, self._dataset, shares=self._shares)
+
+    def _begin(self, twin: Batches) -> Iterator[list[Any]]:
+        """Run a copy up to its first batch. Samplers shuffle until then, possibly with the global generators."""
+        write_random(self._random_at_iter)
+        iterator: Any = iter(twin)
+        if self.loaded is not None:
+            write_random(self.loaded[0])
+            iterator.load_state_dict(copy.deepcopy(self.loaded[1]))
+        write_random(self._random_at_draw)
+        batches = map(list, iterator)
+        return itertools.chain(list(itertools.islice(batches, 1)), batches)
+
+
+def _changed(now: dict[str, Any], before: dict[str, Any]) -> dict[str, Any]:
+    return {name: each for name, each in now.items() if isinstance(each, _SETTINGS) and each is not before.get(name)}
