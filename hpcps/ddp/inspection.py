@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import torch
 
 from hpcps.torch.nested import tensors_in
 
-__all__ = ["BatchNorm", "is_scaled", "leading_length", "size_dependent_layers"]
+__all__ = ["BatchNorm", "is_scaled", "leading_length", "node_counts", "size_dependent_layers"]
 
 BatchNorm = torch.nn.modules.batchnorm._BatchNorm
 _MIN_LOSS_SCALE = 128.0
@@ -17,6 +17,13 @@ _MIN_LOSS_SCALE = 128.0
 def leading_length(inputs: object) -> int | None:
     """Return the length of the first tensor among a model's inputs."""
     return next((tensor.size(0) for tensor in tensors_in(inputs) if tensor.dim()), None)
+
+
+def node_counts(batch: object) -> list[int]:
+    """Return the nodes of each type in PyTorch Geometric's batches of graphs, also in a tuple or a mapping."""
+    members = batch.values() if isinstance(batch, Mapping) else batch if isinstance(batch, list | tuple) else [batch]
+    graphs = [each for each in members if hasattr(type(each), "num_graphs")]
+    return [len(store["batch"]) for each in graphs for store in getattr(each, "node_stores", ()) if "batch" in store]
 
 
 def is_scaled(losses: Sequence[torch.Tensor]) -> bool:

@@ -144,8 +144,8 @@ class LossTrial:
         """Whether operators are being recorded."""
         return self._trace is not None
 
-    def begin_forward(self, inputs: object, batch: TriedBatch) -> None:
-        """Run before a training forward pass."""
+    def begin_forward(self, inputs: object, batch: TriedBatch, *, node_counts: Iterable[int] = ()) -> None:
+        """Run before a training forward pass; `SampleFlow` describes ``node_counts``."""
         if batch.is_new and self._trace is not None and self._num_batches >= NUM_BATCHES:
             self._finish(self._trace)
         is_other_size = batch.is_uneven and self._factors_size not in (0, batch.size)
@@ -158,6 +158,7 @@ class LossTrial:
             self._trace.resume()
             self._num_batches += batch.is_new
             self._size = batch.size
+            self._flow.node_counts = frozenset(node_counts)
             self._num_items = _num_items(inputs)
             self._trace.overhead_s = 0.0
             self._trace.mark(FORWARD, inputs, is_new=batch.is_new)

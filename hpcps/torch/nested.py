@@ -11,7 +11,7 @@ __all__ = ["tensors_in"]
 
 
 def tensors_in(value: object) -> Iterator[torch.Tensor]:
-    """Yield the tensors in nested lists, tuples, mappings and dataclasses, in their order."""
+    """Yield the tensors in nested lists, tuples, mappings, dataclasses and graphs of PyTorch Geometric, in order."""
     if isinstance(value, torch.Tensor):
         yield value
     elif isinstance(value, list | tuple | Mapping):
@@ -20,3 +20,5 @@ def tensors_in(value: object) -> Iterator[torch.Tensor]:
     elif dataclasses.is_dataclass(value) and not isinstance(value, type):
         for field in dataclasses.fields(value):
             yield from tensors_in(getattr(value, field.name, None))
+    elif hasattr(type(value), "node_stores"):
+        yield from tensors_in(getattr(value, "stores", None))

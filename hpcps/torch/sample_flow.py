@@ -51,6 +51,7 @@ class SampleFlow:
         has_batch_norm: batch statistics have normalized a layer.
         reorders_inputs: the script mixes its input with a reordered copy, as mixup does.
         has_unweighted_update: a gradient from a backward pass without weights has reached a parameter.
+        node_counts: set by the owner: first dimensions that count the nodes of a batch of graphs.
     """
 
     def __init__(self, num_workers: int) -> None:
@@ -62,6 +63,7 @@ class SampleFlow:
         self.has_batch_norm = False
         self.reorders_inputs = False
         self.has_unweighted_update = False
+        self.node_counts: frozenset[int] = frozenset()
         self._num_workers = num_workers
         self._size = 0
         self._labels: dict[int, tuple[Label, int]] = {}
@@ -247,7 +249,7 @@ class SampleFlow:
             return None  # the targets of mixup
         if self._depth and label.kind is Kind.MIXED and not label.is_certain and op.name in _LAYERS:
             length = output.shape[0] if output.shape else 0
-            if length and not length % self._size:
+            if length and not length % self._size and length not in self.node_counts:
                 return Label(Kind.ROWS, inner=length // self._size, num_rows=self._size)
             return Label(Kind.ROWS, is_ragged=True)
         return label
@@ -324,6 +326,8 @@ class SampleFlow:
 
     def _by_shape(self, view: View) -> Label:
         size = self._size
+        if view.shape and view.shape[0] != size and view.shape[0] in self.node_counts:
+            return Label(Kind.ROWS, is_ragged=True)
         if size in view.shape:
             dim = view.shape.index(size)
             if not dim or view.shape[0] % size or view.shape[0] > _MAX_VIEWS * size:
