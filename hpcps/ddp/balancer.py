@@ -15,9 +15,10 @@ from torch.utils.hooks import RemovableHandle
 
 from hpcps.ddp.datasets import digest_dataset
 from hpcps.ddp.feed import Feed, Shape
-from hpcps.ddp.guards import NUM_SAMPLED, DriftGuard, PassGuard
+from hpcps.ddp.guards import NUM_SAMPLED, DriftGuard, PassGuard, check_lengths
 from hpcps.ddp.loaders import Loaders, Match, Pass, ScriptLoader, Status
 from hpcps.ddp.notices import Notices
+from hpcps.ddp.padding import agree_on_padding
 from hpcps.ddp.weighting import NUM_COLUMNS, LossReading, LossWeighting
 from hpcps.errors import DataError
 from hpcps.worker.client import Array, RequestHandle
@@ -27,7 +28,7 @@ __all__ = ["Balancer", "Veto"]
 
 _MAX_SHARED = 3
 """Backward passes in a row before which several loaders were read. From then on they count as read together."""
-_STATE, _SYNCS, _SIZE, _IS_NEW, _PASS, _DRAWN, _ORDER, _PROPOSAL, _VETO, _SHARE, _SAMPLED = range(11)
+_STATE, _SYNCS, _SIZE, _IS_NEW, _PASS, _DRAWN, _ORDER, _PROPOSAL, _VETO, _SHARE, _LENGTHS, _SAMPLED = range(12)
 _LOSS = _SAMPLED + NUM_SAMPLED
 """Columns of the row."""
 
@@ -45,13 +46,20 @@ class Veto(enum.Enum):
     """A reason to keep a loader's batches even."""
 
     LOADERS = "the script trains on several loaders at once"
-    SAMPLER = "a copy of its sampler does not yield the same indices; use a DistributedSampler"
+    SAMPLER = (
+        "a copy of its sampler does not yield the same indices; use a DistributedSampler, or let __iter__ choose them"
+        " by the attributes rank and num_replicas"
+    )
     ORDER = (
         "the workers' samplers shuffle differently; give them the same seed and set_epoch, and a generator of their own"
     )
     DATA = (
         "its dataset differs between workers; call torch.manual_seed(0) on all of them before the data is generated or"
         " split"
+    )
+    VARIES = (
+        "its batches differ in their number of samples and the samples in their size, so another cut might not fit in"
+        " memory"
     )
     SMALL = "its batches are too small to be cut; raise the batch size"
 
@@ -153,7 +161,7 @@ class Balancer:
         sampled += [0.0] * (NUM_SAMPLED - len(sampled))
         self._loaders.lock.acquire()
         head = self._head(agreement.batch, syncs=agreement.syncs)
-        agreement.sent = self._send([*head, agreement.batch.share, *sampled, *loss_columns])
+        agreement.sent = self._send([*head, agreement.batch.share, agreement.batch.digest, *sampled, *loss_columns])
 
     def _finish(self, agreement: _Agreement) -> Array:
         """Schedule the next plan, and return the rows of all workers."""
@@ -162,6 +170,7 @@ class Balancer:
             rows, source = self._receive(*agreement.sent), agreement.batch.source
             self._loaders.num_agreements += 1
             self.replicas.check(rows[:, _SAMPLED:_LOSS])
+            check_lengths(rows[:, _LENGTHS])
             if self.is_uneven:
                 self._passes.note(rows[:, _IS_NEW])
             if source is not None and not np.ptp(rows[:, _PASS]):
@@ -198,7 +207,7 @@ class Balancer:
             if veto is not None:
                 reason = veto.value
             elif verdict.is_safe:
-                self._activate(loader, loss)
+                reason = self._activate(source, loss)
         if reason and loader.status is not Status.EVEN:
             loader.status = Status.EVEN
             source.use((), start=start)
@@ -210,7 +219,7 @@ class Balancer:
             plan = self.fixed_plan or plan
             if shape == self._feed.shape:
                 source.use(plan, start=start)
-                self.is_uneven |= len(set(plan)) > 1
+                self.is_uneven |= loader.is_cut
             if rows[0, _IS_NEW] or shape != self._feed.shape:
                 self._feed.advance(shape)
 
@@ -227,18 +236,33 @@ class Balancer:
         faithful, orders, sizes, digests, num_batches = self._exchange(row).T
         loader.global_batch = len(pooled)
         loader.num_batches = int(num_batches.min())
+        ignores_rank = len(set(map(repr, source.first.parts or ()))) == 1  # it has chosen its samples in __init__
         vetoes = {
-            Veto.SAMPLER: not faithful.all(),
+            Veto.SAMPLER: not faithful.all() or (ignores_rank and np.ptp(orders)),
             Veto.DATA: np.ptp(sizes) or (digests.all() and np.ptp(digests)),
             Veto.ORDER: np.ptp(orders),
             Veto.SMALL: len(pooled) <= self._loaders.min_batch_size * self._worker.num_workers,
         }
         return next((veto for veto, holds in vetoes.items() if holds), None)
 
-    def _activate(self, loader: ScriptLoader, loss: LossReading) -> None:
+    def _activate(self, source: Pass, loss: LossReading) -> str:
+        """Begin to balance a loader, or return the reason against it. Collective over the workers."""
+        assert source.first is not None
+        loader = source.loader
+        padding = agree_on_padding(self._worker, loader, exchange=self._exchange)
+        loader.observed.clear()
+        loader.is_uniform = padding.is_uniform
+        loader.by_length = padding.cut
+        if not (padding.is_uniform or padding.cut) and len(set(map(len, source.first.parts or ()))) > 1:
+            return Veto.VARIES.value
         loader.status, self.weighs = Status.BALANCED, True
         self._notices.say(f"balancing the loader of {_name(loader)}: global batches of {loader.global_batch} samples")
         self._notices.say(f"loss weights: {self._weighting.describe(loss)}")
+        if padding.cut is not None:
+            self._notices.say("the batches are padded, and are cut by length as well as speed")
+        elif padding.reason:
+            self._notices.say(f"the batches are padded, but are not cut by length: {padding.reason}")
+        return ""
 
     def _send(self, row: Sequence[float]) -> tuple[Array, RequestHandle]:
         self._has_gathered = True

@@ -13,7 +13,7 @@ import torch
 from hpcps.ddp.weights import Floats
 from hpcps.errors import DataError
 
-__all__ = ["NUM_SAMPLED", "DriftGuard", "PassGuard", "SkipGuard"]
+__all__ = ["NUM_SAMPLED", "DriftGuard", "PassGuard", "SkipGuard", "check_lengths"]
 
 NUM_SAMPLED = 8
 """Parameter elements that the workers compare."""
@@ -27,6 +27,20 @@ _CHECK_INTERVAL = 64
 """The first uneven steps are all checked for drift, and then one in so many."""
 _DRIFT_FRAC = 0.01
 """Of the distance that the parameters have moved; unlike devices round an update differently, but far less."""
+
+
+def check_lengths(digests: Floats) -> None:
+    """Compare all workers' ``Match.digest``.
+
+    Raises:
+        DataError: they have cut the same global batch by different lengths, so their parts do not fit together.
+    """
+    distinct = set(map(int, digests))
+    if len({each >> 32 for each in distinct}) < len(distinct):
+        raise DataError(
+            "cannot cut the batches by length any longer: the workers have read different lengths for the same global"
+            f" batch; give them the same dataset and the same shuffle, or {_REMEDY}"
+        )
 
 
 class SkipGuard:

@@ -17,8 +17,12 @@ from typing import Any, NamedTuple, Protocol
 
 import torch
 
+from hpcps.ddp.datasets import sample_length
 from hpcps.ddp.guards import SkipGuard
-from hpcps.ddp.replay import GlobalBatch
+from hpcps.ddp.inspection import node_counts
+from hpcps.ddp.lengths import LengthCut
+from hpcps.ddp.replay import GlobalBatch, RankEpoch
+from hpcps.torch.padding_trial import ObservedBatch
 from hpcps.torch.sampler import scaled_part
 
 __all__ = ["Loaders", "Match", "Pass", "ScriptLoader", "Status", "cut"]
@@ -31,6 +35,9 @@ _EVEN = 0.0
 """Stands for the share of a batch that was not cut."""
 _NUM_PENDING = 4096
 """Unmatched batches that are kept per pass: more than any prefetch depth or accumulation window."""
+_NUM_OBSERVED = 4
+_NUM_NODE_COUNTS = 32
+"""Enough for a few prefetched batches with several types of nodes."""
 
 
 class Status(enum.Enum):
@@ -73,6 +80,10 @@ class ScriptLoader:
         is_batch_first: the first dimension of the model's input has always been the local batch size.
         has_repeats: two forward passes have followed each other without a draw.
         num_delivered: batches that the script has received and no forward pass has taken; None if unknown.
+        observed: its first training batches, until the workers have judged them (``padding.py``).
+        is_uniform: all their samples have had the same number of input elements.
+        by_length: the rules if its batches are cut by length as well as speed.
+        node_counts: of its latest batches, if they are graphs.
     """
 
     def __init__(self, loaders: Loaders, dataset: Any, *, num_batches: int) -> None:
@@ -85,16 +96,40 @@ class ScriptLoader:
         self.is_batch_first = True
         self.has_repeats = False
         self.num_delivered: int | None = None
+        self.observed: list[ObservedBatch] = []
+        self.is_uniform = False
+        self.by_length: LengthCut | None = None
+        self.node_counts: deque[int] = deque(maxlen=_NUM_NODE_COUNTS)
         self.loaders = loaders
         self._schedule = Schedule(-1, ())
 
-    def split(self, batches: Iterable[Any]) -> Iterator[list[int]]:
-        return self.loaders.draw(self.begin_pass(), iter(batches))
+    @property
+    def is_cut(self) -> bool:
+        """Whether its plan gives other batches than torchrun's."""
+        return len(set(self.plan)) > 1 or (bool(self.plan) and self.by_length is not None)
 
-    def note_delivery(self) -> None:
+    def split(self, batches: Iterable[Any]) -> Iterator[list[int]]:
+        epoch = iter(batches)
+        parts = self.loaders.draw(self.begin_pass(), epoch)
+        return epoch.keeping_state(parts) if isinstance(epoch, RankEpoch) else parts
+
+    def note_delivery(self, batch: object) -> None:
         """Record that the script has received a batch, which DataLoader workers draw long before."""
         if torch.is_grad_enabled():
             self.num_delivered = (self.num_delivered or 0) + 1
+            if (self.node_counts or self.status is Status.UNDECIDED) and (counts := node_counts(batch)):
+                self.node_counts += counts
+                self.is_batch_first = False
+
+    def observe(self, inputs: object, batch: Match) -> ObservedBatch | None:
+        """Record a training forward pass, and return the record if it is on one of the first batches."""
+        if self.observed and not batch.is_new:
+            self.observed[-1].add_forward(inputs)
+        elif batch.indices and len(self.observed) < _NUM_OBSERVED:
+            self.observed.append(ObservedBatch(inputs, batch.indices))
+        else:
+            return None
+        return self.observed[-1] if self.observed[-1].indices is batch.indices else None
 
     def begin_pass(self) -> Pass:
         """Return a new pass, which stays even under ``torch.no_grad()``."""
@@ -133,6 +168,14 @@ class Schedule:
         return self._plans[bisect.bisect_right(self._starts, index) - 1]
 
 
+class _Part(NamedTuple):
+    """This worker's part of a global batch; see `Match`."""
+
+    indices: list[Any]
+    share: float = _EVEN
+    digest: int = 0
+
+
 class Pass:
     """One iteration over a loader.
 
@@ -140,7 +183,7 @@ class Pass:
         first: its first batch.
         order: a digest of its first global batch that was cut unevenly; 0 before that.
         pending: the local sizes of the batches that no forward pass has been matched to.
-        shares: the `Match.share` of each of them.
+        parts: those batches.
         sizes: all local sizes so far, with the latest share of each.
         is_closed: the script has dropped it before its end.
     """
@@ -151,7 +194,7 @@ class Pass:
         self.first: Drawn | None = None
         self.order = 0
         self.pending: deque[int] = deque(maxlen=_NUM_PENDING)
-        self.shares: deque[float] = deque(maxlen=_NUM_PENDING)
+        self.parts: deque[_Part] = deque(maxlen=_NUM_PENDING)
         self.sizes: dict[int, float] = {}
         self.is_closed = False
 
@@ -170,6 +213,8 @@ class Match(NamedTuple):
         is_new: False for a further forward pass on the same batch.
         share: the size divided by the mean size of all workers.
         is_uneven: the batch was cut by a plan. All workers agree on this, also one whose share is 1.
+        indices: of its samples, if it is new and its pass is known.
+        digest: of its number, above 32 bits, and of the lengths in its global batch; 0 unless they were read.
     """
 
     source: Pass | None
@@ -177,6 +222,8 @@ class Match(NamedTuple):
     is_new: bool
     share: float = 1.0
     is_uneven: bool = False
+    indices: Sequence[Any] = ()
+    digest: int = 0
 
 
 class Loaders:
@@ -213,17 +260,17 @@ class Loaders:
         for index, batch in enumerate(batches):
             with self.lock:
                 source.first = source.first or batch
-                indices, share = self._part(source, batch, source.schedule.plan_of(index))
+                part = self._part(source, batch, index)
                 if torch.is_grad_enabled():
                     self.note_draw(source)
-                    self.skips.note_draw(share or 1.0)
-                    source.pending.append(len(indices))
-                    source.shares.append(share)
-                    source.sizes[len(indices)] = share
+                    self.skips.note_draw(part.share or 1.0)
+                    source.pending.append(len(part.indices))
+                    source.parts.append(part)
+                    source.sizes[len(part.indices)] = part.share
                     if source in self._recent:
                         self._recent.remove(source)
                     self._recent.append(source)
-            yield indices
+            yield part.indices
 
     def note_draw(self, source: Pass) -> None:
         """Record that a pass has been read with gradients enabled."""
@@ -236,8 +283,8 @@ class Loaders:
         source = self._last.source
         if source is None or self.skips.has_used_any:
             return False
-        received = itertools.islice(source.shares, source.loader.num_delivered or 0)
-        return any(share not in (_EVEN, 1.0) for share in received)
+        received = itertools.islice(source.parts, source.loader.num_delivered or 0)
+        return any(part.share not in (_EVEN, 1.0) for part in received)
 
     def take_active(self) -> set[ScriptLoader]:
         """Return the loaders that have been read with gradients enabled since the last call."""
@@ -247,7 +294,7 @@ class Loaders:
 
     def cuts_active(self) -> bool:
         """Return whether a loader that `take_active` returns has an uneven plan."""
-        return any(len(set(loader.plan)) > 1 for loader in self.take_active())
+        return any(loader.is_cut for loader in self.take_active())
 
     def match(self, leading: int | None) -> Match:
         """Find the batch of a training forward pass whose first input has this length.
@@ -309,15 +356,32 @@ class Loaders:
         loader = source.loader
         if loader.num_delivered:
             loader.num_delivered -= 1
-        return Match(source, source.pending.popleft(), True, source.shares.popleft())
+        part = source.parts.popleft()
+        return Match(source, source.pending.popleft(), True, part.share, indices=part.indices, digest=part.digest)
 
-    def _part(self, source: Pass, batch: GlobalBatch, plan: tuple[int, ...]) -> tuple[list[Any], float]:
-        if len(set(plan)) < 2:
-            return batch.own, _EVEN
-        parts = batch.parts
-        source.loader.is_faithful &= batch.is_faithful
-        pooled = [index for part in parts or () for index in part]
+    def _part(self, source: Pass, batch: GlobalBatch, index: int) -> _Part:
+        loader = source.loader
+        plan = source.schedule.plan_of(index)
+        # accelerate drops the duplicates in an epoch's last batch by their place in a gather
+        by_length = loader.by_length if plan and index != loader.num_batches - 1 else None
+        if len(set(plan)) < 2 and by_length is None:
+            return _Part(batch.own)
+        parts = batch.parts or []
+        loader.is_faithful &= batch.is_faithful
+        pooled = [each for part in parts for each in part]
         source.order = source.order or zlib.crc32(repr(pooled).encode())
         least = max(self.min_batch_size, 1 + (len(pooled) >= _ROOM_FOR_TWO * len(plan)))
-        own = cut(plan, self.worker, total=len(pooled), least=least)
-        return (batch.own, _EVEN) if own is None else (pooled[own], len(pooled[own]) * len(plan) / len(pooled))
+        own: list[Any] = []
+        digest = 0
+        if by_length is not None:
+            lengths = [[sample_length(loader.dataset[each]) for each in part] for part in parts]
+            digest = (1 + index % _NUM_PENDING) << 32 | zlib.crc32(repr(lengths).encode())
+            if positions := by_length.decide(lengths, plan, least=least):
+                own = [pooled[each] for each in positions[self.worker]]
+        # A sampler that varies the number of samples may do so to fill the memory.
+        if not own and len(set(plan)) > 1 and (loader.is_uniform or len(set(map(len, parts))) == 1):
+            own = pooled[cut(plan, self.worker, total=len(pooled), least=least) or slice(0)]
+        if not (own or (pooled and by_length is not None)):
+            return _Part(batch.own)
+        own = own or batch.own  # it counts as cut like its neighbors, from which `match` may not tell it apart
+        return _Part(own, len(own) * len(plan) / len(pooled), digest)

@@ -1,9 +1,8 @@
-"""Balanced copies of a DDP script's loaders. The script's own loaders stay unchanged."""
+"""Balanced batch samplers that stand in for those of a DDP script's loaders. The loaders stay unchanged."""
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable
 from typing import Any, TypeVar
 
 from torch.utils.data import DataLoader
@@ -20,36 +19,44 @@ _Loader = TypeVar("_Loader", bound=DataLoader[Any])
 
 def balanced_copy(loader: _Loader, loaders: Loaders, *, num_workers: int) -> _Loader:
     """Return a copy of a loader that is balanced once it feeds training, or the loader itself if none can be."""
+    batches = _balanced_batches(loader, loaders, num_workers=num_workers)
+    return loader if batches is loader.batch_sampler else with_batch_sampler(loader, batches)
+
+
+class Shadows:
+    """The batch samplers that ``--ddp`` gives to the iterators of the script's loaders."""
+
+    def __init__(self, loaders: Loaders, *, num_workers: int) -> None:
+        self._loaders = loaders
+        self._num_workers = num_workers
+        self._known: weakref.WeakKeyDictionary[DataLoader[Any], tuple[object, object]] = weakref.WeakKeyDictionary()
+        """The script's batch sampler, which a subclass may replace, and the balanced one."""
+
+    def of(self, loader: DataLoader[Any]) -> object:
+        """Return the batch sampler to iterate."""
+        own, balanced = self._known.get(loader, (None, None))
+        if own is not loader.batch_sampler:
+            balanced = _balanced_batches(loader, self._loaders, num_workers=self._num_workers)
+            if balanced is not loader.batch_sampler:
+                self._known[loader] = loader.batch_sampler, balanced
+        return balanced
+
+
+def _balanced_batches(loader: DataLoader[Any], loaders: Loaders, *, num_workers: int) -> object:
+    """Return a balanced batch sampler, or the loader's own if its rank is unknown."""
     batches = loader.batch_sampler
     if batches is None or isinstance(batches, BalancedBatchSampler):
-        return loader
+        return batches
     if not is_sharded(batches, rank=loaders.worker, world_size=num_workers):
-        return loader
+        return batches
     try:
         num_batches = len(batches)  # type: ignore[arg-type]
     except (TypeError, NotImplementedError):
         num_batches = 0
-    splitter = ScriptLoader(loaders, loader.dataset, num_batches=num_batches)
     watch_fetches()
     global_batches: Any = RankBatches(batches, loader.dataset)
-    return with_batch_sampler(loader, BalancedBatchSampler(global_batches, splitter))
-
-
-class Shadows:
-    """The copies that ``--ddp`` iterates in place of the script's loaders. ``balance`` makes them."""
-
-    def __init__(self, balance: Callable[[DataLoader[Any]], DataLoader[Any]]) -> None:
-        self._balance = balance
-        self._known: weakref.WeakKeyDictionary[DataLoader[Any], DataLoader[Any]] = weakref.WeakKeyDictionary()
-
-    def of(self, loader: DataLoader[Any]) -> DataLoader[Any]:
-        """Return the loader to iterate."""
-        before = self._known.get(loader)
-        if before is None or getattr(before.batch_sampler, "batches").batches is not loader.batch_sampler:  # noqa: B009
-            shadow = self._balance(loader)
-        else:  # the script may have changed other attributes
-            shadow = with_batch_sampler(loader, before.batch_sampler)
-            shadow._iterator = before._iterator  # persistent workers
-        if shadow is not loader:
-            self._known[loader] = shadow
-        return shadow
+    balanced = BalancedBatchSampler(global_batches, ScriptLoader(loaders, loader.dataset, num_batches=num_batches))
+    for name in ("state_dict", "load_state_dict"):  # from Python 3.12 on, torchdata's protocol ignores __getattr__
+        if hasattr(batches, name):
+            setattr(balanced, name, getattr(batches, name))
+    return balanced

@@ -31,6 +31,7 @@ from hpcps.torch.loss_graph import LossTerm, TermKind, read_terms
 from hpcps.torch.loss_proof import Count
 from hpcps.torch.loss_trial import LossTrial, Objection
 from hpcps.torch.op_trace import untraced
+from hpcps.torch.padding_trial import ObservedBatch
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["NUM_COLUMNS", "LossReading", "LossWeighting", "Verdict"]
@@ -79,6 +80,7 @@ class LossWeighting:
         self._trial = LossTrial(worker.num_workers, checks_terms=self._setting == "auto", discount=discount)
         self._prediction = Prediction()
         self._tried_loader: Callable[[], object] = lambda: None
+        self._observed: ObservedBatch | None = None
         self._gather_name = ""
         self._own_multipliers: set[int] = set()
         self._counted: set[int] = set()
@@ -104,7 +106,10 @@ class LossWeighting:
             if not batch.is_uneven and loader.status is Status.UNDECIDED:  # the next phase may have another loss
                 self._trial.restart()
                 self.note_new_model()
-        self._trial.begin_forward(inputs, batch)
+        self._observed = None
+        if loader is not None and loader.status is Status.UNDECIDED:
+            self._observed = loader.observe(inputs, batch)
+        self._trial.begin_forward(inputs, batch, node_counts=loader.node_counts if loader is not None else ())
 
     def end_forward(self, outputs: object) -> None:
         """Run after any forward pass."""
@@ -123,6 +128,9 @@ class LossWeighting:
         self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None], batch: Match
     ) -> LossReading:
         """Run before a backward pass from these losses, which starts with these gradients."""
+        if self._observed is not None:
+            with untraced():
+                self._observed.watch(losses)
         reading = LossReading(batch, is_predicted=self._prediction.is_used(is_uneven=batch.is_uneven))
         if reading.is_predicted and not (batch.is_uneven or self._trial.is_running):
             return reading  # the gradient is torchrun's as it stands

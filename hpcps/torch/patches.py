@@ -20,11 +20,11 @@ __all__ = [
     "DIFFERENTIABLE_GATHER",
     "is_fetching",
     "watch_backward",
+    "watch_batch_samplers",
     "watch_clipping",
     "watch_ddp",
     "watch_fetches",
     "watch_gathers",
-    "watch_loaders",
 ]
 
 BackwardWatcher: TypeAlias = Callable[[list[torch.Tensor], list[torch.Tensor | None]], None]
@@ -94,15 +94,18 @@ def watch_clipping(watcher: ClipWatcher | None) -> None:
     module._group_tensors_by_device_and_dtype = group
 
 
-def watch_loaders(replace: Callable[[DataLoader[Any]], DataLoader[Any]]) -> None:
-    """Iterate over ``replace(loader)`` whenever the script iterates over a loader."""
-    original = DataLoader.__iter__
+def watch_batch_samplers(replace: Callable[[DataLoader[Any]], object]) -> None:
+    """Let the iterators of a loader take their indices from ``replace(loader)``, and not from its batch sampler.
 
-    @functools.wraps(original)
-    def iterate(loader: DataLoader[Any]) -> Any:
-        return original(replace(loader))
+    The patch is in the property that every iterator reads, so it holds for subclasses with their own ``__iter__``.
+    """
+    original = vars(DataLoader)["_index_sampler"].fget
 
-    DataLoader.__iter__ = iterate  # type: ignore[method-assign]
+    def index_sampler(loader: DataLoader[Any]) -> Any:
+        own = original(loader)
+        return replace(loader) if own is loader.batch_sampler else own
+
+    DataLoader._index_sampler = property(index_sampler)  # type: ignore[method-assign, assignment]
 
 
 @functools.cache
@@ -120,7 +123,7 @@ def watch_fetches() -> None:
             _watchers.is_fetching = outer
         splitter = getattr(getattr(iterator, "_index_sampler", None), "splitter", None)
         if splitter is not None and hasattr(splitter, "note_delivery"):
-            splitter.note_delivery()
+            splitter.note_delivery(batch)
         return batch
 
     _BaseDataLoaderIter.__next__ = fetch  # type: ignore[method-assign, assignment]

@@ -1,0 +1,34 @@
+"""The patch of ``--ddp`` reaches loaders that never call ``DataLoader.__iter__``."""
+
+import pytest
+
+SCRIPT = """
+import torch, torch.distributed as dist
+from torch.utils.data import DataLoader, DistributedSampler
+
+class Loader(DataLoader):
+    def __iter__(self):
+        return self._get_iterator()
+
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+keys = "yx" if dist.get_rank() else "xy"  # as from a set, whose order differs between processes
+data = [{key: {"x": row, "y": at}[key] for key in keys} for at, row in enumerate(torch.randn(240, 4))]
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+seen = torch.zeros(len(data))
+for batch in Loader(data, 8, sampler=DistributedSampler(data)):
+    model(batch["x"]).square().mean().backward()
+    seen[batch["y"]] += 1
+num_own = int(seen.sum())
+dist.all_reduce(seen)
+assert (seen == 1).all()
+assert dist.get_rank() or num_own > 140, num_own
+"""
+
+
+@pytest.mark.full
+def test_a_subclass_over_samples_with_unordered_keys_is_balanced(run_mpi):
+    flags = ["--ddp", "--capacity-prior", "3:1", "--set", "capacity.follow=off"]
+    job = run_mpi.launch(3, *flags, run_mpi.script(SCRIPT), timeout_s=120)
+    assert job.rc == 0, job.output
+    assert "balancing the loader of list" in job.output
