@@ -80,6 +80,8 @@ def _is_wanted(worker: WorkerContext) -> bool:
 def _judge(loader: ScriptLoader, multiple: int) -> tuple[str, bool, float]:
     """Return a reason against the cut, whether some padding was seen to be ignored, and the time to read a batch."""
     batches = loader.observed
+    if all(each.extents() is None for each in batches):
+        return "", False, 0.0
     probe = probe_lengths(loader.dataset, [index for each in batches for index in each.indices])
     if probe is None:
         return _UNREADABLE, False, 0.0

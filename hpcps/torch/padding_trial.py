@@ -6,18 +6,25 @@ below the first trained one get no gradient at all, and are trusted to mask like
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import torch
+from torch.utils.hooks import RemovableHandle
 
+from hpcps.torch.autograd import at_end_of_backward
 from hpcps.torch.nested import tensors_in
 from hpcps.torch.op_trace import untraced
 from hpcps.torch.sample_flow import is_multiple
 
 __all__ = ["ObservedBatch"]
+
+logger = logging.getLogger(__name__)
 
 _LAYERS = ("Embedding", "Mm", "Addmm")
 _AVERAGES = ("Mean", "Var", "Std", "VarMean", "StdMean")
@@ -51,6 +58,7 @@ class ObservedBatch:
         self._peaks: torch.Tensor | None = None
         """The largest gradient at each position of any layer, shape [samples, width]."""
         self._is_opaque = False
+        self._hooks: list[RemovableHandle] = []
 
     def add_forward(self, inputs: object) -> None:
         """Record a further forward pass on the batch."""
@@ -58,8 +66,18 @@ class ObservedBatch:
 
     def watch(self, losses: Sequence[torch.Tensor]) -> None:
         """Run before a backward pass, outside any trace."""
-        if not self.width:
-            return
+        if self.width:
+            with self._doubting():
+                self._watch(losses)
+
+    def extents(self) -> list[int] | None:
+        """Return how many positions of each sample reach the loss; None if the gradients do not show it."""
+        if self._peaks is None or self._is_opaque or not (self._peaks.any() and self._peaks.isfinite().all()):
+            return None
+        positions = torch.arange(1, self.width + 1, device=self._peaks.device)
+        return ((self._peaks > 0) * positions).amax(1).tolist()
+
+    def _watch(self, losses: Sequence[torch.Tensor]) -> None:
         names = set()
         watched = set()
         for node in _nodes(losses):
@@ -69,18 +87,20 @@ class ObservedBatch:
             # Reentrant checkpointing hides the layers, but has the frozen embeddings as a leaf.
             is_input = name == "AccumulateGrad" and not isinstance(node.variable, torch.nn.Parameter)
             if (name in _LAYERS or is_input) and self._has_positions(tuple(node._input_metadata[0].shape)):
-                node.register_prehook(self._on_gradient)
+                self._hooks.append(node.register_prehook(self._on_gradient))
                 watched.add(name)
         self._is_opaque |= "Embedding" not in watched and any(
             part in name for name in names for part in _ACROSS_POSITIONS
         )
 
-    def extents(self) -> list[int] | None:
-        """Return how many positions of each sample reach the loss; None if the gradients do not show it."""
-        if self._peaks is None or self._is_opaque or not (self._peaks.any() and self._peaks.isfinite().all()):
-            return None
-        positions = torch.arange(1, self.width + 1, device=self._peaks.device)
-        return ((self._peaks > 0) * positions).amax(1).tolist()
+    @contextmanager
+    def _doubting(self) -> Iterator[None]:
+        """Keep the script running if its graph has something unforeseen, such as a nested tensor."""
+        try:
+            yield
+        except Exception:
+            logger.debug("the analysis of the padding has failed", exc_info=True)
+            self._is_opaque = True
 
     def _has_positions(self, shape: tuple[int, ...]) -> bool:
         size = len(self.indices)
@@ -93,7 +113,10 @@ class ObservedBatch:
     def _on_gradient(self, gradients: Sequence[torch.Tensor | None]) -> None:
         if gradients[0] is None:
             return
-        with untraced(), torch.no_grad():
+        with untraced(), torch.no_grad(), self._doubting():
+            if self._hooks:  # a leaf may outlive the batch
+                at_end_of_backward(partial(_remove, self._hooks))
+                self._hooks = []
             peaks = gradients[0].abs().amax(-1).float().reshape(len(self.indices), -1)
             peaks = torch.nn.functional.pad(peaks, (0, self.width - peaks.size(1)))
             self._peaks = peaks if self._peaks is None else torch.maximum(self._peaks, peaks.to(self._peaks.device))
@@ -107,6 +130,11 @@ class ObservedBatch:
         source, output = next(edge for edge in node.next_functions if edge[0] is not None)
         count = math.prod(source._input_metadata[output].shape) // max(1, math.prod(node._input_metadata[0].shape))
         return any(not count % each for each in self._widths)
+
+
+def _remove(hooks: Sequence[RemovableHandle]) -> None:
+    for hook in hooks:
+        hook.remove()
 
 
 def _width(inputs: object, size: int) -> int:
