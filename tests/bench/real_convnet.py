@@ -1,4 +1,7 @@
-"""A DDP script for real.py: four convolutions with BatchNorm on MNIST. With TUNED=1 it splits its batches by hand."""
+"""A DDP script for real.py: four convolutions with BatchNorm on MNIST.
+
+With TUNED=1 it splits its batches by hand. With FSDP=1 it shards the model with ``fully_shard``.
+"""
 
 from __future__ import annotations
 
@@ -58,6 +61,18 @@ def tune(network: nn.Module, images: torch.Tensor) -> range:
     return part
 
 
+def shard(network: nn.Module) -> nn.Module:
+    """Give each convolution an all-gather and a reduce-scatter of its own."""
+    from torch.distributed.fsdp import fully_shard
+
+    mesh = dist.init_device_mesh("cpu", (dist.get_world_size(),))
+    convolutions = [layer for layer in network.children() if isinstance(layer, nn.Conv2d)]
+    for module in [*convolutions, network]:
+        fully_shard(module, mesh=mesh)
+        module.set_force_sum_reduction_for_comms(True)  # some versions of gloo cannot average
+    return network
+
+
 def main() -> None:
     dist.init_process_group("gloo")
     torch.manual_seed(0)
@@ -71,7 +86,7 @@ def main() -> None:
     else:
         loader = DataLoader(dataset, LOCAL_BATCH, sampler=DistributedSampler(dataset, shuffle=False))
         weight = 1
-    model = nn.parallel.DistributedDataParallel(network)
+    model = shard(network) if os.environ.get("FSDP") else nn.parallel.DistributedDataParallel(network)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     clock = Clock()
     for images, labels in loader:
