@@ -24,21 +24,25 @@ from hpcps.core.events import OptimizerEvent
 from hpcps.ddp.balancer import Balancer
 from hpcps.ddp.feed import Feed, Shape
 from hpcps.ddp.gathers import gather_parts, uneven_lengths
+from hpcps.ddp.guards import DriftGuard
 from hpcps.ddp.inspection import BatchNorm, is_scaled, leading_length, size_dependent_layers
 from hpcps.ddp.loaders import Loaders, Match, ScriptLoader, Status
 from hpcps.ddp.micro.collectives import unintercepted
-from hpcps.ddp.models import Models, ModelState
+from hpcps.ddp.models import Model, Models, ModelState, objection
 from hpcps.ddp.notices import Notices
 from hpcps.ddp.phases import Event, Phase
 from hpcps.ddp.place import Place
 from hpcps.ddp.reduction import Reduction, needs_torch
 from hpcps.ddp.shadows import balanced_copy
 from hpcps.ddp.timing import Timing
+from hpcps.ddp.update_guard import UpdateGuard
 from hpcps.ddp.weighting import LossWeighting
 from hpcps.errors import DataError
 from hpcps.torch.autograd import at_end_of_backward, uncompiled
+from hpcps.torch.compiled_calls import keeping_stopped_traces, release_stopped_traces
 from hpcps.torch.first_gradient import FirstGradient
 from hpcps.torch.op_trace import untraced
+from hpcps.torch.sharded_model import ShardedModel
 from hpcps.worker.interfaces import LoopHooks
 from hpcps.worker.job import Job
 
@@ -63,6 +67,7 @@ class Session(LoopHooks):
         self._compares = worker.config.capacity.compare_batches > 0
         self.loaders = Loaders(worker.worker_index, min_batch_size=worker.config.partition.min_share)
         self._first_gradient: FirstGradient | None = None
+        self._update_guard: UpdateGuard | None = None
         self._timing = Timing(worker)
         self._feed = Feed(job.loop)
         self._weighting = LossWeighting(worker, notices=self.notices, discount=self._timing.discount)
@@ -90,20 +95,21 @@ class Session(LoopHooks):
         """Return a copy of a loader that is balanced once it feeds training, or the loader itself if none can be."""
         return loader if self._is_closed else balanced_copy(loader, self.loaders, num_workers=self._worker.num_workers)
 
-    def add_model(self, model: DistributedDataParallel) -> None:
+    def add_model(self, model: Model) -> None:
         """Begin to watch a model's gradients."""
         self._has_model = True
         if model in self._models.states or self._is_closed:
             return
-        if model.process_group.size() != self._worker.num_workers:
-            self._stop_balancing("the process group of a DDP model does not have all workers")
+        if reason := objection(model, self._worker.num_workers):
+            self._stop_balancing(reason)
             return
         state = ModelState(model)
         self._models.states[model] = state
         self._timing.add_model(model)
-        for index, param in enumerate(state.params.values()):
-            param.register_post_accumulate_grad_hook(partial(self._on_gradient, weakref.ref(state), index))
-        if any(isinstance(layer, BatchNorm) for layer in model.modules()):
+        if isinstance(model, DistributedDataParallel):
+            for index, param in enumerate(state.params.values()):
+                param.register_post_accumulate_grad_hook(partial(self._on_gradient, weakref.ref(state), index))
+        if any(isinstance(layer, BatchNorm) for layer in model.module.modules()):
             self.loaders.min_batch_size = max(2, self.loaders.min_batch_size)
 
     # --- a batch ---------------------------------------------------------------------------------------
@@ -121,13 +127,14 @@ class Session(LoopHooks):
     def may_move_batches(self, model: DistributedDataParallel) -> bool:
         """Return whether a step of whole micro-batches may begin for a model (``micro/``)."""
         is_wanted = self._balances and self._worker.config.partition.micro_batches and not self._is_closed
-        return is_wanted and self._place is None and model in self._models.states and not model._join_config.enable
+        is_possible = model in self._models.states and not (model._join_config.enable or self._models.has_sharded)
+        return is_wanted and is_possible and self._place is None
 
     def set_place(self, place: Place | None) -> None:
         """Announce the whole micro-batch that the script gets next; None when it is done with it."""
         self._place = place
 
-    def begin_forward(self, model: DistributedDataParallel, inputs: object) -> None:
+    def begin_forward(self, model: Model, inputs: object) -> None:
         """Run before a model's forward pass. The first one in training is collective over the workers."""
         state = self._models.states.get(model)
         if state is None or self._is_closed:
@@ -135,8 +142,13 @@ class Session(LoopHooks):
         if not torch.is_grad_enabled():
             self.loaders.skips.note_forward()
             return
-        self._uses_join = model._join_config.enable
-        syncs, reason = model.require_backward_grad_sync, needs_torch(model, is_first=not state.is_started)
+        if isinstance(model, ShardedModel):
+            syncs = model.syncs
+            reason = "the model is sharded"
+        else:
+            self._uses_join = model._join_config.enable
+            syncs = model.require_backward_grad_sync
+            reason = needs_torch(model, is_first=not state.is_started)
         if self._uses_join:
             reason = "the script uses Join"
             self._stop_balancing(reason)
@@ -152,17 +164,18 @@ class Session(LoopHooks):
         state.syncs |= syncs
         state.is_exchanged = state.reduction is not None and not reason
         state.bypasses = syncs and state.is_exchanged
-        if state.bypasses:
+        if state.bypasses and isinstance(model, DistributedDataParallel):
             model.require_backward_grad_sync = False
         is_weighted = self._place is None and self._balances and self._balancer.wants(self._batch)
         batch = self._batch._replace(is_new=False) if continues else self._batch
-        self._weighting.begin_forward(inputs, batch if is_weighted else None)
-        self._timing.begin_forward(model)
+        with keeping_stopped_traces():
+            self._weighting.begin_forward(inputs, batch if is_weighted else None)
+        self._timing.begin_forward(uses_join=self._uses_join)
 
-    def end_forward(self, model: DistributedDataParallel, outputs: object = None) -> None:
+    def end_forward(self, model: Model, outputs: object = None) -> None:
         """Run after a model's forward pass, also after one that raised."""
         if (state := self._models.states.get(model)) is not None:
-            if state.bypasses:
+            if state.bypasses and isinstance(model, DistributedDataParallel):
                 model.require_backward_grad_sync = model.require_forward_param_sync = True
             state.is_running = state.bypasses = False
             self._weighting.end_forward(outputs)
@@ -171,7 +184,8 @@ class Session(LoopHooks):
 
     def weigh(self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None] = ()) -> None:
         """Run before a backward pass from these losses. Collective over the workers if it follows a forward pass."""
-        waiting = [state for state in self._models.states.values() if state.awaits_backward or state.is_running]
+        release_stopped_traces()
+        waiting = self._models.awaiting(losses)
         if not self._has_model and self._worker.num_workers > 1 and torch.distributed.is_initialized():
             self._note_backward_without_model()
         if not waiting or self._is_closed or (self._phase.is_weighted and any(loss.numel() != 1 for loss in losses)):
@@ -191,6 +205,16 @@ class Session(LoopHooks):
         else:
             self.loaders.take_active()
 
+    def on_backward(self, model: ShardedModel) -> None:
+        """Run inside a backward pass that reaches a sharded model, any number of times."""
+        state = self._models.states.get(model)
+        if state is None or not state.is_started or self._is_closed:
+            return
+        with self._lock:
+            if state not in self._in_backward:
+                state.syncs = model.syncs
+                self._enter_backward(state, None)
+
     def gather(self, tensor: torch.Tensor, *, name: str) -> list[torch.Tensor] | None:
         """Run before an ``all_gather`` over all workers. Returns their tensors if the lengths differ, else None."""
         if not tensor.dim() or self._is_closed or self._place is not None:
@@ -209,9 +233,7 @@ class Session(LoopHooks):
             return
         self._phase = self._phase.after(Event.JOB_CLOSES)
         if not self._has_model and self._worker.num_workers > 1 and not self.notices.warnings:
-            self.notices.warn_even(
-                "nothing was balanced: the script made no DistributedDataParallel model in this process"
-            )
+            self.notices.warn_even("nothing was balanced: the script made no DDP, FSDP2 or ZeRO model in this process")
         if self.loaders.has_stopped_at_uneven:  # a limit on the number of steps may explain it too
             self.notices.warn(
                 "the script has left its loop at the first uneven batch; if it tests the batch size, as with `if len(x)"
@@ -220,6 +242,7 @@ class Session(LoopHooks):
         self._timing.close()
         self._weighting.close()
         self._balancer.close()
+        self._replace_guard(None)
         self._models.close()
         self.loaders.skips.close()
 
@@ -229,28 +252,41 @@ class Session(LoopHooks):
     def _is_closed(self) -> bool:
         return self._phase is Phase.CLOSED
 
-    def _start(self, model: DistributedDataParallel, state: ModelState, reason: str) -> None:
+    def _start(self, model: Model, state: ModelState, reason: str) -> None:
         """Run at a model's first training forward pass. Collective over the workers."""
         state.is_started = True
         self._weighting.note_new_model()
-        if not getattr(model, "_comm_hooks", None):  # with local SGD, replicas differ on purpose
+        if isinstance(model, ShardedModel):
+            self._replace_guard(UpdateGuard(model))
+        elif not getattr(model, "_comm_hooks", None):  # with local SGD, replicas differ on purpose
+            self._replace_guard(None)
             self._balancer.replicas.watch(list(state.params.values()))
         if not self._timing.num_batches:
             self.notices.check_frameworks()
             model_bytes = sum(param.nbytes for param in state.params.values())
             event = OptimizerEvent(on="workers", reason="it is the script's own", model_bytes=model_bytes)
             self._worker.client.report(event)
-            if self._compares:
-                self._first_gradient = FirstGradient(self._worker, list(self._models.states))
+            if self._compares and self._models.has_sharded:
+                self.notices.warn("hpcps compare measures only the speed of a sharded model, and not its gradients")
+            elif self._compares:
+                modules = [each for each in self._models.states if isinstance(each, DistributedDataParallel)]
+                self._first_gradient = FirstGradient(self._worker, modules)
                 self._first_gradient.before_fetch()
                 self._balancer.fixed_plan = self._first_gradient.plan
-        if self._balances and (layers := size_dependent_layers(model)):
+        if self._balances and (layers := size_dependent_layers(model.module)):
             self.notices.say_differs(layers)
         self._models.choose_reduction(model, needs_torch=reason)
 
+    def _replace_guard(self, guard: UpdateGuard | None) -> None:
+        """Guard the updates of a sharded model from now on, or else compare replicas."""
+        if self._update_guard is not None:
+            self._update_guard.close()
+        self._update_guard = guard
+        self._balancer.replicas = guard or DriftGuard()
+
     def _note_backward_without_model(self) -> None:
         """Change nothing: it may be a memory probe on one rank, before the model is wrapped."""
-        reason = "the script trains without DistributedDataParallel, as with FSDP or DeepSpeed"
+        reason = "the script trains without DistributedDataParallel, fully_shard or ZeRO, as with FSDP1 or a pipeline"
         self.notices.warn_even(f"nothing is balanced while {reason}")
         self._num_unwrapped += 1
         if self._worker.config.capacity.probe and self._num_unwrapped > self._worker.config.capacity.settle_steps:
@@ -338,6 +374,8 @@ class Session(LoopHooks):
     def _end_step(self) -> None:
         num_samples = self._timing.end_step()
         self._balancer.finish_deferred()
+        if self._update_guard is not None:
+            self._update_guard.note_gradients(self._batch)
         loader = self._batch.source.loader if self._batch.source is not None else None
         if self._place is not None and self._place.shape is not None:
             self._feed.advance(self._place.shape)

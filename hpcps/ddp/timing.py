@@ -1,7 +1,8 @@
 """Times the batches and steps of a DDP script for the worker's `StepMetrics`.
 
 The clock stops for every wait for another rank. ``torch/wait_patches.py`` reports those that begin in Python. DDP waits
-for its all-reduce in a callback at the end of backward, so callbacks around that one stop and start the clock.
+for its all-reduce in a callback at the end of backward, so callbacks around that one stop and start the clock. The
+patches for sharded models report each layer's waits for its parameters and for the reduction of its gradients.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
+from hpcps.ddp.models import Model
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.torch.autograd import uncompiled
 from hpcps.torch.devices import DeviceClock
@@ -53,11 +55,13 @@ class Timing:
         self._nesting_until = 0
         self._graph_task = -1
 
-    def add_model(self, model: DistributedDataParallel) -> None:
+    def add_model(self, model: Model) -> None:
         """Watch a model's device and backward passes."""
         if model.device.type != "cpu" and self._clock is None:
             self._clock = DeviceClock(model.device)
             self._metrics.watch_device(self._clock)
+        if not isinstance(model, DistributedDataParallel):
+            return
         trained: list[Any] = [param for param in model.parameters() if param.requires_grad]
         self._nesting_hooks += [param.register_post_accumulate_grad_hook(self._on_gradient) for param in trained]
         self._nesting_until = self._metrics.num_steps + _NESTING_STEPS
@@ -88,10 +92,10 @@ class Timing:
         self._worker.batch.set(_assignment(self.num_batches, size, self._worker.num_workers), None, nested=False)
         self._metrics.begin_batch(fetch_s=0.0, num_elems=num_elems, even_size=self._even_size)
 
-    def begin_forward(self, model: DistributedDataParallel) -> None:
+    def begin_forward(self, *, uses_join: bool) -> None:
         """Run last before a training forward pass."""
         watch_waits(self)
-        self._pools_width &= not model._join_config.enable  # another worker may have no batch
+        self._pools_width &= not uses_join  # another worker may have no batch
         if self._clock is not None:
             self._stream = self._clock.stream()
 

@@ -8,11 +8,13 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from hpcps.ddp import sharded
 from hpcps.ddp.gathers import fill_output, refusal
 from hpcps.ddp.micro.frameworks import watch_frameworks
 from hpcps.ddp.session import Session
 from hpcps.ddp.shadows import Shadows
 from hpcps.torch import patches
+from hpcps.torch.sharded_model import is_hidden
 
 __all__ = ["install"]
 
@@ -23,11 +25,14 @@ def install(session: Session) -> None:
     patches.watch_ddp(made=session.add_model, before_forward=session.begin_forward, after_forward=session.end_forward)
     patches.watch_backward(session.weigh, all_threads=True)
     patches.watch_gathers(partial(_gather, session))
+    sharded.install(session)
     watch_frameworks(session)
 
 
 def _gather(session: Session, name: str, output: Any, tensor: torch.Tensor, group: dist.ProcessGroup | None) -> bool:
     """Gather tensors of different lengths; return False if torch can run the collective."""
+    if is_hidden():
+        return False
     is_differentiable, name = name == patches.DIFFERENTIABLE_GATHER, f"torch.distributed.{name}"
     parts = session.gather(tensor, name=name) if dist.get_world_size(group) == session.job.num_workers else None
     if parts is not None and is_differentiable:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Protocol
 
 import torch
@@ -16,7 +16,7 @@ import torch.distributed as dist
 
 from hpcps.torch.autograd import uncompiled
 
-__all__ = ["WaitWatcher", "unwatch_waits", "watch_waits"]
+__all__ = ["WaitWatcher", "report_as_waits", "unwatch_waits", "watch_waits"]
 
 _COLLECTIVES = (
     "allgather", "all_gather", "allreduce", "all_reduce", "alltoall", "all_to_all", "barrier", "broadcast",
@@ -61,6 +61,13 @@ def unwatch_waits(watcher: WaitWatcher) -> None:
         _Watchers.in_backward = None
 
 
+def report_as_waits(owner: Any, names: Iterable[str]) -> None:
+    """Count each call of these methods as one wait. Names that this version of their library lacks are skipped."""
+    for name in names:
+        if hasattr(owner, name):
+            setattr(owner, name, _watched(getattr(owner, name), name))
+
+
 @functools.cache
 def _install() -> None:
     collectives = [name for name in vars(dist.ProcessGroup) if name.lstrip("_").startswith(_COLLECTIVES)]
@@ -73,9 +80,7 @@ def _install() -> None:
         (dist, ["_broadcast_coalesced", "_verify_params_across_processes"]),
     ]
     for owner, names in places:
-        for name in names:
-            if hasattr(owner, name):
-                setattr(owner, name, _watched(getattr(owner, name), name))
+        report_as_waits(owner, names)
 
 
 def _watched(original: Callable[..., Any], name: str) -> Callable[..., Any]:

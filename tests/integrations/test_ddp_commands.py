@@ -43,14 +43,14 @@ def test_a_script_for_hpcps_is_told_to_leave_the_flag_out(run_mpi):
 
 
 @pytest.mark.full
-def test_fsdp_runs_and_is_told_that_nothing_is_balanced(run_mpi):
+def test_fsdp_without_a_loader_runs_and_is_told_that_nothing_is_balanced(run_mpi):
     text = HEAD + (
         "from torch.distributed.fsdp import fully_shard\n"
         "mesh = dist.device_mesh.init_device_mesh('cpu', (2,))\n"
         "fully_shard(layers, mesh=mesh)(data[:8][0]).mean().backward()\n"
     )
     job = run_mpi.launch(3, "--ddp", run_mpi.script(text), timeout_s=120)
-    assert job.rc == 0 and "nothing is balanced while the script trains without DistributedDataParallel" in job.output
+    assert job.rc == 0 and "nothing is balanced: the batches do not come from a DataLoader" in job.output
 
 
 @pytest.mark.full
