@@ -36,7 +36,7 @@ MAY_IMPORT = {
     " checkpoint.reader",
     "runtime": "kernels policy transport comm launch telemetry worker server torch checkpoint",
     "ddp": "root policy.partition policy.dealing protocol worker torch runtime.process runtime.failures"
-    " runtime.interpreter runtime.process_groups",
+    " runtime.interpreter runtime.process_groups launch.programs",
     "integrations": "ddp torch.autograd launch.environment runtime.process",
     "forecast": "policy compression.rules compression.spec coordinator.cluster_facts coordinator.stalls telemetry",
     "demo": "torch worker.job",
