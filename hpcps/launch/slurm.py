@@ -20,6 +20,7 @@ __all__ = [
     "components",
     "has_private_shm",
     "is_requeued",
+    "job_hosts",
     "job_id",
     "requeue",
     "seconds_left",
@@ -63,6 +64,24 @@ def job_id(environ: Mapping[str, str]) -> str:
     """The job id for Slurm's commands. An array task needs its index, because the bare id means the whole array."""
     array = environ.get("SLURM_ARRAY_JOB_ID", "")
     return f"{array}_{environ.get('SLURM_ARRAY_TASK_ID', '')}" if array else environ.get("SLURM_JOB_ID", "")
+
+
+def job_hosts(environ: Mapping[str, str], run: Callable[[Sequence[str]], str] = output_of) -> list[str]:
+    """The nodes of this allocation; none outside Slurm.
+
+    Raises:
+        LaunchError: scontrol does not list them.
+    """
+    nodes = environ.get("SLURM_JOB_NODELIST", "") if environ.get("SLURM_JOB_ID") else ""
+    if "[" not in nodes:
+        return nodes.split(",") if nodes else []
+    text = run(["scontrol", "show", "hostnames", nodes])
+    if not re.fullmatch(r"([\w.-]+\n)+", text):
+        raise LaunchError(
+            f"cannot list the nodes {nodes}: scontrol printed {text.strip()!r}; name them with --worker-endpoints",
+            op="launch",
+        )
+    return text.split()
 
 
 def settings_of(environ: Mapping[str, str]) -> dict[str, int]:
