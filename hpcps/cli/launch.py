@@ -21,9 +21,11 @@ from typing import TYPE_CHECKING
 
 from hpcps.checkpoint.config import REQUEUE
 from hpcps.cli.child import FAILED, OUT_OF_MEMORY, run_child, set_mask
-from hpcps.cli.options import LAUNCHER_HELP, Request, add_flags, read_request
+from hpcps.cli.implied_flags import ALLOCATIONS, read_launch_request
+from hpcps.cli.options import LAUNCHER_HELP, Request, add_flags
 from hpcps.cli.run import check_program, print_settings, program_words, with_defaults
 from hpcps.cli.script_kind import Kind, kind_of
+from hpcps.cli.torchrun_flags import add_torchrun_flags
 from hpcps.core.config import RunConfig
 from hpcps.core.paths import absolute_path
 from hpcps.core.settings import DEFAULT_SOURCE
@@ -36,9 +38,6 @@ __all__ = ["main", "make_parser", "start_ranks"]
 
 _FORWARD = ("PYTHONPATH", "LD_LIBRARY_PATH", "MPI4PY_LIBMPI")
 """Variables that ranks on other hosts need to find the same Python modules and MPI library."""
-
-_ALLOCATIONS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "PE_HOSTFILE")
-"""Variables of the schedulers from which a launcher takes its hosts."""
 
 _MISUSED = 2
 """Exit code of a script with invalid arguments."""
@@ -54,7 +53,8 @@ def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="hpcps launch",
         usage="hpcps launch [flags] script.py [arguments]\n       hpcps launch [flags] -m module [arguments]",
-        description="Start a training script on several ranks: with srun in a Slurm allocation, else with mpirun.",
+        description="Start a training script on several ranks: with srun in a Slurm allocation, else with mpirun."
+        " Without a count of workers or ranks, it starts one worker per GPU. The script may be a console script.",
         epilog="Flags accept _ in place of -. Arguments after the script are passed to the script.",
         allow_abbrev=False,
     )
@@ -66,6 +66,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--requeue", action="store_true", help="requeue the Slurm job after it checkpoints and stops")
     parser.add_argument("--dry-run", action="store_true", help="print the command without running it")
     add_flags(parser)
+    add_torchrun_flags(parser)
     return parser
 
 
@@ -75,13 +76,15 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     Returns: the launcher's exit code; 2 for an invalid command line; 1 if nothing can be launched.
     """
     try:
-        request = read_request(make_parser(), arguments, environ)
+        request, notes = read_launch_request(make_parser(), arguments, environ)
         if request.requeue:
             request = _with_requeue_defaults(request, environ)
         if request.show_config:
             print_settings(request)
             return 0
         check_program(request.program, "hpcps launch")
+        for note in notes:
+            print(f"hpcps launch: {note}", file=sys.stderr)
         command = _command(request, environ)
     except HpcpsError as error:
         print(f"hpcps launch: {error}", file=sys.stderr)
@@ -192,7 +195,8 @@ def _run_with_restarts(request: Request, command: Command, environ: Mapping[str,
     began_s = time.monotonic()
     newest: list[Path] | None = None
     for left in range(request.restarts, -1, -1):
-        code, is_intended = _run_once(request, command, environ)
+        counts = _restart_variables(request, request.restarts - left)
+        code, is_intended = _run_once(request, dataclasses.replace(command, env={**command.env, **counts}), environ)
         if is_intended or not left:
             break
         before, newest = newest, _newest(request)
@@ -200,7 +204,7 @@ def _run_with_restarts(request: Request, command: Command, environ: Mapping[str,
         if checkpoint.time_limit and left_s <= 0:
             print("hpcps launch: the time limit has passed; not restarting the job", file=sys.stderr)
             break
-        if code in (FAILED, _MISUSED) and newest == before:
+        if code in (FAILED, _MISUSED) and newest == before and not request.restarts_always:
             text = "without a new checkpoint" if checkpoint.is_on else "and has no --checkpoint-dir to show progress"
             print(f"hpcps launch: the script failed again {text}; not restarting it", file=sys.stderr)
             break
@@ -211,6 +215,12 @@ def _run_with_restarts(request: Request, command: Command, environ: Mapping[str,
     return code, is_intended
 
 
+def _restart_variables(request: Request, num_restarts: int) -> dict[str, str]:
+    """The variables by which torchrun tells a script about restarts."""
+    counts = {"TORCHELASTIC_RESTART_COUNT": str(num_restarts), "TORCHELASTIC_MAX_RESTARTS": str(request.restarts)}
+    return counts if request.restarts else {}
+
+
 def _run_once(request: Request, command: Command, environ: Mapping[str, str]) -> tuple[int, bool]:
     """Run the job. Returns its exit code, and whether that exit was intended."""
     from hpcps.launch.signal_relay import ADDRESS_VARIABLE, SignalSender
@@ -219,7 +229,7 @@ def _run_once(request: Request, command: Command, environ: Mapping[str, str]) ->
     environ = {**environ, **command.env}
     if not _relays_signals(request):
         return run_child(command.argv, environ, saves=config.checkpoint.is_on)
-    is_local = not (config.server_endpoints or any(name in environ for name in _ALLOCATIONS))
+    is_local = not (config.server_endpoints or any(name in environ for name in ALLOCATIONS))
     with contextlib.closing(SignalSender(is_local=is_local)) as sender:
         return run_child(command.argv, {**environ, ADDRESS_VARIABLE: sender.address}, sender=sender)
 
@@ -250,11 +260,13 @@ def _command(request: Request, environ: Mapping[str, str], *, name: str = "run",
     from hpcps.telemetry.console import RELAY_VARIABLE, is_terminal
 
     relayed = {RELAY_VARIABLE: "1"} if is_terminal() and not request.dry_run else {}
+    variables = {**relayed, **request.variables}
     hint = launcher_hint(environ)
     if hint is not None and hint.size != 1:
         raise LaunchError(
             f"cannot launch inside a rank: {hint.launcher} started this process"
-            f" ({hint.variable}={environ[hint.variable]}), need a process outside a launcher; use hpcps run here",
+            f" ({hint.variable}={environ[hint.variable]}), need a process outside a launcher; use hpcps run here,"
+            " or leave out the launcher: one hpcps launch starts the ranks of all hosts",
             op="launch",
         )
     conflict = installed_wheels_conflict()
@@ -273,14 +285,20 @@ def _command(request: Request, environ: Mapping[str, str], *, name: str = "run",
         as_root=os.geteuid() == 0,
         num_cores=usable_cores(),
         hosts=hosts,
-        forward=[*(name for name in _FORWARD if name in environ), *relayed, *address],
+        forward=[
+            *(name for name in _FORWARD if name in environ),
+            *variables,
+            *_restart_variables(request, 0),
+            *address,
+        ],
         parts=parts,
         saves=request.resolved.config.checkpoint.is_on,
         fault_tolerant=request.resolved.config.survive,
+        may_overcommit=request.may_overcommit,
     )
     for reason in (*command.reasons, *reasons) if explains else ():
         print(f"hpcps launch: {reason}", file=sys.stderr)
-    return dataclasses.replace(command, env={**command.env, **relayed})
+    return dataclasses.replace(command, env={**command.env, **variables})
 
 
 def _num_ranks(request: Request, *, num_tasks: int = 0) -> int:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import argparse
 import difflib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from types import MappingProxyType
 
@@ -79,7 +79,7 @@ RENAMED_FLAGS: Mapping[str, str] = MappingProxyType({"--survive": "--fault-toler
 _BARE_IS_ON = ("--ddp", "--heterogeneous", "--fault-tolerant")
 _BOOL_WORDS = ("on", "off", "true", "false", "yes", "no", "1", "0")
 _LAUNCH_ONLY = ("--num-ranks", "--dry-run", "--restarts", "--launcher", "--requeue")
-_SHORT = {"-n": "--num-ranks", "-h": "--help"}
+_SHORT = {"-n": "--num-ranks", "-h": "--help", "-r": "--redirects", "-t": "--tee"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,6 +97,9 @@ class Request:
         restarts: how often a failed job is restarted.
         launcher: ``srun`` or ``mpirun``; empty: detect it.
         requeue: requeue the Slurm job after it has saved a checkpoint and stopped.
+        restarts_always: restart even if the script fails again without progress, as torchrun does.
+        variables: what the ranks get in their environment.
+        may_overcommit: the ranks may exceed the tasks of a Slurm job, which for torchrun has one per node.
     """
 
     layers: tuple[Layer, ...]
@@ -109,6 +112,9 @@ class Request:
     restarts: int
     launcher: str
     requeue: bool
+    restarts_always: bool = False
+    variables: Mapping[str, str] = field(default_factory=dict)
+    may_overcommit: bool = False
 
 
 class _Assign(argparse.Action):
@@ -211,7 +217,9 @@ def _canonical(word: str) -> str:
 
 
 def _unknown(flag: str, known: Sequence[str], prog: str) -> ConfigError:
-    near = difflib.get_close_matches(flag.replace("_", "-"), known, n=1, cutoff=0.6)
+    name = flag.replace("_", "-")
+    longer = [each for each in known if each.startswith(name)]
+    near = longer if len(longer) == 1 else difflib.get_close_matches(name, known, n=1, cutoff=0.6)
     hint = f"nearest is {_canonical(near[0])}; write that" if near else "no similar flag exists; remove it"
     return ConfigError(f"cannot accept flag {flag!r}: unknown, {hint}, or see {prog} --help")
 

@@ -13,6 +13,7 @@ import dataclasses
 import difflib
 import io
 import os
+import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -123,16 +124,24 @@ def print_settings(request: Request) -> None:
 
 
 def check_program(program: Sequence[str], command: str) -> None:
-    """Check that the script exists.
+    """Check that the script exists, as a file or as a console script.
 
     Raises:
-        ConfigError: no script is given, or there is no such file; suggests a file with a similar name.
+        ConfigError: no script is given, it is not Python, or there is no such file; suggests a similar name.
     """
+    from hpcps.launch.programs import find_executable, python_program
+
     if not program or (program[0] == "-m" and len(program) < 2):
         raise ConfigError(f"cannot run a script: none given, need one; write {command} [flags] script.py [arguments]")
-    script = os.path.expanduser(program[0])
-    if script == "-m" or os.path.isfile(script) or os.path.isfile(os.path.join(script, "__main__.py")):
+    if python_program(program) is not None:
         return
+    script = os.path.expanduser(program[0])
+    if os.path.isfile(script) or find_executable(script):
+        raise ConfigError(
+            f"cannot run {shlex.join(program)}: hpcps runs inside the program's process, need a Python script that"
+            f" exists, -m and a module, or a console script; in a shell script, write {command} in place of python or"
+            " torchrun"
+        )
     directory, name = os.path.split(script)
     siblings = os.listdir(directory or ".") if os.path.isdir(directory or ".") else []
     near = difflib.get_close_matches(name, siblings, n=1, cutoff=0.6)
@@ -172,6 +181,7 @@ def _run_once(program: Sequence[str], config: RunConfig) -> bool:
 
     Returns: False if a rank was lost.
     """
+    from hpcps.launch.programs import python_program
     from hpcps.runtime.failures import abort_on_error
     from hpcps.runtime.interpreter import run_as_main
     from hpcps.runtime.process import PROCESS
@@ -181,20 +191,24 @@ def _run_once(program: Sequence[str], config: RunConfig) -> bool:
             if config.capacity.compare_batches:
                 _seed()
             if config.ddp:
-                _patch_torch()
-            run_as_main(program)
+                _patch_torch(program)
+            run_as_main(python_program(program) or program)
         return True
     except RankLost:
         return False
 
 
-def _patch_torch() -> None:
+def _patch_torch(program: Sequence[str]) -> None:
     """Join the job for an unchanged DDP script. Servers exit here, and never run the script."""
     from hpcps.ddp import unchanged
     from hpcps.ddp.join import join
+    from hpcps.ddp.spawning import watch_spawning
+    from hpcps.ddp.takeover import Takeover
     from hpcps.runtime.process import PROCESS
 
-    unchanged.install(join(PROCESS))
+    session = join(PROCESS)
+    unchanged.install(session)
+    watch_spawning(Takeover(PROCESS, session.job, program))
 
 
 def _seed() -> None:

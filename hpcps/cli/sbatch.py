@@ -189,6 +189,7 @@ def _last(name: str, flags: Sequence[str]) -> str:
 
 def _for_directory(directory: str, flags: list[str], program: list[str]) -> tuple[list[str], list[str]]:
     """Name the files that are read at submission by absolute paths, for a job that starts in another directory."""
+    from hpcps.launch.programs import is_console_script
 
     def locate(path: str) -> str:
         here, there = absolute_path(path), absolute_path(path, directory)
@@ -199,4 +200,5 @@ def _for_directory(directory: str, flags: list[str], program: list[str]) -> tupl
         name + equals + (locate(value) if name == "--config" or (name, value[-5:]) == _PROFILE else value)
         for name, equals, value in pairs
     ]
-    return flags, [locate(program[0]), *program[1:]] if program and program[0] != "-m" else program
+    is_path = bool(program) and program[0] != "-m" and not is_console_script(program[0])
+    return flags, [locate(program[0]), *program[1:]] if is_path else program

@@ -26,12 +26,17 @@ class Kind(enum.Enum):
 
     ADAPTED = r"^\s*(from|import) hpcps(\.| import )integrations\b"
     NATIVE = r"^\s*(from|import) hpcps\b"
-    TORCHRUN = r"init_process_group|DistributedDataParallel|Accelerator\(|Trainer\(|Fabric\("
+    TORCHRUN = (
+        r"init_process_group|DistributedDataParallel|Accelerator\(|Trainer\(|Fabric\(|\b(mp|multiprocessing)\.spawn\("
+    )
     UNKNOWN = ""
 
 
 def kind_of(program: Sequence[str]) -> Kind:
     """Return the kind of a script or ``-m module``. Only that one file is read, so it may be wrong."""
+    from hpcps.launch.programs import python_program
+
+    program = python_program(program) or program
     if not program:
         return Kind.UNKNOWN
     path = Path(*program[1].split(".")) if program[0] == "-m" and len(program) > 1 else user_path(program[0])

@@ -21,7 +21,7 @@ def torchrun_environment(
     """Return the variables to set, including those of the launcher that would count the servers.
 
     Args:
-        environ: the current environment.
+        environ: the current environment, with what ``hpcps launch`` knows of restarts and torchrun's flags.
         hosts: the host of each worker.
         worker: the index of this one.
         port: a free port on the first worker's host.
@@ -31,6 +31,7 @@ def torchrun_environment(
     local_rank = hosts[:worker].count(host)
     if gpus is not None and gpus[1] < hosts.count(host):  # scripts use LOCAL_RANK as the index of their GPU
         local_rank = gpus[0]
+    restarts = [environ.get(name, "") for name in ("TORCHELASTIC_RESTART_COUNT", "SLURM_RESTART_COUNT")]
     values = {
         "RANK": worker,
         "WORLD_SIZE": len(hosts),
@@ -40,12 +41,12 @@ def torchrun_environment(
         "GROUP_WORLD_SIZE": len(nodes),
         "ROLE_RANK": worker,
         "ROLE_WORLD_SIZE": len(hosts),
-        "ROLE_NAME": "default",
+        "ROLE_NAME": environ.get("ROLE_NAME", "default"),
         "MASTER_ADDR": hosts[0] if len(nodes) > 1 else "127.0.0.1",
         "MASTER_PORT": port,
-        "TORCHELASTIC_RUN_ID": environ.get("SLURM_JOB_ID", "none"),
-        "TORCHELASTIC_RESTART_COUNT": environ.get("SLURM_RESTART_COUNT", 0),
-        "TORCHELASTIC_MAX_RESTARTS": 0,
+        "TORCHELASTIC_RUN_ID": environ.get("TORCHELASTIC_RUN_ID") or environ.get("SLURM_JOB_ID", "none"),
+        "TORCHELASTIC_RESTART_COUNT": sum(int(count) for count in restarts if count.isdecimal()),
+        "TORCHELASTIC_MAX_RESTARTS": environ.get("TORCHELASTIC_MAX_RESTARTS", 0),
     }
     values |= {other: values[name] for name, others in _LAUNCHER_NAMES.items() for other in others if other in environ}
     return {name: str(value) for name, value in values.items()}

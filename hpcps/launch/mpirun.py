@@ -24,6 +24,7 @@ _SRUN_WAIT_S = 300
 """Seconds after the first rank's exit until srun ends the rest, which would wait forever for a rank that died before it
 joined. Work after the job has closed does not count, because the other ranks wait for it in MPI_Finalize.
 """
+_SHARED_TASKS = "a host may get more ranks than the job has tasks there"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -194,6 +195,7 @@ def build_command(
     parts: Sequence[Component] = (),
     saves: bool = False,
     fault_tolerant: bool = False,
+    may_overcommit: bool = False,
 ) -> Command:
     """Build the command that starts ``num_ranks`` copies of ``argv``.
 
@@ -208,6 +210,7 @@ def build_command(
         parts: the components of the enclosing Slurm job.
         saves: the job writes checkpoints, and its exit code says whether to requeue it.
         fault_tolerant: the other ranks continue when one dies.
+        may_overcommit: the ranks may exceed the tasks of the Slurm job, in all or on a host.
 
     Raises:
         LaunchError: there is no rank, the slots do not match the ranks, or the launcher is not fault-tolerant.
@@ -227,6 +230,7 @@ def build_command(
             op="launch",
         )
     env: dict[str, str] = {}
+    overcommits = may_overcommit and len(parts) == 1 and (bool(hosts) or num_ranks > parts[0].num_tasks)
     if launcher.kind == "srun":
         if len(parts) > 1:
             if hosts:
@@ -238,6 +242,8 @@ def build_command(
             return _for_components(launcher, num_ranks, argv, parts, saves=saves)
         cpus_per_task = parts[0].cpus_per_task if parts else 0
         flags = [*_srun_flags(launcher, saves=saves), *_task_flags(num_ranks, hosts, cpus_per_task)]
+        if overcommits:
+            flags.append((("--overcommit",), _SHARED_TASKS))
     elif launcher.kind == "mpich":
         flags = _mpich_flags(num_ranks, hosts)
         if parts:  # srun starts MPICH's daemons, which must not treat it as the launcher of the ranks
@@ -249,6 +255,8 @@ def build_command(
             flags.insert(0, (("--with-ft", "ulfm"), "the other ranks continue when one dies"))
         if exceed:
             flags.insert(0, (("--oversubscribe",), f"{num_ranks} ranks on {num_cores} cores"))
+        elif overcommits:
+            flags.insert(0, (("--oversubscribe",), _SHARED_TASKS))
     words = [word for flag, _ in flags for word in flag]
     reasons = tuple(f"{' '.join(flag)}: {reason}" for flag, reason in flags if reason)
     return Command(argv=(launcher.path, *words, *argv), env=env, reasons=reasons)

@@ -254,6 +254,7 @@ def mpirun(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         monkeypatch.delenv(name)
     monkeypatch.setenv("MPI4PY_LIBMPI", "/x/libmpi.so.40")
     monkeypatch.setattr("hpcps.launch.environment.usable_cores", lambda: 2)
+    monkeypatch.setattr("hpcps.launch.gpus.count_gpus", lambda environ: 0)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr("hpcps.launch.environment.installed_wheels_conflict", lambda: None)
     monkeypatch.chdir(tmp_path)
