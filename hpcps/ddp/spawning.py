@@ -1,7 +1,8 @@
 """``--ddp``: catches the calls by which a script starts its own ranks, and hands them to a `Takeover`.
 
-Without this, every worker would start all ranks. Once a script has made a process group it is a rank itself, and the
-processes that it starts are left alone.
+Without this, every worker would start all ranks. Once a script has a process group it is a rank itself, and the
+processes that it starts are left alone. For a launcher, the group must also have been used: ``trl`` parses its arguments
+first, and transformers' ``TrainingArguments`` makes a group whenever it finds torchrun's variables.
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ import torch.distributed.distributed_c10d as c10d
 import torch.distributed.launcher.api as elastic
 import torch.multiprocessing
 
+from hpcps.ddp.micro.collectives import num_collectives
 from hpcps.ddp.takeover import Takeover, Task, call_with_rank, run_program
 from hpcps.errors import LaunchError
-from hpcps.launch.programs import LauncherCall, launcher_call, python_program
+from hpcps.launch.programs import LauncherCall, is_subcommand, launcher_call, python_program
 
 __all__ = ["watch_spawning"]
 
@@ -38,7 +40,7 @@ _SPAWN = "torch.multiprocessing.spawn"
 def watch_spawning(takeover: Takeover) -> None:
     """Patch torch's two ways to start ranks, and Python's ways to start a launcher or a process."""
     watcher = _Watcher(takeover)
-    _patch(c10d, "_update_default_pg", watcher.make_group)
+    _patch(c10d, "_update_default_pg", watcher.set_group)
     _patch(elastic, "launch_agent", watcher.launch_agent)
     spawn: Any = sys.modules[_SPAWN]  # the package's attribute of that name is the function
     _patch(spawn, "start_processes", watcher.start_processes)
@@ -66,11 +68,11 @@ class _Watcher:
     def __init__(self, takeover: Takeover) -> None:
         self._takeover = takeover
         self._pid = os.getpid()
-        self._is_rank = False
+        self._has_destroyed_group = False
 
-    def make_group(self, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        self._is_rank = True
-        original(*args, **kwargs)
+    def set_group(self, original: Callable[..., None], /, group: object) -> None:
+        self._has_destroyed_group |= group is None
+        original(group)
 
     def launch_agent(
         self, original: Callable[..., Any], /, config: Any, entrypoint: Any, args: Any, **rest: Any
@@ -88,7 +90,7 @@ class _Watcher:
         return self._takeover.run("torchrun", make_task, returns=callable(entrypoint))
 
     def start_processes(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if not self._takes_over(_SPAWN):
+        if not self._takes_over(_SPAWN, is_launcher=False):
             return original(*args, **kwargs)
         call = inspect.signature(original).bind(*args, **kwargs)
         call.apply_defaults()
@@ -113,7 +115,7 @@ class _Watcher:
     def start_process(self, original: Callable[..., None], process: Any, /) -> None:
         """Stop a loop that starts one process per rank, because no single call tells how many there will be."""
         target = getattr(process, "_target", None)
-        if _makes_group(target) and self._takes_over("multiprocessing.Process"):
+        if _makes_group(target) and self._takes_over("multiprocessing.Process", is_launcher=False):
             raise LaunchError(
                 "cannot start a rank with multiprocessing.Process: each of hpcps's workers would start all ranks; use"
                 f" {_SPAWN} in place of the loop, or call the function directly with int(os.environ['RANK'])"
@@ -128,14 +130,14 @@ class _Watcher:
         if not isinstance(given["args"], str | bytes | os.PathLike | Sequence):
             given["args"] = words  # an iterator can be read only once
         launcher = launcher_call(words[0] if given.get("shell") and words else words)
-        if callers[-1] == _ACCELERATE:
+        obstacle = ""
+        if given.get("stdout") not in (None, sys.stdout) or given.get("stdin") is not None:
+            obstacle = "its input or output is redirected"
+        elif "subprocess" not in callers and callers[-1] != _ACCELERATE:
+            obstacle = "Popen would run it in the background"
+        if callers[-1] == _ACCELERATE or (not obstacle and is_subcommand(words, of=sys.argv)):
             launcher = LauncherCall(before="", rest=shlex.join(words), words=tuple(words))
         if launcher is not None and self._takes_over(launcher.rest):
-            obstacle = ""
-            if given.get("stdout") not in (None, sys.stdout) or given.get("stdin") is not None:
-                obstacle = "its input or output is redirected"
-            elif "subprocess" not in callers and callers[-1] != _ACCELERATE:
-                obstacle = "Popen would run it in the background"
             self._run_command(launcher, given.get("env"), directory=given.get("cwd"), obstacle=obstacle)
             given.update(args="exit 0", shell=True, executable=None)  # the child that the caller waits for
         original(*call.args, **call.kwargs)
@@ -154,14 +156,16 @@ class _Watcher:
             raise SystemExit(0)
         original(path, argv, *rest, **kwargs)
 
-    def _takes_over(self, name: str) -> bool:
+    def _takes_over(self, name: str, *, is_launcher: bool = True) -> bool:
         if os.getpid() != self._pid:
             return False
         if self._takeover.has_ended:  # this is the only script left, so the ranks are started once
             logger.warning("hpcps's workers have been the ranks of an earlier call; not balancing %s", name)
             self._takeover.release()
             return False
-        return not self._is_rank
+        if self._has_destroyed_group:
+            return False
+        return not c10d.is_initialized() or (is_launcher and not num_collectives(c10d.GroupMember.WORLD))
 
     def _task(
         self,

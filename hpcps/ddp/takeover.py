@@ -133,7 +133,9 @@ class Takeover:
         return buffer.getvalue()
 
     def _execute(self, task: Task) -> object:
-        connections = ScriptConnections(store_port=int(self._ranks["MASTER_PORT"]))
+        connections = self._process.script_connections
+        if connections is None or not dist.is_initialized():  # then the parent's connections are not the rank's
+            connections = ScriptConnections(store_port=int(self._ranks["MASTER_PORT"]))
         result = None
         with _like_a_child({**self._ranks, **task.variables}, task.directory):
             try:
@@ -170,10 +172,11 @@ def run_program(*program: str) -> None:
 class _ValuePickler(pickle.Pickler):
     """Refuses objects that only a real child process can share with its parent."""
 
-    def reducer_override(self, value: object) -> Any:
+    def reducer_override(self, value: Any) -> Any:
         if type(value).__module__.startswith(("multiprocessing.", "torch.multiprocessing.")):
             raise pickle.PicklingError(f"a multiprocessing {type(value).__name__} works only in child processes")
-        if isinstance(value, torch.Tensor) and value.is_cpu and value.layout == torch.strided and value.is_shared():
+        is_dense = isinstance(value, torch.Tensor) and value.is_cpu and value.layout == torch.strided
+        if is_dense and value.is_shared():
             raise pickle.PicklingError("a tensor in shared memory would be copied")
         return NotImplemented
 

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-__all__ = ["LauncherCall", "find_executable", "is_console_script", "launcher_call", "python_program"]
+__all__ = ["LauncherCall", "find_executable", "is_console_script", "is_subcommand", "launcher_call", "python_program"]
 
 _PYTHON = r"python[\d.]*t?"
 _SHEBANG = re.compile(rb"#![^\n]*python|#![^\n]*sh\n'''exec' ")
@@ -88,6 +88,16 @@ def launcher_call(command: str | Sequence[str]) -> LauncherCall | None:
     if _LAUNCHER.match(shlex.join([name, *command[1:]])) is None:
         return None
     return LauncherCall(before="", rest=shlex.join(command), words=tuple(command))
+
+
+def is_subcommand(words: Sequence[str], *, of: Sequence[str]) -> bool:
+    """True if a console script, whose ``sys.argv`` is ``of``, hands its whole work to this Python program.
+
+    ``trl sft`` does so on a host with at most one GPU. The sign is that the program gets all arguments after the
+    subcommand; a helper, such as one that prepares data, has arguments of its own.
+    """
+    program = python_program(words) if len(of) > 2 and not of[0].endswith(".py") else None
+    return program is not None and list(program[2 if program[0] == "-m" else 1 :]) == list(of[2:])
 
 
 def _in_shell_text(text: str) -> LauncherCall | None:

@@ -15,7 +15,8 @@ import torch, torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler
 
 def train(rank, word):
-    dist.init_process_group("gloo", rank=rank, world_size=2)
+    if not dist.is_initialized():
+        dist.init_process_group("gloo", rank=rank, world_size=2)
     torch.manual_seed(0)
     rows, model = torch.randn(960, 4), torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
     optimizer, sizes = torch.optim.SGD(model.parameters(), lr=0.01), set()
@@ -89,6 +90,16 @@ def test_a_console_script_trains_with_torchruns_flags(run_mpi):
     tool.chmod(0o755)
     words = ["--standalone", "--nproc_per_node=2", "--no-python", "trainer", "x"]
     check_training(launch(run_mpi, *UNEVEN, *words, PATH=f"{os.environ['PATH']}:{tool.parent}"))
+
+
+@pytest.mark.full
+def test_a_subcommand_in_a_child_process_trains_on_the_workers(run_mpi):
+    text = (
+        "import subprocess, sys, torch\n"
+        "torch.distributed.init_process_group('gloo')  # as the parsing of TrainingArguments does\n"
+        "subprocess.run([sys.executable, 'train.py', *sys.argv[2:]], check=True)\n"
+    )
+    check_training(launch(run_mpi, *UNEVEN, "--nproc-per-node=2", run_mpi.script(text, "tool"), "fit", "x"))
 
 
 @pytest.mark.full

@@ -10,7 +10,7 @@ import pytest
 
 from hpcps.errors import LaunchError
 from hpcps.launch.gpus import count_gpus
-from hpcps.launch.programs import is_console_script, launcher_call, python_program
+from hpcps.launch.programs import is_console_script, is_subcommand, launcher_call, python_program
 from hpcps.launch.slurm import job_hosts
 
 FILES = {
@@ -95,6 +95,21 @@ def test_shell_text_keeps_its_variables_or_needs_a_shell() -> None:
     assert simple is not None and compound is not None
     assert (simple.variables, simple.words) == ((("A", "1"), ("B", "x=y")), ("torchrun", "t.py"))
     assert (compound.before, compound.rest, compound.words) == ("cd d && ", "torchrun t.py > log", ())
+
+
+@pytest.mark.parametrize(
+    ("parent", "child", "expected"),
+    [
+        ("/v/bin/tool fit --lr 1", "python train.py --lr 1", True),
+        ("/v/bin/tool fit --lr 1", "python -m tool.fit --lr 1", True),
+        ("/v/bin/tool fit --data d", "python train.py d", False),
+        ("/v/bin/tool fit", "python train.py", False),
+        ("/v/bin/tool fit --lr 1", "shell --lr 1", False),
+        ("main.py fit --lr 1", "python train.py --lr 1", False),
+    ],
+)
+def test_a_subcommand_gets_all_arguments(folder: Path, parent: str, child: str, expected: bool) -> None:
+    assert is_subcommand(child.split(), of=parent.split()) is expected
 
 
 def test_gpus_are_counted_by_slurm_or_by_torch(tmp_path: Path) -> None:
