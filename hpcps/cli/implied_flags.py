@@ -100,7 +100,7 @@ def _hosts(request: Request, torchrun: TorchrunFlags, environ: Mapping[str, str]
     if len(components(environ)) > 1:
         raise ConfigError(
             "cannot place workers by --nproc-per-node, --nnodes or --standalone: the Slurm job has several components,"
-            " whose tasks are placed already; write --ddp in place of these flags"
+            " whose tasks are placed already; replace these flags by --ddp"
         )
     named = [host.name for host in hosts_from_endpoints(request.resolved.config.worker_endpoints)]
     available = named or job_hosts(environ)

@@ -1,8 +1,8 @@
 """``--ddp``: catches the calls by which a script starts its own ranks, and hands them to a `Takeover`.
 
 Without this, every worker would start all ranks. Once a script has a process group it is a rank itself, and the
-processes that it starts are left alone. For a launcher, the group must also have been used: ``trl`` parses its arguments
-first, and transformers' ``TrainingArguments`` makes a group whenever it finds torchrun's variables.
+processes that it starts are left alone. For a launcher, the group must also have been used: ``trl`` parses its
+arguments first, and transformers' ``TrainingArguments`` makes a group whenever it finds torchrun's variables.
 """
 
 from __future__ import annotations

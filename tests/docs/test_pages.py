@@ -81,6 +81,8 @@ def test_command_lines_are_accepted(line: str, tmp_path: Path, monkeypatch: pyte
         assert sbatch.main(["--dry-run", *words], {}) == 0
     elif "train.py" in words:
         assert read_request(parser, words, {}).program[0] == "train.py"
+    elif command == "launch" and words[0] in ("accelerate", "trl"):  # a console script, with flags of its own
+        assert read_request(parser, words, {}).program == tuple(words)
     else:
         assert parser.parse_known_args(words)[1] == []
 
