@@ -1,0 +1,94 @@
+"""Run a driver under torchrun and under ``hpcps launch --ddp``, and compare what the two runs leave."""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+import sys
+from dataclasses import dataclass
+from importlib import metadata
+from pathlib import Path
+
+import torch
+from launching import ROOT, RunMpi
+
+HERE = Path(__file__).resolve().parent
+DRIVERS = HERE / "drivers"
+LIMIT_S = 600
+"""Of one run. Only the compiled one takes more than a minute."""
+NEED_VISION = ("timm", "ultralytics")
+TORCHRUN = [
+    *("torch.distributed.run", "--nproc-per-node=2"),
+    *("--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"),
+]
+HPCPS = ["hpcps", "launch", "--ddp", "--worker-num=2", "--capacity-prior=3:1", "--set=capacity.rebalance=off"]
+OFFLINE = [
+    "HF_HUB_OFFLINE=1",
+    "HF_DATASETS_OFFLINE=1",
+    "HF_HUB_DISABLE_TELEMETRY=1",
+    "YOLO_OFFLINE=true",
+    "YOLO_AUTOINSTALL=false",
+]
+
+
+@dataclass(frozen=True)
+class Run:
+    """What a run left, by rank. Parameters are flat."""
+
+    initial: list[torch.Tensor]
+    final: list[torch.Tensor]
+    num_samples: list[int]
+    output: str
+
+    @classmethod
+    def read(cls, folder: Path) -> Run:
+        results = [torch.load(folder / f"result-{rank}.pt") for rank in range(2)]
+        by_key = {key: [each[key] for each in results] for key in results[0]}
+        return cls(**by_key, output=(folder / "output.txt").read_text(errors="replace"))
+
+    def error_frac(self, oracle: Run) -> float:
+        """The worst rank's distance from the oracle's parameters, over the distance that training moved those."""
+        moved = (oracle.final[0] - oracle.initial[0]).norm()
+        return float(torch.stack([(each - oracle.final[0]).norm() for each in self.final]).max() / moved)
+
+
+def run_driver(name: str, launcher: list[str], *, libraries: Path, folder: Path) -> Run:
+    """Run ``python -m LAUNCHER DRIVER`` on the CPU, in an emptied folder."""
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(parents=True)
+    lists = ["libraries", "vision"] if name in NEED_VISION else ["libraries"]
+    path = ":".join([str(ROOT), *(str(libraries / each / "site-packages") for each in lists)])
+    variables = [
+        *OFFLINE,
+        f"PYTHONPATH={path}",
+        f"HF_HOME={folder / 'huggingface'}",
+        f"YOLO_CONFIG_DIR={folder}",
+        "CUDA_VISIBLE_DEVICES=",
+        "GLOO_SOCKET_IFNAME=lo",
+    ]
+    runner = RunMpi(folder)
+    try:
+        words = ["env", *variables, sys.executable, "-m", *launcher, str(DRIVERS / f"train_{name}.py")]
+        job = runner.finish(*runner.start(words), timeout_s=LIMIT_S)
+    finally:
+        runner.end()
+    assert job.rc == 0, job.output
+    return Run.read(folder)
+
+
+def under_torchrun(name: str, libraries: Path) -> Run:
+    """The driver's run under torchrun, which is kept until its sources or libraries change."""
+    modules = [each for each in sorted(DRIVERS.glob("*.py")) if not each.name.startswith("train_")]
+    sources = [DRIVERS / f"train_{name}.py", *modules, *sorted(HERE.glob("*.txt"))]
+    versions = [metadata.version(each) for each in ("torch", "numpy", "accelerate", "transformers", "lightning")]
+    digest = hashlib.sha256(repr([*versions, *(each.read_text() for each in sources)]).encode()).hexdigest()
+    folder = libraries / "torchrun" / name
+    if not (folder / digest).exists():
+        run_driver(name, TORCHRUN, libraries=libraries, folder=folder)
+        (folder / digest).touch()
+    return Run.read(folder)
+
+
+def under_hpcps(name: str, libraries: Path) -> Run:
+    """The driver's run with a first worker that counts as three times as fast."""
+    return run_driver(name, HPCPS, libraries=libraries, folder=libraries / "hpcps" / name)
