@@ -21,7 +21,10 @@ TORCHRUN = [
     *("torch.distributed.run", "--nproc-per-node=2"),
     *("--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"),
 ]
-HPCPS = ["hpcps", "launch", "--ddp", "--worker-num=2", "--capacity-prior=3:1", "--set=capacity.rebalance=off"]
+HPCPS = [
+    *("hpcps", "launch", "--ddp", "--worker-num=2", "--capacity-prior=3:1", "--set=capacity.rebalance=off"),
+    "--set=capacity.warmup_steps=1000",  # the warm-up's end would replace the prior by the cores' equal speeds
+]
 OFFLINE = [
     "HF_HUB_OFFLINE=1",
     "HF_DATASETS_OFFLINE=1",
