@@ -9,6 +9,7 @@ PYTHON ?= python3
 VENV ?= .venv
 MPI ?= auto
 MPI_DIR ?= .mpi
+PROGRAMS_DIR ?= .programs
 REPORTS ?= build/reports
 SIZES ?= 1 2 4
 FUZZ_SECONDS ?= 10
@@ -49,13 +50,13 @@ SUITES := pure device scripts mpi launch integrations package net slurm
 BENCHES := $(shell sed -nE 's/^bench-([a-z]+):.*\x23> .*/\1/p' Makefile)
 COMMA := ,
 PARTS := $(subst $(COMMA), ,$(ONLY))
-COLUMNS_AWK := awk -F'|' '{ printf "%-11s %s\n", $$1, $$2 }'
+COLUMNS_AWK := awk -F'|' '{ printf "%-13s %s\n", $$1, $$2 }'
 export PYTHON VENV MPI_DIR FUZZ_SECONDS TIER
 # many containers set it: then each of the hundreds of ranks that the checks start compiles the package anew
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help venv demo docs test test-full $(SUITES:%=test-%) chaos sanitize asan tsan fuzz bench $(BENCHES:%=bench-%) \
-    bench-verdicts gpu-compile gpu-check pictures lint format type build native examples clean .mpi/openmpi .mpi/mpich
+    test-programs bench-verdicts gpu-compile gpu-check pictures lint format type build native examples clean .mpi/openmpi .mpi/mpich
 
 help: ## list the verbs
 	@sed -nE 's/^([a-z-]+):.*## /\1|/p' Makefile | $(COLUMNS_AWK)
@@ -211,6 +212,15 @@ test-package: build # the wheel and the sdist, installed outside the checkout, r
 	@mkdir -p $(REPORTS)
 	$(PY) -m pytest $(QUICK) tests/package --junitxml=$(REPORTS)/package.xml
 
+test-programs: build $(PROGRAMS_DIR)/.installed ## 16 programs on TRL, timm and other libraries, beside torchrun (ARGS='-k trl')
+	@mkdir -p $(REPORTS)
+	HPCPS_TEST_PROGRAMS=$(PROGRAMS_DIR) $(ONE_THREAD) $(PY) -m pytest -v tests/programs \
+	    --junitxml=$(REPORTS)/programs.xml $(ARGS)
+
+$(PROGRAMS_DIR)/.installed: $(wildcard tests/programs/*.txt) tests/programs/install.sh $(INSTALLED)
+	@tests/programs/install.sh $(PY) $(@D)
+	@touch $@
+
 chaos: build # 200 ranks killed at any moment of jobs in all modes: each job ends as if nothing had happened (40 min)
 	HPCPS_CHAOS_KILLS=200 $(PY) -m pytest tests/mpi_launch/test_chaos.py tests/mpi_launch/test_fault_tolerance.py
 
@@ -277,6 +287,6 @@ $(MPI_DIR)/%: | $(INSTALLED)
 	@compgen -G '$(@D)/lib/libmpi.so.*' >/dev/null && touch $@ && echo "make: $(WHEEL) lies in $(@D)"
 
 clean: ## remove build and test output, .venv included
-	rm -rf .venv .mpi build dist out hpcps-run hpcps-demo *.egg-info hpcps/_native*.so .coverage
+	rm -rf .venv .mpi .programs build dist out hpcps-run hpcps-demo *.egg-info hpcps/_native*.so .coverage
 	rm -rf .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -prune -exec rm -rf {} +
