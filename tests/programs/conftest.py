@@ -30,5 +30,6 @@ def pytest_unconfigure(config: pytest.Config) -> None:
     if len(found) == len(PROGRAMS):
         num_balanced = found.count("balanced")
         num_wrong = found.count("wrong")
-        print(f"figure programs_balanced {num_balanced} {MIN_BALANCED} {'ok' if num_balanced >= MIN_BALANCED else 'SHORT'}")
+        state = "ok" if num_balanced >= MIN_BALANCED else "SHORT"
+        print(f"figure programs_balanced {num_balanced} {MIN_BALANCED} {state}")
         print(f"figure programs_wrong {num_wrong} 0 {'SHORT' if num_wrong else 'ok'}")
