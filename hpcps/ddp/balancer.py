@@ -19,12 +19,13 @@ from hpcps.ddp.guards import NUM_SAMPLED, DriftGuard, PassGuard, check_lengths
 from hpcps.ddp.loaders import Loaders, Match, Pass, ScriptLoader, Status
 from hpcps.ddp.notices import Notices
 from hpcps.ddp.padding import agree_on_padding
+from hpcps.ddp.vetoes import Veto
 from hpcps.ddp.weighting import NUM_COLUMNS, LossReading, LossWeighting
 from hpcps.errors import DataError
 from hpcps.worker.client import Array, RequestHandle
 from hpcps.worker.context import WorkerContext
 
-__all__ = ["Balancer", "Veto"]
+__all__ = ["Balancer"]
 
 _MAX_SHARED = 3
 """Backward passes in a row before which several loaders were read. From then on they count as read together."""
@@ -40,28 +41,7 @@ class _State(enum.IntEnum):
     READY = 1
     BALANCED = 2
     ENDED = 3
-
-
-class Veto(enum.Enum):
-    """A reason to keep a loader's batches even."""
-
-    LOADERS = "the script trains on several loaders at once"
-    SAMPLER = (
-        "a copy of its sampler does not yield the same indices; use a DistributedSampler, or let __iter__ choose them"
-        " by the attributes rank and num_replicas"
-    )
-    ORDER = (
-        "the workers' samplers shuffle differently; give them the same seed and set_epoch, and a generator of their own"
-    )
-    DATA = (
-        "its dataset differs between workers; call torch.manual_seed(0) on all of them before the data is generated or"
-        " split"
-    )
-    VARIES = (
-        "its batches differ in their number of samples and the samples in their size, so another cut might not fit in"
-        " memory"
-    )
-    SMALL = "its batches are too small to be cut; raise the batch size"
+    DRAWING = 4
 
 
 _VETOES = (None, *Veto)
@@ -132,6 +112,13 @@ class Balancer:
         is_on_trial = batch.source is not None and _is_undecided(batch) and batch.source.loader.global_batch > 0
         if not (self.weighs or is_on_trial):
             return []
+        if (
+            batch.source is not None
+            and batch.source.loader.is_stream
+            and not batch.is_uneven
+            and np.ptp(rows[:, _SIZE])
+        ):
+            return []  # the ends of the workers' streams differ, and count as they do under torchrun
         return self._weighting.apply(loss, rows[:, _LOSS:], samples=rows[:, _SIZE], shares=rows[:, _SHARE])
 
     def start_deferred(self) -> None:
@@ -147,6 +134,14 @@ class Balancer:
         rows = self._finish(agreement)
         if self.weighs:
             self._weighting.verify(agreement.loss, rows[:, _LOSS:], samples=rows[:, _SIZE], shares=rows[:, _SHARE])
+
+    def agree_on_draw(self, row: Sequence[float]) -> Array:
+        """Return all workers' rows about the batch that they are drawing from a stream. Collective over the workers.
+
+        Raises:
+            DataError: another worker is not drawing one.
+        """
+        return self._receive(*self._send([_State.DRAWING, 0, *row]))[:, _SIZE : _SIZE + len(row)]
 
     def close(self) -> None:
         """Tell workers that continue to train that this one has ended. Collective over the workers."""
@@ -182,15 +177,15 @@ class Balancer:
     def _head(self, batch: Match, *, syncs: bool) -> list[float]:
         """Return the columns before the share."""
         source, active, state = batch.source, self._loaders.take_active(), _State.OTHER
-        veto = None
         if source is None:
             return [state, syncs, batch.size, batch.is_new, -1, 0, 0, 0, 0]
+        veto = source.loader.veto
         if source.loader.status is Status.UNDECIDED:
             self._num_shared = self._num_shared + 1 if len(active) > 1 else 0 if active else self._num_shared
             state = _State.READY if active == {source.loader} else _State.OTHER
             veto = Veto.LOADERS if self._num_shared >= _MAX_SHARED else veto
         elif source.loader.status is Status.BALANCED:
-            state, veto = _State.BALANCED, None if source.loader.is_faithful else Veto.SAMPLER
+            state, veto = _State.BALANCED, veto if source.loader.is_faithful else Veto.SAMPLER
         position = source.schedule.number, source.schedule.num_drawn, source.order
         return [state, syncs, batch.size, batch.is_new, *position, self._feed.proposal, _VETOES.index(veto)]
 
@@ -226,6 +221,12 @@ class Balancer:
     def _check(self, source: Pass) -> Veto | None:
         """Check that all workers see the same global batch of the same data. Collective over the workers."""
         assert source.first is not None
+        if (row_form := getattr(source.first, "row_form", None)) is not None:
+            counts, forms = self._exchange(row_form).T
+            source.loader.global_batch = int(counts.sum())
+            is_small = counts.max() <= self._loaders.min_batch_size
+            found = {Veto.NO_ROWS: not forms.all(), Veto.SMALL: is_small, Veto.SHAPES: np.ptp(forms) or np.ptp(counts)}
+            return next((veto for veto, holds in found.items() if holds), None)
         loader, pooled = source.loader, [index for part in source.first.parts or () for index in part]
         if self._digest[0] is not loader.dataset:
             with self._worker.metrics.waiting():
@@ -278,6 +279,11 @@ class Balancer:
             raise DataError(
                 f"cannot continue training on worker {index}: the script of worker {ended.argmax()} has ended; make"
                 " the same number of steps on all workers"
+            )
+        if np.ptp(np.where(rows[:, _STATE] == _State.DRAWING, 1, 0)) and not ended.any():
+            raise DataError(
+                f"cannot move rows of the stream on worker {index}: some workers draw a batch while others train, as"
+                " when a script skips batches; filter inside the dataset, or pass --heterogeneous off"
             )
         if np.ptp(rows[:, _SYNCS]) and not ended.any():
             raise DataError(

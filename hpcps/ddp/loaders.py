@@ -22,10 +22,11 @@ from hpcps.ddp.guards import SkipGuard
 from hpcps.ddp.inspection import node_counts
 from hpcps.ddp.lengths import LengthCut
 from hpcps.ddp.replay import GlobalBatch, RankEpoch
+from hpcps.ddp.vetoes import Veto
 from hpcps.torch.padding_trial import ObservedBatch
 from hpcps.torch.sampler import scaled_part
 
-__all__ = ["Loaders", "Match", "Pass", "ScriptLoader", "Status", "cut"]
+__all__ = ["Loaders", "Match", "Part", "Pass", "Schedule", "ScriptLoader", "Status", "cut"]
 
 _NUM_PASSES = 4
 """Recent passes among which a forward pass is matched."""
@@ -83,8 +84,11 @@ class ScriptLoader:
         observed: its first training batches, until the workers have judged them (``padding.py``).
         is_uniform: all their samples have had the same number of input elements.
         by_length: the rules if its batches are cut by length as well as speed.
+        veto: a reason to keep it even that this worker has found.
         node_counts: of its latest batches, if they are graphs.
     """
+
+    is_stream = False
 
     def __init__(self, loaders: Loaders, dataset: Any, *, num_batches: int) -> None:
         self.dataset = dataset
@@ -98,6 +102,7 @@ class ScriptLoader:
         self.num_delivered: int | None = None
         self.observed: list[ObservedBatch] = []
         self.is_uniform = False
+        self.veto: Veto | None = None
         self.by_length: LengthCut | None = None
         self.node_counts: deque[int] = deque(maxlen=_NUM_NODE_COUNTS)
         self.loaders = loaders
@@ -168,10 +173,10 @@ class Schedule:
         return self._plans[bisect.bisect_right(self._starts, index) - 1]
 
 
-class _Part(NamedTuple):
+class Part(NamedTuple):
     """This worker's part of a global batch; see `Match`."""
 
-    indices: list[Any]
+    indices: Sequence[Any]
     share: float = _EVEN
     digest: int = 0
 
@@ -194,7 +199,7 @@ class Pass:
         self.first: Drawn | None = None
         self.order = 0
         self.pending: deque[int] = deque(maxlen=_NUM_PENDING)
-        self.parts: deque[_Part] = deque(maxlen=_NUM_PENDING)
+        self.parts: deque[Part] = deque(maxlen=_NUM_PENDING)
         self.sizes: dict[int, float] = {}
         self.is_closed = False
 
@@ -262,20 +267,24 @@ class Loaders:
                 source.first = source.first or batch
                 part = self._part(source, batch, index)
                 if torch.is_grad_enabled():
-                    self.note_draw(source)
-                    self.skips.note_draw(part.share or 1.0)
-                    source.pending.append(len(part.indices))
-                    source.parts.append(part)
-                    source.sizes[len(part.indices)] = part.share
-                    if source in self._recent:
-                        self._recent.remove(source)
-                    self._recent.append(source)
-            yield part.indices
+                    self.note_part(source, part)
+            yield list(part.indices)
 
-    def note_draw(self, source: Pass) -> None:
-        """Record that a pass has been read with gradients enabled."""
+    def note_part(self, source: Pass, part: Part) -> None:
+        """Record a batch that has been drawn with gradients enabled."""
         self.num_draws += 1
         self._active.add(source.loader)
+        self.skips.note_draw(part.share or 1.0)
+        source.pending.append(len(part.indices))
+        source.parts.append(part)
+        source.sizes[len(part.indices)] = part.share
+        if source in self._recent:
+            self._recent.remove(source)
+        self._recent.append(source)
+
+    def least_size(self, global_batch: int, num_workers: int) -> int:
+        """Return the smallest local batch size of a cut."""
+        return max(self.min_batch_size, 1 + (global_batch >= _ROOM_FOR_TWO * num_workers))
 
     @property
     def has_stopped_at_uneven(self) -> bool:
@@ -359,18 +368,18 @@ class Loaders:
         part = source.parts.popleft()
         return Match(source, source.pending.popleft(), True, part.share, indices=part.indices, digest=part.digest)
 
-    def _part(self, source: Pass, batch: GlobalBatch, index: int) -> _Part:
+    def _part(self, source: Pass, batch: GlobalBatch, index: int) -> Part:
         loader = source.loader
         plan = source.schedule.plan_of(index)
         # accelerate drops the duplicates in an epoch's last batch by their place in a gather
         by_length = loader.by_length if plan and index != loader.num_batches - 1 else None
         if len(set(plan)) < 2 and by_length is None:
-            return _Part(batch.own)
+            return Part(batch.own)
         parts = batch.parts or []
         loader.is_faithful &= batch.is_faithful
         pooled = [each for part in parts for each in part]
         source.order = source.order or zlib.crc32(repr(pooled).encode())
-        least = max(self.min_batch_size, 1 + (len(pooled) >= _ROOM_FOR_TWO * len(plan)))
+        least = self.least_size(len(pooled), len(plan))
         own: list[Any] = []
         digest = 0
         if by_length is not None:
@@ -382,6 +391,6 @@ class Loaders:
         if not own and len(set(plan)) > 1 and (loader.is_uniform or len(set(map(len, parts))) == 1):
             own = pooled[cut(plan, self.worker, total=len(pooled), least=least) or slice(0)]
         if not (own or (pooled and by_length is not None)):
-            return _Part(batch.own)
+            return Part(batch.own)
         own = own or batch.own  # it counts as cut like its neighbors, from which `match` may not tell it apart
-        return _Part(own, len(own) * len(plan) / len(pooled), digest)
+        return Part(own, len(own) * len(plan) / len(pooled), digest)

@@ -22,11 +22,12 @@ from torch.utils.hooks import RemovableHandle
 
 from hpcps.core.events import OptimizerEvent
 from hpcps.ddp.balancer import Balancer
-from hpcps.ddp.feed import Feed, Shape
+from hpcps.ddp.even_steps import explain_even, report_even
+from hpcps.ddp.feed import Feed
 from hpcps.ddp.gathers import gather_parts, uneven_lengths
 from hpcps.ddp.guards import DriftGuard
 from hpcps.ddp.inspection import BatchNorm, is_scaled, leading_length, size_dependent_layers
-from hpcps.ddp.loaders import Loaders, Match, ScriptLoader, Status
+from hpcps.ddp.loaders import Loaders, Match
 from hpcps.ddp.micro.collectives import unintercepted
 from hpcps.ddp.models import Model, Models, ModelState, objection
 from hpcps.ddp.notices import Notices
@@ -34,6 +35,7 @@ from hpcps.ddp.phases import Event, Phase
 from hpcps.ddp.place import Place
 from hpcps.ddp.reduction import Reduction, needs_torch
 from hpcps.ddp.shadows import balanced_copy
+from hpcps.ddp.streams import Streams
 from hpcps.ddp.timing import Timing
 from hpcps.ddp.update_guard import UpdateGuard
 from hpcps.ddp.weighting import LossWeighting
@@ -74,6 +76,7 @@ class Session(LoopHooks):
         self._balancer = Balancer(
             worker, self.loaders, feed=self._feed, notices=self.notices, weighting=self._weighting
         )
+        self.streams = Streams(worker, self.loaders, agree=self._balancer.agree_on_draw)
         self._models = Models(worker, self.notices)
         self._lock = threading.RLock()  # autograd has a thread for each device
         self._batch = Match(None, 0, False)
@@ -275,6 +278,10 @@ class Session(LoopHooks):
                 self._balancer.fixed_plan = self._first_gradient.plan
         if self._balances and (layers := size_dependent_layers(model.module)):
             self.notices.say_differs(layers)
+        if self._balances:
+            self.streams.follow_latest(
+                group=getattr(model, "process_group", torch.distributed.group.WORLD), device=model.device
+            )
         self._models.choose_reduction(model, needs_torch=reason)
 
     def _replace_guard(self, guard: UpdateGuard | None) -> None:
@@ -379,31 +386,11 @@ class Session(LoopHooks):
         loader = self._batch.source.loader if self._batch.source is not None else None
         if self._place is not None and self._place.shape is not None:
             self._feed.advance(self._place.shape)
-        elif self._place is not None:
-            self._report_even(num_samples, loader)
-        elif not (self._uses_join or self._balancer.feeds):
-            self._report_even(num_samples, loader)
-            self._explain_even(loader)
+        elif self._place is not None or not (self._uses_join or self._balancer.feeds):
+            num_batches = self._timing.num_batches
+            report_even(self._worker, self._feed, loader=loader, num_samples=num_samples, num_batches=num_batches)
+            if self._balances and self._place is None:
+                explain_even(loader, self.notices)
         if self._first_gradient is not None:
             self._first_gradient.save()
             self._balancer.fixed_plan = self._first_gradient.plan
-
-    def _report_even(self, num_samples: int, loader: ScriptLoader | None) -> None:
-        """Keep the progress line going while no loader is balanced. Collective over the workers."""
-        shape = self._feed.shape
-        if shape is None:
-            num_steps = -(-loader.num_batches // self._timing.num_batches) if loader is not None else 0
-            rows = self._worker.client.gather([max(1, num_samples), num_steps], "the other workers' batch sizes")
-            shape = Shape(int(rows[:, 0].sum()), int(rows[:, 1].min()))
-        self._feed.advance(shape)
-
-    def _explain_even(self, loader: ScriptLoader | None) -> None:
-        if not self._balances:
-            return
-        if loader is None:
-            self.notices.warn_even(
-                "nothing is balanced: the batches do not come from a DataLoader with a known sampler; write"
-                " DataLoader(dataset, batch_size, sampler=DistributedSampler(dataset))"
-            )
-        elif loader.status is Status.UNDECIDED and not self.loaders.num_agreements:
-            self.notices.warn_even("nothing is balanced: the loss has no weight; write weighted(loss).backward()")

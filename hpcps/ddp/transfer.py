@@ -14,8 +14,8 @@ __all__ = ["transfer"]
 
 def transfer(
     outgoing: Sequence[Sequence[Packed]], in_bytes: Sequence[int] | None, *, group: Any, device: torch.device
-) -> torch.Tensor:
-    """Return the bytes that this worker receives, on the host and in the order of their senders. Collective.
+) -> list[torch.Tensor]:
+    """Return the bytes from each worker that sends any to this one, on the host. Collective.
 
     Args:
         outgoing: the batches for each worker.
@@ -37,4 +37,4 @@ def transfer(
         start += packed.num_bytes
     received = torch.empty(sum(in_bytes), dtype=torch.uint8, device=device)
     group.alltoall_base(received, sent, list(in_bytes), out_bytes).wait()
-    return received.cpu()
+    return [part for part in torch.split(received.cpu(), list(in_bytes)) if len(part)]

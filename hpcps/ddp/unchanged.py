@@ -22,6 +22,7 @@ __all__ = ["install"]
 def install(session: Session) -> None:
     """Report the script's loaders, models, losses and gathers to a session."""
     patches.watch_batch_samplers(Shadows(session.loaders, num_workers=session.job.num_workers).of)
+    patches.watch_streams(lambda dataset: session.streams.begin_pass(dataset).draw)
     patches.watch_ddp(made=session.add_model, before_forward=session.begin_forward, after_forward=session.end_forward)
     patches.watch_backward(session.weigh, all_threads=True)
     patches.watch_gathers(partial(_gather, session))

@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from hpcps.torch.autograd import uncompiled
@@ -25,6 +25,7 @@ __all__ = [
     "watch_ddp",
     "watch_fetches",
     "watch_gathers",
+    "watch_streams",
 ]
 
 BackwardWatcher: TypeAlias = Callable[[list[torch.Tensor], list[torch.Tensor | None]], None]
@@ -127,6 +128,30 @@ def watch_fetches() -> None:
         return batch
 
     _BaseDataLoaderIter.__next__ = fetch  # type: ignore[method-assign, assignment]
+
+
+def watch_streams(begin_pass: Callable[[Any], Callable[[Callable[[], Any]], Any]]) -> None:
+    """Call ``draw = begin_pass(dataset)`` for each pass over an iterable dataset; its batches are ``draw(fetch)``."""
+    watch_fetches()
+    original_next = _BaseDataLoaderIter.__next__
+
+    def beginning(original: Callable[..., None]) -> Callable[..., None]:
+        @functools.wraps(original)
+        def begin(iterator: Any, loader: DataLoader[Any], *args: Any, **kwargs: Any) -> None:
+            original(iterator, loader, *args, **kwargs)
+            if isinstance(loader.dataset, IterableDataset):
+                iterator._hpcps_draw = begin_pass(loader.dataset)
+
+        return begin
+
+    @functools.wraps(original_next)
+    def draw(iterator: Any) -> Any:
+        own = getattr(iterator, "_hpcps_draw", None)
+        return original_next(iterator) if own is None else own(functools.partial(original_next, iterator))
+
+    for name in ("__init__", "_reset"):  # persistent workers begin a pass with the second
+        setattr(_BaseDataLoaderIter, name, beginning(getattr(_BaseDataLoaderIter, name)))
+    _BaseDataLoaderIter.__next__ = draw  # type: ignore[method-assign, assignment]
 
 
 def is_fetching() -> bool:

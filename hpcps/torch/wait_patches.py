@@ -16,9 +16,9 @@ import torch.distributed as dist
 
 from hpcps.torch.autograd import uncompiled
 
-__all__ = ["WaitWatcher", "report_as_waits", "unwatch_waits", "watch_waits"]
+__all__ = ["COLLECTIVES", "WaitWatcher", "report_as_waits", "unwatch_waits", "watch_waits"]
 
-_COLLECTIVES = (
+COLLECTIVES = (
     "allgather", "all_gather", "allreduce", "all_reduce", "alltoall", "all_to_all", "barrier", "broadcast",
     "end_coalescing", "gather", "monitored_barrier", "recv", "reduce", "scatter", "send",
 )  # fmt: skip
@@ -70,7 +70,7 @@ def report_as_waits(owner: Any, names: Iterable[str]) -> None:
 
 @functools.cache
 def _install() -> None:
-    collectives = [name for name in vars(dist.ProcessGroup) if name.lstrip("_").startswith(_COLLECTIVES)]
+    collectives = [name for name in vars(dist.ProcessGroup) if name.lstrip("_").startswith(COLLECTIVES)]
     places: list[tuple[Any, list[str]]] = [
         (dist.ProcessGroup, collectives),
         (dist.Work, ["wait", "synchronize", "block_current_stream"]),

@@ -37,6 +37,8 @@ def patch(module: Any, *, session: Session) -> None:
         @functools.wraps(original)
         def iterate(loader: Any) -> Iterator[Any]:
             batches = original(loader)
+            if isinstance(loader, module.DataLoaderDispatcher):  # only the first worker reads the loader inside it
+                batches = session.streams.begin_pass(loader.dataset).batches(batches)
             loop = read_loop(sys._getframe(1), loader)  # in a generator, this is the frame that asks for a batch
             if loop is not None and _accumulates(loop.accelerator, loader):
                 if loop.objection:

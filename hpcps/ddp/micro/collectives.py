@@ -18,7 +18,7 @@ import torch.distributed as dist
 
 from hpcps.torch.autograd import uncompiled
 from hpcps.torch.nested import tensors_in
-from hpcps.torch.wait_patches import _COLLECTIVES
+from hpcps.torch.wait_patches import COLLECTIVES
 
 __all__ = ["Collective", "intercept", "num_collectives", "unintercepted"]
 
@@ -116,7 +116,7 @@ def num_collectives(group: Any) -> int:
 @functools.cache
 def _install() -> None:
     for name in list(vars(dist.ProcessGroup)):
-        if name.lstrip("_").startswith(_COLLECTIVES):
+        if name.lstrip("_").startswith(COLLECTIVES):
             setattr(dist.ProcessGroup, name, _intercepted(getattr(dist.ProcessGroup, name), name))
 
 

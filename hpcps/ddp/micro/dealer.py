@@ -201,6 +201,8 @@ class Dealer:
         began_s = time.monotonic()
         with self._worker.metrics.waiting():
             received = transfer(outgoing, in_bytes, group=model.process_group, device=model.device)
-        if len(received) >= _TIMED_BYTES:
-            self._s_per_byte = (time.monotonic() - began_s) / len(received)
-        return torch.split(received, num_bytes[(runners == index) & ~is_own].tolist()) if len(received) else ()
+        if sum(in_bytes) >= _TIMED_BYTES:
+            self._s_per_byte = (time.monotonic() - began_s) / sum(in_bytes)
+        senders = (each for each in workers if in_bytes[each])
+        sizes = (num_bytes[(offers.owners == each) & (runners == index)].tolist() for each in senders)
+        return [part for data, own in zip(received, sizes, strict=True) for part in torch.split(data, own)]

@@ -1,0 +1,33 @@
+"""The reasons to keep a loader's batches even that do not come from its loss."""
+
+from __future__ import annotations
+
+import enum
+
+__all__ = ["Veto"]
+
+
+class Veto(enum.Enum):
+    """A reason to keep a loader's batches even."""
+
+    LOADERS = "the script trains on several loaders at once"
+    SAMPLER = (
+        "a copy of its sampler does not yield the same indices; use a DistributedSampler, or let __iter__ choose them"
+        " by the attributes rank and num_replicas"
+    )
+    ORDER = (
+        "the workers' samplers shuffle differently; give them the same seed and set_epoch, and a generator of their own"
+    )
+    DATA = (
+        "its dataset differs between workers; call torch.manual_seed(0) on all of them before the data is generated or"
+        " split"
+    )
+    VARIES = (
+        "its batches differ in their number of samples and the samples in their size, so another cut might not fit in"
+        " memory"
+    )
+    SMALL = "its batches are too small to be cut; raise the batch size"
+    NO_ROWS = "it has no sampler, and its batches are not tensors with one row per sample, so no rows can move"
+    SHAPES = "it has no sampler, and its batches differ in shape between workers; with accumulation they move whole"
+    REBATCHED = "it has no sampler, and the model's first input is not one of its batches"
+    TRANSFER = "it has no sampler, and moving rows between the workers takes longer than it saves"
