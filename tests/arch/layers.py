@@ -56,7 +56,7 @@ LIBRARIES = {
     "cupy": "kernels.gpu",
     "numpy": "policy kernels transport protocol exchange comm compression telemetry worker server torch checkpoint"
     " embedding demo ddp forecast",
-    "msgspec": "core transport protocol exchange telemetry worker server checkpoint embedding runtime cli",
+    "msgspec": "core transport protocol exchange telemetry worker server checkpoint embedding runtime cli ddp.packing",
     "safetensors": "checkpoint.export",
     "threadpoolctl": "torch.devices",
     "accelerate": "integrations.accelerate",
