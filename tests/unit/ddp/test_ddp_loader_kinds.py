@@ -89,10 +89,11 @@ class Endless(DataLoader):
 @pytest.mark.parametrize(("kind", "num_workers"), [(OwnIter, 0), (Endless, 0), (Endless, 1)])
 def test_a_subclass_with_its_own_iterator(kind, num_workers):
     def script(rank):
+        model = rank.wrap(make_model())  # first, because an iterator draws from the generator that all threads share
         data = of_rank(rank, make_dataset())
         sampler = DistributedSampler(data, rank.size, rank.index)
         loader = kind(data, BATCH, sampler=sampler, **workers(num_workers))
-        return fit(rank, rank.wrap(make_model()), epochs(loader, sampler))
+        return fit(rank, model, epochs(loader, sampler))
 
     like_torchrun(script)
 
