@@ -272,8 +272,7 @@ class Session(LoopHooks):
             if self._compares and self._models.has_sharded:
                 self.notices.warn("hpcps compare measures only the speed of a sharded model, and not its gradients")
             elif self._compares:
-                modules = [each for each in self._models.states if isinstance(each, DistributedDataParallel)]
-                self._first_gradient = FirstGradient(self._worker, modules)
+                self._first_gradient = FirstGradient(self._worker, self.ddp_models)
                 self._first_gradient.before_fetch()
                 self._balancer.fixed_plan = self._first_gradient.plan
         if self._balances and (layers := size_dependent_layers(model.module)):

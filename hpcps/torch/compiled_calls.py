@@ -16,6 +16,8 @@ from typing import Any
 import torch
 from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
 
+from hpcps.torch.op_trace import set_modes, take_modes
+
 __all__ = ["keeping_stopped_traces", "release_stopped_traces"]
 
 
@@ -33,18 +35,14 @@ def keeping_stopped_traces() -> Iterator[None]:
     yield
     if before and not torch._C._len_torch_dispatch_stack() and _is_in_compiled_call():
         _thread.kept = tuple(before)
-        for mode in before:
-            torch._C._push_on_torch_dispatch_stack(mode)
+        set_modes(before)
 
 
 def release_stopped_traces() -> None:
     """Remove the traces that were kept, unless this is inside a compiled call too."""
     if not _thread.kept or _is_in_compiled_call():
         return
-    modes = [torch._C._pop_torch_dispatch_stack(None) for _ in range(torch._C._len_torch_dispatch_stack())]
-    for mode in reversed(modes):
-        if mode not in _thread.kept:
-            torch._C._push_on_torch_dispatch_stack(mode)
+    set_modes([mode for mode in take_modes() if mode not in _thread.kept])
     _thread.kept = ()
 
 

@@ -22,7 +22,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from hpcps.torch.nested import tensors_in
 from hpcps.torch.patches import is_fetching, watch_fetches
 
-__all__ = ["Op", "OpTrace", "View", "untraced", "views_in"]
+__all__ = ["Op", "OpTrace", "View", "set_modes", "take_modes", "untraced", "views_in"]
 
 _MAX_OPS = 400_000
 """Bounds the memory of a trace that a long evaluation interrupts: a step of a large model has about 20,000."""
@@ -105,13 +105,13 @@ class OpTrace(TorchDispatchMode):
             self._is_stopped = False
             self._thread = threading.get_ident()
             # at the bottom, because the script's own modes leave from the top
-            _set_modes([self, *(mode for mode in _take_modes() if mode is not self)])
+            set_modes([self, *(mode for mode in take_modes() if mode is not self)])
 
     def stop(self) -> None:
         """End the recording."""
         self._is_stopped = True
         if threading.get_ident() == self._thread:
-            _set_modes([mode for mode in _take_modes() if mode is not self])
+            set_modes([mode for mode in take_modes() if mode is not self])
 
     def mark(self, name: str, tensors: object = (), **args: Any) -> None:
         """Add a record that stands for no operator."""
@@ -173,11 +173,11 @@ class OpTrace(TorchDispatchMode):
 @contextmanager
 def untraced() -> Iterator[None]:
     """Run without dispatch modes, which cannot pass on the Python numbers that autograd has saved as tensors."""
-    modes = _take_modes()
+    modes = take_modes()
     try:
         yield
     finally:
-        _set_modes(modes)
+        set_modes(modes)
 
 
 def views_in(values: Any) -> Iterator[View]:
@@ -221,15 +221,16 @@ def _schema(func: Any) -> _Schema:
     )
 
 
-def _take_modes() -> list[Any]:
+def take_modes() -> list[Any]:
     """Empty this thread's stack of dispatch modes, and return them from the bottom up."""
     return [torch._C._pop_torch_dispatch_stack(None) for _ in range(torch._C._len_torch_dispatch_stack())][::-1]
 
 
-def _set_modes(modes: list[Any]) -> None:
+def set_modes(modes: list[Any]) -> None:
+    """Push dispatch modes onto this thread's stack, from the bottom up."""
     for mode in modes:
         torch._C._push_on_torch_dispatch_stack(mode)
 
 
 # A DataLoader worker would otherwise record for as long as it lives.
-os.register_at_fork(after_in_child=lambda: _set_modes([mode for mode in _take_modes() if type(mode) is not OpTrace]))
+os.register_at_fork(after_in_child=lambda: set_modes([mode for mode in take_modes() if type(mode) is not OpTrace]))
