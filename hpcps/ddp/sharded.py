@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import weakref
 
-import torch
-
 from hpcps.ddp.models import mark_sharded_outputs
 from hpcps.ddp.session import Session
 from hpcps.torch.deepspeed_patches import watch_deepspeed
 from hpcps.torch.fsdp_patches import watch_fsdp
 from hpcps.torch.sharded_model import ShardedModel
 
-__all__ = ["ShardedModels", "install", "is_sharded"]
+__all__ = ["ShardedModels", "install"]
 
 
 def install(session: Session) -> None:
@@ -24,12 +22,6 @@ def install(session: Session) -> None:
     models = ShardedModels(session)
     watch_fsdp(models)
     watch_deepspeed(models)
-
-
-def is_sharded(model: torch.nn.Module) -> bool:
-    """Return whether a model has a part of the kinds that `install` reports."""
-    kinds = {kind.__name__ for layer in model.modules() for kind in type(layer).__mro__}
-    return not kinds.isdisjoint(("FSDPModule", "DeepSpeedEngine"))
 
 
 class ShardedModels:

@@ -27,7 +27,7 @@ def check_data_parallel(accelerator: Any) -> None:
         return
     if not kind.startswith("MULTI_") or accelerator.num_processes != session.job.num_workers:
         remedy = (
-            "pass cpu=True or use_cpu=True without GPUs" if kind == "NO" else "run FSDP and DeepSpeed without hpcps"
+            "pass cpu=True or use_cpu=True without GPUs" if kind == "NO" else "start FSDP2 and DeepSpeed with --ddp"
         )
         raise ConfigError(
             f"cannot balance this run: accelerate has distributed type {kind} with {accelerator.num_processes}"

@@ -77,7 +77,7 @@ def micro_batches(batches: Iterable[_Batch], model: torch.nn.Module) -> Iterator
 
     Example:
         for x, y in micro_batches([get_batch() for _ in range(8)], model):
-            (loss_of(model(x), y) / 8).backward()
+            (loss_of(x, y) / 8).backward()
     """
     if not isinstance(model, torch.nn.Module):
         raise ConfigError(
@@ -142,7 +142,7 @@ def attach(model: torch.nn.Module) -> None:
     if not found and SESSION.job.num_workers > 1:
         raise ConfigError(
             f"cannot balance a {type(model).__name__}: need a DistributedDataParallel model; wrap the model first, and"
-            " run FSDP and DeepSpeed without hpcps"
+            " start a script with FSDP2 or DeepSpeed by hpcps launch --ddp"
         )
     for each in found:
         if each not in _attached:

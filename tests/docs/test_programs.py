@@ -21,11 +21,12 @@ from torch.utils.data import TensorDataset
 import hpcps
 import hpcps.torch as ht
 from hpcps.cli.main import main
+from hpcps.integrations.ddp import micro_batches
 from hpcps.worker.job import Job
 
 BATCH, NUM_BATCHES = 8, 12
 PROGRAMS = {f"{page}-{at}": block for page in DOCUMENTS for at, block in enumerate(blocks(page, "python"))}
-OWN_TESTS = ("for_generator", "def scaled", "load_file", "read_run")
+OWN_TESTS = ("for_generator", "def scaled", "load_file", "read_run", "in micro_batches(")
 """Words of the blocks that need special files or models."""
 
 
@@ -147,6 +148,17 @@ def test_two_models_train_by_two_optimizers() -> None:
     assert torch.equal(one, other)
     assert torch.isfinite(one).all()
     assert not torch.equal(one, flat(*networks()))
+
+
+def test_a_loop_over_micro_batches_accumulates_their_mean() -> None:
+    names = context("", None)
+    model = names["model"]
+    points, labels = names["dataset"][:64]
+    batches = zip(points.split(8), labels.split(8), strict=True)
+    names |= {"micro_batches": micro_batches, "get_batch": lambda: next(batches)}
+    exec(program("in micro_batches("), names)
+    (expected,) = torch.autograd.grad(names["loss_of"](points, labels), model.weight)
+    torch.testing.assert_close(model.weight.grad, expected)
 
 
 def test_samples_come_from_an_hdf5_file() -> None:
