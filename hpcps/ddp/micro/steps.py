@@ -227,14 +227,12 @@ class WholeSteps:
                 finally:
                     place.end()
                     self._session.set_place(None)
-                if step.trial is not None and self._shape is None and not any(each.work for each in step.batches):
-                    self.is_active = False  # an evaluation, which only some workers may run
-                    yield from placed
-                    return
         finally:
             self._end(step, features, model)
 
     def _end(self, step: Step, features: list[Floats], model: DistributedDataParallel) -> None:
+        if step.batches and self._shape is None and not any(each.work for each in step.batches):
+            self.is_active = False  # an evaluation, which only some workers may run
         if not (step.batches and self.is_active):
             self._has_begun &= bool(step.batches) or self._shape is not None
             return

@@ -304,6 +304,24 @@ def test_equal_workers_with_unequal_lengths_are_balanced():
     assert counts[0] > counts[1]
 
 
+def test_one_worker_may_skip_the_first_backward_pass():
+    def script(rank):
+        model = rank.wrap(make_model())
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
+        batches = stream(rank)
+        for step in range(3):
+            dealt = run_step(itertools.islice(batches, NUM_ACCUMULATED), model, session=rank.session, site="")
+            for number, batch in enumerate(dealt):
+                loss = plain(rank, model, batch, None)
+                if (rank.index, step, number) != (1, 0, 0):
+                    rank.backward(loss)
+            optimizer.step()
+            optimizer.zero_grad()
+        return flat(model)
+
+    torch.testing.assert_close(with_hpcps(script).results, with_torch(script), atol=1e-6, rtol=0)
+
+
 def test_a_loop_that_is_refused_is_still_cut():
     def script(rank):
         model = rank.wrap(make_model())
