@@ -110,15 +110,8 @@ class Balancer:
         rows = self._finish(agreement)
         # A mean over a count is weighted from the first batch on, so that it has one meaning in the whole run.
         is_on_trial = batch.source is not None and _is_undecided(batch) and batch.source.loader.global_batch > 0
-        if not (self.weighs or is_on_trial):
+        if not (self.weighs or is_on_trial) or _is_unpooled(batch, rows):
             return []
-        if (
-            batch.source is not None
-            and batch.source.loader.is_stream
-            and not batch.is_uneven
-            and np.ptp(rows[:, _SIZE])
-        ):
-            return []  # the ends of the workers' streams differ, and count as they do under torchrun
         return self._weighting.apply(loss, rows[:, _LOSS:], samples=rows[:, _SIZE], shares=rows[:, _SHARE])
 
     def start_deferred(self) -> None:
@@ -132,7 +125,7 @@ class Balancer:
         if agreement is None:
             return
         rows = self._finish(agreement)
-        if self.weighs:
+        if self.weighs and not _is_unpooled(agreement.batch, rows):
             self._weighting.verify(agreement.loss, rows[:, _LOSS:], samples=rows[:, _SIZE], shares=rows[:, _SHARE])
 
     def agree_on_draw(self, row: Sequence[float]) -> Array:
@@ -195,6 +188,9 @@ class Balancer:
         veto = _VETOES[int(rows[:, _VETO].max())]
         if len(set(rows[:, _ORDER]) - {0}) > 1:
             veto = Veto.ORDER
+        if loader.is_stream and _lacks_rows(rows):
+            veto = Veto.SKIPS
+        source.num_trained += bool(rows[0, _IS_NEW])
         verdict = self._weighting.verdict(rows[:, _LOSS:])
         reason = verdict.reason if veto is None else veto.value
         if not reason and (rows[:, _STATE] == _State.READY).all():
@@ -299,6 +295,18 @@ class Balancer:
 
 def _is_undecided(batch: Match) -> bool:
     return batch.source is not None and batch.source.loader.status is Status.UNDECIDED
+
+
+def _lacks_rows(rows: Array) -> bool:
+    """Whether the workers' batches are not the parts of one cut."""
+    return not np.isclose(rows[:, _SHARE].mean(), 1.0)
+
+
+def _is_unpooled(batch: Match, rows: Array) -> bool:
+    """Whether a stream's batches differ by its ends or by a skip. They then count as they do under torchrun."""
+    if batch.source is None or not batch.source.loader.is_stream:
+        return False
+    return _lacks_rows(rows) or bool(np.ptp(rows[:, _SIZE]) and not np.ptp(rows[:, _SHARE]))
 
 
 def _name(loader: ScriptLoader) -> str:

@@ -190,6 +190,7 @@ class Pass:
         pending: the local sizes of the batches that no forward pass has been matched to.
         parts: those batches.
         sizes: all local sizes so far, with the latest share of each.
+        num_trained: its batches on which the workers have agreed.
         is_closed: the script has dropped it before its end.
     """
 
@@ -201,6 +202,7 @@ class Pass:
         self.pending: deque[int] = deque(maxlen=_NUM_PENDING)
         self.parts: deque[Part] = deque(maxlen=_NUM_PENDING)
         self.sizes: dict[int, float] = {}
+        self.num_trained = 0
         self.is_closed = False
 
     def use(self, plan: tuple[int, ...], *, start: int) -> None:

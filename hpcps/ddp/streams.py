@@ -2,6 +2,9 @@
 
 Every worker draws its batch as under torchrun. Under an uneven plan each draw is then a collective, in which slower
 workers send their last rows to faster ones. Only a stream that all workers read at a model's first step is followed.
+
+The workers' numbers of draws may differ, as when one skips a bad batch, but their numbers of trained batches do not. So
+one draw is a collective for each batch that has been trained on, and any further draw stays local.
 """
 
 from __future__ import annotations
@@ -130,6 +133,8 @@ class RowPass:
         self._early: deque[Part] = deque(maxlen=_NUM_RECENT)
         self._packer = Packer()
         self._index = 0
+        self._num_replaced = 0
+        """Trained batches that a draw has followed."""
         self._has_ended = False
         """On some worker."""
         self._moved_s = 0.0
@@ -169,8 +174,11 @@ class RowPass:
 
     def _next_plan(self) -> tuple[int, ...]:
         """Return the plan of the next batch; empty if it is even."""
-        plan = self._source.schedule.plan_of(self._index)
         self._index += 1
+        if self._num_replaced == self._source.num_trained:
+            return ()
+        self._num_replaced += 1
+        plan = self.loader.plan
         return plan if len(set(plan)) > 1 and not self._has_ended else ()
 
     def _cut(self, batch: Any) -> Any:

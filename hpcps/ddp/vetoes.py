@@ -30,4 +30,8 @@ class Veto(enum.Enum):
     NO_ROWS = "it has no sampler, and its batches are not tensors with one row per sample, so no rows can move"
     SHAPES = "it has no sampler, and its batches differ in shape between workers; with accumulation they move whole"
     REBATCHED = "it has no sampler, and the model's first input is not one of its batches"
+    SKIPS = (
+        "a worker has skipped a batch after rows had moved, so that step has other samples than under torchrun; filter"
+        " inside the dataset"
+    )
     TRANSFER = "it has no sampler, and moving rows between the workers takes longer than it saves"

@@ -12,7 +12,6 @@ from torch.nn.functional import cross_entropy
 
 from hpcps.ddp import streams
 from hpcps.ddp.rows import surplus_moves
-from hpcps.errors import DataError
 
 
 def batches_of(rank, sizes=(8,) * 12):
@@ -110,12 +109,25 @@ def test_rows_stop_moving_if_that_costs_more_than_it_saves(monkeypatch):
     assert run.is_uneven and run.ranks[0].sizes[-1] == 8 and "takes longer than it saves" in run.warnings
 
 
-def test_a_worker_that_skips_a_batch_alone_ends_the_job_with_the_cause():
-    def skipping(rank, batches):
-        return (batch for index, batch in enumerate(batches) if (rank.index, index) != (0, 8))
+def skipping(number, *, ranks=(0,), wrap=lambda rank, batches: batches):
+    def skip(rank, batches):
+        kept = (batch for index, batch in enumerate(wrap(rank, batches)) if index != number or rank.index not in ranks)
+        return itertools.islice(kept, 20)
 
-    with pytest.raises(DataError, match="some workers draw a batch while others train"):
-        with_hpcps(training(wrap=skipping))
+    return training(lambda rank: batches_of(rank, (8,) * 24), wrap=skip, num_epochs=1)
+
+
+@pytest.mark.parametrize("script", [skipping(1), skipping(12, ranks=(0, 1))], ids=["before rows move", "on all"])
+def test_a_skipped_batch_keeps_the_result(script):
+    run = compare(script)
+    assert run.ranks[0].sizes[-1] > 8 and not run.warnings
+
+
+@pytest.mark.parametrize("script", [skipping(8), skipping(15, ranks=(1,), wrap=prefetching)], ids=["plain", "ahead"])
+def test_a_worker_that_skips_a_cut_batch_alone_makes_the_stream_even(script):
+    run = with_hpcps(script)
+    assert run.is_uneven and "has skipped a batch after rows had moved" in run.warnings
+    assert [rank.sizes[-1] for rank in run.ranks] == [8, 8] and torch.equal(*run.results)
 
 
 def test_only_the_surplus_moves():
