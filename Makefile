@@ -93,8 +93,8 @@ bench-race: build #> as root: throughput on uneven clusters against plain and tu
 bench-converge: build #> as root: time to a validation loss against DDP and its hooks (ARGS=--help)
 	$(PY) tests/bench/converge.py $(ARGS)
 
-bench-real: build #> DDP scripts on really unequal cores against tuned DDP, all steps timed; 20 minutes (HPCPS_DATA, ARGS=--help)
-	$(PY) tests/bench/real.py $(ARGS)
+bench-real: build $(PROGRAMS_DIR)/.installed #> DDP, FSDP2 and TRL scripts on really unequal cores, all steps timed; an hour (HPCPS_DATA, ARGS=--help)
+	PYTHONPATH=$(abspath $(PROGRAMS_DIR))/libraries/site-packages $(PY) tests/bench/real.py $(ARGS)
 
 bench-finetune: build #> distilgpt2 by an unchanged Trainer script, against torchrun; 6 minutes (HPCPS_DATA)
 	$(PY) tests/bench/finetune.py $(ARGS)

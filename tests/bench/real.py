@@ -3,7 +3,8 @@
 A round is one run under hpcps --ddp and one of each baseline; the order alternates. A figure is the rounds' median.
 The baselines run under torchrun: as they are, with local batch sizes that were tuned before the clock started, with
 transformers' batch_rebalance, or after the Python file of --rival. It needs two idle x86 cores, MNIST's test set in
-HPCPS_DATA/images and WikiText-2 in HPCPS_DATA/text. The lora cases need trl, peft and datasets.
+HPCPS_DATA/images and WikiText-2 in HPCPS_DATA/text. The lora cases need the libraries of
+tests/programs, which make bench-real installs.
 
     figure                  what it is
     real_CASE_all           hpcps' time over the baseline's: all steps, the first ones and the warm-up included

@@ -20,7 +20,6 @@ class Program(NamedTuple):
 
 MOVED = ("micro-batches", "balancing whole micro-batches")
 CUT = ("batch sizes", "balancing the loader of")
-NO_SAMPLER = ("even", "the batches do not come from a DataLoader with a known sampler")
 
 PROGRAMS = [
     Program("trl_sft", "TRL SFT", "trl", *MOVED),
@@ -32,11 +31,11 @@ PROGRAMS = [
     Program("sentence_transformers", "Sentence Transformers", "sentence-transformers", *MOVED),
     Program("timm", "timm", "timm", *CUT),
     Program("diffusers", "Diffusers", "diffusers", *CUT),
-    Program("ultralytics", "Ultralytics", "ultralytics", *NO_SAMPLER),
-    Program("geometric", "PyTorch Geometric", "torch-geometric", "even", "its dataset differs between workers"),
-    Program("torchdata", "torchdata", "torchdata", *NO_SAMPLER),
-    Program("webdataset", "WebDataset", "webdataset", *NO_SAMPLER),
+    Program("ultralytics", "Ultralytics", "ultralytics", "even", "cannot tell how the loss is reduced over the batch"),
+    Program("geometric", "PyTorch Geometric", "torch-geometric", *CUT),
+    Program("torchdata", "torchdata", "torchdata", *CUT),
+    Program("webdataset", "WebDataset", "webdataset", *CUT),
     Program("lightning", "Lightning", "lightning", *CUT),
     Program("fabric", "Fabric", "lightning", *CUT),
-    Program("fsdp2", "FSDP2", "torch", "even", "the script trains without DistributedDataParallel"),
+    Program("fsdp2", "FSDP2", "torch", *CUT),
 ]
