@@ -322,10 +322,7 @@ class Session(LoopHooks):
         self._phase = self._phase.after(Event.BATCH_BEGINS)
         self._draws_at_begin = self.loaders.num_draws
         self._in_backward.clear()
-        micro_batch = place.size if place is not None else 0
-        batch = self._batch
-        share = batch.share if place is None else 0.0
-        self._timing.begin_batch(batch.size, inputs, is_new=batch.is_new, micro_batch=micro_batch, share=share)
+        self._timing.begin_batch(self._batch, inputs, micro_batch=place.size if place is not None else 0)
 
     @uncompiled
     def _on_gradient(self, model: weakref.ref[ModelState], index: int, _: torch.Tensor) -> None:

@@ -15,6 +15,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
+from hpcps.ddp.loaders import Match
 from hpcps.ddp.models import Model
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.torch.autograd import uncompiled
@@ -66,16 +67,16 @@ class Timing:
         self._nesting_hooks += [param.register_post_accumulate_grad_hook(self._on_gradient) for param in trained]
         self._nesting_until = self._metrics.num_steps + _NESTING_STEPS
 
-    def begin_batch(self, size: int, inputs: object, *, is_new: bool, micro_batch: int = 0, share: float = 0.0) -> None:
+    def begin_batch(self, batch: Match, inputs: object, *, micro_batch: int = 0) -> None:
         """Run before the first forward pass on a batch, and before the first one after each backward pass.
 
         Args:
-            size: its samples; for a step of whole micro-batches, those of the step.
+            batch: for a step of whole micro-batches, the step, whose first one is taken to have the mean size.
             inputs: of the model.
-            is_new: False if the batch or the step of micro-batches continues.
             micro_batch: the size of those micro-batches; 0 for an ordinary batch.
-            share: its size over the mean size of all workers; 0: unknown, and the first batch has the mean size.
         """
+        size = batch.size
+        is_new = batch.is_new
         num_elems = sum(tensor.numel() for tensor in tensors_in(inputs)) if is_new or micro_batch else 0
         self._num_elems += num_elems
         if not is_new:
@@ -84,11 +85,12 @@ class Timing:
             return
         self.num_batches += 1
         self._step_samples += size
-        even_size = round(size / share) if share else self._even_size or size
+        even_size = (self._even_size or size) if micro_batch else round(size / batch.share)
         self._even_size = max(even_size, self._last_even_size)  # the last batch of an epoch may be short
         self._last_even_size = even_size
         self._metrics.micro_batch = micro_batch
         self._metrics.record_batch()
+        self._metrics.cuts_by_length = batch.source is not None and batch.source.loader.by_length is not None
         self._worker.batch.set(_assignment(self.num_batches, size, self._worker.num_workers), None, nested=False)
         self._metrics.begin_batch(fetch_s=0.0, num_elems=num_elems, even_size=self._even_size)
 

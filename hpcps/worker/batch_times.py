@@ -34,6 +34,7 @@ class TimedBatch:
         features: from which costs are learned, if any.
         size: the size that determines its shapes, or 0.
         num_elems: of its inputs, padding included; 0: unknown.
+        is_sorted: it is cut by length, so its elements are its work, and its samples say little.
         discount_s: host time that hpcps itself spent in it.
         begins_step: it is the first of a step.
         is_repeat: it continues the previous batch, for another optimizer.
@@ -50,6 +51,7 @@ class TimedBatch:
     features: tuple[float, ...] = ()
     size: int = 0
     num_elems: int = 0
+    is_sorted: bool = False
     discount_s: float = 0.0
     begins_step: bool = False
     is_repeat: bool = False
@@ -108,7 +110,10 @@ class BatchTimes:
         timed: list[float] = []
         features: list[float] = []
         for batch in self._unreported:
-            if batch.num_elems and not (batch.is_distorted or batch.has_compiled):
+            if batch.is_sorted and (work := self.padded.work(batch.num_elems)):
+                batch.cost = work
+                batch.size = 0
+            elif batch.num_elems and not (batch.is_distorted or batch.has_compiled):
                 width = batch.num_elems / batch.count
                 batch.compute_s = self.padded.usual_s(batch.count, width, seconds=batch.compute_s)
             size = 0 if batch.is_distorted and not batch.has_compiled else batch.size

@@ -34,6 +34,7 @@ class StepMetrics:
 
     Attributes:
         micro_batch: size of the micro-batches into which this worker cuts its local batch; 0: it does not cut it.
+        cuts_by_length: the current batch is a run of samples that are sorted by length.
     """
 
     def __init__(
@@ -49,6 +50,7 @@ class StepMetrics:
         self.num_steps = 0
         self.num_samples = 0
         self.micro_batch = 0
+        self.cuts_by_length = False
         self.emulates = device is not None
         workers = client.roles.workers
         self.loader_use = LoaderUse(batch, warns=len(workers) > 1 and client.rank == workers[0])
@@ -337,6 +339,7 @@ class StepMetrics:
         timed.cost = self._batch.cost
         timed.features = work.features if work is not None else ()
         timed.size = assignment.count if work is None and not self.micro_batch else 0
+        timed.is_sorted = self.cuts_by_length
         timed.begins_step = not self._step_batches
         timed.is_repeat = assignment is self._recorded
         self._recorded = assignment
