@@ -88,6 +88,8 @@ def main() -> None:
         weight = 1
     model = shard(network) if os.environ.get("FSDP") else nn.parallel.DistributedDataParallel(network)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+    # Wrapping by FSDP2 has no collective, so the first step would include the slow rank's start.
+    dist.barrier()
     clock = Clock()
     for images, labels in loader:
         optimizer.zero_grad()
