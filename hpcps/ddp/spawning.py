@@ -7,6 +7,7 @@ arguments first, and transformers' ``TrainingArguments`` makes a group whenever 
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import inspect
 import logging
@@ -107,7 +108,8 @@ class _Watcher:
                     f"cannot run the ranks of {_SPAWN} with join=False: hpcps's workers are these ranks, so the call"
                     " must wait for them; pass join=True; for Lightning write strategy='ddp'"
                 )
-            return self._task(call_with_rank, (given["fn"], *given["args"]), os.environ, keeps_ranks=False)
+            task = self._task(call_with_rank, (given["fn"], *given["args"]), os.environ, keeps_ranks=False)
+            return dataclasses.replace(task, keeps_ranks=False, shares_tensors=given["start_method"] != "fork")
 
         takeover.run(_SPAWN, make_task)
         return None

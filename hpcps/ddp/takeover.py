@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import gc
-import io
 import os
 import pickle
 import shlex
@@ -23,6 +22,7 @@ import torch
 import torch.distributed as dist
 
 from hpcps.ddp.environment import torchrun_environment
+from hpcps.ddp.task_copy import TaskCopy
 from hpcps.errors import LaunchError
 from hpcps.runtime.failures import abort_with_error
 from hpcps.runtime.interpreter import flush_files, run_as_main
@@ -42,12 +42,18 @@ raises. Closing them at once would cut off its exit handlers, which run later.
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Task:
-    """What each rank runs: ``function(*args)`` in ``directory``, with ``variables`` added to its environment."""
+    """What each rank runs: ``function(*args)`` in ``directory``, with ``variables`` added to its environment.
+
+    With ``keeps_ranks`` False, a script may set the variables that torchrun sets. With ``shares_tensors``, the parent
+    sees what the ranks write into the tensors among the arguments.
+    """
 
     function: Callable[..., Any]
     args: tuple[Any, ...]
     variables: Mapping[str, str]
     directory: str
+    keeps_ranks: bool = True
+    shares_tensors: bool = True
 
 
 class Takeover:
@@ -90,20 +96,23 @@ class Takeover:
             LaunchError: the workers cannot be these ranks.
         """
         job = self._job
-        task = make_task() if job.is_first else None
-        data = b"" if task is None else self._encode(name, task)
+        original = self._encode(name, make_task()) if job.is_first else None
+        data = b"" if original is None else original.data
         try:
             if self.num_workers > 1:
                 job.loop.client.wait_for_workers(f"the other workers to call {name} too")
                 data = job.loop.client.broadcast_bytes(data)
-            result = self._execute(task or pickle.loads(data))
+            own = TaskCopy.load(data)
+            result = self._execute(own.task)
             results = self._gather(result) if returns else {}
+            writes = self._gather(own.writes()) if own.task.shares_tensors and own.tensors else {}
         except BaseException as error:  # the code around the call must not handle what a child would have died of
             if self._process.channel is not None:
                 abort_with_error(self._process, error)
             raise
-        if not job.is_first:
+        if original is None:
             raise SystemExit(0)
+        original.merge(writes.values())
         self.has_ended = True
         return results
 
@@ -114,7 +123,7 @@ class Takeover:
         gc.collect()
         torch.cuda.empty_cache()
 
-    def _encode(self, name: str, task: Task) -> bytes:
+    def _encode(self, name: str, task: Task) -> TaskCopy:
         if threading.current_thread() is not threading.main_thread():
             raise LaunchError(f"cannot run the ranks of {name} on hpcps's workers: call it in the main thread")
         if devices := [f"{key}={shlex.quote(value)}" for key, value in task.variables.items() if _selects_gpus(key)]:
@@ -122,22 +131,22 @@ class Takeover:
                 f"cannot run the ranks of {name} with {' '.join(devices)}: the workers have chosen their GPUs already;"
                 f" write {' '.join(devices)} {self.command(self.num_workers)}"
             )
-        buffer = io.BytesIO()
         try:
-            _ValuePickler(buffer).dump(task)
+            return TaskCopy.dump(task)
         except (pickle.PicklingError, AttributeError, TypeError) as error:
             raise LaunchError(
                 f"cannot send the arguments of {name} to hpcps's workers: {error}; pass plain values, or call the"
                 " function directly with int(os.environ['RANK']); for Lightning write strategy='ddp'"
             ) from None
-        return buffer.getvalue()
 
     def _execute(self, task: Task) -> object:
         connections = self._process.script_connections
         if connections is None or not dist.is_initialized():  # then the parent's connections are not the rank's
             connections = ScriptConnections(store_port=int(self._ranks["MASTER_PORT"]))
         result = None
-        with _like_a_child({**self._ranks, **task.variables}, task.directory):
+        # RANK=0 is no change on the first worker, so it is not among the task's variables.
+        ranks = {name: value if task.keeps_ranks else os.getenv(name, value) for name, value in self._ranks.items()}
+        with _like_a_child({**ranks, **task.variables}, task.directory):
             try:
                 result = task.function(*task.args)
             except SystemExit as end:
@@ -167,18 +176,6 @@ def call_with_rank(function: Callable[..., object], *args: object) -> None:
 def run_program(*program: str) -> None:
     """The task of a command. torchrun replaces the placeholder by the local rank."""
     run_as_main([word.replace("${local_rank}", os.environ["LOCAL_RANK"]) for word in program])
-
-
-class _ValuePickler(pickle.Pickler):
-    """Refuses objects that only a real child process can share with its parent."""
-
-    def reducer_override(self, value: Any) -> Any:
-        if type(value).__module__.startswith(("multiprocessing.", "torch.multiprocessing.")):
-            raise pickle.PicklingError(f"a multiprocessing {type(value).__name__} works only in child processes")
-        is_dense = isinstance(value, torch.Tensor) and value.is_cpu and value.layout == torch.strided
-        if is_dense and value.is_shared():
-            raise pickle.PicklingError("a tensor in shared memory would be copied")
-        return NotImplemented
 
 
 def _selects_gpus(name: str) -> bool:

@@ -41,6 +41,10 @@ from train import train
 def note(rank, *args):
     os.write(1, f"started {{rank}}\\n".encode())
 
+def report(rank, options, results):
+    options["batch"] //= 2
+    results[rank] = options["batch"] + rank + 100 * int(os.environ["RANK"])
+
 def leave_early(rank):
     dist.init_process_group("gloo")
     if rank == 0:
@@ -130,6 +134,16 @@ def test_the_workers_become_the_ranks_of_one_parent(run_mpi, line):
     ((word, num_files),) = re.findall(r"parent (\d+) sees (\d)", job.output)
     assert num_files == "2"
     assert [(each["word"], each["variable"]) for each in ranks] == [(word, word)] * 2
+
+
+@pytest.mark.full
+def test_the_ranks_of_spawn_get_copies_and_the_parent_sees_their_tensors(run_mpi):
+    job = launch_parent(
+        run_mpi,
+        "os.environ['RANK'] = '0'; args = {'batch': 64}, torch.full((2,), torch.nan);"
+        " mp.spawn(report, args=args, nprocs=2); print(args)",
+    )
+    assert job.rc == 0 and "({'batch': 64}, tensor([32., 33.]))" in job.output, job.output
 
 
 @pytest.mark.full
