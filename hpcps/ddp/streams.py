@@ -159,6 +159,8 @@ class RowPass:
         streams = self._streams
         if streams.is_drawing or threading.get_ident() != streams.thread:  # a loader inside a loader, or a prefetcher
             return fetch()
+        if not torch.is_grad_enabled():  # an evaluation, which one worker may run alone
+            return fetch()
         streams.is_drawing = True
         try:
             batch = fetch()
@@ -187,8 +189,6 @@ class RowPass:
         part = Part(range(num_rows))
         if plan := self._next_plan():
             batch, part = self._move(batch, num_rows, plan)
-        if not torch.is_grad_enabled():
-            return batch
         if self.loader.status is Status.UNDECIDED and (self._is_followed or self._index <= _NUM_RECENT):
             self._source.first = self._source.first or _FirstBatch((num_rows, self._form(batch, num_rows)))
             self.loader.recent.append([_sample(each) for each in tensors_in(batch)])

@@ -59,6 +59,7 @@ class Objection(enum.Enum):
         f"the loss has begun to use other samples of the local batch, so up to {_RETRIAL_BATCHES} earlier gradients may"
         " differ from torchrun's; --heterogeneous off prevents that"
     )
+    CARRIED = "the script carries a state with one row per sample, such as a hidden state, from one batch to the next"
     RARE = (
         "a term of the loss appears too rarely to be traced, so the gradients that had it may differ from torchrun's;"
         " --heterogeneous off prevents that"
@@ -286,6 +287,8 @@ class LossTrial:
             if not self.has_passed:
                 self._first_causes |= {keys[term]: rule.cause for term, rule in rules.items() if rule.cause}
             return
+        if flow.carried.is_found and not self.has_passed:
+            self._object(Objection.CARRIED)
         if not self.has_passed and not flow.reorders_inputs:  # each rank draws its own factor for mixup
             self.has_read_statistic = flow.has_read_statistic
             self.numbers_digest = 1 + zlib.crc32(repr(sorted(map(float, numbers))).encode())

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 
+from hpcps.torch.carried_rows import CarriedRows
 from hpcps.torch.number_flow import NumberFlow
 from hpcps.torch.op_trace import Op, View, views_in
 from hpcps.torch.sample_labels import SHARED, Cause, Kind, Label, Operand, label_of_rows, label_of_totals, mixed
@@ -47,6 +48,7 @@ class SampleFlow:
         factors: the Python numbers that have scaled batch data since then, apart from those of its ``visible`` nodes.
         input_cause: why an input of a model was mixed since then, if one was.
         numbers: the Python numbers behind each tensor, apart from the divisors of ``visible`` nodes.
+        carried: finds rows that one batch hands to the next.
         has_read_statistic: the script has read a statistic of its batch, other than a loss, into Python.
         has_batch_norm: batch statistics have normalized a layer.
         reorders_inputs: the script mixes its input with a reordered copy, as mixup does.
@@ -59,6 +61,7 @@ class SampleFlow:
         self.factors: set[float] = set()
         self.input_cause = Cause.NONE
         self.numbers = NumberFlow()
+        self.carried = CarriedRows()
         self.has_read_statistic = False
         self.has_batch_norm = False
         self.reorders_inputs = False
@@ -153,11 +156,13 @@ class SampleFlow:
         elif op.name == BACKWARD:
             self._awaits_backward = True
             self._is_in_batch = False
+            self.carried.begin_backward()
         else:
             for view in op.outputs:
                 self._store(view, mixed(Cause.GATHER)._replace(is_certain=True))
 
     def _begin_batch(self) -> None:
+        self.carried.begin_batch()
         for storage in self._of_this_batch:
             if self._labels[storage][0].cause is not Cause.GATHER:
                 self._labels[storage] = SHARED, 0
@@ -212,6 +217,7 @@ class SampleFlow:
             if any(each.label.is_routed for each in operands) and not _is_layer(op, operands):
                 label = label._replace(is_routed=True)
             self._store(output, label)
+            self.carried.follow(op, operands, output, has_rows=label.kind is Kind.ROWS)
             if op.node >= 0:
                 self._differentiable.add(output.storage)
                 self.by_node.setdefault(op.node, label)

@@ -22,9 +22,11 @@ def batches_of(rank, sizes=(8,) * 12):
         yield {"x": inputs, "y": labels, "names": [str(each) for each in labels.tolist()], "split": "train"}
 
 
-def training(source=batches_of, *, wrap=lambda rank, batches: batches, num_epochs=2, reads=lambda rank: True):
+def training(
+    source=batches_of, *, wrap=lambda rank, batches: batches, num_epochs=2, reads=lambda rank: True, middle=()
+):
     def script(rank):
-        model = rank.wrap(make_model())
+        model = rank.wrap(make_model(*(make() for make in middle)))
         optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
         for _ in range(num_epochs):
             batches = source(rank)
@@ -128,6 +130,37 @@ def test_a_worker_that_skips_a_cut_batch_alone_makes_the_stream_even(script):
     run = with_hpcps(script)
     assert run.is_uneven and "has skipped a batch after rows had moved" in run.warnings
     assert [rank.sizes[-1] for rank in run.ranks] == [8, 8] and torch.equal(*run.results)
+
+
+def test_one_worker_may_evaluate_on_the_stream_alone():
+    def evaluating(rank, batches):
+        for step in range(16):
+            yield next(batches)
+            if step == 10:
+                with torch.no_grad():
+                    assert rank.index or len(next(batches)["x"]) == 8
+                rank.total(torch.ones(1))
+
+    assert compare(training(lambda rank: batches_of(rank, (8,) * 20), wrap=evaluating, num_epochs=1)).is_uneven
+
+
+class Recurrent(torch.nn.Module):
+    def __init__(self, keep):
+        super().__init__()
+        self.keep = keep
+        self.state = None
+
+    def forward(self, inputs):
+        self.state = torch.zeros_like(inputs) if self.state is None else self.state
+        outputs = torch.tanh(inputs + 0.5 * self.state)
+        self.state = self.keep(outputs.detach())
+        return outputs
+
+
+@pytest.mark.parametrize("keep", [lambda state: state, torch.clone], ids=["detached", "copied"])
+def test_a_state_per_row_keeps_the_stream_even(keep):
+    run = compare(training(middle=(lambda: Recurrent(keep),)))
+    assert not run.is_uneven and "from one batch to the next" in run.warnings
 
 
 def test_only_the_surplus_moves():
