@@ -65,6 +65,7 @@ def sample_length(sample: object) -> int:
 
 
 def _probe_lengths(dataset: Any, indices: Sequence[Any]) -> LengthProbe | None:
+    torch.utils.data._utils.worker._worker_info = None  # the lengths will be read in the main process
     before = _random_digest(), list(_state(dataset, _STATE_DEPTH))
     rounds = []
     for _ in range(2):

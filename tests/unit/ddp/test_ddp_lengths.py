@@ -162,6 +162,7 @@ class Texts:
 
 
 EFFECTS = {
+    "needs a worker": lambda data, index: torch.utils.data.get_worker_info().id,
     "torch's generator": lambda data, index: torch.rand(1),
     "Python's generator": lambda data, index: random.random(),
     "own generator": lambda data, index: data.generator.random(),
