@@ -214,6 +214,10 @@ test-package: build # the wheel and the sdist, installed outside the checkout, r
 
 test-programs: build $(PROGRAMS_DIR)/.installed ## 16 programs on TRL, timm and other libraries, beside torchrun (ARGS='-k trl')
 	@mkdir -p $(REPORTS)
+ifeq ($(ARGS),)
+	PYTHONPATH=$(abspath $(PROGRAMS_DIR))/libraries/site-packages:$(abspath $(PROGRAMS_DIR))/deepspeed/site-packages \
+	    $(ONE_THREAD) $(PY) -m pytest tests/unit/ddp/test_ddp_loader_kinds.py tests/integrations/test_sharded.py
+endif
 	HPCPS_TEST_PROGRAMS=$(PROGRAMS_DIR) $(ONE_THREAD) $(PY) -m pytest -v tests/programs \
 	    --junitxml=$(REPORTS)/programs.xml $(ARGS)
 

@@ -5,12 +5,13 @@
 #
 #   FOLDER/libraries/site-packages   libraries.txt
 #   FOLDER/vision/site-packages      vision.txt
+#   FOLDER/deepspeed/site-packages   deepspeed.txt
 #
 # The name site-packages matters: dill pickles a module from any other folder by value, which fails for pyarrow.
 set -euo pipefail
 python=$1
 folder=$2
-for list in libraries vision; do
+for list in libraries vision deepspeed; do
     echo "make test-programs: installing $list.txt into $folder/$list"
     rm -rf "${folder:?}/$list"
     mkdir -p "$folder/$list"
