@@ -5,21 +5,26 @@ A receiver builds only containers of classes that its own batches have.
 
 from __future__ import annotations
 
+import contextlib
+import copy
 import dataclasses
 import math
 import zlib
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 import numpy as np
 import torch
 
-__all__ = ["Packed", "Packer", "Unsendable", "assemble", "contents"]
+__all__ = ["Packed", "Packer", "Unsendable", "assemble", "contents", "snapshot"]
 
+_Batch = TypeVar("_Batch")
 _ALIGN_BYTES = 16
 """Every part starts at a multiple of the largest element."""
 _MAX_DEPTH = 32
+_TOKENIZER_STATE = ("_encodings", "_n_sequences")
+"""Attributes of transformers' ``BatchEncoding`` that do not travel. The methods that need them raise without them."""
 
 
 class Unsendable(Exception):
@@ -105,7 +110,7 @@ class Packer:
             raise Unsendable("a container that holds itself")
         form, items = contents(value)
         name = f"{kind.__module__}.{kind.__qualname__}"
-        if name not in self._classes:
+        if name not in self._classes or (form != "fields" and getattr(value, "__dict__", None)):
             _check_rebuilds(value, form)
             self._classes[name] = kind
         return [form, name, [self._describe(each, tensors, depth=depth + 1) for each in items]]
@@ -167,11 +172,48 @@ def assemble(kind: Any, form: str, items: list[Any]) -> Any:
     return kind(*items) if form == "named" else kind(dict(_pairs(items)) if form == "mapping" else items)
 
 
+def snapshot(batch: _Batch) -> _Batch:
+    """Copy a batch that is held while later ones are drawn, because a loader may fill the same buffers again."""
+    copies: dict[int, Any] = {}
+    containers: dict[int, Any] = {}
+    unseen: list[Any] = [batch]
+    while unseen:
+        value = unseen.pop()
+        if isinstance(value, torch.Tensor):
+            copies[id(value)] = value.clone()  # deepcopy would copy the whole storage of a view
+        elif not (isinstance(value, np.ndarray) or hasattr(type(value), "node_stores") or id(value) in containers):
+            try:
+                unseen += contents(value)[1]
+                containers[id(value)] = value
+            except Unsendable:
+                copies[id(value)] = value  # it may be the dataset or a file
+    with contextlib.suppress(Exception):  # the classes are the script's
+        return copy.deepcopy(batch, copies)
+    return batch
+
+
 def _check_rebuilds(value: Any, form: str) -> None:
+    name = type(value).__name__
     items = contents(value)[1]
     try:
-        rebuilt = contents(assemble(type(value), form, items))[1]
+        rebuilt = assemble(type(value), form, items)
+        is_same = _are_same(contents(rebuilt)[1], items)
     except Exception as error:  # the class is the script's
-        raise Unsendable(f"a {type(value).__name__}, which cannot be built from its items") from error
-    if len(rebuilt) != len(items) or any(ours is not theirs for ours, theirs in zip(rebuilt, items, strict=True)):
-        raise Unsendable(f"a {type(value).__name__}, which changes the items that it is built from")
+        raise Unsendable(f"a {name}, which cannot be built from its items") from error
+    if not is_same:
+        raise Unsendable(f"a {name}, which changes the items that it is built from")
+    for key, ours in getattr(value, "__dict__", {}).items():
+        if key not in _TOKENIZER_STATE and not _is_same(getattr(rebuilt, key, rebuilt), ours):
+            raise Unsendable(f"a {name} with the attribute {key} beside its items")
+
+
+def _are_same(one: list[Any], other: list[Any]) -> bool:
+    return len(one) == len(other) and all(map(_is_same, one, other))
+
+
+def _is_same(one: Any, other: Any) -> bool:
+    if one is other or type(one) is not type(other):
+        return one is other
+    if type(one) in (dict, list, tuple):
+        return _are_same(contents(one)[1], contents(other)[1])
+    return type(one) in (int, float, str, bytes) and bool(one == other)

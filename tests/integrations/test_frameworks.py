@@ -96,8 +96,9 @@ def test_unchanged_loops_move_whole_micro_batches_and_equal_torchrun(run_mpi, to
         assert text in job.output
     found = results(run_mpi.folder, 2)
     fast, slow = (each.pop("counts") for each in found)
-    assert {name for name in fast if fast[name] == slow[name]} == {"whitening", "counting"}
-    assert all(fast[name] > 1.8 * slow[name] for name in fast.keys() - {"whitening", "counting"})
+    even = {"whitening", "counting", "stashing", "spikes"}
+    assert {name for name in fast if fast[name] == slow[name]} == even
+    assert all(fast[name] > 1.8 * slow[name] for name in fast.keys() - even)
     for ours, theirs in zip(found, torchrun("whole", 2), strict=True):
         torch.testing.assert_close(ours, {key: theirs[key] for key in ours}, atol=1e-5, rtol=0)
 

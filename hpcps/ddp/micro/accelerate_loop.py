@@ -15,6 +15,7 @@ from typing import Any
 from hpcps.ddp.micro.loop_source import read_loop
 from hpcps.ddp.micro.steps import WholeSteps, accumulates_enough
 from hpcps.ddp.micro.trial import Objection
+from hpcps.ddp.packing import snapshot
 from hpcps.ddp.session import Session
 
 __all__ = ["dealt_batches", "needs_equal_counts", "new_steps", "patch"]
@@ -73,9 +74,10 @@ def dealt_batches(batches: Iterator[Any], loader: Any, accelerator: Any, *, step
         nonlocal has_ended
         for number, batch in zip(range(1, count + 1), batches, strict=False):
             has_ended = loader.end_of_dataloader
-            yield batch, has_ended or number == count
             if has_ended or number == count:
+                yield batch, True
                 return
+            yield snapshot(batch), False
         has_ended = True
 
     while steps.is_active and not has_ended:

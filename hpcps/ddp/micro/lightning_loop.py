@@ -11,12 +11,19 @@ from typing import Any
 
 from hpcps.ddp.inspection import leading_length
 from hpcps.ddp.micro.steps import WholeSteps, accumulates_enough, ddp_of, with_last
+from hpcps.ddp.packing import snapshot
 from hpcps.ddp.session import Session
 
 __all__ = ["DeferredRun", "patch"]
 
-_PER_BATCH = ("on_train_batch_start", "on_train_batch_end")
-"""Hooks that would see a batch before it has run."""
+_PER_BATCH = (
+    "on_train_batch_start",
+    "on_train_batch_end",
+    "on_before_batch_transfer",
+    "transfer_batch_to_device",
+    "on_after_batch_transfer",
+)
+"""Hooks that would see a batch before it has run, and could keep a part of it for ``training_step``."""
 
 
 def patch(module: Any, *, session: Session) -> None:
@@ -57,10 +64,10 @@ class DeferredRun:
             self._calls = []
             if trainer.fit_loop._should_accumulate():  # else the step has one batch, whose closure does it
                 zero_grad()
-        self._calls.append(kwargs)
         if trainer.fit_loop._should_accumulate():
+            self._calls.append(snapshot(kwargs))
             return {}
-        calls = self._calls
+        calls = [*self._calls, kwargs]
         self._calls = []
         with steps.running(with_last(calls, len(calls)), self._ddp, count=len(calls)) as dealt:
             for own, is_last in dealt:
@@ -81,7 +88,7 @@ class DeferredRun:
         self._calls = []
         if "batch" not in kwargs or not accumulates_enough(num_accumulated, leading_length(kwargs) or 1):
             return
-        if hook := _own_hook([trainer.lightning_module, *trainer.callbacks]):
+        if hook := _own_hook([trainer.lightning_module, trainer.datamodule, *trainer.callbacks]):
             self._session.notices.say(f"whole micro-batches are not moved: {hook} expects each batch to run at once")
             return
         num_batches = trainer.num_training_batches
@@ -90,9 +97,12 @@ class DeferredRun:
 
 
 def _own_hook(owners: list[Any]) -> str:
-    """Name a hook around each batch that is not Lightning's own; "" if there is none."""
+    """Name a hook around each batch that is the script's, or that judges each loss; "" if there is none."""
     for owner in owners:
         for name in _PER_BATCH:
-            if not getattr(getattr(owner, name), "__module__", "").startswith(("lightning.", "pytorch_lightning.")):
+            hook = getattr(owner, name, None)
+            module = getattr(hook, "__module__", None) or ""
+            is_harmless = module.startswith(("lightning.", "pytorch_lightning.")) and not module.endswith(".spike")
+            if hook is not None and not is_harmless:
                 return f"{type(owner).__name__}.{name}"
     return ""

@@ -20,8 +20,6 @@ __all__ = ["Loop", "read_loop"]
 _UNKNOWN = object()
 _SIMPLE = (ast.Assign, ast.AnnAssign, ast.AugAssign, ast.Delete, ast.Assert, ast.Pass)
 _ACCELERATOR_CALLS = ("backward", "clip_grad_norm_", "clip_grad_value_", "print")
-_PREPARED = ("AcceleratedOptimizer", "AcceleratedScheduler")
-"""They do nothing between the micro-batches of a step."""
 _STATELESS_CALLS = ("train", "eval", "print", "empty_cache")
 
 
@@ -158,7 +156,7 @@ class _Reader:
         owner = self._value(function.value)
         if hasattr(owner, "gradient_state") and hasattr(owner, "accumulate"):
             return function.attr in _ACCELERATOR_CALLS
-        is_known = type(owner).__name__ in _PREPARED or _is_tqdm(type(owner).__module__)
+        is_known = _waits_for_sync(owner) or _is_tqdm(type(owner).__module__)
         return is_known or function.attr in _STATELESS_CALLS or _root(function) in self._fresh
 
     def _value(self, node: ast.expr) -> Any:
@@ -191,6 +189,13 @@ def _root(node: ast.expr) -> str:
     while isinstance(node, ast.Attribute | ast.Subscript):
         node = node.value
     return node.id if isinstance(node, ast.Name) else ""
+
+
+def _waits_for_sync(owner: Any) -> bool:
+    """Whether an object is a prepared optimizer or scheduler that does nothing between the micro-batches of a step."""
+    if type(owner).__name__ == "AcceleratedScheduler":  # accelerate compares total_steps with the number of calls
+        return bool(owner.step_with_optimizer) and not hasattr(owner.scheduler, "total_steps")
+    return type(owner).__name__ == "AcceleratedOptimizer"
 
 
 def _is_tqdm(module: str) -> bool:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TypeVar
 
 from torch.nn.parallel import DistributedDataParallel
 
 from hpcps.ddp.micro.steps import WholeSteps, with_last
+from hpcps.ddp.packing import snapshot
 from hpcps.ddp.session import Session
 
 __all__ = ["run_step"]
@@ -28,7 +29,7 @@ def run_step(
         session: None under another launcher, where every worker runs its own batches.
         site: tells a script's loops apart, each of which has its own trial.
     """
-    drawn = list(batches)
+    drawn = list(batches if isinstance(batches, Sequence) else map(snapshot, batches))
     placed = with_last(drawn, len(drawn))
     if session is None:
         yield from _syncing(placed, model)

@@ -88,9 +88,9 @@ def with_accelerate(name, *, counts_batches):
 
 
 class Module(lightning.LightningModule):
-    def __init__(self):
+    def __init__(self, name):
         super().__init__()
-        self.layers = counted("lightning", common.make_model())
+        self.layers = counted(name, common.make_model())
 
     def training_step(self, batch, batch_idx):
         loss = torch.nn.functional.cross_entropy(self.layers(batch[0]), batch[1])
@@ -101,13 +101,28 @@ class Module(lightning.LightningModule):
         return common.make_optimizer(self)
 
 
-def with_lightning():
-    module = Module()
+class Stashing(Module):
+    def on_after_batch_transfer(self, batch, dataloader_idx):
+        self.target = batch[1]
+        return batch
+
+    def training_step(self, batch, batch_idx):
+        return super().training_step((batch[0], self.target), batch_idx)
+
+
+def in_one_buffer():
+    x, y = torch.empty(1, 10), torch.empty(1, dtype=torch.long)
+    return lambda samples: (x.copy_(samples[0][0]), y.fill_(samples[0][1]))
+
+
+def with_lightning(name, kind=Module, *, collate=None, **more):
+    module = kind(name)
     quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
     devices = int(os.environ["WORLD_SIZE"])
     options = {"max_epochs": common.EPOCHS, "accumulate_grad_batches": NUM_ACCUMULATED, **quiet}
-    lightning.Trainer(accelerator="cpu", devices=devices, strategy="ddp", **options).fit(module, DataLoader(DATA))
-    results["lightning"] = common.flat(module)
+    trainer = lightning.Trainer(accelerator="cpu", devices=devices, strategy="ddp", **options, **more)
+    trainer.fit(module, DataLoader(DATA, collate_fn=collate))
+    results[name] = common.flat(module)
 
 
 def by_hand():
@@ -128,5 +143,8 @@ with_trainer("whitening", Whitening)
 with_accelerate("accelerate", counts_batches=False)
 with_accelerate("counting", counts_batches=True)
 by_hand()
-with_lightning()
+with_lightning("lightning")
+with_lightning("one_buffer", collate=in_one_buffer())
+with_lightning("stashing", Stashing)
+with_lightning("spikes", callbacks=[lightning.pytorch.callbacks.SpikeDetection(warmup=1000)])
 common.save(**results, counts=counts)

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from hpcps.ddp.packing import Packer, Unsendable
+from hpcps.ddp.packing import Packer, Unsendable, snapshot
 
 Pair = collections.namedtuple("Pair", ["x", "y"])
 
@@ -84,6 +84,29 @@ def holds_itself():
 def test_what_is_not_plain_data_is_named(batch, named):
     with pytest.raises(Unsendable, match=re.escape(named)):
         Packer().pack(batch)
+
+
+@pytest.mark.parametrize("kind", [Encoding, collections.OrderedDict])
+def test_an_attribute_beside_the_items_is_named_in_any_batch(kind):
+    packer = Packer()
+    batch = kind(x=torch.ones(2))
+    packer.pack(batch)
+    batch.weight = 0.5
+    with pytest.raises(Unsendable, match="the attribute weight"):
+        packer.pack(batch)
+
+
+def test_a_snapshot_copies_the_data_and_nothing_else():
+    table = torch.zeros(100)
+    batch = Encoding(pair=Pair(table[:2], np.zeros(2)), sample=Sample(table[2:4], "cat"), owner=object())
+    batch["own"] = holds_itself()
+    batch.weight = 0.5
+    held = snapshot(batch)
+    table += 1
+    batch["pair"].y[:] = 1
+    assert [*held["pair"].x, *held["pair"].y, *held["sample"].pixels] == [0] * 6
+    assert held["pair"].x.untyped_storage().nbytes() == 8
+    assert type(held) is Encoding and held.weight == 0.5 and held["owner"] is batch["owner"]
 
 
 def test_workers_whose_batches_have_other_classes_differ_in_their_digests():

@@ -33,6 +33,12 @@ class AcceleratedOptimizer:
         pass
 
 
+class AcceleratedScheduler(AcceleratedOptimizer):
+    def __init__(self, step_with_optimizer=True, **attributes):
+        self.step_with_optimizer = step_with_optimizer
+        self.scheduler = types.SimpleNamespace(**attributes)
+
+
 class Loader:
     def __iter__(self):
         self.loop = read_loop(sys._getframe(1), self)
@@ -46,7 +52,12 @@ def loop_of(folder, header="batch in loader", extra="pass"):
     accelerator = types.SimpleNamespace(gradient_state=None, accumulate=contextlib.nullcontext)
     names = {"loader": loader, "accelerator": accelerator, "optimizer": AcceleratedOptimizer(), "tqdm": tqdm}
     others = {"bar": tqdm(loader), "args": types.SimpleNamespace(tracks=False, logs=True), "ema": object()}
-    runpy.run_path(str(path), names | others)
+    schedulers = {
+        "scheduler": AcceleratedScheduler(),
+        "each_batch": AcceleratedScheduler(step_with_optimizer=False),
+        "one_cycle": AcceleratedScheduler(total_steps=10),
+    }
+    runpy.run_path(str(path), names | others | schedulers)
     return loader.loop
 
 
@@ -56,6 +67,7 @@ def loop_of(folder, header="batch in loader", extra="pass"):
         {},
         {"header": "step, batch in enumerate(tqdm(loader, leave=False))"},
         {"header": "batch in bar", "extra": "bar.set_postfix(loss=loss.item())"},
+        {"extra": "scheduler.step()"},
         {"extra": "if done >= 10: break"},
         {"extra": "if args.tracks: total += loss"},
         {"extra": "if done % 5 == 0 and accelerator.sync_gradients: accelerator.save_state()"},
@@ -76,6 +88,8 @@ def test_a_loop_that_keeps_nothing_between_iterations_is_accepted(tmp_path, part
         "args.count = loss",
         "losses.append(loss)",
         "ema.update(model)",
+        "each_batch.step()",
+        "one_cycle.step()",
         "if done % 5 == 0: accelerator.save_state()",
         "if not accelerator.sync_gradients: total += 1",
         "if loss > 3: break",
