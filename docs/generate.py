@@ -157,27 +157,21 @@ def _bullet(name: re.Match[str]) -> str:
 
 
 def _picture() -> str:
-    """Throughput relative to DDP on the cluster ``mixed``, as a bar chart."""
+    """Throughput relative to torchrun in the fine-tuning cases, as a bar chart."""
     lines = (DOCS / "performance.md").read_text(encoding="utf-8").splitlines()
-    heads, cells = (next(line for line in lines if line.startswith(start)) for start in ("| Cluster |", "| mixed |"))
-    step_ms = dict(zip(map(str.strip, heads.split("|")), cells.split("|"), strict=True))
-    labels = {
-        "DDP": "torch DDP",
-        "Tuned DDP": "DDP, hand-tuned batch sizes",
-        "Lossless": "hpcps, exact gradients",
-        "int8": "hpcps, int8 compression",
-    }
-    parts = ['<text x="16" y="28" font-weight="bold">Throughput relative to DDP: emulated speeds 3:2:1:1</text>']
-    for row, (column, label) in enumerate(labels.items()):
-        ratio, top = float(step_ms["DDP"]) / float(step_ms[column]), 46 + 34 * row
-        color = "#1f6fb2" if label.startswith("hpcps") else "#9aa3ab"
+    rows = [[cell.strip() for cell in line.split("|")] for line in lines if line.startswith("| `lora")]
+    ratios = {"torchrun": 1.0} | {cells[2]: float(cells[4]) for cells in rows}
+    parts = ['<text x="16" y="28" font-weight="bold">TRL with LoRA: throughput of hpcps relative to torchrun</text>']
+    for row, (label, ratio) in enumerate(ratios.items()):
+        top = 46 + 34 * row
+        color = "#1f6fb2" if row else "#9aa3ab"
         parts += [
             f'<text x="16" y="{top + 17}">{label}</text>',
-            f'<rect x="236" y="{top}" width="{210 * ratio:.0f}" height="24" fill="{color}"/>',
-            f'<text x="{244 + 210 * ratio:.0f}" y="{top + 17}">{ratio:.2f}×</text>',
+            f'<rect x="266" y="{top}" width="{190 * ratio:.0f}" height="24" fill="{color}"/>',
+            f'<text x="{274 + 190 * ratio:.0f}" y="{top + 17}">{ratio:.2f}×</text>',
         ]
-    head = '<svg xmlns="http://www.w3.org/2000/svg" width="650" height="190" font-family="sans-serif" font-size="14">'
-    return "\n".join([head, '<rect width="650" height="190" fill="#fff"/>', *parts, "</svg>\n"])
+    head = '<svg xmlns="http://www.w3.org/2000/svg" width="650" height="224" font-family="sans-serif" font-size="14">'
+    return "\n".join([head, '<rect width="650" height="224" fill="#fff"/>', *parts, "</svg>\n"])
 
 
 if __name__ == "__main__":
