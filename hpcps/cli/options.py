@@ -220,6 +220,8 @@ def _unknown(flag: str, known: Sequence[str], prog: str) -> ConfigError:
     name = flag.replace("_", "-")
     longer = [each for each in known if each.startswith(name)]
     near = longer if len(longer) == 1 else difflib.get_close_matches(name, known, n=1, cutoff=0.6)
+    if name == "--nproc-per-node" and "--worker-num" in known:
+        near = ["--worker-num"]
     hint = f"nearest is {_canonical(near[0])}; write that" if near else "no similar flag exists; remove it"
     return ConfigError(f"cannot accept flag {flag!r}: unknown, {hint}, or see {prog} --help")
 

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 __all__ = ["Kind", "explain_if_never_joined", "kind_of", "warn_of_torchrun_script"]
 
 _REMEDY = "to run a script for torchrun, accelerate, Trainer or Lightning unchanged, add --ddp"
+_MICRO_BATCHES = r"(?m)^\s*from hpcps\.integrations\.ddp import micro_batches\s*(#.*)?$"
+"""A script that imports nothing else of hpcps still needs the patches of ``--ddp``."""
 
 
 class Kind(enum.Enum):
@@ -43,7 +45,7 @@ def kind_of(program: Sequence[str]) -> Kind:
     for each in (path, Path(f"{path}.py"), path / "__main__.py"):
         with contextlib.suppress(OSError):
             if each.is_file():
-                source = each.read_text(encoding="utf-8", errors="replace")
+                source = re.sub(_MICRO_BATCHES, "", each.read_text(encoding="utf-8", errors="replace"))
                 return next(kind for kind in Kind if re.search(kind.value, source, re.MULTILINE))
     return Kind.UNKNOWN
 
@@ -51,7 +53,11 @@ def kind_of(program: Sequence[str]) -> Kind:
 def warn_of_torchrun_script(program: Sequence[str]) -> None:
     """Warn before a script starts whose ranks would all train, servers included."""
     if kind_of(program) is Kind.TORCHRUN:
-        print(f"hpcps run: the script does not import hpcps; {_REMEDY}", file=sys.stderr, flush=True)
+        print(
+            f"hpcps run: the script does not import hpcps, or only its micro_batches; {_REMEDY}",
+            file=sys.stderr,
+            flush=True,
+        )
 
 
 @contextlib.contextmanager

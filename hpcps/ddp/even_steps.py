@@ -24,7 +24,9 @@ def report_even(
 
 def explain_even(loader: ScriptLoader | None, notices: Notices) -> None:
     """Warn if the loader of a step cannot even be tried."""
-    if loader is None:
+    if loader is None and notices.unmoved:
+        notices.warn_even(f"nothing is balanced: {notices.unmoved}")
+    elif loader is None:
         notices.warn_even(
             "nothing is balanced: the batches do not come from a DataLoader with a known sampler; write"
             " DataLoader(dataset, batch_size, sampler=DistributedSampler(dataset))"

@@ -20,10 +20,12 @@ class Notices:
 
     Attributes:
         warnings: the warnings so far.
+        unmoved: the latest notice on why whole micro-batches stay, or "".
     """
 
     def __init__(self, worker: WorkerContext) -> None:
         self.warnings: list[str] = []
+        self.unmoved = ""
         self._worker = worker
         self._given: set[str] = set()
 
@@ -32,18 +34,23 @@ class Notices:
         if self._is_new(text):
             self._worker.client.report(ScriptEvent(text=text))
 
+    def say_unmoved(self, reason: str) -> None:
+        """Log why whole micro-batches stay. It is no warning yet, because they may be cut instead."""
+        self.unmoved = f"whole micro-batches are not moved: {reason}"
+        self.say(self.unmoved)
+
     def say_differs(self, layers: str) -> None:
         """Name the layers that make a result depend on the cut, unless an earlier notice has named them."""
         start = "results are not identical to torchrun's: the model has "
         if not any(text.startswith(start) and layers in text for text in self._given):
             self.say(start + layers)
 
-    def warn(self, text: str, *, key: str = "") -> None:
-        """Log a warning, unless one with the same text or ``key`` has been logged."""
+    def warn(self, text: str, *, key: str = "", is_local: bool = False) -> None:
+        """Log a warning, unless one with the same text or ``key`` has been logged. Any worker logs a local one."""
         if self._is_new(key or text):
             self.warnings.append(text)
             self._worker.client.report(ScriptEvent(text=text, warning=key or "other"))
-            if self._worker.worker_index == 0:
+            if is_local or self._worker.worker_index == 0:
                 logger.warning("%s", text)
 
     def warn_even(self, text: str) -> None:

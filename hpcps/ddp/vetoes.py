@@ -26,7 +26,10 @@ class Veto(enum.Enum):
         "its batches differ in their number of samples and the samples in their size, so another cut might not fit in"
         " memory"
     )
-    SMALL = "its batches are too small to be cut; raise the batch size"
+    SMALL = (
+        "its batches are too small to be cut; raise the batch size, or accumulate gradients, in a hand-written loop"
+        " with hpcps.integrations.ddp.micro_batches"
+    )
     NO_ROWS = "it has no sampler, and its batches are not tensors with one row per sample, so no rows can move"
     SHAPES = "it has no sampler, and its batches differ in shape between workers; with accumulation they move whole"
     REBATCHED = "it has no sampler, and the model's first input is not one of its batches"

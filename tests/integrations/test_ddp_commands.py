@@ -113,6 +113,13 @@ def test_the_kind_of_a_script(name, kind):
     assert kind_of([str(ROOT / "examples" / f"{name}.py")]) is kind
 
 
+@pytest.mark.parametrize(("names", "kind"), [("", Kind.TORCHRUN), (", weighted", Kind.ADAPTED)])
+def test_micro_batches_alone_leaves_a_script_to_the_patches(tmp_path, names, kind):
+    script = tmp_path / "train.py"
+    script.write_text(f"from hpcps.integrations.ddp import micro_batches{names}\nDistributedDataParallel(model)\n")
+    assert kind_of([str(script)]) is kind
+
+
 GRAPHS = """
 graphs = []
 layer = torch.compile(nn.Linear(4, 1), backend=lambda graph, _: graphs.append(graph) or graph.forward, dynamic=False)

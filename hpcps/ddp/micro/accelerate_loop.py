@@ -43,7 +43,7 @@ def patch(module: Any, *, session: Session) -> None:
             loop = read_loop(sys._getframe(1), loader)  # in a generator, this is the frame that asks for a batch
             if loop is not None and _accumulates(loop.accelerator, loader):
                 if loop.objection:
-                    session.notices.say(f"whole micro-batches are not moved: {loop.objection}")
+                    session.notices.say_unmoved(loop.objection)
                 else:
                     own = known.setdefault(loop.accelerator, {})
                     if loop.site not in own:

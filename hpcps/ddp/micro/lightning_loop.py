@@ -89,7 +89,7 @@ class DeferredRun:
         if "batch" not in kwargs or not accumulates_enough(num_accumulated, leading_length(kwargs) or 1):
             return
         if hook := _own_hook([trainer.lightning_module, trainer.datamodule, *trainer.callbacks]):
-            self._session.notices.say(f"whole micro-batches are not moved: {hook} expects each batch to run at once")
+            self._session.notices.say_unmoved(f"{hook} expects each batch to run at once")
             return
         num_batches = trainer.num_training_batches
         num_steps = -(-num_batches // num_accumulated) if isinstance(num_batches, int) else 0

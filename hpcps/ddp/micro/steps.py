@@ -185,14 +185,17 @@ class WholeSteps:
         self._trial = None
         self._sites |= trial.sites
         if objection is not None:
-            detail = f": it holds {self._dealer.unsendable}" if objection is Objection.UNSENDABLE else ""
+            detail = self._unsendable() if objection is Objection.UNSENDABLE else ""
             late = "; the gradients of earlier steps may differ from torchrun's" if self.has_moved else ""
             self._may_move = False
             if self._shape is None and not self._may_cut:
                 self._shape = Shape(offers.num_samples, self._num_steps)
             self.is_active = self._shape is not None
-            tell = notices.warn_even if self.is_active else notices.say  # the session may still cut the batches
-            tell(f"whole micro-batches are not moved: {objection.value}{detail}{late}")
+            reason = f"{objection.value}{detail}{late}"
+            if self.is_active:
+                notices.warn_even(f"whole micro-batches are not moved: {reason}")
+            else:
+                notices.say_unmoved(reason)
         elif self._shape is None:
             self._shape = Shape(offers.num_samples, self._num_steps, True)
             notices.say(
@@ -200,14 +203,18 @@ class WholeSteps:
                 " per step, and their losses need no weights"
             )
 
+    def _unsendable(self) -> str:
+        return f": it holds {self._dealer.unsendable}; collate only tensors, arrays, numbers and text"
+
     def _explain(self, hand: Hand) -> None:
         self.has_moved |= hand.has_moved
         if self._dealer.unsendable:
-            self._session.notices.warn(f"a micro-batch stays on its worker: it holds {self._dealer.unsendable}")
+            self._session.notices.warn(f"a micro-batch stays on its worker{self._unsendable()}", is_local=True)
         if self.has_moved and self._sites:
             self._session.notices.say(
                 "collectives inside a micro-batch do not feed the gradient, and are answered locally: the metrics that"
-                " they log cover this worker's micro-batches, and sums over the ranks are scaled up from those"
+                " they log cover this worker's micro-batches, and a sum over the ranks, such as num_tokens, is this"
+                " worker's times their number, so it is too high on a fast worker"
             )
 
     def _run(

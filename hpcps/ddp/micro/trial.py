@@ -21,7 +21,6 @@ NUM_TRACED = 3
 class Objection(enum.Enum):
     """A reason to leave every worker its own micro-batches. Where workers differ, the last one is given."""
 
-    NO_LOSS = "no loss was seen; start the script with --ddp, or write weighted(loss).backward()"
     NUMBER = "the loss uses a number that differs between micro-batches or workers, and does not come from the batch"
     NOT_FROM_BATCH = "the loss is not computed from the tensors of the batch"
     CARRIES = "the loss depends on an earlier micro-batch"
@@ -35,6 +34,7 @@ class Objection(enum.Enum):
     )
     FEEDS = "the result of a collective feeds the gradient, so all workers need the same number of micro-batches"
     SYNCS = "the gradients are not reduced exactly in the last micro-batch of each step"
+    NO_LOSS = "no loss was seen; start the script with --ddp, or write weighted(loss).backward()"
 
 
 class Trial:

@@ -56,6 +56,7 @@ REFUSED = [
     ("--server 2 t.py", "cannot accept flag '--server': unknown, nearest is --server-num; write that"),
     ("--surviv t.py", "cannot accept flag '--surviv': unknown, nearest is --fault-tolerant; write that"),
     ("--qqq t.py", "cannot accept flag '--qqq': unknown, no similar flag exists; remove it, or see hpcps run --help"),
+    ("--nproc-per-node 2 t.py", "cannot accept flag '--nproc-per-node': unknown, nearest is --worker-num"),
     ("-x t.py", "cannot accept flag '-x': unknown, no similar flag exists"),
     ("-n 4 t.py", "cannot accept flag '-n': unknown"),
     ("--seed", "cannot accept flag '--seed': no value, need one; write --seed=VALUE"),

@@ -217,7 +217,7 @@ def with_handle(rank):
 def test_batches_stay_with_a_reason(script, reason):
     run, counts = compare(script)
     assert counts[0] == counts[1]
-    assert reason in run.notes
+    assert reason in run.notes and reason in run.warnings
 
 
 def test_one_batch_that_cannot_be_sent_stays_alone():
@@ -226,6 +226,15 @@ def test_one_batch_that_cannot_be_sent_stays_alone():
 
     run, counts = compare(training(source=source))
     assert counts[0] > counts[1] and "stays on its worker: it holds a set" in run.warnings
+
+
+def test_any_worker_names_its_batch_that_cannot_be_sent(caplog):
+    def source(rank):
+        for number, batch in enumerate(stream(rank)):
+            yield {**batch, "extra": {1} if number == 9 and rank.index else None}
+
+    compare(training(source=source))
+    assert "it holds a set; collate only tensors" in caplog.text
 
 
 def feeds_late(rank, model, batch, state):
