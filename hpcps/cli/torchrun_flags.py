@@ -63,7 +63,9 @@ class TorchrunFlags:
 
 def add_torchrun_flags(parser: argparse.ArgumentParser) -> None:
     """Add all of torchrun's flags; the help lists those that have an effect on the job."""
-    group = parser.add_argument_group("flags of torchrun", "Each implies --ddp, unless the script imports hpcps.")
+    group = parser.add_argument_group(
+        "flags of torchrun", "Each implies --ddp, unless the script imports more of hpcps than micro_batches."
+    )
     for flag, metavar, text in _DOCUMENTED:
         if metavar:
             group.add_argument(flag, metavar=metavar, help=f"as for torchrun: {text}")

@@ -34,10 +34,14 @@ class Notices:
         if self._is_new(text):
             self._worker.client.report(ScriptEvent(text=text))
 
-    def say_unmoved(self, reason: str) -> None:
-        """Log why whole micro-batches stay. It is no warning yet, because they may be cut instead."""
-        self.unmoved = f"whole micro-batches are not moved: {reason}"
-        self.say(self.unmoved)
+    def say_unmoved(self, reason: str, *, may_cut: bool = True) -> None:
+        """Log why whole micro-batches stay. It is a warning only if they will not be cut instead."""
+        text = f"whole micro-batches are not moved: {reason}"
+        if may_cut:
+            self.unmoved = text
+            self.say(text)
+        else:
+            self.warn_even(text)
 
     def say_differs(self, layers: str) -> None:
         """Name the layers that make a result depend on the cut, unless an earlier notice has named them."""

@@ -109,7 +109,7 @@ class _Watcher:
                     " must wait for them; pass join=True; for Lightning write strategy='ddp'"
                 )
             task = self._task(call_with_rank, (given["fn"], *given["args"]), os.environ, keeps_ranks=False)
-            return dataclasses.replace(task, keeps_ranks=False, shares_tensors=given["start_method"] != "fork")
+            return dataclasses.replace(task, shares_tensors=given["start_method"] != "fork")
 
         takeover.run(_SPAWN, make_task)
         return None
@@ -179,7 +179,8 @@ class _Watcher:
         directory: str = ".",
     ) -> Task:
         variables = self._takeover.changes(environ, keeps_ranks=keeps_ranks)
-        return Task(function=function, args=tuple(args), variables=variables, directory=os.path.abspath(directory))
+        folder = os.path.abspath(directory)
+        return Task(function=function, args=tuple(args), variables=variables, directory=folder, keeps_ranks=keeps_ranks)
 
     def _run_command(
         self, launcher: LauncherCall, env: Mapping[Any, Any] | None, *, directory: Any = None, obstacle: str = ""

@@ -191,11 +191,7 @@ class WholeSteps:
             if self._shape is None and not self._may_cut:
                 self._shape = Shape(offers.num_samples, self._num_steps)
             self.is_active = self._shape is not None
-            reason = f"{objection.value}{detail}{late}"
-            if self.is_active:
-                notices.warn_even(f"whole micro-batches are not moved: {reason}")
-            else:
-                notices.say_unmoved(reason)
+            notices.say_unmoved(f"{objection.value}{detail}{late}", may_cut=not self.is_active)
         elif self._shape is None:
             self._shape = Shape(offers.num_samples, self._num_steps, True)
             notices.say(
