@@ -13,7 +13,7 @@ from launching import ROOT, RunMpi
 
 SCRIPTS = Path(__file__).parent / "scripts"
 FRAMEWORKS = ("ddp", "accelerate", "trainer", "lightning")
-QUICK = {("ddp", "unchanged", "3:1"), ("trainer", "adapter", "3:1")}
+QUICK = {("ddp", "unchanged", "3:1"), ("trainer", "adapter", "3:1"), ("accelerate", "adapter", "3:2:1")}
 CASES = [
     pytest.param(name, way, speeds, marks=() if (name, way, speeds) in QUICK else pytest.mark.full)
     for name in FRAMEWORKS
