@@ -303,6 +303,8 @@ class CheckpointClient(LoopHooks):
         `Replay.describe` lists the places.
         """
         if path and self.state is not None:
+            if self._loop.stepper is not None:
+                self._loop.stepper.flush()
             loop = {"replay": self._replay.describe(place), "data": self._data.describe()}
             is_early = self._replay.is_replaying or (place == "batch" and not self.state.num_steps)
             data = None if is_early else self.state.save(between_epochs=place != "batch", loop=loop)

@@ -64,7 +64,7 @@ class Snapshot:
     def preallocation(self) -> Callable[[], None]:
         """A task for any thread that allocates the buffers: page faults would dominate the first snapshot."""
         store = self._store
-        shards = {key: (store.shard(key), store.values(key), dict(store.optimizer_state(key))) for key in store.keys}
+        shards = {key: (store.shard(key), store.values(key), dict(store.saved_state(key))) for key in store.keys}
 
         def allocate() -> None:
             for key, state in shards.items():
@@ -76,5 +76,5 @@ class Snapshot:
     def _copy(self, key: int) -> None:
         if key in self._pending:
             self._pending.remove(key)
-            state = self._store.shard(key), self._store.values(key), self._store.optimizer_state(key)
+            state = self._store.shard(key), self._store.values(key), self._store.saved_state(key)
             self._copies[key] = copy_shard(*state, spare=self._copies[key]) | self._store.take_residuals(key)

@@ -2,6 +2,9 @@
 
 Servers write checkpoints by shard wherever the optimizer runs, so a job can resume in any mode. Workers that run the
 optimizer upload their state first. What belongs to no shard is saved with the worker's own state.
+
+With local steps the servers already hold the merged model. The optimizer state of the first worker's group is saved by
+shard, and that of every other group with its first member.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ from typing import Any
 
 from hpcps.protocol.shard_upload import RESIDUAL, VALUES
 from hpcps.torch.chunk_reducer import Residuals
+from hpcps.torch.local_update import LocalUpdate
 from hpcps.torch.server_optim import restore_numbers_
 from hpcps.torch.server_update import ServerUpdate
 from hpcps.torch.state_transfer import StateTransfer
@@ -30,14 +34,20 @@ def save_update(steps: Steps) -> dict[str, Any]:
         update.settle()
         numbers = [list(map(list, model.rule.numbers)) for model in steps.models]
         return {"numbers": numbers} if any(numbers) else {}
+    is_local = isinstance(update, LocalUpdate)
+    members = worker.client.group.workers
+    if isinstance(update, LocalUpdate) and worker.roles.workers[0] not in members:
+        is_first = worker.rank == members[0]
+        group = [worker.roles.workers.index(rank) for rank in members], update.describe_state()
+        return {"optimizers": None, "group": group if is_first else None}
     transfer = update.transfer
     residuals = transfer.reducer.residuals() if transfer.reducer is not None else Residuals({}, {})
     named = {f"{RESIDUAL}{worker.worker_index}": residuals.push, _REPLY: residuals.reply}
-    remainders = transfer.upload(named, update.source)
+    remainders = transfer.upload(named, None if is_local else update.source, with_values=not is_local)
     late = _late_params(steps, transfer)
     return {
         "optimizers": remainders if worker.worker_index == 0 else None,
-        "num_workers": worker.num_workers,
+        "num_workers": None if is_local else worker.num_workers,
         "late_residuals": {
             name: {late[index]: each for index, each in by_tensor.items() if index in late}
             for name, by_tensor in named.items()
@@ -58,6 +68,9 @@ def restore_update(steps: Steps, saved: Mapping[str, Any]) -> None:
         for model, numbers in zip(steps.models, saved.get("numbers", ()), strict=False):
             restore_numbers_(model.optimizer.state.values(), numbers)
         update.begin()
+        if saved.get("group"):
+            indices, states = saved["group"]
+            steps.site.saved_group = [steps.worker.roles.workers[index] for index in indices], states
         return
     assert isinstance(update, ServerUpdate)
     for shard in client.route.shards:

@@ -50,6 +50,7 @@ _SETTING_FLAGS = (
     ("--loss", "loss", "auto|mean|sum"),
     ("--sync-mode", "sync_mode", "MODE"),
     ("--sync-group-size", "sync_group_size", "N"),
+    ("--local-steps", "local_steps", "N|auto|off"),
     ("--worker-endpoints", "worker_endpoints", "HOST[:PORT],..."),
     ("--server-endpoints", "server_endpoints", "HOST[:PORT],..."),
     ("--overlap", "overlap", "0|1"),

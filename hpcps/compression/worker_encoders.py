@@ -95,6 +95,16 @@ class Compression:
         self._record_encoded(state, encoded, self._clock() - began_s)
         return encoded
 
+    def encode_exactly(self, shard: Shard, values: Array) -> Encoded:
+        """Like `encode`, but uncompressed and with the whole residual."""
+        encoder = self._state_of(shard).encoder
+        spec = encoder.spec
+        encoder.use(NONE)
+        encoded = encoder.encode(values)
+        encoder.use(spec)
+        self._raw_bytes += shard.num_bytes
+        return encoded
+
     def fits_device(self, shard: Shard) -> bool:
         """Return whether the device encodes the shard in this step, so that the host does not need its gradient."""
         if self.device is None:

@@ -49,6 +49,7 @@ class Assignments:
             batch_frac=batch_frac,
             generation=grouping.generation,
             groups=self._groups(grouping) if with_groups else [],
+            period=grouping.period,
             checkpoint_location=batch.checkpoint_dir,
             exits=batch.ends,
             plan=[each.slice_of(rank) for each in plan],
@@ -74,6 +75,7 @@ class Assignments:
             batch_frac=0.0,
             generation=grouping.generation,
             groups=self._groups(grouping) if with_groups else [],
+            period=grouping.period,
         )
 
     def _groups(self, grouping: Grouping) -> list[list[int]]:

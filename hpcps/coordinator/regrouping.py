@@ -5,6 +5,8 @@ batches and then waits for the others. All reach that batch, because all take pa
 leaves a pass early or alternates between two loaders could skip it; in that case the groups stay as they are.
 
 This module holds the decisions and their state; ``policy.regroup`` and ``policy.group_count`` choose the groups.
+Groups with local steps form as soon as the first steps are timed, because over a slow link every step of one
+group is expensive.
 """
 
 from __future__ import annotations
@@ -16,10 +18,10 @@ from hpcps.coordinator.speeds import Report
 from hpcps.coordinator.stalls import Stalls
 from hpcps.core.config import RunConfig
 from hpcps.core.events import GroupingEvent, GroupingFixedEvent, GroupingKeptEvent, RowsEvent
-from hpcps.core.plan import Grouping
+from hpcps.core.plan import Group, Grouping
 from hpcps.errors import DataError
 from hpcps.policy.cost_model import ClusterFacts
-from hpcps.policy.group_count import ChooseGroups
+from hpcps.policy.group_count import ChooseGroups, ChooseLocalGroups
 from hpcps.policy.grouping import GroupingDecision, GroupWorkers
 from hpcps.policy.regroup import CONFIRM_STEPS, Regroup, RegroupFacts
 from hpcps.policy.speed_classes import WorkerFacts
@@ -42,6 +44,7 @@ class Regrouping:
         group: chooses the first groups.
         regroup: chooses later groups.
         count: decides whether other groups than those by speed pay off; None: always group by speed.
+        local: chooses the groups of local steps; None: groups push gradients.
         report: receives an event for every new grouping (``grouping``), when the same groups restart to migrate
             embedding rows (``rows``), and when the groups become final (``grouping_fixed``).
 
@@ -59,7 +62,13 @@ class Regrouping:
         regroup: Regroup,
         report: Report,
         count: ChooseGroups | None = None,
+        local: ChooseLocalGroups | None = None,
     ) -> None:
+        self._local_policy = local
+        self._local = local if config.wants_local_steps and not config.ddp else None
+        """That policy while the workers support local steps; a DDP script says so once it has a model."""
+        self._is_timed = False
+        """The policy has seen step times."""
         self.cluster = ClusterFacts(is_on_workers=False)
         self.stalls = Stalls(workers)
         self._count = count
@@ -75,7 +84,7 @@ class Regrouping:
         self._together = GroupWorkers("sync", 0)
         self._policy = regroup
         self._decision = self._together.decide(dict.fromkeys(workers, 1.0), generation=0)
-        self._is_formed = config.sync_mode == "sync"
+        self._is_formed = config.sync_mode == "sync" or config.ddp
         self._want_together = self._are_together = False
         self._restart_reason = ""
         """The reason for starting a new generation of the same groups; empty: none is requested."""
@@ -107,9 +116,37 @@ class Regrouping:
             facts: returns the facts of each worker.
             known: the speeds are known or irrelevant.
         """
-        if not self._is_formed and not any(self._given.values()) and (known or self._config.sync_mode == "async"):
+        if self._is_formed or any(self._given.values()) or not (known or self._config.sync_mode == "async"):
+            return
+        if self._local is not None:
+            untimed = {rank: WorkerFacts(speed=worker.speed) for rank, worker in facts().items()}
+            if self._has_given_groups:
+                self._adopt(self._local_groups(untimed))
+        else:
             # Unmeasured speeds predict no meaningful throughput.
             self._adopt(dataclasses.replace(self._initial_groups(facts()), samples_per_s=0.0, before_samples_per_s=0.0))
+
+    def support_local_steps(self, is_supported: bool) -> None:
+        """Record whether groups can step their own optimizers. If not, they push gradients, or a DDP script is one."""
+        if (self._local is not None) != is_supported:
+            self._local = self._local_policy if is_supported else None
+            self._is_formed = self._config.ddp or (self._is_formed and len(self.grouping.groups) > 1)
+            self._is_timed = False
+            self._by_speed = None
+            if self.grouping.period and not self._config.ddp:  # the policy for gradients needs its speed classes
+                classes = tuple(group.workers for group in self.grouping.groups)
+                self._decision = dataclasses.replace(self._decision, classes=classes)
+
+    def resume(self, groups: Sequence[Sequence[int]], period: int) -> None:
+        """Continue with the groups of local steps that a checkpoint has, unless the settings ask for others."""
+        fits = not self._has_given_groups or self._given_size in map(len, groups)
+        if self._local is not None and fits and not self._is_formed and not any(self._given.values()):
+            members = tuple(Group(index=index, workers=tuple(ranks)) for index, ranks in enumerate(groups))
+            period = self._config.fixed_period or period
+            grouping = Grouping(generation=self.grouping.generation + 1, groups=members, period=period)
+            self._is_formed = True
+            self._is_timed = True
+            self._adopt(GroupingDecision(grouping=grouping, reason=f"as in the checkpoint; {period} local steps"))
 
     def enter(self, rank: int, loader: int, epoch: int, *, batches_per_step: int = 1) -> None:
         """Record that a worker requests a batch.
@@ -125,7 +162,7 @@ class Regrouping:
         """
         self._batches_per_step = max(self._batches_per_step, batches_per_step)
         if self._inside.setdefault(rank, (loader, epoch)) != (loader, epoch) and not self._fixed:
-            if not self._is_formed:
+            if not self._is_formed and self._local is None:
                 raise DataError(
                     f"cannot train on two loaders at once at rank {rank}: speeds are still being measured to form"
                     " groups; finish one loader before starting the other, or set capacity.prior",
@@ -174,18 +211,23 @@ class Regrouping:
 
     # --- a new grouping -----------------------------------------------------------------------------
 
-    def consider(self, facts: Callable[[], Facts], *, measured: bool, index: int) -> bool:
+    def consider(
+        self, facts: Callable[[], Facts], *, measured: bool, index: int, early: Callable[[], Facts | None] | None = None
+    ) -> bool:
         """Start a new grouping with the next batch to be created, if one is due; True if one started.
 
         Args:
             facts: returns the facts of each worker.
             measured: every worker's speed has been measured.
             index: index of the batch in its pass.
+            early: returns facts from the first few steps, once there are enough.
         """
         num_steps, before = min(self._given.values()), self.grouping
         if self._fixed or num_steps == 0 or index % self._batches_per_step:
             return False
-        if self._due(num_steps, measured):
+        if self._local is not None and not self._want_together:
+            self._consider_local(facts if measured else early, num_steps, measured=measured)
+        elif self._due(num_steps, measured):
             self._next_check = num_steps + self._check_steps
             self._adopt(self._decide(facts(), num_steps, measured=measured))
         if self._restart_reason and self.grouping is before:
@@ -193,7 +235,38 @@ class Regrouping:
         self._restart_reason = ""
         return self.grouping is not before
 
+    @property
+    def _given_size(self) -> int:
+        return 1 if self._config.sync_mode == "async" else self._config.sync_group_size
+
+    @property
+    def _has_given_groups(self) -> bool:
+        return self._given_size > 0
+
+    def _consider_local(self, facts: Callable[[], Facts | None] | None, num_steps: int, *, measured: bool) -> None:
+        is_split = len(self.grouping.groups) > 1
+        is_held = self._is_timed and self.grouping.generation > 0 and num_steps < self._config.grouping.hold_steps
+        is_final = self._is_formed and not self._config.grouping.regroup and (is_split or self._is_timed)
+        if not self._are_together and (is_held or is_final or num_steps < self._next_check):
+            return
+        found = facts() if facts is not None else None
+        if found is None and (self._are_together or not self._config.heterogeneous):
+            found = {rank: WorkerFacts(speed=1.0) for rank in self._given}
+        if found is not None:
+            self._next_check = num_steps + self._check_steps
+            decision = self._local_groups(found)
+            self._is_timed = measured or len(decision.grouping.groups) > 1
+            self._adopt(decision)
+
+    def _local_groups(self, facts: Facts) -> GroupingDecision:
+        assert self._local is not None
+        cluster = dataclasses.replace(self.cluster, stalls_s=self.stalls.recent(), is_on_workers=True)
+        self._by_speed = self._initial_groups(facts)
+        return self._local.decide(self._by_speed, facts, cluster, present=self.grouping)
+
     def _due(self, num_steps: int, measured: bool) -> bool:
+        if self._config.ddp:
+            return len(self.grouping.groups) > 1
         if self._want_together != self._are_together:
             return True
         if self._are_together or self._config.sync_mode != "hybrid" or not measured:
@@ -206,12 +279,12 @@ class Regrouping:
         return not self._is_formed or (self._config.grouping.regroup and again)
 
     def _decide(self, facts: Facts, num_steps: int, *, measured: bool) -> GroupingDecision:
-        if self._want_together and not self._are_together:
+        if self._config.ddp or (self._want_together and not self._are_together):
             self._by_speed = None
             speeds = {rank: worker.speed for rank, worker in facts.items()}
             decision = self._together.decide(speeds, generation=self.grouping.generation + 1, workers=facts)
             rate = self._decision.samples_per_s
-            reason = "divergence monitor: one group of all workers"
+            reason = f"{'divergence monitor' if self._want_together else 'no local steps'}: one group of all workers"
             return dataclasses.replace(decision, reason=reason, before_samples_per_s=rate)
         is_first = self._are_together or not self._is_formed
         if is_first:
@@ -246,7 +319,8 @@ class Regrouping:
     def _adopt(self, decision: GroupingDecision) -> None:
         self._are_together = self._want_together
         self._speeds_changed = False
-        if {group.workers for group in decision.grouping.groups} == {group.workers for group in self.grouping.groups}:
+        members = [{group.workers for group in each.groups} for each in (decision.grouping, self.grouping)]
+        if members[0] == members[1] and decision.grouping.period in (0, self.grouping.period):
             if self._by_speed is not None and not self._has_reported:
                 self._report(GroupingKeptEvent(generation=self.grouping.generation, reason=decision.reason))
             self._has_reported = self._by_speed is not None

@@ -13,6 +13,7 @@ from collections import deque
 from hpcps.comm.channel import Channel
 from hpcps.coordinator.cluster_facts import with_event, with_route
 from hpcps.coordinator.divergence_monitor import DivergenceMonitor, is_single_group, ssp_bound
+from hpcps.coordinator.pauses import Pauses
 from hpcps.coordinator.router import Router
 from hpcps.coordinator.state_machine import Coordinator, Reply
 from hpcps.core.config import RunConfig
@@ -34,6 +35,8 @@ from hpcps.protocol.batch_messages import (
     BarrierEnter,
     ControlFlowCheck,
     LoaderOpen,
+    LocalStepsSupport,
+    Pause,
     PositionReport,
     RowMigrationRequest,
     StepDropped,
@@ -98,6 +101,7 @@ class CoordinatorService:
         self._trace_requests = TraceRequests(events.folder) if events.folder is not None else None
         self.state = Coordinator(config, roles.workers, policies, report=self._report)
         self._divergence = DivergenceMonitor(config, roles.workers, rail=policies.divergence, report=self._report)
+        self._pauses = Pauses(len(roles.workers))
         self._rebalance = policies.rebalance
         self._own_level: int | None = None
         self._facts: dict[int, ServerFacts] = {}
@@ -186,6 +190,9 @@ class CoordinatorService:
         """Handle a message from a worker or a server."""
         if isinstance(message, AssignmentRequest):  # by far the most frequent
             self._on_batch_message(message)
+        elif isinstance(message, Pause):
+            for rank, reply in self._pauses.on_pause(message):
+                self.send_to_worker(rank, reply)
         elif isinstance(message, ServerFacts):
             self._facts[message.server] = message
         elif isinstance(message, ServerLoad | DrainTo) and self.state.checkpoint_hook.saving:
@@ -256,6 +263,9 @@ class CoordinatorService:
                 replies += self._set_sync_level(level)
         elif isinstance(message, LoaderOpen):
             self.state.on_loader(message)
+            return
+        elif isinstance(message, LocalStepsSupport):
+            self.state.on_local_steps(message)
             return
         elif isinstance(message, (OrderLength, OrderDigest)):
             self.state.on_order(message)

@@ -42,6 +42,7 @@ from hpcps.protocol.batch_messages import (
     BatchAssignment,
     ControlFlowCheck,
     LoaderOpen,
+    LocalStepsSupport,
     PositionReport,
     PositionRequest,
     RowMigrationRequest,
@@ -76,7 +77,13 @@ class Coordinator:
         self._speeds = Speeds(capacity, workers, fit=policies.fit, detect=policies.detect, report=report)
         self._links = Links(report=report)
         self._regrouping = Regrouping(
-            config, workers, group=policies.group, regroup=policies.regroup, count=policies.group_count, report=report
+            config,
+            workers,
+            group=policies.group,
+            regroup=policies.regroup,
+            count=policies.group_count,
+            local=policies.local_groups,
+            report=report,
         )
         self._single_group = self._regrouping.grouping
         self._leads = LeadTracker(workers)
@@ -143,8 +150,17 @@ class Coordinator:
             self.progress.epoch_total = 0 if message.num_samples == STREAM_SAMPLES else message.num_samples
         if message.trains and known is loader:
             self._sizer.check(message)
-            known_speeds = self._speeds.known or not self._config.heterogeneous
-            self._regrouping.begin(lambda: self._facts(known), known=known_speeds)
+            self._form_first_groups(known)
+
+    def on_local_steps(self, message: LocalStepsSupport) -> None:
+        """The workers say whether their groups can step their own optimizers."""
+        self._regrouping.support_local_steps(message.is_supported)
+        for loader in (each for each in self._loaders.values() if each.trains):
+            self._form_first_groups(loader)
+
+    def _form_first_groups(self, loader: Loader) -> None:
+        known_speeds = self._speeds.known or not self._config.heterogeneous
+        self._regrouping.begin(lambda: self._facts(loader), known=known_speeds)
 
     def on_order(self, message: OrderLength | OrderDigest) -> None:
         """A worker describes what its sampler drew; see `Orders`."""
@@ -261,7 +277,10 @@ class Coordinator:
 
     def position(self, loaders: list[list[int]] | None = None) -> Position:
         """The job's position, with these loader positions or else between two epochs of all workers."""
+        indices = {rank: index for index, rank in enumerate(self._workers)} if self.grouping.period else {}
+        groups = [[indices[rank] for rank in group.workers] for group in self.grouping.groups if indices]
         return {
+            **({"groups": groups, "period": self.grouping.period} if groups else {}),
             "num_batches": self.num_batches,
             "num_samples": self.progress.num_samples,
             "first_loader": self._positions.first_loader,
@@ -278,6 +297,8 @@ class Coordinator:
         """Continue from the position at which an earlier attempt was saved."""
         self.num_batches = position["num_batches"]
         self._positions.resume(position)
+        if sum(map(len, groups := position.get("groups", ()))) == len(self._workers):
+            self._regrouping.resume([[self._workers[index] for index in each] for each in groups], position["period"])
         seen = (epoch * total + cursor for epoch, cursor, total, _ in position["loaders"] if total < STREAM_SAMPLES)
         self.progress.num_samples = max([position["num_samples"], *seen])
 
@@ -418,6 +439,15 @@ class Coordinator:
             for rank, fit, count in zip(self._workers, self._speeds.fits, sizes, strict=True)
         }
 
+    def _early_facts(self, loader: Loader) -> dict[int, WorkerFacts] | None:
+        """Those facts from the first few steps, for batch sizes in proportion to the speeds."""
+        early = self._sizer.warmup.estimate()
+        if early is None:
+            return None
+        unit = loader.global_batch / sum(fit.speed for fit in early.fits)
+        pairs = zip(self._workers, early.fits, strict=True)
+        return {rank: WorkerFacts.of(fit, max(1, round(unit * fit.speed))) for rank, fit in pairs}
+
     def _take_report(self, request: AssignmentRequest) -> None:
         progress = self.progress
         progress.add(request)
@@ -431,7 +461,7 @@ class Coordinator:
         if self._config.sync_mode == "hybrid":
             self._regrouping.stalls.record(request.rank, steps)
         if self._config.heterogeneous:
-            if not self._speeds.known:
+            if not self._speeds.measured:
                 self._sizer.warmup.record(request.rank, steps)
             num_changes = self._speeds.num_changes
             moved = self._speeds.record(request.rank, steps, link_s=request.link_s, micro_batch=request.micro_batch)
@@ -475,7 +505,10 @@ class Coordinator:
             least = self._sizer.min_batch_size
             beside = self._regrouping.is_in_other_pass(request.rank, request.loader, request.epoch)
             if not (beside or self._is_split()) and self._regrouping.consider(
-                lambda: self._facts(loader), measured=self._speeds.measured, index=pass_.num_made
+                lambda: self._facts(loader),
+                measured=self._speeds.measured,
+                index=pass_.num_made,
+                early=lambda: self._early_facts(loader),
             ):
                 self._resize_batches([loader])
             grouping = self.grouping

@@ -57,6 +57,10 @@ class Warmup:
         self._steps[rank].extend(steps[self._num_to_drop[rank] :])
         self._num_to_drop[rank] = max(0, self._num_to_drop[rank] - len(steps))
 
+    def estimate(self) -> EarlySpeeds | None:
+        """Return the speeds that the recorded steps show; None while there are too few."""
+        return estimate_early(list(self._steps.values()))
+
     def sizes(self, loader: Loader, *, index: int, step: int, least: int) -> tuple[int, ...]:
         """Return the sizes of a batch, in rank order.
 
@@ -79,7 +83,7 @@ class Warmup:
         if keeps_shapes and loader.early_sizes:
             return last
         even = last if keeps_shapes else self._even(loader, high)
-        speeds = None if self.alternates else estimate_early(list(self._steps.values()))
+        speeds = None if self.alternates else self.estimate()
         if speeds is not None and (speeds.num_steps >= SURE_STEPS or loader.early_sizes or not is_costly):
             self._follow(loader, speeds, even=even, high=high, step=step, least=least)
         return loader.early_sizes or even

@@ -18,6 +18,7 @@ from hpcps.policy.config import (
     CapacityConfig,
     GroupingConfig,
     GuardConfig,
+    MergeConfig,
     PartitionConfig,
     RoutingConfig,
     StalenessConfig,
@@ -27,6 +28,7 @@ from hpcps.telemetry.config import LogConfig
 
 __all__ = ["CommConfig", "DataConfig", "EmulateConfig", "RunConfig", "SpeedChange"]
 
+MAX_PERIOD = 100_000
 _REDUCTIONS = ("auto", "mpi", "servers", "torch")
 
 
@@ -177,9 +179,14 @@ class RunConfig:
         False, "size local batches by measured throughput; off: equal sizes; on by default except in sync mode"
     )
     sync_mode: str = setting(
-        "sync", "sync (default): all workers in one group; async: one group per worker; hybrid: groups of similar speed"
+        "sync", "sync (default): all workers in one group; async: one group per worker; hybrid: as many as pay off"
     )
     sync_group_size: int = setting(0, "workers per group in hybrid mode; 0: chosen from the measured speeds")
+    local_steps: str = setting(
+        "off",
+        "steps that each of several groups makes with its own optimizer between two merges; auto, the default in hybrid"
+        " mode: chosen from the links; off: groups push every gradient to an optimizer on the servers",
+    )
     overlap: int = setting(0, "1: overlap the next forward pass with push and pull; 0: wait for the pull")
     optimizer_on: str = setting(
         "auto", "where the optimizer runs: workers, servers, or auto (on the workers while they form one group)"
@@ -205,6 +212,7 @@ class RunConfig:
     routing: RoutingConfig = setting(RoutingConfig(), "shard placement and migration")
     guard: GuardConfig = setting(GuardConfig(), "divergence monitor of async and hybrid runs")
     window: WindowConfig = setting(WindowConfig(), "aggregation window")
+    merge: MergeConfig = setting(MergeConfig(), "merging of local steps")
     staleness: StalenessConfig = setting(StalenessConfig(), "stale gradients")
     comm: CommConfig = setting(CommConfig(), "transport and gradient reduction")
     compression: CompressionConfig = setting(CompressionConfig(), "gradient compression")
@@ -220,6 +228,10 @@ class RunConfig:
         modes = ("sync", "async", "hybrid")
         require(self.sync_mode in modes, "sync_mode", self.sync_mode, " or ".join(modes), "choose one")
         require(self.sync_group_size >= 0, "sync_group_size", self.sync_group_size, "0 or more", "raise it")
+        is_valid = self.local_steps in ("off", "auto") or 0 < self.fixed_period <= MAX_PERIOD
+        require(is_valid, "local_steps", self.local_steps, f"auto, off or 1 to {MAX_PERIOD}", "try 16")
+        has_groups = self.sync_mode != "sync" or not self.fixed_period
+        require(has_groups, "local_steps", self.local_steps, "several groups", "add --sync-mode hybrid")
         require(self.overlap in (0, 1), "overlap", self.overlap, "0 or 1", "choose one")
         places = ("auto", "workers", "servers")
         require(self.optimizer_on in places, "optimizer_on", self.optimizer_on, " or ".join(places), "choose one")
@@ -239,14 +251,26 @@ class RunConfig:
         if self.ddp:
             self._check_ddp()
 
+    @property
+    def fixed_period(self) -> int:
+        """The number in ``local_steps``; 0 if it has a word."""
+        return int(self.local_steps) if re.fullmatch(r"[0-9]{1,9}", self.local_steps) else 0
+
+    @property
+    def wants_local_steps(self) -> bool:
+        """Whether several groups should step their own optimizers."""
+        return self.sync_mode != "sync" and self.local_steps != "off"
+
     def _check_ddp(self) -> None:
         remedy = (
             "leave it out, or replace DistributedDataParallel by optimizer = ht.DistributedOptimizer(optimizer, model,"
             " job) and the loader by ht.DistributedLoader(dataset, global_batch, job), with job = ht.init()"
         )
         need = "for a DDP script, which keeps its own optimizer and checkpoints"
+        require(self.sync_mode != "async", "sync_mode", self.sync_mode, f"sync or hybrid {need}", remedy)
+        is_local = self.sync_mode == "sync" or self.wants_local_steps
+        require(is_local, "local_steps", self.local_steps, f"auto or a number {need}", remedy)
         for name, value, fixed in (
-            ("sync_mode", self.sync_mode, "sync"),
             ("overlap", self.overlap, 0),
             ("optimizer_on", self.optimizer_on, "workers" if self.optimizer_on != "auto" else "auto"),
             ("fault_tolerant", self.survive, False),

@@ -178,10 +178,14 @@ class Group:
 
 @dataclass(frozen=True, kw_only=True)
 class Grouping:
-    """A partition of the workers into groups. A new grouping has the next generation."""
+    """A partition of the workers into groups. A new grouping has the next generation.
+
+    ``period`` is the number of local steps between two pushes of a shard; 0 for one group, or if groups push gradients.
+    """
 
     generation: int
     groups: tuple[Group, ...]
+    period: int = 0
 
     def group_of(self, rank: int) -> Group:
         """The group of a worker.

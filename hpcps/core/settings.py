@@ -74,6 +74,9 @@ _RENAMED = {
 }
 """Field path to documented name, for single settings and for whole sections."""
 
+_GRADIENT_SETTINGS = frozenset(f"staleness.{name}" for name in ("bound", "lookahead", "patience", "patience_s"))
+"""These act on pushed gradients only, so a hybrid job that sets one does not default to local steps."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Layer:
@@ -250,6 +253,8 @@ def resolve(layers: Sequence[Layer]) -> Resolved:
                 sources[implied] = layer.source if sources[implied] == DEFAULT_SOURCE else sources[implied]
     values, sources = upgrade(values), {setting.path: sources[setting.path] for setting in _SETTINGS}
     values.setdefault("heterogeneous", values.get("ddp", False) or values.get("sync_mode", "sync") != "sync")
+    if values.get("sync_mode") == "hybrid" and (values.get("ddp") or _GRADIENT_SETTINGS.isdisjoint(values)):
+        values.setdefault("local_steps", "auto")
     if "staleness.patience" in values:
         values.setdefault("staleness.patience_s", 0.0)
     sections = {name: _build(name, kind, values, sources) for name, kind in _SECTIONS.items()}

@@ -100,6 +100,11 @@ def _keyword_or_bool(value: object) -> str:
         return _keyword(value)
 
 
+def _period(value: object) -> str:
+    text = "off" if value is False else "auto" if value is True else _keyword(_free_text(value))
+    return {"0": "off", "on": "auto"}.get(text, text)
+
+
 def _int_or_bool(value: object) -> int:
     try:
         return int(_bool(value))
@@ -172,6 +177,7 @@ _BY_UNIT: Mapping[tuple[str, object], Reader] = {
 """By the end of the field path, and the type; the first match wins."""
 _BY_PATH: Mapping[str, Reader] = {
     "sync_mode": _KEYWORD,
+    "local_steps": Reader(_period, "auto, off or an integer", "16"),
     "overlap": Reader(_int_or_bool, "0 or 1", "1"),
     "optimizer_on": _KEYWORD,
     "loss": _KEYWORD,

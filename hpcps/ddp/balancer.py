@@ -1,12 +1,16 @@
 """The agreement of a DDP script's workers at each backward pass: loss weights, and the next plan.
 
 Each worker contributes one row of numbers. Every decision follows from the rows alone, so all workers make it alike.
+
+Several groups must not wait for each other, so they plan only now and then. The rows of the backward passes between two
+plans are *postponed*: sent at once, and checked at the next plan. That needs predicted weights.
 """
 
 from __future__ import annotations
 
 import enum
 import zlib
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -29,6 +33,8 @@ __all__ = ["Balancer"]
 
 _MAX_SHARED = 3
 """Backward passes in a row before which several loaders were read. From then on they count as read together."""
+_PLAN_INTERVAL = 32
+"""Backward passes between two plans of several groups. The first ones come sooner, while the speeds are being found."""
 _STATE, _SYNCS, _SIZE, _IS_NEW, _PASS, _DRAWN, _ORDER, _PROPOSAL, _VETO, _SHARE, _LENGTHS, _SAMPLED = range(12)
 _LOSS = _SAMPLED + NUM_SAMPLED
 """Columns of the row."""
@@ -83,6 +89,9 @@ class Balancer:
         self._notices = notices
         self._weighting = weighting
         self._deferred: _Agreement | None = None
+        self._postponed: deque[_Agreement] = deque()
+        self._num_split = 0
+        """Backward passes with a balanced loader since the workers last regrouped."""
         self._num_shared = 0
         self._has_gathered = False
         self._digest: tuple[object, int] = None, 0
@@ -107,7 +116,9 @@ class Balancer:
             self._deferred = agreement
             return self._weighting.apply_predicted(loss)
         self._start(agreement)
-        rows = self._finish(agreement)
+        if self._is_split and self._weighting.never_predicts:
+            self._notices.say_tied("the weights of its loss depend on all workers' batches, as those of tokens do")
+        rows = self._finish(agreement, plans=self._is_plan_due(batch))
         # A mean over a count is weighted from the first batch on, so that it has one meaning in the whole run.
         is_on_trial = batch.source is not None and _is_undecided(batch) and batch.source.loader.global_batch > 0
         if not (self.weighs or is_on_trial) or _is_unpooled(batch, rows):
@@ -124,9 +135,19 @@ class Balancer:
         agreement, self._deferred = self._deferred, None
         if agreement is None:
             return
-        rows = self._finish(agreement)
-        if self.weighs and not _is_unpooled(agreement.batch, rows):
-            self._weighting.verify(agreement.loss, rows[:, _LOSS:], samples=rows[:, _SIZE], shares=rows[:, _SHARE])
+        if self._is_plan_due(agreement.batch):
+            self._verify(agreement, self._finish(agreement, plans=True))
+            return
+        self._postponed.append(agreement)
+        try:
+            self._count(agreement.batch)
+        finally:
+            self._loaders.lock.release()
+
+    def before_regroup(self) -> None:
+        """Check the postponed agreements. Collective over the workers."""
+        self._check_postponed()
+        self._num_split = 0
 
     def agree_on_draw(self, row: Sequence[float]) -> Array:
         """Return all workers' rows about the batch that they are drawing from a stream. Collective over the workers.
@@ -138,8 +159,47 @@ class Balancer:
 
     def close(self) -> None:
         """Tell workers that continue to train that this one has ended. Collective over the workers."""
+        self._check_postponed()
         if self._has_gathered:
             self._receive(*self._send([_State.ENDED]))
+
+    @property
+    def _is_split(self) -> bool:
+        return len(self._worker.client.grouping.groups) > 1
+
+    def _is_plan_due(self, batch: Match) -> bool:
+        if not self._is_split or _is_undecided(batch):
+            return True
+        self._num_split += 1
+        return self._num_split % _PLAN_INTERVAL == 0 or self._num_split.bit_count() == 1
+
+    def _check_postponed(self) -> None:
+        while self._postponed:
+            agreement = self._postponed.popleft()
+            self._verify(agreement, self._checked_rows(agreement))
+
+    def _checked_rows(self, agreement: _Agreement) -> Array:
+        assert agreement.sent is not None
+        rows = self._receive(*agreement.sent)
+        self.replicas.check_group(rows[:, _SAMPLED:_LOSS], self._worker.client)
+        check_lengths(rows[:, _LENGTHS])
+        if self.is_uneven:
+            self._passes.note(rows[:, _IS_NEW])
+        return rows
+
+    def _count(self, batch: Match) -> None:
+        """Count a backward pass that keeps the plan."""
+        self._loaders.num_agreements += 1
+        if batch.source is not None:
+            loader = batch.source.loader
+            batch.source.num_trained += batch.is_new
+            self.feeds = loader.status is Status.BALANCED
+            if self.feeds and batch.is_new:
+                self._feed.advance(Shape(loader.global_batch, loader.num_batches, True))
+
+    def _verify(self, agreement: _Agreement, rows: Array) -> None:
+        if self.weighs and not _is_unpooled(agreement.batch, rows):
+            self._weighting.verify(agreement.loss, rows[:, _LOSS:], samples=rows[:, _SIZE], shares=rows[:, _SHARE])
 
     def _start(self, agreement: _Agreement) -> None:
         """Send this worker's row. No batch is drawn from then until `_finish` has scheduled the plan."""
@@ -151,16 +211,16 @@ class Balancer:
         head = self._head(agreement.batch, syncs=agreement.syncs)
         agreement.sent = self._send([*head, agreement.batch.share, agreement.batch.digest, *sampled, *loss_columns])
 
-    def _finish(self, agreement: _Agreement) -> Array:
-        """Schedule the next plan, and return the rows of all workers."""
-        assert agreement.sent is not None
+    def _finish(self, agreement: _Agreement, *, plans: bool) -> Array:
+        """Return the rows of all workers, and schedule the next plan if it ``plans``."""
         try:
-            rows, source = self._receive(*agreement.sent), agreement.batch.source
+            self._check_postponed()
+            rows = self._checked_rows(agreement)
+            source = agreement.batch.source
+            if not plans:
+                self._count(agreement.batch)
+                return rows
             self._loaders.num_agreements += 1
-            self.replicas.check(rows[:, _SAMPLED:_LOSS])
-            check_lengths(rows[:, _LENGTHS])
-            if self.is_uneven:
-                self._passes.note(rows[:, _IS_NEW])
             if source is not None and not np.ptp(rows[:, _PASS]):
                 self._plan(source, rows, agreement.loss)
         finally:

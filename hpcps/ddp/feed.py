@@ -67,6 +67,7 @@ class Feed:
         loop.request_assignment(epoch)
         self._size = assignment.count
         self._num_batches += 1
+        loop.adopt(assignment)
         for hook in loop.hooks:
             hook.before_batch(assignment)
 

@@ -12,6 +12,7 @@ import torch
 
 from hpcps.ddp.weights import Floats
 from hpcps.errors import DataError
+from hpcps.worker.collectives import WorkerCollectives
 
 __all__ = ["NUM_SAMPLED", "DriftGuard", "PassGuard", "SkipGuard", "check_lengths"]
 
@@ -134,6 +135,7 @@ class DriftGuard:
         self._last: Floats | None = None
         self._num_uneven = 0
         self._were_equal = True
+        self._generation = 0
 
     def watch(self, params: Sequence[torch.Tensor]) -> None:
         """Compare the replicas of another model from now on."""
@@ -152,6 +154,15 @@ class DriftGuard:
             each[(0,) * (each.dim() - 1)].reshape(-1)[: NUM_SAMPLED // 2] for each in self._params if each.numel()
         ]
         return [value for each in firsts for value in each.tolist()]
+
+    def check_group(self, values: Floats, client: WorkerCollectives) -> None:
+        """Like `check`, for the members of this worker's group: those of other groups differ on purpose."""
+        if client.grouping.generation != self._generation:
+            self._generation = client.grouping.generation
+            self._last = None
+        if len(client.grouping.groups) > 1:
+            values = values[np.isin(client.roles.workers, client.group.workers)]
+        self.check(values)
 
     def check(self, values: Floats) -> None:
         """Compare all workers' `sample`, shape [workers, NUM_SAMPLED].

@@ -49,6 +49,10 @@ class Notices:
         if not any(text.startswith(start) and layers in text for text in self._given):
             self.say(start + layers)
 
+    def say_tied(self, cause: str) -> None:
+        """Log why the groups of hybrid mode wait for each other."""
+        self.say(f"the groups wait for each other in every step, because {cause}; local steps still save their traffic")
+
     def warn(self, text: str, *, key: str = "", is_local: bool = False) -> None:
         """Log a warning, unless one with the same text or ``key`` has been logged. Any worker logs a local one."""
         if self._is_new(key or text):

@@ -6,7 +6,7 @@ back at the end.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 import numpy as np
@@ -14,18 +14,20 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+from hpcps.core.plan import TensorSpec
 from hpcps.errors import DataError
 from hpcps.torch.autograd import add_weighted_
 from hpcps.torch.chunk_reducer import ChunkReducer
 from hpcps.torch.devices import accelerator
 from hpcps.torch.flat import describe_tensor
+from hpcps.torch.reducer import Reducer
 from hpcps.worker.buckets import Readiness
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.exchange import GroupExchange
 from hpcps.worker.path_trials import choose_exchange
-from hpcps.worker.step_state import GroupSum
+from hpcps.worker.step_state import Floats, GroupSum
 
-__all__ = ["Reduction", "choose_reduction", "needs_torch"]
+__all__ = ["Reduction", "choose_reduction", "describe_params", "needs_torch"]
 
 
 def needs_torch(model: DistributedDataParallel, *, is_first: bool) -> str:
@@ -55,7 +57,16 @@ def choose_reduction(
     choose_exchange(client, model_bytes, on_gpu=device.type != "cpu", torch_trial=torch_trial)
     if client.reductions["workers"] == "torch":
         return None
-    return Reduction(client, params, [name for name, _ in model.module.named_parameters()])
+    codecs = [spec.codec for spec in describe_params(client, model.module, params)]
+    return Reduction(client, list(params), ChunkReducer(list(params.values()), codecs, client, GroupExchange(client)))
+
+
+def describe_params(
+    client: WorkerClient, module: torch.nn.Module, params: Mapping[str, torch.nn.Parameter]
+) -> tuple[TensorSpec, ...]:
+    """Describe the parameters of a module that are reduced, each with its codec."""
+    specs = tuple(describe_tensor(param, name) for name, param in params.items())
+    return client.with_rules(specs, [name for name, _ in module.named_parameters()])
 
 
 def _all_reduce(tensor: torch.Tensor, model: DistributedDataParallel) -> None:
@@ -69,17 +80,14 @@ class Reduction:
 
     Args:
         client: this worker's client.
-        params: the parameters that DDP would reduce, by name.
-        names: of all parameters, which compression rules may match.
+        names: of the parameters that DDP would reduce.
+        reducer: sums their gradients over this worker's group.
     """
 
-    def __init__(self, client: WorkerClient, params: Mapping[str, torch.nn.Parameter], names: list[str]) -> None:
-        specs = client.with_rules(tuple(describe_tensor(param, name) for name, param in params.items()), names)
+    def __init__(self, client: WorkerClient, names: list[str], reducer: Reducer) -> None:
         self._client = client
-        self._names = list(params)
-        self._reducer = ChunkReducer(
-            list(params.values()), [spec.codec for spec in specs], client, GroupExchange(client)
-        )
+        self._names = names
+        self._reducer = reducer
         self._readiness = Readiness()
         self._scale = 1 / len(client.roles.workers)
         self._taken: set[int] = set()
@@ -120,19 +128,28 @@ class Reduction:
         if self._reducer.may_overlap:
             self._start(stop)
 
-    def finish(self) -> None:
-        """Send the rest, and put the average over the workers into ``p.grad``. Collective over the workers."""
-        reducer, client, workers = self._reducer, self._client, self._client.roles.workers
+    def finish(self, *, batch_frac: float = 0.0, facts: Sequence[float] = ()) -> Floats:
+        """Send the rest, and put the average over the workers into ``p.grad``. Collective over the group.
+
+        Args:
+            batch_frac: with several groups, this worker's fraction of the global batch.
+            facts: further numbers for the other members.
+
+        Returns: a row for each member, which begins with both.
+        """
+        reducer, client, workers = self._reducer, self._client, self._client.group.workers
         self._take_rest()
         self._readiness.end_backward()
         reducer.prepare(self._readiness.arrivals)
         self._start(reducer.buckets.count)
-        present, facts = [param.grad is not None for param in reducer.params], reducer.facts()
+        present, facts = [param.grad is not None for param in reducer.params], [batch_frac, *facts, *reducer.facts()]
         summary = np.zeros(len(present) + len(workers) * len(facts))
         summary[: len(present)], rows = present, summary[len(present) :].reshape(len(workers), -1)
         rows[workers.index(client.rank)] = facts
         reducer.wait([client.allreduce(summary)])
-        summed = GroupSum(present=(summary[: len(present)] > 0).tolist(), rows=rows)
+        divisor = float(rows[:, 0].sum()) or 1.0
+        is_used = (summary[: len(present)] > 0).tolist()
+        summed = GroupSum(present=is_used, rows=rows, divisor=divisor, bucket_divisors=((0, divisor),))
         pairs: dict[torch.dtype, list[tuple[torch.Tensor, torch.Tensor]]] = {}
         for index, is_present in enumerate(reducer.finish(summed, computed=True)):
             param = reducer.params[index]
@@ -143,7 +160,9 @@ class Reduction:
         with torch.no_grad():
             for same in pairs.values():  # on CUDA, some versions of torch assume the first tensor's dtype for all
                 torch._foreach_copy_([own for own, _ in same], [average for _, average in same])
+        reducer.reset(discarded=False)
         self._readiness.reset(reducer.buckets)
+        return rows
 
     def close(self) -> None:
         """Release the resources after the last sum."""

@@ -28,6 +28,7 @@ from hpcps.ddp.gathers import gather_parts, uneven_lengths
 from hpcps.ddp.guards import DriftGuard
 from hpcps.ddp.inspection import BatchNorm, is_scaled, leading_length, size_dependent_layers
 from hpcps.ddp.loaders import Loaders, Match
+from hpcps.ddp.local_steps import LocalSteps
 from hpcps.ddp.micro.collectives import unintercepted
 from hpcps.ddp.models import Model, Models, ModelState, objection
 from hpcps.ddp.notices import Notices
@@ -78,6 +79,7 @@ class Session(LoopHooks):
         )
         self.streams = Streams(worker, self.loaders, agree=self._balancer.agree_on_draw)
         self._models = Models(worker, self.notices)
+        self._local = LocalSteps(job.loop, self.notices, before_regroup=self._balancer.before_regroup)
         self._lock = threading.RLock()  # autograd has a thread for each device
         self._batch = Match(None, 0, False)
         self._phase = Phase.BETWEEN_BATCHES
@@ -105,6 +107,7 @@ class Session(LoopHooks):
             return
         if reason := objection(model, self._worker.num_workers):
             self._stop_balancing(reason)
+            self._local.stop(reason)
             return
         state = ModelState(model)
         self._models.states[model] = state
@@ -144,7 +147,9 @@ class Session(LoopHooks):
             return
         if not torch.is_grad_enabled():
             self.loaders.skips.note_forward()
+            self._local.on_read()
             return
+        self._local.before_training()
         if isinstance(model, ShardedModel):
             syncs = model.syncs
             reason = "the model is sharded"
@@ -155,9 +160,11 @@ class Session(LoopHooks):
         if self._uses_join:
             reason = "the script uses Join"
             self._stop_balancing(reason)
+            self._local.stop(reason)
         if not state.is_started:
             with unintercepted():
                 self._start(model, state, reason)
+        self._local.begin_forward(model, state)
         if self._place is not None:
             self._place.begin_forward(inputs, syncs=syncs)
         continues = self._phase.has_open_batch and self._is_same_batch()
@@ -242,6 +249,7 @@ class Session(LoopHooks):
                 "the script has left its loop at the first uneven batch; if it tests the batch size, as with `if len(x)"
                 " != batch_size: break`, training is incomplete: use drop_last=True, or pass --heterogeneous off"
             )
+        self._local.close()
         self._timing.close()
         self._weighting.close()
         self._balancer.close()
@@ -258,6 +266,7 @@ class Session(LoopHooks):
     def _start(self, model: Model, state: ModelState, reason: str) -> None:
         """Run at a model's first training forward pass. Collective over the workers."""
         state.is_started = True
+        self._local.start(model, state, needs_torch=reason)
         self._weighting.note_new_model()
         if isinstance(model, ShardedModel):
             self._replace_guard(UpdateGuard(model))
@@ -320,6 +329,7 @@ class Session(LoopHooks):
             self._batch = Match(source, place.step_samples, self._step is not place.step)
             self._step = place.step
         self._phase = self._phase.after(Event.BATCH_BEGINS)
+        self._local.note_batch(self._batch.share)
         self._draws_at_begin = self.loaders.num_draws
         self._in_backward.clear()
         self._timing.begin_batch(self._batch, inputs, micro_batch=place.size if place is not None else 0)
@@ -366,7 +376,9 @@ class Session(LoopHooks):
         self._balancer.start_deferred()
         for state in synced:
             if state.reduction is not None and state.is_exchanged:
-                state.reduction.finish()
+                shape = None if place is None else place.shape
+                frac = None if place is None or shape is None else place.step_samples / shape.global_batch
+                self._local.reduce(state, batch_frac=frac)
             elif not self._uses_join:
                 self._timing.wait_for_emulated()
         if synced:
@@ -390,3 +402,4 @@ class Session(LoopHooks):
         if self._first_gradient is not None:
             self._first_gradient.save()
             self._balancer.fixed_plan = self._first_gradient.plan
+        self._local.end_step()

@@ -88,6 +88,11 @@ class LossWeighting:
         self._verified = b""
         """What the last predicted weights were checked against; a steady run repeats it in every step."""
 
+    @property
+    def never_predicts(self) -> bool:
+        """Whether every backward pass has to wait for the other workers' losses."""
+        return self._prediction.has_failed
+
     def note_new_model(self) -> None:
         """Learn the weights again, because another model may have another loss."""
         self._prediction = Prediction()
@@ -196,7 +201,8 @@ class LossWeighting:
         if any(not weights.is_close(np.array(factor), weight.factors[index]) for factor, weight in used):
             self._notices.warn(
                 "the reduction of the loss has changed, for example by its first ignored target; one batch was weighted"
-                " like the earlier ones, and from now on the workers compare their losses before each backward pass"
+                " like the earlier ones (with several groups, up to 32), and from now on the workers compare their"
+                " losses before each backward pass"
             )
 
     def describe(self, loss: LossReading) -> str:

@@ -12,6 +12,7 @@ __all__ = [
     "CapacityConfig",
     "GroupingConfig",
     "GuardConfig",
+    "MergeConfig",
     "PartitionConfig",
     "RoutingConfig",
     "StalenessConfig",
@@ -176,6 +177,24 @@ class WindowConfig:
         require(self.fixed_s > 0, "window.fixed_s", self.fixed_s, "above 0", "try 0.1")
         require(self.mad_k >= 0, "window.mad_k", self.mad_k, "0 or more", "try 3")
         require(self.min_history >= 1, "window.min_history", self.min_history, "at least 1", "raise it")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MergeConfig:
+    """How the changes from the groups' local steps are merged."""
+
+    max_delay_frac: float = setting(
+        1.0,
+        "fraction of its period that a group keeps stepping while it waits for the response to a change, 0 to 1;"
+        " 0: it waits at once, for all groups",
+    )
+    outer_lr: float = setting(1.0, "factor of the groups' mean change in the servers' update, above 0")
+    outer_momentum: float = setting(0.0, "Nesterov momentum of that update, 0 to below 1; DiLoCo has 0.9 and rate 0.7")
+
+    def __post_init__(self) -> None:
+        require(0 <= self.max_delay_frac <= 1, "merge.max_delay_frac", self.max_delay_frac, "0 to 1", "try 0.5")
+        require(self.outer_lr > 0, "merge.outer_lr", self.outer_lr, "above 0", "try 1")
+        require(0 <= self.outer_momentum < 1, "merge.outer_momentum", self.outer_momentum, "0 to below 1", "try 0.9")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

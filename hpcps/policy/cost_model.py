@@ -5,7 +5,8 @@
                     of any link, uplink or server, because every group pushes the whole model once per global batch;
                     and at least the cycle time of groups whose pushes queue at the servers
 
-A group that does not wait for its reply has gradients one step staler, so it must gain more to be chosen.
+With local steps a group pushes once per period, behind its steps. Groupings are compared by their time to a loss: the
+time of a global batch, times the steps that they need for each step of sync mode.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import numpy as np
 
 from hpcps.policy.chunk_placement import HostRates, Volume
 from hpcps.policy.config import StalenessConfig
+from hpcps.policy.local_steps import step_factor
 from hpcps.policy.pull_wait import wait_limit_s
 from hpcps.policy.racks import place_in_racks
 from hpcps.policy.speed_classes import Ranks, WorkerFacts
@@ -31,8 +33,12 @@ BACKWARD_FRAC = 2 / 3
 """Fraction of a step's compute that the reduction can overlap with."""
 LAST_BUCKET_FRAC = 1 / 16
 """Fraction of the reduction that can start only after backward, and of backward that precedes the reduction."""
-STALE_FACTOR = 1.1
-"""Cost factor of a step whose gradient was computed without the reply to the previous step."""
+STALE_FACTOR = 1.5
+"""Steps to a loss over those of sync mode, if gradients are computed without the reply to the previous step. ``make
+bench ONLY=stale`` measures 1.3 to 1.7.
+"""
+MAX_CHANGE_LOAD_FRAC = 0.75
+"""The part of a period that changes may keep a link busy; the rest lets a push and its response pass in turn."""
 _NORMAL = statistics.NormalDist()
 
 
@@ -75,15 +81,15 @@ class ClusterFacts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Prediction:
-    """The time of a global batch, and whether some group will skip waiting for its replies."""
+    """The time of a global batch, and the steps to a loss over those of sync mode."""
 
     seconds: float
-    is_stale: bool
+    step_factor: float = 1.0
 
     @property
     def cost_s(self) -> float:
-        """The cost by which groupings are compared."""
-        return self.seconds * (STALE_FACTOR if self.is_stale else 1.0)
+        """The time in which the loss falls as far as in one step of sync mode."""
+        return self.seconds * self.step_factor
 
 
 def ring_seconds(hosts: Sequence[HostRates], num_bytes: float) -> float:
@@ -123,21 +129,27 @@ class CostModel:
         """Return an index shared by all workers on the same host."""
         return self._host_of.get(rank, 0)
 
-    def predict(self, groups: Ranks) -> Prediction:
-        """Predict the time of a global batch for these groups of world ranks."""
+    def predict(self, groups: Ranks, *, period: int = 0) -> Prediction:
+        """Predict a global batch for these groups of world ranks; with a ``period``, several make local steps."""
+        period = period if len(groups) > 1 else 0
         rate = lost = least_s = 0.0
         is_stale, num_samples = False, sum(worker.num_samples for worker in self._workers.values())
         for group in groups:
             members = [self._workers[rank] for rank in group]
             compute_s = max(member.step_s for member in members)
-            waits_s, busy_s, is_hidden = self._exchange(group, compute_s, is_alone=len(groups) == 1)
+            waits_s, busy_s, is_hidden = self._exchange(group, compute_s, is_alone=len(groups) == 1, period=period)
             own_rate = sum(member.num_samples for member in members) / compute_s if compute_s > 0 else 0.0
             rate, lost = rate + own_rate, lost + own_rate * (waits_s + self._delay_s(group, compute_s))
             least_s, is_stale = max(least_s, busy_s), is_stale or is_hidden
-        if len(groups) > 1:
+        factor = STALE_FACTOR if is_stale else 1.0
+        if period:
+            busy_s = max(len(groups) * self._service_s(), self._uplink_s(groups))
+            least_s = max(least_s, busy_s / (MAX_CHANGE_LOAD_FRAC * period))
+            factor = step_factor(len(groups), period)
+        elif len(groups) > 1:
             least_s = max(least_s, self._served_s(len(groups), num_samples / rate if rate else 0.0))
             least_s = max(least_s, self._uplink_s(groups))
-        return Prediction(seconds=max(least_s, (num_samples + lost) / rate if rate else 0.0), is_stale=is_stale)
+        return Prediction(seconds=max(least_s, (num_samples + lost) / rate if rate else 0.0), step_factor=factor)
 
     def predict_ddp(self, bucket_bytes: float) -> float:
         """Predict the time of a global batch under DDP: one ring over all workers, of uncompressed buckets."""
@@ -174,7 +186,9 @@ class CostModel:
     def _hosts(self, group: Sequence[int]) -> list[HostRates]:
         return [self._cluster.rates[host] for host in {self._host_of[rank] for rank in group if self._host_of}]
 
-    def _exchange(self, group: Sequence[int], compute_s: float, *, is_alone: bool) -> tuple[float, float, bool]:
+    def _exchange(
+        self, group: Sequence[int], compute_s: float, *, is_alone: bool, period: int
+    ) -> tuple[float, float, bool]:
         """Return a group's wait per step, the busy time of its busiest link, and whether replies arrive late."""
         cluster, hosts = self._cluster, self._hosts(group)
         if not hosts:
@@ -188,6 +202,9 @@ class CostModel:
             return self._tail_s(group, compute_s, sum_s), sum_s, False
         sum_s = ring_seconds(hosts, cluster.raw_bytes)
         link = min(host.link_bytes_per_s for host in hosts)
+        if period:
+            busy_s = sum_s + cluster.reply_bytes / (link * MAX_CHANGE_LOAD_FRAC * period)
+            return self._tail_s(group, compute_s, sum_s), busy_s, False
         far = (host.uplink_bytes_per_s for host in hosts if any(each.rack != host.rack for each in self._serving))
         path = min([self._served_bytes_per_s, *far])
         push_s, reply_s = cluster.push_bytes / min(path, len(hosts) * link), cluster.reply_bytes / min(path, link)
@@ -199,10 +216,16 @@ class CostModel:
             trip_s = max(limit_s, push_s - forward_s if cluster.push_bytes >= cluster.raw_bytes else 0.0)
         return self._tail_s(group, compute_s, sum_s) + trip_s, sum_s + cluster.reply_bytes / link, is_hidden
 
+    def _service_s(self) -> float:
+        """Return the time in which the servers receive, apply and answer one group's pushes."""
+        cluster = self._cluster
+        wire_bytes = max(cluster.push_bytes, cluster.reply_bytes)
+        return max(cluster.raw_bytes / cluster.server_bytes_per_s, wire_bytes / self._served_bytes_per_s)
+
     def _served_s(self, num_groups: int, compute_s: float) -> float:
         """Return the time in which every group computes and is served once; pushes queue at the servers."""
-        cluster, wire_bytes = self._cluster, max(self._cluster.push_bytes, self._cluster.reply_bytes)
-        service_s = max(cluster.raw_bytes / cluster.server_bytes_per_s, wire_bytes / self._served_bytes_per_s)
+        cluster = self._cluster
+        service_s = self._service_s()
         if cluster.push_bytes < cluster.raw_bytes or not service_s:  # a compressed push blocks no backward
             return num_groups * service_s
         free_s = compute_s - (1 - BACKWARD_FRAC) * statistics.fmean(map(self._pass_s, self._workers))

@@ -1,4 +1,4 @@
-"""Chooses the groups of hybrid mode: the cost model compares speed-based groups with other candidates."""
+"""Chooses the groups of hybrid mode, and the period of their local steps, by the cost model's time to a loss."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from hpcps.core.plan import Group, Grouping
 from hpcps.policy.config import StalenessConfig
 from hpcps.policy.cost_model import ClusterFacts, CostModel
 from hpcps.policy.grouping import GroupingDecision
+from hpcps.policy.local_steps import AUTO_PERIODS
 from hpcps.policy.speed_classes import Ranks, WorkerFacts
 
-__all__ = ["ChooseGroups"]
+__all__ = ["ChooseGroups", "ChooseLocalGroups"]
 
 GAIN_FRAC = 0.05
 """Predicted gain required to use more groups, or to replace the current ones."""
@@ -51,10 +52,7 @@ class ChooseGroups:
         """
         model = CostModel(workers, cluster, self._staleness)
         speed_groups = tuple(group.workers for group in by_speed.grouping.groups)
-        order = sorted(workers, key=lambda rank: (model.host_of(rank), -workers[rank].speed, rank))
-        racks = [
-            [rank for rank in order if model.rack_of(rank) == rack] for rack in sorted(set(map(model.rack_of, order)))
-        ]
+        racks = _by_rack(model, workers)
         if self._group_size:
             runs = present or _cut(racks, self._group_size, workers)
             how = f"groups of {self._group_size} in each rack"
@@ -77,6 +75,100 @@ class ChooseGroups:
         decision = _replace_groups(by_speed, chosen, f"predicted time per global batch: {times}")
         rates = [num_samples / found[groups].seconds for groups in (chosen, present or others[0])]
         return dataclasses.replace(decision, samples_per_s=rates[0], before_samples_per_s=rates[1])
+
+
+class ChooseLocalGroups:
+    """Choose groups that step their own optimizers, and their period. One group stays unless others win clearly.
+
+    The candidates are one group per rack, one per host, speed-based groups and, if workers stall, halves of the racks.
+
+    Args:
+        group_size: requested number of workers per group; 0: any.
+        period: requested period; 0: any.
+    """
+
+    def __init__(self, group_size: int, period: int) -> None:
+        self._group_size = group_size
+        self._periods = (period,) if period else AUTO_PERIODS
+
+    def decide(
+        self,
+        by_speed: GroupingDecision,
+        workers: Mapping[int, WorkerFacts],
+        cluster: ClusterFacts,
+        *,
+        present: Grouping,
+    ) -> GroupingDecision:
+        """Return a decision with the generation of ``by_speed``.
+
+        Args:
+            by_speed: the speed-based groups.
+            workers: step times by world rank; all 0 if they are unknown.
+            cluster: links, servers, gradient sizes and stalls.
+            present: the current grouping, which is favored.
+        """
+        model = CostModel(workers, cluster, StalenessConfig())
+        together = (tuple(sorted(workers)),)
+        held = tuple(group.workers for group in present.groups)
+        candidates = self._candidates(model, by_speed, workers, held=held, has_stalls=bool(cluster.stalls_s))
+        is_timed = any(worker.step_s for worker in workers.values())
+        found = {
+            (groups, period): model.predict(groups, period=period)
+            for groups in candidates
+            for period in ((0,) if len(groups) == 1 else self._periods if is_timed else self._periods[:1])
+        }
+        best_s = min(each.cost_s for each in found.values())
+        good = [choice for choice, each in found.items() if each.cost_s <= (1 + GAIN_FRAC) * best_s]
+        groups, period = min(good, key=lambda choice: (len(choice[0]), found[choice].cost_s))
+        if (held, present.period) in good:
+            groups, period = held, present.period
+        chosen = found[groups, period]
+        whole = model.predict(together)
+        how = f"{period} local steps" if period else "one group"
+        if is_timed:
+            how += f"; predicted {1e3 * chosen.seconds:.3g} ms per global batch"
+        if is_timed and period:
+            how += f" and {chosen.step_factor:.2f} times the steps, against {1e3 * whole.seconds:.3g} ms in one group"
+        decision = _replace_groups(by_speed, groups, how)
+        num_samples = sum(worker.num_samples for worker in workers.values())
+        before = model.predict(held, period=present.period)
+        rates = [num_samples / each.seconds if is_timed else 0.0 for each in (chosen, before)]
+        grouping = dataclasses.replace(decision.grouping, period=period)
+        return dataclasses.replace(decision, grouping=grouping, samples_per_s=rates[0], before_samples_per_s=rates[1])
+
+    def _candidates(
+        self,
+        model: CostModel,
+        by_speed: GroupingDecision,
+        workers: Mapping[int, WorkerFacts],
+        *,
+        held: Ranks,
+        has_stalls: bool,
+    ) -> list[Ranks]:
+        racks = _by_rack(model, workers)
+        speed_groups = tuple(group.workers for group in by_speed.grouping.groups)
+        if self._group_size and len(held) > 1:  # balanced batch sizes make a change of members pointless
+            return [held]
+        if self._group_size:
+            return [speed_groups if len(racks) == 1 else _cut(racks, self._group_size, workers)]
+        hosts: dict[int, list[int]] = {}
+        for rank in sorted(workers):
+            hosts.setdefault(model.host_of(rank), []).append(rank)
+        by_host = _cut(list(hosts.values()), len(workers), workers)
+        others = [
+            held,
+            (tuple(sorted(workers)),),
+            *_candidates(racks, workers, halves=has_stalls),
+            by_host,
+            speed_groups,
+        ]
+        return list({frozenset(groups): groups for groups in reversed(others)}.values())[::-1]
+
+
+def _by_rack(model: CostModel, workers: Mapping[int, WorkerFacts]) -> list[list[int]]:
+    """Return the workers of each rack, by host and then by speed."""
+    order = sorted(workers, key=lambda rank: (model.host_of(rank), -workers[rank].speed, rank))
+    return [[rank for rank in order if model.rack_of(rank) == rack] for rack in sorted(set(map(model.rack_of, order)))]
 
 
 def _candidates(racks: list[list[int]], workers: Mapping[int, WorkerFacts], *, halves: bool) -> Iterator[Ranks]:

@@ -37,11 +37,16 @@ class OptimizerFacts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OptimizerPlace:
-    """Where the optimizer starts, why, and whether it moves to the servers while there are several groups."""
+    """Where the optimizer starts, and why.
+
+    While there are several groups it either moves to the servers (``follows_groups``), or each group keeps its own
+    (``steps_locally``).
+    """
 
     on_servers: bool
     reason: str
     follows_groups: bool = False
+    steps_locally: bool = False
 
     @property
     def needs_servers(self) -> bool:
@@ -53,26 +58,35 @@ def place_optimizer(config: RunConfig, facts: OptimizerFacts) -> OptimizerPlace:
     """Choose where the optimizer runs.
 
     Raises:
-        ConfigError: ``optimizer_on=workers`` is set, but a feature needs the servers.
+        ConfigError: ``optimizer_on=workers`` is set, or ``local_steps`` has a number, but a feature needs the servers.
     """
-    if config.optimizer_on == "servers":
-        return OptimizerPlace(on_servers=True, reason="optimizer_on=servers")
     may_split = config.sync_mode != "sync" and facts.num_workers > 1
     needs = {
+        "optimizer_on=servers": config.optimizer_on == "servers",
         "the model has embedding tables on the servers": facts.has_tables,
         "with gradients='sharded' no worker has the full gradient": facts.is_sharded,
         "overlap=1 computes the next step while the servers apply this one": config.overlap > 0
         and not facts.is_embedded,
     }
     need = next((reason for reason, holds in needs.items() if holds), "")
-    if config.optimizer_on == "workers" and (need or may_split):
+    steps_locally = may_split and config.wants_local_steps
+    is_demanded = steps_locally and config.fixed_period > 0
+    if need and is_demanded:
+        raise ConfigError(
+            f"cannot accept local_steps={config.local_steps}: the optimizer needs the servers, because {need}; leave"
+            " it at auto, which then pushes gradients"
+        )
+    if config.optimizer_on == "workers" and (need or (may_split and not steps_locally)):
         why = need or f"sync_mode={config.sync_mode} may form several groups"
         raise ConfigError(
             f"cannot accept optimizer_on=workers: the optimizer needs the servers, because {why}; leave it at auto"
         )
-    reason = need or (_preference(config, facts) if config.optimizer_on == "auto" and facts.is_portable else "")
+    is_free = config.optimizer_on == "auto" and facts.is_portable and not is_demanded
+    reason = need or (_preference(config, facts) if is_free else "")
     if reason:
         return OptimizerPlace(on_servers=True, reason=reason)
+    if steps_locally:
+        return OptimizerPlace(on_servers=False, reason="each group steps its own", steps_locally=True)
     if may_split and config.sync_mode == "async":
         return OptimizerPlace(on_servers=True, reason="each worker is its own group", follows_groups=True)
     reason = "the workers form one group" if facts.num_workers > 1 else "the job has only one worker"

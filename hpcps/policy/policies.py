@@ -8,7 +8,7 @@ from hpcps.core.config import RunConfig
 from hpcps.policy.capacity import FitCapacity
 from hpcps.policy.change_point import DetectChange
 from hpcps.policy.divergence import DivergencePolicy
-from hpcps.policy.group_count import ChooseGroups
+from hpcps.policy.group_count import ChooseGroups, ChooseLocalGroups
 from hpcps.policy.grouping import GroupWorkers
 from hpcps.policy.learn_cost import LearnCost
 from hpcps.policy.partition import Partition
@@ -32,6 +32,7 @@ class Policies:
         group: forms the initial groups.
         regroup: changes groups during the run.
         group_count: compares speed-based groups with other candidates.
+        local_groups: chooses the groups and the period of local steps.
         divergence: chooses the sync level for the divergence monitor.
         window: decides when a server applies an update.
         staleness: weights stale pushes.
@@ -45,6 +46,7 @@ class Policies:
     group: GroupWorkers
     regroup: Regroup
     group_count: ChooseGroups
+    local_groups: ChooseLocalGroups
     divergence: DivergencePolicy
     window: WindowPolicy
     staleness: StalenessPolicy
@@ -61,8 +63,11 @@ class Policies:
             group=GroupWorkers(config.sync_mode, config.sync_group_size),
             regroup=Regroup(config.grouping, config.sync_group_size),
             group_count=ChooseGroups(config.staleness, config.sync_group_size),
+            local_groups=ChooseLocalGroups(
+                1 if config.sync_mode == "async" else config.sync_group_size, config.fixed_period
+            ),
             divergence=DivergencePolicy(config.guard),
-            window=WindowPolicy(config.window),
+            window=WindowPolicy(config.window, max_delay_frac=config.merge.max_delay_frac),
             staleness=StalenessPolicy(config.staleness),
             rebalance=Rebalance(config.routing),
         )

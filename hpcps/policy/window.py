@@ -10,16 +10,17 @@ The rules, in order:
 5. If a group's next push is blocked on this window and nothing arrives for many steps of the slowest group, the window
    closes without a quorum. This resolves groups that wait for each other in the windows of different shards.
 
+Groups keep stepping after they push a change from local steps, and one that merges a response without the others'
+changes lags a period behind them. Without a configured deadline, such a window therefore stays open for a grace period.
+
 The deadline is the median arrival offset plus k times the spread:
 
 - The spread is the median absolute deviation, but at least a fraction of the median and a millisecond. Otherwise
-regular
-  arrivals would race with their own deadline.
+  regular arrivals would race with their own deadline.
 - k is ``window.mad_k`` while nearly all pushes arrive in time.
 - If more than a few arrive slightly later, k grows to cover the last of them, by a factor of up to ``WIDEST``.
-Otherwise
-  they would be decayed to save a wait shorter than their own jitter. Offsets are recorded even after the window has
-  closed, so they do not depend on the deadline, which narrows again when the late arrivals leave the history.
+  Otherwise they would be decayed to save a wait shorter than their own jitter. Offsets are recorded even after the
+  window has closed, so they do not depend on the deadline, which narrows again when late arrivals leave the history.
 - The deadline never exceeds a step, because the first group pushes again by then. The offsets include late arrivals, so
   their median alone could make all groups wait for a straggler.
 """
@@ -59,6 +60,9 @@ FEW_LATE_FRAC = 0.05
 LONG_STEPS = 1.5
 """The wait at sync level 1, in steps of the slowest group: one step plus half a step for jitter."""
 
+GRACE_FRAC = 0.75
+"""The part of the allowed delay for which a window of changes waits; the rest is for the push and the response."""
+
 STUCK_STEPS = 10
 """Steps of the slowest group after which no further push is expected."""
 
@@ -81,6 +85,7 @@ class WindowFacts:
         num_queued: number of frames received but not yet processed.
         lapped: a group in the window has its next push waiting.
         level: sync level, from 0.
+        is_change: the pushes are changes from local steps, so that a step here is a period.
     """
 
     num_arrived: int
@@ -93,6 +98,7 @@ class WindowFacts:
     num_queued: int = 0
     lapped: bool = False
     level: int = 0
+    is_change: bool = False
 
     def __post_init__(self) -> None:
         if self.num_arrived < 0 or self.num_live < 0:
@@ -118,10 +124,11 @@ class WindowDecision:
 
 
 class WindowPolicy:
-    """Closes windows by the rules in the module docstring."""
+    """Closes windows by the rules in the module docstring; ``max_delay_frac`` is that of `MergeConfig`."""
 
-    def __init__(self, config: WindowConfig) -> None:
+    def __init__(self, config: WindowConfig, *, max_delay_frac: float = 1.0) -> None:
         self._config = config
+        self._max_delay_frac = max_delay_frac
 
     def decide(self, facts: WindowFacts) -> WindowDecision:
         """Evaluate one window. Call this after every arrival, after a group leaves, and at the deadline."""
@@ -133,7 +140,7 @@ class WindowPolicy:
         waits = self._config.deadline != "none" or facts.level >= WAIT_LONG
         quorum = min(live, max(1, math.ceil(self._config.quorum_frac * live - ROUNDING))) if waits else 1
         due_s, how = self._due(facts)
-        stuck_s = facts.opened_s + max(STUCK_STEPS * facts.slowest_s, STUCK_S) if facts.lapped else math.inf
+        stuck_s = facts.opened_s + _stuck_s(facts) if facts.lapped else math.inf
         state = f"{arrived} of {live} groups, quorum {quorum}"
         if facts.now_s >= stuck_s:
             close, reason = True, f"{state}, a group is blocked after {facts.now_s - facts.opened_s:.3g} s"
@@ -153,6 +160,9 @@ class WindowPolicy:
         if facts.level >= WAIT_LONG:
             wait_s = max(LONG_STEPS * facts.slowest_s, self._wait(facts)[0])
             return facts.opened_s + wait_s, f"sync level {facts.level}: long deadline"
+        if self._config.deadline == "none" and facts.is_change:
+            grace_s = GRACE_FRAC * self._max_delay_frac * facts.step_s
+            return facts.opened_s + (grace_s or _stuck_s(facts)), "grace period"
         if self._config.deadline == "none":
             return facts.opened_s, "no other push has arrived"
         if facts.lapped:
@@ -177,3 +187,7 @@ class WindowPolicy:
         if narrow_s > longest_s:
             return longest_s, "one-step"
         return narrow_s, "mad"
+
+
+def _stuck_s(facts: WindowFacts) -> float:
+    return max(STUCK_STEPS * facts.slowest_s, STUCK_S)

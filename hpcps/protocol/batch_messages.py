@@ -18,6 +18,9 @@ __all__ = [
     "BarrierLeave",
     "BatchAssignment",
     "LoaderOpen",
+    "LocalStepsSupport",
+    "Pause",
+    "PauseEnd",
     "PositionReport",
     "PositionRequest",
     "Slice",
@@ -151,6 +154,7 @@ class BatchAssignment(ControlMessage):
         checkpoint_location: directory to save a checkpoint to before this batch; empty: no checkpoint.
         exits: the job exits after that checkpoint.
         plan: the worker's slices of the following batches, which need no requests and get no assignments.
+        period: of the grouping's local steps; 0: none.
         group_runs: replaces ``groups`` on the wire; see `hpcps.protocol.group_runs`.
     """
 
@@ -176,6 +180,7 @@ class BatchAssignment(ControlMessage):
     checkpoint_location: str = ""
     exits: bool = False
     plan: list[Slice] = field(default_factory=list)
+    period: int = 0
     group_runs: list[list[int]] = field(default_factory=list)
 
 
@@ -252,6 +257,42 @@ class BarrierLeave(ControlMessage):
     sender = Sender.COORDINATOR
 
     index: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LocalStepsSupport(ControlMessage):
+    """First worker to coordinator: whether groups can step their own optimizers from now on."""
+
+    rank: int
+    is_supported: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Pause(ControlMessage):
+    """A DDP script's worker to coordinator: it has reached a point between two steps; see ``coordinator/pauses.py``.
+
+    Args:
+        rank: world rank of the worker.
+        step: steps that its script has made.
+        index: collectives of all workers that it has called since.
+        waits: it needs a `PauseEnd`; otherwise it has already left the point.
+        wants_merge: its script is about to read the model.
+    """
+
+    rank: int
+    step: int
+    index: int
+    waits: bool = False
+    wants_merge: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PauseEnd(ControlMessage):
+    """Coordinator to a paused worker: continue, after a merge of all groups if ``merges``."""
+
+    sender = Sender.COORDINATOR
+
+    merges: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

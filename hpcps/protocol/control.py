@@ -212,12 +212,16 @@ class SyncLevel(ControlMessage):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EndOfData(ControlMessage):
-    """A group's first worker to every server: optimizer ``part`` pushes nothing after this clock until it resumes."""
+    """A group's first worker to every server: optimizer ``part`` pushes nothing after this clock until it resumes.
+
+    With local steps, ``shard_clocks`` has a clock for each shard instead.
+    """
 
     generation: int
     group: int
     clock: int
     part: int = 0
+    shard_clocks: list[int] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

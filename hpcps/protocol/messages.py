@@ -4,8 +4,8 @@ A push is one frame:
 
     | header, 128 B | options, float64 | presence, 1 B per piece | payload |
 
-The payload is the group's mean gradient of one shard (or the shard's initial values), encoded with ``codec``;
-``weight`` is the number of samples behind it. Every frame gets one response:
+The payload is the group's mean gradient of one shard, the change of its values by local steps, or its initial values.
+It is encoded with ``codec``; ``weight`` is the number of samples behind it. Every frame gets one response:
 
     | response header, 32 B | the shard's values, or their encoded delta from an earlier response |
 
@@ -23,6 +23,7 @@ from hpcps.compression.spec import Codec
 from hpcps.errors import ProtocolError
 
 __all__ = [
+    "CURRENT",
     "ResponseHeader",
     "FULL",
     "FrameShape",
@@ -36,12 +37,15 @@ __all__ = [
 
 MAGIC = 0x48505331
 """First field of every frame; reads "1SPH" in memory."""
-PROTOCOL_VERSION = 3
+PROTOCOL_VERSION = 4
 HEADER_BYTES = 128
 FULL = -1
 """The ``base_version`` of a response that carries full values."""
 
-_LAYOUT = struct.Struct("<IHBB iiiii i qqq ddd qqqq")
+CURRENT = -1
+"""The ``base_version`` of a change whose base all groups have agreed on: it is not stale, whatever its version."""
+
+_LAYOUT = struct.Struct("<IHBB iiiii i qqq ddd qqqq ?")
 
 
 class Kind(enum.IntEnum):
@@ -90,6 +94,7 @@ class PushHeader:
         meta_bytes: size of options and presence.
         payload_bytes: size of the payload.
         checksum: checksum of the payload; 0 if checksums are off.
+        is_change: the payload is a change from local steps, and ``clock`` counts the pushes of this shard alone.
     """
 
     kind: Kind
@@ -110,6 +115,7 @@ class PushHeader:
     meta_bytes: int
     payload_bytes: int
     checksum: int = 0
+    is_change: bool = False
 
     def pack(self) -> bytes:
         """Serialize the header to ``HEADER_BYTES`` bytes."""

@@ -43,7 +43,7 @@ class Close:
     """Divide the window's sum by ``total_weight`` and update the shard to ``version``.
 
     With a ``total_weight`` of 0 the values stay unchanged. The update counts as ``step_frac`` of a step. ``num_pushes``
-    is a metric.
+    is a metric. With ``is_change`` the sum holds changes from local steps, which the outer optimizer applies.
     """
 
     key: int
@@ -51,6 +51,7 @@ class Close:
     total_weight: float
     step_frac: float
     num_pushes: int
+    is_change: bool = False
 
 
 @dataclass(frozen=True, slots=True)

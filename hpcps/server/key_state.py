@@ -36,6 +36,7 @@ class KeyState:
         staleness: staleness of recent pushes in versions, oldest first.
         deficit_frac: fraction of a batch lost to staleness decay and not yet credited to other pushes.
         ended: (generation, group, clock) of each end of data known to the source server.
+        is_change: the latest push was a change from local steps.
     """
 
     version: int
@@ -54,6 +55,7 @@ class KeyState:
     staleness: list[int] = field(default_factory=list)
     deficit_frac: float = 0.0
     ended: list[list[int]] = field(default_factory=list)
+    is_change: bool = False
 
     def __post_init__(self) -> None:
         amounts = (self.weight, self.decayed, self.share_frac, self.window_age_s, self.missed_age_s)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from typing import Any
 
 from hpcps.comm.channel import BulkMessage, Channel, Control, Message, Push
 from hpcps.compression.decode_report import DecodeReport
@@ -264,11 +265,14 @@ class ServerLoop:
             )
 
     def _on_end_of_data(self, message: EndOfData) -> None:
-        if self._parts is not None:
-            actions = self._parts.protocol.on_end_of_data(
-                message.group, message.clock, generation=message.generation, now_s=self._clock(), part=message.part
-            )
-            self._execute(actions)
+        if self._parts is None:
+            return
+        protocol = self._parts.protocol
+        when: dict[str, Any] = {"generation": message.generation, "now_s": self._clock()}
+        if message.shard_clocks:
+            self._execute(protocol.on_end_of_changes(message.group, message.shard_clocks, **when))
+        else:
+            self._execute(protocol.on_end_of_data(message.group, message.clock, part=message.part, **when))
 
     def _on_done(self, message: Done) -> None:
         self._done.add(message.rank)

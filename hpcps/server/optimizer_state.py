@@ -81,6 +81,8 @@ class OptimizerStateService:
         residuals = {name: arrays.pop(name).copy() for name in list(arrays) if name.startswith(RESIDUAL)}
         if VALUES in arrays:
             self._store.resume_from(key, arrays.pop(VALUES), arrays, version=self._renew(key))
+        elif arrays:
+            self._store.set_optimizer_state(key, arrays)
         self._store.store_residuals(key, residuals)
         bulk.release()
         self._channel.send(rank, encode_control(OptimizerStateMessage(rank=rank, key=key, body=b"")))

@@ -88,6 +88,7 @@ def make_parts(
         device=server_device(config.emulate, index),
         replies=ReplyStreams(memory) if compresses else None,
         option_names=[spec.option_names for spec in specs] if config.staleness.lookahead else (),
+        merge=config.merge,
     )
     own = route.shards_of(index)
     for shard in own:

@@ -43,6 +43,8 @@ class ShardState:
     shard: Shard
     version: int = -1
     """-1 until the initial values arrive."""
+    is_change: bool = False
+    """The latest push was a change from local steps."""
     received: dict[int, int] = field(default_factory=dict)
     """For each group, the highest clock up to which all pushes were received."""
     finished: set[int] = field(default_factory=set)
@@ -74,6 +76,7 @@ def restore_shard_state(shard: Shard, given: KeyState, *, now_s: float) -> Shard
     return ShardState(
         shard,
         version=given.version,
+        is_change=given.is_change,
         received={row[0]: row[1] for row in given.received},
         window=Window(
             opened_s=now_s - given.window_age_s,

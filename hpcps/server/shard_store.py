@@ -21,6 +21,7 @@ from hpcps.compression.replies import Body, ReplyStreams
 from hpcps.core.emulation import EmulatedDevice, EmulatedPacer
 from hpcps.core.plan import Shard
 from hpcps.errors import ProtocolError
+from hpcps.policy.config import MergeConfig
 from hpcps.protocol.messages import FrameShape, Kind, PushHeader, ResponseHeader
 from hpcps.protocol.update_rule import Rule
 from hpcps.server.actions import Accumulate, Close, Load, Reject, Reply
@@ -29,6 +30,7 @@ from hpcps.server.bulk_messages import ShardArrays
 from hpcps.server.frames import Frame, parse_frame
 from hpcps.server.load import LoadMeter
 from hpcps.server.lookahead import Lookahead, has_momentum
+from hpcps.server.outer_optimizer import OuterOptimizer
 from hpcps.server.stats import ServerStats
 
 __all__ = ["ShardStore"]
@@ -53,6 +55,7 @@ class _ShardData:
     shard: Shard
     rule: Rule
     total: Accumulator
+    outer: OuterOptimizer
     version: int = -1
     readers: list[RequestHandle] = field(default_factory=list)
     """Pull responses that still read the values."""
@@ -82,6 +85,7 @@ class ShardStore:
         device: the emulated device, if any.
         replies: compresses pull responses; None sends full values.
         option_names: option names of each optimizer, for staleness compensation with momentum; empty disables it.
+        merge: configures the outer optimizer; None for the defaults.
     """
 
     def __init__(
@@ -94,7 +98,9 @@ class ShardStore:
         device: EmulatedDevice | None = None,
         replies: ReplyStreams | None = None,
         option_names: Sequence[Sequence[str]] = (),
+        merge: MergeConfig | None = None,
     ) -> None:
+        self._merge = merge or MergeConfig()
         self._replies = replies
         self._option_names = option_names
         self._channel = channel
@@ -115,7 +121,7 @@ class ShardStore:
 
     def add(self, shard: Shard, rule: Rule) -> None:
         """Add a shard, with the rule's current values."""
-        state = _ShardData(shard, rule, rule.accumulator(), presence=bytearray(len(shard.pieces)))
+        state = self._new_state(shard, rule)
         if not self._channel.shares_memory:
             self._allocate_values(state)
         self._states[shard.key] = state
@@ -202,15 +208,11 @@ class ShardStore:
         if action.total_weight > 0:
             self.before_change(action.key)
             self._copy_on_write(state)
-            gradient = state.total.mean(action.total_weight)
-            width = self._num_options[state.shard.part]
-            rows = [state.options[at : at + width] for at in range(0, len(state.options), width)]
-            present = [bool(byte) for byte in state.presence]
-            ahead = state.lookahead.updates_ahead(action.step_frac) if self._option_names else 0.0
-            predicts = ahead > 0 and has_momentum(self._option_names[state.shard.part], rows)
-            before = state.rule.values.copy() if predicts else None
-            state.rule.step(gradient, present=present, hyper=rows, step_frac=action.step_frac)
-            state.predicted = None if before is None else Lookahead.predict(before, state.rule.values, ahead)
+            mean = state.total.mean(action.total_weight)
+            if action.is_change:
+                state.rule.load(state.outer.updated(state.rule.values, np.asarray(mean), step_frac=action.step_frac))
+            else:
+                self._step(state, mean, step_frac=action.step_frac)
         else:
             self._stats.num_skipped += 1
         if self._device is not None:
@@ -288,6 +290,10 @@ class ShardStore:
         """Return the optimizer state of a shard without copying it, valid until the next update."""
         return self._states[key].rule.state()
 
+    def saved_state(self, key: int) -> Mapping[str, Array]:
+        """Like `optimizer_state`, with the state of the outer optimizer."""
+        return {**self._states[key].rule.state(), **self._states[key].outer.state()}
+
     def set_optimizer_state(self, key: int, arrays: Mapping[str, Array]) -> None:
         """Replace the optimizer state of a shard.
 
@@ -311,7 +317,7 @@ class ShardStore:
         state = self._states[key]
         self._copy_on_write(state)
         state.rule.load(values)
-        state.rule.restore(memory)
+        state.rule.restore(state.outer.take_state(memory))
         self._reset_replies(key)
         self._restored_residuals[key] = {name: residual for name, residual in residuals.items() if residual.any()}
         self._set_version(state, version)
@@ -341,7 +347,7 @@ class ShardStore:
         total = state.total.take_sum()
         self._free_pending(state)
         arrays: dict[str, Array] = {_VALUES: state.rule.values}
-        arrays |= {_RULE + name: array for name, array in state.rule.state().items()}
+        arrays |= {_RULE + name: array for name, array in {**state.rule.state(), **state.outer.state()}.items()}
         if total is not None:
             arrays[_SUM] = total
         return ShardArrays(
@@ -377,10 +383,10 @@ class ShardStore:
                 key=shard.key,
                 op="move",
             )
-        state = _ShardData(shard, rule, rule.accumulator())
+        state = self._new_state(shard, rule)
         if total is not None:
             state.total.put_sum(total)
-        rule.restore({name[len(_RULE) :]: array for name, array in arrays.items()})
+        rule.restore(state.outer.take_state({name[len(_RULE) :]: array for name, array in arrays.items()}))
         rule.load(values)
         if not self._channel.shares_memory:
             self._allocate_values(state)
@@ -392,6 +398,20 @@ class ShardStore:
         self._set_version(state, version)
 
     # --- internals ---------------------------------------------------------------------------------
+
+    def _new_state(self, shard: Shard, rule: Rule) -> _ShardData:
+        outer = OuterOptimizer(shard, self._merge)
+        return _ShardData(shard, rule, rule.accumulator(), outer, presence=bytearray(len(shard.pieces)))
+
+    def _step(self, state: _ShardData, gradient: Array, *, step_frac: float) -> None:
+        width = self._num_options[state.shard.part]
+        rows = [state.options[at : at + width] for at in range(0, len(state.options), width)]
+        present = [bool(byte) for byte in state.presence]
+        ahead = state.lookahead.updates_ahead(step_frac) if self._option_names else 0.0
+        predicts = ahead > 0 and has_momentum(self._option_names[state.shard.part], rows)
+        before = state.rule.values.copy() if predicts else None
+        state.rule.step(gradient, present=present, hyper=rows, step_frac=step_frac)
+        state.predicted = None if before is None else Lookahead.predict(before, state.rule.values, ahead)
 
     def _reset_replies(self, key: int) -> None:
         if self._replies is not None:

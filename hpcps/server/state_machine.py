@@ -17,7 +17,7 @@ from hpcps.core.plan import Shard
 from hpcps.errors import ProtocolError
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowFacts, WindowPolicy
-from hpcps.protocol.messages import Kind, PushHeader
+from hpcps.protocol.messages import CURRENT, Kind, PushHeader
 from hpcps.server.actions import Accumulate, Action, Close, Load, Reject, Reply, Token
 from hpcps.server.arrivals import GroupCounts, StepTimes
 from hpcps.server.key_state import KeyState
@@ -60,7 +60,7 @@ class ServerProtocol:
         self._since_clock = 1
         self._num_groups = 0
         self._ended: dict[tuple[int, int], int] = {}
-        """Last clock before the end of data, by optimizer index and group."""
+        """Last clock before the end of data, by optimizer index and group; ``~key`` stands for a single shard."""
         self._ended_ahead: dict[tuple[int, int, int], int] = {}
         """The same for future generations, by generation, optimizer index and group."""
         self._sync_level = 0
@@ -143,6 +143,12 @@ class ServerProtocol:
         self._note_end(generation, part, group, clock)
         return self.on_timer(now_s=now_s) if generation == self.generation else []
 
+    def on_end_of_changes(self, group: int, clocks: Sequence[int], *, generation: int, now_s: float) -> list[Action]:
+        """Like `on_end_of_data`, with a clock for each shard."""
+        for key, clock in enumerate(clocks):
+            self._note_end(generation, ~key, group, clock)
+        return self.on_timer(now_s=now_s) if generation == self.generation else []
+
     def renew(self, key: int) -> int:
         """Return a new version, above the initial one, for values that were replaced while no worker pushes."""
         self._keys[key].version = max(self._keys[key].version, 0) + 1
@@ -158,7 +164,8 @@ class ServerProtocol:
         window, num_held = state.window, Counter(header.group for header, _ in state.held)
         missed_since_s, missed = state.missed
         ends = {(self.generation, *name): clock for name, clock in self._ended.items()} | self._ended_ahead
-        ended = [(number, group, clock) for (number, part, group), clock in ends.items() if part == state.shard.part]
+        own = state.shard.part, ~key
+        ended = [(number, group, clock) for (number, part, group), clock in ends.items() if part in own]
         given = KeyState(
             version=state.version,
             generation=self.generation,
@@ -176,6 +183,7 @@ class ServerProtocol:
             staleness=list(state.staleness),
             deficit_frac=state.deficit_frac,
             ended=[list(end) for end in sorted(ended)],
+            is_change=state.is_change,
         )
         return given, [token for _, token in state.held] + [state.early[name][1] for name in sorted(state.early)]
 
@@ -205,7 +213,7 @@ class ServerProtocol:
             self._num_groups = self._num_groups or given.num_groups
         state = self._keys[shard.key] = restore_shard_state(shard, given, now_s=now_s)
         for generation, group, clock in given.ended:
-            self._note_end(generation, shard.part, group, clock)
+            self._note_end(generation, ~shard.key, group, clock)
         if given.generation < self.generation:
             actions += self._restart(state, now_s=now_s)
         self._update_finished(state, [group for _, group in self._ended])
@@ -256,12 +264,13 @@ class ServerProtocol:
             self._ended_ahead[generation, part, group] = max(known, clock)
         elif generation == self.generation:
             self._ended[part, group] = max(self._ended.get((part, group), 0), clock)
-            for state in self._keys.values():
-                self._update_finished(state, [group])
+            for key in self._keys if part >= 0 else self._keys.keys() & {~part}:
+                self._update_finished(self._keys[key], [group])
 
     def _update_finished(self, state: ShardState, groups: Iterable[int]) -> None:
         for group in groups:
-            if self._ended.get((state.shard.part, group), -1) == state.received.get(group, 0):
+            last = max(self._ended.get((part, group), -1) for part in (state.shard.part, ~state.shard.key))
+            if last == state.received.get(group, 0):
                 state.finished.add(group)
             else:
                 state.finished.discard(group)
@@ -271,9 +280,13 @@ class ServerProtocol:
     ) -> list[Action]:
         """Admit a push unless it is too stale. A push that ``waited`` here records no arrival offset."""
         counts = self.counts.setdefault((header.generation, header.group), GroupCounts())
-        staleness = state.version - header.base_version
+        staleness = 0 if header.is_change and header.base_version == CURRENT else state.version - header.base_version
         alone = self._num_groups == 1  # no other group to compare with
         usual = staleness if alone else statistics.median_low(state.staleness or [0])
+        if (
+            header.is_change
+        ):  # a change that only misses its round's window is too rare to be usual, and too large to lose
+            usual = max(usual, self._num_groups - 1)
         decision = self._staleness_policy.decide(staleness, usual=usual)
         if not decision.accept:
             refusal = Reject(header.key, token, decision.reason, counts.drop())
@@ -282,6 +295,7 @@ class ServerProtocol:
         late_since_s, had = state.missed
         if not window.groups:
             window.opened_s = now_s
+            state.is_change = header.is_change
         late = bool(had) and header.group not in had
         offset_s = now_s - (late_since_s if late else window.opened_s)
         if (late or window.groups) and not waited:
@@ -305,7 +319,15 @@ class ServerProtocol:
                 break
             actions += self._close(state)
             actions += self._drain(state, now_s=now_s)
+        if state.is_change and not state.window.groups and len(state.finished) == self._num_groups:
+            self._expect_all(state)
         return actions
+
+    def _expect_all(self, state: ShardState) -> None:
+        """Wait for every group again: all have flushed their changes, and continue together."""
+        for group in state.finished:
+            self._ended.pop((~state.shard.key, group), None)
+        state.finished.clear()
 
     def _drain(self, state: ShardState, *, now_s: float) -> list[Action]:
         """Admit held pushes to the new window in arrival order, one per group."""
@@ -322,13 +344,13 @@ class ServerProtocol:
         window = state.window
         fraction = 1.0 if abs(window.share_frac - 1) < 1e-9 else window.share_frac
         total, scale = window.weight, fraction
-        if state.shard.part in self._adaptive and window.weight > 0:
+        if state.shard.part in self._adaptive and window.weight > 0 and not state.is_change:
             total, scale = window.decayed, fraction * window.decayed / window.weight
         state.version += 1
         state.missed = (window.opened_s, frozenset(window.groups))
         state.window = Window()
         key = state.shard.key
-        closed = Close(key, state.version, total, scale, len(window.groups))
+        closed = Close(key, state.version, total, scale, len(window.groups), state.is_change)
         return [closed, Reply(key, state.version, tuple(window.groups.values()))]
 
     def _facts(self, state: ShardState, *, now_s: float) -> WindowFacts:
@@ -346,4 +368,5 @@ class ServerProtocol:
             num_queued=self.num_queued,
             lapped=bool(state.held),
             level=self._sync_level,
+            is_change=state.is_change,
         )

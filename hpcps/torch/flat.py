@@ -95,6 +95,7 @@ class FlatTensors:
         route: the shards that partition the flat spaces.
         allocate: allocates send buffers for the gradients; if None, nothing is sent and all buffers stay on the
             parameters' device.
+        holds_values: if False there are only gradients, and the parameters are left alone.
     """
 
     def __init__(
@@ -104,7 +105,9 @@ class FlatTensors:
         *,
         route: Route,
         allocate: Callable[[int], Bytes] | None,
+        holds_values: bool = True,
     ) -> None:
+        self.holds_values = holds_values
         self.params = list(params)
         self.names = [spec.name for spec in specs]
         self._route = route
@@ -115,17 +118,18 @@ class FlatTensors:
             sizes[spec.space] = sizes.get(spec.space, 0) + spec.numel
         kinds = {name: dtype for dtype, name in _NAMES.items()}
         space_devices, host = self._find_devices(specs), torch.device("cpu")
-        self.values = {
-            space: torch.zeros(size, dtype=kinds[space[0]], device=host if allocate else space_devices.get(space, host))
+        self._grads = {
+            space: torch.from_numpy(allocate(size * kinds[space[0]].itemsize).view(space[0]))
+            if allocate
+            else torch.zeros(size, dtype=kinds[space[0]], device=space_devices.get(space, host))
             for space, size in sizes.items()
             if size
         }
-        self._grads = {
-            space: torch.from_numpy(allocate(values.nbytes).view(space[0])) if allocate else torch.zeros_like(values)
-            for space, values in self.values.items()
+        self.values = {  # a bridge needs at least one value
+            space: torch.zeros_like(grads if holds_values else grads[:1]) for space, grads in self._grads.items()
         }
         self._bridges = {
-            space: Bridge(device, self.values[space], self._grads[space], starts=starts[space])
+            space: Bridge(device, self.values[space], self._grads[space], starts=starts[space] if holds_values else ())
             for space, device in space_devices.items()
             if allocate and space in self.values
         }
@@ -138,10 +142,11 @@ class FlatTensors:
             space = spec.space
             begin, end = begins[space], begins[space] + spec.numel
             begins[space] = end
-            shift = self._bridges[space].shift_of(begin) if space in self._bridges else 0
-            self.value_views.append(shaped(local_values.get(space), begin + shift, end + shift, param))
             self.grad_views.append(shaped(local_grads.get(space), begin, end, param))
-            _adopt(param, self.value_views[-1])
+            if holds_values:
+                shift = self._bridges[space].shift_of(begin) if space in self._bridges else 0
+                self.value_views.append(shaped(local_values.get(space), begin + shift, end + shift, param))
+                _adopt(param, self.value_views[-1])
         for bridge in self._bridges.values():
             bridge.fetch_values()
         self._spaces = [spec.space for spec in specs]

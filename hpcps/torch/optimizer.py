@@ -36,8 +36,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
     """Wraps a torch optimizer so that it steps with the gradient of all workers.
 
     Construction is collective over all ranks, and needs the same model on every worker. While the workers form one
-    group, each steps the wrapped optimizer itself. With several groups, embedding tables, sharded gradients or
-    ``optimizer_on=servers``, the servers run it. The log says where it runs, and why.
+    group, or groups make local steps, each steps the wrapped optimizer itself. With groups that push gradients,
+    embedding tables, sharded gradients or ``optimizer_on=servers``, the servers run it. The log says where, and why.
 
     A scheduler can be attached to this optimizer or to the wrapped one: they share their parameter groups. A job may
     have several optimizers, e.g. one per model of a GAN or per part of a model. Create all before the first backward

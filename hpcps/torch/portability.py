@@ -17,7 +17,7 @@ from hpcps.torch.sharding import spread
 from hpcps.torch.trained_model import TrainedModel
 from hpcps.worker.client import WorkerClient
 
-__all__ = ["check_max_norm", "for_servers"]
+__all__ = ["check_max_norm", "check_not_shared", "for_servers"]
 
 
 def check_max_norm(model: TrainedModel) -> None:
@@ -33,6 +33,17 @@ def check_max_norm(model: TrainedModel) -> None:
                 " only the rows of its own samples; remove max_norm and shorten the vectors that it returns:"
                 f" x * ({layer.max_norm} / x.norm(dim=-1, keepdim=True).clamp(min={layer.max_norm}))"
             )
+
+
+def check_not_shared(models: Sequence[TrainedModel]) -> None:
+    """Refuse trained parameters that share memory, into which the other groups' changes would be merged twice.
+
+    Raises:
+        ConfigError: there are such parameters.
+    """
+    trained = [(spec.name, param) for model in models for spec, param in zip(model.specs, model.params, strict=True)]
+    if shared := describe_shared_memory(trained):
+        raise ConfigError(f"cannot merge the local steps of several groups: {shared}; or try --sync-mode sync")
 
 
 def for_servers(model: TrainedModel, models: Sequence[TrainedModel], client: WorkerClient) -> TrainedModel:

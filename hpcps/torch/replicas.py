@@ -20,7 +20,7 @@ from hpcps.errors import ConfigError, DataError
 from hpcps.torch.host_bridge import read_together
 from hpcps.torch.serialization import pack_tree, unpack_tree
 from hpcps.torch.trained_model import TrainedModel
-from hpcps.worker.client import WorkerClient
+from hpcps.worker.client import Array, WorkerClient
 
 __all__ = ["Replicas", "broadcast_tensors"]
 
@@ -36,15 +36,24 @@ _AS_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class Replicas:
-    """The replicas in a single group of all workers. All methods but ``was_edited`` and ``note_step`` are collective.
+    """The replicas in this worker's group. All methods but ``was_edited`` and ``note_step`` are collective.
 
     Args:
         client: this worker's client.
         models: all trained models.
         trained: the trainable parameters; this is the reducer's list, which grows in place.
+        everyone: the replicas are those of all workers instead.
     """
 
-    def __init__(self, client: WorkerClient, models: Sequence[TrainedModel], trained: Sequence[torch.Tensor]) -> None:
+    def __init__(
+        self,
+        client: WorkerClient,
+        models: Sequence[TrainedModel],
+        trained: Sequence[torch.Tensor],
+        *,
+        everyone: bool = False,
+    ) -> None:
+        self._everyone = everyone
         self._client = client
         self._models = models
         self._trained = trained
@@ -69,7 +78,7 @@ class Replicas:
         """Compare the replicas if a check is due, and repair them if they differ.
 
         Args:
-            source: the index of the worker whose replica is kept.
+            source: the index of the member whose replica is kept.
             was_edited: whether the script wrote to a parameter on any worker.
             was_partial: whether some worker's script skipped the previous step.
 
@@ -94,7 +103,7 @@ class Replicas:
         sums = [each.view(kind := _AS_INTEGERS[each.itemsize]).sum(dtype=kind).long() for each in words]
         self._checksums = read_together(sums)
         checksum = hash(tuple(self._checksums)) % (1 << 52)
-        return bool(np.ptp(self._client.gather([checksum], "the other workers to compare their parameters")))
+        return bool(np.ptp(self._gather(checksum)))
 
     def repair(self, source: int) -> None:
         """Make the replicas equal after `differ` returned True, unless it is rounding and the last repair is recent."""
@@ -112,20 +121,21 @@ class Replicas:
     def copy_from(self, source: int = 0, *, params: bool = True, only: Sequence[torch.Tensor] | None = None) -> None:
         """Broadcast the optimizer state and parameters (all, or ``only`` some) of the worker with index ``source``."""
         if params:
-            broadcast_tensors(self._client, self._trained if only is None else only, source=source)
+            self._broadcast_tensors(self._trained if only is None else only, source)
         for model in self._models:
             self._copy_state(model, source, None if only is None else set(map(id, only)))
             if model.has_custom_optimizer:  # third-party optimizers may keep counters in attributes
                 own = {name: each for name, each in vars(model.optimizer).items() if type(each) in (bool, int, float)}
-                vars(model.optimizer).update(unpack_tree(self._client.broadcast_bytes(pack_tree(own), source=source)))
+                vars(model.optimizer).update(unpack_tree(self._broadcast_bytes(pack_tree(own), source)))
         self.note_step()
 
     def _differing(self, source: int) -> list[torch.Tensor]:
         theirs = np.array(self._checksums, np.int64)
-        self._client.broadcast(theirs, source=source)
+        self._client.broadcast(theirs, source=source, everyone=self._everyone)
         differs = (theirs != np.array(self._checksums, np.int64)).astype(np.uint8)
         self._client.control.wait(
-            "the other workers to compare their parameters", handles=(self._client.allreduce(differs),)
+            "the other workers to compare their parameters",
+            handles=(self._client.allreduce(differs, everyone=self._everyone),),
         )
         return [param for param, each in zip(self._trained, differs, strict=True) if each]
 
@@ -141,15 +151,15 @@ class Replicas:
         except ConfigError as error:
             structure = b""
             self._warn(f"workers cannot copy each other's optimizer state: {error}")
-        theirs = self._client.broadcast_bytes(structure, source=source)
+        theirs = self._broadcast_bytes(structure, source)
         if not theirs:
             return
         if theirs == structure:
-            broadcast_tensors(self._client, tensors, source=source)
+            self._broadcast_tensors(tensors, source)
             return
         tensors.clear()
         made = _map_tensors(unpack_tree(theirs), lambda meta: _from_meta(meta, tensors))
-        broadcast_tensors(self._client, tensors, source=source)
+        self._broadcast_tensors(tensors, source)
         model.load_state(kept | made.pop("state"), made)
 
     def _is_rounding(self) -> bool:
@@ -157,13 +167,22 @@ class Replicas:
         samples = [each[:: max(1, len(each) // _NUM_SAMPLED)].cpu().double() for each in params]
         own = torch.cat(samples).numpy()
         first = own.copy()
-        self._client.broadcast(first)
+        self._client.broadcast(first, everyone=self._everyone)
         ulps = np.concatenate(
             [np.full(len(some), torch.finfo(each.dtype).eps) for some, each in zip(samples, params, strict=True)]
         )
         with np.errstate(invalid="ignore"):  # non-finite parameters do not count as a difference
             is_far = np.abs(own - first).sum() > _ROUNDING_ULPS * (ulps * np.abs(first)).sum()
-        return not self._client.gather([bool(is_far)], "the other workers to compare their parameters").any()
+        return not self._gather(bool(is_far)).any()
+
+    def _gather(self, number: float) -> Array:
+        return self._client.gather([number], "the other workers to compare their parameters", everyone=self._everyone)
+
+    def _broadcast_tensors(self, tensors: Sequence[torch.Tensor], source: int) -> None:
+        broadcast_tensors(self._client, tensors, source=source, everyone=self._everyone)
+
+    def _broadcast_bytes(self, data: bytes, source: int) -> bytes:
+        return self._client.broadcast_bytes(data, source=source, everyone=self._everyone)
 
     def _count_versions(self) -> int:
         return sum(param._version for param in self._trained)
@@ -174,11 +193,14 @@ class Replicas:
         self._warned = True
 
 
-def broadcast_tensors(client: WorkerClient, tensors: Sequence[torch.Tensor], *, source: int = 0) -> None:
-    """Broadcast one worker's tensors in place, through a small staging buffer. Collective over the workers."""
-    if len(client.roles.workers) == 1:
+def broadcast_tensors(
+    client: WorkerClient, tensors: Sequence[torch.Tensor], *, source: int = 0, everyone: bool = True
+) -> None:
+    """Broadcast one worker's tensors in place to all workers or to its group, through a small buffer. Collective."""
+    ranks = client.roles.workers if everyone else client.group.workers
+    if len(ranks) == 1:
         return
-    is_source = client.rank == client.roles.workers[source]
+    is_source = client.rank == ranks[source]
     for some in _batches([tensor.data for tensor in tensors if tensor.numel()]):
         ends = np.cumsum([-(-tensor.nbytes // 16) * 16 for tensor in some]).tolist()
         staged = torch.empty(ends[-1], dtype=torch.uint8, device="cpu")
@@ -188,7 +210,7 @@ def broadcast_tensors(client: WorkerClient, tensors: Sequence[torch.Tensor], *, 
         ]
         for view, tensor in zip(views, some, strict=True) if is_source else ():
             view.copy_(tensor)
-        client.broadcast(staged.numpy(), source=source)
+        client.broadcast(staged.numpy(), source=source, everyone=everyone)
         for view, tensor in zip(views, some, strict=True) if not is_source else ():
             tensor.copy_(view)
 

@@ -1,4 +1,4 @@
-"""Gradient reduction for an optimizer on the servers: MPI or a ring sums each shard, and one member pushes it.
+"""Gradient reduction within one of several groups, or for an optimizer on the servers: MPI or a ring sums each shard.
 
 The buckets are the shards in reverse order. Every member gets the sums, or with sharded gradients only the owner.
 """
@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from hpcps.core.plan import TensorSpec
 from hpcps.torch.arrays import as_array
 from hpcps.torch.device_collectives import mpi_sums_on
 from hpcps.torch.devices import record_event
@@ -23,7 +24,7 @@ from hpcps.worker.client import RequestHandle
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.step_state import GroupSum
 
-__all__ = ["ShardReducer"]
+__all__ = ["ShardReducer", "group_reducer"]
 
 
 class ShardReducer(Reducer):
@@ -72,6 +73,8 @@ class ShardReducer(Reducer):
         return self._flat.grad_views[index]
 
     def visible_gradient(self, index: int) -> torch.Tensor:
+        if not self._flat.holds_values:  # the script's own optimizer may need the parameter's strides
+            return super().visible_gradient(index)
         param = self.params[index]
         return self.view(index).to(param.device, param.dtype)
 
@@ -145,3 +148,12 @@ class ShardReducer(Reducer):
 
     def close(self) -> None:
         self._intra_node.close()
+
+
+def group_reducer(
+    worker: WorkerContext, params: Sequence[torch.nn.Parameter], specs: Sequence[TensorSpec]
+) -> ShardReducer:
+    """Return the reducer of a group that steps the script's optimizer. Collective over the workers."""
+    client = worker.client
+    flat = FlatTensors(params, specs, route=client.route, allocate=client.allocate, holds_values=False)
+    return ShardReducer(flat, worker, owned=False)

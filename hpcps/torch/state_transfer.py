@@ -15,9 +15,9 @@ import torch
 from hpcps.core.plan import Shard
 from hpcps.protocol.shard_upload import VALUES
 from hpcps.torch.chunk_reducer import ChunkReducer, Residuals
-from hpcps.torch.flat import wire_dtype
 from hpcps.torch.optimizer_state import join_optimizer_state, split_optimizer_state
 from hpcps.torch.reducer import Reducer
+from hpcps.torch.shard_parameters import ShardParameters
 from hpcps.torch.trained_model import TrainedModel
 from hpcps.worker.client import Array
 from hpcps.worker.context import WorkerContext
@@ -44,6 +44,7 @@ class StateTransfer:
         self._client = worker.client
         self._models = models
         self._params = dict(enumerate(param for model in models for param in model.params))
+        self._values = ShardParameters(list(self._params.values()))
 
     def hand_over(self) -> None:
         """Upload everything for the servers' optimizer and clear the local state. Residuals go into the next pushes."""
@@ -77,12 +78,15 @@ class StateTransfer:
         """Return the shards that may have an error-feedback residual."""
         return [shard for shard in self._client.route.shards if self._client.compression.may_have_residual(shard)]
 
-    def upload(self, residuals: Mapping[str, Mapping[int, Array]], source: int | None) -> list[dict[str, Any]]:
+    def upload(
+        self, residuals: Mapping[str, Mapping[int, Array]], source: int | None, *, with_values: bool = True
+    ) -> list[dict[str, Any]]:
         """Upload values, optimizer state and residuals. Not collective.
 
         Args:
             residuals: by name and tensor.
             source: the index of the one worker that uploads all shards; None if each uploads its own.
+            with_values: False if the servers' values are to stay.
 
         Returns: each optimizer's ``state_dict`` without its groups and without what went to the shards.
         """
@@ -104,7 +108,7 @@ class StateTransfer:
                 }
             extra = {name: value for name, value in saved.items() if name != "param_groups"}
             remainders.append(extra | {"state": state})
-        upload_shards(self._client, self._states(by_tensor, residuals, source))
+        upload_shards(self._client, self._states(by_tensor, residuals, source, with_values=with_values))
         return remainders
 
     def _states(
@@ -112,6 +116,8 @@ class StateTransfer:
         by_tensor: Mapping[int, Mapping[str, Any]],
         residuals: Mapping[str, Mapping[int, Array]],
         source: int | None,
+        *,
+        with_values: bool,
     ) -> Iterator[tuple[Shard, dict[str, Array]]]:
         for shard in self._client.route.shards:
             arrays = {
@@ -120,9 +126,7 @@ class StateTransfer:
                 if any(piece.tensor in parts for piece in shard.pieces)
             }
             if self._client.owns(shard.key) if source is None else source == self._worker.worker_index:
-                parts = [_flat(self._params[each.tensor])[each.start : each.stop].cpu() for each in shard.pieces]
-                values = parts[0] if len(parts) == 1 else torch.cat(parts)
-                arrays[VALUES] = values.to(wire_dtype(values.dtype)).numpy()
+                arrays |= {VALUES: self._values.read(shard)} if with_values else {}
                 arrays |= split_optimizer_state(by_tensor, [shard], self._params)[shard.key]
             if arrays:
                 yield shard, arrays
@@ -134,7 +138,7 @@ class StateTransfer:
             states[shard.key] = arrays = download_shard(self._client, shard, wants)
             residuals[shard.key] = arrays.pop("owed", None)
             if VALUES in arrays:
-                self._install(shard, arrays.pop(VALUES))
+                self._values.write(shard, arrays.pop(VALUES))
         moments, first = join_optimizer_state(states, shards, self._params), 0
         for optimizer_index, model in enumerate(self._models):
             remainder = dict(remainders[optimizer_index]) if remainders else {}
@@ -145,14 +149,6 @@ class StateTransfer:
             model.load_state(state, remainder)
             first += len(model.params)
         return self.by_tensor(residuals)
-
-    def _install(self, shard: Shard, values: Array) -> None:
-        for piece in shard.pieces:
-            param = self._params[piece.tensor].data
-            whole = param if param.is_contiguous() else param.contiguous()
-            _flat(whole)[piece.start : piece.stop] = torch.from_numpy(values[piece.offset : piece.offset + piece.numel])
-            if whole is not param:
-                param.copy_(whole)
 
     def by_tensor(self, by_shard: Mapping[int, Array | None]) -> dict[int, Array]:
         """Rearrange arrays by shard key into flat arrays by tensor."""
@@ -174,11 +170,6 @@ def _slice(shard: Shard, by_tensor: Mapping[int, Array]) -> Array:
         if piece.tensor in by_tensor:
             found[piece.offset : piece.offset + piece.numel] = by_tensor[piece.tensor][piece.start : piece.stop]
     return found
-
-
-def _flat(tensor: torch.Tensor) -> torch.Tensor:
-    tensor = tensor.detach()
-    return (torch.view_as_real(tensor) if tensor.is_complex() else tensor).reshape(-1)
 
 
 def _is_moment(name: object, value: object, param: torch.Tensor) -> bool:

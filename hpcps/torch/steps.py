@@ -143,7 +143,8 @@ class Steps:
         weight, local = gradients.state.gradient.weight, float(loss.detach() if torch.is_tensor(loss) else loss)
         factor = 1.0 if gradients.state.last.is_sum else weight / (gradients.state.last.total_weight or 1.0)
         counts = weight > 0 and factor > math.sqrt(EMPTY_DENSITY)  # a mean over no targets is NaN
-        total = float(self._client.gather([local * factor if counts else 0.0], "the other workers' losses").sum())
+        rows = self._client.gather([local * factor if counts else 0.0], "the other workers' losses", everyone=False)
+        total = float(rows.sum())
         return torch.full_like(loss.detach(), total) if torch.is_tensor(loss) else total
 
     def state_dict(self, model: TrainedModel) -> dict[str, Any]:
@@ -176,10 +177,10 @@ class Steps:
         known = set(map(id, self.gradients.reducer.params))
         others = [param for model in self.models for param in model.all_params if id(param) not in known]
         new = [param for param in others if param.requires_grad]
-        if new and self.site.needs_servers:
+        if new and self.site.has_fixed_plan:
             return  # _check_step raises once a step would omit them
         self._num_listed, self._frozen = num_listed, [param for param in others if not param.requires_grad]
-        if not self.site.needs_servers:
+        if not self.site.has_fixed_plan:
             self.gradients.hook_frozen(self._frozen)
         if new:
             specs = tuple(describe_tensor(param, self.name_of(param)) for param in new)
@@ -253,6 +254,11 @@ class Steps:
         self._settle()
         self.site.leave_group(num_groups, gradients, stays=stays)
 
+    @property
+    def has_residuals(self) -> bool:
+        """Whether the groups that `leave_group` has left may have error-feedback residuals of their pushes."""
+        return self.site.may_push_gradients
+
     def join_group(self) -> None:
         """Pull the latest parameters, once all pushes of the old groups are applied. Collective over the workers."""
         for hook in self.hooks:
@@ -265,10 +271,19 @@ class Steps:
         """Start stepping in the new groups. Collective over the workers."""
         self.site.enter_group(self.gradients)
 
+    def flush(self) -> None:
+        """Let the servers apply all that the group's local steps have changed. Collective over the group."""
+        self.site.flush()
+
+    def before_close(self) -> None:
+        """Run before the worker leaves the job."""
+        self.site.before_close()
+
     def finish(self) -> None:
         """Flush all pushes and give every worker the final parameters. Collective over the workers."""
         self._drop_gradients()
-        self._client.wait_responses()
+        if self.site.may_push_gradients:  # a merge waits for its responses, once no window waits for this group
+            self._client.wait_responses()
         self._settle()
         for hook in self.hooks:
             hook.invalidate()
@@ -366,7 +381,7 @@ class Steps:
         )
 
     def _check_step(self, index: int) -> None:
-        if self.site.needs_servers:
+        if self.site.has_fixed_plan:
             num_trained = sum(param.requires_grad for each in self.models for param in each.all_params)
             if num_trained > sum(param.requires_grad for param in self.gradients.reducer.params):
                 raise DataError(

@@ -1,12 +1,13 @@
 """Holds a job's `Update`, and moves it between workers and servers as `place_optimizer` decides.
 
-It moves when the number of groups changes, or when the first step shows that a worker lacks memory.
+It changes when the number of groups does, or when the first step shows that a worker lacks memory.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 import torch
 
@@ -14,11 +15,14 @@ from hpcps.core.events import OptimizerEvent
 from hpcps.core.plan import TensorSpec
 from hpcps.errors import ConfigError
 from hpcps.policy.optimizer_place import OptimizerFacts, place_optimizer
+from hpcps.torch.chunk_reducer import ChunkReducer
 from hpcps.torch.devices import available_memory
 from hpcps.torch.gradients import GroupGradients
 from hpcps.torch.hooks import StepHooks
+from hpcps.torch.local_update import LocalUpdate
 from hpcps.torch.offloaded_state import OffloadedState
-from hpcps.torch.portability import for_servers
+from hpcps.torch.portability import check_not_shared, for_servers
+from hpcps.torch.reducer import LocalReducer, Reducer
 from hpcps.torch.server_update import ServerUpdate
 from hpcps.torch.trained_model import TrainedModel
 from hpcps.torch.update import Update
@@ -80,7 +84,12 @@ class UpdateSite:
                     f"{model.refusal}. Workers have no such limit, but this job needs the servers:"
                     f" {self.server_reason}{remedy}"
                 )
+        if self._place.steps_locally:
+            check_not_shared(models)
         self._on_servers: ServerUpdate | None = None
+        self._has_chosen_transport = False
+        self.saved_group: tuple[Sequence[int], Sequence[Mapping[str, Any]]] = (), ()
+        """Until the first step after a resume: the members and the optimizer states of this worker's last group."""
         self._exchange: GroupExchange | None = None
         self._returns = False
         """The next generation is a single group, whose members take the optimizer back."""
@@ -94,8 +103,18 @@ class UpdateSite:
 
     @property
     def needs_servers(self) -> bool:
-        """True if the servers must be able to run the optimizers. Their plan is fixed, so no parameter can be added."""
+        """True if the servers must be able to run the optimizers."""
         return self._place.needs_servers
+
+    @property
+    def has_fixed_plan(self) -> bool:
+        """True if the servers may have to update every trained parameter, so that none can be added."""
+        return self._place.needs_servers or self._place.steps_locally
+
+    @property
+    def may_push_gradients(self) -> bool:
+        """True unless the job has local steps, whose pushes are exact before every regrouping."""
+        return not self._place.steps_locally
 
     @property
     def on_servers(self) -> bool:
@@ -104,21 +123,24 @@ class UpdateSite:
 
     @property
     def server_reason(self) -> str:
-        """Why the job `needs_servers`, for errors."""
+        """Why the job `has_fixed_plan`, for errors."""
         return self._place.reason if self._place.on_servers else "hybrid mode may form several groups"
 
     def begin(self) -> None:
         """Start from the first worker's parameters and optimizer state, once the plan is registered."""
-        if self._worker.config.sync_mode == "hybrid":
+        if self._worker.config.sync_mode == "hybrid" or self._place.steps_locally:
             survey_links(self._client)
         if self._may_lack_memory() and not self._all(self._state_fits(beside_batch=False)) and self._can_move():
             self._note_low_memory()
-        if self._place.on_servers:
+        is_split = len(self._client.grouping.groups) > 1
+        if self._place.on_servers or (is_split and self._place.follows_groups):
             self.update = update = self._server_update()
             update.begin()
             self._clear_states()
         else:
             self._worker_update().begin()
+            if is_split:
+                self._local_update().enter_group()
             self.note_state()
         self._report(self._place.reason)
         if self._worker.config.sync_mode != "async":
@@ -148,7 +170,7 @@ class UpdateSite:
 
     def check_can_add(self, what: str, remedy: str) -> None:
         """Raise `ConfigError` unless parameters can be added."""
-        if self.needs_servers:
+        if self.has_fixed_plan:
             raise ConfigError(
                 f"cannot {what}: the servers hold the tensors that the optimizer was made with ({self.server_reason});"
                 f" {remedy}"
@@ -159,6 +181,7 @@ class UpdateSite:
         if self._num_unchecked == len(self._models) and self._may_lack_memory():
             self._fits = self._state_fits(beside_batch=True)
         self._offloaded.restore()
+        self.saved_group = (), ()
 
     def after_step(self, gradients: GroupGradients) -> None:
         """After the first step, which had no batch in memory, move to the servers if the next batch would not fit."""
@@ -176,7 +199,11 @@ class UpdateSite:
 
     def leave_group(self, num_groups: int, gradients: GroupGradients, *, stays: bool) -> None:
         """Prepare for a new generation of ``num_groups`` groups."""
-        if num_groups > 1 and not self.on_servers:
+        if isinstance(self.update, LocalUpdate) or (num_groups > 1 and self._place.steps_locally):
+            self._offloaded.restore()
+            self.update.finish()
+            self._level_clocks()
+        elif num_groups > 1 and not self.on_servers:
             self._move_to_servers(gradients, f"there are {num_groups} groups")
         self._returns = num_groups == 1 and not stays and self.on_servers and self._place.follows_groups
 
@@ -187,14 +214,55 @@ class UpdateSite:
 
     def enter_group(self, gradients: GroupGradients) -> None:
         """Take the optimizer back if the workers are one group again and have the memory."""
-        if self._returns and (not self._may_lack_memory() or self._all(self._state_fits(beside_batch=False))):
+        if self._place.steps_locally:
+            self._enter_local_group(gradients)
+        elif self._returns and (not self._may_lack_memory() or self._all(self._state_fits(beside_batch=False))):
             self._worker_update().take_over()
             gradients.use_reducer(self.update.reducer)
             self._report("they are one group again")
         self._returns = False
         self._choose_shard_sums()
 
+    def flush(self) -> None:
+        """With local steps, let the servers apply all that the group has changed. Collective over the group."""
+        if isinstance(self.update, LocalUpdate):
+            self.update.merger.flush()
+
+    def before_close(self) -> None:
+        """Run before the worker leaves the job."""
+        if isinstance(self.update, LocalUpdate):
+            self.update.close()
+
     # --- internals -------------------------------------------------------------------------------------
+
+    def _enter_local_group(self, gradients: GroupGradients) -> None:
+        before = self.update
+        if len(self._client.grouping.groups) > 1:
+            members, states = self.saved_group
+            self._local_update().enter_group(states if tuple(members) == self._client.group.workers else ())
+        elif isinstance(before, LocalUpdate):
+            self._worker_update().share_state()
+        if self.update is not before:
+            gradients.use_reducer(self.update.reducer)
+
+    def _level_clocks(self) -> None:
+        """Advance ``job.clock`` to that of the group with the most steps."""
+        own = self._worker.metrics.num_steps + self._client.num_skipped_steps
+        self._client.num_skipped_steps += int(self._client.gather([own], "the other workers to regroup").max()) - own
+
+    def _local_update(self) -> LocalUpdate:
+        if not isinstance(self.update, LocalUpdate):
+            if isinstance(self.update.reducer, ChunkReducer):
+                self.update.reducer.drop_residuals()  # those of gradients cannot be added to a change
+            self._choose_transport()
+            self.update = LocalUpdate(self._worker, self._models, self._specs)
+        return self.update
+
+    def _choose_transport(self) -> None:
+        if not (self._has_chosen_transport or self._facts.is_embedded):
+            self._has_chosen_transport = True
+            choose_push_transport(self._client)
+
     def _note_low_memory(self) -> None:
         self.lacks_memory = True
         self._place = place_optimizer(self._worker.config, dataclasses.replace(self._facts, lacks_memory=True))
@@ -206,7 +274,8 @@ class UpdateSite:
     def _choose_shard_sums(self) -> None:
         """Run the trial of reduction methods once, in the first generation that needs it."""
         client = self._client
-        sums = self.on_servers and len(client.grouping.groups) < self._worker.num_workers
+        is_by_shard = self.on_servers or isinstance(self.update, LocalUpdate)
+        sums = is_by_shard and len(client.grouping.groups) < self._worker.num_workers
         if sums and "servers" not in client.reductions and (spans_hosts(client) or not self._has_chosen_sums):
             self._has_chosen_sums = True
             choose_shard_sums(client, self._model_bytes, all_members=not self._facts.is_sharded)
@@ -217,24 +286,29 @@ class UpdateSite:
 
     def _server_update(self) -> ServerUpdate:
         if self._on_servers is None:
-            if not self._facts.is_embedded:
-                choose_push_transport(self._client)
+            self._choose_transport()
             self._on_servers = ServerUpdate(self._worker, self._models, self._specs, self._hooks)
         return self._on_servers
 
     def _worker_update(self) -> WorkerUpdate:
-        if self._exchange is None and self._worker.num_workers > 1:
-            on_gpu = any(param.device.type != "cpu" for model in self._models for param in model.params)
-            choose_exchange(self._client, self._model_bytes, on_gpu=on_gpu)
-            self._exchange = GroupExchange(self._client)
-        self.update = update = WorkerUpdate(
-            self._worker, self._models, [each.codec for each in self._specs], self._exchange
-        )
+        params = [param for model in self._models for param in model.params]
+        reducer: Reducer = LocalReducer(params, self._client)
+        if len(self._client.grouping.groups) == 1 and self._worker.num_workers > 1:
+            if self._exchange is None:
+                on_gpu = any(param.device.type != "cpu" for param in params)
+                choose_exchange(self._client, self._model_bytes, on_gpu=on_gpu)
+                self._exchange = GroupExchange(self._client)
+            reducer = ChunkReducer(params, [each.codec for each in self._specs], self._client, self._exchange)
+        self.update = update = WorkerUpdate(self._worker, self._models, reducer)
         self._num_unchecked = len(self._models)
         return update
 
     def _move_to_servers(self, gradients: GroupGradients, reason: str) -> None:
         assert isinstance(self.update, WorkerUpdate)
+        if isinstance(self.update, LocalUpdate):
+            self.update.finish()
+            self.update.merger.end_changes()
+            self.update.begin(params=False)
         self.update.hand_over()
         self.update = self._server_update()
         gradients.use_reducer(self.update.reducer)
@@ -244,6 +318,7 @@ class UpdateSite:
         """Return True if a lack of worker memory would move the optimizer to the servers."""
         is_free = self._worker.config.optimizer_on == "auto" and self._facts.is_portable and not self._facts.is_embedded
         may_work = not self._place.on_servers or self._place.follows_groups
+        may_work &= not (self._place.steps_locally and self._worker.config.fixed_period)
         return is_free and may_work and any(model.num_moments for model in self._models)
 
     def _can_move(self) -> bool:
@@ -274,3 +349,5 @@ class UpdateSite:
     def _report(self, reason: str) -> None:
         place = "servers" if self.on_servers else "workers"
         self._client.report(OptimizerEvent(on=place, reason=reason, model_bytes=self._model_bytes))
+        if self._worker.config.wants_local_steps:
+            self._client.report_local_steps(is_supported=self._place.steps_locally)

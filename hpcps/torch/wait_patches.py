@@ -16,7 +16,7 @@ import torch.distributed as dist
 
 from hpcps.torch.autograd import uncompiled
 
-__all__ = ["COLLECTIVES", "WaitWatcher", "report_as_waits", "unwatch_waits", "watch_waits"]
+__all__ = ["COLLECTIVES", "WaitWatcher", "report_as_waits", "unwatch_waits", "watch_collectives", "watch_waits"]
 
 COLLECTIVES = (
     "allgather", "all_gather", "allreduce", "all_reduce", "alltoall", "all_to_all", "barrier", "broadcast",
@@ -40,6 +40,7 @@ class _Watchers(threading.local):
 
     own: WaitWatcher | None = None
     in_backward: WaitWatcher | None = None
+    before_collective: Callable[[str, Any], None] | None = None
 
 
 _watchers = _Watchers()
@@ -51,6 +52,12 @@ def watch_waits(watcher: WaitWatcher) -> None:
         _watchers.own = watcher
         _Watchers.in_backward = watcher
         _install()
+
+
+def watch_collectives(watcher: Callable[[str, Any], None] | None) -> None:
+    """Call ``watcher(name, group)`` before this thread's collectives and a group's ``shutdown``; None ends that."""
+    _watchers.before_collective = watcher
+    _install()
 
 
 def unwatch_waits(watcher: WaitWatcher) -> None:
@@ -72,7 +79,7 @@ def report_as_waits(owner: Any, names: Iterable[str]) -> None:
 def _install() -> None:
     collectives = [name for name in vars(dist.ProcessGroup) if name.lstrip("_").startswith(COLLECTIVES)]
     places: list[tuple[Any, list[str]]] = [
-        (dist.ProcessGroup, collectives),
+        (dist.ProcessGroup, [*collectives, "shutdown"]),
         (dist.Work, ["wait", "synchronize", "block_current_stream"]),
         (torch._C.Future, ["wait"]),
         # DDP calls its process group from C++ in these.
@@ -85,6 +92,8 @@ def _install() -> None:
 
 def _watched(original: Callable[..., Any], name: str) -> Callable[..., Any]:
     def call(process_group: Any, *args: Any, **kwargs: Any) -> Any:  # the functions take it by this keyword too
+        if _watchers.before_collective is not None and isinstance(process_group, dist.ProcessGroup):
+            _watchers.before_collective(name, process_group)
         watcher = _watchers.own
         if watcher is None and torch._C._current_graph_task_id() != -1:
             watcher = _watchers.in_backward

@@ -16,9 +16,8 @@ from typing import Any, TypeGuard
 import numpy as np
 import torch
 
-from hpcps.torch.chunk_reducer import ChunkReducer
 from hpcps.torch.gradients import GroupGradients
-from hpcps.torch.reducer import LocalReducer, Reducer
+from hpcps.torch.reducer import Reducer
 from hpcps.torch.replicas import Replicas
 from hpcps.torch.serialization import pack_tree, unpack_tree
 from hpcps.torch.server_optim import restore_numbers_
@@ -26,7 +25,6 @@ from hpcps.torch.state_transfer import StateTransfer
 from hpcps.torch.trained_model import State, TrainedModel
 from hpcps.torch.update import own_state
 from hpcps.worker.context import WorkerContext
-from hpcps.worker.exchange import GroupExchange
 
 __all__ = ["WorkerUpdate"]
 
@@ -37,37 +35,37 @@ class WorkerUpdate:
     Args:
         worker: this worker.
         models: all models of the job.
-        codecs: the compression rule of each of their parameters.
-        exchange: the group's; None with a single worker.
+        reducer: sums their gradients over the group.
 
     Attributes:
         transfer: moves the state to and from the servers.
-        source: if some workers skipped the last step, the index of one that made it.
+        source: if some members skipped the last step, the index of one that made it.
     """
 
-    def __init__(
-        self,
-        worker: WorkerContext,
-        models: Sequence[TrainedModel],
-        codecs: Sequence[str],
-        exchange: GroupExchange | None,
-    ) -> None:
+    def __init__(self, worker: WorkerContext, models: Sequence[TrainedModel], reducer: Reducer) -> None:
         self._worker = worker
-        self._client = client = worker.client
+        self._client = worker.client
         self._models = models
-        params = [param for model in models for param in model.params]
-        self.reducer: Reducer = (
-            LocalReducer(params, client) if exchange is None else ChunkReducer(params, codecs, client, exchange)
-        )
-        self._is_alone = exchange is None
-        self._replicas = Replicas(client, models, self.reducer.params)
-        self.transfer = StateTransfer(worker, models, self.reducer)
+        self.reducer = reducer
+        self._replicas = Replicas(worker.client, models, reducer.params)
+        self.transfer = StateTransfer(worker, models, reducer)
         self.source: int | None = None
 
-    def begin(self) -> None:
-        """Give all workers the first worker's parameters and optimizer state. Collective over the workers."""
+    def begin(self, *, params: bool = True) -> None:
+        """Give all workers the first worker's optimizer state, and its parameters. Collective over the workers."""
+        if self._worker.num_workers > 1:
+            Replicas(self._client, self._models, self.reducer.params, everyone=True).copy_from(params=params)
+            self._replicas.note_step()
+
+    def share_state(self) -> None:
+        """Give all members of a new group the first one's optimizer state. Collective over the group."""
+        self.source = None
         if not self._is_alone:
-            self._replicas.copy_from()
+            self._replicas.copy_from(params=False)
+
+    @property
+    def _is_alone(self) -> bool:
+        return len(self._client.group.workers) == 1
 
     def facts(self) -> list[float]:
         if self._is_alone:
@@ -162,10 +160,11 @@ class WorkerUpdate:
             for old, new in zip(before, after, strict=True)
         ]
         groups = [group for model in self._models for group in model.param_groups]
-        for group, theirs in zip(
-            groups, unpack_tree(self._client.broadcast_bytes(pack_tree(changed), source=source)), strict=True
-        ):
+        for group, theirs in zip(groups, self._broadcast(changed, source), strict=True):
             group.update({name: _like(group.get(name), value) for name, value in theirs.items()})
+
+    def _broadcast(self, tree: object, source: int) -> Any:
+        return unpack_tree(self._client.broadcast_bytes(pack_tree(tree), source=source, everyone=False))
 
     def _options(self) -> list[dict[str, Any]]:
         """Return the scalar hyperparameters of all parameter groups, which a scheduler may change."""
@@ -185,7 +184,7 @@ class WorkerUpdate:
         Collective.
         """
         groups, own = [group for model in self._models for group in model.param_groups], self._options()
-        theirs = unpack_tree(self._client.broadcast_bytes(pack_tree(own), source=lead))
+        theirs = self._broadcast(own, lead)
         before = [
             {name: group[name] for name in other if name in mine and other[name] != mine[name]}
             for group, mine, other in zip(groups, own, theirs, strict=True)

@@ -85,8 +85,8 @@ class WorkerClient(WorkerCollectives):
         self.num_skipped_steps = 0
         """Steps by which regroupings have advanced this worker's clock."""
         self._route: Route | None = None
-        self._protocol = WorkerProtocol(self.rank, num_keys=0)
-        self._responses = PullResponses(self._protocol, num_keys=0)
+        self.protocol = WorkerProtocol(self.rank, num_keys=0)
+        self.responses = PullResponses(self.protocol, num_keys=0)
         self._agreement = StepAgreement(self.rank)
         self._pull_wait = PullWait(config.staleness.patience, config.staleness.wait_bound_s)
         self._num_barriers = 0
@@ -157,8 +157,8 @@ class WorkerClient(WorkerCollectives):
         )
         # Another worker may finish registering first and forward pull responses before this one is done.
         parts = [shard.part for shard in route.shards]
-        self._protocol = WorkerProtocol(self.rank, num_keys=len(parts), parts=parts, num_parts=len(rules))
-        self._responses = PullResponses(self._protocol, num_keys=len(parts))
+        self.protocol = WorkerProtocol(self.rank, num_keys=len(parts), parts=parts, num_parts=len(rules))
+        self.responses = PullResponses(self.protocol, num_keys=len(parts))
         self.control.send_to_servers(message)
         for refusal in self.control.wait_replies():
             if refusal:
@@ -182,7 +182,7 @@ class WorkerClient(WorkerCollectives):
         for key in keys:
             shard = self.route.shards[key]
             meta = self._shapes[key].pack_meta(options[shard.part], bytes(len(shard.pieces)))
-            handles.append(self._send(shard, Kind.INIT, encoded=plain(values[key]), meta=meta))
+            handles.append(self.send(shard, Kind.INIT, encoded=plain(values[key]), meta=meta))
         return handles
 
     def overwrite_and_wait(
@@ -192,7 +192,7 @@ class WorkerClient(WorkerCollectives):
         handles = self.overwrite(keys, values, options)
         self.control.wait(
             "the servers to receive this worker's values",
-            until=lambda: self._protocol.has_responses(keys, Kind.INIT),
+            until=lambda: self.protocol.has_responses(keys, Kind.INIT),
             handles=handles,
         )
 
@@ -215,7 +215,7 @@ class WorkerClient(WorkerCollectives):
     @property
     def clock(self) -> int:
         """The steps that this worker has begun, maximized over its optimizers."""
-        return self._protocol.clock
+        return self.protocol.clock
 
     def drop_step(self, number: int, *, adds: bool = False) -> None:
         """Tell the group that this member will not push summed gradient ``number``; ``adds``: it accumulates more."""
@@ -254,7 +254,7 @@ class WorkerClient(WorkerCollectives):
             wait: blocks until a shard's gradient is ready; called in reverse key order.
         """
         self.commit_step(number)
-        self._protocol.advance(part)
+        self.protocol.advance(part)
         self.compression.batch_frac = contribution.share_frac
         handles, self.encoded_pushes = [], [each for each in self.encoded_pushes if not each.done]
         for shard in reversed(self.route.shards):
@@ -265,7 +265,7 @@ class WorkerClient(WorkerCollectives):
                 )
                 presence = bytes(bool(contribution.present[piece.tensor]) for piece in shard.pieces)
                 handles.append(
-                    self._send(
+                    self.send(
                         shard,
                         Kind.GRADIENT,
                         encoded=payload,
@@ -279,6 +279,35 @@ class WorkerClient(WorkerCollectives):
                     self.encoded_pushes.append(handles[-1])
         return handles
 
+    def send(
+        self,
+        shard: Shard,
+        kind: Kind,
+        *,
+        encoded: Encoded,
+        meta: bytes | None = None,
+        weight: float = 0.0,
+        share_frac: float = 0.0,
+        sample_cost: float = 1.0,
+    ) -> RequestHandle:
+        """Send one frame; without ``meta`` its options and presence flags are zero."""
+        meta = bytes(self._shapes[shard.key].meta_bytes) if meta is None else meta
+        header = self.protocol.header(
+            shard,
+            kind,
+            group=self.group,
+            generation=self.grouping.generation,
+            num_groups=len(self.grouping.groups),
+            weight=weight,
+            share_frac=share_frac,
+            sample_cost=sample_cost,
+            meta_bytes=len(meta),
+            payload_bytes=encoded.payload.size,
+            codec=encoded.codec,
+            checksum=checksum(encoded.payload) if self.config.comm.checksum and not self.channel.shares_memory else 0,
+        )
+        return self.channel.push(shard.server, header.pack() + meta, encoded.payload)
+
     def take(self, out: Sequence[Array], *, slack: int, part: int = 0) -> None:
         """Copy the pull responses to the group's pushes into the model as they arrive.
 
@@ -289,11 +318,11 @@ class WorkerClient(WorkerCollectives):
             slack: the number of most recent steps whose responses are not waited for.
             part: the optimizer index.
         """
-        clock = self._protocol.clocks[part] - slack
+        clock = self.protocol.clocks[part] - slack
         if len(self.grouping.groups) == 1:
-            take = partial(self._responses.take, clock=clock)
+            take = partial(self.responses.take, clock=clock)
         else:
-            take = partial(self._responses.take_newest, kind=Kind.GRADIENT, clock=clock)
+            take = partial(self.responses.take_newest, kind=Kind.GRADIENT, clock=clock)
         keys = [shard.key for shard in self.route.shards if shard.part == part]
         self._take(keys, out, f"the pull responses to step {clock}", take)
 
@@ -302,25 +331,25 @@ class WorkerClient(WorkerCollectives):
         limit_s = self._pull_wait.limit_s(time.monotonic())
         if limit_s:
             keys = [shard.key for shard in self.route.shards if shard.part == part]
-            self._pull_wait.note(self.control.wait_at_most(limit_s, lambda: self._protocol.has_responses(keys)))
+            self._pull_wait.note(self.control.wait_at_most(limit_s, lambda: self.protocol.has_responses(keys)))
 
     def wait_responses(self) -> None:
         """Wait until the servers have applied or rejected all of the group's steps."""
         keys = range(len(self.route.shards))
-        self.control.wait("the pull responses to all steps", until=lambda: self._protocol.has_responses(keys))
+        self.control.wait("the pull responses to all steps", until=lambda: self.protocol.has_responses(keys))
 
     def refresh(self, out: Sequence[Array]) -> None:
         """Pull the newest values. All pushes must have their responses. Collective over the workers."""
-        self._protocol.num_refreshes += 1
+        self.protocol.num_refreshes += 1
         for shard in self.route.shards:
             if self.owns(shard.key):
-                self._send(shard, Kind.ASK, encoded=plain(out[shard.key][:0]), meta=b"")
-        take = partial(self._responses.take_newest, kind=Kind.ASK, clock=self._protocol.num_refreshes)
+                self.send(shard, Kind.ASK, encoded=plain(out[shard.key][:0]), meta=b"")
+        take = partial(self.responses.take_newest, kind=Kind.ASK, clock=self.protocol.num_refreshes)
         self._take(range(len(out)), out, "the newest values", take)
 
     def take_staleness(self) -> int:
         """Return the largest staleness, in versions, among the responses since the last call."""
-        return self._protocol.take_staleness()
+        return self.protocol.take_staleness()
 
     def end_step(self, *, exchange_s: float, step_s: float) -> None:
         """Report a step's timing to the codec selection.
@@ -349,7 +378,9 @@ class WorkerClient(WorkerCollectives):
 
     # --- groups and servers ---------------------------------------------------------------------------
 
-    def adopt(self, assignment: BatchAssignment, *, refresh: Callable[[], None] | None = None) -> bool:
+    def adopt(
+        self, assignment: BatchAssignment, *, refresh: Callable[[], None] | None = None, has_residuals: bool = True
+    ) -> bool:
         """Regroup if the batch assignment names a new grouping, and return whether so. Collective over the workers.
 
         The group pauses, so that no aggregation window waits for it, and waits for its own pushes. Once all workers
@@ -358,6 +389,7 @@ class WorkerClient(WorkerCollectives):
         Args:
             assignment: names the grouping.
             refresh: pulls the newest parameters.
+            has_residuals: the old groups may have error-feedback residuals of their pushes.
         """
         if assignment.generation == self.grouping.generation:
             return False
@@ -371,9 +403,10 @@ class WorkerClient(WorkerCollectives):
         if self.registered:
             self.end_of_data()
             self.wait_responses()
-            clocks = self.gather([self._protocol.clock], "the other workers to regroup")
-            self.num_skipped_steps += int(clocks.max()) - self._protocol.clock
-            self._protocol.on_regroup(int(clocks.max()))
+            clocks = self.gather([self.protocol.clock], "the other workers to regroup")
+            if not self.protocol.pushes_changes:
+                self.num_skipped_steps += int(clocks.max()) - self.protocol.clock
+            self.protocol.on_regroup(int(clocks.max()))
             if refresh is not None:
                 refresh()
             # A worker that has changed groups would stop forwarding responses to its old group.
@@ -381,10 +414,12 @@ class WorkerClient(WorkerCollectives):
         self.grouping = Grouping(
             generation=assignment.generation,
             groups=tuple(Group(index=i, workers=tuple(ranks)) for i, ranks in enumerate(assignment.groups)),
+            period=assignment.period,
         )
         self.group = self.grouping.group_of(self.rank)
         if self.registered:
-            self._pool_residuals()
+            if has_residuals:
+                self._pool_residuals()
             self.channel.regroup(assignment.groups)
         return True
 
@@ -405,17 +440,21 @@ class WorkerClient(WorkerCollectives):
                     self.compression.set_residual(shard, total)
 
     def end_of_data(self) -> None:
-        """Tell the servers that the group pauses its pushes. Repeated calls send nothing."""
-        if not self.registered or self.rank != self.group.workers[0]:
+        """Tell the servers that the group pauses its pushes. Repeated calls send nothing.
+
+        With local steps, only `Merger.flush` does: a window that closed early would leave the other groups behind.
+        """
+        if not self.registered or self.rank != self.group.workers[0] or self.protocol.pushes_changes:
             return
         generation, group = self.grouping.generation, self.group.index
-        for part, clock in enumerate(self._protocol.clocks):
+        for part, clock in enumerate(self.protocol.clocks):
             if self._sent_end.get(part) != (generation, clock):
                 self._sent_end[part] = generation, clock
                 self.control.send_to_servers(EndOfData(generation=generation, group=group, clock=clock, part=part))
 
     def barrier(self) -> None:
         """Wait for all workers. No aggregation window waits for this group until its next step."""
+        self.announce_collective()
         self.end_of_data()
         self._num_barriers += 1
         index = self._num_barriers
@@ -435,7 +474,7 @@ class WorkerClient(WorkerCollectives):
 
     def leave(self, **last: Any) -> None:
         """Tell the servers that this worker has finished. ``last`` holds the other fields of `Done`."""
-        self._responses.clear()
+        self.responses.clear()
         self.traces.close()
         self.control.send_to_servers(Done(rank=self.rank, **last))
 
@@ -449,7 +488,7 @@ class WorkerClient(WorkerCollectives):
     def _on_response(self, response: PullResponse) -> None:
         self.channel.counters.responses += 1
         self.channel.counters.response_bytes += response.body.size
-        self._responses.add(response)
+        self.responses.add(response)
 
     def _take(self, keys: Iterable[int], out: Sequence[Array], what: str, take: Callable[[int, Array], bool]) -> None:
         """Wait for some shards, and take each as soon as it is available."""
@@ -470,33 +509,6 @@ class WorkerClient(WorkerCollectives):
             self._route = rerouted(self.route, message)
             for key in message.keys:
                 self.compression.reroute(self._route.shards[key])
-
-    def _send(
-        self,
-        shard: Shard,
-        kind: Kind,
-        *,
-        encoded: Encoded,
-        meta: bytes,
-        weight: float = 0.0,
-        share_frac: float = 0.0,
-        sample_cost: float = 1.0,
-    ) -> RequestHandle:
-        header = self._protocol.header(
-            shard,
-            kind,
-            group=self.group,
-            generation=self.grouping.generation,
-            num_groups=len(self.grouping.groups),
-            weight=weight,
-            share_frac=share_frac,
-            sample_cost=sample_cost,
-            meta_bytes=len(meta),
-            payload_bytes=encoded.payload.size,
-            codec=encoded.codec,
-            checksum=checksum(encoded.payload) if self.config.comm.checksum and not self.channel.shares_memory else 0,
-        )
-        return self.channel.push(shard.server, header.pack() + meta, encoded.payload)
 
 
 def _text_digest(text: str) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import numpy as np
 
@@ -10,6 +10,7 @@ from hpcps.comm.channel import Array, Bytes, Channel, RequestHandle
 from hpcps.core.config import RunConfig
 from hpcps.core.events import ExchangeEvent, OptimizerEvent, PathEvent, ScriptEvent, TopologyEvent
 from hpcps.core.plan import Group, Grouping, Roles
+from hpcps.protocol.batch_messages import LocalStepsSupport
 from hpcps.protocol.control import DecisionReport
 from hpcps.worker.control_client import ControlClient
 
@@ -24,6 +25,7 @@ class WorkerCollectives:
         reductions: the chosen value of ``comm.reduce``, by where the optimizer runs (``path_trials.py``).
         restored_reductions: the keys of ``reductions`` that were restored from a checkpoint.
         is_exchange_one_sided: whether the two-hop exchange pushes into the servers' RMA windows.
+        before_collective: if set, runs before each all-reduce, broadcast or barrier of all workers.
     """
 
     def __init__(self, channel: Channel, config: RunConfig, *, roles: Roles, control: ControlClient) -> None:
@@ -37,6 +39,7 @@ class WorkerCollectives:
         self.reductions: dict[str, str] = {}
         self.restored_reductions: set[str] = set()
         self.is_exchange_one_sided = bool(channel.put_targets)
+        self.before_collective: Callable[[], None] | None = None
 
     def spans_hosts(self, ranks: Iterable[int]) -> bool:
         """Whether these ranks are on more than one host."""
@@ -55,7 +58,14 @@ class WorkerCollectives:
 
     def allreduce(self, buffer: Array, *, everyone: bool = False) -> RequestHandle:
         """Start an in-place sum: of a small buffer over the group, or of any buffer over all workers."""
+        if everyone:
+            self.announce_collective()
         return self.channel.allreduce(buffer, everyone=everyone)
+
+    def announce_collective(self) -> None:
+        """Run ``before_collective``."""
+        if self.before_collective is not None:
+            self.before_collective()
 
     def gather(self, row: Sequence[float], what: str, *, everyone: bool = True) -> Array:
         """All-gather one row per worker, or per group member. ``what`` names the wait in timeout errors."""
@@ -69,19 +79,30 @@ class WorkerCollectives:
         """Wait for all workers, without involving the servers."""
         self.gather([0.0], what)
 
-    def broadcast(self, buffer: Array, *, source: int = 0) -> None:
-        """Broadcast a buffer in place from the worker with index ``source``."""
-        handle = self.channel.broadcast(buffer, self.roles.workers[source])
+    def broadcast(self, buffer: Array, *, source: int = 0, everyone: bool = True) -> None:
+        """Broadcast a buffer in place to all workers, or to the group; ``source`` is an index among those."""
+        if everyone or len(self.grouping.groups) == 1:
+            self.announce_collective()
+            handle = self.channel.broadcast(buffer, self.roles.workers[source])
+        else:
+            if self.rank != self.group.workers[source]:
+                buffer[...] = 0
+            handle = self.allreduce(buffer.reshape(-1).view(np.uint8))
         self.control.wait("the first worker's values", handles=(handle,))
 
-    def broadcast_bytes(self, data: bytes, *, source: int = 0) -> bytes:
-        """Broadcast bytes from the worker with index ``source``; ``data`` is ignored on the others."""
+    def broadcast_bytes(self, data: bytes, *, source: int = 0, everyone: bool = True) -> bytes:
+        """Like `broadcast`; ``data`` is ignored on all workers but the source."""
         size = np.array([len(data)], np.int64)
-        self.broadcast(size, source=source)
-        is_source = self.rank == self.roles.workers[source]
+        self.broadcast(size, source=source, everyone=everyone)
+        is_source = self.rank == (self.roles.workers if everyone else self.group.workers)[source]
         buffer = np.frombuffer(data, np.uint8).copy() if is_source else np.empty(int(size[0]), np.uint8)
-        self.broadcast(buffer, source=source)
+        self.broadcast(buffer, source=source, everyone=everyone)
         return buffer.tobytes()
+
+    def report_local_steps(self, *, is_supported: bool) -> None:
+        """Tell the coordinator whether groups can step their own optimizers. Only the first worker sends it."""
+        if self.rank == self.roles.workers[0]:
+            self.control.send_to_coordinator(LocalStepsSupport(rank=self.rank, is_supported=is_supported))
 
     def report(self, event: OptimizerEvent | ExchangeEvent | PathEvent | ScriptEvent | TopologyEvent) -> None:
         """Have the coordinator log a decision that all workers share. Only the first worker sends it."""

@@ -104,6 +104,7 @@ class Epoch(Generic[Work]):
             batch_frac=batch_frac,
             generation=plan.generation,
             groups=[],
+            period=plan.period,
         )
 
     @property

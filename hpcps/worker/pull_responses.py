@@ -64,6 +64,14 @@ class PullResponses:
             return False
         return all(header.clock > clock for header in self._take_newest(key, out, lambda _: True))
 
+    def is_exact(self, key: int) -> bool:
+        """Return whether the values that were taken last are exactly those of their version."""
+        return key not in self._inexact
+
+    def note_overwritten(self, key: int) -> None:
+        """Record that the destination no longer holds those values, so that the next response is always copied."""
+        self._inexact.add(key)
+
     def clear(self) -> None:
         """Release all queued responses."""
         for queue in self._queued:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from hpcps.compression.spec import Codec
 from hpcps.core.plan import Group, Shard
 from hpcps.errors import ProtocolError
-from hpcps.protocol.messages import Kind, PushHeader, ResponseHeader
+from hpcps.protocol.messages import CURRENT, Kind, PushHeader, ResponseHeader
 
 __all__ = ["WorkerProtocol", "owner_of"]
 
@@ -29,9 +29,13 @@ class WorkerProtocol:
 
     def __init__(self, rank: int, *, num_keys: int, parts: Sequence[int] = (), num_parts: int = 0) -> None:
         self.rank = rank
-        self._parts = list(parts) or [0] * num_keys
-        self.clocks = [0] * (num_parts or 1 + max(self._parts, default=0))
-        """Steps begun, by optimizer index."""
+        self._optimizers = list(parts) or [0] * num_keys
+        self._num_optimizers = num_parts or 1 + max(self._optimizers, default=0)
+        self._parts = self._optimizers
+        """The index in ``clocks`` of each shard."""
+        self.clocks = [0] * self._num_optimizers
+        """Steps begun, by optimizer index; while the group pushes changes, the pushes of each shard."""
+        self.pushes_changes = False
         self.num_refreshes = 0
         """How often the workers have pulled the newest values without a push (ASK frames)."""
         self._bases: dict[tuple[int, int], int] = {}
@@ -54,7 +58,7 @@ class WorkerProtocol:
             )
         if header.kind is Kind.GRADIENT:
             base = self._bases.pop((header.key, header.clock), header.version)
-            self._staleness = max(self._staleness, header.version - 1 - base)
+            self._staleness = max(self._staleness, 0 if base == CURRENT else header.version - 1 - base)
         clocks = self._response_clocks[header.kind]
         clocks[header.key] = max(clocks[header.key], header.clock)
 
@@ -89,9 +93,17 @@ class WorkerProtocol:
 
     def on_regroup(self, clock: int) -> None:
         """Start a new grouping after ``clock``, the maximum over all workers. No push may be outstanding."""
-        self.clocks = [clock] * len(self.clocks)
+        self.clocks = [clock] * self._num_optimizers
+        self._parts = self._optimizers
+        self.pushes_changes = False
         self._response_clocks[Kind.GRADIENT] = [clock] * len(self._used)
         self.since_clock = clock + 1
+
+    def begin_changes(self) -> None:
+        """Push changes until the next regrouping. Shards take turns, so each gets its own clock."""
+        self._parts = list(range(len(self._used)))
+        self.clocks = [self.clock] * max(1, len(self._used))
+        self.pushes_changes = True
 
     def advance(self, part: int = 0) -> int:
         """Begin the next step of an optimizer; returns its clock, from 1."""
@@ -115,7 +127,7 @@ class WorkerProtocol:
         checksum: int = 0,
     ) -> PushHeader:
         """Build the header of this step's push of a shard."""
-        clock = self.clocks[shard.part]
+        clock = self.clocks[self._parts[shard.key]]
         if kind is Kind.GRADIENT:
             self._bases[shard.key, clock] = self._used[shard.key]
         return PushHeader(
@@ -137,4 +149,5 @@ class WorkerProtocol:
             meta_bytes=meta_bytes,
             payload_bytes=payload_bytes,
             checksum=checksum,
+            is_change=self.pushes_changes,
         )

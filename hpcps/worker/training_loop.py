@@ -45,6 +45,7 @@ class TrainingLoop:
         hooks: of the registered features.
         num_epochs: epochs that the script has announced through ``job.epochs``.
         num_loaders: the index of the next loader.
+        defer_regrouping: if set, gets the assignments that `adopt` would follow, to change groups at a later point.
         location: the evaluation batch that the script is in, appended to waypoints: some workers may not get it.
     """
 
@@ -57,6 +58,7 @@ class TrainingLoop:
         self.num_epochs = self.num_loaders = 0
         self.uses_epochs = False
         """The script has called ``job.epochs``."""
+        self.defer_regrouping: Callable[[BatchAssignment], None] | None = None
         self.location = ""
         self._epochs = worker.batch.open_epochs
         self._warned_peek = False
@@ -205,12 +207,15 @@ class TrainingLoop:
         """Change groups if an assignment has another generation; return whether it has. Collective over the workers."""
         if assignment.generation == self.client.grouping.generation:
             return False
+        if self.defer_regrouping is not None:
+            self.defer_regrouping(assignment)
+            return False
         if self.stepper is None:
             self.client.adopt(assignment, refresh=None)
             return True
         groups = [list(group.workers) for group in self.client.grouping.groups]
         self.stepper.leave_group(stays=assignment.groups == groups, num_groups=len(assignment.groups))
-        self.client.adopt(assignment, refresh=self.stepper.join_group)
+        self.client.adopt(assignment, refresh=self.stepper.join_group, has_residuals=self.stepper.has_residuals)
         self.stepper.enter_group()
         return True
 
@@ -306,6 +311,8 @@ class TrainingLoop:
         self.leave_epochs(lambda epoch: True)
         self.before_collective("ends the job")
         self.client.end_of_data()
+        if self.stepper is not None:
+            self.stepper.before_close()
         if self.client.registered:
             self.client.wait_responses()
         last = self.metrics.take()

@@ -20,7 +20,7 @@ from hpcps.torch.autograd import uncompiled
 from hpcps.torch.nested import tensors_in
 from hpcps.torch.wait_patches import COLLECTIVES
 
-__all__ = ["Collective", "intercept", "num_collectives", "unintercepted"]
+__all__ = ["Collective", "call_site", "intercept", "num_collectives", "unintercepted"]
 
 _GATHERS = ("allgather", "all_gather_single", "_allgather_base", "gather")
 _REDUCTIONS = ("allreduce", "reduce")
@@ -126,14 +126,15 @@ def _intercepted(original: Callable[..., Any], name: str) -> Callable[..., Any]:
         if interceptor is None or torch._C._current_graph_task_id() != -1:
             return original(group, *args, **kwargs)
         run = functools.partial(original, group, *args, **kwargs)
-        return interceptor(Collective(name, group, (*args, *kwargs.values()), _site(), run))
+        return interceptor(Collective(name, group, (*args, *kwargs.values()), call_site(), run))
 
     # For a Python subclass, pybind11 takes the patch for an override, and calls it again unless the frame has its name.
     call.__code__ = call.__code__.replace(co_name=name)
     return uncompiled(functools.wraps(original)(call))
 
 
-def _site() -> str:
+def call_site() -> str:
+    """Return the file and line of the script's innermost call."""
     frame = sys._getframe(1)
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(_LIBRARIES):
         frame = frame.f_back

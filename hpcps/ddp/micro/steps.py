@@ -164,7 +164,7 @@ class WholeSteps:
 
     def _check_replicas(self, offers: Offers) -> None:
         try:
-            self._replicas.check(offers.extras[:, _SAMPLED:])
+            self._replicas.check_group(offers.extras[:, _SAMPLED:], self._worker.client)
         except DataError:
             raise DataError(
                 "cannot move micro-batches any longer: the workers' parameters drift apart, so the update depends on"

@@ -1,0 +1,227 @@
+"""Hybrid mode for a DDP script: each group reduces gradients by itself, and a `Merger` joins the groups' parameters.
+
+A group's gradient is its part of the pooled gradient, divided by its fraction of the global batch. The script steps its
+optimizer as it always does, so changes are pushed and merged before the next training forward pass. Groups change there
+too. ``pauses.py`` finds where training ends.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import statistics
+from collections.abc import Callable
+
+from torch.nn.parallel import DistributedDataParallel
+
+from hpcps.ddp.micro.collectives import num_collectives, unintercepted
+from hpcps.ddp.models import Model, ModelState
+from hpcps.ddp.notices import Notices
+from hpcps.ddp.pauses import Pauses
+from hpcps.ddp.reduction import Reduction, describe_params
+from hpcps.protocol.batch_messages import BatchAssignment
+from hpcps.protocol.stored_rule import stored_spec
+from hpcps.torch.aliasing import describe_shared_memory
+from hpcps.torch.shard_parameters import ShardParameters
+from hpcps.torch.shard_reducer import group_reducer
+from hpcps.worker.merger import Merger
+from hpcps.worker.path_trials import choose_push_transport, choose_shard_sums, survey_links
+from hpcps.worker.training_loop import TrainingLoop
+
+__all__ = ["LocalSteps"]
+
+_TIED_STEPS = 4
+"""Consecutive steps with a collective of all workers, after which the user is told."""
+
+
+class LocalSteps:
+    """The local steps of one worker. In sync mode it does nothing.
+
+    Args:
+        loop: this worker's.
+        notices: what the user is told.
+        before_regroup: completes what the workers have begun in the old groups.
+    """
+
+    def __init__(self, loop: TrainingLoop, notices: Notices, *, before_regroup: Callable[[], None]) -> None:
+        self._worker = worker = loop.worker
+        self._client = loop.client
+        self._notices = notices
+        self._before_regroup = before_regroup
+        self._is_wanted = (
+            worker.config.wants_local_steps and worker.num_workers > 1 and not worker.config.capacity.probe
+        )
+        self._state: ModelState | None = None
+        self._pauses: Pauses | None = None
+        self._merger: Merger | None = None
+        """While there are several groups."""
+        self._group_reduction: Reduction | None = None
+        self._whole_reduction: Reduction | None = None
+        self._next_groups: BatchAssignment | None = None
+        self._last_groups: BatchAssignment | None = None
+        self._shares: list[float] = []
+        self._batch_frac = 1.0
+        self._num_arrived = 0
+        self._has_step = False
+        """A gradient has been reduced, and the merger does not know of its step."""
+        self._num_collectives = 0
+        self._num_tied = 0
+        loop.defer_regrouping = self._note_groups
+
+    def start(self, model: Model, state: ModelState, *, needs_torch: str) -> None:
+        """Run at a model's first training forward pass. Collective over the workers."""
+        if not (self._is_wanted and state.params):
+            return
+        reason = "the script trains several models" if self._state is not None else needs_torch
+        if reason := reason or describe_shared_memory(list(state.params.items())):
+            self.stop(reason)
+            return
+        client = self._client
+        self._specs = describe_params(client, model.module, state.params)
+        survey_links(client)
+        route = client.place(self._specs, num_moments=0)
+        client.register(route, self._specs, rules=[stored_spec("script", 1)], on_workers=True)
+        client.report_local_steps(is_supported=True)
+        self._state = state
+        self._pauses = Pauses(self._worker, self._notices, merge=self._merge)
+
+    def stop(self, reason: str) -> None:
+        """Stay one group from now on. Collective over the workers if there are several groups."""
+        if not self._is_wanted:
+            return
+        self._is_wanted = False
+        self._notices.warn(f"hybrid mode runs as one group, like sync mode: {reason}")
+        self._client.report_local_steps(is_supported=False)
+        if self._merger is not None and self._last_groups is not None:
+            workers = list(self._worker.roles.workers)
+            generation = self._client.grouping.generation + 1
+            self._regroup(dataclasses.replace(self._last_groups, generation=generation, groups=[workers], period=0))
+        self.close()
+
+    def note_batch(self, share: float) -> None:
+        """Record a batch of the step, of ``share`` times the workers' mean size."""
+        self._shares.append(share)
+
+    def on_read(self) -> None:
+        """Run before a forward pass without gradients."""
+        if self._pauses is not None:
+            self._pauses.on_read()
+
+    def before_training(self) -> None:
+        """Run first before a training forward pass of any model."""
+        if self._pauses is not None:
+            self._pauses.begin_step()
+
+    def begin_forward(self, model: Model, state: ModelState) -> None:
+        """Run before a training forward pass: the last step is complete. Collective over the group or the workers."""
+        if state is not self._state or not self._has_step:
+            return
+        self._has_step = False
+        with self._worker.metrics.waiting(), unintercepted():
+            if self._merger is not None:
+                self._count_step()
+                self._explain_ties(model)
+            if self._next_groups is not None:
+                self._regroup(self._next_groups)
+
+    def reduce(self, state: ModelState, *, batch_frac: float | None) -> None:
+        """Finish a model's reduction; ``batch_frac`` is this worker's part, unless `note_batch` shows it."""
+        assert state.reduction is not None
+        if state is not self._state or self._merger is None:
+            state.reduction.finish()
+            return
+        if batch_frac is None:
+            batch_frac = statistics.fmean(self._shares or [1.0]) / self._worker.num_workers
+        rows = state.reduction.finish(batch_frac=batch_frac, facts=self._merger.count_arrived())
+        self._batch_frac = float(rows[:, 0].sum())
+        self._num_arrived = int(rows[:, 1].min())
+
+    def end_step(self) -> None:
+        """Run last in a backward pass that has reduced gradients."""
+        self._shares.clear()
+        self._has_step = True
+        if self._pauses is not None:
+            self._pauses.end_step()
+
+    def close(self) -> None:
+        """Stop pushing and watching."""
+        if self._pauses is not None:
+            self._pauses.close()
+        if self._merger is not None:
+            self._merger.end_pushes()
+        if self._group_reduction is not None:
+            self._group_reduction.close()
+        self._pauses = None
+        self._state = None
+
+    def _note_groups(self, assignment: BatchAssignment) -> None:
+        if self._is_wanted and assignment.groups and assignment.generation > self._client.grouping.generation:
+            self._next_groups = assignment
+
+    def _count_step(self) -> None:
+        assert self._merger is not None
+        frac = self._batch_frac
+        self._merger.after_step(0, weight=frac, batch_frac=frac, num_arrived=self._num_arrived)
+
+    def _merge(self) -> None:
+        """Merge between two steps. The optimizer may have stepped since an earlier merge, so a step is counted."""
+        assert self._merger is not None
+        self._has_step = False
+        self._count_step()
+        self._merger.merge()
+
+    def _regroup(self, assignment: BatchAssignment) -> None:
+        state = self._state
+        assert state is not None and self._pauses is not None
+        self._next_groups = None
+        self._last_groups = assignment
+        self._before_regroup()
+        if self._merger is None:
+            self._whole_reduction = state.reduction
+        else:
+            if self._has_step:
+                self._count_step()
+            self._merger.merge()
+        self._client.adopt(assignment, has_residuals=False)
+        self._pauses.is_split = len(assignment.groups) > 1
+        if self._pauses.is_split:
+            self._split(state)
+        else:
+            state.reduction = self._whole_reduction
+            self._merger = None
+
+    def _split(self, state: ModelState) -> None:
+        client = self._client
+        params = list(state.params.values())
+        if self._group_reduction is None:
+            choose_push_transport(client)
+            if len(client.grouping.groups) < self._worker.num_workers:
+                choose_shard_sums(client, sum(param.nbytes for param in params), all_members=True)
+            reducer = group_reducer(self._worker, params, self._specs)
+            self._group_reduction = Reduction(client, list(state.params), reducer)
+            self._notices.say(
+                "each group steps the script's optimizer by itself. The groups merge when all workers have left the"
+                " training loop and one reads the model, so the final model is the merged one; a saved optimizer state"
+                " is that of the saving rank's group"
+            )
+        if self._merger is None:
+            self._merger = Merger(client, ShardParameters(params))
+        self._merger.begin_generation()
+        self._num_arrived = 0
+        state.reduction = self._group_reduction
+
+    def _explain_ties(self, model: Model) -> None:
+        """Say once that a collective of all workers keeps the groups in lockstep."""
+        assert isinstance(model, DistributedDataParallel) and self._pauses is not None
+        count = num_collectives(model.process_group)
+        site = self._pauses.routine_collective
+        self._num_tied = self._num_tied + 1 if count > self._num_collectives or site is not None else 0
+        if self._num_tied == _TIED_STEPS:
+            if site:
+                cause = f"the script calls a collective at {site}"
+            elif count > self._num_collectives:
+                cause = "a forward pass runs a collective, as for DDP's broadcast_buffers=True or SyncBatchNorm"
+            else:
+                cause = "the workers exchange micro-batches or the rows of a stream"
+            self._notices.say_tied(cause)
+        self._num_collectives = count
+        self._pauses.routine_collective = None

@@ -1,0 +1,187 @@
+"""A worker's side of ``coordinator/pauses.py``: what its script does between two steps decides whether groups merge.
+
+A call that the script has also made after the previous step, from the same lines, is *routine*: a part of its loop,
+such as gradient clipping or a moving average. It never pauses, or the groups would merge in every step.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from hpcps.ddp.micro.collectives import call_site
+from hpcps.ddp.notices import Notices
+from hpcps.protocol.batch_messages import Pause, PauseEnd
+from hpcps.torch.read_patches import watch_reads
+from hpcps.torch.wait_patches import watch_collectives
+from hpcps.worker.context import WorkerContext
+
+__all__ = ["Pauses"]
+
+_LAST_INDEX = 1 << 40
+"""Behind all collectives of a step."""
+_NUM_FRAMES = 24
+"""Of the stack that identifies a call."""
+_PATIENCE_S = 60.0
+_PATIENCE_PERIODS = 2
+"""A reader waits for the other workers this long, and so many periods in addition: a slower group may be that far
+behind. After that they are taken to wait for the reader, in a call that is not patched.
+"""
+_POINT_TO_POINT = ("send", "recv")
+
+
+class Pauses:
+    """The pauses of one worker.
+
+    Args:
+        worker: this worker.
+        notices: what the user is told.
+        merge: merges the groups; collective over the workers.
+
+    Attributes:
+        is_split: there are several groups. Until then the calls are only recorded.
+        routine_collective: where the script last called a routine collective of all workers; empty for hpcps's own.
+    """
+
+    def __init__(self, worker: WorkerContext, notices: Notices, *, merge: Callable[[], None]) -> None:
+        self.is_split = False
+        self.routine_collective: str | None = None
+        self._worker = worker
+        self._notices = notices
+        self._merge = merge
+        self._owner = os.getpid(), threading.get_ident()
+        self._is_between_steps = False
+        self._is_merged = True
+        self._num_steps = 0
+        self._num_collectives = 0
+        self._ended_s = time.monotonic()
+        self._step_s = 0.0
+        self._calls: set[int] = set()
+        self._routine: set[int] = set()
+        self._replies: list[PauseEnd] = []
+        self._step_hook = register_optimizer_step_post_hook(self._on_optimizer_step)
+        worker.client.control.register(PauseEnd, self._replies.append)
+        worker.client.before_collective = self._on_own_collective
+        watch_reads(self.on_read)
+        watch_collectives(self._on_collective)
+
+    def end_step(self) -> None:
+        """Run when a gradient has been reduced."""
+        now_s = time.monotonic()
+        self._step_s = now_s - self._ended_s
+        self._ended_s = now_s
+        self._num_steps += 1
+        self._num_collectives = 0
+        self._routine = self._calls
+        self._calls = set()
+        self._is_merged = False
+        self._is_between_steps = True
+
+    def begin_step(self) -> None:
+        """Run before a training forward pass."""
+        if self._is_between_steps:
+            self._is_between_steps = False
+            self._num_collectives = _LAST_INDEX
+            self._send()
+
+    def on_read(self) -> None:
+        """Run before the script reads the model."""
+        if not self._is_watching or self._is_routine() or self._is_merged or not self.is_split:
+            return
+        if not self._pause(wants_merge=True):
+            self._notices.say(
+                "the script reads its model while other workers train, as for a periodic checkpoint of the first rank:"
+                " it gets the parameters of its own group, which lack the other groups' last"
+                f" {self._worker.client.grouping.period} steps or so"
+            )
+
+    def close(self) -> None:
+        """Let the other workers merge if they read the model after this one has ended, and stop watching."""
+        if self._is_watching and self.is_split and not self._is_merged:
+            self._pause(wants_merge=False)
+        self.begin_step()
+        self._step_hook.remove()
+        self._worker.client.before_collective = None
+        watch_reads(None)
+        watch_collectives(None)
+
+    @property
+    def _is_watching(self) -> bool:
+        return self._is_between_steps and self._owner == (os.getpid(), threading.get_ident())
+
+    def _on_optimizer_step(self, *_: object) -> None:
+        self._is_merged = False
+
+    def _on_collective(self, name: str, group: Any) -> None:
+        if self._is_watching and (group.size() < self._worker.num_workers or name.startswith(_POINT_TO_POINT)):
+            self._send()  # the other workers do not count it
+        elif self._is_watching and self._meet(wants_merge=name == "shutdown"):
+            self.routine_collective = call_site()
+
+    def _on_own_collective(self) -> None:
+        if self._is_watching and self._meet(wants_merge=False):
+            self.routine_collective = self.routine_collective or ""
+
+    def _meet(self, *, wants_merge: bool) -> bool:
+        """Run before a collective of all workers, and return whether it is routine."""
+        is_routine = self._is_routine()
+        if self.is_split and not (is_routine or self._is_merged):
+            self._pause(wants_merge=wants_merge)
+        self._send()
+        self._num_collectives += 1
+        return is_routine
+
+    def _is_routine(self) -> bool:
+        frame: Any = sys._getframe(1)
+        stack: list[tuple[int, int]] = []
+        while frame is not None and len(stack) < _NUM_FRAMES:
+            stack.append((id(frame.f_code), frame.f_lineno))
+            frame = frame.f_back
+        call = hash(tuple(stack))
+        self._calls.add(call)
+        return call in self._routine
+
+    def _pause(self, *, wants_merge: bool) -> bool:
+        """Wait for the coordinator's decision, and return whether the groups have merged."""
+        control = self._worker.client.control
+        patience_s = _PATIENCE_S + _PATIENCE_PERIODS * self._worker.client.grouping.period * self._step_s
+        self._send(waits=True, wants_merge=wants_merge)
+        with self._worker.metrics.waiting(), self._unwatched():
+            if wants_merge and not control.wait_at_most(patience_s, lambda: bool(self._replies)):
+                self._notices.warn(
+                    f"the script reads its model at {call_site()}, but for {patience_s:.0f} s the other workers have"
+                    " neither trained nor ended, so it gets the parameters of its own group; call"
+                    " torch.distributed.barrier() on all ranks after it",
+                    is_local=True,
+                )
+                self._send()
+            control.wait("the other workers to continue or to stop training", until=lambda: bool(self._replies))
+            merges = self._replies.pop().merges
+            if merges:
+                self._merge()
+                self._is_merged = True
+        return merges
+
+    @contextlib.contextmanager
+    def _unwatched(self) -> Iterator[None]:
+        self._is_between_steps = False
+        try:
+            yield
+        finally:
+            self._is_between_steps = True
+
+    def _send(self, *, waits: bool = False, wants_merge: bool = False) -> None:
+        if self.is_split:
+            rank = self._worker.rank
+            self._worker.client.control.send_to_coordinator(
+                Pause(
+                    rank=rank, step=self._num_steps, index=self._num_collectives, waits=waits, wants_merge=wants_merge
+                )
+            )

@@ -1,0 +1,25 @@
+"""What local steps cost in convergence, and the periods among which ``local_steps=auto`` chooses."""
+
+from __future__ import annotations
+
+import math
+
+__all__ = ["AUTO_PERIODS", "LEAST_AUTO_PERIOD", "step_factor"]
+
+AUTO_PERIODS = (8, 16, 32, 64, 128)
+"""Shorter periods save no steps, and leave groups less room for stalls."""
+LEAST_AUTO_PERIOD = AUTO_PERIODS[0]
+
+_PER_GROUP_DOUBLING = 0.17
+_PER_PERIOD_DOUBLING = 0.05
+
+
+def step_factor(num_groups: int, period: int) -> float:
+    """Return the steps that groups with local steps need to reach a loss, over those of sync mode.
+
+    Source: measured, ``make bench ONLY=steps``.
+    """
+    if num_groups == 1:
+        return 1.0
+    num_doublings = max(0.0, math.log2(period / LEAST_AUTO_PERIOD))
+    return 1 + _PER_GROUP_DOUBLING * math.log2(num_groups) + _PER_PERIOD_DOUBLING * num_doublings

@@ -1,0 +1,50 @@
+"""Reads and writes a model's parameters by shard, wherever they are stored. Their storage and versions stay."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import torch
+
+from hpcps.core.plan import Shard
+from hpcps.torch.flat import wire_dtype
+from hpcps.worker.client import Array
+
+__all__ = ["ShardParameters"]
+
+
+class ShardParameters:
+    """Some parameters, numbered as in the servers' route."""
+
+    def __init__(self, params: Sequence[torch.Tensor]) -> None:
+        self._params = params
+
+    def read(self, shard: Shard) -> Array:
+        """Return a copy of a shard's values on the host."""
+        dtype = wire_dtype(self._params[shard.pieces[0].tensor].dtype)
+        values = torch.empty(shard.numel, dtype=dtype, device="cpu")
+        for piece in shard.pieces:
+            own = _flat(self._params[piece.tensor].data)[piece.start : piece.stop]
+            values[piece.offset : piece.offset + piece.numel].copy_(own)
+        return values.numpy()
+
+    def write(self, shard: Shard, values: Array) -> None:
+        """Replace a shard's values."""
+        self._change(shard, values, torch.Tensor.copy_)
+
+    def add(self, shard: Shard, values: Array) -> None:
+        """Add to a shard's values."""
+        self._change(shard, values, lambda own, given: own.add_(given.to(own.device)))
+
+    def _change(self, shard: Shard, values: Array, change_: Callable[[torch.Tensor, torch.Tensor], object]) -> None:
+        for piece in shard.pieces:
+            param = self._params[piece.tensor].data
+            whole = param if param.is_contiguous() else param.contiguous()
+            given = torch.from_numpy(values[piece.offset : piece.offset + piece.numel])
+            change_(_flat(whole)[piece.start : piece.stop], given)
+            if whole is not param:
+                param.copy_(whole)
+
+
+def _flat(tensor: torch.Tensor) -> torch.Tensor:
+    return (torch.view_as_real(tensor) if tensor.is_complex() else tensor).reshape(-1)

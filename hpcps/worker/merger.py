@@ -1,0 +1,283 @@
+"""Local steps: a group steps its own optimizer, and merges its parameters with the other groups' through the servers.
+
+For each shard a worker keeps a *base*: the values up to which the servers know the group's steps.
+
+    push        change = parameters - base;  base = parameters      once per period; the shards take turns
+    servers     values += the groups' changes, each weighted by its fraction of the global batch
+    response    parameters += values - base;  base = values          this keeps the steps since the push
+
+A group merges a response in the first step in which all its members have it, so they stay bit-identical, and waits for
+it only after ``merge.max_delay_frac`` of a period. The module holds no tensors.
+
+Source: A. Douillard et al., Streaming DiLoCo with Overlapping Communication, 2025 (arXiv:2501.18512).
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Protocol
+
+import numpy as np
+
+from hpcps.compression.encoder import plain
+from hpcps.core.plan import Shard
+from hpcps.kernels import checksum
+from hpcps.policy.local_steps import LEAST_AUTO_PERIOD
+from hpcps.protocol.control import EndOfData
+from hpcps.protocol.messages import CURRENT, Kind
+from hpcps.protocol.shard_upload import VALUES
+from hpcps.worker.client import Array, WorkerClient
+from hpcps.worker.server_state import upload_shards
+
+__all__ = ["Merger", "Parameters"]
+
+
+class Parameters(Protocol):
+    """A worker's trained parameters, by shard."""
+
+    def read(self, shard: Shard) -> Array:
+        """Return a copy of a shard's values."""
+
+    def write(self, shard: Shard, values: Array) -> None:
+        """Replace them."""
+
+    def add(self, shard: Shard, values: Array) -> None:
+        """Add to them."""
+
+
+@dataclass(slots=True)
+class _Work:
+    """The steps of a group behind one change, with the sums of their weights and of their fractions of the batch.
+
+    A step without samples changes nothing, and is not among ``num_weighted``.
+    """
+
+    num_steps: int = 0
+    num_weighted: int = 0
+    weight: float = 0.0
+    batch_frac: float = 0.0
+
+
+@dataclass(slots=True)
+class _Schedule:
+    """The shards of one optimizer.
+
+    Args:
+        keys: in the order of their turns.
+        num_steps: of the group.
+        pending: the key and the step of each push whose response is not merged, oldest first.
+        num_merged: responses so far.
+        is_flushed: no step has followed the last flush.
+    """
+
+    keys: list[int]
+    num_steps: int = 0
+    pending: deque[tuple[int, int]] = field(default_factory=deque)
+    num_merged: int = 0
+    is_flushed: bool = True
+
+
+class Merger:
+    """One worker's part. All members of a group must make the same calls.
+
+    Construction is collective over the workers, whose parameters must be equal, and needs a registered plan.
+
+    Args:
+        client: this worker's client.
+        parameters: those of the plan.
+        num_optimizers: each has its own schedule.
+    """
+
+    def __init__(self, client: WorkerClient, parameters: Parameters, *, num_optimizers: int = 1) -> None:
+        self._client = client
+        self._parameters = parameters
+        self._num_optimizers = num_optimizers
+        self._bases = [parameters.read(shard) for shard in client.route.shards]
+        self._schedules: list[_Schedule] = []
+        self._work: list[_Work] = []
+        self._pushed_work: list[_Work] = []
+        self._period = 1
+        self._has_stepped = False
+        """A step has followed the last `merge`."""
+        self._publish()
+
+    def begin_generation(self) -> None:
+        """Start the schedules of the current group."""
+        client = self._client
+        shards = client.route.shards
+        client.protocol.begin_changes()
+        self._period = client.grouping.period or client.config.fixed_period or LEAST_AUTO_PERIOD
+        self._work = [_Work() for _ in shards]
+        self._pushed_work = [_Work() for _ in shards]
+        self._schedules = [
+            _Schedule([shard.key for shard in shards if shard.part == part]) for part in range(self._num_optimizers)
+        ]
+
+    def count_arrived(self) -> list[float]:
+        """Return for each optimizer how many responses this member could have merged by now."""
+        self._client.control.process()
+        counts: list[float] = []
+        for schedule in self._schedules:
+            missing = (at for at, (key, _) in enumerate(schedule.pending) if not self._has_response(key))
+            counts.append(schedule.num_merged + next(missing, len(schedule.pending)))
+        return counts
+
+    def after_step(self, optimizer_index: int, *, weight: float, batch_frac: float, num_arrived: int) -> float:
+        """Merge and push what is due after a step of the group, and return the seconds that this took.
+
+        Args:
+            optimizer_index: the optimizer that has stepped.
+            weight: the samples, or the script's own weights, of the group's gradient.
+            batch_frac: the group's fraction of the global batch.
+            num_arrived: the smallest of the members' `count_arrived`.
+        """
+        began_s = time.monotonic()
+        schedule = self._schedules[optimizer_index]
+        schedule.num_steps += 1
+        schedule.is_flushed = False
+        self._has_stepped = True
+        max_delay = math.ceil(self._client.config.merge.max_delay_frac * self._period)
+        self._merge_responses(schedule, pushed_by=schedule.num_steps - max_delay, num_arrived=num_arrived)
+        for turn, key in enumerate(schedule.keys):
+            work = self._work[key]
+            work.num_steps += 1
+            work.num_weighted += weight > 0
+            work.weight += weight
+            work.batch_frac += batch_frac
+            if (schedule.num_steps - 1) % self._period == turn * self._period // len(schedule.keys):
+                self._push(key, is_exact=False)
+                schedule.pending.append((key, schedule.num_steps))
+        self._merge_responses(schedule, pushed_by=schedule.num_steps - max_delay)
+        return time.monotonic() - began_s
+
+    def flush(self) -> None:
+        """Push all that the group has changed, with its residuals, and take the responses. Collective over the group.
+
+        Once all groups have flushed, the servers hold the merged model.
+        """
+        schedules = [each for each in self._schedules if not each.is_flushed]
+        for schedule in schedules:
+            self._merge_responses(schedule, pushed_by=schedule.num_steps)
+            schedule.is_flushed = True
+        self._round_trip([key for schedule in schedules for key in schedule.keys])
+
+    def merge(self) -> None:
+        """Give the servers and all workers the merged model. Collective over the workers.
+
+        If the script has given all workers the same parameters, as by loading its best ones, they stay exactly those.
+        """
+        client = self._client
+        shards = client.route.shards
+        before = [self._parameters.read(shard) for shard in shards]
+        digest = hash(tuple(checksum(each.view(np.uint8)) for each in before)) % (1 << 52)
+        self.flush()
+        versions = [client.protocol.used(key) if client.responses.is_exact(key) else CURRENT for key in self._keys]
+        rows = client.gather([digest, self._has_stepped, *versions], "the other groups to merge")
+        self._has_stepped = False
+        are_equal = not np.ptp(rows[:, 0])
+        if are_equal or not rows[:, 1].any():
+            self._bases = before
+            self._publish()
+            needs_pull = not are_equal
+        else:
+            needs_pull = bool(np.ptp(rows[:, 2:], axis=0).any() or (rows[:, 2:] == CURRENT).any())
+        if needs_pull:
+            for key in self._keys:
+                client.responses.note_overwritten(key)
+            client.refresh(self._bases)
+            client.wait_for_workers("the other workers to pull the merged model")
+        for shard, values in zip(shards, self._bases, strict=True):
+            self._parameters.write(shard, values)
+
+    def end_changes(self) -> None:
+        """After `merge`, let the group push gradients within the same generation, which needs equal clocks."""
+        protocol = self._client.protocol
+        while behind := [key for key in self._keys if protocol.clocks[key] < protocol.clock]:
+            self._round_trip(behind)
+        protocol.on_regroup(protocol.clock)
+
+    @property
+    def has_stepped(self) -> bool:
+        """Whether the group has stepped since the last `merge`."""
+        return self._has_stepped
+
+    def end_pushes(self) -> None:
+        """Tell the servers that no window should wait for the group until it pushes again."""
+        client = self._client
+        if client.rank == client.group.workers[0]:
+            clocks = list(client.protocol.clocks)
+            generation = client.grouping.generation
+            client.control.send_to_servers(
+                EndOfData(generation=generation, group=client.group.index, clock=0, shard_clocks=clocks)
+            )
+
+    # --- internals -------------------------------------------------------------------------------------
+
+    @property
+    def _keys(self) -> range:
+        return range(len(self._bases))
+
+    def _publish(self) -> None:
+        """Give the servers the first worker's bases. Collective over the workers."""
+        client = self._client
+        if client.rank == client.roles.workers[0]:
+            upload_shards(client, ((shard, {VALUES: self._bases[shard.key]}) for shard in client.route.shards))
+        client.wait_for_workers("the servers to take the parameters")
+        for key in self._keys:
+            client.protocol.on_taken(key, version=CURRENT)
+
+    def _push(self, key: int, *, is_exact: bool) -> None:
+        client = self._client
+        shard = client.route.shards[key]
+        change = self._bases[key]
+        self._bases[key] = self._parameters.read(shard)
+        # A flush that directly follows a shard's turn still has the residual, and what the script has written.
+        work = self._work[key] if self._work[key].num_steps else self._pushed_work[key]
+        self._pushed_work[key] = work
+        self._work[key] = _Work()
+        client.protocol.advance(key)
+        client.responses.note_overwritten(key)
+        if not client.owns(key):
+            return
+        with np.errstate(all="ignore"):
+            np.subtract(self._bases[key], change, out=change)
+        if is_exact:
+            encoded = client.compression.encode_exactly(shard, change) if work.weight else plain(change)
+        else:
+            encoded = client.compression.encode(shard, change, counts=work.weight > 0)
+        num_steps = max(1, work.num_weighted)  # weights are per step: a window may join changes of unequal periods
+        batch_frac = min(1.0, work.batch_frac / num_steps)
+        client.send(shard, Kind.GRADIENT, encoded=encoded, weight=work.weight / num_steps, share_frac=batch_frac)
+
+    def _round_trip(self, keys: Sequence[int]) -> None:
+        for key in keys:
+            self._push(key, is_exact=True)
+        self.end_pushes()
+        for key in keys:
+            self._take_response(key)
+            self._parameters.write(self._client.route.shards[key], self._bases[key])
+
+    def _has_response(self, key: int) -> bool:
+        return self._client.protocol.has_responses((key,))
+
+    def _merge_responses(self, schedule: _Schedule, *, pushed_by: int, num_arrived: int = 0) -> None:
+        """Merge the responses that all members have, and wait for those to the pushes up to step ``pushed_by``."""
+        while schedule.pending and (schedule.num_merged < num_arrived or schedule.pending[0][1] <= pushed_by):
+            key, _ = schedule.pending.popleft()
+            schedule.num_merged += 1
+            correction = -self._bases[key]
+            self._take_response(key)
+            with np.errstate(all="ignore"):
+                correction += self._bases[key]
+            self._parameters.add(self._client.route.shards[key], correction)
+
+    def _take_response(self, key: int) -> None:
+        client = self._client
+        clock = client.protocol.clocks[key]
+        take = partial(client.responses.take_newest, key, self._bases[key], kind=Kind.GRADIENT, clock=clock)
+        client.control.wait(f"the response to the change of shard {key}", until=take)

@@ -1,0 +1,168 @@
+"""A DDP script in hybrid mode: its gradients, when its groups wait for each other, and when they merge."""
+
+from __future__ import annotations
+
+import threading
+from functools import partial
+
+import pytest
+import torch
+from ddp_ranks import flat, make_dataset, make_model, with_hpcps, with_torch
+from torch import nn
+from torch.nn import functional
+
+from hpcps.ddp import pauses
+
+CAPACITY = {"prior": [3, 3, 1, 1], "rebalance": False, "warmup_steps": 1000}
+run = partial(with_hpcps, num_workers=4, sync_mode="hybrid", sync_group_size=2, local_steps=4, capacity=CAPACITY)
+AT_ONCE = {"local_steps": 1, "merge": {"max_delay_frac": 0}}
+
+
+def train(rank, *, num_steps=24, loss=functional.cross_entropy, after_step=lambda rank, model, number: None, **options):
+    """It stops by a count of steps, so no loader ends."""
+    model = rank.wrap(options.pop("module", None) or make_model())
+    optimizer = options.get("optimizer", partial(torch.optim.SGD, lr=0.05))(model.parameters())
+    batches = iter(rank.loader(make_dataset(32 * num_steps + 200)))
+    for number in range(num_steps):
+        x, y = next(batches)
+        optimizer.zero_grad()
+        rank.backward(loss(model(x), y))
+        optimizer.step()
+        after_step(rank, model, number)
+    return model
+
+
+def unwatched(model):
+    """The parameters, without a call that hpcps notices."""
+    return torch.cat([each.detach().flatten() for layer in model.module for each in layer._parameters.values()])
+
+
+def groupings(found):
+    return [[len(group) for group in event["groups"]] for event in found.outcome.of_event("grouping")]
+
+
+def ignoring(outputs, targets):
+    return functional.cross_entropy(outputs, targets.where(targets > 0, -100), reduction="sum") / 8
+
+
+@pytest.mark.parametrize("loss", [functional.cross_entropy, ignoring], ids=["mean", "sum"])
+def test_a_period_of_one_without_delay_equals_torchrun_under_plain_sgd(loss):
+    found = run(lambda rank: flat(train(rank, loss=loss, num_steps=40)), **AT_ONCE)
+    assert groupings(found) == [[2, 2]] and found.is_uneven
+    for params in found.results:
+        expected = (
+            with_torch(lambda rank: flat(train(rank, loss=loss, num_steps=40)), 4)[0]
+            if params is found.results[0]
+            else found.results[0]
+        )
+        torch.testing.assert_close(params, expected, rtol=0, atol=1e-9)
+
+
+@pytest.mark.parametrize("others", ["end", "wait at a collective"])
+def test_the_model_that_only_the_first_rank_reads_after_its_loop_is_the_merged_one(others):
+    def script(rank):
+        model = train(
+            rank, optimizer=partial(torch.optim.Adam, lr=0.01), after_step=lambda rank, *_: rank.total(torch.ones(1))
+        )
+        before = unwatched(model)
+        if rank.index == 0:
+            model.state_dict()
+        if others != "end":
+            rank.total(torch.ones(1))
+        return before, model
+
+    found = run(script)
+    before, after = [each for each, _ in found.results], [unwatched(model) for _, model in found.results]
+    assert torch.equal(before[0], before[1]) and not torch.equal(before[0], before[2])
+    assert all(torch.equal(each, after[0]) for each in after)
+    mean = 0.75 * before[0] + 0.25 * before[2]
+    assert (after[0] - mean).norm() < 0.5 * (before[2] - mean).norm()
+    assert "the groups wait for each other in every step, because the script calls a collective at" in found.notes
+
+
+def test_the_end_of_a_loader_merges():
+    def script(rank):
+        model = rank.wrap(make_model())
+        optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+        for x, y in rank.loader(make_dataset(500)):
+            optimizer.zero_grad()
+            rank.backward(functional.cross_entropy(model(x), y))
+            optimizer.step()
+        return unwatched(model)
+
+    found = run(script)
+    assert groupings(found) == [[2, 2]]
+    assert all(torch.equal(each, found.results[0]) for each in found.results)
+
+
+def test_groups_do_not_wait_for_each_other_and_routine_reads_do_not_merge():
+    is_ahead = threading.Event()
+
+    def after_step(rank, model, number):
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        if number == 28 and rank.index == 0:
+            is_ahead.set()
+        if number == 25 and rank.index == 3:
+            assert is_ahead.wait(25)
+
+    found = run(lambda rank: unwatched(train(rank, num_steps=30, after_step=after_step)), local_steps=16)
+    assert not torch.equal(found.results[0], found.results[3])
+    assert "wait for each other" not in found.notes
+
+
+def test_a_checkpoint_of_the_first_rank_in_mid_training_is_said_to_hold_its_group():
+    found = run(
+        lambda rank: train(rank, after_step=lambda rank, model, n: n == 15 and rank.index == 0 and model.state_dict())
+    )
+    assert "it gets the parameters of its own group" in found.notes
+
+
+def test_a_reader_does_not_wait_for_ever_for_ranks_that_wait_for_it(monkeypatch):
+    monkeypatch.setattr(pauses, "_PATIENCE_S", 0.1)
+    is_saved = threading.Event()
+
+    def script(rank):
+        model = train(rank)
+        if rank.index == 0:
+            model.state_dict()
+            is_saved.set()
+        assert is_saved.wait(25)
+
+    assert "the other workers have neither trained nor ended" in run(script).warnings
+
+
+def test_weights_that_need_all_workers_are_said_to_tie_the_groups():
+    def tokens(outputs, targets):
+        return functional.cross_entropy(outputs, targets.where(targets > 0, -100))
+
+    found = run(lambda rank: flat(train(rank, loss=tokens)), **AT_ONCE)
+    assert "because the weights of its loss depend on all workers' batches" in found.notes
+    expected = with_hpcps(lambda rank: flat(train(rank, loss=tokens)), 4, capacity=CAPACITY).results[0]
+    torch.testing.assert_close(found.results[0], expected, rtol=0, atol=1e-7)
+
+
+def test_the_broadcast_of_buffers_is_said_to_tie_the_groups():
+    found = run(lambda rank: train(rank, module=make_model(nn.BatchNorm1d(12))))
+    assert "because a forward pass runs a collective, as for DDP's broadcast_buffers=True" in found.notes
+
+
+def test_a_second_model_merges_the_first_and_ends_the_local_steps():
+    def script(rank):
+        first = train(rank, num_steps=12)
+        return first, unwatched(train(rank, num_steps=12))
+
+    found = run(script)
+    assert "hybrid mode runs as one group, like sync mode: the script trains several models" in found.warnings
+    assert all(torch.equal(unwatched(first), unwatched(found.results[0][0])) for first, _ in found.results)
+    assert all(torch.equal(second, found.results[0][1]) for _, second in found.results)
+
+
+def test_a_model_that_keeps_its_own_reduction_stays_one_group():
+    def script(rank):
+        model = rank.wrap(make_model(), static_graph=True)
+        for x, y in rank.loader():
+            rank.backward(functional.cross_entropy(model(x), y))
+
+    found = run(script)
+    assert groupings(found) == []
+    assert "hybrid mode runs as one group, like sync mode: the model has static_graph=True" in found.warnings
