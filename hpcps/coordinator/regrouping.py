@@ -130,7 +130,7 @@ class Regrouping:
         """Record whether groups can step their own optimizers. If not, they push gradients, or a DDP script is one."""
         if (self._local is not None) != is_supported:
             self._local = self._local_policy if is_supported else None
-            self._is_formed = self._config.ddp or (self._is_formed and len(self.grouping.groups) > 1)
+            self._is_formed = (self._config.ddp and not is_supported) or len(self.grouping.groups) > 1
             self._is_timed = False
             self._by_speed = None
             if self.grouping.period and not self._config.ddp:  # the policy for gradients needs its speed classes

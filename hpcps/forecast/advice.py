@@ -13,18 +13,19 @@ from hpcps.forecast.scenario import Forecast, Scenario, forecast
 __all__ = ["as_text", "make_plan"]
 
 WORTH_FRAC = 0.05
-"""A change is worth making if it raises the throughput by more than this."""
+"""A change is worth making if it speeds up the way to a loss by more than this."""
 
 
 def make_plan(scenario: Scenario) -> dict[str, Any]:
     """Return the forecast, the gain of the slowest hardware, of another server and of int8, and the command."""
     found, batch, cluster = forecast(scenario), scenario.global_batch, scenario.cluster
 
-    def row(seconds: float, **more: int) -> dict[str, float]:
+    def row(seconds: float, **more: float) -> dict[str, float]:
         return {"step_s": seconds, "samples_per_s": batch / seconds, "over_ddp": found.ddp_s / seconds, **more}
 
     words = ["hpcps", "launch", "--worker-num", len(scenario.fits), "--server-num", len(cluster.servers)]
-    words += ["--ddp"] if scenario.is_ddp else ["--heterogeneous", "--sync-mode", found.best_mode]
+    words += ["--ddp" if scenario.is_ddp else "--heterogeneous"]
+    words += [] if scenario.is_ddp and found.best_mode == "sync" else ["--sync-mode", found.best_mode]
     words += ["--compression", f"*={scenario.codec}"] if scenario.codec != "none" else []
     slow, far = scenario.slowest_workers(), scenario.workers_on_slow_links()
     has_network = len(cluster.hosts) > 1
@@ -37,13 +38,16 @@ def make_plan(scenario: Scenario) -> dict[str, Any]:
         "batch_sizes": found.batch_sizes,
         "compute_s": found.compute_s,
         "ddp": row(found.ddp_s),
-        "modes": {mode: row(each.seconds, num_groups=each.num_groups) for mode, each in found.modes.items()},
+        "modes": {
+            mode: row(each.seconds, num_groups=each.num_groups, local_steps=each.period, step_factor=each.step_factor)
+            for mode, each in found.modes.items()
+        },
         "recommended": found.best_mode,
         "limit": found.limit,
         "slowest_workers": _keeping(slow, scenario, found),
         "slowest_links": _keeping(far, scenario, found) if far != slow else None,
-        "another_server": _advice(found.best_s / forecast(scenario.with_another_server()).best_s),
-        "int8": _advice(found.best_s / forecast(scenario.with_codec("int8")).best_s)
+        "another_server": _advice(found.best_cost_s / forecast(scenario.with_another_server()).best_cost_s),
+        "int8": _advice(found.best_cost_s / forecast(scenario.with_codec("int8")).best_cost_s)
         if has_network and scenario.codec == "none"
         else None,
         "notes": scenario.notes,
@@ -60,7 +64,7 @@ def _keeping(ranks: Sequence[int], scenario: Scenario, found: Forecast) -> dict[
     if not ranks:
         return None
     try:
-        return {"workers": ranks, **_advice(forecast(scenario.without(ranks)).best_s / found.best_s)}
+        return {"workers": ranks, **_advice(forecast(scenario.without(ranks)).best_cost_s / found.best_cost_s)}
     except PlanError:  # the others' memory does not hold the batch
         return {"workers": ranks, "gain": None, "is_worth_it": True}
 
@@ -72,11 +76,12 @@ def as_text(plan: dict[str, Any]) -> str:
         f"workers {plan['num_workers']}, servers {plan['num_servers']}, hosts {plan['num_hosts']},"
         f" model {format_bytes(plan['model_bytes'])}, global batch {plan['global_batch']} in local batches of {sizes}",
         "",
-        f"{'':8}{'step':>10}{'samples/s':>12}{'/ DDP':>8}{'groups':>8}",
+        f"{'':8}{'step':>10}{'samples/s':>12}{'/ DDP':>8}{'groups':>8}{'steps to a loss':>17}",
     ]
     for name, row in {"DDP": plan["ddp"], **plan["modes"]}.items():
         rate = f"{row['samples_per_s']:,.{0 if row['samples_per_s'] >= 100 else 2}f}"
         cells = f"{format_seconds(row['step_s']):>10}{rate:>12}{row['over_ddp']:>8.2f}{row.get('num_groups', ''):>8}"
+        cells += f"{row.get('step_factor', 1):>17.2f}"
         lines.append(f"{name:8}{cells}{'  recommended' if name == plan['recommended'] else ''}".rstrip())
     lines += ["", f"limit: {plan['limit']}; balanced compute takes {format_seconds(plan['compute_s'])}"]
     for key, what in (("slowest_workers", "slowest workers"), ("slowest_links", "workers on the slowest links")):
@@ -86,8 +91,10 @@ def as_text(plan: dict[str, Any]) -> str:
     lines.append(f"another server{where}: {_verdict(plan['another_server'])}")
     if plan["int8"] is not None and plan["int8"]["is_worth_it"]:
         lines.append(f"int8 compression: {_verdict(plan['int8'])}")
+    if period := plan["modes"][plan["recommended"]]["local_steps"]:
+        lines.append(f"the groups merge every {period} local steps")
     if plan["recommended"] != "sync":
-        lines.append("stale gradients need more steps: compare the time to a loss with sync mode")
+        lines.append("the extra steps were measured on small models: compare the time to a loss with sync mode")
     return "\n".join([*lines, *plan["notes"], "", "the job of the table:", plan["command"]])
 
 

@@ -12,8 +12,8 @@ from hpcps.core.units import MiB
 from hpcps.policy.capacity import CapacityFit
 from hpcps.policy.chunk_placement import HostRates
 from hpcps.policy.config import PartitionConfig, StalenessConfig
-from hpcps.policy.cost_model import ClusterFacts, CostModel
-from hpcps.policy.group_count import ChooseGroups
+from hpcps.policy.cost_model import ASYNC_FACTOR, ClusterFacts, CostModel
+from hpcps.policy.group_count import ChooseGroups, ChooseLocalGroups
 from hpcps.policy.grouping import GroupWorkers
 from hpcps.policy.partition import Partition, equal_batch_sizes
 from hpcps.policy.shapes import Multiples
@@ -26,7 +26,7 @@ MODES = ("sync", "hybrid", "async")
 DDP_BUCKET_BYTES = 25 * MiB
 """The default of ``DistributedDataParallel``."""
 STALE_GAIN_FRAC = 0.04
-"""A staler mode is recommended only for more than this gain in throughput."""
+"""A staler mode is recommended only if it reaches a loss sooner by more than this."""
 COORDINATOR_S = 35e-6
 """The coordinator's time per worker and step, as ``make bench ONLY=scale`` measures it."""
 SLOW_LINK_FACTOR = 1.5
@@ -44,7 +44,7 @@ class Scenario:
         caps: the largest local batch size by world rank, where one is known.
         ddp_bucket_bytes: DDP sums its last bucket after backward.
         codec: of hpcps; set it with `with_codec`.
-        is_ddp: the script was written for torchrun, and runs in sync mode only.
+        is_ddp: the script was written for torchrun, so async mode is not available.
         notes: what the user should know about the inputs.
     """
 
@@ -110,10 +110,24 @@ class Scenario:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outlook:
-    """The time of a global batch in one mode, and its number of groups."""
+    """What one mode achieves.
+
+    Args:
+        seconds: of a global batch.
+        num_groups: its sync groups.
+        period: of their local steps; 0: none.
+        step_factor: its steps to a loss over those of sync mode.
+    """
 
     seconds: float
     num_groups: int
+    period: int = 0
+    step_factor: float = 1.0
+
+    @property
+    def cost_s(self) -> float:
+        """The time in which the loss falls as far as in one step of sync mode."""
+        return self.seconds * self.step_factor
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -134,9 +148,14 @@ class Forecast:
 
     @property
     def best_mode(self) -> str:
-        """The least stale mode that is about as fast as any."""
-        best_s = min(each.seconds for each in self.modes.values())
-        return next(mode for mode, each in self.modes.items() if each.seconds <= (1 + STALE_GAIN_FRAC) * best_s)
+        """The least stale mode that reaches a loss about as soon as any."""
+        best_s = min(each.cost_s for each in self.modes.values())
+        return next(mode for mode, each in self.modes.items() if each.cost_s <= (1 + STALE_GAIN_FRAC) * best_s)
+
+    @property
+    def best_cost_s(self) -> float:
+        """`Outlook.cost_s` of that mode."""
+        return self.modes[self.best_mode].cost_s
 
     @property
     def best_s(self) -> float:
@@ -172,12 +191,22 @@ def forecast(scenario: Scenario) -> Forecast:
     workers, modes = facts(sizes.counts), {}
     model, speeds = CostModel(workers, cluster, staleness), {rank: each.speed for rank, each in workers.items()}
     least_s = max(sizes.best_s, COORDINATOR_S * len(ranks))  # the cost model lets groups share fractions of a sample
-    for mode in MODES[: 1 if scenario.is_ddp else None]:
+    together = GroupWorkers("sync", 0).decide(speeds, generation=0).grouping
+    for mode in MODES[: 2 if scenario.is_ddp else None]:
         decision = GroupWorkers(mode, 0).decide(speeds, generation=1, workers=workers)
-        if mode == "hybrid":
+        if mode == "hybrid" and cluster.is_on_workers:
+            decision = ChooseLocalGroups(0, 0).decide(decision, workers, cluster, present=together)
+        elif mode == "hybrid":
             decision = ChooseGroups(staleness, 0).decide(decision, workers, cluster, present=None, is_first=True)
         groups = tuple(group.workers for group in decision.grouping.groups)
-        modes[mode] = Outlook(seconds=max(least_s, model.predict(groups).seconds), num_groups=len(groups))
+        period = decision.grouping.period
+        found = model.predict(groups, period=period)
+        modes[mode] = Outlook(
+            seconds=max(least_s, found.seconds),
+            num_groups=len(groups),
+            period=period,
+            step_factor=max(found.step_factor, ASYNC_FACTOR if len(groups) > 1 and not period else 1.0),
+        )
     ddp = CostModel(facts(equal_batch_sizes(scenario.global_batch, len(ranks))), cluster, staleness)
     ddp_s = ddp.predict_ddp(scenario.ddp_bucket_bytes)
     return Forecast(ddp_s=ddp_s, modes=modes, batch_sizes=sizes.counts, compute_s=sizes.best_s)

@@ -27,15 +27,16 @@ from hpcps.policy.pull_wait import wait_limit_s
 from hpcps.policy.racks import place_in_racks
 from hpcps.policy.speed_classes import Ranks, WorkerFacts
 
-__all__ = ["ClusterFacts", "CostModel", "Prediction", "ring_seconds"]
+__all__ = ["ASYNC_FACTOR", "ClusterFacts", "CostModel", "Prediction", "ring_seconds"]
 
 BACKWARD_FRAC = 2 / 3
 """Fraction of a step's compute that the reduction can overlap with."""
 LAST_BUCKET_FRAC = 1 / 16
 """Fraction of the reduction that can start only after backward, and of backward that precedes the reduction."""
+ASYNC_FACTOR = 1.3
 STALE_FACTOR = 1.5
-"""Steps to a loss over those of sync mode, if gradients are computed without the reply to the previous step. ``make
-bench ONLY=stale`` measures 1.3 to 1.7.
+"""Steps to a loss over those of sync mode: for workers that push gradients independently, and for groups that do not
+wait for the reply to their previous step. ``make bench ONLY=stale`` measures 1.3 to 1.7.
 """
 MAX_CHANGE_LOAD_FRAC = 0.75
 """The part of a period that changes may keep a link busy; the rest lets a push and its response pass in turn."""

@@ -59,6 +59,7 @@ OUTLIER_FACTOR = 2.0
 """Factor by which a link must be slower than the median, or an unused interface faster, to be named."""
 ALL_LINKS = "the network"
 _COMPRESS = "compress gradients with --compression '*=auto'"
+_LOCAL_STEPS = "send less often with local steps (--sync-mode hybrid --local-steps auto)"
 INT8_FRAC = 0.25
 """Size of int8 relative to float32."""
 KEPT_LOADS = 5
@@ -356,14 +357,16 @@ class Evidence:
             brief = f"the optimizer takes {lost_frac:.0%}"
             text = f"{brief} of a step; a single process has no communication"
             return Finding(kind="optimizer", lost_frac=lost_frac, brief=brief, text=text)
-        if self._on_workers:
+        if self._on_workers and len(groups) == 1:
             cause = self._two_hops(worst)
         else:
             cause = self._server(worst, len(groups)) or self._link(worst, len(groups))
         brief, waits = f"{lost_frac:.0%} lost to", f"{lost_frac:.0%} of the throughput is lost waiting for"
         if cause is not None:
             brief, text = f"{brief} {cause.what}", f"{waits} {cause.what}{cause.evidence}"
-            return Finding(kind=cause.kind, lost_frac=lost_frac, brief=brief, text=text, remedy=cause.remedy)
+            is_link = cause.kind in ("link", "links", "groups")
+            remedy = cause.remedy + (self._local_steps(len(groups)) if is_link else "")
+            return Finding(kind=cause.kind, lost_frac=lost_frac, brief=brief, text=text, remedy=remedy)
         compute, exchange = format_seconds(worst.compute_s), format_seconds(worst.exchange_s)
         took = f"a step computes for {compute} and communicates for {exchange}"
         kind, text = "exchange", f"{waits} communication"
@@ -374,8 +377,16 @@ class Evidence:
             elif self._busy or self._on_workers:  # otherwise the cause may be a server that has not reported yet
                 kind, text = "model", "the model is too small to gain from more workers"
                 remedy = "use fewer workers or a larger global batch"
+        if len(set(self._network.hosts)) > 1:  # a DDP script's own all-reduce has no plan that names a link
+            remedy += self._local_steps(len(groups))
         brief, text = f"{brief} communication", f"{text}: {took}"
         return Finding(kind=kind, lost_frac=lost_frac, brief=brief, text=text, remedy=remedy)
+
+    def _local_steps(self, num_groups: int) -> str:
+        """Continue a remedy for a slow link, unless the job has ruled out local steps or already chooses them."""
+        if not self._config.wants_local_steps:
+            return f", or {_LOCAL_STEPS}"
+        return ", or raise --local-steps" if num_groups > 1 and self._on_workers else ""
 
     def _server(self, group: _Group, num_groups: int) -> _Cause | None:
         """Name a server that is busy for most of the exchange."""

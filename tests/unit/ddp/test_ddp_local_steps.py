@@ -148,8 +148,9 @@ def test_the_broadcast_of_buffers_is_said_to_tie_the_groups():
 
 def test_a_second_model_merges_the_first_and_ends_the_local_steps():
     def script(rank):
+        second = make_model()  # not between the two: it takes a lock that all threads share
         first = train(rank, num_steps=12)
-        return first, unwatched(train(rank, num_steps=12))
+        return first, unwatched(train(rank, num_steps=12, module=second))
 
     found = run(script)
     assert "hybrid mode runs as one group, like sync mode: the script trains several models" in found.warnings
