@@ -81,7 +81,7 @@ def as_text(plan: dict[str, Any]) -> str:
     for name, row in {"DDP": plan["ddp"], **plan["modes"]}.items():
         rate = f"{row['samples_per_s']:,.{0 if row['samples_per_s'] >= 100 else 2}f}"
         cells = f"{format_seconds(row['step_s']):>10}{rate:>12}{row['over_ddp']:>8.2f}{row.get('num_groups', ''):>8}"
-        cells += f"{row.get('step_factor', 1):>17.2f}"
+        cells += f"{row['step_factor']:>17.2f}" if row.get("step_factor", 1) != 1 else ""
         lines.append(f"{name:8}{cells}{'  recommended' if name == plan['recommended'] else ''}".rstrip())
     lines += ["", f"limit: {plan['limit']}; balanced compute takes {format_seconds(plan['compute_s'])}"]
     for key, what in (("slowest_workers", "slowest workers"), ("slowest_links", "workers on the slowest links")):

@@ -94,8 +94,9 @@ def test_a_compiled_model(run_mpi, flags):
     assert job.rc == 0 and "balancing the loader" in job.output, job.output
 
 
-def test_hybrid_mode_is_refused_before_a_launch(capsys):
-    assert main(["launch", "--ddp", "--sync-mode=hybrid", "-n3", EXAMPLE]) == 2
+@pytest.mark.parametrize("flags", [["--sync-mode=async"], ["--sync-mode=hybrid", "--local-steps=off"]])
+def test_pushing_gradients_is_refused_before_a_launch(capsys, flags):
+    assert main(["launch", "--ddp", *flags, "-n3", EXAMPLE]) == 2
     assert "ht.DistributedOptimizer(optimizer, model, job)" in capsys.readouterr().err
 
 
@@ -154,3 +155,40 @@ def test_few_graphs_while_speeds_change(run_mpi, flag):
     speeds = ["--emulate-speeds=3:1", "--emulate-sample-s=0.03", "--emulate-script=50:1=9,90:0=45"]
     job = run_mpi.finish(*run_mpi.start([*command, *speeds, run_mpi.script(COMPILED[flag])]), timeout_s=240)
     assert job.rc == 0, job.output
+
+
+HYBRID = """
+import sys
+if sys.argv[1] == "trainer":
+    import transformers
+    class Model(nn.Linear):
+        def forward(self, x, labels):
+            return {"loss": nn.functional.mse_loss(super().forward(x), labels)}
+    model = Model(4, 1)
+    options = dict(max_steps=24, per_device_train_batch_size=1, gradient_accumulation_steps=4, learning_rate=0.01)
+    args = transformers.TrainingArguments("out", use_cpu=True, report_to=[], save_strategy="no", **options)
+    transformers.Trainer(model, args, train_dataset=[{"x": x, "labels": y} for x, y in data]).train()
+else:
+    model = nn.Linear(4, 1)
+    wrapped = nn.parallel.DistributedDataParallel(model)
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+    for step, (x, y) in enumerate(loader):
+        optimizer.zero_grad()
+        nn.functional.mse_loss(wrapped(x), y).backward()
+        optimizer.step()
+        if step == 41:
+            break
+if dist.get_rank() == 0:
+    torch.save(model.state_dict(), "model.pt")
+dist.barrier()
+print("is the saved model:", torch.equal(model.weight, torch.load("model.pt")["weight"]))
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.parametrize("loop", ["plain", pytest.param("trainer", marks=pytest.mark.full)])
+def test_the_first_rank_of_a_script_in_hybrid_mode_saves_the_merged_model(run_mpi, loop):
+    flags = ["--ddp", "--sync-mode=hybrid", "--sync-group-size=1", "--capacity-prior=3:1"]
+    job = run_mpi.launch(3, *flags, run_mpi.script(HEAD + HYBRID), loop, timeout_s=200)
+    assert job.rc == 0 and "8 local steps" in job.output, job.output
+    assert job.output.count("is the saved model: True") == 2, job.output

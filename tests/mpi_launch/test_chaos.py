@@ -16,15 +16,16 @@ import pytest
 import torch
 from launching import Job, RunMpi, processes
 
-KILLS = int(os.environ.get("HPCPS_CHAOS_KILLS", "12"))
+KILLS = int(os.environ.get("HPCPS_CHAOS_KILLS", "15"))
 KILLS_A_JOB = 3
 CASES = [
     ("sync", 4, 1),
-    ("hybrid", 5, 1),
+    ("hybrid --local-steps off", 5, 1),
+    ("hybrid --local-steps 4 --sync-group-size 2", 6, 2),
     ("async", 4, 2),
     ("sync", 4, 2),
 ]
-"""Mode, ranks, servers among them."""
+"""Mode with its flags, ranks, servers among them."""
 
 SCRIPT = """
 import hashlib, json, os, sys, time
@@ -83,7 +84,15 @@ def test_killed_ranks_change_nothing(run_mpi: RunMpi, number: int) -> None:
     mode, num_ranks, num_servers = CASES[number % len(CASES)]
     dice = random.Random(number)
     script = run_mpi.script(SCRIPT)
-    common = ["--sync-mode", mode, "--server-num", str(num_servers), "--checkpoint-every", "15", "--checkpoint-dir"]
+    common = [
+        "--sync-mode",
+        *mode.split(),
+        "--server-num",
+        str(num_servers),
+        "--checkpoint-every",
+        "15",
+        "--checkpoint-dir",
+    ]
     whole = result(run_mpi.launch(num_ranks, *common, "whole", script, "whole"))
     command = [sys.executable, "-m", "hpcps", "launch", "-n", str(num_ranks), "--restarts", str(KILLS_A_JOB)]
     child, mark = run_mpi.start([*command, *common, "killed", script, "killed"])

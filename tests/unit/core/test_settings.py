@@ -398,3 +398,36 @@ def test_setting_the_pull_wait_fraction_alone_lifts_the_time_limit(fraction: flo
     layer = Layer(source="script", values={"staleness.pull_wait_frac": fraction})
     assert resolve([layer]).config.staleness.wait_bound_s == 0
     assert resolve([]).config.staleness.wait_bound_s == 0.01
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ({}, "off"),
+        ({"sync_mode": "async"}, "off"),
+        ({"sync_mode": "hybrid"}, "auto"),
+        ({"sync_mode": "hybrid", "staleness.bound": 1}, "off"),
+        ({"sync_mode": "hybrid", "staleness.pull_wait_s": 0, "local_steps": 16}, "16"),
+        ({"sync_mode": "hybrid", "local_steps": " AUTO"}, "auto"),
+        ({"sync_mode": "hybrid", "local_steps": 0}, "off"),
+        ({"sync_mode": "hybrid", "local_steps": False}, "off"),
+    ],
+)
+def test_hybrid_mode_defaults_to_local_steps_unless_it_tunes_pushed_gradients(values, expected):
+    assert resolve([Layer(source="script", values=values)]).config.local_steps == expected
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"local_steps": 8}, "add --sync-mode hybrid"),
+        ({"sync_mode": "hybrid", "local_steps": "-1"}, "need auto, off or 1 to"),
+        ({"sync_mode": "hybrid", "local_steps": 2.5}, "need auto, off or 1 to"),
+        ({"merge.max_delay_frac": 2}, "0 to 1"),
+        ({"merge.outer_lr": 0}, "above 0"),
+        ({"merge.outer_momentum": 1}, "0 to below 1"),
+    ],
+)
+def test_bad_settings_of_local_steps_are_refused(values, message):
+    with pytest.raises(ConfigError, match=message):
+        resolve([Layer(source="script", values=values)])

@@ -51,7 +51,13 @@ def test_an_output_that_cannot_be_resized_is_refused(output):
 
 @pytest.mark.parametrize(
     "settings",
-    [{"sync_mode": "hybrid"}, {"sync_mode": "async"}, {"overlap": 1}, {"checkpoint": {"dir": "x"}}, {"survive": True}],
+    [
+        {"sync_mode": "hybrid", "local_steps": "off"},
+        {"sync_mode": "async"},
+        {"overlap": 1},
+        {"checkpoint": {"dir": "x"}},
+        {"survive": True},
+    ],
 )
 def test_what_needs_the_hpcps_optimizer_is_refused_with_the_lines_to_change(settings):
     with pytest.raises(ConfigError, match=r"ht\.DistributedOptimizer\(optimizer, model, job\)"):

@@ -38,6 +38,12 @@ def refused(capsys):
     return run
 
 
+@pytest.fixture
+def without_local_steps(monkeypatch):
+    """The advice is then that for sync mode, which has a closed form."""
+    monkeypatch.setattr("hpcps.policy.cost_model.step_factor", lambda num_groups, period: 1e9)
+
+
 def step_s(plan, mode="sync"):
     return plan["modes"][mode]["step_s"]
 
@@ -47,11 +53,12 @@ def test_without_a_network_the_gain_is_that_of_balancing(plan):
     assert found["batch_sizes"] == [48, 32, 16, 16] and found["recommended"] == "sync"
     assert found["ddp"]["step_s"] == pytest.approx(28 * 0.015, rel=1e-5)
     expected = {"step_s": STEP_S, "samples_per_s": 112 / STEP_S, "over_ddp": 1.75, "num_groups": 1}
-    assert found["modes"]["sync"] == pytest.approx(expected, rel=1e-5)
+    assert found["modes"]["sync"] == pytest.approx(expected | {"local_steps": 0, "step_factor": 1}, rel=1e-5)
     assert found["slowest_workers"] == {"workers": [2, 3], "gain": pytest.approx(1.4, rel=0.01), "is_worth_it": True}
     assert not found["another_server"]["is_worth_it"]
 
 
+@pytest.mark.usefixtures("without_local_steps")
 def test_on_slow_links_the_steps_are_the_time_of_the_bytes(plan):
     found, model_s = plan(f"{JOB} --links 1Mb/s"), 40 / 0.95
     assert found["ddp"]["step_s"] == pytest.approx(1.5 * model_s, rel=0.01)
@@ -77,6 +84,7 @@ def test_no_mode_is_faster_than_a_whole_sample_or_the_coordinator(plan):
     assert (step_s(found), found["limit"]) == (pytest.approx(0.07), "the coordinator")
 
 
+@pytest.mark.usefixtures("without_local_steps")
 def test_a_host_behind_a_slow_link_is_named(plan, capsys):
     words = "--speeds 8x1 --workers-per-host 4 --links 100Gb/s:1Gb/s --model-size 500MB --sample-time 15ms"
     found = plan(words := f"{words} --global-batch 256")
@@ -85,9 +93,21 @@ def test_a_host_behind_a_slow_link_is_named(plan, capsys):
     assert "workers on the slowest links (4): leave them out, for 4.39 times" in capsys.readouterr().out
 
 
-def test_a_ddp_script_gets_sync_mode_and_its_flag(plan):
+@pytest.mark.parametrize("kind", ["--heterogeneous", "--ddp"])
+def test_hosts_behind_a_slow_link_are_advised_to_make_local_steps(plan, capsys, kind):
+    words = "--speeds 8x1 --workers-per-host 4 --links 100Gb/s:1Gb/s --model-size 500MB --sample-time 15ms"
+    words += " --global-batch 256" + " --ddp" * (kind == "--ddp")
+    found = plan(words)
+    hybrid = found["modes"]["hybrid"]
+    assert (hybrid["num_groups"], hybrid["local_steps"], hybrid["step_s"]) == (2, 16, pytest.approx(32 * 0.015))
+    assert hybrid["step_factor"] > 1.1 and found["command"].endswith(f"{kind} --sync-mode hybrid train.py")
+    assert main(["plan", *words.split()]) == 0
+    assert "the groups merge every 16 local steps" in capsys.readouterr().out
+
+
+def test_a_ddp_script_gets_no_async_mode_and_its_flag(plan):
     found = plan(f"{FAST} --ddp")
-    assert list(found["modes"]) == ["sync"] and found["command"].endswith(" --ddp train.py")
+    assert list(found["modes"]) == ["sync", "hybrid"] and found["command"].endswith(" --ddp train.py")
 
 
 def test_spellings_agree(plan):
@@ -141,12 +161,13 @@ def test_a_run_with_equal_batches_shows_what_balancing_gains(plan, tmp_path):
     assert (found["ddp"]["step_s"], step_s(found)) == pytest.approx((1.0, 0.5))
 
 
-def test_stalls_of_a_run_make_groups_pay(plan, tmp_path):
+@pytest.mark.parametrize(("stall_s", "mode"), [(0.5, "sync"), (2.0, "hybrid")])
+def test_stalls_of_a_run_make_groups_pay_if_they_outweigh_the_extra_steps(plan, tmp_path, stall_s, mode):
     run = made_run([100] * 3, global_batch=150, num_steps=82)
-    run.steps.compute_s[run.steps.step % 10 == 2 + run.steps.rank] += 1.0
+    run.steps.compute_s[run.steps.step % 10 == 2 + run.steps.rank] += stall_s
     found = plan(str(save(run, tmp_path / "run")))
-    assert step_s(found) == pytest.approx(0.5 + 0.3) and found["recommended"] == "hybrid"
-    assert step_s(found, "async") == pytest.approx(0.5 + 0.1, rel=0.02)
+    assert step_s(found) == pytest.approx(0.5 + 0.3 * stall_s) and found["recommended"] == mode
+    assert step_s(found, "async") == pytest.approx(0.5 + 0.1 * stall_s, rel=0.02)
 
 
 def test_the_forecast_of_a_recorded_run_is_its_step_time(plan, tmp_path):

@@ -16,11 +16,12 @@ from hpcps.coordinator.regrouping import Regrouping
 from hpcps.coordinator.stalls import Stalls
 from hpcps.core.config import CommConfig, RunConfig
 from hpcps.core.events import Event, GroupingEvent, GroupingKeptEvent, OptimizerEvent, TopologyEvent
-from hpcps.core.plan import Piece, Route, Shard
+from hpcps.core.plan import Group, Grouping, Piece, Route, Shard
 from hpcps.errors import ConfigError
 from hpcps.policy.capacity import TimedStep
 from hpcps.policy.config import StalenessConfig
 from hpcps.policy.cost_model import ClusterFacts, CostModel
+from hpcps.policy.group_count import ChooseLocalGroups
 from hpcps.policy.grouping import GroupWorkers
 from hpcps.policy.paths import choose_path
 from hpcps.policy.policies import Policies
@@ -56,9 +57,9 @@ def cluster_of(mbit: float, *, far: Sequence[int] = (), codec: str = "none", rep
     return with_route(facts, Route(epoch=0, num_servers=1, shards=(shard,)), config, servers=(0,), rates=(2e9,))
 
 
-def stalling(cluster: ClusterFacts, *, together: bool = False) -> ClusterFacts:
-    """Each worker for 1 s in one step of 20."""
-    stalls = {rank: np.eye(20)[0 if together else rank] for rank in range(1, 7)}
+def stalling(cluster: ClusterFacts, *, together: bool = False, stall_s: float = 1.0) -> ClusterFacts:
+    """Each worker in one step of 20."""
+    stalls = {rank: stall_s * np.eye(20)[0 if together else rank] for rank in range(1, 7)}
     return dataclasses.replace(cluster, stalls_s=stalls)
 
 
@@ -80,22 +81,75 @@ def chosen(speeds: Sequence[int], cluster: ClusterFacts, *, size: int = 0, prese
         ((1,) * 6, ClusterFacts(), ALL),
         ((1,) * 6, cluster_of(1000), ALL),
         ((1,) * 6, cluster_of(1000, far=(4, 5, 6)), ALL),
-        (SIX, cluster_of(1000, far=(2, 4, 6)), ((1, 3, 5), (2, 4, 6))),
+        (SIX, cluster_of(1000, far=(2, 4, 6)), ALL),
         (SIX, cluster_of(1000, far=(4, 5, 6), codec="int8"), ALL),
         (SIX, cluster_of(1000, far=(4, 5, 6), codec="auto", replies="off"), ALL),
         (SIX, stalling(cluster_of(1000)), SINGLES),
         (SIX, stalling(cluster_of(1000), together=True), ALL),
         (SIX, stalling(cluster_of(100)), ALL),
-        (SIX, stalling(cluster_of(1000, far=(4, 5, 6))), HALVES),
+        (SIX, stalling(cluster_of(1000, far=(4, 5, 6))), ALL),
+        (SIX, stalling(cluster_of(1000, far=(2, 4, 6)), stall_s=4), ((1, 3, 5), (2, 4, 6))),
     ],
     ids=[
         "one host", "groups cost nothing", "fast links", "slow links", "equal on one host", "equal",
-        "equal in two racks", "racks across speeds", "a compressed sum hides", "so does auto", "stalls",
-        "stalls at the same steps", "stalls, but the server's link is full", "stalls, but the uplink is full",
+        "equal in two racks", "stale gradients cost more than the uplink", "a compressed sum hides", "so does auto", "stalls",
+        "stalls at the same steps", "stalls, but the server's link is full", 
+        "stalls, but the uplink is full", "long stalls in racks across speeds",
     ],
 )  # fmt: skip
 def test_the_groups_that_pay(speeds: Sequence[int], cluster: ClusterFacts, groups: Any) -> None:
     assert chosen(speeds, cluster) == groups
+
+
+def chosen_locally(cluster: ClusterFacts, *, size: int = 0, period: int = 0, present: Any = (ALL, 0)) -> Any:
+    by_speed = GroupWorkers("hybrid", size).decide(dict(enumerate(SIX, 1)), generation=1)
+    groups = tuple(Group(index=index, workers=each) for index, each in enumerate(present[0]))
+    held = Grouping(generation=0, groups=groups, period=present[1])
+    grouping = ChooseLocalGroups(size, period).decide(by_speed, workers_of(SIX), cluster, present=held).grouping
+    return tuple(sorted(group.workers for group in grouping.groups)), grouping.period
+
+
+def two_sites(mbit: float) -> ClusterFacts:
+    racks = cluster_of(1000, far=(4, 5, 6))
+    rates = tuple(dataclasses.replace(each, uplink_bytes_per_s=mbit * MBIT) for each in racks.rates)
+    return dataclasses.replace(racks, rates=rates)
+
+
+def two_hosts(mbit: float) -> ClusterFacts:
+    flat = cluster_of(mbit)
+    return dataclasses.replace(flat, hosts=((1, 2, 4), (3, 5, 6), (0,)), num_nodes=2, rates=flat.rates[:3])
+
+
+@pytest.mark.parametrize(
+    ("cluster", "expected"),
+    [
+        (ClusterFacts(), (ALL, 0)),
+        (cluster_of(1000), (ALL, 0)),
+        (cluster_of(250), (ALL, 0)),
+        (cluster_of(1000, far=(4, 5, 6), codec="int8"), (ALL, 0)),
+        (stalling(cluster_of(1000), together=True), (ALL, 0)),
+        (two_sites(100), (HALVES, 8)),
+        (two_sites(14), (HALVES, 16)),
+        (two_sites(3.5), (HALVES, 64)),
+        (two_hosts(80), (((1, 2, 4), (3, 5, 6)), 8)),
+    ],
+)
+def test_local_steps_are_chosen_only_where_they_reach_a_loss_sooner(cluster: ClusterFacts, expected: Any) -> None:
+    assert chosen_locally(cluster) == expected
+
+
+def test_workers_that_stall_make_local_steps() -> None:
+    groups, period = chosen_locally(stalling(cluster_of(1000)))
+    assert len(groups) > 1 and period == 8
+
+
+def test_given_sizes_and_periods_hold_and_a_period_stays_unless_another_gains() -> None:
+    assert chosen_locally(cluster_of(1000), size=3) == (HALVES, 8)
+    assert chosen_locally(cluster_of(1000, far=(2, 4, 6)), size=3, period=5) == (((1, 3, 5), (2, 4, 6)), 5)
+    assert chosen_locally(cluster_of(1000), size=2, present=(HALVES, 8)) == (HALVES, 8)
+    assert chosen_locally(two_sites(100), present=(HALVES, 16)) == (HALVES, 16)
+    assert chosen_locally(two_sites(100), present=(HALVES, 128)) == (HALVES, 8)
+    assert chosen_locally(cluster_of(1000), present=(HALVES, 8)) == (ALL, 0)
 
 
 def test_groups_of_a_given_size_stay_within_racks() -> None:

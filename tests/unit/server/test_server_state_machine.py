@@ -392,3 +392,45 @@ def test_a_server_without_shards_is_idle() -> None:
     )
     assert protocol.next_deadline_s is None
     assert protocol.on_timer(now_s=1.0) == []
+
+
+# --- changes from local steps --------------------------------------------------------------------------
+
+
+def change(group: int, clock: int, **fields: int) -> PushHeader:
+    return dataclasses.replace(push("", group, clock, **fields), is_change=True)
+
+
+def closes(actions: list[Action]) -> list[tuple[float, int, bool]]:
+    return [(each.step_frac, each.num_pushes, each.is_change) for each in actions if isinstance(each, Close)]
+
+
+def test_a_window_of_changes_waits_for_most_of_a_period_and_a_change_that_misses_it_keeps_its_weight() -> None:
+    protocol = server(WindowConfig(), HALF, adaptive=True)
+    assert closes(protocol.on_push(change(0, 1, base=-1), "a", now_s=10.0)) == []
+    assert protocol.next_deadline_s == 15.0, "no period is known yet"
+    assert closes(protocol.on_push(change(1, 1, base=-1), "b", now_s=10.0)) == [(1.0, 2, True)]
+    protocol.on_push(change(0, 2, base=1), "a", now_s=14.0)
+    assert protocol.next_deadline_s == 17.0
+    assert closes(protocol.on_timer(now_s=17.0)) == [(0.5, 1, True)]
+    assert short(protocol.on_push(change(1, 2, base=1), "b", now_s=18.0)) == [("add", "b", 2.0)]
+
+
+def test_each_shard_has_its_own_end_which_moves_with_it() -> None:
+    protocol, other = server(WindowConfig(), keys=2), server(WindowConfig(), keys=0)
+    protocol.on_push(change(0, 1), "a", now_s=0.0)
+    protocol.on_push(change(0, 1, key=1), "a", now_s=0.0)
+    assert protocol.on_end_of_changes(1, [0, 0], generation=1, now_s=0.0) == []
+    assert closes(protocol.on_end_of_changes(1, [0, 1], generation=0, now_s=0.0)) == [(0.5, 1, True)]
+    shard = Shard(key=1, server=1, dtype="float32", begin=4, numel=4, pieces=())
+    assert other.take_over(shard, protocol.hand_over(1, now_s=0.0)[0], now_s=0.0) == []
+    assert closes(other.on_push(change(1, 1, key=1), "b", now_s=0.0)) == [(1.0, 2, True)]
+    assert closes(other.on_push(change(0, 2, key=1, base=1), "a", now_s=0.0)) == [(0.5, 1, True)]
+
+
+def test_once_all_groups_have_flushed_a_window_waits_for_all_again() -> None:
+    protocol = server(WindowConfig())
+    for group in (0, 1):
+        protocol.on_push(change(group, 1), "", now_s=0.0)
+        protocol.on_end_of_changes(group, [1], generation=0, now_s=0.0)
+    assert closes(protocol.on_push(change(0, 2, base=1), "a", now_s=1.0)) == []

@@ -1,0 +1,133 @@
+"""When the coordinator forms groups with local steps, and when a DDP script's workers merge."""
+
+from __future__ import annotations
+
+import pytest
+
+from hpcps.coordinator.pauses import Pauses
+from hpcps.coordinator.state_machine import Coordinator
+from hpcps.core.settings import nested_layer, resolve
+from hpcps.policy.chunk_placement import HostRates
+from hpcps.policy.cost_model import ClusterFacts
+from hpcps.policy.policies import Policies
+from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen, LocalStepsSupport, Pause
+
+WORKERS = (1, 2, 3, 4)
+ONE, RACKS = [WORKERS], [(1, 2), (3, 4)]
+SITES = ClusterFacts(
+    hosts=((1,), (2,), (3,), (4,), (0,)),
+    num_nodes=4,
+    rates=tuple(HostRates(link_bytes_per_s=1e9, rack=rack, uplink_bytes_per_s=1e6) for rack in (0, 0, 1, 1, 0)),
+    servers=(0,),
+    raw_bytes=1e6,
+    push_bytes=1e6,
+    reply_bytes=1e6,
+)
+
+
+class Job:
+    def __init__(self, cluster=SITES, *, position=None, **settings):
+        config = resolve([nested_layer("test", {"sync_mode": "hybrid", **settings})]).config
+        self.coordinator = Coordinator(config, WORKERS, Policies.of(config), report=lambda event: None)
+        self.coordinator.update_facts(lambda _: cluster)
+        self.index = 0
+        self.periods = set()
+        for rank in WORKERS:
+            self.coordinator.on_loader(LoaderOpen(rank=rank, loader=0, num_samples=10**6, global_batch=8, trains=True))
+        if position is not None:
+            self.coordinator.resume_from(position)
+
+    @property
+    def groups(self):
+        return sorted(group.workers for group in self.coordinator.grouping.groups)
+
+    def run(self, num_steps):
+        for _ in range(num_steps):
+            for rank in WORKERS:
+                request = AssignmentRequest(
+                    rank=rank, loader=0, epoch=0, index=self.index, num_epochs=1, timed=[2.0, 0.1] * bool(self.index),
+                    logged=[], sums=[], weights=[], staleness=0, done=self.index,
+                )  # fmt: skip
+                self.periods |= {reply.period for _, reply in self.coordinator.on_request(request)}
+            self.index += 1
+        return self.groups
+
+    def support(self, is_supported):
+        self.coordinator.on_local_steps(LocalStepsSupport(rank=1, is_supported=is_supported))
+
+
+def test_groups_behind_a_slow_uplink_form_long_before_the_warm_up_ends_and_then_stay():
+    job = Job()
+    assert job.run(2) == ONE
+    assert job.run(4) == RACKS
+    assert job.run(150) == RACKS
+    assert (job.coordinator.grouping.generation, job.periods) == (1, {0, 16})
+
+
+@pytest.mark.parametrize("settings", [{}, {"capacity": {"prior": [3, 3, 1, 1]}}, {"heterogeneous": False}])
+def test_one_host_stays_one_group(settings):
+    assert Job(ClusterFacts(), **settings).run(80) == ONE
+
+
+def test_async_mode_makes_local_steps_only_if_asked():
+    assert Job(sync_mode="async", local_steps=5).coordinator.grouping.period == 5
+    assert Job(sync_mode="async").coordinator.grouping.period == 0
+
+
+def test_the_divergence_monitor_joins_the_groups_and_lets_them_split_again():
+    job = Job()
+    job.run(10)
+    job.coordinator.set_single_group(True)
+    assert job.run(60) == ONE
+    job.coordinator.set_single_group(False)
+    assert job.run(1) == RACKS
+
+
+def test_workers_that_need_the_servers_optimizer_are_grouped_as_for_gradients():
+    job = Job(ClusterFacts(), capacity={"prior": [3, 3, 1, 1]})
+    job.support(False)
+    assert (job.groups, job.coordinator.grouping.period) == (RACKS, 0)
+    late = Job(sync_group_size=2, capacity={"prior": [3, 3, 1, 1]})
+    late.support(False)
+    assert late.run(80) == RACKS
+
+
+def test_a_ddp_script_splits_only_while_it_supports_local_steps():
+    job = Job(ddp=True)
+    assert job.run(30) == ONE
+    job.support(True)
+    assert job.run(2) == RACKS
+    job.support(False)
+    assert job.run(2) == ONE
+
+
+def test_a_resumed_job_starts_with_its_groups_unless_the_settings_differ():
+    job = Job()
+    job.run(10)
+    position = job.coordinator.position()
+    assert (position["groups"], position["period"]) == ([[0, 1], [2, 3]], 16)
+    assert Job(position=position).groups == RACKS
+    assert Job(position=position, local_steps=4).coordinator.grouping.period == 4
+    for settings in ({"sync_mode": "sync"}, {"local_steps": "off"}, {"sync_group_size": 3}):
+        assert Job(position=position, **settings).groups == ONE
+
+
+def replies(*messages):
+    """Each message is a rank, a step, an index, and whether it passes, waits or reads."""
+    pauses = Pauses(2)
+    sent = [
+        Pause(rank=rank, step=step, index=index, waits=what != "passes", wants_merge=what == "reads")
+        for rank, step, index, what in messages
+    ]
+    return [[(rank, reply.merges) for rank, reply in pauses.on_pause(each)] for each in sent]
+
+
+def test_workers_merge_only_if_all_stand_at_one_step_and_one_reads():
+    assert replies((1, 5, 0, "reads"), (2, 5, 0, "waits")) == [[], [(1, True), (2, True)]]
+    assert replies((1, 5, 0, "waits"), (2, 5, 0, "waits")) == [[], [(1, False), (2, False)]]
+    assert replies((1, 5, 0, "reads"), (2, 6, 0, "waits")) == [[], [(1, False), (2, False)]]
+
+
+def test_nobody_waits_at_a_point_that_a_worker_has_passed():
+    assert replies((1, 5, 1, "reads"), (2, 5, 0, "passes"), (2, 5, 1, "passes")) == [[], [], [(1, False)]]
+    assert replies((2, 7, 0, "passes"), (1, 5, 0, "passes"), (1, 6, 0, "reads")) == [[], [], [(1, False)]]
