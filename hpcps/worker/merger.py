@@ -279,5 +279,6 @@ class Merger:
     def _take_response(self, key: int) -> None:
         client = self._client
         clock = client.protocol.clocks[key]
-        take = partial(client.responses.take_newest, key, self._bases[key], kind=Kind.GRADIENT, clock=clock)
+        # Not the newest one: the shard's owner may be ahead of this member, and have pushed again.
+        take = partial(client.responses.take, key, self._bases[key], clock=clock)
         client.control.wait(f"the response to the change of shard {key}", until=take)

@@ -22,6 +22,7 @@ import hpcps.torch as ht
 from hpcps.checkpoint.config import CheckpointConfig
 from hpcps.compression.config import CompressionConfig
 from hpcps.core.config import CommConfig, RunConfig
+from hpcps.policy.config import MergeConfig
 from hpcps.torch.devices import accelerator
 from hpcps.torch.host_bridge import Bridge
 from hpcps.worker.job import Job
@@ -410,3 +411,12 @@ def test_in_one_process_nothing_crosses() -> None:
             assert counts() == before
 
     ht.run(worker)
+
+
+@pytest.mark.parametrize("name", ["nothing", "clamps weights", "scales p.grad.data"])
+@pytest.mark.parametrize("group_size", [1, 2])
+def test_local_steps(name: str, group_size: int) -> None:
+    merge = MergeConfig(max_delay_frac=0)
+    config = RunConfig(sync_mode="hybrid", sync_group_size=group_size, local_steps="3", merge=merge, comm=SMALL.comm)
+    expected, got = both(config, CHANGES[name], num_workers=2 * group_size)
+    torch.testing.assert_close(got, expected, rtol=ROUNDING, atol=ROUNDING)

@@ -24,7 +24,9 @@ from hpcps.core.settings import nested_layer, resolve
 from hpcps.errors import ConfigError
 from hpcps.policy.group_count import ChooseLocalGroups
 from hpcps.policy.grouping import GroupingDecision
+from hpcps.protocol.messages import Kind
 from hpcps.torch.update_site import UpdateSite
+from hpcps.worker.merger import Merger
 
 BATCH = 12
 SIZES = (4, 4, 2, 2)
@@ -223,6 +225,30 @@ def test_shards_take_turns_members_stay_equal_and_parameters_keep_their_storage(
     assert clocks[0] == list(range(1, 17))
     assert torch.equal(histories[0], histories[1]) and torch.equal(histories[2], histories[3])
     assert not torch.equal(histories[0], histories[2])
+
+
+def test_a_member_that_lags_merges_the_same_response_as_the_others(monkeypatch):
+    after_step = Merger.after_step
+
+    def lag(merger, *args, **options):
+        client = merger._client
+        if client.rank == client.roles.workers[1]:  # until the response to the next push of shard 0, rank 1's
+            clock = client.protocol.clocks[0] + 1
+            client.control.wait("it", until=lambda: client.protocol.response_clock(0, Kind.GRADIENT) >= clock)
+        return after_step(merger, *args, **options)
+
+    def worker(job):
+        model = make_model()
+        optimizer = ht.DistributedOptimizer(adam(model.parameters()), model, job)
+        for x, y in ht.DistributedLoader(make_data(3 * BATCH), BATCH, job):
+            step(model, optimizer, x, y)
+        own = flat(model)
+        job.finish()
+        return own
+
+    monkeypatch.setattr(Merger, "after_step", lag)
+    results = run_ranks(worker, num_workers=4, config=settings(local_steps=1, comm={})).results
+    assert torch.equal(results[0], results[1])
 
 
 def test_weights_that_all_workers_load_before_the_end_are_the_final_ones():

@@ -41,7 +41,7 @@ def refused(capsys):
 @pytest.fixture
 def without_local_steps(monkeypatch):
     """The advice is then that for sync mode, which has a closed form."""
-    monkeypatch.setattr("hpcps.policy.cost_model.step_factor", lambda num_groups, period: 1e9)
+    monkeypatch.setattr("hpcps.policy.cost_model.step_factor", lambda num_groups, period: 1e9 if num_groups > 1 else 1)
 
 
 def step_s(plan, mode="sync"):
@@ -90,7 +90,7 @@ def test_a_host_behind_a_slow_link_is_named(plan, capsys):
     found = plan(words := f"{words} --global-batch 256")
     assert found["slowest_links"]["workers"] == [4, 5, 6, 7] and found["int8"]["is_worth_it"]
     assert main(["plan", *words.split()]) == 0
-    assert "workers on the slowest links (4): leave them out, for 4.39 times" in capsys.readouterr().out
+    assert "workers on the slowest links (4): leave them out, for 4.57 times" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("kind", ["--heterogeneous", "--ddp"])

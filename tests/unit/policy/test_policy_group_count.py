@@ -88,7 +88,7 @@ def chosen(speeds: Sequence[int], cluster: ClusterFacts, *, size: int = 0, prese
         (SIX, stalling(cluster_of(1000), together=True), ALL),
         (SIX, stalling(cluster_of(100)), ALL),
         (SIX, stalling(cluster_of(1000, far=(4, 5, 6))), ALL),
-        (SIX, stalling(cluster_of(1000, far=(2, 4, 6)), stall_s=4), ((1, 3, 5), (2, 4, 6))),
+        (SIX, stalling(cluster_of(1000, far=(2, 4, 6)), stall_s=2.5), ((1, 3, 5), (2, 4, 6))),
     ],
     ids=[
         "one host", "groups cost nothing", "fast links", "slow links", "equal on one host", "equal",

@@ -230,3 +230,14 @@ def test_a_job_with_sizes_held_even_is_not_called_balanced(
     )
     assert re.search(said, str(diagnosis))
     assert any("balanced" in each.brief for each in diagnosis.findings) == (said == "^balanced")
+
+
+@pytest.mark.parametrize(("local_steps", "is_named"), [("off", True), ("auto", False)])
+def test_local_steps_are_named_where_a_link_is_the_limit_and_they_are_not_in_use(
+    local_steps: str, is_named: bool
+) -> None:
+    run = made_run(SPEEDS, exchange_s=1.4, links={**LINKS, 2: 12e6})
+    config = dataclasses.replace(run.runs[0].config, sync_mode="hybrid", local_steps=local_steps)
+    runs = tuple(msgspec.structs.replace(each, config=config) for each in run.runs)
+    finding = diagnose(dataclasses.replace(run, runs=runs)).findings[0]
+    assert finding.kind == "link" and ("local steps (--sync-mode hybrid" in finding.remedy) == is_named
