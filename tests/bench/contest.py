@@ -81,7 +81,8 @@ def join_ddp(world_size: int) -> int:
     """Start gloo among the ranks that mpirun placed in the lab, the first on its first node; returns the rank."""
     rank = int(os.environ.get("OMPI_COMM_WORLD_RANK") or os.environ["PMI_RANK"])
     os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
-    dist.init_process_group("gloo", init_method="tcp://hpcps-1:29500", rank=rank, world_size=world_size)
+    lab = os.environ.get("HPCPS_NET_NAME", "hpcps")
+    dist.init_process_group("gloo", init_method=f"tcp://{lab}-1:29500", rank=rank, world_size=world_size)
     return rank
 
 

@@ -45,7 +45,7 @@ import shutil
 import signal
 import statistics
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -138,10 +138,15 @@ class Part:
 # --- the lab -----------------------------------------------------------------------------------------
 
 
+def in_lab(node: int | str) -> str:
+    """The name of a node, counted from 1, or of the switch, in the lab that HPCPS_NET_NAME names."""
+    return f"{os.environ.get('HPCPS_NET_NAME', 'hpcps')}-{node}"
+
+
 @contextlib.contextmanager
 def open_lab() -> Iterator[None]:
-    """Nodes as long as it is open. One lab at a time, as for tests/net/run.sh."""
-    state = Path(os.environ.setdefault("HPCPS_NET_DIR", "/run/hpcps-net"))
+    """Nodes as long as it is open. One lab of a name at a time, as for tests/net/run.sh."""
+    state = Path(os.environ.setdefault("HPCPS_NET_DIR", f"/run/{in_lab('net')}"))
     with state.with_name(f"{state.name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         try:
@@ -151,13 +156,29 @@ def open_lab() -> Iterator[None]:
             run_program([NETNS, "down"], name="the end of the lab", limit_s=60)
 
 
+def shape_links(rates_mbit: Sequence[int]) -> None:
+    """Of the first nodes of the lab."""
+    for node, rate in enumerate(rates_mbit, 1):
+        run_program([NETNS, "rate", in_lab(node), f"{rate}mbit"], name="rate", limit_s=60)
+
+
+def split_racks(far_nodes: Sequence[int], uplink_mbit: int) -> None:
+    """Move some nodes to a second bridge behind one shaped link."""
+    lines = ["ip link add far type bridge", "ip link set far up", "ip link add to-far type veth peer name to-near"]
+    for port, bridge in (("to-far", "br0"), ("to-near", "far")):
+        lines += [f"ip link set {port} master {bridge} up"]
+        lines += [f"tc qdisc add dev {port} root tbf rate {uplink_mbit}mbit burst 256kb latency 50ms"]
+    for line in (*lines, *(f"ip link set port{node} master far" for node in far_nodes)):
+        run_program(["ip", "netns", "exec", in_lab("switch"), *line.split()], name="the second rack", limit_s=60)
+
+
 def run_ranks(hosts: Iterable[tuple[str, int]], command: list[str], log: Path, *, limit_s: float = LIMIT_S) -> str:
     """Run a command on nodes of the lab, so many ranks on each; what it printed."""
     slots = dict(hosts)
     places = ",".join(f"{node}:{count}" for node, count in slots.items())
     settings = [f"NET_HOSTS={places}", f"VENV={sys.prefix}", f"TIMEOUT_S={limit_s:.0f}"]
     launch = [MPIRUN, "system", str(sum(slots.values())), "--net", "--", *command]
-    words = ["env", *settings, NETNS, "exec", "hpcps-1", *launch]
+    words = ["env", *settings, NETNS, "exec", in_lab(1), *launch]
     return run_program(words, name=log.stem, limit_s=limit_s + 15, log=log)
 
 
@@ -174,8 +195,8 @@ def run_hpcps(
     """Run a script with a server on each of the first nodes and the workers on the next ones; what it printed."""
     events = log.with_suffix("")
     shutil.rmtree(events, ignore_errors=True)
-    servers = [f"hpcps-{node + 1}" for node in range(num_servers)]
-    workers = [f"hpcps-{num_servers + node + 1}" for node in range(num_workers // per_node)]
+    servers = [in_lab(node + 1) for node in range(num_servers)]
+    workers = [in_lab(num_servers + node + 1) for node in range(num_workers // per_node)]
     hosts = [*((node, 1) for node in servers), *((node, per_node) for node in workers)]
     server = ["--server-num", str(num_servers), "--server-endpoints", ",".join(servers), "--log-dir", str(events)]
     return run_ranks(hosts, ["python", "-m", "hpcps", "run", *server, *flags, *arguments], log, limit_s=limit_s)
@@ -189,7 +210,7 @@ def run_setups(setups: list[Setup], log: Path) -> list[Found]:
     first = setups[0]
     run_program([NETNS, "rate", "all", first.rate], name="rate", limit_s=60)
     for worker in range(first.num_workers - first.num_slow, first.num_workers):
-        run_program([NETNS, "rate", f"hpcps-{worker + 2}", "100mbit"], name="rate", limit_s=60)
+        run_program([NETNS, "rate", in_lab(worker + 2), "100mbit"], name="rate", limit_s=60)
     num_steps = UNEVEN_STEPS if first.uneven and first.side != "ddp" else 25 if first.megabytes <= 10 else 17
     script = [str(HERE / "net_step.py"), first.side, "--mb", str(first.megabytes), "--steps", str(num_steps)]
     if first.uneven:
@@ -197,7 +218,7 @@ def run_setups(setups: list[Setup], log: Path) -> list[Found]:
         script += ["--sample-s", ":".join(f"{SAMPLE_S / speed:.6f}" for speed in SPEEDS)]
     if first.side == "ddp":
         counts = [setup.num_workers for setup in setups]
-        hosts = ((f"hpcps-{node + 1}", 1) for node in range(max(counts)))
+        hosts = ((in_lab(node + 1), 1) for node in range(max(counts)))
         text = run_ranks(hosts, ["python", *script, "--workers", ":".join(map(str, counts))], log)
     else:
         flags = ["--sync-mode", first.mode, "--heterogeneous", "on" if first.uneven and not first.equal else "off"]
