@@ -99,8 +99,13 @@ bench-real: build $(PROGRAMS_DIR)/.installed #> DDP, FSDP2 and TRL scripts on re
 bench-finetune: build #> distilgpt2 by an unchanged Trainer script, against torchrun; 6 minutes (HPCPS_DATA)
 	$(PY) tests/bench/finetune.py $(ARGS)
 
-bench-stale: build #> as root: time to a validation loss in hybrid and async mode (ARGS=--help)
-	$(PY) tests/bench/stale.py $(ARGS)
+bench-stale: build $(PROGRAMS_DIR)/torchft/.installed #> as root: time to a validation loss in hybrid mode, against DDP and DiLoCo; 6 hours (HPCPS_DATA, ARGS=--help)
+	PYTHONPATH=$(abspath $(PROGRAMS_DIR))/torchft/site-packages $(PY) tests/bench/stale.py $(ARGS)
+
+$(PROGRAMS_DIR)/torchft/.installed: tests/bench/stale_torchft.txt $(INSTALLED)
+	rm -rf $(@D)
+	$(PY) -m pip --disable-pip-version-check install -q --no-deps --no-compile --target $(@D)/site-packages -r $<
+	@touch $@
 
 bench-net: build #> as root: communication alone against DDP on the same links
 	$(PY) tests/bench/net.py

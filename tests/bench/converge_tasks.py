@@ -1,8 +1,9 @@
-"""What converge.py trains: a character-level transformer on Shakespeare, and the model of the flights example."""
+"""What converge.py and stale.py train: a character-level transformer, the flights example's model, an MLP on MNIST."""
 
 from __future__ import annotations
 
 import functools
+import gzip
 import runpy
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -14,9 +15,12 @@ from torch import nn
 from torch.nn import functional
 
 TEXT = DATA / "text" / "tinyshakespeare.txt"
+IMAGES = DATA / "images" / "t10k-images-idx3-ubyte.gz"
+LABELS = DATA / "images" / "t10k-labels-idx1-ubyte.gz"
 SPEEDS = (3, 2, 1, 1)
 CONTEXT, WIDTH, NUM_HEADS, NUM_BLOCKS = 32, 96, 4, 2
 NUM_VALIDATION_TEXTS = 256
+NUM_VALIDATION_IMAGES = 1000
 
 Samples = tuple[torch.Tensor, torch.Tensor]
 """Inputs and targets."""
@@ -31,7 +35,7 @@ class Problem:
         layers: those that take the emulated device's time.
         loss: of outputs and targets.
         train: all samples of the run, in order.
-        validation: held out, the same for every seed.
+        validation: held out.
     """
 
     model: nn.Module
@@ -111,6 +115,41 @@ def shakespeare(seed: int, num_samples: int) -> Problem:
         loss=functional.cross_entropy,
         train=(train[:, :-1], train[:, 1:]),
         validation=(held_out[:, :-1], held_out[:, 1:]),
+    )
+
+
+class Perceptron(nn.Module):
+    """Has about as many parameters as the transformer, so that the same links suit both."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers = nn.Sequential(nn.Linear(784, 256), nn.ReLU(), nn.Linear(256, 128), nn.ReLU(), nn.Linear(128, 10))
+
+    def forward(self, pixels: torch.Tensor) -> torch.Tensor:
+        """Logits of the digits. Pixels stay bytes until here, because every rank holds all samples of the run."""
+        return self.layers(pixels / 255)
+
+
+@functools.cache
+def read_digits() -> Samples:
+    pixels = torch.frombuffer(bytearray(gzip.decompress(IMAGES.read_bytes())), dtype=torch.uint8, offset=16)
+    digits = torch.frombuffer(bytearray(gzip.decompress(LABELS.read_bytes())), dtype=torch.uint8, offset=8)
+    return pixels.view(len(digits), -1), digits.long()
+
+
+def mnist(seed: int, num_samples: int) -> Problem:
+    """MNIST's 10,000 test images, of which the seed holds out a tenth."""
+    pixels, digits = read_digits()
+    torch.manual_seed(seed)
+    held_out, train = torch.randperm(len(digits)).tensor_split([NUM_VALIDATION_IMAGES])
+    train = train[torch.randint(len(train), (num_samples,))]
+    model = Perceptron()
+    return Problem(
+        model=model,
+        layers=list(model.layers[::2]),
+        loss=functional.cross_entropy,
+        train=(pixels[train], digits[train]),
+        validation=(pixels[held_out], digits[held_out]),
     )
 
 
