@@ -1,12 +1,15 @@
 """One rank of stale.py's contestants that are not hpcps. All have local batch sizes in proportion to the speeds.
 
 Both local-step peers run DDP within each rack, and end with an average of the racks' models. Neither can weight the
-racks by their samples. Their settings are in `PERIODS` and `STREAMS`.
+racks by their samples.
 
-    hierarchical    torch's ``HierarchicalModelAverager`` averages all workers' parameters every so many steps.
+    hierarchical    torch's ``HierarchicalModelAverager`` averages all workers' parameters every 16 steps, or 128 on
+                    two-sites.
     diloco          torchft's streaming ``DiLoCo`` with a replica group in each rack. Only a rack's first worker takes
                     part, and broadcasts each merged fragment, so that a fragment crosses the uplink once each way.
                     Fragments are equal slices of the flattened parameters, since one tensor is most of the MLP.
+                    Four fragments take turns in a period of 16 steps, each overlapped with one step. The outer
+                    optimizer is Nesterov's with rate 0.7 and momentum 0.5: the published 0.9 is slower in short runs.
 """
 
 from __future__ import annotations
@@ -15,7 +18,6 @@ import argparse
 import contextlib
 import socket
 from collections.abc import Iterator
-from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
@@ -33,35 +35,20 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 TIMEOUT = timedelta(seconds=60)
 QUORUM_TICK_MS = 10
 
+PERIODS = {"two-racks": 16, "two-sites": 128}
+"""Of hierarchical averaging, which blocks. Each period from 8 to 256 was trained in one process, and its steps to the
+target were priced with the link's time for an average. These cost least, or within 2 % of it, on both tasks."""
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Stream:
-    """Settings of DiLoCo.
-
-    Args:
-        period: steps in which every fragment is merged once.
-        num_fragments: they take turns.
-        delay: steps that overlap with a fragment's allreduce.
-        local_frac: weight of the local parameters when a fragment is merged; torchft's ``fragment_update_alpha``.
-        outer_lr: of the outer SGD.
-        outer_momentum: its Nesterov momentum.
-    """
-
-    period: int
-    num_fragments: int
-    delay: int
-    local_frac: float
-    outer_lr: float = 1.0
-    outer_momentum: float = 0.0
-
-
-PERIODS = {
-    ("shakespeare", "two-racks"): 32,
-    ("shakespeare", "two-sites"): 128,
-    ("mnist", "two-racks"): 16,
-    ("mnist", "two-sites"): 128,
-}
-STREAMS = dict.fromkeys(PERIODS, Stream(period=16, num_fragments=4, delay=1, local_frac=0.5))
+# DiLoCo, chosen likewise among periods of 8 to 32, delays of 0 to 5 and outer momenta of 0 to 0.9. A fragment fits
+# into the burst that the lab's uplink allows, so one step hides it; with half the period, two-sites could not keep up.
+DILOCO_PERIOD = 16
+NUM_FRAGMENTS = 4
+ROUND_STEPS = DILOCO_PERIOD // NUM_FRAGMENTS
+DELAY_STEPS = 1
+LOCAL_FRAC = 0.5
+"""The weight of the local parameters when a fragment is merged."""
+OUTER_LR = 0.7
+OUTER_MOMENTUM = 0.5
 
 
 class Racks:
@@ -138,34 +125,33 @@ def open_manager(racks: Racks) -> Iterator[Any]:
 
 
 @contextlib.contextmanager
-def stream_fragments(run: Run, racks: Racks, stream: Stream, fragments: list[torch.Tensor]) -> Iterator[None]:
+def stream_fragments(run: Run, racks: Racks, fragments: list[torch.Tensor]) -> Iterator[None]:
     """Let the steps of the optimizer merge the fragments with the other rack's. Collective over the racks' firsts."""
     from torchft.local_sgd import DiLoCo
 
     modules = [nn.ParameterList([nn.Parameter(fragment)]) for fragment in fragments]
-    outer = {"lr": stream.outer_lr, "momentum": stream.outer_momentum, "nesterov": stream.outer_momentum > 0}
     with (
         open_manager(racks) as manager,
         DiLoCo(
             manager,
             modules,
             run.optimizer,
-            [torch.optim.SGD(module.parameters(), **outer) for module in modules],
-            sync_every=stream.period,
-            fragment_sync_delay=stream.delay,
-            fragment_update_alpha=stream.local_frac,
+            [torch.optim.SGD(module.parameters(), OUTER_LR, OUTER_MOMENTUM, nesterov=True) for module in modules],
+            sync_every=DILOCO_PERIOD,
+            fragment_sync_delay=DELAY_STEPS,
+            fragment_update_alpha=LOCAL_FRAC,
         ),
     ):
         yield
         # torchft drops a round that fails and trains on, which would pass for a result.
-        num_rounds = len(run.samples) // BATCH // (stream.period // stream.num_fragments)
+        num_rounds = len(run.samples) // BATCH // ROUND_STEPS
         assert manager.current_step() == num_rounds, f"{manager.current_step()} of {num_rounds} rounds were committed"
 
 
-def run_diloco(run: Run, racks: Racks, stream: Stream) -> None:
+def run_diloco(run: Run, racks: Racks) -> None:
     flat = parameters_to_vector(run.model.parameters()).detach()
     vector_to_parameters(flat, run.model.parameters())  # the parameters become views of it
-    fragments = list(flat.tensor_split(stream.num_fragments))
+    fragments = list(flat.tensor_split(NUM_FRAGMENTS))
     ddp, training = wrap(run, racks.own)
     is_first = dist.get_rank() == racks.first_rank
     num_steps = 0
@@ -173,11 +159,11 @@ def run_diloco(run: Run, racks: Racks, stream: Stream) -> None:
     def broadcast_merged(_: torch.Tensor) -> None:
         nonlocal num_steps
         num_steps += 1
-        num_rounds, rest = divmod(num_steps, stream.period // stream.num_fragments)
+        num_rounds, rest = divmod(num_steps, ROUND_STEPS)
         if not rest:
             dist.broadcast(fragments[(num_rounds - 1) % len(fragments)], racks.first_rank, racks.own)
 
-    with stream_fragments(run, racks, stream, fragments) if is_first else contextlib.nullcontext():
+    with stream_fragments(run, racks, fragments) if is_first else contextlib.nullcontext():
         dist.barrier()
         run.train(ddp, **training, after_step=broadcast_merged)
         if is_first:
@@ -189,9 +175,9 @@ def run_diloco(run: Run, racks: Racks, stream: Stream) -> None:
 
 def run_contestant(run: Run, args: argparse.Namespace) -> None:
     if args.contestant == "hierarchical":
-        run_hierarchical(run, Racks(run.course), PERIODS[args.task, args.course])
+        run_hierarchical(run, Racks(run.course), PERIODS[args.course])
     elif args.contestant == "diloco":
-        run_diloco(run, Racks(run.course), STREAMS[args.task, args.course])
+        run_diloco(run, Racks(run.course))
     else:
         run_ddp(run, is_fp16=args.contestant == "fp16")
 
