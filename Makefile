@@ -107,6 +107,9 @@ $(PROGRAMS_DIR)/torchft/.installed: tests/bench/stale_torchft.txt $(INSTALLED)
 	$(PY) -m pip --disable-pip-version-check install -q --no-deps --no-compile --target $(@D)/site-packages -r $<
 	@touch $@
 
+bench-steps: build #> the steps that local steps need to a validation loss, by groups and period; 30 minutes (HPCPS_DATA)
+	PYTHONPATH=tests $(ONE_THREAD) $(PY) tests/bench/steps.py $(ARGS)
+
 bench-net: build #> as root: communication alone against DDP on the same links
 	$(PY) tests/bench/net.py
 

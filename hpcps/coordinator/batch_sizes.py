@@ -136,7 +136,7 @@ class BatchSizer:
 
         With several groups, each waits only for its own exchange, so a group's extra link time is added to its members'
         fixed cost. It is not added with a single group, where all wait for the slowest link whatever their batch size,
-        or if the exchange overlaps the next step.
+        or if the exchange overlaps the next steps.
 
         Args:
             loader: receives the new sizes.
@@ -146,7 +146,7 @@ class BatchSizer:
         if not loader.trains or loader.is_even or not self._speeds.known:
             return
         batch, progress = loader.global_batch, self._progress
-        groups = [group.workers for group in grouping.groups] if self._config.overlap == 0 else []
+        groups = [group.workers for group in grouping.groups] if not (self._config.overlap or grouping.period) else []
         fits, caps = self._speeds.fits_in(groups), self.limits.caps(loader)
         decide = partial(
             self._partition.decide,

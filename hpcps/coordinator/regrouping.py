@@ -14,6 +14,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 
+from hpcps.coordinator.merge_waits import MergeWaits
 from hpcps.coordinator.speeds import Report
 from hpcps.coordinator.stalls import Stalls
 from hpcps.core.config import RunConfig
@@ -51,6 +52,7 @@ class Regrouping:
     Attributes:
         cluster: the known links, servers and model size.
         stalls: the workers' recent stalls.
+        merge_waits: their waits for the responses to changes.
     """
 
     def __init__(
@@ -71,6 +73,7 @@ class Regrouping:
         """The policy has seen step times."""
         self.cluster = ClusterFacts(is_on_workers=False)
         self.stalls = Stalls(workers)
+        self.merge_waits = MergeWaits()
         self._count = count
         self._by_speed: GroupingDecision | None = None
         """The grouping by speed, while the cost model has chosen another one."""
@@ -230,10 +233,10 @@ class Regrouping:
         elif self._due(num_steps, measured):
             self._next_check = num_steps + self._check_steps
             self._adopt(self._decide(facts(), num_steps, measured=measured))
-        if self._restart_reason and self.grouping is before:
+        if self._restart_reason and self.grouping.generation == before.generation:
             self._restart()
         self._restart_reason = ""
-        return self.grouping is not before
+        return self.grouping.generation != before.generation
 
     @property
     def _given_size(self) -> int:
@@ -244,6 +247,8 @@ class Regrouping:
         return self._given_size > 0
 
     def _consider_local(self, facts: Callable[[], Facts | None] | None, num_steps: int, *, measured: bool) -> None:
+        if not self._config.fixed_period and self.merge_waits.is_due(self.grouping, step=num_steps):
+            self._lengthen_period(facts() if facts is not None else None, num_steps)
         is_split = len(self.grouping.groups) > 1
         is_held = self._is_timed and self.grouping.generation > 0 and num_steps < self._config.grouping.hold_steps
         is_final = self._is_formed and not self._config.grouping.regroup and (is_split or self._is_timed)
@@ -258,11 +263,19 @@ class Regrouping:
             self._is_timed = measured or len(decision.grouping.groups) > 1
             self._adopt(decision)
 
+    def _lengthen_period(self, facts: Facts | None, num_steps: int) -> None:
+        step_s = max((worker.step_s for worker in (facts or {}).values()), default=0.0)
+        if step_s and self.merge_waits.judge(self.grouping, step=num_steps, step_s=step_s):
+            period = self.merge_waits.least_period
+            reason = f"{period} local steps, because the groups have waited for the servers' responses"
+            self._adopt(GroupingDecision(grouping=dataclasses.replace(self.grouping, period=period), reason=reason))
+
     def _local_groups(self, facts: Facts) -> GroupingDecision:
         assert self._local is not None
         cluster = dataclasses.replace(self.cluster, stalls_s=self.stalls.recent(), is_on_workers=True)
         self._by_speed = self._initial_groups(facts)
-        return self._local.decide(self._by_speed, facts, cluster, present=self.grouping)
+        least_period = self.merge_waits.least_period
+        return self._local.decide(self._by_speed, facts, cluster, present=self.grouping, least_period=least_period)
 
     def _due(self, num_steps: int, measured: bool) -> bool:
         if self._config.ddp:
@@ -320,11 +333,14 @@ class Regrouping:
         self._are_together = self._want_together
         self._speeds_changed = False
         members = [{group.workers for group in each.groups} for each in (decision.grouping, self.grouping)]
-        if members[0] == members[1] and decision.grouping.period in (0, self.grouping.period):
-            if self._by_speed is not None and not self._has_reported:
-                self._report(GroupingKeptEvent(generation=self.grouping.generation, reason=decision.reason))
+        if members[0] == members[1]:
+            grouping = self.grouping
+            if decision.grouping.period not in (0, grouping.period):  # that needs no merge, so no new generation
+                grouping = dataclasses.replace(grouping, period=decision.grouping.period)
+            if grouping is not self.grouping or (self._by_speed is not None and not self._has_reported):
+                self._report(GroupingKeptEvent(generation=grouping.generation, reason=decision.reason))
             self._has_reported = self._by_speed is not None
-            self._decision = dataclasses.replace(decision, grouping=self.grouping)
+            self._decision = dataclasses.replace(decision, grouping=grouping)
             return
         self._has_reported = self._by_speed is not None
         self._decision, self._next_check = decision, 0

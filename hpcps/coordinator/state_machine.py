@@ -458,6 +458,7 @@ class Coordinator:
         self._plans.note_memory(request, step=self.num_batches)
         self._links.record(request.rank, request.links)
         steps, renewed = self._costs.record(request)
+        self._regrouping.merge_waits.record(request.rank, request.merge_wait_s)
         if self._config.sync_mode == "hybrid":
             self._regrouping.stalls.record(request.rank, steps)
         if self._config.heterogeneous:

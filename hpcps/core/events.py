@@ -587,7 +587,7 @@ class GroupingFixedEvent(Event, frozen=True, kw_only=True):
 
 
 class GroupingKeptEvent(Event, frozen=True, kw_only=True):
-    """Speed-based groups would differ from the current ones, but are not predicted to be faster."""
+    """The groups stay, because no others are predicted to be better. The period of their local steps may change."""
 
     generation: int
     reason: str

@@ -67,6 +67,11 @@ class LocalSteps:
         self._num_tied = 0
         loop.defer_regrouping = self._note_groups
 
+    def add_model(self) -> None:
+        """Run when the script has wrapped a model in DDP. Collective over the workers."""
+        if self._is_wanted and self._state is None:
+            survey_links(self._client)
+
     def start(self, model: Model, state: ModelState, *, needs_torch: str) -> None:
         """Run at a model's first training forward pass. Collective over the workers."""
         if not (self._is_wanted and state.params):
@@ -77,7 +82,6 @@ class LocalSteps:
             return
         client = self._client
         self._specs = describe_params(client, model.module, state.params)
-        survey_links(client)
         route = client.place(self._specs, num_moments=0)
         client.register(route, self._specs, rules=[stored_spec("script", 1)], on_workers=True)
         client.report_local_steps(is_supported=True)
@@ -104,7 +108,7 @@ class LocalSteps:
     def on_read(self) -> None:
         """Run before a forward pass without gradients."""
         if self._pauses is not None:
-            self._pauses.on_read()
+            self._pauses.on_read("forward")
 
     def before_training(self) -> None:
         """Run first before a training forward pass of any model."""

@@ -2,6 +2,7 @@
 
 A call that the script has also made after the previous step, from the same lines, is *routine*: a part of its loop,
 such as gradient clipping or a moving average. It never pauses, or the groups would merge in every step.
+``parameters()`` is routine if any earlier step has called it from there, as for a log of the weights' norm.
 """
 
 from __future__ import annotations
@@ -65,6 +66,7 @@ class Pauses:
         self._step_s = 0.0
         self._calls: set[int] = set()
         self._routine: set[int] = set()
+        self._listings: set[int] = set()
         self._replies: list[PauseEnd] = []
         self._step_hook = register_optimizer_step_post_hook(self._on_optimizer_step)
         worker.client.control.register(PauseEnd, self._replies.append)
@@ -91,9 +93,12 @@ class Pauses:
             self._num_collectives = _LAST_INDEX
             self._send()
 
-    def on_read(self) -> None:
-        """Run before the script reads the model."""
-        if not self._is_watching or self._is_routine() or self._is_merged or not self.is_split:
+    def on_read(self, method: str) -> None:
+        """Run before the script reads the model through a method."""
+        if not self._is_watching:
+            return
+        is_routine = self._is_routine(self._listings if method == "named_parameters" else None)
+        if is_routine or self._is_merged or not self.is_split:
             return
         if not self._pause(wants_merge=True):
             self._notices.say(
@@ -138,15 +143,17 @@ class Pauses:
         self._num_collectives += 1
         return is_routine
 
-    def _is_routine(self) -> bool:
+    def _is_routine(self, earlier: set[int] | None = None) -> bool:
+        """Record the current call; ``earlier`` has the calls of all steps, if not only the previous step counts."""
         frame: Any = sys._getframe(1)
         stack: list[tuple[int, int]] = []
         while frame is not None and len(stack) < _NUM_FRAMES:
             stack.append((id(frame.f_code), frame.f_lineno))
             frame = frame.f_back
         call = hash(tuple(stack))
-        self._calls.add(call)
-        return call in self._routine
+        is_routine = call in (self._routine if earlier is None else earlier)
+        (self._calls if earlier is None else earlier).add(call)
+        return is_routine
 
     def _pause(self, *, wants_merge: bool) -> bool:
         """Wait for the coordinator's decision, and return whether the groups have merged."""

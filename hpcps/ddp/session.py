@@ -113,6 +113,7 @@ class Session(LoopHooks):
         self._models.states[model] = state
         self._timing.add_model(model)
         if isinstance(model, DistributedDataParallel):
+            self._local.add_model()
             for index, param in enumerate(state.params.values()):
                 param.register_post_accumulate_grad_hook(partial(self._on_gradient, weakref.ref(state), index))
         if any(isinstance(layer, BatchNorm) for layer in model.module.modules()):

@@ -98,6 +98,7 @@ class ChooseLocalGroups:
         cluster: ClusterFacts,
         *,
         present: Grouping,
+        least_period: int = 0,
     ) -> GroupingDecision:
         """Return a decision with the generation of ``by_speed``.
 
@@ -106,16 +107,18 @@ class ChooseLocalGroups:
             workers: step times by world rank; all 0 if they are unknown.
             cluster: links, servers, gradient sizes and stalls.
             present: the current grouping, which is favored.
+            least_period: shorter periods have made groups wait, whatever the links were measured to carry.
         """
         model = CostModel(workers, cluster, StalenessConfig())
         together = (tuple(sorted(workers)),)
         held = tuple(group.workers for group in present.groups)
         candidates = self._candidates(model, by_speed, workers, held=held, has_stalls=bool(cluster.stalls_s))
+        periods = [each for each in self._periods if each >= least_period] or self._periods
         is_timed = any(worker.step_s for worker in workers.values())
         found = {
             (groups, period): model.predict(groups, period=period)
             for groups in candidates
-            for period in ((0,) if len(groups) == 1 else self._periods if is_timed else self._periods[:1])
+            for period in ((0,) if len(groups) == 1 else periods if is_timed else periods[:1])
         }
         best_s = min(each.cost_s for each in found.values())
         good = [choice for choice, each in found.items() if each.cost_s <= (1 + GAIN_FRAC) * best_s]

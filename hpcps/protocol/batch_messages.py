@@ -85,6 +85,7 @@ class AssignmentRequest(ControlMessage):
         sent_s: send time by the worker's monotonic clock.
         features: if costs are learned, the sum of each feature over the samples of each timed step, flattened.
         link_s: time for which the worker's own link was busy in each timed step; empty: unknown.
+        merge_wait_s: time for which it has waited for the responses to changes from local steps.
         links: sent occasionally, four numbers per server: latency and bytes per second of pushes, then of pulls;
             0: unknown.
         max_samples: largest local batch size that fits in the worker's memory; 0: unknown.
@@ -116,6 +117,7 @@ class AssignmentRequest(ControlMessage):
     step: list[float] = field(default_factory=list)
     features: list[float] = field(default_factory=list)
     link_s: list[float] = field(default_factory=list)
+    merge_wait_s: float = 0.0
     links: list[float] = field(default_factory=list)
     max_samples: int = 0
     awaits_memory: bool = False

@@ -19,14 +19,14 @@ _METHODS = ("state_dict", "load_state_dict", "named_parameters", "train", "_appl
 
 
 class _Watchers(threading.local):
-    current: Callable[[], None] | None = None
+    current: Callable[[str], None] | None = None
 
 
 _watchers = _Watchers()
 
 
-def watch_reads(watcher: Callable[[], None] | None) -> None:
-    """Call a function before this thread reads or converts a module, and when it exhausts a loader; None ends that."""
+def watch_reads(watcher: Callable[[str], None] | None) -> None:
+    """Call ``watcher(method)`` before this thread reads a module, and when it exhausts a loader; None ends that."""
     _watchers.current = None if watcher is None else uncompiled(watcher)
     if watcher is not None:
         _install()
@@ -35,7 +35,7 @@ def watch_reads(watcher: Callable[[], None] | None) -> None:
 @functools.cache
 def _install() -> None:
     for name in _METHODS:
-        setattr(torch.nn.Module, name, _watched(getattr(torch.nn.Module, name)))
+        setattr(torch.nn.Module, name, _watched(getattr(torch.nn.Module, name), name))
     original = _BaseDataLoaderIter.__next__
 
     @functools.wraps(original)
@@ -44,19 +44,19 @@ def _install() -> None:
             return original(iterator)
         except StopIteration:
             if _watchers.current is not None:
-                _watchers.current()
+                _watchers.current("__next__")
             raise
 
     _BaseDataLoaderIter.__next__ = fetch  # type: ignore[method-assign, assignment]
 
 
-def _watched(original: Callable[..., Any]) -> Callable[..., Any]:
+def _watched(original: Callable[..., Any], name: str) -> Callable[..., Any]:
     @functools.wraps(original)
     def method(*args: Any, **kwargs: Any) -> Any:
         watcher = None if torch.compiler.is_compiling() else _watchers.current
         if watcher is None:
             return original(*args, **kwargs)
-        watcher()
+        watcher(name)
         _watchers.current = None  # the method calls itself for each submodule
         try:
             return original(*args, **kwargs)

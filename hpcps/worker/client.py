@@ -84,6 +84,8 @@ class WorkerClient(WorkerCollectives):
         """Recent pushes that read an encoder's buffer instead of the gradient."""
         self.num_skipped_steps = 0
         """Steps by which regroupings have advanced this worker's clock."""
+        self.merge_wait_s = 0.0
+        """Time for which steps have waited for the responses to changes, since the last report."""
         self._route: Route | None = None
         self.protocol = WorkerProtocol(self.rank, num_keys=0)
         self.responses = PullResponses(self.protocol, num_keys=0)

@@ -101,7 +101,6 @@ class Merger:
         self._schedules: list[_Schedule] = []
         self._work: list[_Work] = []
         self._pushed_work: list[_Work] = []
-        self._period = 1
         self._has_stepped = False
         """A step has followed the last `merge`."""
         self._publish()
@@ -111,7 +110,6 @@ class Merger:
         client = self._client
         shards = client.route.shards
         client.protocol.begin_changes()
-        self._period = client.grouping.period or client.config.fixed_period or LEAST_AUTO_PERIOD
         self._work = [_Work() for _ in shards]
         self._pushed_work = [_Work() for _ in shards]
         self._schedules = [
@@ -141,7 +139,9 @@ class Merger:
         schedule.num_steps += 1
         schedule.is_flushed = False
         self._has_stepped = True
-        max_delay = math.ceil(self._client.config.merge.max_delay_frac * self._period)
+        client = self._client
+        period = client.grouping.period or client.config.fixed_period or LEAST_AUTO_PERIOD
+        max_delay = math.ceil(client.config.merge.max_delay_frac * period)
         self._merge_responses(schedule, pushed_by=schedule.num_steps - max_delay, num_arrived=num_arrived)
         for turn, key in enumerate(schedule.keys):
             work = self._work[key]
@@ -149,7 +149,9 @@ class Merger:
             work.num_weighted += weight > 0
             work.weight += weight
             work.batch_frac += batch_frac
-            if (schedule.num_steps - 1) % self._period == turn * self._period // len(schedule.keys):
+            if (schedule.num_steps - 1) % period == turn * period // len(schedule.keys):
+                # After a change of the period, a turn may come before the last response is due.
+                self._merge_responses(schedule, pushed_by=dict(schedule.pending).get(key, 0))
                 self._push(key, is_exact=False)
                 schedule.pending.append((key, schedule.num_steps))
         self._merge_responses(schedule, pushed_by=schedule.num_steps - max_delay)
@@ -162,8 +164,8 @@ class Merger:
         """
         schedules = [each for each in self._schedules if not each.is_flushed]
         for schedule in schedules:
-            self._merge_responses(schedule, pushed_by=schedule.num_steps)
             schedule.is_flushed = True
+            self._merge_responses(schedule, pushed_by=schedule.num_steps)
         self._round_trip([key for schedule in schedules for key in schedule.keys])
 
     def merge(self) -> None:
@@ -270,6 +272,11 @@ class Merger:
         while schedule.pending and (schedule.num_merged < num_arrived or schedule.pending[0][1] <= pushed_by):
             key, _ = schedule.pending.popleft()
             schedule.num_merged += 1
+            began_s = time.monotonic()
+            self._client.control.wait(
+                f"the response to the change of shard {key}", until=partial(self._has_response, key)
+            )
+            self._client.merge_wait_s += (time.monotonic() - began_s) * (not schedule.is_flushed)
             correction = -self._bases[key]
             self._take_response(key)
             with np.errstate(all="ignore"):

@@ -63,6 +63,10 @@ def choose_exchange(
     if not topology.servers and (not transport or (transport == "rma" and len(topology.nodes) > 1)):
         transport, why_transport = "p2p", "no server sums gradients, so nothing is pushed into a window"
     reduction, why_reduction = _given_reduction(client, "workers")
+    if client.has_racks and not reduction:  # a trial would take seconds over a slow uplink
+        reduction, why_reduction = "servers", "only two hops cross each uplink once"
+        torch_trial = None
+        transport, why_transport = (transport, why_transport) if transport else ("rma", "the uplink is the limit")
     may_use_nccl = len(topology.nodes) < len(roles.workers) and client.config.comm.sums == "auto"
     if not reduction and may_use_nccl and client.gather([on_gpu], "the other workers' devices").any():
         reduction, why_reduction = "servers", "the GPUs of a host may sum by NCCL first, which a trial cannot measure"
@@ -152,9 +156,9 @@ def survey_links(client: WorkerClient) -> None:
     roles, memory_of = client.roles, client.channel.transport.memory_of
     topology = find_topology(roles.workers, roles.servers, memory_of, is_for_sums=False)
     if len(topology.hosts) > 1 and len(roles.workers) > 1:
-        if client.rank == client.roles.workers[0]:
-            client.links.rates(topology)
-        client.wait_for_workers("the first worker to measure the links")
+        rates = client.links.rates(topology) if client.rank == client.roles.workers[0] else []
+        has_racks = any(each.rack for each in rates)
+        client.has_racks = bool(client.gather([has_racks], "the first worker to measure the links").any())
 
 
 def _report(client: WorkerClient, event: PathEvent, place: str) -> PathEvent:

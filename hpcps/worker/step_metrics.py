@@ -377,6 +377,7 @@ class StepMetrics:
             "step": self._last_step,
             "batches_per_step": self._batches_per_step,
             "link_s": observed.link_s,
+            "merge_wait_s": self._client.merge_wait_s,
             "links": observed.links,
             "max_samples": observed.max_samples,
             "awaits_memory": observed.awaits_memory,
@@ -385,6 +386,7 @@ class StepMetrics:
         }
         self._sums, self._weights, self._num_unreported, self._staleness = {}, {}, 0, 0
         self._last_step = []
+        self._client.merge_wait_s = 0.0
         return report
 
     def _emulate(self, cost: float) -> None:

@@ -206,6 +206,8 @@ class TrainingLoop:
     def adopt(self, assignment: BatchAssignment) -> bool:
         """Change groups if an assignment has another generation; return whether it has. Collective over the workers."""
         if assignment.generation == self.client.grouping.generation:
+            if assignment.period != self.client.grouping.period:
+                self.client.grouping = replace(self.client.grouping, period=assignment.period)
             return False
         if self.defer_regrouping is not None:
             self.defer_regrouping(assignment)

@@ -85,7 +85,8 @@ GATED = """
     compression.link_codecs telemetry.config
     coordinator.batch_sizes coordinator.batches coordinator.cluster_facts coordinator.consistency coordinator.costs
     coordinator.divergence_monitor coordinator.lead_tracker coordinator.links coordinator.orders coordinator.position
-    coordinator.assignments coordinator.pauses coordinator.backlog coordinator.plans coordinator.step_history
+    coordinator.assignments coordinator.pauses coordinator.merge_waits
+    coordinator.backlog coordinator.plans coordinator.step_history
     coordinator.regrouping coordinator.router coordinator.speeds coordinator.stalls coordinator.state_machine
     worker.epoch worker.state_machine server.actions server.arrivals server.key_state server.shard_state
     server.state_machine checkpoint.config checkpoint.messages

@@ -288,10 +288,12 @@ def count_steps(job, *, num_steps=60, at_step=lambda job, number: None, folder="
 
 @pytest.fixture
 def changing_groups(monkeypatch):
-    choices = itertools.cycle([([0, 1], [2, 3]), ([0, 2], [1], [3]), ([0, 1, 2, 3],), ([0, 3], [1, 2])])
-    periods = itertools.cycle([3, 5, 8])
+    choices = itertools.cycle(
+        [([0, 1], [2, 3]), ([0, 1], [2, 3]), ([0, 2], [1], [3]), ([0, 1, 2, 3],), ([0, 3], [1, 2])]
+    )
+    periods = itertools.cycle([8, 3, 5])
 
-    def decide(self, by_speed, workers, cluster, *, present):
+    def decide(self, by_speed, workers, cluster, *, present, least_period):
         ranks = sorted(workers)
         groups = tuple(Group(index=at, workers=tuple(ranks[i] for i in each)) for at, each in enumerate(next(choices)))
         period = next(periods) if len(groups) > 1 else 0

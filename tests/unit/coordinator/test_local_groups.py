@@ -41,12 +41,12 @@ class Job:
     def groups(self):
         return sorted(group.workers for group in self.coordinator.grouping.groups)
 
-    def run(self, num_steps):
+    def run(self, num_steps, merge_wait_s=0.0):
         for _ in range(num_steps):
             for rank in WORKERS:
                 request = AssignmentRequest(
                     rank=rank, loader=0, epoch=0, index=self.index, num_epochs=1, timed=[2.0, 0.1] * bool(self.index),
-                    logged=[], sums=[], weights=[], staleness=0, done=self.index,
+                    logged=[], sums=[], weights=[], staleness=0, done=self.index, merge_wait_s=merge_wait_s,
                 )  # fmt: skip
                 self.periods |= {reply.period for _, reply in self.coordinator.on_request(request)}
             self.index += 1
@@ -62,6 +62,18 @@ def test_groups_behind_a_slow_uplink_form_long_before_the_warm_up_ends_and_then_
     assert job.run(4) == RACKS
     assert job.run(150) == RACKS
     assert (job.coordinator.grouping.generation, job.periods) == (1, {0, 16})
+
+
+def test_a_period_doubles_without_a_regrouping_while_the_groups_wait_for_responses():
+    job = Job()
+    job.run(100, merge_wait_s=0.002)
+    assert job.coordinator.grouping.period == 16
+    job.run(40, merge_wait_s=0.05)
+    job.run(200)
+    assert (job.coordinator.grouping.generation, job.coordinator.grouping.period) == (1, 32)
+    fixed = Job(local_steps=16)
+    fixed.run(100, merge_wait_s=0.05)
+    assert fixed.periods == {0, 16}
 
 
 @pytest.mark.parametrize("settings", [{}, {"capacity": {"prior": [3, 3, 1, 1]}}, {"heterogeneous": False}])

@@ -92,9 +92,9 @@ def chosen(speeds: Sequence[int], cluster: ClusterFacts, *, size: int = 0, prese
     ],
     ids=[
         "one host", "groups cost nothing", "fast links", "slow links", "equal on one host", "equal",
-        "equal in two racks", "stale gradients cost more than the uplink", "a compressed sum hides", "so does auto", "stalls",
-        "stalls at the same steps", "stalls, but the server's link is full", 
-        "stalls, but the uplink is full", "long stalls in racks across speeds",
+        "equal in two racks", "stale gradients cost more than the uplink", "a compressed sum hides", "so does auto",
+        "stalls", "stalls at the same steps", "stalls, but the server's link is full", "stalls, but the uplink is full",
+        "long stalls in racks across speeds",
     ],
 )  # fmt: skip
 def test_the_groups_that_pay(speeds: Sequence[int], cluster: ClusterFacts, groups: Any) -> None:
