@@ -20,6 +20,7 @@ model, and hpcps is told nothing of speeds or links. "Tuned" DDP has local batch
     race_trainer_full-memory            the same for an unchanged Trainer script
     race_memory_large                   the largest peak resident memory of a worker over that of DDP's
 
+A global batch ends when its last worker ends, in every mode.
 Contestants take turns, and each number is the median of the runs. By default a course runs those that its figures need.
 A figure that falls short is printed as SHORT and does not make this program fail; a run that fails does.
 
@@ -39,7 +40,6 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-import numpy as np
 from net import HERE, NETNS, open_lab, run_hpcps, run_ranks
 from race_courses import ALL_COURSES, COURSES, TAIL_STEPS, Course
 from runs import ROOT, Figure, run_program
@@ -178,21 +178,20 @@ def figures_of(results: Mapping[tuple[str, str], Result]) -> Iterator[Figure]:
 
 
 def batch_seconds(workers: Sequence[Sequence[tuple[float, int]]], *, batch: int, num_batches: int) -> float:
-    """The mean time in which all workers together trained on a global batch, which needs no lockstep.
+    """The mean time of a global batch, which ends when the last worker has trained on its part.
+
+    Workers without lockstep must have met shortly before the first batch that counts: see `race_rank.lined_up`.
 
     Args:
-        workers: of each, the end and the local batch size of its steps; the samples of a step accrue evenly over it.
+        workers: of each, the end and the local batch size of its steps.
         batch: samples of a global batch.
-        num_batches: global batches that count, the last ones before the first worker reaches its tail.
+        num_batches: global batches that count, the last ones before the tail.
     """
-    times_s = np.unique([end_s for steps in workers for end_s, _ in steps])
-    trained = np.zeros_like(times_s)
-    for steps in workers:
-        ends_s, sizes = np.transpose(steps)
-        trained += np.interp(times_s, ends_s, np.cumsum(sizes))
-    end_s = min(steps[-1 - TAIL_STEPS][0] for steps in workers)
-    began_s = np.interp(np.interp(end_s, times_s, trained) - num_batches * batch, trained, times_s)
-    return float(end_s - began_s) / num_batches
+    first = -TAIL_STEPS - num_batches
+    began_s = max(steps[first - 1][0] for steps in workers)
+    ended_s = max(steps[-TAIL_STEPS - 1][0] for steps in workers)
+    num_samples = sum(size for steps in workers for _, size in steps[first:-TAIL_STEPS])
+    return (ended_s - began_s) * batch / num_samples
 
 
 def shape_links(rates_mbit: Sequence[int]) -> None:

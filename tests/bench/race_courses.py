@@ -11,6 +11,8 @@ from dataclasses import dataclass
 NUM_LAYERS = 16
 TAIL_STEPS = 2
 """The last steps of a run are not measured: without lockstep, some workers have finished by then."""
+SETTLING_STEPS = 3
+"""Steps between a barrier and the measured ones. The queues of pushes fill again in them: ``staleness.bound`` + 1."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -11,13 +11,13 @@ import json
 import random
 import re
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
 import torch
 from contest import emulate_device, join_ddp, local_part, pace_device
-from race_courses import ALL_COURSES, NUM_LAYERS, TAIL_STEPS, Course
+from race_courses import ALL_COURSES, NUM_LAYERS, SETTLING_STEPS, TAIL_STEPS, Course
 from torch import nn
 
 DDP_WARMUP_STEPS = 4
@@ -60,6 +60,18 @@ def draw_stalls(course: Course, worker: int, num_steps: int) -> list[bool]:
     """By step. They are drawn from the last step backwards, so that all contestants meet the same while timed."""
     draw = random.Random(worker)
     return [draw.random() < course.stall_frac for _ in range(num_steps)][::-1]
+
+
+def lined_up(batches: Iterable[Any], course: Course, barrier: Callable[[], object]) -> Iterator[Any]:
+    """The batches, with a barrier shortly before the measured ones, for workers without lockstep.
+
+    A worker that got ahead in the warm-up would otherwise train on measured batches before the clock starts, and leave
+    the links to the others while it runs.
+    """
+    for num_done, batch in enumerate(batches, 1):
+        yield batch
+        if num_done == course.warmup_steps - SETTLING_STEPS:
+            barrier()
 
 
 def train(
@@ -111,7 +123,8 @@ def run_hpcps(course: Course, out: Path) -> None:
         samples, micro_batch = make_samples(course, num_steps), course.micro_batch or None
         loader = ht.DistributedLoader(samples, course.batch, job, shuffle=False, micro_batch=micro_batch)
         for _ in job.epochs(1):
-            steps = train(model, optimizer, loader, stalls=draw_stalls(course, job.worker_index, num_steps))
+            batches = loader if job.config.sync_mode == "sync" else lined_up(loader, course, job.barrier)
+            steps = train(model, optimizer, batches, stalls=draw_stalls(course, job.worker_index, num_steps))
         write_worker(out / f"worker-{job.worker_index}.json", course, model, steps)
 
 

@@ -11,6 +11,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "bench"))
 
 from converge import seconds_to
 from race import Result, batch_seconds, figures_of, needed_on
+from race_courses import COURSES, SETTLING_STEPS
+from race_rank import lined_up
 
 
 def test_a_slow_warm_up_and_the_tail_do_not_count() -> None:
@@ -19,9 +21,25 @@ def test_a_slow_warm_up_and_the_tail_do_not_count() -> None:
     assert batch_seconds(workers, batch=8, num_batches=3) == pytest.approx(0.5)
 
 
-def test_workers_without_lockstep_add_their_rates() -> None:
-    fast, slow = ([(step * step_s, 4) for step in range(int(60 / step_s))] for step_s in (1.0, 3.0))
-    assert batch_seconds([fast, slow], batch=8, num_batches=10) == pytest.approx(8 / (4 / 1.0 + 4 / 3.0))
+def test_a_batch_lasts_until_its_last_worker_ends() -> None:
+    fast, slow = ([(step * step_s, 4) for step in range(20)] for step_s in (1.0, 3.0))
+    assert batch_seconds([fast, slow], batch=8, num_batches=10) == pytest.approx(3.0)
+
+
+def test_the_last_worker_may_change() -> None:
+    early = [(end_s, 4) for end_s in (1.0, 2.0, 6.0, 7.0, 8.0)]
+    late = [(end_s, 4) for end_s in (2.0, 3.0, 4.0, 5.0, 6.0)]
+    assert batch_seconds([early, late], batch=8, num_batches=2) == pytest.approx(2.0)
+
+
+def test_workers_meet_once_shortly_before_the_measured_batches() -> None:
+    course = COURSES["mixed"]
+    done: list[int] = []
+    met_after = []
+    for batch in lined_up(range(50), course, lambda: met_after.append(len(done))):
+        done.append(batch)
+    assert done == list(range(50))
+    assert met_after == [course.warmup_steps - SETTLING_STEPS]
 
 
 def test_figures_compare_the_contestants_that_ran() -> None:
