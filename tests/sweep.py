@@ -1,6 +1,9 @@
 """Small training scripts in every pair of habits, beside plain PyTorch on the pooled batches: on any kind of device.
 
 Each ends with the parameters of plain PyTorch, or is refused with a message; none hangs, none is silently another.
+
+With several groups the parameters depend on the order of the pushes, which the host's load decides. Such a case must
+apply every sample's weight once and lower the loss. It then runs again in lockstep, where it must equal plain PyTorch.
 """
 
 from __future__ import annotations
@@ -9,23 +12,63 @@ import contextlib
 import itertools
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import Any
+from unittest import mock
 
 import torch
-from ranks import run_ranks
+from ranks import Outcome, run_ranks
 from torch import nn
 from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
 from hpcps.core.config import CommConfig, RunConfig
 from hpcps.errors import HpcpsError
-from hpcps.policy.config import StalenessConfig
+from hpcps.policy.config import GuardConfig, StalenessConfig, WindowConfig
 from hpcps.worker.job import Job
 
-__all__ = ["HABITS", "check", "covering", "text"]
+__all__ = [
+    "HABITS",
+    "MODES",
+    "as_vector",
+    "check",
+    "check_equal",
+    "check_loss",
+    "covering",
+    "make_model",
+    "text",
+]
 
 BATCH, EPOCHS = 12, 2
+MIN_GAIN_FRAC = 0.2
+"""Of the loss that plain PyTorch removes, the part that several groups must remove in any order of their pushes.
+
+With delayed workers and servers the least measured is 0.62: a group that lags gets the leader's learning rate, which a
+schedule has lowered, and each group clips its own gradient. Smaller losses of training are left to the exact checks.
+"""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Mode:
+    """A value of the habit ``mode``.
+
+    Args:
+        config: its settings.
+        sums_gradients: groups push gradients, so in lockstep they equal plain PyTorch on the pooled batches.
+    """
+
+    config: RunConfig
+    sums_gradients: bool = True
+
+
+MODES: Mapping[str, Mode] = MappingProxyType(
+    {
+        "sync": Mode(config=RunConfig(sync_mode="sync")),
+        "hybrid": Mode(config=RunConfig(sync_mode="hybrid", sync_group_size=1)),
+        "async": Mode(config=RunConfig(sync_mode="async")),
+    }
+)
 
 
 class Plain(nn.Module):
@@ -93,7 +136,7 @@ class Reused(Plain):
 
 HABITS: Mapping[str, Sequence[Any]] = MappingProxyType(
     {
-        "mode": ("sync", "hybrid", "async"),
+        "mode": tuple(MODES),
         "num_workers": (2, 3, 1),
         "model": (Plain, Tied, Frozen, Unused, Mixed, Reused),
         "optimizer": ("SGD", "Adam", "AdamW", "RMSprop", "Adagrad"),
@@ -151,6 +194,15 @@ def make_model(kind: type[Plain]) -> nn.Module:
     return model
 
 
+def has_several_groups(case: Mapping[str, Any]) -> bool:
+    return case["mode"] != "sync" and case["num_workers"] > 1
+
+
+def learning_rate(case: Mapping[str, Any]) -> float:
+    """At 0.01 adaptive optimizers overshoot with stale gradients, so the loss would depend on the order of pushes."""
+    return 0.001 if has_several_groups(case) else 0.01
+
+
 def script(
     model: nn.Module,
     optimizer: Any,
@@ -168,7 +220,7 @@ def script(
     schedule = None
     if case["schedule"] != "no":
         schedule = torch.optim.lr_scheduler.OneCycleLR(
-            optimizer, 0.02, epochs=EPOCHS, steps_per_epoch=steps_per_epoch, cycle_momentum=False
+            optimizer, 2 * learning_rate(case), epochs=EPOCHS, steps_per_epoch=steps_per_epoch, cycle_momentum=False
         )
     for _ in range(EPOCHS):
         for index, (x, y) in enumerate(batches()):
@@ -194,25 +246,31 @@ def script(
                 schedule.step()
 
 
-def check(case: Mapping[str, Any], *, device: str = "cpu", late: float = 0.5) -> None:
-    """Train, on a device for each worker, and compare.
+def make_optimizer(model: nn.Module, case: Mapping[str, Any]) -> torch.optim.Optimizer:
+    kind: Any = getattr(torch.optim, case["optimizer"])
+    params = [param for param in model.parameters() if param.requires_grad]
+    return kind(params, lr=learning_rate(case), weight_decay=0.01)
+
+
+def as_vector(model: nn.Module) -> torch.Tensor:
+    return nn.utils.parameters_to_vector(param.detach().cpu().double() for param in model.parameters())
+
+
+def train(case: Mapping[str, Any], *, device: str = "cpu", in_lockstep: bool = False) -> Outcome:
+    """Train with hpcps; each worker's result is its parameters.
 
     Args:
         case: a value for each habit.
-        device: the kind of device.
-        late: part of the way that workers who do not wait for each other may end beside plain PyTorch.
+        device: the kind of device; each worker has its own.
+        in_lockstep: every window waits for all groups, and every group for the response to its push.
     """
     dataset = data(case["tail"])
     num_batches = math.ceil(len(dataset) / BATCH)
 
-    def make_optimizer(model: nn.Module) -> torch.optim.Optimizer:
-        kind: Any = getattr(torch.optim, case["optimizer"])
-        return kind([param for param in model.parameters() if param.requires_grad], lr=0.01, weight_decay=0.01)
-
     def worker(job: Job) -> torch.Tensor:
         model = make_model(case["model"]).to(torch.device(device, job.worker_index) if device != "cpu" else device)
         optimizer = ht.DistributedOptimizer(
-            make_optimizer(model),
+            make_optimizer(model, case),
             model,
             job,
             gradients=case["gradients"],
@@ -220,32 +278,92 @@ def check(case: Mapping[str, Any], *, device: str = "cpu", late: float = 0.5) ->
         )
         loader = ht.DistributedLoader(dataset, BATCH, job, shuffle=False)
         assert len(loader) == num_batches
-        script(model, optimizer, lambda: loader, case, num_batches=num_batches)
+        with lockstep(job) if in_lockstep else contextlib.nullcontext():
+            script(model, optimizer, lambda: loader, case, num_batches=num_batches)
         job.finish()
-        return nn.utils.parameters_to_vector(param.detach().cpu().double() for param in model.parameters())
+        return as_vector(model)
 
-    config = RunConfig(
-        sync_mode=case["mode"],
-        sync_group_size=1 if case["mode"] == "hybrid" else 0,
-        comm=CommConfig(shard_bytes=1024),
-        staleness=StalenessConfig(decay="none"),
+    config = MODES[case["mode"]].config
+    config = replace(config, comm=CommConfig(shard_bytes=1024), staleness=StalenessConfig(decay="none"))
+    if in_lockstep:
+        config = replace(config, window=WindowConfig(deadline="fixed", quorum_frac=1), guard=GuardConfig(enabled=False))
+    return run_ranks(worker, num_workers=case["num_workers"], config=config)
+
+
+def lockstep(job: Job) -> contextlib.AbstractContextManager[Any]:
+    """No setting does this: the pull wait has a time limit, and no window waits for a group that is between epochs."""
+    client = job.loop.client
+    return mock.patch.multiple(
+        client, wait_for_fresh_pull=lambda part: client.wait_responses(), end_of_data=lambda: None
     )
+
+
+def train_plain(case: Mapping[str, Any]) -> torch.Tensor:
+    """The parameters of plain PyTorch on the pooled batches."""
+    model = make_model(case["model"])
+    inputs, targets = data(case["tail"]).tensors
+    pooled = [list(batch) for batch in zip(inputs.split(BATCH), targets.split(BATCH), strict=True)]
+    script(model, make_optimizer(model, case), lambda: pooled, case, num_batches=len(pooled))
+    return as_vector(model)
+
+
+def loss_of(params: torch.Tensor, case: Mapping[str, Any]) -> float:
+    """On the whole dataset."""
+    model = make_model(case["model"]).double()
+    nn.utils.vector_to_parameters(params, model.parameters())
+    inputs, targets = data(case["tail"]).tensors
+    with torch.no_grad():
+        return float((model(inputs.double()) - targets).square().mean())
+
+
+def check_equal(params: torch.Tensor, case: Mapping[str, Any]) -> None:
+    """The parameters are those of plain PyTorch, up to rounding."""
+    expected = train_plain(case)
+    off_frac = (params - expected).norm() / (as_vector(make_model(case["model"])) - expected).norm()
+    limit = 0.05 if case["precision"] == "autocast" else 2e-3
+    assert off_frac <= limit, f"the distance to plain PyTorch is {off_frac:.3g} of an untrained model's"
+
+
+def check_weight(outcome: Outcome, case: Mapping[str, Any]) -> None:
+    """Every shard was updated with every sample of every epoch once, whatever the order of the pushes."""
+    num_samples = outcome.applied_weight / len(outcome.jobs[0].loop.client.route.shards)
+    expected = EPOCHS * len(data(case["tail"]))
+    assert math.isclose(num_samples, expected), f"the updates hold {num_samples:g} of {expected} samples"
+
+
+def check_loss(params: torch.Tensor, case: Mapping[str, Any]) -> None:
+    """The loss has fallen, by a part of what it does in plain PyTorch."""
+    before = loss_of(as_vector(make_model(case["model"])), case)
+    gain_frac = (before - loss_of(params, case)) / (before - loss_of(train_plain(case), case))
+    assert gain_frac >= MIN_GAIN_FRAC, f"the loss fell {gain_frac:.3g} times as far as in plain PyTorch"
+
+
+def check_lockstep(case: Mapping[str, Any], *, device: str = "cpu") -> None:
+    """Groups in lockstep equal plain PyTorch. They do not clip here, because each would clip its own gradient."""
+    unclipped = {**case, "clip": "no"}
+    for params in train(unclipped, device=device, in_lockstep=True).results:
+        check_equal(params, unclipped)
+
+
+def check(case: Mapping[str, Any], *, device: str = "cpu") -> None:
+    """Train, on a device for each worker, and compare.
+
+    Args:
+        case: a value for each habit.
+        device: the kind of device.
+    """
     try:
-        results = run_ranks(worker, num_workers=case["num_workers"], config=config, timeout_s=20).results
+        outcome = train(case, device=device)
     except HpcpsError as error:
         assert str(error).startswith("cannot use p.grad in"), error
         assert (case["gradients"] == "owned" and "torch" in case["clip"]) or case["accumulate"] == "calls"
         return
-    model = make_model(case["model"])
-    before = nn.utils.parameters_to_vector(param.detach().double() for param in model.parameters())
-    inputs, targets = dataset.tensors
-    pooled = [list(batch) for batch in zip(inputs.split(BATCH), targets.split(BATCH), strict=True)]
-    script(model, make_optimizer(model), lambda: pooled, case, num_batches=num_batches)
-    expected = nn.utils.parameters_to_vector(param.detach().double() for param in model.parameters())
-    moved = (expected - before).norm()
-    together = case["mode"] == "sync" or case["num_workers"] == 1
-    late = 1.5 if case["optimizer"] == "RMSprop" else late
-    limit = late if not together else 0.05 if case["precision"] == "autocast" else 2e-3
-    for params in results:
-        assert torch.equal(params, results[0])
-        assert (params - expected).norm() <= limit * moved
+    params = outcome.results[0]
+    assert all(torch.equal(each, params) for each in outcome.results)
+    if not has_several_groups(case):
+        check_equal(params, case)
+        return
+    check_weight(outcome, case)
+    check_loss(params, case)
+    if MODES[case["mode"]].sums_gradients:
+        check_lockstep(case, device=device)

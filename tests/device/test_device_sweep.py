@@ -15,4 +15,4 @@ CASES = covering({**HABITS, "precision": ("float32", "scaler")})
 @pytest.mark.usefixtures("made_up")
 @pytest.mark.parametrize("case", CASES, ids=text)
 def test_a_script_trains_as_in_plain_torch_or_is_refused(case: Mapping[str, Any]) -> None:
-    check(case, device="standin", late=1.0)  # Adam with tied weights: 0.7 to 0.8 on the processor too
+    check(case, device="standin")
