@@ -7,7 +7,9 @@ model, and hpcps is told nothing of speeds or links. "Tuned" DDP has local batch
     race_lossless_COURSE                step of hpcps over that of tuned DDP
     race_int8_COURSE                    throughput with int8 over that of plain DDP
     race_auto_COURSE                    step with auto over the best of lossless, fp16 and int8
-    race_hybrid_COURSE, race_async_...  step over that of tuned DDP; the bar is what release 8d0fb8c reached
+    race_hybrid_COURSE, race_async_...  step over that of tuned DDP; the bar is what release 8d0fb8c reached while
+                                        the clock still stopped with the first worker
+    race_async_spread_mixed             the same with a further server on each worker host
     race_gain_CONTESTANT_COURSE         throughput over that of tuned DDP
     race_hybrid_to_sync_COURSE          step of hybrid mode over that of sync mode
     race_async_to_sync_COURSE           the same of async mode, both with int8
@@ -59,6 +61,7 @@ HPCPS_FLAGS = {
     "mpi": "--heterogeneous on --set comm.reduce=mpi",
     "async-rma": "--sync-mode async --comm-mode rma",
     "async-p2p": "--sync-mode async --comm-mode p2p",
+    "async-spread": "--sync-mode async",
     "trainer": "--ddp --heterogeneous on",
     "script": "--ddp",
     "script-int8": "--ddp --compression *=int8",
@@ -127,6 +130,7 @@ COMPARISONS = {
     "async": Comparison(
         contestants=("async", "ddp-tuned"), ratio=step_ratio, bars={"mixed": 1.41, "jitter": 0.68, "two-racks": 0.66}
     ),
+    "async_spread": Comparison(contestants=("async-spread", "ddp-tuned"), ratio=step_ratio, bars={"mixed": 1.41}),
     **{
         f"gain_{name}": Comparison(contestants=("ddp-tuned", name), ratio=step_ratio, bars=bars, at_most=False)
         for name, bars in {
@@ -229,6 +233,15 @@ def run_on_this_host(name: str, contestant: str, out: Path) -> None:
     run_program(command, name=contestant, limit_s=LIMIT_S, log=out / "run.log")
 
 
+def run_spread(course: Course, arguments: list[str], log: Path) -> None:
+    """Run hpcps with a further server on each worker host, so that all links carry pushes."""
+    per_node = len(course.speeds) // len(course.worker_mbit)
+    counts = [1] * len(course.server_mbit) + [1 + per_node] * len(course.worker_mbit)
+    hosts = {f"hpcps-{node}": count for node, count in enumerate(counts, 1)}
+    flags = [f"--server-num={len(hosts)}", f"--server-endpoints={','.join(hosts)}", f"--log-dir={log.with_suffix('')}"]
+    run_ranks(hosts.items(), ["python", "-m", "hpcps", "run", *flags, *arguments], log, limit_s=LIMIT_S)
+
+
 def run_in_lab(name: str, contestant: str, out: Path) -> None:
     course = ALL_COURSES[name]
     is_ddp, num_workers = contestant not in HPCPS_FLAGS, len(course.speeds)
@@ -242,6 +255,8 @@ def run_in_lab(name: str, contestant: str, out: Path) -> None:
         if is_ddp:
             hosts = [(f"hpcps-{node + 1}", per_node) for node in range(len(rates))]
             run_ranks(hosts, ["python", *script], log, limit_s=LIMIT_S)
+        elif contestant == "async-spread":
+            run_spread(course, [*HPCPS_FLAGS[contestant].split(), *script], log)
         else:
             layout = {"num_workers": num_workers, "per_node": per_node, "num_servers": len(course.server_mbit)}
             run_hpcps(HPCPS_FLAGS[contestant].split(), script, log, limit_s=LIMIT_S, **layout)
@@ -251,6 +266,8 @@ def can_run(name: str, contestant: str) -> bool:
     """torchrun runs on this host only, and the DDP contestants in the lab only. Some need or lack accumulation."""
     if contestant == "trainer" or contestant.startswith("script"):
         return (contestant == "trainer") == bool(COURSES[name].micro_batch)
+    if contestant == "async-spread":
+        return name in LAB_COURSES
     return contestant in HPCPS_FLAGS or (contestant == "torchrun") != (name in LAB_COURSES)
 
 
@@ -278,11 +295,11 @@ def median_of(runs: Sequence[Result]) -> Result:
 
 
 def render(found: Mapping[tuple[str, str], Sequence[Result]]) -> str:
-    lines = [f"{'course':<12}{'contestant':<12}{'ms a batch':>11}{'peak MB':>9}{'loss':>10}  ms of each run"]
+    lines = [f"{'course':<12}{'contestant':<14}{'ms a batch':>11}{'peak MB':>9}{'loss':>10}  ms of each run"]
     for (course, contestant), runs in found.items():
         median, each = median_of(runs), " ".join(f"{run.step_s * 1e3:.0f}" for run in runs)
         numbers = f"{median.step_s * 1e3:>11.0f}{median.peak_bytes / 1e6:>9.0f}{median.loss:>10.6f}"
-        lines.append(f"{course:<12}{contestant:<12}{numbers}  {each}")
+        lines.append(f"{course:<12}{contestant:<14}{numbers}  {each}")
     return "\n".join(lines)
 
 
