@@ -8,8 +8,9 @@ racks by their samples.
     diloco          torchft's streaming ``DiLoCo`` with a replica group in each rack. Only a rack's first worker takes
                     part, and broadcasts each merged fragment, so that a fragment crosses the uplink once each way.
                     Fragments are equal slices of the flattened parameters, since one tensor is most of the MLP.
-                    Four fragments take turns in a period of 16 steps, each overlapped with one step. The outer
-                    optimizer is Nesterov's with rate 0.7 and momentum 0.5: the published 0.9 is slower in short runs.
+                    Four fragments take turns in a period of 16 steps. The outer optimizer is Nesterov's with rate 0.7,
+                    which beats a plain mean at such short delays. Shakespeare has the published momentum 0.9 and one
+                    step of overlap. MNIST has 0.5 and none: that costs up to 3 % of a step, and saves more in steps.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import argparse
 import contextlib
 import socket
 from collections.abc import Iterator
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
@@ -37,18 +39,36 @@ QUORUM_TICK_MS = 10
 
 PERIODS = {"two-racks": 16, "two-sites": 128}
 """Of hierarchical averaging, which blocks. Each period from 8 to 256 was trained in one process, and its steps to the
-target were priced with the link's time for an average. These cost least, or within 2 % of it, on both tasks."""
+target were priced with the link's time for an average. These cost least, or within a few per cent of it."""
 
-# DiLoCo, chosen likewise among periods of 8 to 32, delays of 0 to 5 and outer momenta of 0 to 0.9. A fragment fits
-# into the burst that the lab's uplink allows, so one step hides it; with half the period, two-sites could not keep up.
+# A fragment fits into the burst that the lab's uplink allows, so its allreduce takes far less than a step. With half
+# this period, the uplink of two-sites could not keep up.
 DILOCO_PERIOD = 16
 NUM_FRAGMENTS = 4
 ROUND_STEPS = DILOCO_PERIOD // NUM_FRAGMENTS
-DELAY_STEPS = 1
-LOCAL_FRAC = 0.5
-"""The weight of the local parameters when a fragment is merged."""
 OUTER_LR = 0.7
-OUTER_MOMENTUM = 0.5
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Merge:
+    """How DiLoCo merges a fragment.
+
+    Args:
+        delay_steps: those that overlap with its allreduce.
+        local_frac: the weight that the local parameters keep.
+        outer_momentum: Nesterov's.
+    """
+
+    delay_steps: int
+    local_frac: float
+    outer_momentum: float
+
+
+MERGES = {
+    "shakespeare": Merge(delay_steps=1, local_frac=0.5, outer_momentum=0.9),
+    "mnist": Merge(delay_steps=0, local_frac=0.0, outer_momentum=0.5),
+}
+"""By task, the setting with the fewest steps to the target in one process: of 7 on Shakespeare, and of 16 on MNIST."""
 
 
 class Racks:
@@ -125,7 +145,7 @@ def open_manager(racks: Racks) -> Iterator[Any]:
 
 
 @contextlib.contextmanager
-def stream_fragments(run: Run, racks: Racks, fragments: list[torch.Tensor]) -> Iterator[None]:
+def stream_fragments(run: Run, racks: Racks, merge: Merge, fragments: list[torch.Tensor]) -> Iterator[None]:
     """Let the steps of the optimizer merge the fragments with the other rack's. Collective over the racks' firsts."""
     from torchft.local_sgd import DiLoCo
 
@@ -136,10 +156,10 @@ def stream_fragments(run: Run, racks: Racks, fragments: list[torch.Tensor]) -> I
             manager,
             modules,
             run.optimizer,
-            [torch.optim.SGD(module.parameters(), OUTER_LR, OUTER_MOMENTUM, nesterov=True) for module in modules],
+            [torch.optim.SGD(module.parameters(), OUTER_LR, merge.outer_momentum, nesterov=True) for module in modules],
             sync_every=DILOCO_PERIOD,
-            fragment_sync_delay=DELAY_STEPS,
-            fragment_update_alpha=LOCAL_FRAC,
+            fragment_sync_delay=merge.delay_steps,
+            fragment_update_alpha=merge.local_frac,
         ),
     ):
         yield
@@ -148,7 +168,7 @@ def stream_fragments(run: Run, racks: Racks, fragments: list[torch.Tensor]) -> I
         assert manager.current_step() == num_rounds, f"{manager.current_step()} of {num_rounds} rounds were committed"
 
 
-def run_diloco(run: Run, racks: Racks) -> None:
+def run_diloco(run: Run, racks: Racks, merge: Merge) -> None:
     flat = parameters_to_vector(run.model.parameters()).detach()
     vector_to_parameters(flat, run.model.parameters())  # the parameters become views of it
     fragments = list(flat.tensor_split(NUM_FRAGMENTS))
@@ -163,7 +183,7 @@ def run_diloco(run: Run, racks: Racks) -> None:
         if not rest:
             dist.broadcast(fragments[(num_rounds - 1) % len(fragments)], racks.first_rank, racks.own)
 
-    with stream_fragments(run, racks, fragments) if is_first else contextlib.nullcontext():
+    with stream_fragments(run, racks, merge, fragments) if is_first else contextlib.nullcontext():
         dist.barrier()
         run.train(ddp, **training, after_step=broadcast_merged)
         if is_first:
@@ -177,7 +197,7 @@ def run_contestant(run: Run, args: argparse.Namespace) -> None:
     if args.contestant == "hierarchical":
         run_hierarchical(run, Racks(run.course), PERIODS[args.course])
     elif args.contestant == "diloco":
-        run_diloco(run, Racks(run.course))
+        run_diloco(run, Racks(run.course), MERGES[args.task])
     else:
         run_ddp(run, is_fp16=args.contestant == "fp16")
 
