@@ -4,6 +4,7 @@ Each ends with the parameters of plain PyTorch, or is refused with a message; no
 
 With several groups the parameters depend on the order of the pushes, which the host's load decides. Such a case must
 apply every sample's weight once and lower the loss. It then runs again in lockstep, where it must equal plain PyTorch.
+Groups with local steps do that under plain SGD, with a period of one step and no delay.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import contextlib
 import itertools
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from types import MappingProxyType
 from typing import Any
 from unittest import mock
@@ -25,7 +26,7 @@ from torch.utils.data import TensorDataset
 import hpcps.torch as ht
 from hpcps.core.config import CommConfig, RunConfig
 from hpcps.errors import HpcpsError
-from hpcps.policy.config import GuardConfig, StalenessConfig, WindowConfig
+from hpcps.policy.config import GuardConfig, MergeConfig, StalenessConfig, WindowConfig
 from hpcps.worker.job import Job
 
 __all__ = [
@@ -49,24 +50,12 @@ schedule has lowered, and each group clips its own gradient. Smaller losses of t
 """
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Mode:
-    """A value of the habit ``mode``.
-
-    Args:
-        config: its settings.
-        sums_gradients: groups push gradients, so in lockstep they equal plain PyTorch on the pooled batches.
-    """
-
-    config: RunConfig
-    sums_gradients: bool = True
-
-
-MODES: Mapping[str, Mode] = MappingProxyType(
+MODES: Mapping[str, RunConfig] = MappingProxyType(
     {
-        "sync": Mode(config=RunConfig(sync_mode="sync")),
-        "hybrid": Mode(config=RunConfig(sync_mode="hybrid", sync_group_size=1)),
-        "async": Mode(config=RunConfig(sync_mode="async")),
+        "sync": RunConfig(sync_mode="sync"),
+        "hybrid": RunConfig(sync_mode="hybrid", sync_group_size=1),
+        "async": RunConfig(sync_mode="async"),
+        "local": RunConfig(sync_mode="hybrid", sync_group_size=1, local_steps="2"),
     }
 )
 
@@ -283,10 +272,12 @@ def train(case: Mapping[str, Any], *, device: str = "cpu", in_lockstep: bool = F
         job.finish()
         return as_vector(model)
 
-    config = MODES[case["mode"]].config
+    config = MODES[case["mode"]]
     config = replace(config, comm=CommConfig(shard_bytes=1024), staleness=StalenessConfig(decay="none"))
     if in_lockstep:
         config = replace(config, window=WindowConfig(deadline="fixed", quorum_frac=1), guard=GuardConfig(enabled=False))
+        if case["mode"] == "local":
+            config = replace(config, local_steps="1", merge=MergeConfig(max_delay_frac=0))
     return run_ranks(worker, num_workers=case["num_workers"], config=config)
 
 
@@ -340,9 +331,11 @@ def check_loss(params: torch.Tensor, case: Mapping[str, Any]) -> None:
 
 def check_lockstep(case: Mapping[str, Any], *, device: str = "cpu") -> None:
     """Groups in lockstep equal plain PyTorch. They do not clip here, because each would clip its own gradient."""
-    unclipped = {**case, "clip": "no"}
-    for params in train(unclipped, device=device, in_lockstep=True).results:
-        check_equal(params, unclipped)
+    linear = {**case, "clip": "no"}
+    if case["mode"] == "local":
+        linear["optimizer"] = "SGD"
+    for params in train(linear, device=device, in_lockstep=True).results:
+        check_equal(params, linear)
 
 
 def check(case: Mapping[str, Any], *, device: str = "cpu") -> None:
@@ -355,6 +348,9 @@ def check(case: Mapping[str, Any], *, device: str = "cpu") -> None:
     try:
         outcome = train(case, device=device)
     except HpcpsError as error:
+        if case["mode"] == "local" and "local_steps" in str(error):
+            assert case["gradients"] == "owned" or "optimizer_on=servers" in str(error), error
+            return
         assert str(error).startswith("cannot use p.grad in"), error
         assert (case["gradients"] == "owned" and "torch" in case["clip"]) or case["accumulate"] == "calls"
         return
@@ -363,7 +359,7 @@ def check(case: Mapping[str, Any], *, device: str = "cpu") -> None:
     if not has_several_groups(case):
         check_equal(params, case)
         return
-    check_weight(outcome, case)
+    if case["mode"] != "local":  # the weight of a change is a mean over its steps
+        check_weight(outcome, case)
     check_loss(params, case)
-    if MODES[case["mode"]].sums_gradients:
-        check_lockstep(case, device=device)
+    check_lockstep(case, device=device)

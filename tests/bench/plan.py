@@ -7,7 +7,8 @@ that define the course, and as the fixed time of a step the real work that torch
     figure              what it is
     plan_median_error   of the throughput, over all clusters and contestants
     plan_worst_error    the largest one
-    plan_regret         throughput that the recommended mode loses to the best measured one, on the worst cluster
+    plan_regret         speed to a loss that the recommended mode loses to the best one, on the worst cluster; each
+                        mode's measured step counts with the steps that the plan expects it to need
 
     python tests/bench/plan.py [--courses mixed,drawn-1] [--reuse] [--out FOLDER]
 """
@@ -86,7 +87,8 @@ def main() -> None:
         errors += map(abs, own.values())
         if not (course.stall_frac or course.num_far_hosts):  # those cannot be typed
             typed_errors += [abs(seconds / step_s(typed, mode) - 1) for mode, seconds in found.items()]
-        regrets.append(1 - min(found[mode] for mode in plan["modes"]) / found[plan["recommended"]])
+        to_loss = {mode: found[mode] * row["step_factor"] for mode, row in plan["modes"].items()}
+        regrets.append(1 - min(to_loss.values()) / to_loss[plan["recommended"]])
         cells = "".join(f"{1e3 * found[mode]:7.0f}{1e3 * step_s(plan, mode):5.0f}{own[mode]:+6.0%}" for mode in found)
         print(f"{name:<22}{cells}  {plan['recommended']}, loses {regrets[-1]:.1%}", flush=True)
     if typed_errors:

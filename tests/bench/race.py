@@ -10,6 +10,7 @@ model, and hpcps is told nothing of speeds or links. "Tuned" DDP has local batch
     race_hybrid_COURSE, race_async_...  step over that of tuned DDP; the bar is what release 8d0fb8c reached while
                                         the clock still stopped with the first worker
     race_async_spread_mixed             the same with a further server on each worker host
+    race_async_local_mixed              the same with one server and a push every second step
     race_gain_CONTESTANT_COURSE         throughput over that of tuned DDP
     race_hybrid_to_sync_COURSE          step of hybrid mode over that of sync mode
     race_async_to_sync_COURSE           the same of async mode, both with int8
@@ -62,6 +63,7 @@ HPCPS_FLAGS = {
     "async-rma": "--sync-mode async --comm-mode rma",
     "async-p2p": "--sync-mode async --comm-mode p2p",
     "async-spread": "--sync-mode async",
+    "async-local": "--sync-mode async --local-steps 2",
     "trainer": "--ddp --heterogeneous on",
     "script": "--ddp",
     "script-int8": "--ddp --compression *=int8",
@@ -131,6 +133,7 @@ COMPARISONS = {
         contestants=("async", "ddp-tuned"), ratio=step_ratio, bars={"mixed": 1.41, "jitter": 0.68, "two-racks": 0.66}
     ),
     "async_spread": Comparison(contestants=("async-spread", "ddp-tuned"), ratio=step_ratio, bars={"mixed": 1.41}),
+    "async_local": Comparison(contestants=("async-local", "ddp-tuned"), ratio=step_ratio, bars={"mixed": 1.41}),
     **{
         f"gain_{name}": Comparison(contestants=("ddp-tuned", name), ratio=step_ratio, bars=bars, at_most=False)
         for name, bars in {

@@ -22,6 +22,8 @@ LOSSES: dict[str, Callable[[PushHeader], bool]] = {
     "one step of a group": lambda header: (header.group, header.clock) == (1, 5),
 }
 """The pushes that are lost."""
+SEVERAL_GROUPS = [name for name in MODES if name != "sync"]
+WRONG = r"the loss fell|the distance to plain PyTorch"
 
 
 def test_an_untrained_model_fails() -> None:
@@ -34,7 +36,7 @@ def test_an_untrained_model_fails() -> None:
 
 
 @pytest.mark.parametrize("lost", LOSSES)
-@pytest.mark.parametrize("mode", [name for name in MODES if name != "sync"])
+@pytest.mark.parametrize("mode", SEVERAL_GROUPS)
 def test_dropped_pushes_fail(mode: str, lost: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """They get their responses, so the job ends as usual."""
     make = WorkerProtocol.header
@@ -44,12 +46,12 @@ def test_dropped_pushes_fail(mode: str, lost: str, monkeypatch: pytest.MonkeyPat
         return replace(header, weight=0.0) if header.kind is Kind.GRADIENT and LOSSES[lost](header) else header
 
     monkeypatch.setattr(WorkerProtocol, "header", weightless)
-    with pytest.raises(AssertionError, match="the updates hold .* of 192 samples"):
+    with pytest.raises(AssertionError, match=WRONG if mode == "local" else "the updates hold .* of 192 samples"):
         check(CASE | {"mode": mode})
 
 
 @pytest.mark.parametrize("lost", LOSSES)
-@pytest.mark.parametrize("mode", [name for name, mode in MODES.items() if name != "sync" and mode.sums_gradients])
+@pytest.mark.parametrize("mode", SEVERAL_GROUPS)
 def test_pushes_that_are_counted_but_not_added_fail(mode: str, lost: str, monkeypatch: pytest.MonkeyPatch) -> None:
     accumulate = ShardStore.accumulate
 
@@ -57,5 +59,5 @@ def test_pushes_that_are_counted_but_not_added_fail(mode: str, lost: str, monkey
         accumulate(store, replace(action, weight=1e-30) if LOSSES[lost](action.token.header) else action)
 
     monkeypatch.setattr(ShardStore, "accumulate", skip)
-    with pytest.raises(AssertionError, match=r"the loss fell|the distance to plain PyTorch"):
+    with pytest.raises(AssertionError, match=WRONG):
         check(CASE | {"mode": mode})
