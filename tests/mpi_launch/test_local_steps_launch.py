@@ -31,7 +31,8 @@ def train(job):
 hpcps.run(train)
 """
 FLAGS = "--sync-mode=hybrid --local-steps=4 --sync-group-size=2 --capacity-prior=2:2:1:1 --compression=*=int8"
-EXACT = "--set=staleness.decay=none --set=comm.shard_bytes=1024"
+# A residual counts with the weight of the push that carries it, so the batch sizes must stay.
+EXACT = "--set=staleness.decay=none --set=comm.shard_bytes=1024 --set=capacity.rebalance=false"
 
 
 @pytest.mark.timeout(300)  # two starts of five ranks
