@@ -71,6 +71,9 @@ def restore_update(steps: Steps, saved: Mapping[str, Any]) -> None:
         if saved.get("group"):
             indices, states = saved["group"]
             steps.site.saved_group = [steps.worker.roles.workers[index] for index in indices], states
+        if isinstance(update, LocalUpdate):  # the script has fetched a batch before, and so formed its groups
+            update.merger.restart()
+            steps.site.enter_group(steps.gradients)
         return
     assert isinstance(update, ServerUpdate)
     for shard in client.route.shards:

@@ -17,12 +17,12 @@ class Pauses:
 
     def __init__(self, num_workers: int) -> None:
         self._num_workers = num_workers
-        self._passed = (-1, 0)
+        self._passed: tuple[int, list[int]] = (-1, [])
         self._waiting: dict[int, Pause] = {}
 
     def on_pause(self, message: Pause) -> list[tuple[int, PauseEnd]]:
         """Return the workers that may continue now, each with its reply."""
-        point = message.step, message.index
+        point = message.step, message.place
         if message.waits and point <= self._passed:
             return [(message.rank, PauseEnd(merges=False))]
         if message.waits:
@@ -31,7 +31,7 @@ class Pauses:
         if point <= self._passed:
             return []
         self._passed = point
-        ranks = [rank for rank, each in self._waiting.items() if (each.step, each.index) <= point]
+        ranks = [rank for rank, each in self._waiting.items() if (each.step, each.place) <= point]
         return [(self._waiting.pop(rank).rank, PauseEnd(merges=False)) for rank in ranks]
 
     def _end_if_complete(self) -> list[tuple[int, PauseEnd]]:

@@ -251,7 +251,9 @@ class Regrouping:
             self._lengthen_period(facts() if facts is not None else None, num_steps)
         is_split = len(self.grouping.groups) > 1
         is_held = self._is_timed and self.grouping.generation > 0 and num_steps < self._config.grouping.hold_steps
-        is_final = self._is_formed and not self._config.grouping.regroup and (is_split or self._is_timed)
+        # In a DDP script each group has state that hpcps cannot see, such as a scheduler that has skipped a step.
+        may_change = self._config.grouping.regroup and not (self._config.ddp and is_split)
+        is_final = self._is_formed and not may_change and (is_split or self._is_timed)
         if not self._are_together and (is_held or is_final or num_steps < self._next_check):
             return
         found = facts() if facts is not None else None

@@ -13,11 +13,14 @@ from collections.abc import Callable
 
 from torch.nn.parallel import DistributedDataParallel
 
+from hpcps.ddp.carried_gradient import CarriedGradient
 from hpcps.ddp.micro.collectives import num_collectives, unintercepted
 from hpcps.ddp.models import Model, ModelState
 from hpcps.ddp.notices import Notices
 from hpcps.ddp.pauses import Pauses
 from hpcps.ddp.reduction import Reduction, describe_params
+from hpcps.ddp.script_optimizers import ScriptOptimizers
+from hpcps.errors import ConfigError
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.protocol.stored_rule import stored_spec
 from hpcps.torch.aliasing import describe_shared_memory
@@ -54,6 +57,8 @@ class LocalSteps:
         self._pauses: Pauses | None = None
         self._merger: Merger | None = None
         """While there are several groups."""
+        self._carried: CarriedGradient | None = None
+        self._optimizers: ScriptOptimizers | None = None
         self._group_reduction: Reduction | None = None
         self._whole_reduction: Reduction | None = None
         self._next_groups: BatchAssignment | None = None
@@ -63,6 +68,8 @@ class LocalSteps:
         self._num_arrived = 0
         self._has_step = False
         """A gradient has been reduced, and the merger does not know of its step."""
+        self._has_optimizer_stepped = False
+        """Since the last reduction."""
         self._num_collectives = 0
         self._num_tied = 0
         loop.defer_regrouping = self._note_groups
@@ -87,6 +94,7 @@ class LocalSteps:
         client.report_local_steps(is_supported=True)
         self._state = state
         self._pauses = Pauses(self._worker, self._notices, merge=self._merge)
+        self._optimizers = ScriptOptimizers(list(state.params.values()), after_step=self._after_optimizer_step)
 
     def stop(self, reason: str) -> None:
         """Stay one group from now on. Collective over the workers if there are several groups."""
@@ -110,17 +118,30 @@ class LocalSteps:
         if self._pauses is not None:
             self._pauses.on_read("forward")
 
-    def before_training(self) -> None:
-        """Run first before a training forward pass of any model."""
+    def before_training(self, *, may_be_last: bool) -> None:
+        """Run first before a training forward pass of any model, which ``may_be_last`` in its step."""
         if self._pauses is not None:
-            self._pauses.begin_step()
+            self._pauses.begin_pass(may_be_last=may_be_last)
 
     def begin_forward(self, model: Model, state: ModelState) -> None:
-        """Run before a training forward pass: the last step is complete. Collective over the group or the workers."""
-        if state is not self._state or not self._has_step:
+        """Run before a training forward pass: the last step is complete. Collective over the group or the workers.
+
+        Raises:
+            ConfigError: the groups have formed before the first step of an optimizer that they cannot use.
+        """
+        if state is not self._state or self._optimizers is None:
+            return
+        if self._carried is not None:
+            self._carried.end_if_cleared()
+        if not self._has_step:
             return
         self._has_step = False
         with self._worker.metrics.waiting(), unintercepted():
+            if reason := self._optimizers.objection:
+                if self._merger is not None:  # the groups would not stop at the same step
+                    raise ConfigError(f"cannot make local steps: {reason}; pass --sync-mode sync")
+                self.stop(reason)
+                return
             if self._merger is not None:
                 self._count_step()
                 self._explain_ties(model)
@@ -130,19 +151,28 @@ class LocalSteps:
     def reduce(self, state: ModelState, *, batch_frac: float | None) -> None:
         """Finish a model's reduction; ``batch_frac`` is this worker's part, unless `note_batch` shows it."""
         assert state.reduction is not None
-        if state is not self._state or self._merger is None:
+        if state is not self._state or self._merger is None or self._carried is None:
             state.reduction.finish()
             return
         if batch_frac is None:
             batch_frac = statistics.fmean(self._shares or [1.0]) / self._worker.num_workers
-        rows = state.reduction.finish(batch_frac=batch_frac, facts=self._merger.count_arrived())
-        self._batch_frac = float(rows[:, 0].sum())
+        is_carried = self._carried.is_carried
+        rows = state.reduction.finish(batch_frac=batch_frac, facts=self._merger.count_arrived(), is_divided=is_carried)
+        if not is_carried:
+            self._batch_frac = float(rows[:, 0].sum())
         self._num_arrived = int(rows[:, 1].min())
+        self._carried.begin(len(rows) / self._worker.num_workers / self._batch_frac if self._batch_frac else 1.0)
+
+    def end_micro_batch(self) -> None:
+        """Run last in a backward pass that has not reduced gradients, and after which the script may stop training."""
+        if self._pauses is not None:
+            self._pauses.end_pass()
 
     def end_step(self) -> None:
         """Run last in a backward pass that has reduced gradients."""
         self._shares.clear()
         self._has_step = True
+        self._has_optimizer_stepped = False
         if self._pauses is not None:
             self._pauses.end_step()
 
@@ -154,6 +184,10 @@ class LocalSteps:
             self._merger.end_pushes()
         if self._group_reduction is not None:
             self._group_reduction.close()
+        if self._carried is not None:
+            self._carried.close()
+        if self._optimizers is not None:
+            self._optimizers.close()
         self._pauses = None
         self._state = None
 
@@ -161,21 +195,33 @@ class LocalSteps:
         if self._is_wanted and assignment.groups and assignment.generation > self._client.grouping.generation:
             self._next_groups = assignment
 
+    def _after_optimizer_step(self) -> None:
+        self._has_optimizer_stepped = True
+        if self._pauses is not None:
+            self._pauses.note_change()
+        if self._merger is not None and self._carried is not None:
+            self._merger.note_values()
+            self._carried.end()
+
     def _count_step(self) -> None:
         assert self._merger is not None
         frac = self._batch_frac
         self._merger.after_step(0, weight=frac, batch_frac=frac, num_arrived=self._num_arrived)
 
-    def _merge(self) -> None:
-        """Merge between two steps. The optimizer may have stepped since an earlier merge, so a step is counted."""
+    def _merge(self) -> bool:
+        """Merge between two steps, unless a rank has put other weights into its model for a while."""
         assert self._merger is not None
+        has_replaced = self._merger.find_replaced()
+        if has_replaced.any() and not has_replaced.all():
+            return False
         self._has_step = False
-        self._count_step()
+        self._count_step()  # the optimizer may have stepped since an earlier merge
         self._merger.merge()
+        return True
 
     def _regroup(self, assignment: BatchAssignment) -> None:
         state = self._state
-        assert state is not None and self._pauses is not None
+        assert state is not None and self._pauses is not None and self._optimizers is not None
         self._next_groups = None
         self._last_groups = assignment
         self._before_regroup()
@@ -186,6 +232,9 @@ class LocalSteps:
                 self._count_step()
             self._merger.merge()
         self._client.adopt(assignment, has_residuals=False)
+        if self._carried is not None and self._pauses.is_split:
+            self._optimizers.share_state(self._client)
+            self._carried.end()
         self._pauses.is_split = len(assignment.groups) > 1
         if self._pauses.is_split:
             self._split(state)
@@ -202,6 +251,7 @@ class LocalSteps:
                 choose_shard_sums(client, sum(param.nbytes for param in params), all_members=True)
             reducer = group_reducer(self._worker, params, self._specs)
             self._group_reduction = Reduction(client, list(state.params), reducer)
+            self._carried = CarriedGradient(params)
             self._notices.say(
                 "each group steps the script's optimizer by itself. The groups merge when all workers have left the"
                 " training loop and one reads the model, so the final model is the merged one; a saved optimizer state"
@@ -210,6 +260,10 @@ class LocalSteps:
         if self._merger is None:
             self._merger = Merger(client, ShardParameters(params))
         self._merger.begin_generation()
+        assert self._carried is not None
+        self._batch_frac = len(client.group.workers) / self._worker.num_workers
+        if not self._has_optimizer_stepped:  # the groups form between two micro-batches
+            self._carried.begin(1.0)
         self._num_arrived = 0
         state.reduction = self._group_reduction
 

@@ -15,8 +15,6 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from torch.optim.optimizer import register_optimizer_step_post_hook
-
 from hpcps.ddp.micro.collectives import call_site
 from hpcps.ddp.notices import Notices
 from hpcps.protocol.batch_messages import Pause, PauseEnd
@@ -26,8 +24,8 @@ from hpcps.worker.context import WorkerContext
 
 __all__ = ["Pauses"]
 
-_LAST_INDEX = 1 << 40
-"""Behind all collectives of a step."""
+_LAST = 1 << 40
+"""Behind all counts of calls."""
 _NUM_FRAMES = 24
 """Of the stack that identifies a call."""
 _PATIENCE_S = 60.0
@@ -44,14 +42,14 @@ class Pauses:
     Args:
         worker: this worker.
         notices: what the user is told.
-        merge: merges the groups; collective over the workers.
+        merge: merges the groups, or returns False; collective over the workers.
 
     Attributes:
         is_split: there are several groups. Until then the calls are only recorded.
         routine_collective: where the script last called a routine collective of all workers; empty for hpcps's own.
     """
 
-    def __init__(self, worker: WorkerContext, notices: Notices, *, merge: Callable[[], None]) -> None:
+    def __init__(self, worker: WorkerContext, notices: Notices, *, merge: Callable[[], bool]) -> None:
         self.is_split = False
         self.routine_collective: str | None = None
         self._worker = worker
@@ -60,15 +58,19 @@ class Pauses:
         self._owner = os.getpid(), threading.get_ident()
         self._is_between_steps = False
         self._is_merged = True
+        self._has_unmerged_read = False
+        """The script has read the model between the last forward pass and its backward pass."""
         self._num_steps = 0
+        self._num_passes = 0
         self._num_collectives = 0
+        self._num_partial = 0
+        """Collectives of some workers since the last one of all."""
         self._ended_s = time.monotonic()
         self._step_s = 0.0
         self._calls: set[int] = set()
         self._routine: set[int] = set()
         self._listings: set[int] = set()
         self._replies: list[PauseEnd] = []
-        self._step_hook = register_optimizer_step_post_hook(self._on_optimizer_step)
         worker.client.control.register(PauseEnd, self._replies.append)
         worker.client.before_collective = self._on_own_collective
         watch_reads(self.on_read)
@@ -80,29 +82,47 @@ class Pauses:
         self._step_s = now_s - self._ended_s
         self._ended_s = now_s
         self._num_steps += 1
+        self._num_passes = 0
         self._num_collectives = 0
+        self._num_partial = 0
+        self._has_unmerged_read = False
         self._routine = self._calls
         self._calls = set()
         self._is_merged = False
         self._is_between_steps = True
 
-    def begin_step(self) -> None:
-        """Run before a training forward pass."""
-        if self._is_between_steps:
+    def begin_pass(self, *, may_be_last: bool) -> None:
+        """Run before a training forward pass. No merge may come between it and its backward pass."""
+        if self._is_between_steps or (may_be_last and self._num_passes < _LAST):
             self._is_between_steps = False
-            self._num_collectives = _LAST_INDEX
+            self._num_passes = _LAST if may_be_last else self._num_passes
+            self._num_collectives = _LAST
             self._send()
+
+    def end_pass(self) -> None:
+        """Run when a backward pass has accumulated a gradient without a reduction."""
+        if self._num_passes < _LAST:
+            self._num_passes += 1
+            self._num_collectives = 0
+            self._num_partial = 0
+            self._is_between_steps = True
+
+    def note_change(self) -> None:
+        """Run when the script's optimizer has stepped."""
+        self._is_merged = False
 
     def on_read(self, method: str) -> None:
         """Run before the script reads the model through a method."""
         if not self._is_watching:
+            self._has_unmerged_read |= method == "state_dict" and self.is_split and not self._is_merged
             return
         is_routine = self._is_routine(self._listings if method == "named_parameters" else None)
         if is_routine or self._is_merged or not self.is_split:
             return
         if not self._pause(wants_merge=True):
             self._notices.say(
-                "the script reads its model while other workers train, as for a periodic checkpoint of the first rank:"
+                "the script reads its model while other workers train, as for a periodic checkpoint of the first rank,"
+                " or after it has replaced the weights on some ranks:"
                 " it gets the parameters of its own group, which lack the other groups' last"
                 f" {self._worker.client.grouping.period} steps or so"
             )
@@ -111,8 +131,13 @@ class Pauses:
         """Let the other workers merge if they read the model after this one has ended, and stop watching."""
         if self._is_watching and self.is_split and not self._is_merged:
             self._pause(wants_merge=False)
-        self.begin_step()
-        self._step_hook.remove()
+        elif self._has_unmerged_read:
+            self._notices.warn(
+                "the script has saved its group's parameters, not the merged model: its last forward pass had gradients"
+                " and no backward pass; call model.eval() before that pass, or run it under torch.no_grad()",
+                is_local=True,
+            )
+        self.begin_pass(may_be_last=True)
         self._worker.client.before_collective = None
         watch_reads(None)
         watch_collectives(None)
@@ -121,12 +146,10 @@ class Pauses:
     def _is_watching(self) -> bool:
         return self._is_between_steps and self._owner == (os.getpid(), threading.get_ident())
 
-    def _on_optimizer_step(self, *_: object) -> None:
-        self._is_merged = False
-
     def _on_collective(self, name: str, group: Any) -> None:
         if self._is_watching and (group.size() < self._worker.num_workers or name.startswith(_POINT_TO_POINT)):
-            self._send()  # the other workers do not count it
+            self._send()
+            self._num_partial += 1
         elif self._is_watching and self._meet(wants_merge=name == "shutdown"):
             self.routine_collective = call_site()
 
@@ -139,8 +162,10 @@ class Pauses:
         is_routine = self._is_routine()
         if self.is_split and not (is_routine or self._is_merged):
             self._pause(wants_merge=wants_merge)
+        self._num_partial = _LAST
         self._send()
         self._num_collectives += 1
+        self._num_partial = 0
         return is_routine
 
     def _is_routine(self, earlier: set[int] | None = None) -> bool:
@@ -170,11 +195,8 @@ class Pauses:
                 )
                 self._send()
             control.wait("the other workers to continue or to stop training", until=lambda: bool(self._replies))
-            merges = self._replies.pop().merges
-            if merges:
-                self._merge()
-                self._is_merged = True
-        return merges
+            self._is_merged = self._replies.pop().merges and self._merge()
+        return self._is_merged
 
     @contextlib.contextmanager
     def _unwatched(self) -> Iterator[None]:
@@ -186,9 +208,7 @@ class Pauses:
 
     def _send(self, *, waits: bool = False, wants_merge: bool = False) -> None:
         if self.is_split:
-            rank = self._worker.rank
+            place = [self._num_passes, self._num_collectives, self._num_partial]
             self._worker.client.control.send_to_coordinator(
-                Pause(
-                    rank=rank, step=self._num_steps, index=self._num_collectives, waits=waits, wants_merge=wants_merge
-                )
+                Pause(rank=self._worker.rank, step=self._num_steps, place=place, waits=waits, wants_merge=wants_merge)
             )

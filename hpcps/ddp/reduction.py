@@ -128,12 +128,13 @@ class Reduction:
         if self._reducer.may_overlap:
             self._start(stop)
 
-    def finish(self, *, batch_frac: float = 0.0, facts: Sequence[float] = ()) -> Floats:
+    def finish(self, *, batch_frac: float = 0.0, facts: Sequence[float] = (), is_divided: bool = False) -> Floats:
         """Send the rest, and put the average over the workers into ``p.grad``. Collective over the group.
 
         Args:
             batch_frac: with several groups, this worker's fraction of the global batch.
             facts: further numbers for the other members.
+            is_divided: the gradients are already divided by the group's fraction, and need the members' plain mean.
 
         Returns: a row for each member, which begins with both.
         """
@@ -147,7 +148,7 @@ class Reduction:
         summary[: len(present)], rows = present, summary[len(present) :].reshape(len(workers), -1)
         rows[workers.index(client.rank)] = facts
         reducer.wait([client.allreduce(summary)])
-        divisor = float(rows[:, 0].sum()) or 1.0
+        divisor = self._scale * len(workers) if is_divided else float(rows[:, 0].sum()) or 1.0
         is_used = (summary[: len(present)] > 0).tolist()
         summed = GroupSum(present=is_used, rows=rows, divisor=divisor, bucket_divisors=((0, divisor),))
         pairs: dict[torch.dtype, list[tuple[torch.Tensor, torch.Tensor]]] = {}

@@ -150,7 +150,6 @@ class Session(LoopHooks):
             self.loaders.skips.note_forward()
             self._local.on_read()
             return
-        self._local.before_training()
         if isinstance(model, ShardedModel):
             syncs = model.syncs
             reason = "the model is sharded"
@@ -158,6 +157,7 @@ class Session(LoopHooks):
             self._uses_join = model._join_config.enable
             syncs = model.require_backward_grad_sync
             reason = needs_torch(model, is_first=not state.is_started)
+        self._local.before_training(may_be_last=syncs or self._place is not None)
         if self._uses_join:
             reason = "the script uses Join"
             self._stop_balancing(reason)
@@ -386,6 +386,8 @@ class Session(LoopHooks):
             at_end_of_backward(self._end_step)
         else:
             self._balancer.finish_deferred()
+            if place is None:
+                self._local.end_micro_batch()
 
     def _end_step(self) -> None:
         num_samples = self._timing.end_step()

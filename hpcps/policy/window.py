@@ -86,6 +86,7 @@ class WindowFacts:
         lapped: a group in the window has its next push waiting.
         level: sync level, from 0.
         is_change: the pushes are changes from local steps, so that a step here is a period.
+        num_ahead: live groups whose push of this round was in an earlier window.
     """
 
     num_arrived: int
@@ -99,6 +100,7 @@ class WindowFacts:
     lapped: bool = False
     level: int = 0
     is_change: bool = False
+    num_ahead: int = 0
 
     def __post_init__(self) -> None:
         if self.num_arrived < 0 or self.num_live < 0:
@@ -132,7 +134,9 @@ class WindowPolicy:
 
     def decide(self, facts: WindowFacts) -> WindowDecision:
         """Evaluate one window. Call this after every arrival, after a group leaves, and at the deadline."""
-        arrived, live = facts.num_arrived, facts.num_live
+        arrived = facts.num_arrived
+        # Without a delay, a group that is ahead waits for another shard, so a late group could never catch up.
+        live = facts.num_live - (facts.num_ahead if facts.is_change and not self._max_delay_frac else 0)
         if arrived == 0:
             return WindowDecision(close=False, deadline_s=None, reason="nothing arrived")
         if arrived >= live:

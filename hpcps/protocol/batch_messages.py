@@ -276,14 +276,15 @@ class Pause(ControlMessage):
     Args:
         rank: world rank of the worker.
         step: steps that its script has made.
-        index: collectives of all workers that it has called since.
+        place: the backward passes since then, the collectives of all workers since the last of them, and the
+            collectives of some workers since the last of those.
         waits: it needs a `PauseEnd`; otherwise it has already left the point.
         wants_merge: its script is about to read the model.
     """
 
     rank: int
     step: int
-    index: int
+    place: list[int]
     waits: bool = False
     wants_merge: bool = False
 

@@ -357,6 +357,8 @@ class ServerProtocol:
         """The live groups are those that are in the window or still expected to push."""
         gone = state.finished.difference(state.window.groups)
         step_s, slowest_s = state.paces.recent(group for group in range(self._num_groups) if group not in gone)
+        newest = max((clock for _, clock in state.window.groups.values()), default=0)
+        absent = state.received.keys() - state.window.groups.keys() - gone if state.is_change else ()
         return WindowFacts(
             num_arrived=len(state.window.groups),
             num_live=self._num_groups - sum(group < self._num_groups for group in gone),
@@ -369,4 +371,5 @@ class ServerProtocol:
             lapped=bool(state.held),
             level=self._sync_level,
             is_change=state.is_change,
+            num_ahead=sum(state.received[group] >= newest for group in absent),
         )

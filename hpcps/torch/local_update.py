@@ -7,7 +7,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from hpcps.core.plan import TensorSpec
+from hpcps.errors import ConfigError
 from hpcps.torch.gradients import GroupGradients
+from hpcps.torch.master_weights import describe_master_weights
 from hpcps.torch.shard_parameters import ShardParameters
 from hpcps.torch.shard_reducer import group_reducer
 from hpcps.torch.trained_model import State, TrainedModel
@@ -39,6 +41,7 @@ class LocalUpdate(WorkerUpdate):
         params = [param for model in models for param in model.params]
         super().__init__(worker, models, group_reducer(worker, params, specs))
         self.merger = Merger(worker.client, ShardParameters(params), num_optimizers=len(models))
+        self._unchecked = {index for index, model in enumerate(models) if model.has_custom_optimizer}
 
     def enter_group(self, states: Sequence[Mapping[str, Any]] = ()) -> None:
         """Start stepping in a new group, with its first member's optimizer state. Collective over the group.
@@ -63,12 +66,14 @@ class LocalUpdate(WorkerUpdate):
         self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
     ) -> float:
         waited_s = super().apply(gradients, optimizer_index, num_steps=num_steps, run=run)
+        self._check_optimizer(optimizer_index)
         summed = gradients.state.last
         assignment = self._worker.batch.assignment
+        even_frac = len(self._client.group.workers) / self._worker.num_workers
         return waited_s + self.merger.after_step(
             optimizer_index,
             weight=summed.total_weight,
-            batch_frac=assignment.batch_frac if assignment is not None else 1.0,
+            batch_frac=assignment.batch_frac if assignment is not None else even_frac,
             num_arrived=int(summed.rows[:, _FIRST_COUNT + optimizer_index].min()),
         )
 
@@ -76,6 +81,12 @@ class LocalUpdate(WorkerUpdate):
         return lambda: self.begin(params=False)
 
     def finish(self) -> None:
+        """Merge the groups. As in sync mode, weights that the script has loaded on the first worker replace all."""
+        has_replaced = self.merger.find_replaced()
+        if has_replaced[0] and not has_replaced.all():
+            self.begin()
+        else:
+            super().finish()
         self.merger.merge()
 
     def close(self) -> None:
@@ -86,3 +97,10 @@ class LocalUpdate(WorkerUpdate):
                 "the job ends without a merge, so each group keeps its own parameters; call job.finish() on all workers"
                 " after the last step (job.epochs calls it after the last epoch)"
             )
+
+    def _check_optimizer(self, index: int) -> None:
+        optimizer = self._models[index].optimizer
+        if index in self._unchecked and optimizer.state:
+            self._unchecked.remove(index)
+            if reason := describe_master_weights(optimizer):
+                raise ConfigError(f"cannot make local steps: {reason}; pass --sync-mode sync")

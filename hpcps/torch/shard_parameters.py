@@ -12,12 +12,16 @@ from hpcps.worker.client import Array
 
 __all__ = ["ShardParameters"]
 
+_SAMPLED_TENSORS = 8
+_SAMPLED_VALUES = 16
+
 
 class ShardParameters:
     """Some parameters, numbered as in the servers' route."""
 
     def __init__(self, params: Sequence[torch.Tensor]) -> None:
         self._params = params
+        self._sample: list[torch.Tensor] = []
 
     def read(self, shard: Shard) -> Array:
         """Return a copy of a shard's values on the host."""
@@ -35,6 +39,21 @@ class ShardParameters:
     def add(self, shard: Shard, values: Array) -> None:
         """Add to a shard's values."""
         self._change(shard, values, lambda own, given: own.add_(given.to(own.device)))
+
+    def note_values(self) -> None:
+        """Remember a sample of the values. It stays on the device, so nothing waits."""
+        self._sample = [each.clone() for each in self._sampled()]
+
+    def were_replaced(self) -> bool:
+        """Return whether most of that sample has changed since, as by loading weights and unlike by clamping them."""
+        pairs = list(zip(self._sample, self._sampled(), strict=True))
+        num_changed = sum(int((old.cpu() != new.cpu()).sum()) for old, new in pairs)
+        return 2 * num_changed > sum(old.numel() for old, _ in pairs)
+
+    def _sampled(self) -> list[torch.Tensor]:
+        chosen = self._params[:: max(1, len(self._params) // _SAMPLED_TENSORS)]
+        rows = [param.data[(0,) * (param.dim() - 1)] for param in chosen if param.numel()]
+        return [row.reshape(-1)[:_SAMPLED_VALUES] for row in rows]
 
     def _change(self, shard: Shard, values: Array, change_: Callable[[torch.Tensor, torch.Tensor], object]) -> None:
         for piece in shard.pieces:

@@ -23,6 +23,7 @@ from functools import partial
 from typing import Protocol
 
 import numpy as np
+from numpy.typing import NDArray
 
 from hpcps.compression.encoder import plain
 from hpcps.core.plan import Shard
@@ -48,6 +49,12 @@ class Parameters(Protocol):
 
     def add(self, shard: Shard, values: Array) -> None:
         """Add to them."""
+
+    def note_values(self) -> None:
+        """Remember a sample of all values."""
+
+    def were_replaced(self) -> bool:
+        """Return whether most of that sample has changed since."""
 
 
 @dataclass(slots=True)
@@ -97,13 +104,27 @@ class Merger:
         self._client = client
         self._parameters = parameters
         self._num_optimizers = num_optimizers
-        self._bases = [parameters.read(shard) for shard in client.route.shards]
+        self._bases: list[Array] = []
         self._schedules: list[_Schedule] = []
         self._work: list[_Work] = []
         self._pushed_work: list[_Work] = []
         self._has_stepped = False
         """A step has followed the last `merge`."""
+        self.restart()
+
+    def restart(self) -> None:
+        """Start from the present parameters, which are equal on all workers. Collective over them."""
+        self._bases = [self._parameters.read(shard) for shard in self._client.route.shards]
         self._publish()
+        self.note_values()
+
+    def note_values(self) -> None:
+        """Record that the present parameters are the result of training, for `find_replaced`."""
+        self._parameters.note_values()
+
+    def find_replaced(self) -> NDArray[np.bool_]:
+        """Return for each worker whether its script has put other weights into the model. Collective over them."""
+        return self._client.gather([self._parameters.were_replaced()], "the other groups to merge")[:, 0] > 0
 
     def begin_generation(self) -> None:
         """Start the schedules of the current group."""
@@ -155,6 +176,7 @@ class Merger:
                 self._push(key, is_exact=False)
                 schedule.pending.append((key, schedule.num_steps))
         self._merge_responses(schedule, pushed_by=schedule.num_steps - max_delay)
+        self.note_values()
         return time.monotonic() - began_s
 
     def flush(self) -> None:
@@ -167,6 +189,7 @@ class Merger:
             schedule.is_flushed = True
             self._merge_responses(schedule, pushed_by=schedule.num_steps)
         self._round_trip([key for schedule in schedules for key in schedule.keys])
+        self.note_values()
 
     def merge(self) -> None:
         """Give the servers and all workers the merged model. Collective over the workers.
@@ -195,6 +218,7 @@ class Merger:
             client.wait_for_workers("the other workers to pull the merged model")
         for shard, values in zip(shards, self._bases, strict=True):
             self._parameters.write(shard, values)
+        self.note_values()
 
     def end_changes(self) -> None:
         """After `merge`, let the group push gradients within the same generation, which needs equal clocks."""

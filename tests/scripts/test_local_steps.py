@@ -7,6 +7,7 @@ import itertools
 import logging
 import os
 import shutil
+import threading
 from functools import partial
 
 import pytest
@@ -22,6 +23,7 @@ from hpcps.comm.loopback import Faults
 from hpcps.core.plan import Group, Grouping
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.errors import ConfigError
+from hpcps.policy import window
 from hpcps.policy.group_count import ChooseLocalGroups
 from hpcps.policy.grouping import GroupingDecision
 from hpcps.protocol.messages import Kind
@@ -265,20 +267,73 @@ def test_weights_that_all_workers_load_before_the_end_are_the_final_ones():
     assert_all(run_ranks(worker, num_workers=4, config=settings()), flat(make_model()), 0)
 
 
+@pytest.mark.parametrize("group_size", [1, 2])
+def test_weights_that_only_the_first_worker_loads_are_the_final_ones_as_in_sync_mode(group_size):
+    def worker(job):
+        model = make_model()
+        best = copy.deepcopy(model.state_dict())
+        optimizer = ht.DistributedOptimizer(adam(model.parameters()), model, job)
+        for x, y in ht.DistributedLoader(make_data(6 * BATCH), BATCH, job):
+            step(model, optimizer, x, y)
+        if job.is_first:
+            model.load_state_dict(best)
+        job.finish()
+        return flat(model)
+
+    assert_all(run_ranks(worker, num_workers=4, config=settings(sync_group_size=group_size)), flat(make_model()), 0)
+
+
+class WithMasterWeights(torch.optim.SGD):
+    @torch.no_grad()
+    def step(self, closure=None):
+        for param in self.param_groups[0]["params"]:
+            master = self.state[param].setdefault("master", param.double())
+            param.copy_(master.sub_(param.grad, alpha=0.1))
+
+
+def test_an_optimizer_with_master_weights_is_refused():
+    def worker(job):
+        model = make_model().float()
+        optimizer = ht.DistributedOptimizer(WithMasterWeights(model.parameters()), model, job)
+        for x, y in ht.DistributedLoader(make_data(6 * BATCH), BATCH, job):
+            step(model, optimizer, x.float(), y)
+
+    with pytest.raises(ConfigError, match="WithMasterWeights keeps master weights in 'master'.* --sync-mode sync"):
+        run_ranks(worker, num_workers=4, config=settings())
+
+
+def test_a_group_that_missed_a_window_catches_up_although_groups_wait_for_each_merge(monkeypatch):
+    monkeypatch.setattr(window, "STUCK_S", 0.5)
+    is_ahead = threading.Event()
+
+    def at_step(job, number):
+        if number == 31 and job.worker_index == 3:
+            is_ahead.set()
+        if number == 30 and job.is_first:
+            assert is_ahead.wait(25)
+
+    worker = partial(count_steps, num_steps=120, at_step=at_step)
+    outcome = run_ranks(worker, num_workers=4, config=settings(merge=AT_ONCE, local_steps=1, comm={}))
+    assert_all(outcome, torch.full((600,), 120.0), 1e-3)
+    assert outcome.jobs[0].loop.client.protocol.used(0) < 140  # out of phase, each later push has a window of its own
+
+
 # --- exactly once --------------------------------------------------------------------------------------
 
 
-def count_steps(job, *, num_steps=60, at_step=lambda job, number: None, folder=""):
+def count_steps(job, *, num_steps=60, at_step=lambda job, number: None, folder="", peeks=False, num_replays=0):
     """Every step moves each weight by its own amount, whatever the samples: the result counts the applied changes."""
     model = nn.Linear(600, 1, bias=False)
     nn.init.zeros_(model.weight)
-    optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1.0), model, job)
     amounts = torch.linspace(1, 2, 600)
     loader = ht.DistributedLoader(amounts.expand(num_steps * BATCH // 2, -1), BATCH, job)
+    if peeks:
+        next(iter(loader))
+    optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1.0), model, job)
     if folder:
         job.checkpoint(str(folder), every=7, keep=100)
     for _ in job.epochs(2):
-        for x in loader:
+        for x in itertools.chain(loader, [amounts[None]] * num_replays):
             optimizer.zero_grad()
             (-model(x).mean()).backward()
             optimizer.step()
@@ -326,6 +381,12 @@ def test_every_change_is_applied_once_across_regroupings():
     outcome = run_ranks(partial(count_steps, num_steps=120), num_workers=4, config=config, faults=FAULTS)
     assert {2, 3, 1} <= set(map(len, groupings(outcome)))
     assert_all(outcome, torch.full((600,), 120.0), 1e-3)
+
+
+def test_steps_outside_a_loader_count_once():
+    config = settings(staleness={"decay": "none"}, capacity={"prior": [1] * 4, "rebalance": False})
+    outcome = run_ranks(partial(count_steps, num_replays=20), num_workers=4, config=config)
+    assert_all(outcome, torch.full((600,), 100.0), 1e-3)
 
 
 # --- checkpoints ---------------------------------------------------------------------------------------
@@ -376,6 +437,14 @@ def test_every_change_is_applied_once_across_a_resume_with_other_groups_or_modes
             keep_first(folder)
         outcome = run_ranks(partial(count_steps, folder=folder), num_workers=num_workers, config=config)
         assert_all(outcome, torch.full((600,), 60.0), 1e-3)
+
+
+def test_a_resume_counts_its_checkpoint_once_if_a_peek_at_a_batch_has_formed_the_groups(folder):
+    worker = partial(count_steps, folder=folder, peeks=True)
+    run_ranks(worker, num_workers=4, config=settings(staleness={"decay": "none"}))
+    keep_first(folder)
+    outcome = run_ranks(worker, num_workers=4, config=settings(staleness={"decay": "none"}))
+    assert_all(outcome, torch.full((600,), 60.0), 1e-3)
 
 
 def test_an_export_is_the_merged_model(folder, tmp_path):

@@ -128,7 +128,7 @@ def replies(*messages):
     """Each message is a rank, a step, an index, and whether it passes, waits or reads."""
     pauses = Pauses(2)
     sent = [
-        Pause(rank=rank, step=step, index=index, waits=what != "passes", wants_merge=what == "reads")
+        Pause(rank=rank, step=step, place=[index], waits=what != "passes", wants_merge=what == "reads")
         for rank, step, index, what in messages
     ]
     return [[(rank, reply.merges) for rank, reply in pauses.on_pause(each)] for each in sent]

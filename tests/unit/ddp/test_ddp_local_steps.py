@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from functools import partial
 
 import pytest
 import torch
-from ddp_ranks import flat, make_dataset, make_model, with_hpcps, with_torch
+from ddp_ranks import _rank, flat, make_dataset, make_model, with_hpcps, with_torch
 from torch import nn
 from torch.nn import functional
 
 from hpcps.ddp import pauses
+from hpcps.ddp.script_optimizers import ScriptOptimizers
 
 CAPACITY = {"prior": [3, 3, 1, 1], "rebalance": False, "warmup_steps": 1000}
 run = partial(with_hpcps, num_workers=4, sync_mode="hybrid", sync_group_size=2, local_steps=4, capacity=CAPACITY)
@@ -93,6 +95,126 @@ def test_the_end_of_a_loader_merges():
     found = run(script)
     assert groupings(found) == [[2, 2]]
     assert all(torch.equal(each, found.results[0]) for each in found.results)
+
+
+def accumulate(rank, *, num_batches, skips_sync):
+    """Returns the model and the norm of each step's gradient."""
+    model = rank.wrap(make_model())
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+    norms = []
+    for number, (x, y) in enumerate(rank.loader(make_dataset(32 * num_batches)), 1):
+        with model.no_sync() if skips_sync and number % 4 else contextlib.nullcontext():
+            rank.backward(functional.cross_entropy(model(x), y) / 4)
+        if number % 4 == 0:
+            norms.append(model.module[0].weight.grad.norm())
+            optimizer.step()
+            optimizer.zero_grad(set_to_none=False)
+    return unwatched(model), torch.stack(norms)
+
+
+@pytest.mark.parametrize("skips_sync", [True, False], ids=["no_sync", "every backward reduces"])
+def test_accumulated_gradients_have_the_scale_of_torchrun(skips_sync):
+    script = partial(accumulate, num_batches=40, skips_sync=skips_sync)
+    expected, expected_norms = with_torch(script, 4)[0]
+    found = run(script, **AT_ONCE)
+    assert groupings(found) == [[2, 2]] and found.is_uneven
+    torch.testing.assert_close(found.results[0][0], expected, rtol=0, atol=1e-9)
+    assert (found.results[0][1] / expected_norms).median() == pytest.approx(1, abs=0.3)
+
+
+def test_a_loader_that_ends_between_two_steps_merges():
+    found = run(partial(accumulate, num_batches=42, skips_sync=True), local_steps=8)
+    assert all(torch.equal(params, found.results[0][0]) for params, _ in found.results)
+
+
+def test_a_read_after_a_collective_of_some_ranks_merges():
+    def script(rank):
+        alone = _rank(torch.distributed.HashStore(), 0, 1)
+        model = train(rank, num_steps=22)
+        alone.total(torch.ones(1))
+        model.state_dict()
+        return unwatched(model)
+
+    found = run(script)
+    assert all(torch.equal(each, found.results[0]) for each in found.results)
+
+
+def test_a_read_after_a_forward_pass_that_still_awaits_backward_is_said_not_to_merge():
+    def script(rank):
+        model = train(rank, num_steps=22)
+        model(make_dataset(8).tensors[0])
+        model.state_dict()
+
+    assert "has saved its group's parameters, not the merged model" in run(script).warnings
+
+
+@pytest.mark.parametrize("group_size", [1, 2])
+def test_weights_that_one_rank_swaps_in_to_save_them_are_not_merged(group_size):
+    saved = []
+
+    def save_average(rank, model, number):
+        if number % 10 == 9 and rank.index == 0:
+            params = list(model.parameters())
+            kept = [param.detach().clone() for param in params]
+            for param in params:
+                param.data.fill_(100)
+            saved.extend(each.clone() for each in model.state_dict().values())
+            for param, values in zip(params, kept, strict=True):
+                param.data.copy_(values)
+        if number % 10 == 9:
+            rank.total(torch.ones(1))
+
+    found = run(lambda rank: flat(train(rank, num_steps=35, after_step=save_average)), sync_group_size=group_size)
+    assert all((each == 100).all() for each in saved)
+    assert found.results[0].abs().max() < 2
+
+
+def test_groups_that_become_one_continue_with_one_optimizer_state_and_loss_scale():
+    def script(rank):
+        module = make_model().float()
+        optimizer = torch.optim.Adam(module.parameters(), lr=0.01)
+        scaler = torch.amp.GradScaler("cpu", init_scale=64.0)
+        for is_first in (True, False):
+            model = rank.wrap(module)
+            for x, y in rank.loader(make_dataset(32 * 24)):
+                optimizer.zero_grad()
+                rank.backward(scaler.scale(functional.cross_entropy(model(x.float()), y)))
+                scaler.step(optimizer)
+                scaler.update()
+            if is_first and rank.index >= 2:
+                scaler.update(32.0)  # as after an overflow in the second group
+        return unwatched(model)
+
+    found = run(script)
+    assert all(torch.equal(each, found.results[0]) for each in found.results)
+
+
+def test_an_optimizer_that_steps_copies_of_the_parameters_keeps_one_group():
+    def script(rank):
+        model = rank.wrap(make_model())
+        copies = [param.detach().clone() for param in model.parameters()]
+        optimizer = torch.optim.SGD(copies, lr=0.05)
+        for x, y in rank.loader(make_dataset(500)):
+            model.zero_grad()
+            rank.backward(functional.cross_entropy(model(x), y))
+            for param, own in zip(model.parameters(), copies, strict=True):
+                own.grad = param.grad
+            optimizer.step()
+            for param, own in zip(model.parameters(), copies, strict=True):
+                param.data.copy_(own)
+        return flat(model)
+
+    found = run(script)
+    assert "the script's optimizer steps copies of the parameters" in found.warnings
+    torch.testing.assert_close(found.results[3], with_torch(script, 4)[0], rtol=0, atol=1e-9)
+
+
+def test_an_optimizer_that_divides_its_update_among_the_ranks_is_an_objection():
+    params = list(make_model().parameters())
+    optimizers = ScriptOptimizers(params, after_step=lambda: None)
+    type("ZeroRedundancyOptimizer", (torch.optim.SGD,), {})(params).step()
+    optimizers.close()
+    assert "divides one update among all workers" in optimizers.objection
 
 
 def test_groups_do_not_wait_for_each_other_and_routine_reads_do_not_merge():

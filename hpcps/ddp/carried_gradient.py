@@ -1,0 +1,55 @@
+"""Keeps a group's gradient right when the script accumulates without ``no_sync``.
+
+A group divides its sum by its fraction of the global batch. A gradient that is already reduced and stays in ``p.grad``
+must not be divided again. So the later backward passes of a step are divided as they accumulate, and the members then
+take the plain mean, which leaves the carried part as it is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+
+__all__ = ["CarriedGradient"]
+
+_Gradients = tuple[torch.Tensor | None, ...]
+
+
+class CarriedGradient:
+    """Scales what autograd adds to some parameters' gradients.
+
+    Attributes:
+        is_carried: ``p.grad`` may hold a reduced gradient that no optimizer has used.
+    """
+
+    def __init__(self, params: Sequence[torch.Tensor]) -> None:
+        self.is_carried = False
+        self._params = params
+        self._factor = 1.0
+        # Unlike a tensor's hook, that of its accumulator does not run for torch.autograd.grad.
+        self._nodes = [torch.autograd.graph.get_gradient_edge(param).node for param in params if param.requires_grad]
+        self._hooks = [node.register_prehook(self._scale) for node in self._nodes]
+
+    def begin(self, factor: float) -> None:
+        """Multiply further gradients by ``factor``, after a reduction."""
+        self.is_carried = True
+        self._factor = factor
+
+    def end(self) -> None:
+        """Run when the gradient has been used."""
+        self.is_carried = False
+
+    def end_if_cleared(self) -> None:
+        """Run before a forward pass, for scripts that update their parameters without an optimizer."""
+        self.is_carried = self.is_carried and any(param.grad is not None for param in self._params)
+
+    def close(self) -> None:
+        """Remove the hooks."""
+        for hook in self._hooks:
+            hook.remove()
+
+    def _scale(self, gradients: _Gradients) -> _Gradients | None:
+        if not self.is_carried or self._factor == 1:
+            return None
+        return tuple(None if each is None else each * self._factor for each in gradients)

@@ -1,0 +1,85 @@
+"""Finds the optimizers of a DDP script's model as they step, for local steps."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from hpcps.torch.master_weights import describe_master_weights
+from hpcps.torch.serialization import pack_tree, unpack_tree
+from hpcps.worker.client import WorkerClient
+
+__all__ = ["ScriptOptimizers"]
+
+
+class ScriptOptimizers:
+    """The optimizers that this thread steps.
+
+    Args:
+        params: the model's.
+        after_step: runs after each step of an optimizer that has some of them.
+    """
+
+    def __init__(self, params: Sequence[torch.Tensor], *, after_step: Callable[[], None]) -> None:
+        self._param_ids = set(map(id, params))
+        self._after_step = after_step
+        self._thread = threading.get_ident()
+        self._is_own: weakref.WeakKeyDictionary[Optimizer, bool] = weakref.WeakKeyDictionary()
+        self._scalers: list[torch.amp.GradScaler] = []
+        self._objection = ""
+        self._hook = register_optimizer_step_post_hook(self._on_step)
+
+    @property
+    def objection(self) -> str:
+        """Why groups cannot step these optimizers by themselves, or ""."""
+        if self._is_own and not any(self._is_own.values()):
+            return "the script's optimizer steps copies of the parameters, which would undo every merge"
+        return self._objection
+
+    def share_state(self, client: WorkerClient) -> None:
+        """Give all members of a new group the first one's states and loss scales. Collective over the group."""
+        optimizers = [optimizer for optimizer, is_own in self._is_own.items() if is_own]
+        is_first = client.rank == client.group.workers[0]
+        own = [each.state_dict()["state"] for each in optimizers], [each.state_dict() for each in self._scalers]
+        packed = client.broadcast_bytes(pack_tree(own if is_first else ()), source=0, everyone=False)
+        if is_first:
+            return
+        states, scales = unpack_tree(packed)
+        for optimizer, state in zip(optimizers, states, strict=False):
+            optimizer.load_state_dict({**optimizer.state_dict(), "state": state})
+        for scaler, scale in zip(self._scalers, scales, strict=False):
+            scaler.load_state_dict(scale)
+
+    def close(self) -> None:
+        """Stop watching."""
+        self._hook.remove()
+
+    def _on_step(self, optimizer: Optimizer, *_: object) -> None:
+        if threading.get_ident() != self._thread:
+            return
+        if optimizer not in self._is_own:
+            self._add(optimizer)
+        if self._is_own[optimizer]:
+            self._after_step()
+
+    def _add(self, optimizer: Optimizer) -> None:
+        params = [param for group in optimizer.param_groups for param in group["params"]]
+        self._is_own[optimizer] = any(id(param) in self._param_ids for param in params)
+        if not self._is_own[optimizer]:
+            return
+        if any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__):
+            self._objection = "ZeroRedundancyOptimizer divides one update among all workers"
+        self._objection = self._objection or describe_master_weights(optimizer)
+        frame: Any = sys._getframe()
+        while frame is not None:  # a scaler calls the optimizer's step, and nothing else points to it
+            caller = frame.f_locals.get("self") if frame.f_code.co_name == "step" else None
+            if isinstance(caller, torch.amp.GradScaler) and caller not in self._scalers:
+                self._scalers.append(caller)
+            frame = frame.f_back
