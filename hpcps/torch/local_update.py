@@ -103,4 +103,4 @@ class LocalUpdate(WorkerUpdate):
         if index in self._unchecked and optimizer.state:
             self._unchecked.remove(index)
             if reason := describe_master_weights(optimizer):
-                raise ConfigError(f"cannot make local steps: {reason}; pass --sync-mode sync")
+                raise ConfigError(f"cannot make local steps: {reason}; pass --sync-mode sync or --local-steps off")

@@ -54,7 +54,7 @@ def main() -> None:
     parser.add_argument(
         "--out", type=Path, default=ROOT / "out" / "bench-adaptive" / "classes", help="folder of the run"
     )
-    flags = ["--sync-mode", "hybrid", "--heterogeneous", "--capacity-prior", _list(PRIOR)]
+    flags = ["--sync-mode", "hybrid", "--local-steps", "off", "--heterogeneous", "--capacity-prior", _list(PRIOR)]
     flags += ["--emulate-speeds", _list(SPEEDS), "--emulate-sample-s", str(SAMPLE_S)]
     flags += ["--set", f"grouping.hold_steps={HOLD_STEPS}"]
     run = run_paced(

@@ -7,7 +7,6 @@ import itertools
 import logging
 import os
 import shutil
-import threading
 from functools import partial
 
 import pytest
@@ -23,7 +22,6 @@ from hpcps.comm.loopback import Faults
 from hpcps.core.plan import Group, Grouping
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.errors import ConfigError
-from hpcps.policy import window
 from hpcps.policy.group_count import ChooseLocalGroups
 from hpcps.policy.grouping import GroupingDecision
 from hpcps.protocol.messages import Kind
@@ -300,22 +298,6 @@ def test_an_optimizer_with_master_weights_is_refused():
 
     with pytest.raises(ConfigError, match="WithMasterWeights keeps master weights in 'master'.* --sync-mode sync"):
         run_ranks(worker, num_workers=4, config=settings())
-
-
-def test_a_group_that_missed_a_window_catches_up_although_groups_wait_for_each_merge(monkeypatch):
-    monkeypatch.setattr(window, "STUCK_S", 0.5)
-    is_ahead = threading.Event()
-
-    def at_step(job, number):
-        if number == 31 and job.worker_index == 3:
-            is_ahead.set()
-        if number == 30 and job.is_first:
-            assert is_ahead.wait(25)
-
-    worker = partial(count_steps, num_steps=120, at_step=at_step)
-    outcome = run_ranks(worker, num_workers=4, config=settings(merge=AT_ONCE, local_steps=1, comm={}))
-    assert_all(outcome, torch.full((600,), 120.0), 1e-3)
-    assert outcome.jobs[0].loop.client.protocol.used(0) < 140  # out of phase, each later push has a window of its own
 
 
 # --- exactly once --------------------------------------------------------------------------------------

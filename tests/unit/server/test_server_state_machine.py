@@ -22,13 +22,18 @@ HALF = StalenessConfig(decay="inverse")
 
 
 def server(
-    window: WindowConfig = WINDOW, staleness: StalenessConfig = NO_DECAY, *, adaptive: bool = False, keys: int = 1
+    window: WindowConfig = WINDOW,
+    staleness: StalenessConfig = NO_DECAY,
+    *,
+    adaptive: bool = False,
+    keys: int = 1,
+    max_delay_frac: float = 1.0,
 ) -> ServerProtocol:
     """A server whose shards have their first values."""
     shards = [Shard(key=key, server=0, dtype="float32", begin=4 * key, numel=4, pieces=()) for key in range(keys)]
     protocol = ServerProtocol(
         shards,
-        window=WindowPolicy(window),
+        window=WindowPolicy(window, max_delay_frac=max_delay_frac),
         staleness=StalenessPolicy(staleness),
         num_workers=8,
         adaptive=range(adaptive),
@@ -414,6 +419,15 @@ def test_a_window_of_changes_waits_for_most_of_a_period_and_a_change_that_misses
     assert protocol.next_deadline_s == 17.0
     assert closes(protocol.on_timer(now_s=17.0)) == [(0.5, 1, True)]
     assert short(protocol.on_push(change(1, 2, base=1), "b", now_s=18.0)) == [("add", "b", 2.0)]
+
+
+def test_without_a_delay_a_late_change_is_answered_at_once_so_that_its_group_catches_up() -> None:
+    protocol = server(WindowConfig(), max_delay_frac=0)
+    protocol.on_push(change(0, 1, base=-1), "a", now_s=10.0)
+    assert closes(protocol.on_timer(now_s=15.0)) == [(0.5, 1, True)]
+    assert closes(protocol.on_push(change(1, 1, base=-1), "b", now_s=16.0)) == [(0.5, 1, True)]
+    assert closes(protocol.on_push(change(1, 2, base=2), "b", now_s=17.0)) == []
+    assert closes(protocol.on_push(change(0, 2, base=1), "a", now_s=18.0)) == [(1.0, 2, True)]
 
 
 def test_each_shard_has_its_own_end_which_moves_with_it() -> None:
