@@ -48,6 +48,7 @@ def train(num_workers: int, folder: Path, **settings: object) -> tuple[list[list
         with hpcps.init(
             log={"dir": str(folder), "progress_s": 1000.0},
             sync_mode="hybrid",
+            local_steps="off",
             heterogeneous=True,
             sync_group_size=2,
             partition={"min_share": SHARE, "max_share": SHARE},
