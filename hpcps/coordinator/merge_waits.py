@@ -25,6 +25,8 @@ class MergeWaits:
         self._waits_s: dict[int, float] = defaultdict(float)
         self._grouping: Grouping | None = None
         self._since_step = 0
+        self._has_backlog = False
+        """The links still carry changes of the period that was too short."""
 
     def record(self, rank: int, seconds: float) -> None:
         """Record a worker's wait."""
@@ -41,10 +43,11 @@ class MergeWaits:
         """End the measurement, given the compute time of a step, and return whether ``least_period`` has grown."""
         wait_frac = max(self._waits_s.values(), default=0.0) / ((step - self._since_step) * step_s)
         self._restart(grouping, step)
-        if not needs_longer_period(len(grouping.groups), grouping.period, wait_frac=wait_frac):
-            return False
-        self.least_period = 2 * grouping.period
-        return True
+        is_short = needs_longer_period(len(grouping.groups), grouping.period, wait_frac=wait_frac)
+        self._has_backlog = is_short and not self._has_backlog
+        if self._has_backlog:
+            self.least_period = 2 * grouping.period
+        return self._has_backlog
 
     def _restart(self, grouping: Grouping, step: int) -> None:
         self._grouping = grouping

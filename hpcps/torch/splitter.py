@@ -190,8 +190,7 @@ class JobSplitter:
     def _assignments(self, reading: _Reading) -> Iterator[BatchAssignment]:
         """Yield the assignments of an epoch, requesting them ahead of their use."""
         loop, epoch = self._loop, reading.epoch
-        for _ in range(loop.config.data.prefetch_steps):
-            loop.request_assignment(epoch)
+        loop.request_ahead(epoch)
         while not (assignment := loop.take_assignment(epoch)).end:
             self._draw_ahead(reading, assignment.batch_start)
             yield assignment
@@ -201,7 +200,7 @@ class JobSplitter:
                     f" {reading.lookahead}; if it prefetches n batches write sampler.iterate(loader, lookahead=n), else"
                     f" {ONE_TO_ONE}"
                 )
-            loop.request_assignment(epoch)
+            loop.request_ahead(epoch)
 
     def _local_indices(self, reading: _Reading, planned: BatchAssignment) -> SampleIndices:
         """Queue a batch in its epoch, and return the indices of this worker's samples."""
@@ -222,7 +221,7 @@ class JobSplitter:
         order, epoch, client = reading.order, reading.epoch, self._loop.client
         if not isinstance(order, DrawnOrder):
             return
-        order.draw_ahead(position, self._loop.config.data.prefetch_steps + _MARGIN_BATCHES)
+        order.draw_ahead(position, self._loop.max_prefetch_steps + _MARGIN_BATCHES)
         if order.length != reading.length:
             reading.length = order.length
             num_samples = order.num_samples if order.length < STREAM_SAMPLES else 0

@@ -41,8 +41,7 @@ class Stream:
         self, loop: TrainingLoop, epoch: WorkerEpoch, *, collate: Callable[[list[Any]], Any], min_size: int
     ) -> Iterator[Batch]:
         """Yield this worker's batches, until fewer than ``min_size`` samples are left for a global batch."""
-        for _ in range(loop.config.data.prefetch_steps):
-            loop.request_assignment(epoch)
+        loop.request_ahead(epoch)
         while True:
             planned = loop.take_assignment(epoch)
             began_s = time.monotonic()
@@ -54,7 +53,7 @@ class Stream:
             epoch.add(assignment, None)
             if samples or epoch.trains:
                 yield collate(samples or self.spare), time.monotonic() - began_s
-            loop.request_assignment(epoch)
+            loop.request_ahead(epoch)
 
     def take(self, assignment: BatchAssignment, *, through: int = 0) -> tuple[BatchAssignment, list[Any]]:
         """Return the assignment, truncated to the stream's length, and this worker's samples of it.

@@ -35,6 +35,9 @@ __all__ = ["TrainingLoop"]
 
 logger = logging.getLogger(__name__)
 
+_UPLINK_PREFETCH_STEPS = 8
+"""With local steps across racks: an assignment may queue behind a shard that takes several steps on the uplink."""
+
 
 class TrainingLoop:
     """The training loop of one worker.
@@ -127,6 +130,19 @@ class TrainingLoop:
     def first_position(self, epoch: WorkerEpoch) -> int:
         """Return the position in its order at which an epoch starts: 0, unless the job resumes in it."""
         return max((hook.first_position(epoch.loader, epoch.number) for hook in self.hooks), default=0)
+
+    @property
+    def max_prefetch_steps(self) -> int:
+        """The most assignments that this worker ever requests in advance."""
+        has_uplink = self.client.has_racks and self.config.wants_local_steps
+        return max(self.config.data.prefetch_steps, _UPLINK_PREFETCH_STEPS * has_uplink)
+
+    def request_ahead(self, epoch: WorkerEpoch) -> None:
+        """Request the next batch of an epoch, and more until enough are requested in advance."""
+        is_split = epoch.trains and self.client.grouping.period > 0
+        depth = self.max_prefetch_steps if is_split else self.config.data.prefetch_steps
+        for _ in range(max(1, depth - (epoch.num_requested - epoch.num_assigned))):
+            self.request_assignment(epoch)
 
     def request_assignment(self, epoch: WorkerEpoch, *, leaves_after: int | None = None) -> None:
         """Request the next batch of an epoch, with the measurements since the last request, unless a plan has it.

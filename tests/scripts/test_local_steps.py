@@ -365,6 +365,22 @@ def test_every_change_is_applied_once_across_regroupings():
     assert_all(outcome, torch.full((600,), 120.0), 1e-3)
 
 
+def test_across_racks_assignments_are_requested_far_ahead_and_every_change_is_applied_once(folder):
+    depths = set()
+
+    def note_depth(job, number):
+        job.loop.client.has_racks = True
+        epoch = job.loop.batch.open_epochs[-1]
+        depths.add(epoch.num_requested - epoch.num_assigned)
+
+    worker = partial(count_steps, at_step=note_depth, folder=folder)
+    for _ in range(2):
+        outcome = run_ranks(worker, num_workers=4, config=settings(staleness={"decay": "none"}))
+        assert_all(outcome, torch.full((600,), 60.0), 1e-3)
+        keep_first(folder)
+    assert max(depths) == 7
+
+
 def test_steps_outside_a_loader_count_once():
     config = settings(staleness={"decay": "none"}, capacity={"prior": [1] * 4, "rebalance": False})
     outcome = run_ranks(partial(count_steps, num_replays=20), num_workers=4, config=config)
