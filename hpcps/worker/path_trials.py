@@ -40,6 +40,8 @@ TorchTrial = Callable[[int], Callable[[], None]]
 """Returns a function that all-reduces this many bytes through a DDP script's process group."""
 
 _KEPT = "same as before the checkpoint, to keep the rounding"
+_LOCAL_MPI_FACTOR = 2.0
+"""With local steps MPI must win by this much: the ring overlaps better with backward, which a trial lacks."""
 _NUM_TRIALS = 2
 """Timed runs per path; the fastest counts."""
 _TRIAL_S = 0.1
@@ -128,6 +130,9 @@ def choose_shard_sums(client: WorkerClient, model_bytes: int, *, all_members: bo
     if not chosen:
         rates = _time_shard_sums(client, _trial_bytes(client, model_bytes), all_members=all_members)
         chosen, reason = choose_path(rates)
+        if chosen == "mpi" and client.grouping.period and rates["mpi"] < _LOCAL_MPI_FACTOR * rates["servers"]:
+            chosen = "servers"
+            reason = "it overlaps better with backward"
     if reason != ONE_HOST:  # later groups may span hosts
         client.reductions["servers"] = chosen
     return _report(client, PathEvent(what="reduction", chosen=chosen, bytes_per_s=rates, reason=reason), "servers")
