@@ -229,7 +229,7 @@ class RunConfig:
         require(self.sync_mode in modes, "sync_mode", self.sync_mode, " or ".join(modes), "choose one")
         require(self.sync_group_size >= 0, "sync_group_size", self.sync_group_size, "0 or more", "raise it")
         is_valid = self.local_steps in ("off", "auto") or 0 < self.fixed_period <= MAX_PERIOD
-        require(is_valid, "local_steps", self.local_steps, f"auto, off or 1 to {MAX_PERIOD}", "try 16")
+        require(is_valid, "local_steps", self.local_steps, f"auto, off or 1 to {MAX_PERIOD}", "try auto")
         has_groups = self.sync_mode != "sync" or not self.fixed_period
         require(has_groups, "local_steps", self.local_steps, "several groups", "add --sync-mode hybrid")
         require(self.overlap in (0, 1), "overlap", self.overlap, "0 or 1", "choose one")

@@ -177,7 +177,7 @@ _BY_UNIT: Mapping[tuple[str, object], Reader] = {
 """By the end of the field path, and the type; the first match wins."""
 _BY_PATH: Mapping[str, Reader] = {
     "sync_mode": _KEYWORD,
-    "local_steps": Reader(_period, "auto, off or an integer", "16"),
+    "local_steps": Reader(_period, "auto, off or an integer", "auto"),
     "overlap": Reader(_int_or_bool, "0 or 1", "1"),
     "optimizer_on": _KEYWORD,
     "loss": _KEYWORD,

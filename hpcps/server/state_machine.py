@@ -213,7 +213,7 @@ class ServerProtocol:
             self._num_groups = self._num_groups or given.num_groups
         state = self._keys[shard.key] = restore_shard_state(shard, given, now_s=now_s)
         for generation, group, clock in given.ended:
-            self._note_end(generation, ~shard.key, group, clock)
+            self._note_end(generation, ~shard.key if given.is_change else shard.part, group, clock)
         if given.generation < self.generation:
             actions += self._restart(state, now_s=now_s)
         self._update_finished(state, [group for _, group in self._ended])
@@ -283,9 +283,8 @@ class ServerProtocol:
         staleness = 0 if header.is_change and header.base_version == CURRENT else state.version - header.base_version
         alone = self._num_groups == 1  # no other group to compare with
         usual = staleness if alone else statistics.median_low(state.staleness or [0])
-        if (
-            header.is_change
-        ):  # a change that only misses its round's window is too rare to be usual, and too large to lose
+        # A change that only misses its round's window is too rare to be usual, and too large to lose.
+        if header.is_change:
             usual = max(usual, self._num_groups - 1)
         decision = self._staleness_policy.decide(staleness, usual=usual)
         if not decision.accept:

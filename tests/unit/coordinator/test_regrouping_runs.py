@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Any
 
 import numpy as np
 import pytest
@@ -183,7 +184,7 @@ def test_members_of_a_new_group_begin_from_the_same_parameters(script: Script, m
     pool = WorkerClient._pool_residuals
 
     def note(self: WorkerClient) -> None:
-        versions = tuple(self._protocol.used(shard.key) for shard in self.route.shards)
+        versions = tuple(self.protocol.used(shard.key) for shard in self.route.shards)
         seen.setdefault(self.grouping.generation, []).append((self.clock, versions))
         pool(self)
 
@@ -356,10 +357,10 @@ def test_one_group_whenever_the_guard_asks_for_it(script: Script, monkeypatch: p
     class Asking(regrouping.Regrouping):
         """Requests a level as the divergence monitor does, every ten steps of all workers."""
 
-        def consider(self, facts: Callable[[], regrouping.Facts], *, measured: bool, index: int) -> bool:
+        def consider(self, facts: Callable[[], regrouping.Facts], *, measured: bool, **others: Any) -> bool:
             if self._is_formed and min(self._given.values()) >= 10:
                 self.request_single_group(len(self.grouping.groups) > 1)
-            return super().consider(facts, measured=measured, index=index)
+            return super().consider(facts, measured=measured, **others)
 
     monkeypatch.setattr("hpcps.coordinator.state_machine.Regrouping", Asking)
     outcome = run_ranks(lambda job: train(job, x, epochs=2), num_workers=NUM_WORKERS, config=config())
