@@ -498,4 +498,5 @@ def test_a_job_that_ends_without_a_merge_is_told(caplog, monkeypatch):
 
     monkeypatch.setattr(logging.getLogger("hpcps"), "propagate", True)
     run_ranks(worker, num_workers=4, config=settings())
-    assert caplog.text.count("the job ends without a merge") == 1
+    records = set(caplog.records)  # pytest may capture a record at two loggers
+    assert sum("the job ends without a merge" in record.getMessage() for record in records) == 1
