@@ -44,11 +44,11 @@ class ShardParameters:
         """Remember a sample of the values. It stays on the device, so nothing waits."""
         self._sample = [each.clone() for each in self._sampled()]
 
-    def were_replaced(self) -> bool:
-        """Return whether most of that sample has changed since, as by loading weights and unlike by clamping them."""
+    def changed_frac(self) -> float:
+        """Return the fraction of that sample that has changed since."""
         pairs = list(zip(self._sample, self._sampled(), strict=True))
         num_changed = sum(int((old.cpu() != new.cpu()).sum()) for old, new in pairs)
-        return 2 * num_changed > sum(old.numel() for old, _ in pairs)
+        return num_changed / max(1, sum(old.numel() for old, _ in pairs))
 
     def _sampled(self) -> list[torch.Tensor]:
         chosen = self._params[:: max(1, len(self._params) // _SAMPLED_TENSORS)]

@@ -37,6 +37,9 @@ from hpcps.worker.server_state import upload_shards
 
 __all__ = ["Merger", "Parameters"]
 
+_REPLACED_FRAC = 0.5
+"""Loading weights changes more of the values than this, and clamping them changes fewer."""
+
 
 class Parameters(Protocol):
     """A worker's trained parameters, by shard."""
@@ -53,8 +56,8 @@ class Parameters(Protocol):
     def note_values(self) -> None:
         """Remember a sample of all values."""
 
-    def were_replaced(self) -> bool:
-        """Return whether most of that sample has changed since."""
+    def changed_frac(self) -> float:
+        """Return the fraction of that sample that has changed since."""
 
 
 @dataclass(slots=True)
@@ -124,7 +127,8 @@ class Merger:
 
     def find_replaced(self) -> NDArray[np.bool_]:
         """Return for each worker whether its script has put other weights into the model. Collective over them."""
-        return self._client.gather([self._parameters.were_replaced()], "the other groups to merge")[:, 0] > 0
+        changed = self._client.gather([self._parameters.changed_frac()], "the other groups to merge")
+        return changed[:, 0] > _REPLACED_FRAC
 
     def begin_generation(self) -> None:
         """Start the schedules of the current group."""
@@ -200,17 +204,19 @@ class Merger:
         shards = client.route.shards
         before = [self._parameters.read(shard) for shard in shards]
         digest = hash(tuple(checksum(each.view(np.uint8)) for each in before)) % (1 << 52)
+        is_edited = self._parameters.changed_frac() > 0
         self.flush()
         versions = [client.protocol.used(key) if client.responses.is_exact(key) else CURRENT for key in self._keys]
-        rows = client.gather([digest, self._has_stepped, *versions], "the other groups to merge")
+        rows = client.gather([digest, self._has_stepped, is_edited, *versions], "the other groups to merge")
         self._has_stepped = False
         are_equal = not np.ptp(rows[:, 0])
-        if are_equal or not rows[:, 1].any():
+        # Without an edit, equal parameters may be those of one compressed response.
+        if (are_equal and rows[:, 2].any()) or not rows[:, 1].any():
             self._bases = before
             self._publish()
             needs_pull = not are_equal
         else:
-            needs_pull = bool(np.ptp(rows[:, 2:], axis=0).any() or (rows[:, 2:] == CURRENT).any())
+            needs_pull = bool(np.ptp(rows[:, 3:], axis=0).any() or (rows[:, 3:] == CURRENT).any())
         if needs_pull:
             for key in self._keys:
                 client.responses.note_overwritten(key)

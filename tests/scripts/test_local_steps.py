@@ -445,6 +445,13 @@ def test_a_resume_counts_its_checkpoint_once_if_a_peek_at_a_batch_has_formed_the
     assert_all(outcome, torch.full((600,), 60.0), 1e-3)
 
 
+def test_the_final_model_is_exact_although_all_groups_hold_the_same_compressed_response(folder):
+    compression = {"rules": ["*=int8"], "replies": "on"}
+    config = settings(compression=compression, merge=AT_ONCE, staleness={"decay": "none"})
+    outcome = run_ranks(partial(count_steps, folder=folder), num_workers=4, config=config)
+    assert_all(outcome, torch.full((600,), 60.0), 1e-3)
+
+
 def test_an_export_is_the_merged_model(folder, tmp_path):
     outcome = run_ranks(partial(train, data=make_data(90), folder=folder), num_workers=4, config=settings())
     assert main(["ckpt", "export", str(folder), str(tmp_path / "model.pt")]) == 0
