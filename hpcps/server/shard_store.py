@@ -292,7 +292,7 @@ class ShardStore:
 
     def saved_state(self, key: int) -> Mapping[str, Array]:
         """Like `optimizer_state`, with the state of the outer optimizer."""
-        return {**self._states[key].rule.state(), **self._states[key].outer.state()}
+        return self._saved(self._states[key])
 
     def set_optimizer_state(self, key: int, arrays: Mapping[str, Array]) -> None:
         """Replace the optimizer state of a shard.
@@ -347,7 +347,7 @@ class ShardStore:
         total = state.total.take_sum()
         self._free_pending(state)
         arrays: dict[str, Array] = {_VALUES: state.rule.values}
-        arrays |= {_RULE + name: array for name, array in {**state.rule.state(), **state.outer.state()}.items()}
+        arrays |= {_RULE + name: array for name, array in self._saved(state).items()}
         if total is not None:
             arrays[_SUM] = total
         return ShardArrays(
@@ -398,6 +398,10 @@ class ShardStore:
         self._set_version(state, version)
 
     # --- internals ---------------------------------------------------------------------------------
+
+    @staticmethod
+    def _saved(state: _ShardData) -> dict[str, Array]:
+        return {**state.rule.state(), **state.outer.state()}
 
     def _new_state(self, shard: Shard, rule: Rule) -> _ShardData:
         outer = OuterOptimizer(shard, self._merge)

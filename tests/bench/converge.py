@@ -27,8 +27,8 @@ from pathlib import Path
 
 import torch
 from converge_tasks import SPEEDS, TASKS, TEXT
-from net import HERE, open_lab, run_hpcps, run_ranks
-from race import HPCPS_FLAGS, LIMIT_S, shape_links, some_of
+from net import HERE, open_lab, run_hpcps, run_ranks, shape_links
+from race import HPCPS_FLAGS, LIMIT_S, some_of
 from runs import ROOT, Figure, run_program
 
 DDP = ("ddp", "ddp-fp16", "ddp-powersgd")

@@ -43,7 +43,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from net import HERE, NETNS, open_lab, run_hpcps, run_ranks
+from net import HERE, open_lab, run_hpcps, run_ranks, shape_links, split_racks
 from race_courses import ALL_COURSES, COURSES, TAIL_STEPS, Course
 from runs import ROOT, Figure, run_program
 
@@ -199,22 +199,6 @@ def batch_seconds(workers: Sequence[Sequence[tuple[float, int]]], *, batch: int,
     ended_s = max(steps[-TAIL_STEPS - 1][0] for steps in workers)
     num_samples = sum(size for steps in workers for _, size in steps[first:-TAIL_STEPS])
     return (ended_s - began_s) * batch / num_samples
-
-
-def shape_links(rates_mbit: Sequence[int]) -> None:
-    """Of the first nodes of the lab."""
-    for node, rate in enumerate(rates_mbit, 1):
-        run_program([NETNS, "rate", f"hpcps-{node}", f"{rate}mbit"], name="rate", limit_s=60)
-
-
-def split_racks(far_nodes: Sequence[int], uplink_mbit: int) -> None:
-    """Move some nodes to a second bridge behind one shaped link."""
-    lines = ["ip link add far type bridge", "ip link set far up", "ip link add to-far type veth peer name to-near"]
-    for port, bridge in (("to-far", "br0"), ("to-near", "far")):
-        lines += [f"ip link set {port} master {bridge} up"]
-        lines += [f"tc qdisc add dev {port} root tbf rate {uplink_mbit}mbit burst 256kb latency 50ms"]
-    for line in (*lines, *(f"ip link set port{node} master far" for node in far_nodes)):
-        run_program(["ip", "netns", "exec", "hpcps-switch", *line.split()], name="the second rack", limit_s=60)
 
 
 def script_of(name: str, contestant: str, out: Path) -> list[str]:

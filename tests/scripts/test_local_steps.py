@@ -251,33 +251,26 @@ def test_a_member_that_lags_merges_the_same_response_as_the_others(monkeypatch):
     assert torch.equal(results[0], results[1])
 
 
-def test_weights_that_all_workers_load_before_the_end_are_the_final_ones():
-    def worker(job):
-        model = make_model()
-        best = copy.deepcopy(model.state_dict())
-        optimizer = ht.DistributedOptimizer(adam(model.parameters()), model, job)
-        for x, y in ht.DistributedLoader(make_data(6 * BATCH), BATCH, job):
-            step(model, optimizer, x, y)
+def load_initial_weights_at_the_end(job, *, on_all):
+    model = make_model()
+    best = copy.deepcopy(model.state_dict())
+    optimizer = ht.DistributedOptimizer(adam(model.parameters()), model, job)
+    for x, y in ht.DistributedLoader(make_data(6 * BATCH), BATCH, job):
+        step(model, optimizer, x, y)
+    if on_all or job.is_first:
         model.load_state_dict(best)
-        job.finish()
-        return flat(model)
+    job.finish()
+    return flat(model)
 
+
+def test_weights_that_all_workers_load_before_the_end_are_the_final_ones():
+    worker = partial(load_initial_weights_at_the_end, on_all=True)
     assert_all(run_ranks(worker, num_workers=4, config=settings()), flat(make_model()), 0)
 
 
 @pytest.mark.parametrize("group_size", [1, 2])
 def test_weights_that_only_the_first_worker_loads_are_the_final_ones_as_in_sync_mode(group_size):
-    def worker(job):
-        model = make_model()
-        best = copy.deepcopy(model.state_dict())
-        optimizer = ht.DistributedOptimizer(adam(model.parameters()), model, job)
-        for x, y in ht.DistributedLoader(make_data(6 * BATCH), BATCH, job):
-            step(model, optimizer, x, y)
-        if job.is_first:
-            model.load_state_dict(best)
-        job.finish()
-        return flat(model)
-
+    worker = partial(load_initial_weights_at_the_end, on_all=False)
     assert_all(run_ranks(worker, num_workers=4, config=settings(sync_group_size=group_size)), flat(make_model()), 0)
 
 
