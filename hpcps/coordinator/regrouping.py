@@ -6,7 +6,8 @@ leaves a pass early or alternates between two loaders could skip it; in that cas
 
 This module holds the decisions and their state; ``policy.regroup`` and ``policy.group_count`` choose the groups.
 Groups with local steps form as soon as the first steps are timed, because over a slow link every step of one
-group is expensive.
+group is expensive. Across an uplink the first step is enough: it is slower than later ones, and slow steps favor one
+group, so a split that wins by its time wins later too.
 """
 
 from __future__ import annotations
@@ -109,6 +110,12 @@ class Regrouping:
     def grouping(self) -> Grouping:
         """The newest grouping; some workers may still be finishing batches of the previous one."""
         return self._decision.grouping
+
+    @property
+    def may_split_at_uplink(self) -> bool:
+        """Whether the workers are one group across an uplink, and may make local steps instead."""
+        is_whole = self._local is not None and len(self.grouping.groups) == 1
+        return is_whole and any(host.rack for host in self.cluster.rates)
 
     # --- events -------------------------------------------------------------------------------------
 
@@ -260,7 +267,7 @@ class Regrouping:
         if found is None and (self._are_together or not self._config.heterogeneous):
             found = {rank: WorkerFacts(speed=1.0) for rank in self._given}
         if found is not None:
-            self._next_check = num_steps + self._check_steps
+            self._next_check = num_steps + min(num_steps, self._check_steps)
             decision = self._local_groups(found)
             self._is_timed = measured or len(decision.grouping.groups) > 1
             self._adopt(decision)

@@ -349,7 +349,7 @@ class Coordinator:
         if index > num_made or (self._ssp and loader.trains and not self._may_take(request, pass_)):
             return False
         if index == num_made:
-            if self._awaits_reports(loader, pass_):
+            if self._awaits_reports(loader, pass_, request):
                 return False
             self._create_batch(loader, pass_, request)
         batch, plan, with_groups = pass_.assign(rank, index), list[Batch](), False
@@ -365,9 +365,15 @@ class Coordinator:
         self._replies.append((rank, self._assignments.of_batch(request, batch, with_groups=with_groups, plan=plan)))
         return True
 
-    def _awaits_reports(self, loader: Loader, pass_: Pass) -> bool:
-        """True if the next batch should wait for the straggler's latest time, which a DDP script is about to send."""
-        if not loader.is_script or loader.is_even or self._speeds.known or self.num_batches >= PROMPT_BATCHES:
+    def _awaits_reports(self, loader: Loader, pass_: Pass, request: AssignmentRequest) -> bool:
+        """True if the next batch should wait for the straggler's latest time, which is about to be sent."""
+        if self.num_batches >= PROMPT_BATCHES or self._speeds.known:
+            return False
+        if loader.is_script:
+            is_prompt = not loader.is_even
+        else:  # the group has stepped, and `TrainingLoop.request_ahead` has requested nothing in advance
+            is_prompt = bool(request.step) and request.done == request.index and self._regrouping.may_split_at_uplink
+        if not is_prompt:
             return False
         return bool(pass_.batches)  # some worker has not reported the previous one
 
@@ -441,7 +447,7 @@ class Coordinator:
 
     def _early_facts(self, loader: Loader) -> dict[int, WorkerFacts] | None:
         """Those facts from the first few steps, for batch sizes in proportion to the speeds."""
-        early = self._sizer.warmup.estimate()
+        early = self._sizer.warmup.estimate(is_bound=self._regrouping.may_split_at_uplink)
         if early is None:
             return None
         unit = loader.global_batch / sum(fit.speed for fit in early.fits)

@@ -57,9 +57,9 @@ class Warmup:
         self._steps[rank].extend(steps[self._num_to_drop[rank] :])
         self._num_to_drop[rank] = max(0, self._num_to_drop[rank] - len(steps))
 
-    def estimate(self) -> EarlySpeeds | None:
-        """Return the speeds that the recorded steps show; None while there are too few."""
-        return estimate_early(list(self._steps.values()))
+    def estimate(self, *, is_bound: bool = False) -> EarlySpeeds | None:
+        """Return the speeds that the recorded steps show, as `estimate_early` does."""
+        return estimate_early(list(self._steps.values()), is_bound=is_bound)
 
     def sizes(self, loader: Loader, *, index: int, step: int, least: int) -> tuple[int, ...]:
         """Return the sizes of a batch, in rank order.

@@ -41,7 +41,7 @@ class CarriedGradient:
         self.is_carried = False
 
     def end_if_cleared(self) -> None:
-        """Run before a forward pass, for scripts that update their parameters without an optimizer."""
+        """Run before a forward pass: the script may have discarded the gradient, as a loss scaler does."""
         self.is_carried = self.is_carried and any(param.grad is not None for param in self._params)
 
     def close(self) -> None:

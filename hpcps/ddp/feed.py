@@ -64,10 +64,7 @@ class Feed:
             self._begin_epoch(shape)
         epoch = self._epochs[shape]
         epoch.num_done, epoch.num_yielded = epoch.num_assigned, epoch.num_assigned + 1  # the next one is requested now
-        if loop.client.has_racks and loop.client.grouping.period:
-            loop.request_ahead(epoch)
-        else:
-            loop.request_assignment(epoch)
+        loop.request_ahead(epoch, depth=1)
         self._size = assignment.count
         self._num_batches += 1
         loop.adopt(assignment)

@@ -10,9 +10,8 @@ from typing import Any
 
 import torch
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from hpcps.torch.master_weights import describe_master_weights
+from hpcps.torch.optimizer_hooks import AFTER_STEP
 from hpcps.torch.serialization import pack_tree, unpack_tree
 from hpcps.worker.client import WorkerClient
 
@@ -34,7 +33,11 @@ class ScriptOptimizers:
         self._is_own: weakref.WeakKeyDictionary[Optimizer, bool] = weakref.WeakKeyDictionary()
         self._scalers: list[torch.amp.GradScaler] = []
         self._objection = ""
-        self._hook = register_optimizer_step_post_hook(self._on_step)
+        AFTER_STEP.add(self._on_step)
+
+    def own(self) -> list[Optimizer]:
+        """Return those that have stepped some of the parameters."""
+        return [optimizer for optimizer, is_own in self._is_own.items() if is_own]
 
     @property
     def objection(self) -> str:
@@ -45,7 +48,7 @@ class ScriptOptimizers:
 
     def share_state(self, client: WorkerClient) -> None:
         """Give all members of a new group the first one's states and loss scales. Collective over the group."""
-        optimizers = [optimizer for optimizer, is_own in self._is_own.items() if is_own]
+        optimizers = self.own()
         is_first = client.rank == client.group.workers[0]
         own = [each.state_dict()["state"] for each in optimizers], [each.state_dict() for each in self._scalers]
         packed = client.broadcast_bytes(pack_tree(own if is_first else ()), source=0, everyone=False)
@@ -59,9 +62,9 @@ class ScriptOptimizers:
 
     def close(self) -> None:
         """Stop watching."""
-        self._hook.remove()
+        AFTER_STEP.remove(self._on_step)
 
-    def _on_step(self, optimizer: Optimizer, *_: object) -> None:
+    def _on_step(self, optimizer: Optimizer) -> None:
         if threading.get_ident() != self._thread:
             return
         if optimizer not in self._is_own:
@@ -76,7 +79,6 @@ class ScriptOptimizers:
             return
         if any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__):
             self._objection = "ZeroRedundancyOptimizer divides one update among all workers"
-        self._objection = self._objection or describe_master_weights(optimizer)
         frame: Any = sys._getframe()
         while frame is not None:  # a scaler calls the optimizer's step, and nothing else points to it
             caller = frame.f_locals.get("self") if frame.f_code.co_name == "step" else None

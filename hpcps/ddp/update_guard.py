@@ -12,7 +12,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hpcps.ddp.guards import DriftGuard
 from hpcps.ddp.loaders import Match
@@ -20,6 +19,7 @@ from hpcps.ddp.weights import Floats
 from hpcps.errors import DataError
 from hpcps.torch.autograd import uncompiled
 from hpcps.torch.op_trace import untraced
+from hpcps.torch.optimizer_hooks import BEFORE_STEP
 from hpcps.torch.sharded_model import ShardedModel
 
 __all__ = ["UpdateGuard"]
@@ -49,7 +49,7 @@ class UpdateGuard(DriftGuard):
         self._reduced: tuple[Match, list[torch.Tensor]] | None = None
         self._record: list[Any] = []
         self._has_own_rates = False
-        self._hook = register_optimizer_step_pre_hook(self._before_update)
+        BEFORE_STEP.add(self._before_update)
 
     def note_gradients(self, batch: Match) -> None:
         """Run when the gradients of a batch have been reduced."""
@@ -79,10 +79,10 @@ class UpdateGuard(DriftGuard):
 
     def close(self) -> None:
         """Stop watching the optimizers."""
-        self._hook.remove()
+        BEFORE_STEP.remove(self._before_update)
 
     @uncompiled
-    def _before_update(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+    def _before_update(self, optimizer: torch.optim.Optimizer) -> None:
         model = self._model()
         if self._is_uneven is None or model is None or not model.is_updated_by(optimizer):
             return

@@ -91,12 +91,12 @@ class LinkProbe:
             self._done(self._rate())
 
     def _rate(self) -> float:
-        first_s = self._arrivals_s[0]
-        steady = [each for each in self._arrivals_s if _BURST_FRAC <= (each - first_s) / self._seconds <= 1]
-        if len(steady) > 2 * _IN_FLIGHT:  # least squares, because messages of several senders arrive in bursts
-            return self._piece_bytes / max(
-                1e-9, float(np.polyfit(np.arange(len(steady)), np.subtract(steady, first_s), 1)[0])
-            )
+        later_s = [each - self._arrivals_s[0] for each in self._arrivals_s]
+        later_s = [each for each in later_s if each >= _BURST_FRAC * self._seconds]
+        # A slow link carries few messages while the senders send, and then drains their buffers at its rate.
+        for steady_s in ([each for each in later_s if each <= self._seconds], later_s):
+            if len(steady_s) > 2 * _IN_FLIGHT:  # least squares, because messages of several senders arrive in bursts
+                return self._piece_bytes / max(1e-9, float(np.polyfit(np.arange(len(steady_s)), steady_s, 1)[0]))
         return self._piece_bytes * len(self._arrivals_s) / (self._arrivals_s[-1] - self._began_s)
 
 

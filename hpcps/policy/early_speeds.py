@@ -50,15 +50,17 @@ class EarlySpeeds:
         return max(self.noise_frac, CLEAR_GAIN_FRAC / self.num_steps)
 
 
-def estimate_early(steps: Sequence[Sequence[TimedStep]]) -> EarlySpeeds | None:
+def estimate_early(steps: Sequence[Sequence[TimedStep]], *, is_bound: bool = False) -> EarlySpeeds | None:
     """Return the speeds that each worker's recent steps show; None while some worker has too few.
 
     Start-up and stalls only lengthen a step, so speed and noise both come from the faster half of the steps.
+
+    Args:
+        steps: of each worker.
+        is_bound: an upper bound on the step times is enough, which a single step gives.
     """
     num_steps = min(map(len, steps))
-    if num_steps < MIN_STEPS:
-        return None
-    if num_steps < SURE_STEPS and num_steps * max(min(step.seconds for step in own) for own in steps) < MIN_DURATION_S:
+    if not num_steps or not (is_bound or _are_enough(steps, num_steps)):
         return None
     costs_s = [[step.seconds / step.work for step in own] for own in steps]
     fits = tuple(CapacityFit(fixed_s=0.0, per_sample_s=statistics.median_low(own)) for own in costs_s)
@@ -66,3 +68,8 @@ def estimate_early(steps: Sequence[Sequence[TimedStep]]) -> EarlySpeeds | None:
     # The slowest of n equal workers appears slower by about sqrt(2 ln n) standard errors.
     noise_frac = NOISE_SIGMAS * sigma * math.sqrt(2 * math.log(len(steps)) / num_steps)
     return EarlySpeeds(fits=fits, num_steps=num_steps, noise_frac=noise_frac)
+
+
+def _are_enough(steps: Sequence[Sequence[TimedStep]], num_steps: int) -> bool:
+    duration_s = num_steps * max(min(step.seconds for step in own) for own in steps)
+    return num_steps >= SURE_STEPS or (num_steps >= MIN_STEPS and duration_s >= MIN_DURATION_S)

@@ -7,9 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from hpcps.core.plan import TensorSpec
-from hpcps.errors import ConfigError
 from hpcps.torch.gradients import GroupGradients
-from hpcps.torch.master_weights import describe_master_weights
 from hpcps.torch.shard_parameters import ShardParameters
 from hpcps.torch.shard_reducer import group_reducer
 from hpcps.torch.trained_model import State, TrainedModel
@@ -40,8 +38,8 @@ class LocalUpdate(WorkerUpdate):
     def __init__(self, worker: WorkerContext, models: Sequence[TrainedModel], specs: Sequence[TensorSpec]) -> None:
         params = [param for model in models for param in model.params]
         super().__init__(worker, models, group_reducer(worker, params, specs))
-        self.merger = Merger(worker.client, ShardParameters(params), num_optimizers=len(models))
-        self._unchecked = {index for index, model in enumerate(models) if model.has_custom_optimizer}
+        parameters = ShardParameters(params, lambda: [model.optimizer for model in models])
+        self.merger = Merger(worker.client, parameters, num_optimizers=len(models))
 
     def enter_group(self, states: Sequence[Mapping[str, Any]] = ()) -> None:
         """Start stepping in a new group, with its first member's optimizer state. Collective over the group.
@@ -66,7 +64,6 @@ class LocalUpdate(WorkerUpdate):
         self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
     ) -> float:
         waited_s = super().apply(gradients, optimizer_index, num_steps=num_steps, run=run)
-        self._check_optimizer(optimizer_index)
         summed = gradients.state.last
         assignment = self._worker.batch.assignment
         even_frac = len(self._client.group.workers) / self._worker.num_workers
@@ -97,10 +94,3 @@ class LocalUpdate(WorkerUpdate):
                 "the job ends without a merge, so each group keeps its own parameters; call job.finish() on all workers"
                 " after the last step (job.epochs calls it after the last epoch)"
             )
-
-    def _check_optimizer(self, index: int) -> None:
-        optimizer = self._models[index].optimizer
-        if index in self._unchecked and optimizer.state:
-            self._unchecked.remove(index)
-            if reason := describe_master_weights(optimizer):
-                raise ConfigError(f"cannot make local steps: {reason}; pass --sync-mode sync or --local-steps off")

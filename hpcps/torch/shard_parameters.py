@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import torch
 
-from hpcps.core.plan import Shard
+from hpcps.core.plan import Piece, Shard
 from hpcps.torch.flat import wire_dtype
+from hpcps.torch.parameter_copies import ParameterCopies
 from hpcps.worker.client import Array
 
 __all__ = ["ShardParameters"]
@@ -17,10 +18,18 @@ _SAMPLED_VALUES = 16
 
 
 class ShardParameters:
-    """Some parameters, numbered as in the servers' route."""
+    """Some parameters, numbered as in the servers' route.
 
-    def __init__(self, params: Sequence[torch.Tensor]) -> None:
+    Args:
+        params: the parameters.
+        optimizers: returns their optimizers, whose `ParameterCopies` move with them.
+    """
+
+    def __init__(
+        self, params: Sequence[torch.Tensor], optimizers: Callable[[], Iterable[torch.optim.Optimizer]] = tuple
+    ) -> None:
         self._params = params
+        self._copies = ParameterCopies(optimizers)
         self._sample: list[torch.Tensor] = []
 
     def read(self, shard: Shard) -> Array:
@@ -34,11 +43,19 @@ class ShardParameters:
 
     def write(self, shard: Shard, values: Array) -> None:
         """Replace a shard's values."""
-        self._change(shard, values, torch.Tensor.copy_)
+        for piece, given in _pieces(shard, values):
+            param = self._params[piece.tensor]
+            for copy in self._copies.of(param):
+                old = _flat(param.data)[piece.start : piece.stop]
+                _change(copy, piece, given - old.cpu(), _add)
+            _change(param, piece, given, torch.Tensor.copy_)
 
     def add(self, shard: Shard, values: Array) -> None:
         """Add to a shard's values."""
-        self._change(shard, values, lambda own, given: own.add_(given.to(own.device)))
+        for piece, given in _pieces(shard, values):
+            param = self._params[piece.tensor]
+            for tensor in (param, *self._copies.of(param)):
+                _change(tensor, piece, given, _add)
 
     def note_values(self) -> None:
         """Remember a sample of the values. It stays on the device, so nothing waits."""
@@ -55,14 +72,23 @@ class ShardParameters:
         rows = [param.data[(0,) * (param.dim() - 1)] for param in chosen if param.numel()]
         return [row.reshape(-1)[:_SAMPLED_VALUES] for row in rows]
 
-    def _change(self, shard: Shard, values: Array, change_: Callable[[torch.Tensor, torch.Tensor], object]) -> None:
-        for piece in shard.pieces:
-            param = self._params[piece.tensor].data
-            whole = param if param.is_contiguous() else param.contiguous()
-            given = torch.from_numpy(values[piece.offset : piece.offset + piece.numel])
-            change_(_flat(whole)[piece.start : piece.stop], given)
-            if whole is not param:
-                param.copy_(whole)
+
+def _pieces(shard: Shard, values: Array) -> list[tuple[Piece, torch.Tensor]]:
+    return [(piece, torch.from_numpy(values[piece.offset : piece.offset + piece.numel])) for piece in shard.pieces]
+
+
+def _change(
+    tensor: torch.Tensor, piece: Piece, given: torch.Tensor, change_: Callable[[torch.Tensor, torch.Tensor], object]
+) -> None:
+    own = tensor.data
+    whole = own.contiguous()
+    change_(_flat(whole)[piece.start : piece.stop], given)
+    if whole is not own:
+        own.copy_(whole)
+
+
+def _add(own: torch.Tensor, given: torch.Tensor) -> None:
+    own.add_(given.to(own.device))
 
 
 def _flat(tensor: torch.Tensor) -> torch.Tensor:

@@ -40,6 +40,7 @@ TorchTrial = Callable[[int], Callable[[], None]]
 """Returns a function that all-reduces this many bytes through a DDP script's process group."""
 
 _KEPT = "same as before the checkpoint, to keep the rounding"
+_OVER_UPLINK = "rma", "the uplink is the limit"
 _LOCAL_MPI_FACTOR = 2.0
 """With local steps MPI must win by this much: the ring overlaps better with backward, which a trial lacks."""
 _NUM_TRIALS = 2
@@ -68,7 +69,7 @@ def choose_exchange(
     if client.has_racks and not reduction:  # a trial would take seconds over a slow uplink
         reduction, why_reduction = "servers", "only two hops cross each uplink once"
         torch_trial = None
-        transport, why_transport = (transport, why_transport) if transport else ("rma", "the uplink is the limit")
+        transport, why_transport = (transport, why_transport) if transport else _OVER_UPLINK
     may_use_nccl = len(topology.nodes) < len(roles.workers) and client.config.comm.sums == "auto"
     if not reduction and may_use_nccl and client.gather([on_gpu], "the other workers' devices").any():
         reduction, why_reduction = "servers", "the GPUs of a host may sum by NCCL first, which a trial cannot measure"
@@ -104,15 +105,19 @@ def choose_exchange(
 
 def choose_push_transport(client: WorkerClient) -> PathEvent:
     """For an optimizer on the servers, choose between one-sided and two-sided pushes."""
-    (chosen, reason), rates = _given_transport(client), dict[str, float]()
+    chosen, reason = _given_transport(client)
+    rates: dict[str, float] = {}
     if not chosen:
         memory_of, workers = client.channel.transport.memory_of, client.roles.workers
         remote = {
             rank: [each for each in workers if memory_of(each) != memory_of(rank)] for rank in client.roles.servers
         }
         server = max(remote, key=lambda each: len(remote[each]))
-        rates, blocked_frac = _time_pushes(client, server, remote[server][:PROBE_SENDERS])
-        chosen, reason = choose_path(rates, blocked_frac=blocked_frac)
+        if client.has_racks and client.grouping.period:  # a trial would take seconds over a slow uplink
+            chosen, reason = _OVER_UPLINK
+        else:
+            rates, blocked_frac = _time_pushes(client, server, remote[server][:PROBE_SENDERS])
+            chosen, reason = choose_path(rates, blocked_frac=blocked_frac)
         if chosen == "rma":
             client.channel.put_to([server for server, senders in remote.items() if client.rank in senders])
     return _report(client, PathEvent(what="transport", chosen=chosen, bytes_per_s=rates, reason=reason), "servers")

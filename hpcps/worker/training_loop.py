@@ -37,6 +37,8 @@ logger = logging.getLogger(__name__)
 
 _UPLINK_PREFETCH_STEPS = 8
 """With local steps across racks: an assignment may queue behind a shard that takes several steps on the uplink."""
+_UNSPLIT_STEPS = 2
+"""Across racks, nothing is requested in advance during the first steps, so that groups can form right after them."""
 
 
 class TrainingLoop:
@@ -132,15 +134,23 @@ class TrainingLoop:
         return max((hook.first_position(epoch.loader, epoch.number) for hook in self.hooks), default=0)
 
     @property
+    def may_split_at_uplink(self) -> bool:
+        """Whether groups with local steps have formed, or may form, on both sides of an uplink."""
+        return self.client.has_racks and self.config.wants_local_steps
+
+    @property
     def max_prefetch_steps(self) -> int:
         """The most assignments that this worker ever requests in advance."""
-        has_uplink = self.client.has_racks and self.config.wants_local_steps
-        return max(self.config.data.prefetch_steps, _UPLINK_PREFETCH_STEPS * has_uplink)
+        return max(self.config.data.prefetch_steps, _UPLINK_PREFETCH_STEPS * self.may_split_at_uplink)
 
-    def request_ahead(self, epoch: WorkerEpoch) -> None:
-        """Request the next batch of an epoch, and more until enough are requested in advance."""
-        is_split = epoch.trains and self.client.grouping.period > 0
-        depth = self.max_prefetch_steps if is_split else self.config.data.prefetch_steps
+    def request_ahead(self, epoch: WorkerEpoch, *, depth: int = 0) -> None:
+        """Request the next batch of an epoch, and more until ``depth`` (0: the setting) are requested in advance."""
+        depth = depth or self.config.data.prefetch_steps
+        if epoch.trains and self.may_split_at_uplink:
+            if self.client.grouping.period:
+                depth = self.max_prefetch_steps
+            elif self.metrics.num_steps < _UNSPLIT_STEPS:
+                depth = 1
         for _ in range(max(1, depth - (epoch.num_requested - epoch.num_assigned))):
             self.request_assignment(epoch)
 

@@ -11,6 +11,7 @@ from functools import partial
 
 import pytest
 import torch
+from position_optimizers import DualAveraging, WithMasterWeights
 from ranks import run_ranks, seeded
 from torch import nn
 from torch.nn.utils import parameters_to_vector
@@ -274,23 +275,13 @@ def test_weights_that_only_the_first_worker_loads_are_the_final_ones_as_in_sync_
     assert_all(run_ranks(worker, num_workers=4, config=settings(sync_group_size=group_size)), flat(make_model()), 0)
 
 
-class WithMasterWeights(torch.optim.SGD):
-    @torch.no_grad()
-    def step(self, closure=None):
-        for param in self.param_groups[0]["params"]:
-            master = self.state[param].setdefault("master", param.double())
-            param.copy_(master.sub_(param.grad, alpha=0.1))
-
-
-def test_an_optimizer_with_master_weights_is_refused():
-    def worker(job):
-        model = make_model().float()
-        optimizer = ht.DistributedOptimizer(WithMasterWeights(model.parameters()), model, job)
-        for x, y in ht.DistributedLoader(make_data(6 * BATCH), BATCH, job):
-            step(model, optimizer, x.float(), y)
-
-    with pytest.raises(ConfigError, match="WithMasterWeights keeps master weights in 'master'.* --sync-mode sync"):
-        run_ranks(worker, num_workers=4, config=settings())
+@pytest.mark.parametrize("kind", [WithMasterWeights, DualAveraging])
+def test_an_optimizer_that_computes_the_parameters_from_its_state_keeps_the_merges(kind):
+    data = make_data(20 * BATCH)
+    config = settings(local_steps=1, merge=AT_ONCE)
+    outcome = run_ranks(lambda job: train(job, data, kind), num_workers=4, config=config)
+    assert groupings(outcome) == [[2, 2]]
+    assert_all(outcome, pooled(data, kind))
 
 
 # --- exactly once --------------------------------------------------------------------------------------

@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 import torch
 from ddp_ranks import _rank, flat, make_dataset, make_model, with_hpcps, with_torch
+from position_optimizers import DualAveraging, WithMasterWeights
 from torch import nn
 from torch.nn import functional
 
@@ -58,6 +59,40 @@ def test_a_period_of_one_without_delay_equals_torchrun_under_plain_sgd(loss):
             else found.results[0]
         )
         torch.testing.assert_close(params, expected, rtol=0, atol=1e-9)
+
+
+@pytest.mark.parametrize("kind", [WithMasterWeights, DualAveraging])
+def test_an_optimizer_that_computes_the_parameters_from_its_state_keeps_the_merges(kind):
+    def script(rank):
+        return flat(train(rank, optimizer=kind))
+
+    found = run(script, **AT_ONCE)
+    assert groupings(found) == [[2, 2]]
+    torch.testing.assert_close(found.results[0], with_torch(script, 4)[0], rtol=0, atol=1e-9)
+
+
+class ByHand:
+    """Plain SGD without an optimizer, which zeroes gradients in place."""
+
+    def __init__(self, params):
+        self.params = list(params)
+
+    def zero_grad(self):
+        for param in self.params:
+            if param.grad is not None:
+                param.grad.zero_()
+
+    def step(self):
+        for param in self.params:
+            param.data.sub_(param.grad, alpha=0.05)
+
+
+def test_an_update_by_hand_gets_the_gradients_that_an_optimizer_gets():
+    in_step = partial(run, merge={"max_delay_frac": 0})
+    by_hand = in_step(lambda rank: flat(train(rank, optimizer=ByHand, num_steps=40)))
+    by_optimizer = in_step(lambda rank: flat(train(rank, num_steps=40)))
+    assert groupings(by_hand) == [[2, 2]] and by_hand.is_uneven
+    torch.testing.assert_close(by_hand.results[0], by_optimizer.results[0], rtol=0, atol=1e-9)
 
 
 @pytest.mark.parametrize("others", ["end", "wait at a collective"])
