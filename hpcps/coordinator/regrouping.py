@@ -72,6 +72,8 @@ class Regrouping:
         """That policy while the workers support local steps; a DDP script says so once it has a model."""
         self._is_timed = False
         """The policy has seen step times."""
+        self._is_measured = False
+        """It has seen the measured ones. The first steps are slower, and may suggest too short a period."""
         self.cluster = ClusterFacts(is_on_workers=False)
         self.stalls = Stalls(workers)
         self.merge_waits = MergeWaits()
@@ -142,6 +144,7 @@ class Regrouping:
             self._local = self._local_policy if is_supported else None
             self._is_formed = (self._config.ddp and not is_supported) or len(self.grouping.groups) > 1
             self._is_timed = False
+            self._is_measured = False
             self._by_speed = None
             if self.grouping.period and not self._config.ddp:  # the policy for gradients needs its speed classes
                 classes = tuple(group.workers for group in self.grouping.groups)
@@ -156,6 +159,7 @@ class Regrouping:
             grouping = Grouping(generation=self.grouping.generation + 1, groups=members, period=period)
             self._is_formed = True
             self._is_timed = True
+            self._is_measured = True
             self._adopt(GroupingDecision(grouping=grouping, reason=f"as in the checkpoint; {period} local steps"))
 
     def enter(self, rank: int, loader: int, epoch: int, *, batches_per_step: int = 1) -> None:
@@ -261,7 +265,8 @@ class Regrouping:
         # In a DDP script each group has state that hpcps cannot see, such as a scheduler that has skipped a step.
         may_change = self._config.grouping.regroup and not (self._config.ddp and is_split)
         is_final = self._is_formed and not may_change and (is_split or self._is_timed)
-        if not self._are_together and (is_held or is_final or num_steps < self._next_check):
+        keeps_members = (is_held or is_final) and not self._are_together
+        if (keeps_members and self._is_measured) or (num_steps < self._next_check and not self._are_together):
             return
         found = facts() if facts is not None else None
         if found is None and (self._are_together or not self._config.heterogeneous):
@@ -269,8 +274,10 @@ class Regrouping:
         if found is not None:
             self._next_check = num_steps + min(num_steps, self._check_steps)
             decision = self._local_groups(found)
-            self._is_timed = measured or len(decision.grouping.groups) > 1
-            self._adopt(decision)
+            self._is_measured = measured
+            if not keeps_members or _members(decision.grouping) == _members(self.grouping):
+                self._is_timed = measured or len(decision.grouping.groups) > 1
+                self._adopt(decision)
 
     def _lengthen_period(self, facts: Facts | None, num_steps: int) -> None:
         step_s = max((worker.step_s for worker in (facts or {}).values()), default=0.0)
@@ -341,8 +348,7 @@ class Regrouping:
     def _adopt(self, decision: GroupingDecision) -> None:
         self._are_together = self._want_together
         self._speeds_changed = False
-        members = [{group.workers for group in each.groups} for each in (decision.grouping, self.grouping)]
-        if members[0] == members[1]:
+        if _members(decision.grouping) == _members(self.grouping):
             grouping = self.grouping
             if decision.grouping.period not in (0, grouping.period):  # that needs no merge, so no new generation
                 grouping = dataclasses.replace(grouping, period=decision.grouping.period)
@@ -363,3 +369,7 @@ class Regrouping:
                 reason=decision.reason,
             )
         )
+
+
+def _members(grouping: Grouping) -> set[tuple[int, ...]]:
+    return {group.workers for group in grouping.groups}

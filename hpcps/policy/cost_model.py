@@ -38,8 +38,8 @@ STALE_FACTOR = 1.5
 """Steps to a loss over those of sync mode: for workers that push gradients independently, and for groups that do not
 wait for the reply to their previous step. ``make bench ONLY=stale`` measures 1.3 to 1.7.
 """
-MAX_CHANGE_LOAD_FRAC = 0.75
-"""The part of a period that changes may keep a link busy; the rest lets a push and its response pass in turn."""
+MAX_CHANGE_LOAD_FRAC = 0.9
+"""The part of a period that changes may keep a link busy; the rest is for control messages and jitter."""
 _NORMAL = statistics.NormalDist()
 
 

@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Iterator, Mapping
 
 from hpcps.core.plan import Group, Grouping
+from hpcps.core.units import format_seconds
 from hpcps.policy.config import StalenessConfig
 from hpcps.policy.cost_model import ClusterFacts, CostModel
 from hpcps.policy.grouping import GroupingDecision
@@ -70,7 +71,7 @@ class ChooseGroups:
         if set(chosen) == set(speed_groups):
             return by_speed
         named = {chosen: "these groups", others[0]: "one group", speed_groups: "groups by speed"}
-        times = ", ".join(f"{name} {1e3 * found[groups].seconds:.3g} ms" for groups, name in named.items())
+        times = ", ".join(f"{name} {format_seconds(found[groups].seconds)}" for groups, name in named.items())
         num_samples = sum(worker.num_samples for worker in workers.values())
         decision = _replace_groups(by_speed, chosen, f"predicted time per global batch: {times}")
         rates = [num_samples / found[groups].seconds for groups in (chosen, present or others[0])]
@@ -129,9 +130,11 @@ class ChooseLocalGroups:
         whole = model.predict(together)
         how = f"{period} local steps" if period else "one group"
         if is_timed:
-            how += f"; predicted {1e3 * chosen.seconds:.3g} ms per global batch"
+            how += f"; predicted {format_seconds(chosen.seconds)} per global batch"
         if is_timed and period:
-            how += f" and {chosen.step_factor:.2f} times the steps, against {1e3 * whole.seconds:.3g} ms in one group"
+            how += (
+                f" and {chosen.step_factor:.2f} times the steps, against {format_seconds(whole.seconds)} in one group"
+            )
         decision = _replace_groups(by_speed, groups, how)
         num_samples = sum(worker.num_samples for worker in workers.values())
         before = model.predict(held, period=present.period)

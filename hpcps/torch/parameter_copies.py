@@ -1,8 +1,8 @@
 """Finds the optimizer state that is itself a position in parameter space.
 
 Some optimizers compute the parameters from such state instead of continuing from them: master weights, the initial
-point of MADGRAD, the ``z`` of schedule-free optimizers. A merge must move it too, or the next step would undo the merge.
-It is recognized by being near the parameters; moments and other statistics of gradients are near zero instead.
+point of MADGRAD, the ``z`` of schedule-free optimizers. A merge must move it too, or the next step would undo it.
+Such state is recognized by being near the parameters; moments of gradients are near zero instead.
 """
 
 from __future__ import annotations

@@ -87,6 +87,8 @@ class Run:
         self.problem = make_problem(args.task, seed)
         self.model = self.problem.model
         self.optimizer = TASKS[args.task].optimizer(self.model.parameters())
+        self._params = list(self.model.parameters())
+        """Under --ddp, a call of ``parameters`` for a copy would merge the groups."""
         self.samples = TensorDataset(*(each[: args.num_steps * BATCH] for each in self.problem.train))
         self._path = args.records / f"{seed}-{worker}.pt"
         self._draw = random.Random(100 * seed + worker)
@@ -137,7 +139,7 @@ class Run:
 
     @torch.no_grad()
     def _copy(self) -> torch.Tensor:
-        return parameters_to_vector(self.model.parameters())
+        return parameters_to_vector(self._params)
 
 
 @torch.no_grad()

@@ -13,6 +13,7 @@ import pytest
 
 import hpcps
 from hpcps.launch.environment import has_fabric, mpi_defaults
+from hpcps.runtime import failures
 from hpcps.runtime.process import PROCESS
 
 os.environ.update(mpi_defaults(os.environ, has_fabric=has_fabric(), ranks_exceed_cores=True))
@@ -41,6 +42,21 @@ def servers_stay(monkeypatch: pytest.MonkeyPatch) -> None:
         return start(settings)
 
     monkeypatch.setattr(hpcps, "_start", start_again)
+
+
+@pytest.fixture(autouse=True)
+def aborts_are_explained(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An abort ends pytest before it can print what it has captured, the traceback included."""
+    abort = failures._abort
+    capture = request.config.pluginmanager.getplugin("capturemanager")
+
+    def explain_and_abort(*args: object) -> None:
+        captured = capture.read_global_capture()
+        with capture.global_and_fixture_disabled():
+            print(captured.out, captured.err, flush=True)
+        abort(*args)
+
+    monkeypatch.setattr(failures, "_abort", explain_and_abort)
 
 
 @pytest.fixture

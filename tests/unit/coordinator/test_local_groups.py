@@ -41,14 +41,17 @@ class Job:
     def groups(self):
         return sorted(group.workers for group in self.coordinator.grouping.groups)
 
-    def run(self, num_steps, merge_wait_s=0.0):
+    def request(self, rank, *, step_s=0.1, **fields):
+        request = AssignmentRequest(
+            rank=rank, loader=0, epoch=0, index=self.index, num_epochs=1, timed=[2.0, step_s] * bool(self.index),
+            logged=[], sums=[], weights=[], staleness=0, done=self.index, **fields,
+        )  # fmt: skip
+        return self.coordinator.on_request(request)
+
+    def run(self, num_steps, **fields):
         for _ in range(num_steps):
             for rank in WORKERS:
-                request = AssignmentRequest(
-                    rank=rank, loader=0, epoch=0, index=self.index, num_epochs=1, timed=[2.0, 0.1] * bool(self.index),
-                    logged=[], sums=[], weights=[], staleness=0, done=self.index, merge_wait_s=merge_wait_s,
-                )  # fmt: skip
-                self.periods |= {reply.period for _, reply in self.coordinator.on_request(request)}
+                self.periods |= {reply.period for _, reply in self.request(rank, **fields)}
             self.index += 1
         return self.groups
 
@@ -62,6 +65,40 @@ def test_groups_behind_a_slow_uplink_form_long_before_the_warm_up_ends_and_then_
     assert job.run(4) == RACKS
     assert job.run(150) == RACKS
     assert (job.coordinator.grouping.generation, job.periods) == (1, {0, 16})
+
+
+STEPPED = [1.0]
+
+
+def test_across_an_uplink_the_second_batch_waits_for_all_reports_and_has_the_groups():
+    job = Job()
+    job.run(1)
+    replies = [job.request(rank, step=STEPPED) for rank in WORKERS]
+    assert [len(each) for each in replies] == [0, 0, 0, 4]
+    assert all(sorted(map(tuple, reply.groups)) == RACKS for _, reply in replies[-1])
+
+
+@pytest.mark.parametrize(("cluster", "step"), [(ClusterFacts(), STEPPED), (SITES, [])], ids=["no uplink", "no step"])
+def test_otherwise_it_waits_for_nobody(cluster, step):
+    job = Job(cluster)
+    job.run(1)
+    assert len(job.request(1, step=step)) == 1
+
+
+def test_a_first_step_that_compiles_delays_the_split_by_a_few_steps():
+    job = Job()
+    assert job.run(2, step_s=30.0, step=STEPPED) == ONE
+    assert job.run(3, step=STEPPED) == RACKS
+
+
+@pytest.mark.parametrize("is_script", [False, True])
+def test_a_period_that_a_slow_first_step_suggested_is_corrected_within_the_same_generation(is_script):
+    job = Job(ddp=is_script)
+    job.support(True)
+    assert job.run(2, step_s=0.3, step=STEPPED) == RACKS
+    assert job.coordinator.grouping.period == 8
+    job.run(6)
+    assert (job.coordinator.grouping.generation, job.coordinator.grouping.period) == (1, 16)
 
 
 def test_a_period_doubles_without_a_regrouping_while_the_groups_wait_for_responses():
