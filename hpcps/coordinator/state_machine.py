@@ -367,7 +367,7 @@ class Coordinator:
 
     def _awaits_reports(self, loader: Loader, pass_: Pass, request: AssignmentRequest) -> bool:
         """True if the next batch should wait for the straggler's latest time, which is about to be sent."""
-        if self.num_batches >= PROMPT_BATCHES or self._speeds.known:
+        if not loader.trains or self.num_batches >= PROMPT_BATCHES or self._speeds.known:
             return False
         if loader.is_script:
             is_prompt = not loader.is_even

@@ -27,6 +27,7 @@ class CarriedGradient:
         self.is_carried = False
         self._params = params
         self._factor = 1.0
+        self._may_be_cleared = False
         # Unlike a tensor's hook, that of its accumulator does not run for torch.autograd.grad.
         self._nodes = [torch.autograd.graph.get_gradient_edge(param).node for param in params if param.requires_grad]
         self._hooks = [node.register_prehook(self._scale) for node in self._nodes]
@@ -35,14 +36,15 @@ class CarriedGradient:
         """Multiply further gradients by ``factor``, after a reduction."""
         self.is_carried = True
         self._factor = factor
+        self._may_be_cleared = True
 
     def end(self) -> None:
         """Run when the gradient has been used."""
         self.is_carried = False
 
-    def end_if_cleared(self) -> None:
-        """Run before a forward pass: the script may have discarded the gradient, as a loss scaler does."""
-        self.is_carried = self.is_carried and any(param.grad is not None for param in self._params)
+    def begin_pass(self) -> None:
+        """Run before a forward pass. Until its backward pass, a script without an optimizer may clear the gradient."""
+        self._may_be_cleared = True
 
     def close(self) -> None:
         """Remove the hooks."""
@@ -50,6 +52,9 @@ class CarriedGradient:
             hook.remove()
 
     def _scale(self, gradients: _Gradients) -> _Gradients | None:
+        if self.is_carried and self._may_be_cleared:
+            self._may_be_cleared = False
+            self.is_carried = any(param.grad is not None and param.grad.any() for param in self._params)
         if not self.is_carried or self._factor == 1:
             return None
         return tuple(None if each is None else each * self._factor for each in gradients)

@@ -55,7 +55,6 @@ class LocalSteps:
         )
         self._state: ModelState | None = None
         self._pauses: Pauses | None = None
-        self._parameters: ShardParameters | None = None
         self._merger: Merger | None = None
         """While there are several groups."""
         self._carried: CarriedGradient | None = None
@@ -69,7 +68,7 @@ class LocalSteps:
         self._num_arrived = 0
         self._has_step = False
         """A gradient has been reduced, and the merger does not know of its step."""
-        self._has_updated = False
+        self._has_optimizer_stepped = False
         """Since the last reduction."""
         self._num_collectives = 0
         self._num_tied = 0
@@ -95,10 +94,7 @@ class LocalSteps:
         client.report_local_steps(is_supported=True)
         self._state = state
         self._pauses = Pauses(self._worker, self._notices, merge=self._merge)
-        params = list(state.params.values())
-        self._optimizers = ScriptOptimizers(params, after_step=self._after_update)
-        self._parameters = ShardParameters(params, self._optimizers.own)
-        self._parameters.note_values()
+        self._optimizers = ScriptOptimizers(list(state.params.values()), after_step=self._after_optimizer_step)
 
     def stop(self, reason: str) -> None:
         """Stay one group from now on. Collective over the workers if there are several groups."""
@@ -133,12 +129,10 @@ class LocalSteps:
         Raises:
             ConfigError: the groups have formed before the first step of an optimizer that they cannot use.
         """
-        if state is not self._state or self._optimizers is None or self._parameters is None:
+        if state is not self._state or self._optimizers is None:
             return
-        if not self._optimizers.own() and self._parameters.changed_frac() > 0:  # an update by hand
-            self._after_update()
         if self._carried is not None:
-            self._carried.end_if_cleared()
+            self._carried.begin_pass()
         if not self._has_step:
             return
         self._has_step = False
@@ -178,7 +172,7 @@ class LocalSteps:
         """Run last in a backward pass that has reduced gradients."""
         self._shares.clear()
         self._has_step = True
-        self._has_updated = False
+        self._has_optimizer_stepped = False
         if self._pauses is not None:
             self._pauses.end_step()
 
@@ -201,13 +195,12 @@ class LocalSteps:
         if self._is_wanted and assignment.groups and assignment.generation > self._client.grouping.generation:
             self._next_groups = assignment
 
-    def _after_update(self) -> None:
-        assert self._parameters is not None
-        self._has_updated = True
-        self._parameters.note_values()
+    def _after_optimizer_step(self) -> None:
+        self._has_optimizer_stepped = True
         if self._pauses is not None:
             self._pauses.note_change()
-        if self._carried is not None:
+        if self._merger is not None and self._carried is not None:
+            self._merger.note_values()
             self._carried.end()
 
     def _count_step(self) -> None:
@@ -264,13 +257,12 @@ class LocalSteps:
                 " training loop and one reads the model, so the final model is the merged one; a saved optimizer state"
                 " is that of the saving rank's group"
             )
+        assert self._carried is not None and self._optimizers is not None
         if self._merger is None:
-            assert self._parameters is not None
-            self._merger = Merger(client, self._parameters)
+            self._merger = Merger(client, ShardParameters(params, self._optimizers.own))
         self._merger.begin_generation()
-        assert self._carried is not None
         self._batch_frac = len(client.group.workers) / self._worker.num_workers
-        if not self._has_updated:  # the groups form between two micro-batches
+        if not self._has_optimizer_stepped:  # the groups may form between two micro-batches
             self._carried.begin(1.0)
         self._num_arrived = 0
         state.reduction = self._group_reduction

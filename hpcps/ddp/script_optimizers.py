@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 
 from hpcps.torch.optimizer_hooks import AFTER_STEP
 from hpcps.torch.serialization import pack_tree, unpack_tree
+from hpcps.torch.trained_model import restore_dtypes_
 from hpcps.worker.client import WorkerClient
 
 __all__ = ["ScriptOptimizers"]
@@ -57,6 +58,7 @@ class ScriptOptimizers:
         states, scales = unpack_tree(packed)
         for optimizer, state in zip(optimizers, states, strict=False):
             optimizer.load_state_dict({**optimizer.state_dict(), "state": state})
+            restore_dtypes_(optimizer, state)
         for scaler, scale in zip(self._scalers, scales, strict=False):
             scaler.load_state_dict(scale)
 

@@ -2,11 +2,12 @@
 
 Some optimizers compute the parameters from such state instead of continuing from them: master weights, the initial
 point of MADGRAD, the ``z`` of schedule-free optimizers. A merge must move it too, or the next step would undo it.
-Such state is recognized by being near the parameters; moments of gradients are near zero instead.
+Such state is recognized by its correlation with the parameters, and by having their scale.
 """
 
 from __future__ import annotations
 
+import math
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
@@ -16,12 +17,23 @@ from torch.optim import Optimizer
 
 __all__ = ["ParameterCopies"]
 
-_NEAR_FRAC = 0.75
-"""The largest distance of a copy from the parameters, over their norm."""
+_TORCH_STATE = frozenset(
+    {"acc_delta", "ax", "exp_avg", "exp_avg_sq", "exp_inf", "grad_avg", "max_exp_avg_sq", "momentum_buffer", "prev"}
+    | {"square_avg", "step_size", "sum", "variance"}
+)
+"""The state of ``torch.optim``, whose optimizers all continue from the parameters."""
+_MAX_SAMPLED = 1 << 14
+"""Values of one tensor."""
+_MIN_CORRELATION = 0.2
+"""That of an initial point from which the parameters have moved by five times its norm."""
+_CHANCE_SIGMAS = 5.0
+_SURE_CORRELATION = 0.9
+_MAX_SCALE_FACTOR = 3.0
+"""Weight decay correlates a moment with the parameters too, but at a far smaller scale."""
 
 
 class ParameterCopies:
-    """The copies that some optimizers keep. Those of ``torch.optim`` all continue from the parameters.
+    """The copies that some optimizers keep.
 
     Args:
         optimizers: returns the optimizers.
@@ -34,23 +46,21 @@ class ParameterCopies:
 
     def of(self, param: torch.Tensor) -> list[torch.Tensor]:
         """Return the copies of a parameter."""
-        copies = []
+        copies: dict[int, torch.Tensor] = {}  # by address: a wrapper may share its state with an inner optimizer
         for optimizer in self._optimizers():
-            if type(optimizer).__module__.startswith("torch.optim."):
-                continue
             is_copy = self._is_copy.setdefault(optimizer, {})
             for name, value in _shaped_state(optimizer, param):
                 if name not in is_copy:
-                    is_copy[name] = _is_near(optimizer, name)
+                    is_copy[name] = _resembles_parameters(optimizer, name)
                 if is_copy[name]:
-                    copies.append(value)
-        return copies
+                    copies[value.data_ptr()] = value
+        return list(copies.values())
 
 
 def _shaped_state(optimizer: Optimizer, param: torch.Tensor) -> Iterator[tuple[str, torch.Tensor]]:
     state: Any = optimizer.state.get(param)
     for name, value in state.items() if isinstance(state, dict) else ():
-        if not isinstance(value, torch.Tensor) or value.is_sparse or value.shape != param.shape:
+        if name in _TORCH_STATE or not isinstance(value, torch.Tensor) or value.is_sparse or value.shape != param.shape:
             continue
         is_number = value.is_floating_point() or value.is_complex()
         if is_number and value.is_complex() == param.is_complex() and value.data_ptr() != param.data_ptr():
@@ -58,12 +68,18 @@ def _shaped_state(optimizer: Optimizer, param: torch.Tensor) -> Iterator[tuple[s
 
 
 @torch.no_grad()
-def _is_near(optimizer: Optimizer, name: str) -> bool:
-    distance = 0.0
-    norm = 0.0
-    for group in optimizer.param_groups:
-        for param in group["params"]:
-            if (value := dict(_shaped_state(optimizer, param)).get(name)) is not None:
-                distance += float(torch.dist(value.to(param), param)) ** 2
-                norm += float(torch.linalg.vector_norm(param)) ** 2
-    return distance < _NEAR_FRAC**2 * norm
+def _resembles_parameters(optimizer: Optimizer, name: str) -> bool:
+    sums = torch.zeros(2, 2, dtype=torch.float64, device="cpu")
+    num_values = 0
+    for param in (param for group in optimizer.param_groups for param in group["params"] if param.numel()):
+        if (value := dict(_shaped_state(optimizer, param)).get(name)) is not None:
+            stride = 1 + param.numel() // _MAX_SAMPLED
+            pair = torch.stack([each.reshape(-1)[::stride].real.cpu().double() for each in (value, param)])
+            pair -= pair.mean(dim=1, keepdim=True)  # gains near 1 must not resemble a moment that starts at 1
+            sums += pair @ pair.T
+            num_values += pair.shape[1]
+    (state_sum, product_sum), (_, param_sum) = sums.tolist()
+    by_chance = _CHANCE_SIGMAS / math.sqrt(max(1, num_values))
+    least = min(_SURE_CORRELATION, max(_MIN_CORRELATION, by_chance))
+    has_scale = state_sum / _MAX_SCALE_FACTOR < product_sum < state_sum * _MAX_SCALE_FACTOR
+    return bool(has_scale and product_sum > least * math.sqrt(state_sum * param_sum))

@@ -47,7 +47,7 @@ class ShardParameters:
             param = self._params[piece.tensor]
             for copy in self._copies.of(param):
                 old = _flat(param.data)[piece.start : piece.stop]
-                _change(copy, piece, given - old.cpu(), _add)
+                _change(copy, piece, given.to(old.dtype).to(given.dtype) - old.cpu(), _add)
             _change(param, piece, given, torch.Tensor.copy_)
 
     def add(self, shard: Shard, values: Array) -> None:

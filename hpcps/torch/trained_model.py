@@ -18,7 +18,7 @@ from hpcps.torch.server_optim import describe_optimizer, needs_unsplit, num_mome
 from hpcps.torch.sharding import Sharding, choose_servers, spread
 from hpcps.worker.client import WorkerClient
 
-__all__ = ["State", "TrainedModel", "describe_model"]
+__all__ = ["State", "TrainedModel", "describe_model", "restore_dtypes_"]
 
 State: TypeAlias = Mapping[int, Mapping[str, Any]]
 """An optimizer's state, by torch's parameter numbers."""
@@ -107,12 +107,18 @@ class TrainedModel:
             self.optimizer.state.update({self.all_params[number]: dict(each) for number, each in state.items()})
         else:
             self.load({**self.optimizer.state_dict(), **(extra or {}), "state": state})
-            params = self.all_params
-            for number, given in state.items():  # torch has cast all state to the dtype of its parameter
-                loaded = self.optimizer.state.get(params[number], {}) if isinstance(number, int) else {}
-                for name, value in loaded.items() if self.has_custom_optimizer else ():
-                    if torch.is_tensor(value) and torch.is_tensor(given.get(name)) and given[name].dtype != value.dtype:
-                        loaded[name] = given[name].to(value.device)
+            if self.has_custom_optimizer:
+                restore_dtypes_(self.optimizer, state)
+
+
+def restore_dtypes_(optimizer: torch.optim.Optimizer, state: State) -> None:
+    """Undo the cast of loaded state to its parameter's dtype, which would round master weights."""
+    params = [param for group in optimizer.param_groups for param in group["params"]]
+    for number, given in state.items():
+        loaded = optimizer.state.get(params[number], {}) if isinstance(number, int) else {}
+        for name, value in loaded.items():
+            if torch.is_tensor(value) and torch.is_tensor(given.get(name)) and given[name].dtype != value.dtype:
+                loaded[name] = given[name].to(value.device)
 
 
 def describe_model(
