@@ -28,7 +28,7 @@ def make_parser() -> argparse.ArgumentParser:
     )
     for name, flag in FLAGS.items():
         parser.add_argument(name, metavar=flag.example, help=flag.help)
-    parser.add_argument("--ddp", action="store_true", help="the script was written for torchrun: sync mode only")
+    parser.add_argument("--ddp", action="store_true", help="the script was written for torchrun: no async mode")
     parser.add_argument("--json", action="store_true", help="print the forecast as JSON")
     return parser
 

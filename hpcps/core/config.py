@@ -185,7 +185,7 @@ class RunConfig:
     local_steps: str = setting(
         "off",
         "steps that each of several groups makes with its own optimizer between two merges; auto, the default in hybrid"
-        " mode: chosen from the links; off: groups push every gradient to an optimizer on the servers",
+        " mode: chosen from the links; off or 0: groups push every gradient to an optimizer on the servers",
     )
     overlap: int = setting(0, "1: overlap the next forward pass with push and pull; 0: wait for the pull")
     optimizer_on: str = setting(
@@ -231,7 +231,7 @@ class RunConfig:
         is_valid = self.local_steps in ("off", "auto") or 0 < self.fixed_period <= MAX_PERIOD
         require(is_valid, "local_steps", self.local_steps, f"auto, off or 1 to {MAX_PERIOD}", "try auto")
         has_groups = self.sync_mode != "sync" or not self.fixed_period
-        require(has_groups, "local_steps", self.local_steps, "several groups", "add --sync-mode hybrid")
+        require(has_groups, "local_steps", self.local_steps, "off in sync mode", "add --sync-mode hybrid")
         require(self.overlap in (0, 1), "overlap", self.overlap, "0 or 1", "choose one")
         places = ("auto", "workers", "servers")
         require(self.optimizer_on in places, "optimizer_on", self.optimizer_on, " or ".join(places), "choose one")
