@@ -340,7 +340,7 @@ class PathEvent(Event, frozen=True, kw_only=True):
         chosen: a value of ``comm.mode`` or ``comm.reduce``, or ``shared memory``.
         bytes_per_s: measured rate of each candidate; empty: there was no trial.
         reason: why the path was chosen.
-        optimizer_on: where the optimizer runs while this path is in use.
+        optimizer_on: where the optimizer runs while this path is in use; with local steps, the outer one.
     """
 
     what: str

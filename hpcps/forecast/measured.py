@@ -130,7 +130,7 @@ def _of_run(run: RunEvents) -> Measured:
     if num_steps + drop_steps < config.capacity.settle_steps + RECENT_STEPS:
         notes.append(f"the run has only {num_steps + drop_steps} steps, so its speeds are uncertain")
     if config.ddp:
-        notes.append("the run is of a DDP script; if that uses an adapter, leave out --ddp")
+        notes.append("the run is of a DDP script; if that uses an adapter, launch it without --ddp")
     return Measured(
         is_ddp=config.ddp,
         notes=notes,

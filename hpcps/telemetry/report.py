@@ -18,6 +18,7 @@ MAX_DECISIONS = 25
 """The HTML report lists this many of the latest decisions of each type."""
 MAX_ROWS = 16
 """Maximum number of workers in the text report."""
+_PATH_USES = {"workers": "with the optimizer on the workers", "servers": "with pushes to the servers"}
 
 _STYLE = """
 body{font:16px/1.5 system-ui,sans-serif;color:#16202a;background:#fff;max-width:1080px;margin:2.5rem auto;
@@ -88,7 +89,8 @@ def make_text(runs: Sequence[DiagnosedRun]) -> str:
         lines.append(", ".join(f"{name} {value}" for name, value in _numbers(judged).items()))
         paths = {(each.what, each.optimizer_on): each for each in judged.run.paths}
         lines += map(str, judged.run.optimizers[-1:])
-        lines += (f"with the optimizer on the {each.optimizer_on}, {each}" for each in paths.values())
+        lines += map(str, judged.run.groupings[-1:])
+        lines += (f"{_PATH_USES.get(each.optimizer_on, 'path')}, {each}" for each in paths.values())
         lines.append(f"{'rank':>6} {'samples':>8} {'compute':>10} {'wait':>10} {'step':>10}")
         longest = sorted(workers, key=lambda worker: -worker.compute_s)[:MAX_ROWS]
         for worker in workers if len(workers) <= MAX_ROWS else longest:

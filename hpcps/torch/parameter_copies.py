@@ -7,6 +7,7 @@ Such state is recognized by its correlation with the parameters, and by having t
 
 from __future__ import annotations
 
+import logging
 import math
 import weakref
 from collections.abc import Callable, Iterable, Iterator
@@ -16,6 +17,8 @@ import torch
 from torch.optim import Optimizer
 
 __all__ = ["ParameterCopies"]
+
+logger = logging.getLogger(__name__)
 
 _TORCH_STATE = frozenset(
     {"acc_delta", "ax", "exp_avg", "exp_avg_sq", "exp_inf", "grad_avg", "max_exp_avg_sq", "momentum_buffer", "prev"}
@@ -52,6 +55,8 @@ class ParameterCopies:
             for name, value in _shaped_state(optimizer, param):
                 if name not in is_copy:
                     is_copy[name] = _resembles_parameters(optimizer, name)
+                    verdict = "is a copy of the parameters, so merges move it" if is_copy[name] else "stays as it is"
+                    logger.info("the state %r of %s %s", name, type(optimizer).__name__, verdict)
                 if is_copy[name]:
                     copies[value.data_ptr()] = value
         return list(copies.values())
