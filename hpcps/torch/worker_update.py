@@ -119,6 +119,9 @@ class WorkerUpdate:
         """Nothing is in flight between two steps."""
 
     def finish(self) -> None:
+        if len(self._client.grouping.groups) == 1:
+            # After a mistake of the script, another member may still be in a reduction on the group's communicator.
+            self._client.wait_for_workers("the other workers to end training")
         if not self._is_alone and self._replicas.differ():
             self._replicas.copy_from(self.source or 0)
 

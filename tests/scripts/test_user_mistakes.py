@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import time
 from typing import Any
 
 import numpy as np
@@ -19,6 +20,7 @@ from hpcps.errors import DataError, PlanError
 from hpcps.policy.config import CapacityConfig, PartitionConfig, StalenessConfig
 from hpcps.protocol.batch_messages import StepDropped
 from hpcps.worker.job import Job
+from hpcps.worker.step_agreement import StepAgreement
 
 pytestmark = pytest.mark.usefixtures("both_places")
 
@@ -182,6 +184,19 @@ def test_a_batch_that_one_worker_skips_and_the_others_step_after_is_an_error(
 ) -> None:
     with pytest.raises(DataError, match="rank 2 skipped the last batch of a|one skipped the first or the last batch"):
         skip_alone(skipped, num_batches, **options)
+
+
+def test_that_error_also_comes_if_the_skipping_worker_finishes_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its last collective must not meet the reduction that the other worker has begun."""
+    on_dropped = StepAgreement.on_dropped
+
+    def late(*args: Any) -> None:
+        time.sleep(0.3)
+        on_dropped(*args)
+
+    monkeypatch.setattr(StepAgreement, "on_dropped", late)
+    with pytest.raises(DataError, match="rank 2 skipped the last batch of a"):
+        skip_alone(4, 5, first=0, every=4)
 
 
 def test_one_worker_may_skip_a_batch_that_is_computed_in_parts() -> None:
