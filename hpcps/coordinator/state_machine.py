@@ -373,9 +373,7 @@ class Coordinator:
             is_prompt = not loader.is_even
         else:  # the group has stepped, and `TrainingLoop.request_ahead` has requested nothing in advance
             is_prompt = bool(request.step) and request.done == request.index and self._regrouping.may_split_at_uplink
-        if not is_prompt:
-            return False
-        return bool(pass_.batches)  # some worker has not reported the previous one
+        return is_prompt and bool(pass_.batches)  # some worker has not reported the previous one
 
     def _plan(self, loader: Loader, pass_: Pass, request: AssignmentRequest, first: Batch) -> list[Batch]:
         """Assign a worker the batches after the requested one, up to a checkpoint or a change of groups."""

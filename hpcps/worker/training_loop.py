@@ -134,19 +134,19 @@ class TrainingLoop:
         return max((hook.first_position(epoch.loader, epoch.number) for hook in self.hooks), default=0)
 
     @property
-    def may_split_at_uplink(self) -> bool:
+    def _wants_local_steps_across_racks(self) -> bool:
         """Whether groups with local steps have formed, or may form, on both sides of an uplink."""
         return self.client.has_racks and self.config.wants_local_steps
 
     @property
     def max_prefetch_steps(self) -> int:
         """The most assignments that this worker ever requests in advance."""
-        return max(self.config.data.prefetch_steps, _UPLINK_PREFETCH_STEPS * self.may_split_at_uplink)
+        return max(self.config.data.prefetch_steps, _UPLINK_PREFETCH_STEPS * self._wants_local_steps_across_racks)
 
     def request_ahead(self, epoch: WorkerEpoch, *, depth: int = 0) -> None:
         """Request the next batch of an epoch, and more until ``depth`` (0: the setting) are requested in advance."""
         depth = depth or self.config.data.prefetch_steps
-        if epoch.trains and self.may_split_at_uplink:
+        if epoch.trains and self._wants_local_steps_across_racks:
             if self.client.grouping.period:
                 depth = self.max_prefetch_steps
             elif self.metrics.num_steps < _UNSPLIT_STEPS:
