@@ -5,8 +5,9 @@
                     of any link, uplink or server, because every group pushes the whole model once per global batch;
                     and at least the cycle time of groups whose pushes queue at the servers
 
-With local steps a group pushes once per period, behind its steps. Groupings are compared by their time to a loss: the
-time of a global batch, times the steps that they need for each step of sync mode.
+With local steps a group pushes once per period, behind its steps. Such groups save waiting but no compute: whatever
+batch sizes balance them balance one group too, so all are charged for the slowest worker. Groupings are compared by
+their time to a loss: the time of a global batch, times the steps that they need for each step of sync mode.
 """
 
 from __future__ import annotations
@@ -143,14 +144,16 @@ class CostModel:
             rate, lost = rate + own_rate, lost + own_rate * (waits_s + self._delay_s(group, compute_s))
             least_s, is_stale = max(least_s, busy_s), is_stale or is_hidden
         factor = STALE_FACTOR if is_stale else 1.0
+        seconds = (num_samples + lost) / rate if rate else 0.0
         if period:
+            seconds = max(worker.step_s for worker in self._workers.values()) + (lost / rate if rate else 0.0)
             busy_s = max(len(groups) * self._service_s(), self._uplink_s(groups))
             least_s = max(least_s, busy_s / (MAX_CHANGE_LOAD_FRAC * period))
             factor = step_factor(len(groups), period)
         elif len(groups) > 1:
             least_s = max(least_s, self._served_s(len(groups), num_samples / rate if rate else 0.0))
             least_s = max(least_s, self._uplink_s(groups))
-        return Prediction(seconds=max(least_s, (num_samples + lost) / rate if rate else 0.0), step_factor=factor)
+        return Prediction(seconds=max(least_s, seconds), step_factor=factor)
 
     def predict_ddp(self, bucket_bytes: float) -> float:
         """Predict the time of a global batch under DDP: one ring over all workers, of uncompressed buckets."""

@@ -12,6 +12,7 @@ that run is stored, else on another. Inexact contestants get 600 steps. stale_tr
     hierarchical, diloco    torch's hierarchical model averaging and torchft's DiLoCo, as tuned in stale_peers.py
     lossless, int8          hpcps in sync mode
     hybrid, gradients       hybrid mode; the same without local steps
+    nesterov                hybrid mode with the outer optimizer that DiLoCo has on MNIST
     async                   async mode
     script                  an unchanged DDP script under --ddp in hybrid mode
 
@@ -52,6 +53,7 @@ HPCPS_FLAGS = {
     "lossless": "--heterogeneous on",
     "int8": "--heterogeneous on --compression *=int8",
     "hybrid": "--sync-mode hybrid",
+    "nesterov": "--sync-mode hybrid --set merge.outer_lr=0.7 --set merge.outer_momentum=0.5",
     "gradients": "--sync-mode hybrid --local-steps off",
     "async": "--sync-mode async",
     "script": "--ddp --sync-mode hybrid",

@@ -138,6 +138,14 @@ def test_local_steps_are_chosen_only_where_they_reach_a_loss_sooner(cluster: Clu
     assert chosen_locally(cluster) == expected
 
 
+@pytest.mark.parametrize("cluster", [ClusterFacts(), cluster_of(1000)])
+def test_unbalanced_batch_sizes_are_no_reason_for_local_steps(cluster: ClusterFacts) -> None:
+    workers = {rank: WorkerFacts(speed=s, num_samples=16, step_s=STEP_S / s) for rank, s in enumerate(SIX, 1)}
+    by_speed = GroupWorkers("hybrid", 0).decide(dict(enumerate(SIX, 1)), generation=1)
+    whole = Grouping(generation=0, groups=(Group(index=0, workers=ALL[0]),))
+    assert ChooseLocalGroups(0, 0).decide(by_speed, workers, cluster, present=whole).grouping.groups == whole.groups
+
+
 def test_workers_that_stall_make_local_steps() -> None:
     groups, period = chosen_locally(stalling(cluster_of(1000)))
     assert len(groups) > 1 and period == 8
