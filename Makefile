@@ -148,6 +148,12 @@ bench-embeddings: build #> server-side tables: against torch, over links (as roo
 bench-checkpoint: build #> step time and file size with checkpoints
 	$(PY) tests/bench/checkpoint.py
 
+bench-cpu: build #> as root: CPU seconds per GB of the gradient exchange, beside gloo
+	$(PY) tests/bench/exchange_cpu.py $(ARGS)
+
+bench-loss: build .mpi/openmpi #> as root: time from the loss of a host to the next step, beside torchrun; 20 minutes
+	PYTHONPATH=$(abspath tests) tests/net/inside.sh openmpi 4 $(PY) tests/bench/host_loss.py $(ARGS)
+
 bench-events: build #> overhead of events, and the report of 200 ranks
 	PYTHONPATH=tests $(PY) tests/bench/events.py
 
@@ -239,7 +245,7 @@ chaos: build # 200 ranks killed at any moment of jobs in all modes: each job end
 test-net: build .mpi/openmpi .mpi/mpich # as root: a network namespace a rank, on Open MPI and on MPICH
 	tests/net/suite.sh openmpi mpich
 
-test-slurm: build # as root: jobs on a Slurm of six nodes in network namespaces: starts, preemption, limits, lost nodes
+test-slurm: build # as root: jobs on a Slurm of eight nodes in network namespaces: starts, preemption, limits, lost nodes
 	@mkdir -p $(REPORTS)
 	PATH=$(VENV)/bin:$$PATH $(ONE_THREAD) tests/slurm/lab.sh $(PY) -m pytest $(QUICK) tests/slurm \
 	    --junitxml=$(REPORTS)/slurm.xml

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import shlex
 import sys
 from collections.abc import Callable
 from typing import Any, Protocol, cast
@@ -351,7 +352,7 @@ class CheckpointClient(LoopHooks):
         if not (saved.path or saved.problem):
             return
         if self._is_first and saved.path:
-            text = f"saved to {saved.path}; --checkpoint-dir {self.config.dir} resumes from there"
+            text = f"saved to {saved.path}; --checkpoint-dir {shlex.quote(self.config.dir)} resumes from there"
             sys.stderr.write(f"hpcps: {text} (exit code {REQUEUE})\n")
         elif self._is_first:
             sys.stderr.write(f"hpcps: ends without a new checkpoint: {saved.problem}\n")

@@ -8,7 +8,7 @@ from hpcps.core.fields import require, setting
 from hpcps.core.units import parse_seconds
 from hpcps.errors import ConfigError
 
-__all__ = ["CheckpointConfig", "REQUEUE"]
+__all__ = ["LAUNCH_VARIABLE", "REQUEUE", "CheckpointConfig"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,6 +52,9 @@ class CheckpointConfig:
         """Time that the job may run; 0: no limit is known."""
         return _seconds(self.time_limit)
 
+
+LAUNCH_VARIABLE = "HPCPS_LAUNCH_ID"
+"""Has the same value in all attempts of one ``hpcps launch``, so that each can take the lock of the one before."""
 
 REQUEUE = 85
 """Exit code of a job that saved a checkpoint in order to resume later."""

@@ -4,7 +4,7 @@ The lock is a lease: a file that names its holder, which increments a counter in
 
     the holder is                   its lease is taken over
     on this host                    as soon as the kernel has dropped its ``flock`` on the directory
-    a dead rank of this MPI job     immediately
+    a lost rank of this launch      immediately
     on another host                 once the counter has not changed for ``EXPIRY_S``
 
 A holder that was only suspended can thus lose its lease, so it confirms the lease before it changes the directory.
@@ -26,6 +26,7 @@ from pathlib import Path
 
 import msgspec
 
+from hpcps.checkpoint.config import LAUNCH_VARIABLE
 from hpcps.errors import ConfigError
 
 __all__ = ["LOCK_NAME", "DirectoryLock"]
@@ -50,7 +51,7 @@ class _Lease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         host: the holder's host name.
         pid: the holder's process id.
         flock_scope: the kernel and file system in which the holder has a ``flock`` on the directory; empty: none.
-        mpi_job: the launcher's name for the holder's job; empty: there is none.
+        mpi_job: the name of the holder's launch or MPI job; empty: there is none.
         num_renewals: a counter of which only changes matter.
     """
 
@@ -92,7 +93,7 @@ class DirectoryLock:
             token=uuid.uuid4().hex,
             host=socket.gethostname(),
             pid=os.getpid(),
-            mpi_job=os.environ.get("PMIX_NAMESPACE", ""),
+            mpi_job=os.environ.get(LAUNCH_VARIABLE) or os.environ.get("PMIX_NAMESPACE", ""),
         )
         self._thread = threading.current_thread()
         self._directory: int | None = None
@@ -151,14 +152,14 @@ class DirectoryLock:
         is_announced = False
         while not self._create():
             now_s, lease = time.monotonic(), self._read_other()
-            if lease.flock_scope and lease.flock_scope == _flock_scope(self._folder):
+            is_own = bool(lease.mpi_job) and lease.mpi_job == self._lease.mpi_job and lease.host != self._lease.host
+            if not is_own and lease.flock_scope and lease.flock_scope == _flock_scope(self._folder):
                 is_alive = not self._lock_directory()
                 is_dead = not is_alive
             else:
                 is_alive = before not in (None, lease)  # an earlier renewal may have been a dying holder's last
                 renewed_s = now_s if is_alive else renewed_s
-                is_own = bool(lease.mpi_job) and lease.mpi_job == self._lease.mpi_job and renewed_s == began_s
-                is_dead = now_s - renewed_s >= EXPIRY_S or (is_own and lease.host != self._lease.host)
+                is_dead = now_s - renewed_s >= EXPIRY_S or (is_own and renewed_s == began_s)
             before = lease
             if is_dead:
                 self._path.unlink(missing_ok=True)

@@ -34,6 +34,8 @@ from hpcps.torch.stateful import (
     on_devices_of,
     plain_states,
     read_state,
+    restore_state,
+    with_types_of,
     write_state,
 )
 from hpcps.torch.steps import Steps
@@ -185,8 +187,11 @@ class ScriptState(StepHooks):
                 continue
             owner = (groups if place[0] == "group" else objects)[place[1]]
             if len(place) == 2 and data is not None:
-                write_state(owner, value)
-            elif isinstance(value, list | dict) and type(owner.get(place[2])) is type(value):
+                restore_state(owner, value)
+                continue
+            if len(place) == 3 and data is not None:
+                value = with_types_of(owner, {place[2]: value})[place[2]]
+            if isinstance(value, list | dict) and type(owner.get(place[2])) is type(value):
                 assign_(owner[place[2]], on_devices_of(owner[place[2]], value))
             elif data is not None:
                 owner[place[2]] = on_devices_of(owner.get(place[2]), value)
@@ -321,7 +326,7 @@ class ScriptState(StepHooks):
                 )
         for name, each in self._checkpoints.objects.items():
             if not is_generator(each):
-                write_state(each, saved["kept"][name])
+                restore_state(each, saved["kept"][name])
         self._rng.restore(saved["random"], saved["kept"])
         steps.precision.resume_from(saved["scale"])
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
 import shlex
@@ -9,7 +10,8 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Iterable, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import FrameType
 from typing import TYPE_CHECKING
 
@@ -18,14 +20,20 @@ from hpcps.checkpoint.config import REQUEUE
 if TYPE_CHECKING:
     from hpcps.launch.signal_relay import SignalSender
 
-__all__ = ["FAILED", "OUT_OF_MEMORY", "run_child", "set_mask"]
+__all__ = ["FAILED", "LOST", "OUT_OF_MEMORY", "run_child", "set_mask"]
 
 FAILED = 1
 """Exit code of a launcher after any failure."""
+LOST = 128 + signal.SIGKILL
+"""Exit code of a job that has lost a host."""
 OUT_OF_MEMORY = 253
 """Exit code that srun(1) reserves for a task that exceeded the job's memory. Versions that return 1 say why."""
 
 _TERMINATING = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
+
+_POLL_S = 0.1
+_KILL_S = 1.0
+"""Time that a launcher gets to end the ranks that it still reaches."""
 
 _ABORT_S = 5.0
 """Time after the grace period in which a job ends by itself."""
@@ -43,7 +51,12 @@ _SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal
 
 
 def run_child(
-    words: Sequence[str], environ: Mapping[str, str], *, saves: bool = False, sender: SignalSender | None = None
+    words: Sequence[str],
+    environ: Mapping[str, str],
+    *,
+    saves: bool = False,
+    sender: SignalSender | None = None,
+    lost_hosts: Callable[[], Sequence[str]] | None = None,
 ) -> tuple[int, bool]:
     """Run a child process to completion, and forward signals to it.
 
@@ -54,6 +67,8 @@ def run_child(
             terminating signal is therefore forwarded as SIGUSR1.
         sender: takes the first terminating signal to the scripts. The child is then terminated only after the grace
             period, or by a further Ctrl-C.
+        lost_hosts: returns the hosts of the job that have stopped responding. The child is then ended, because
+            launchers wait for such a host.
 
     Returns: its exit code, and whether the exit was intended.
     """
@@ -66,6 +81,7 @@ def run_child(
     passed = [number for number, handler in handlers.items() if handler != signal.SIG_IGN]
     received: list[int] = []
     waiting: list[int] = []
+    lost: list[str] = []
     child: subprocess.Popen[bytes] | None = None
     deadline: threading.Timer | None = None
     has_own_group = saves or sender is not None
@@ -112,8 +128,8 @@ def run_child(
         source = subprocess.DEVNULL if saves or (has_own_group and os.isatty(0)) else None
         errors = subprocess.PIPE if is_terminal() else None  # the ranks cannot detect the terminal themselves
         child = subprocess.Popen(list(words), env=dict(environ), preexec_fn=prepare, stdin=source, stderr=errors)
-        if sender is not None:
-            sender.start()
+        if lost_hosts is not None:
+            threading.Thread(target=_end_on_loss, args=[child, lost_hosts, received, lost], daemon=True).start()
         forward()
         set_mask(mask)
         relay(child)
@@ -132,6 +148,8 @@ def run_child(
     ends = [number for number in received if number in _TERMINATING]
     if code == REQUEUE:
         return code, True
+    if lost and not ends:
+        return LOST, False
     if deadline is not None and not code:
         code = FAILED  # the scripts have ended cleanly, but their training is incomplete
     if ends and code:
@@ -146,6 +164,22 @@ def run_child(
             file=sys.stderr,
         )
     return code, code == 0 or bool(received)
+
+
+def _end_on_loss(
+    child: subprocess.Popen[bytes], lost_hosts: Callable[[], Sequence[str]], received: Sequence[int], lost: list[str]
+) -> None:
+    """End the child once a host is lost, and add the hosts to ``lost``. A job that was told to end keeps its time."""
+    while child.returncode is None:
+        if (found := lost_hosts()) and set(received).isdisjoint(_TERMINATING):
+            lost += found
+            print(f"hpcps launch: {', '.join(found)} stopped responding; ending this attempt", file=sys.stderr)
+            child.terminate()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                child.wait(_KILL_S)
+            child.kill()
+            return
+        time.sleep(_POLL_S)
 
 
 def set_mask(mask: Iterable[int]) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import shlex
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -132,7 +133,7 @@ def _compare(
     print(f"\n{throughput}")
     print(check_gradients(expected, found, pooled=pooled, is_lossy=ours.runs[0].config.compression.may_be_lossy()))
     print(check_replicas(expected, found))
-    print(f"\ndetails: hpcps report {baseline.folder} {ours.folder}")
+    print(f"\ndetails: hpcps report {shlex.join([str(baseline.folder), str(ours.folder)])}")
 
 
 def _run(

@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import math
 import os
+import shlex
 import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -177,7 +178,7 @@ def _write_report(directory: Path) -> str:
     try:
         write_private(path, make_page([DiagnosedRun(name="sync", run=run, diagnosis=diagnose(run))]))
     except HpcpsError as error:
-        return f"No report: {error}; then run hpcps report {run.folder}"
+        return f"No report: {error}; then run hpcps report {shlex.quote(str(run.folder))}"
     return f"Report: {path}"
 
 

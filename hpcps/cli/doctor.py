@@ -154,6 +154,8 @@ def _examine(environ: Mapping[str, str], *, launcher: str) -> RankHealth:
     disk = os.statvfs("/dev/shm") if os.path.isdir("/dev/shm") else None
     torch = query("software", "torch", "torch.device_info", "torch_versions", {})
     gpus, gpu_kinds = query("GPUs", "torch", "torch.device_info", "gpus", ((), ())) if torch else ((), ())
+    missing = query("GPUs", "torch", "torch.device_info", "missing_kernels", []) if gpus else []
+    errors += [("GPUs", sentence) for sentence in missing]
     versions = {
         "Python": ".".join(map(str, sys.version_info[:2])),
         "hpcps": hpcps.__version__,

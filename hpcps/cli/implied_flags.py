@@ -5,18 +5,23 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import os
+import sys
+from collections import Counter
 from collections.abc import Mapping, Sequence
 
+from hpcps.cli.launch_command import ALLOCATIONS, host_command
 from hpcps.cli.options import Request, read_request
+from hpcps.cli.run import with_defaults
 from hpcps.cli.script_kind import Kind, kind_of
 from hpcps.cli.torchrun_flags import TorchrunFlags, take_torchrun_flags
-from hpcps.core.settings import DEFAULT_SOURCE
+from hpcps.core.settings import DEFAULT_SOURCE, SLURM
 from hpcps.errors import ConfigError
+from hpcps.launch.allocation import Node, job_nodes
+from hpcps.launch.layout import gpu_layout
+from hpcps.launch.mpirun import hosts_from_endpoints
+from hpcps.launch.slurm import components, job_hosts
 
-__all__ = ["ALLOCATIONS", "read_launch_request"]
-
-ALLOCATIONS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "PE_HOSTFILE")
-"""Variables of the schedulers from which a launcher takes its hosts."""
+__all__ = ["read_launch_request"]
 
 
 def read_launch_request(
@@ -29,6 +34,9 @@ def read_launch_request(
     """
     torchrun, flags, program = take_torchrun_flags(parser, arguments)
     request = read_request(parser, [*flags, "--", *program], environ)
+    nodes = job_nodes(environ)
+    request = dataclasses.replace(request, nodes=nodes)
+    named = hosts_from_endpoints([*request.resolved.config.worker_endpoints, *request.resolved.config.server_endpoints])
     notes = list(torchrun.notes)
     implies_ddp = _implies_ddp(request, torchrun)
     if implies_ddp:
@@ -36,7 +44,7 @@ def read_launch_request(
         notes.append(f"--ddp: implied by {'the flags of torchrun' if torchrun.is_used else 'a console script'}")
     layout = _layout(request, torchrun, environ, is_ddp=implies_ddp or request.resolved.config.ddp)
     if layout and not (torchrun.per_host.isdecimal() or request.resolved.config.worker_num or request.num_ranks):
-        notes.append(f"{layout[0]}: by the devices of this host")
+        notes.append(f"{layout[0]}: by the number of devices")
     if implies_ddp or layout:
         request = read_request(parser, [*flags, *layout, "--", *program], environ)
     request = dataclasses.replace(
@@ -45,8 +53,36 @@ def read_launch_request(
         restarts_always=torchrun.max_restarts is not None,
         variables=torchrun.variables,
         may_overcommit=bool(layout),
+        nodes=nodes,
+        hosts=tuple(dict.fromkeys([*(host.name for host in named), *(node.name for node in nodes)])),
+        min_hosts=torchrun.num_hosts[0] if torchrun.num_hosts else 0,
     )
+    request = _on_gpus(request, environ)
+    if request.layout is not None:
+        counts = ", ".join(f"{count} on {host}" for host, count in Counter(request.layout.workers).items())
+        notes.append(f"one worker per GPU: {counts}; the servers take no GPU")
     return request, notes
+
+
+def _on_gpus(request: Request, environ: Mapping[str, str]) -> Request:
+    """Give each GPU of a Slurm job a worker, unless the command line has placed or counted the ranks otherwise."""
+    nodes = request.nodes
+    num_tasks = sum(node.num_tasks for node in nodes)
+    if request.resolved.sources["server_num"] == SLURM and any(node.num_gpus for node in nodes if not node.component):
+        flags = ("--default=server_num=1", *request.flags)  # a first component with GPUs trains
+        request = dataclasses.replace(with_defaults(request, {"server_num": "1"}, environ)[0], flags=flags)
+    config = request.resolved.config
+    if config.worker_endpoints or config.server_endpoints or request.num_ranks == 1:
+        return request
+    num_workers = config.worker_num or max(0, request.num_ranks - config.server_num)
+    lists = (config.precision, config.capacity.prior, config.partition.caps, config.emulate.speeds)
+    num_workers = num_workers or max((len(each) for each in lists if len(each) > 1), default=0)
+    layout = gpu_layout(nodes, num_servers=config.server_num, num_workers=num_workers)
+    if layout is None or layout.ranks_by_host == {node.name: node.num_tasks for node in nodes}:
+        return request
+    if num_tasks == 1 and not num_workers and (layout.num_workers == 1 or "SLURM_NTASKS" in environ):
+        return request  # one process
+    return dataclasses.replace(request, layout=layout, may_overcommit=True)
 
 
 def _implies_ddp(request: Request, torchrun: TorchrunFlags) -> bool:
@@ -61,7 +97,6 @@ def _implies_ddp(request: Request, torchrun: TorchrunFlags) -> bool:
 def _layout(request: Request, torchrun: TorchrunFlags, environ: Mapping[str, str], *, is_ddp: bool) -> list[str]:
     """The flags that count and place the workers, ``--worker-num`` first; none if the others already do."""
     from hpcps.launch.gpus import count_gpus
-    from hpcps.launch.slurm import components
 
     config = request.resolved.config
     num_tasks = sum(part.num_tasks for part in components(environ))
@@ -74,10 +109,14 @@ def _layout(request: Request, torchrun: TorchrunFlags, environ: Mapping[str, str
             return [f"--worker-num={num_gpus}"] if num_gpus > 1 else []
         num_workers = count_gpus(environ) or int(torchrun.is_used)
         return [f"--worker-num={num_workers}"] if num_workers else []
+    if len(components(environ)) > 1 and _takes_all_nodes(torchrun, request.nodes):
+        return []
     hosts = _hosts(request, torchrun, environ)
     if torchrun.per_host or not num_given:
-        num_workers = _per_host(torchrun.per_host, environ) * max(len(hosts), 1)
+        counts = _per_host(torchrun.per_host, request, environ, hosts)
+        num_workers = sum(counts)
     else:
+        counts = [1] * len(hosts)
         num_workers = num_given
     if num_given not in (0, num_workers):
         raise ConfigError(
@@ -85,22 +124,30 @@ def _layout(request: Request, torchrun: TorchrunFlags, environ: Mapping[str, str
             f" {num_given}; leave out one of them"
         )
     flags = [f"--worker-num={num_workers}"]
-    if hosts:
+    if len(set(counts)) > 1:
+        repeated = [host for host, count in zip(hosts, counts, strict=True) for _ in range(count)]
+        flags.append(f"--worker-endpoints={','.join(repeated)}")
+    elif hosts:
         flags.append(f"--worker-endpoints={','.join(hosts)}")
     if hosts and not config.server_endpoints:
         flags.append(f"--server-endpoints={','.join(hosts[: config.server_num])}")
     return flags
 
 
+def _takes_all_nodes(torchrun: TorchrunFlags, nodes: Sequence[Node]) -> bool:
+    """Whether the flags only say how far the job may shrink."""
+    num_training = sum(node.num_gpus > 0 for node in nodes) or sum(node.component > 0 for node in nodes)
+    least, most = torchrun.num_hosts or (0, 0)
+    return torchrun.per_host in ("", "gpu", "auto") and 0 < least <= num_training <= most
+
+
 def _hosts(request: Request, torchrun: TorchrunFlags, environ: Mapping[str, str]) -> list[str]:
     """The hosts of the workers; none if the launcher has no choice."""
-    from hpcps.launch.mpirun import hosts_from_endpoints
-    from hpcps.launch.slurm import components, job_hosts
-
     if len(components(environ)) > 1:
         raise ConfigError(
             "cannot place workers by --nproc-per-node, --nnodes or --standalone: the Slurm job has several components,"
-            " whose tasks are placed already; replace these flags by --ddp"
+            " whose tasks are placed already; replace these flags by --ddp, or give --nnodes MIN:MAX a MAX that"
+            " covers all nodes with workers"
         )
     named = [host.name for host in hosts_from_endpoints(request.resolved.config.worker_endpoints)]
     available = named or job_hosts(environ)
@@ -114,16 +161,27 @@ def _hosts(request: Request, torchrun: TorchrunFlags, environ: Mapping[str, str]
     return available[:most] if named or len(available) > 1 else []
 
 
-def _per_host(text: str, environ: Mapping[str, str]) -> int:
-    """The number of workers that a value of ``--nproc-per-node`` stands for."""
-    from hpcps.launch.gpus import count_gpus
-
+def _per_host(text: str, request: Request, environ: Mapping[str, str], hosts: Sequence[str]) -> list[int]:
+    """The workers that a value of ``--nproc-per-node`` stands for on each host; without hosts, on this one."""
+    num_hosts = max(len(hosts), 1)
     if text.isdecimal():
-        return int(text)
-    num_gpus = 0 if text == "cpu" else count_gpus(environ)
-    if not num_gpus and text in ("gpu", "xpu"):
+        return [int(text)] * num_hosts
+    gpus = [0] * num_hosts if text == "cpu" else _gpus_of(hosts, request, environ)
+    if not all(gpus) and text in ("gpu", "xpu"):
         raise ConfigError(
-            f"cannot start one worker per GPU: this host has none that torch sees; replace --nproc-per-node={text} by a"
-            " number, or check CUDA_VISIBLE_DEVICES"
+            f"cannot start one worker per GPU: {hosts[gpus.index(0)] if hosts else 'this host'} has none that torch"
+            f" sees; replace --nproc-per-node={text} by a number, or check CUDA_VISIBLE_DEVICES"
         )
-    return num_gpus or (len(os.sched_getaffinity(0)) if text else 1)
+    return [count or (len(os.sched_getaffinity(0)) if text and not any(gpus) else 1) for count in gpus]
+
+
+def _gpus_of(hosts: Sequence[str], request: Request, environ: Mapping[str, str]) -> list[int]:
+    from hpcps.launch.gpus import ASK_HOST, count_gpus, count_remote_gpus
+
+    known = {node.name: node.num_gpus for node in request.nodes}
+    if any(known.get(host) for host in hosts):
+        return [known.get(host, 0) for host in hosts]
+    if not hosts or components(environ):
+        return [count_gpus(environ)] * max(len(hosts), 1)
+    commands = {host: host_command(request, environ, host, [sys.executable, "-c", ASK_HOST]).argv for host in hosts}
+    return count_remote_gpus(commands)

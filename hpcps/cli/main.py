@@ -6,6 +6,7 @@ import argparse
 import difflib
 import importlib
 import os
+import shlex
 import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -91,7 +92,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = _parser()
     if words and not words[0].startswith("-"):
         near = difflib.get_close_matches(words[0], COMMANDS, n=1, cutoff=0.5)
-        hint = f"write hpcps {near[0]}" if near else f"write hpcps run {words[0]} to run a script"
+        hint = f"write hpcps {near[0]}" if near else f"write hpcps run {shlex.quote(words[0])} to run a script"
         commands = " or ".join(COMMANDS)
         print(f"hpcps: cannot run command {words[0]!r}: unknown, need {commands}; {hint}", file=sys.stderr)
         return 2

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import MappingProxyType
+from typing import TYPE_CHECKING
 
 from hpcps.core.paths import user_path
 from hpcps.core.settings import (
@@ -28,6 +29,10 @@ from hpcps.core.settings import (
 )
 from hpcps.errors import ConfigError
 from hpcps.telemetry.config import DEFAULT_DIR
+
+if TYPE_CHECKING:
+    from hpcps.launch.allocation import Node
+    from hpcps.launch.layout import Layout
 
 __all__ = [
     "LAUNCHER_HELP",
@@ -64,7 +69,7 @@ _SETTING_FLAGS = (
     ("--emulate-trace", "emulate.trace", "FILE"),
     ("--capacity-prior", "capacity.prior", "3:2:1:1"),
     ("--comm-mode", "comm.mode", "MODE"),
-    ("--compression", "compression.rules", "PATTERN=CODEC,..."),
+    ("--compression", "compression.rules", "[PATTERN=]CODEC,..."),
     ("--log-dir", "log.dir", "DIR"),
     ("--trace-at", "log.trace_at", "STEP,..."),
     ("--tensorboard", "log.tensorboard", "DIR"),
@@ -101,6 +106,11 @@ class Request:
         restarts_always: restart even if the script fails again without progress, as torchrun does.
         variables: what the ranks get in their environment.
         may_overcommit: the ranks may exceed the tasks of a Slurm job, which for torchrun has one per node.
+        nodes: those of the enclosing Slurm job.
+        hosts: all that the job may use, spare ones included; empty if only the launcher knows them.
+        min_hosts: the fewest hosts with workers, by ``--nnodes``; 0 if not given.
+        layout: the hosts of the ranks; None: the endpoints or the launcher decide.
+        follows_loss: the previous attempt has lost a host, and may still hold its resources in Slurm.
     """
 
     layers: tuple[Layer, ...]
@@ -116,6 +126,11 @@ class Request:
     restarts_always: bool = False
     variables: Mapping[str, str] = field(default_factory=dict)
     may_overcommit: bool = False
+    nodes: tuple[Node, ...] = ()
+    hosts: tuple[str, ...] = ()
+    min_hosts: int = 0
+    layout: Layout | None = None
+    follows_loss: bool = False
 
 
 class _Assign(argparse.Action):

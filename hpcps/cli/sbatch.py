@@ -26,7 +26,10 @@ _COMMON_FLAGS = (
     ("--ntasks", "N"),
     ("--ntasks-per-node", "N"),
     ("--cpus-per-task", "N"),
+    ("--gpus", "[TYPE:]N"),
+    ("--gpus-per-node", "[TYPE:]N"),
     ("--gpus-per-task", "N"),
+    ("--cpus-per-gpu", "N"),
     ("--gres", "LIST"),
     ("--constraint", "FEATURES"),
     ("--mem", "SIZE"),
@@ -56,10 +59,9 @@ def make_parser() -> argparse.ArgumentParser:
         usage="hpcps sbatch [flags] [: flags of more nodes] script.py [arguments]",
         description="Write a Slurm batch script and submit it. Before its time limit and on preemption the job saves a"
         " checkpoint, requeues itself, and resumes.",
-        epilog="For several kinds of nodes, separate their flags with a colon, as for sbatch; the first kind runs the"
-        " servers. Example:"
-        " hpcps sbatch --partition=cpu --ntasks=1 : --partition=gpu --ntasks=4 --gpus-per-task=1"
-        " --gpu-bind=none train.py",
+        epilog="For several kinds of nodes, separate their flags with a colon, as for sbatch; a first kind without"
+        " GPUs runs the servers. Each GPU gets one worker. Example: hpcps sbatch -p gpu --gpus=a100:4 : -p gpu"
+        " --gpus=v100:8 train.py",
         allow_abbrev=False,
     )
     slurm = parser.add_argument_group(
@@ -73,7 +75,13 @@ def make_parser() -> argparse.ArgumentParser:
     slurm.add_argument(_OTHER, metavar="FLAG", action="append", help="pass on a flag that hpcps does not know")
     parser.add_argument("--job-name", metavar="NAME", help="Slurm job name; default: the script's name")
     parser.add_argument("-n", "--num-ranks", metavar="N", help="total ranks; same as --ntasks")
-    parser.add_argument("--restarts", metavar="N", help="restart a failed job up to N times")
+    parser.add_argument(
+        "--restarts", metavar="N", help="restart a failed job up to N times, without nodes that were lost"
+    )
+    parser.add_argument(
+        "--nnodes", metavar="N|MIN:MAX", help="nodes with workers, as for torchrun; further ones are spares"
+    )
+    parser.add_argument("--nproc-per-node", metavar="N|gpu|cpu|auto", help="workers on each of them, as for torchrun")
     parser.add_argument("--launcher", choices=("srun", "mpirun"), help=LAUNCHER_HELP)
     parser.add_argument("--wait", action="store_true", help="wait for the job to end, and return its exit code")
     parser.add_argument("--dry-run", action="store_true", help="print the batch script without submitting it")
@@ -105,7 +113,8 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
 
 def _script(arguments: Sequence[str], environ: Mapping[str, str]) -> tuple[str, list[str]]:
     """The batch script, and the flags that say what to do with it."""
-    from hpcps.launch.sbatch import JobSpec, doubts_about, has_task_count, script_of
+    from hpcps.launch.sbatch import JobSpec, asks_for_gpus, cpu_flags, doubts_about, has_task_count, script_of
+    from hpcps.launch.slurm import has_cpus_per_gpu
 
     components, flags, program = _split(arguments)
     how = [flag for flag in flags if flag.partition("=")[0] in _OWN]
@@ -118,9 +127,17 @@ def _script(arguments: Sequence[str], environ: Mapping[str, str]) -> tuple[str, 
     check_program(request.program, "hpcps sbatch")
     config = request.resolved.config
     if config.worker_num and len(components) == 1 and not has_task_count(components[0]):
-        components[0] += (f"--ntasks={config.worker_num + config.server_num}",)
-    if not all(has_task_count(each) or any(flag.startswith("--nodes=") for flag in each) for each in components):
-        raise ConfigError("cannot write the script: the number of ranks is not known; pass --worker-num, or --ntasks")
+        has_gpu_each = _last("--gpus-per-task", components[0]).rpartition(":")[2] == "1"
+        components[0] += (f"--ntasks={config.worker_num + (0 if has_gpu_each else config.server_num)}",)
+    if not all(has_task_count(each) or _last("--nodes", each) or asks_for_gpus(each) for each in components):
+        raise ConfigError(
+            "cannot write the script: the number of ranks is not known; pass --worker-num, or --ntasks, or --gpus"
+        )
+    components = [(*each, *cpu_flags(each, has_site_default=has_cpus_per_gpu)) for each in components]
+    if request.restarts:
+        components = [
+            each if any(flag.startswith("--no-kill") for flag in each) else (*each, "--no-kill") for each in components
+        ]
     script = request.program[1] if request.program[0] == "-m" else Path(request.program[0]).stem
     job = JobSpec(
         name=_last("--job-name", how) or script,

@@ -15,17 +15,21 @@ __all__ = ["TorchrunFlags", "add_torchrun_flags", "take_torchrun_flags"]
 
 _DOCUMENTED = (
     ("--nproc-per-node", "N|gpu|cpu|auto", "workers on each host; default: one per GPU"),
-    ("--nnodes", "N|MIN:MAX", "hosts with workers, from the Slurm job or --worker-endpoints; default: 1"),
+    (
+        "--nnodes",
+        "N|MIN:MAX",
+        "hosts with workers, from the Slurm job or --worker-endpoints; further ones are spares; default: 1",
+    ),
     ("--standalone", "", "run on one host"),
     ("--max-restarts", "N", "restart all ranks after any failure, up to N times"),
     ("--no-python", "", "the program is a console script; hpcps also finds that out itself"),
     ("--module", "", "same as -m"),
 )
-_VARIABLES = {"--rdzv-id": "TORCHELASTIC_RUN_ID", "--role": "ROLE_NAME"}
+_VARIABLES = {"--rdzv-id": "TORCHELASTIC_RUN_ID", "--role": "ROLE_NAME", "--master-addr": "MASTER_ADDR"}
 """Flags that only set a variable of the workers."""
 _IGNORED = {
-    "the ranks meet through MPI, and MASTER_ADDR and MASTER_PORT are chosen for them": (
-        "--master-addr", "--master-port", "--local-addr", "--rdzv-backend", "--rdzv-endpoint", "--rdzv-conf",
+    "the ranks meet through MPI, and MASTER_PORT is chosen for them": (
+        "--master-port", "--local-addr", "--rdzv-backend", "--rdzv-endpoint", "--rdzv-conf",
     ),
     "the output of all workers goes to the console": (
         "--redirects", "--tee", "--local-ranks-filter", "--duplicate-stdout-filters", "--duplicate-stderr-filters",

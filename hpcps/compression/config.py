@@ -42,7 +42,8 @@ class CompressionConfig:
 
     rules: tuple[str, ...] = setting(
         (),
-        "PATTERN=CODEC rules on parameter names; the first match wins and unmatched parameters are not compressed."
+        "a CODEC for all parameters, or PATTERN=CODEC rules on their names; the first match wins and unmatched"
+        " parameters are not compressed."
         f" CODEC is auto or one of {', '.join(codec_names())}; topk:0.01 sends the largest 1 %",
     )
     error_feedback: bool = setting(True, "add the compression error of each step to the next step's gradient")
@@ -107,6 +108,7 @@ class CompressionConfig:
         pairs = []
         for rule in self.rules:
             pattern, equals, codec = rule.rpartition("=")
-            require(bool(equals and pattern.strip()), key, rule, "PATTERN=CODEC", "write for example *=fp16")
+            pattern = pattern if equals else "*"
+            require(bool(pattern.strip()), key, rule, "PATTERN=CODEC", "write for example *=fp16")
             pairs.append((pattern.strip(), _codec_text(key, codec, auto=True)))
         return tuple(pairs)

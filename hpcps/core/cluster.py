@@ -17,7 +17,7 @@ class Host:
         name: host name as the launcher knows it.
         num_cores: cores that this job may use on it, at least 1.
         memory_bytes: its total memory.
-        gpus: one entry per visible GPU; empty on a CPU-only host.
+        gpus: one entry per GPU that a rank sees; empty on a CPU-only host.
     """
 
     name: str
@@ -57,12 +57,16 @@ class HostLink:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankPlace:
-    """Where one rank runs: world rank, host, local rank, and the component index in a heterogeneous Slurm job."""
+    """Where one rank runs: world rank, host, local rank, and the component index in a heterogeneous Slurm job.
+
+    A rank that ``is_gpu_hidden`` sees none of its host's GPUs.
+    """
 
     rank: int
     host: str
     local_rank: int
     component: int = 0
+    is_gpu_hidden: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -14,7 +14,7 @@ from typing import TypeVar
 from hpcps.core.hostlist import expand_hosts
 from hpcps.core.units import parse_bytes, parse_seconds
 
-__all__ = ["Reader", "abbreviate", "reader_of"]
+__all__ = ["Reader", "abbreviate", "reader_of", "split_numbers"]
 
 _T = TypeVar("_T")
 
@@ -138,11 +138,22 @@ def _time_limit(value: object) -> str:
     return "" if text.strip().lower() in ("0", "unlimited", "infinite") else text
 
 
-def _list_of(read: Callable[[object], _T], separators: str) -> Callable[[object], tuple[_T, ...]]:
+def split_numbers(text: str) -> list[str]:
+    """Split at colons or at commas. Both together raise ValueError, because ``1,5:1`` has a decimal comma."""
+    if ":" in text and "," in text:
+        raise ValueError
+    return re.split("[:,]", text)
+
+
+def _split_names(text: str) -> list[str]:
+    return text.split(",")
+
+
+def _list_of(read: Callable[[object], _T], split: Callable[[str], list[str]]) -> Callable[[object], tuple[_T, ...]]:
     def read_list(value: object) -> tuple[_T, ...]:
         items: Sequence[object] = value if isinstance(value, (list, tuple)) else [value]
         if isinstance(value, str):
-            items = [item.strip() for item in re.split(separators, value)] if value.strip() else []
+            items = [item.strip() for item in split(value)] if value.strip() else []
         found = tuple(map(read, items))
         if "" in found:
             raise ValueError
@@ -152,7 +163,7 @@ def _list_of(read: Callable[[object], _T], separators: str) -> Callable[[object]
 
 
 def _hosts(value: object) -> tuple[str, ...]:
-    return expand_hosts(_list_of(_text, ",")(value))
+    return expand_hosts(_list_of(_text, _split_names)(value))
 
 
 _NAMES = "names separated by commas"
@@ -162,14 +173,16 @@ _BY_TYPE: Mapping[object, Reader] = {
     int: Reader(_int, "an integer"),
     float: Reader(_float, "a finite number"),
     str: Reader(_free_text, "a string"),
-    tuple[float, ...]: Reader(_list_of(_float, "[:,]"), "finite numbers", "3:2:1:1"),
-    tuple[int, ...]: Reader(_list_of(_int, "[:,]"), "integers", "64:64:0:0"),
-    tuple[str, ...]: Reader(_list_of(_text, ","), _NAMES),
+    tuple[float, ...]: Reader(
+        _list_of(_float, split_numbers), "finite numbers, with a decimal point as in 1.5", "3:2:1:1"
+    ),
+    tuple[int, ...]: Reader(_list_of(_int, split_numbers), "integers", "64:64:0:0"),
+    tuple[str, ...]: Reader(_list_of(_text, _split_names), _NAMES),
 }
 _BY_UNIT: Mapping[tuple[str, object], Reader] = {
     ("_bytes", int): Reader(_bytes, "a size in bytes", "64MiB"),
     ("_bytes_per_s", float): Reader(_rate, "bytes per second", "125e6"),
-    ("_bytes_per_s", tuple[float, ...]): Reader(_list_of(_rate, "[:,]"), "bytes per second", "1e8:25e6"),
+    ("_bytes_per_s", tuple[float, ...]): Reader(_list_of(_rate, split_numbers), "bytes per second", "1e8:25e6"),
     ("_s", float): Reader(_seconds, "seconds, or a time with a unit"),
     ("dir", str): Reader(_free_text, "a path", "runs/first"),
     ("_endpoints", tuple[str, ...]): Reader(_hosts, f"{_NAMES}, with ascending ranges", "node1,gpu[01-04,07]"),
@@ -181,22 +194,22 @@ _BY_PATH: Mapping[str, Reader] = {
     "overlap": Reader(_int_or_bool, "0 or 1", "1"),
     "optimizer_on": _KEYWORD,
     "loss": _KEYWORD,
-    "precision": Reader(_list_of(_keyword, ","), _NAMES, "bf16"),
-    "routing.servers": Reader(_list_of(_int, "[:,]"), "integers", "0:1"),
+    "precision": Reader(_list_of(_keyword, _split_names), _NAMES, "bf16"),
+    "routing.servers": Reader(_list_of(_int, split_numbers), "integers", "0:1"),
     "window.deadline": _KEYWORD,
     "staleness.decay": _KEYWORD,
     "staleness.over_cap": _KEYWORD,
     "comm.mode": _KEYWORD,
     "comm.reduce": _KEYWORD,
     "comm.sums": _KEYWORD,
-    "compression.rules": Reader(_list_of(_text, ","), "rules separated by commas", "*=fp16"),
+    "compression.rules": Reader(_list_of(_text, _split_names), "rules separated by commas", "*=fp16"),
     "compression.where": _KEYWORD,
     "compression.replies": Reader(_keyword_or_bool, "auto, on or off"),
     "data.buffers": _KEYWORD,
-    "emulate.script": Reader(_list_of(_text, ","), "changes separated by commas", "300:0=1"),
+    "emulate.script": Reader(_list_of(_text, _split_names), "changes separated by commas", "300:0=1"),
     "emulate.trace": Reader(_free_text, "a path", "speeds.txt"),
     "log.level": _KEYWORD,
-    "log.trace_at": Reader(_list_of(_int, "[:,]"), "integers", "100"),
+    "log.trace_at": Reader(_list_of(_int, split_numbers), "integers", "100"),
     "log.tensorboard": Reader(_free_text, "a path", "runs/scalars"),
     "log.prometheus": Reader(_free_text, "PORT or HOST:PORT", "9400"),
     "checkpoint.time_limit": Reader(_time_limit, "a time", "2h"),

@@ -286,7 +286,8 @@ class Balancer:
         loader, pooled = source.loader, [index for part in source.first.parts or () for index in part]
         if self._digest[0] is not loader.dataset:
             with self._worker.metrics.waiting():
-                self._digest = loader.dataset, digest_dataset(loader.dataset, pooled) if pooled else 0
+                digest = digest_dataset(loader.dataset, pooled, loader.child_context) if pooled else 0
+                self._digest = loader.dataset, digest
         order = zlib.crc32(repr(pooled).encode())
         size = len(loader.dataset) if hasattr(loader.dataset, "__len__") else 0
         row = [source.first.is_faithful, order, size, self._digest[1], loader.num_batches]

@@ -38,17 +38,17 @@ class LengthProbe(NamedTuple):
     sample_s: float
 
 
-def digest_dataset(dataset: Any, indices: Sequence[Any]) -> int:
+def digest_dataset(dataset: Any, indices: Sequence[Any], context: Any = "fork") -> int:
     """Return a digest of a dataset's content; 0 if its samples are random or cannot be read."""
     if known := digest_samples(dataset):
         return zlib.crc32(known.encode())
     chosen = list(indices[:: max(1, len(indices) // _NUM_SAMPLES)])
-    return _in_child(partial(_digest_twice, dataset, chosen)) or 0
+    return _in_child(partial(_digest_twice, dataset, chosen), context) or 0
 
 
-def probe_lengths(dataset: Any, indices: Sequence[Any]) -> LengthProbe | None:
+def probe_lengths(dataset: Any, indices: Sequence[Any], context: Any = "fork") -> LengthProbe | None:
     """Read some samples; None if that draws random numbers, changes the dataset, or gives another result next time."""
-    return _in_child(partial(_probe_lengths, dataset, indices))
+    return _in_child(partial(_probe_lengths, dataset, indices), context)
 
 
 def sample_length(sample: object) -> int:
@@ -127,7 +127,7 @@ def _digest(value: object) -> int:
     return zlib.crc32(b"".join(map(_content, tree_leaves(value))))
 
 
-def _in_child(read: Callable[[], _Result]) -> _Result | None:
+def _in_child(read: Callable[[], _Result], context: Any) -> _Result | None:
     """Return the result of a function that has run in a DataLoader worker; None if it has failed."""
     with cpu_default_device(), warnings.catch_warnings():
         warnings.simplefilter("ignore")
@@ -135,8 +135,8 @@ def _in_child(read: Callable[[], _Result]) -> _Result | None:
             _Call(read),
             batch_size=None,
             num_workers=1,
-            collate_fn=lambda result: result,
-            multiprocessing_context="fork",
+            collate_fn=_unchanged,
+            multiprocessing_context=context,
             timeout=_TIMEOUT_S,
             generator=torch.Generator(),
         )
@@ -145,6 +145,10 @@ def _in_child(read: Callable[[], _Result]) -> _Result | None:
         except Exception:  # for example samples on a GPU, which a forked process cannot use
             return None
     return result  # type: ignore[no-any-return]
+
+
+def _unchanged(result: _Result) -> _Result:
+    return result
 
 
 class _Call(Dataset[Any]):

@@ -16,7 +16,13 @@ _LAUNCHER_NAMES = {
 
 
 def torchrun_environment(
-    environ: Mapping[str, str], *, hosts: Sequence[str], worker: int, port: int, gpus: tuple[int, int] | None = None
+    environ: Mapping[str, str],
+    *,
+    hosts: Sequence[str],
+    worker: int,
+    port: int,
+    gpus: tuple[int, int] | None = None,
+    address: str = "",
 ) -> dict[str, str]:
     """Return the variables to set, including those of the launcher that would count the servers.
 
@@ -26,6 +32,7 @@ def torchrun_environment(
         worker: the index of this one.
         port: a free port on the first worker's host.
         gpus: the index of this worker's GPU, and how many it sees; None without one.
+        address: the user's address of the first worker's host; empty: its name.
     """
     nodes, host = list(dict.fromkeys(hosts)), hosts[worker]
     local_rank = hosts[:worker].count(host)
@@ -42,7 +49,7 @@ def torchrun_environment(
         "ROLE_RANK": worker,
         "ROLE_WORLD_SIZE": len(hosts),
         "ROLE_NAME": environ.get("ROLE_NAME", "default"),
-        "MASTER_ADDR": hosts[0] if len(nodes) > 1 else "127.0.0.1",
+        "MASTER_ADDR": address or (hosts[0] if len(nodes) > 1 else "127.0.0.1"),
         "MASTER_PORT": port,
         "TORCHELASTIC_RUN_ID": environ.get("TORCHELASTIC_RUN_ID") or environ.get("SLURM_JOB_ID", "none"),
         "TORCHELASTIC_RESTART_COUNT": sum(int(count) for count in restarts if count.isdecimal()),

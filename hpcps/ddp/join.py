@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import ipaddress
+import logging
 import os
 import socket
+import zlib
+from collections import Counter
 from typing import TYPE_CHECKING, cast
 
 import hpcps
@@ -18,25 +22,50 @@ if TYPE_CHECKING:
 
 __all__ = ["join"]
 
+logger = logging.getLogger(__name__)
+
 
 def join(process: ProcessState) -> Session:
     """Return this worker's session. The first call starts the job and sets torchrun's variables; servers exit in it."""
     if process.ddp_session is None:
+        from hpcps.ddp.lightning_hosts import allow_unequal_hosts
         from hpcps.ddp.session import Session
         from hpcps.torch.devices import gpu_identities
 
         job = hpcps.init(ddp=True)
         client, index = job.loop.client, job.worker_index
-        port = int(client.gather([_free_port() if index == 0 else 0], "the first worker's port").sum())
         hosts = [process.hosts[rank] for rank in client.roles.workers]
+        given = os.environ.get("MASTER_ADDR", "")
+        is_usable = index == 0 and _is_own_address(given, is_for_others=len(set(hosts)) > 1)
+        row = [_free_port() if index == 0 else 0, is_usable, zlib.crc32(given.encode())]
+        rows = client.gather(row, "the first worker's port")
+        port = int(rows[0, 0])
+        address = given if rows[0, 1] and rows[0, 2] == row[2] else ""
+        if given and index == 0 and not is_usable:
+            logger.warning("MASTER_ADDR=%s is ignored: the other workers cannot reach %s by it", given, hosts[0])
         gpus = None if job.device == "cpu" else (int(job.device.rpartition(":")[2]), len(gpu_identities()))
-        os.environ.update(torchrun_environment(os.environ, hosts=hosts, worker=index, port=port, gpus=gpus))
+        os.environ.update(
+            torchrun_environment(os.environ, hosts=hosts, worker=index, port=port, gpus=gpus, address=address)
+        )
+        if len(set(Counter(hosts).values())) > 1:
+            allow_unequal_hosts(hosts.count(hosts[index]))
         process.ddp_session = Session(job)
         unbuffer_output()
         if process.channel is not None:
             process.script_connections = ScriptConnections(store_port=port)
             intercept_os_exit(process)
     return cast("Session", process.ddp_session)
+
+
+def _is_own_address(name: str, *, is_for_others: bool) -> bool:
+    """Whether a name or an address belongs to this host; one that ``is_for_others`` must not be loopback."""
+    try:
+        family, kind, _, _, address = socket.getaddrinfo(name or None, None, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family, kind) as probe:
+            probe.bind(address)
+    except (OSError, UnicodeError):
+        return False
+    return not (is_for_others and ipaddress.ip_address(address[0]).is_loopback)
 
 
 def _free_port() -> int:

@@ -74,6 +74,7 @@ class ScriptLoader:
     Attributes:
         loaders: all of this worker.
         dataset: the loader's.
+        child_context: how a child process that reads the dataset is started.
         num_batches: per epoch; 0 if unknown.
         global_batch: samples of its first global batch, once the workers have compared their loaders; 0 before.
         plan: for the passes that begin from now on; empty: even.
@@ -90,8 +91,9 @@ class ScriptLoader:
 
     is_stream = False
 
-    def __init__(self, loaders: Loaders, dataset: Any, *, num_batches: int) -> None:
+    def __init__(self, loaders: Loaders, dataset: Any, *, num_batches: int, child_context: Any = "fork") -> None:
         self.dataset = dataset
+        self.child_context = child_context
         self.num_batches = num_batches
         self.status = Status.UNDECIDED
         self.global_batch = 0

@@ -82,7 +82,7 @@ def _judge(loader: ScriptLoader, multiple: int) -> tuple[str, bool, float]:
     batches = loader.observed
     if all(each.extents() is None for each in batches):
         return "", False, 0.0
-    probe = probe_lengths(loader.dataset, [index for each in batches for index in each.indices])
+    probe = probe_lengths(loader.dataset, [index for each in batches for index in each.indices], loader.child_context)
     if probe is None:
         return _UNREADABLE, False, 0.0
     remaining = iter(probe.lengths)

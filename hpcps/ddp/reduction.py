@@ -6,7 +6,7 @@ back at the end.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 
 import numpy as np
@@ -18,16 +18,21 @@ from hpcps.core.plan import TensorSpec
 from hpcps.errors import DataError
 from hpcps.torch.autograd import add_weighted_
 from hpcps.torch.chunk_reducer import ChunkReducer
-from hpcps.torch.devices import accelerator
+from hpcps.torch.devices import accelerator, available_memory, pin
 from hpcps.torch.flat import describe_tensor
 from hpcps.torch.reducer import Reducer
 from hpcps.worker.buckets import Readiness
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.exchange import GroupExchange
-from hpcps.worker.path_trials import choose_exchange
+from hpcps.worker.path_trials import Staging, choose_exchange
 from hpcps.worker.step_state import Floats, GroupSum
 
 __all__ = ["Reduction", "choose_reduction", "describe_params", "needs_torch"]
+
+_HEADROOM = 5
+"""Free device memory that the exchange needs before the first step, in gradient buffers: its own, the gradients, two
+moments of the optimizer, and activations.
+"""
 
 
 def needs_torch(model: DistributedDataParallel, *, is_first: bool) -> str:
@@ -54,7 +59,9 @@ def choose_reduction(
         return partial(_all_reduce, torch.zeros(num_bytes // 4, dtype=torch.float32, device=device), model)
 
     model_bytes = sum(param.nbytes for param in params.values())
-    choose_exchange(client, model_bytes, on_gpu=device.type != "cpu", torch_trial=torch_trial)
+    on_gpu = device.type != "cpu"
+    staging = _staging(device, params.values(), model_bytes) if on_gpu else None
+    choose_exchange(client, model_bytes, on_gpu=on_gpu, torch_trial=torch_trial, staging=staging)
     if client.reductions["workers"] == "torch":
         return None
     codecs = [spec.codec for spec in describe_params(client, model.module, params)]
@@ -67,6 +74,27 @@ def describe_params(
     """Describe the parameters of a module that are reduced, each with its codec."""
     specs = tuple(describe_tensor(param, name) for name, param in params.items())
     return client.with_rules(specs, [name for name, _ in module.named_parameters()])
+
+
+def _staging(device: torch.device, params: Iterable[torch.Tensor], model_bytes: int) -> Staging:
+    """Describe what the exchange does on a GPU besides its sums."""
+    buffer_bytes = sum(param.numel() * max(4, param.element_size()) for param in params)
+    spare_bytes = available_memory(device, int, at_peak=True)
+
+    def trial(num_bytes: int) -> Callable[[], None]:
+        host = torch.zeros(num_bytes // 4, dtype=torch.float32, device="cpu")
+        pin(host, device)
+        mirror = torch.zeros_like(host, device=device)
+
+        def copy_both_ways() -> None:
+            host.copy_(mirror, non_blocking=True)
+            mirror.copy_(host, non_blocking=True)
+            accelerator(device).synchronize()
+
+        return copy_both_ways
+
+    fits = spare_bytes is None or spare_bytes >= _HEADROOM * buffer_bytes
+    return Staging(trial=trial, widening=buffer_bytes / max(1, model_bytes), fits=fits)
 
 
 def _all_reduce(tensor: torch.Tensor, model: DistributedDataParallel) -> None:

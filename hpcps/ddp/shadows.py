@@ -55,7 +55,9 @@ def _balanced_batches(loader: DataLoader[Any], loaders: Loaders, *, num_workers:
         num_batches = 0
     watch_fetches()
     global_batches: Any = RankBatches(batches, loader.dataset)
-    balanced = BalancedBatchSampler(global_batches, ScriptLoader(loaders, loader.dataset, num_batches=num_batches))
+    context = loader.multiprocessing_context if loader.num_workers else "fork"  # the script may avoid forks
+    splitter = ScriptLoader(loaders, loader.dataset, num_batches=num_batches, child_context=context)
+    balanced = BalancedBatchSampler(global_batches, splitter)
     for name in ("state_dict", "load_state_dict"):  # from Python 3.12 on, torchdata's protocol ignores __getattr__
         if hasattr(batches, name):
             setattr(balanced, name, getattr(batches, name))

@@ -19,7 +19,7 @@ from hpcps.ddp.loaders import Match
 from hpcps.ddp.models import Model
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.torch.autograd import uncompiled
-from hpcps.torch.devices import DeviceClock
+from hpcps.torch.devices import DeviceClock, memory_meter, oom_counter
 from hpcps.torch.nested import tensors_in
 from hpcps.torch.wait_patches import unwatch_waits, watch_waits
 from hpcps.worker.context import WorkerContext
@@ -61,6 +61,8 @@ class Timing:
         if model.device.type != "cpu" and self._clock is None:
             self._clock = DeviceClock(model.device)
             self._metrics.watch_device(self._clock)
+            if self._worker.client.measures_memory:
+                self._metrics.watch_memory(memory_meter(str(model.device)), oom_counter(str(model.device)))
         if not isinstance(model, DistributedDataParallel):
             return
         trained: list[Any] = [param for param in model.parameters() if param.requires_grad]

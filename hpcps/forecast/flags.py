@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from hpcps.compression.spec import CodecSpec
 from hpcps.core.units import parse_bytes, parse_seconds
-from hpcps.core.values import abbreviate
+from hpcps.core.values import abbreviate, split_numbers
 from hpcps.errors import ConfigError
 
 __all__ = ["FLAGS", "Typed", "refusal"]
@@ -17,6 +17,10 @@ __all__ = ["FLAGS", "Typed", "refusal"]
 _T = TypeVar("_T")
 _MAX_RANKS = 100_000
 _BIT_RATE = re.compile(r"(.*?)\s*([kmgt]?)(?:b/s|bit/s|bit|bps|be|b)", re.IGNORECASE)
+
+
+class _Ambiguous(ValueError):
+    """A value that a reader would probably misunderstand; the text says how."""
 
 
 def _positive(number: float) -> float:
@@ -39,6 +43,13 @@ def _size(text: str) -> int:
     if not text.strip().lower().endswith("b"):  # 350M could mean parameters
         raise ValueError
     return int(_positive(parse_bytes(text)))
+
+
+def _model_size(text: str) -> int:
+    billions = re.fullmatch(r"(\d{1,3}(?:\.\d*)?|\.\d+)\s*b", text.strip().lower())
+    if billions is not None:
+        raise _Ambiguous(f"{text.strip()} may mean billions of parameters, which take {4 * float(billions[1]):g}GB")
+    return _size(text)
 
 
 def _codec(text: str) -> str:
@@ -66,7 +77,7 @@ def _listed(read: Callable[[str], _T]) -> Callable[[str], list[_T]]:
 
     def read_all(text: str) -> list[_T]:
         values: list[_T] = []
-        for item in re.split("[:,]", text):
+        for item in split_numbers(text):
             times, _, value = item.replace("X", "x").rpartition("x")
             values += [read(value)] * _num_ranks(times or "1")
             if len(values) > _MAX_RANKS:
@@ -90,7 +101,7 @@ _RATES = "rates with a unit, one for all hosts or one for each"
 FLAGS: Mapping[str, Flag] = {
     "--speeds": Flag(
         _listed(lambda text: _positive(float(text))),
-        "a speed above 0 for each worker",
+        "a speed above 0 for each worker, with a decimal point as in 1.5",
         "3:2:1:1",
         "relative speed of each worker; 8x3:16x1 repeats values",
     ),
@@ -107,7 +118,7 @@ FLAGS: Mapping[str, Flag] = {
         "time of a step that no sample causes, as of the optimizer; default: 0",
     ),
     "--model-size": Flag(
-        _size, "a size in bytes with a unit", "500MB", "size of the gradient: 4 bytes per parameter in float32"
+        _model_size, "a size in bytes with a unit", "500MB", "size of the gradient: 4 bytes per parameter in float32"
     ),
     "--last-tensor": Flag(
         _size,
@@ -148,6 +159,8 @@ class Typed:
             if (text := self.texts[name[2:].replace("-", "_")]) is not None:
                 try:
                     self.values[name] = flag.read(text)
+                except _Ambiguous as error:
+                    raise refusal(name, str(error)) from error
                 except (ValueError, OverflowError, ConfigError) as error:
                     raise refusal(name, f"got {abbreviate(text)}") from error
 

@@ -143,7 +143,9 @@ def _slurm_step(environ: Mapping[str, str]) -> LauncherHint | None:
 def output_of(argv: Sequence[str]) -> str:
     """The stdout and stderr of a command; empty if it cannot be run."""
     try:
-        done = subprocess.run(argv, capture_output=True, text=True, timeout=_TIMEOUT_S, check=False)
+        done = subprocess.run(
+            argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_TIMEOUT_S, check=False
+        )
     except (OSError, subprocess.TimeoutExpired):
         return ""
     return done.stdout + done.stderr

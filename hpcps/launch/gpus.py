@@ -1,19 +1,24 @@
-"""Counts the GPUs of this host before any rank exists, without loading torch into the launching process."""
+"""Counts the GPUs of hosts before any rank exists, without loading torch into the launching process."""
 
 from __future__ import annotations
 
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from hpcps.errors import LaunchError
 from hpcps.launch.environment import output_of
 
-__all__ = ["count_gpus"]
+__all__ = ["ASK_HOST", "count_gpus", "count_remote_gpus"]
 
 _DEVICE_FILES = ("nvidiactl", "kfd", "dri", "dxg", "accel")
 """Those of NVIDIA, AMD, Intel, WSL and other accelerators. Without any, the seconds of importing torch are saved."""
 _ASK_TORCH = "from hpcps.torch.devices import accelerator as a; print('GPUs:', a().device_count() if a() else 0)"
+ASK_HOST = "import os; from hpcps.launch.gpus import count_gpus; print('GPUs:', count_gpus(os.environ))"
+"""The program that `count_remote_gpus` needs on each host."""
+_MAX_PARALLEL = 32
 
 
 def count_gpus(
@@ -27,3 +32,26 @@ def count_gpus(
         return 0
     found = re.search(r"^GPUs: (\d+)$", run([sys.executable, "-c", _ASK_TORCH]), re.MULTILINE)
     return int(found[1]) if found else 0
+
+
+def count_remote_gpus(
+    commands: Mapping[str, Sequence[str]], run: Callable[[Sequence[str]], str] = output_of
+) -> list[int]:
+    """The GPUs of some hosts, given the command that runs `ASK_HOST` on each.
+
+    Raises:
+        LaunchError: a host gives no count.
+    """
+    with ThreadPoolExecutor(_MAX_PARALLEL) as pool:
+        texts = list(pool.map(run, commands.values()))
+    counts = []
+    for host, text in zip(commands, texts, strict=True):
+        found = re.search(r"^GPUs: (\d+)$", text, re.MULTILINE)
+        if found is None:
+            raise LaunchError(
+                f"cannot count the GPUs of {host}: got {text.strip()[-200:]!r}; check that ssh reaches it, or pass a"
+                " number as --nproc-per-node",
+                op="launch",
+            )
+        counts.append(int(found[1]))
+    return counts

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import shlex
 import statistics
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -334,7 +335,7 @@ def _folders(hosts: _Hosts) -> Iterator[Finding]:
                 remedy = f"{flag}=DIR on a file system that all hosts share"
             elif folder.fault:
                 got, need = f"cannot write to {folder.path}: {folder.fault}", "need a writable directory"
-                remedy = f"{flag}=DIR elsewhere, or chmod u+w {folder.path}"
+                remedy = f"{flag}=DIR elsewhere, or chmod u+w {shlex.quote(folder.path)}"
             elif folder.lock_fault:
                 got, need = f"cannot lock files in {folder.path}: {folder.lock_fault}", "need locks for HDF5"
                 remedy = "export HDF5_USE_FILE_LOCKING=FALSE"

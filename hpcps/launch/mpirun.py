@@ -16,6 +16,7 @@ from pathlib import Path
 from hpcps.errors import ConfigError, LaunchError
 from hpcps.launch.environment import in_slurm_step, is_cray_mpich, is_installed, mpi_family, output_of
 from hpcps.launch.slurm import Component, components
+from hpcps.launch.step_resources import gpu_flag
 
 __all__ = ["Command", "HostSlots", "Launcher", "build_command", "find_launcher", "hosts_from_endpoints"]
 
@@ -48,19 +49,26 @@ class Launcher:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostSlots:
-    """A host and how many ranks it gets."""
+    """A host and how many ranks it gets; in a Slurm job also its component, and the job's GPUs on it."""
 
     name: str
     slots: int
+    component: int = 0
+    num_gpus: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Command:
-    """A command line, the variables to add to its environment, and why each flag is there."""
+    """A command line, the variables to add to its environment, why each flag is there, and the variables to remove."""
 
     argv: tuple[str, ...]
     env: Mapping[str, str] = field(default_factory=dict)
     reasons: tuple[str, ...] = ()
+    hidden: tuple[str, ...] = ()
+
+    def environment(self, environ: Mapping[str, str]) -> dict[str, str]:
+        """The environment of the command, given that of this process."""
+        return {**{name: value for name, value in environ.items() if name not in self.hidden}, **self.env}
 
 
 def _identify(path: str, text: str) -> Launcher | None:
@@ -196,6 +204,8 @@ def build_command(
     saves: bool = False,
     fault_tolerant: bool = False,
     may_overcommit: bool = False,
+    may_span_hosts: bool = False,
+    follows_loss: bool = False,
 ) -> Command:
     """Build the command that starts ``num_ranks`` copies of ``argv``.
 
@@ -211,6 +221,8 @@ def build_command(
         saves: the job writes checkpoints, and its exit code says whether to requeue it.
         fault_tolerant: the other ranks continue when one dies.
         may_overcommit: the ranks may exceed the tasks of the Slurm job, in all or on a host.
+        may_span_hosts: a scheduler gives the launcher its hosts.
+        follows_loss: an earlier step has lost a node, and keeps its resources until Slurm notices that.
 
     Raises:
         LaunchError: there is no rank, the slots do not match the ranks, or the launcher is not fault-tolerant.
@@ -233,30 +245,38 @@ def build_command(
     overcommits = may_overcommit and len(parts) == 1 and (bool(hosts) or num_ranks > parts[0].num_tasks)
     if launcher.kind == "srun":
         if len(parts) > 1:
-            if hosts:
+            if hosts and not may_overcommit:
                 raise LaunchError(
                     f"cannot place ranks on hosts in a Slurm job of {len(parts)} components, which are placed already;"
-                    " leave out the endpoints: the first component runs the servers",
+                    " leave out the endpoints: hpcps chooses the servers",
                     op="launch",
                 )
-            return _for_components(launcher, num_ranks, argv, parts, saves=saves)
+            return _for_components(
+                launcher, num_ranks, argv, parts, hosts=hosts, saves=saves, follows_loss=follows_loss
+            )
         cpus_per_task = parts[0].cpus_per_task if parts else 0
-        flags = [*_srun_flags(launcher, saves=saves), *_task_flags(num_ranks, hosts, cpus_per_task)]
+        flags = [
+            *_srun_flags(launcher, saves=saves),
+            *_step_flags(launcher),
+            *_task_flags(num_ranks, hosts, cpus_per_task),
+        ]
         if overcommits:
-            flags.append((("--overcommit",), _SHARED_TASKS))
+            flags += _node_flags(hosts, cpus_per_task, follows_loss=follows_loss)
     elif launcher.kind == "mpich":
         flags = _mpich_flags(num_ranks, hosts)
         if parts:  # srun starts MPICH's daemons, which must not treat it as the launcher of the ranks
             env["SLURM_MPI_TYPE"] = "none"
     else:
         exceed = not hosts and not parts and num_ranks > num_cores
-        flags = _open_mpi_flags(num_ranks, hosts, forward, as_root=as_root)
+        flags = _open_mpi_flags(num_ranks, hosts, forward if hosts or may_span_hosts else (), as_root=as_root)
         if fault_tolerant:
             flags.insert(0, (("--with-ft", "ulfm"), "the other ranks continue when one dies"))
         if exceed:
             flags.insert(0, (("--oversubscribe",), f"{num_ranks} ranks on {num_cores} cores"))
         elif overcommits:
             flags.insert(0, (("--oversubscribe",), _SHARED_TASKS))
+    if follows_loss and parts and launcher.kind != "srun":  # for the srun that starts the launcher's daemons
+        env["SLURM_OVERLAP"] = "1"
     words = [word for flag, _ in flags for word in flag]
     reasons = tuple(f"{' '.join(flag)}: {reason}" for flag, reason in flags if reason)
     return Command(argv=(launcher.path, *words, *argv), env=env, reasons=reasons)
@@ -272,7 +292,8 @@ def _open_mpi_flags(num_ranks: int, hosts: Sequence[HostSlots], forward: Sequenc
         flags.insert(0, (("--allow-run-as-root",), "the user is root"))
     if hosts:
         flags.append((("--host", ",".join(f"{h.name}:{h.slots}" for h in hosts)), "the endpoints"))
-        flags += [(("-x", name), "the other hosts need it") for name in forward]
+    if forward:
+        flags.append((tuple(word for name in forward for word in ("-x", name)), "the other hosts need these"))
     return [*flags, (("-n", str(num_ranks)), "")]
 
 
@@ -289,12 +310,15 @@ def _srun_flags(launcher: Launcher, *, saves: bool) -> _Flags:
     if launcher.mpi_type:
         reason = "the plugin that this MPI library needs; set SLURM_MPI_TYPE if your site uses another"
         flags.append(((f"--mpi={launcher.mpi_type}",), reason))
-    flags += [
-        (("--kill-on-bad-exit=0", f"--wait={_SRUN_WAIT_S}"), "keeps the exit code that says whether to requeue")
-        if saves
-        else (("--kill-on-bad-exit=1",), "a failed rank ends the job"),
-        (("--cpu-bind=none",), "threads of a rank may use all cores"),
-    ]
+    if saves:
+        reason = "keeps the exit code that says whether to requeue"
+        return [*flags, (("--kill-on-bad-exit=0", f"--wait={_SRUN_WAIT_S}"), reason)]
+    return [*flags, (("--kill-on-bad-exit=1",), "a failed rank ends the job")]
+
+
+def _step_flags(launcher: Launcher) -> _Flags:
+    """Flags that srun forgets between the components of a heterogeneous job."""
+    flags: _Flags = [(("--cpu-bind=none",), "threads of a rank may use all cores")]
     if launcher.in_step:
         flags.append((("--overlap",), "the enclosing step holds the cores, so srun would wait for it to end"))
     return flags
@@ -306,29 +330,53 @@ def _task_flags(num_ranks: int, hosts: Sequence[HostSlots], cpus_per_task: int) 
         flags.append(((f"--cpus-per-task={cpus_per_task}",), "srun does not inherit it from the job"))
     if hosts:
         nodes = ",".join(h.name for h in hosts for _ in range(h.slots))
-        flags.append((("--distribution=arbitrary", f"--nodelist={nodes}"), "the endpoints"))
+        flags.append((("--distribution=arbitrary", f"--nodelist={nodes}"), "the ranks' hosts"))
+    return flags
+
+
+def _node_flags(hosts: Sequence[HostSlots], cpus_per_task: int, *, follows_loss: bool) -> _Flags:
+    """The flags of a step whose ranks share all that the job has on their nodes."""
+    gpus = [host.num_gpus for host in hosts]
+    flags: _Flags = [(("--overcommit",), _SHARED_TASKS)]
+    if cpus_per_task:
+        flags.append((("--whole",), "the ranks of a node share the job's CPUs there"))
+    if any(gpus):
+        flags.append(((gpu_flag(gpus),), "each rank sees its node's GPUs, and each worker takes one"))
+    # Slurm 22.05 refuses an overlapping step with --gpus on several nodes. Such a step waits for the earlier one.
+    if follows_loss and len(set(gpus)) == 1:
+        flags.append((("--overlap",), "the failed step holds its resources until Slurm notices the lost node"))
     return flags
 
 
 def _for_components(
-    launcher: Launcher, num_ranks: int, argv: Sequence[str], parts: Sequence[Component], *, saves: bool
+    launcher: Launcher,
+    num_ranks: int,
+    argv: Sequence[str],
+    parts: Sequence[Component],
+    *,
+    hosts: Sequence[HostSlots],
+    saves: bool,
+    follows_loss: bool,
 ) -> Command:
-    """The command for one step, and so one MPI world, across all components of a heterogeneous job."""
+    """The command for one step, and so one MPI world, across the components of a heterogeneous job."""
     num_tasks = sum(part.num_tasks for part in parts)
-    if num_ranks != num_tasks:
+    if num_ranks != num_tasks and not hosts:
         raise LaunchError(
             f"cannot launch {num_ranks} ranks in a Slurm job of {len(parts)} components: they have {num_tasks} tasks;"
             " leave out -n and --worker-num, or change --ntasks of the components",
             op="launch",
         )
-    words: list[str] = []
-    for index, part in enumerate(parts):
-        flags = _task_flags(part.num_tasks, (), part.cpus_per_task)
-        words += [":"] if index else []
-        words += [f"--het-group={index}", *(word for flag, _ in flags for word in flag), *argv]
     common = _srun_flags(launcher, saves=saves)
-    reasons = [f"{' '.join(flag)}: {reason}" for flag, reason in common]
+    words = [word for flag, _ in common for word in flag]
+    for index, part in enumerate(parts):
+        own = [host for host in hosts if host.component == index]
+        if hosts and not own:
+            continue
+        count = sum(host.slots for host in own) or part.num_tasks
+        flags = [*_step_flags(launcher), *_task_flags(count, own, part.cpus_per_task)]
+        flags += _node_flags(own, part.cpus_per_task, follows_loss=follows_loss) if own else []
+        words += [f"--het-group={index}", *(word for flag, _ in flags for word in flag), *argv, ":"]
+    reasons = [f"{' '.join(flag)}: {reason}" for flag, reason in (*common, *_step_flags(launcher))]
     return Command(
-        argv=(launcher.path, *(word for flag, _ in common for word in flag), *words),
-        reasons=(*reasons, "--het-group: all components are one MPI world; the first one runs the servers"),
+        argv=(launcher.path, *words[:-1]), reasons=(*reasons, "--het-group: all components are one MPI world")
     )

@@ -8,13 +8,16 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from hpcps.errors import ConfigError
 
-__all__ = ["JobSpec", "doubts_about", "has_task_count", "script_of"]
+__all__ = ["JobSpec", "asks_for_gpus", "cpu_flags", "doubts_about", "has_task_count", "script_of"]
 
+_CPUS_PER_GPU = 4
+"""For the script, the progress thread and two DataLoader workers. Slurm's default is one CPU per task."""
+_CPU_FLAGS = ("--cpus-per-", "--exclusive", "--mincpus", "--tres-per-task", "--ntasks-per-gpu", "--overcommit")
 _UNPRINTABLE = re.compile("[\x00-\x08\x0a-\x1f\x7f\x85\u2028\u2029\ud800-\udfff]")
 """Line breaks, other control characters except the tab, and bytes that are not text."""
 
@@ -63,9 +66,6 @@ def doubts_about(job: JobSpec, *, checkpoint_dir: str) -> list[str]:
                 f"all tasks of the array use {checkpoint_dir}, so they refuse or continue each other's training; leave"
                 " out --checkpoint-dir, or let the script name a directory for each task"
             )
-        gpus = values.get("--gpus-per-node", values.get("--gres", "").partition("gpu")[2]).rpartition(":")[2]
-        if gpus.isdigit() and int(gpus) > 1 and not has_task_count(component):
-            doubts.append(f"each node runs one rank, but has {gpus} GPUs; pass --ntasks-per-node or --worker-num")
     return doubts
 
 
@@ -90,3 +90,17 @@ def _shell_word(word: str) -> str:
 def has_task_count(component: Sequence[str]) -> bool:
     """True if the flags give the number of tasks."""
     return any(flag.startswith("--ntasks") for flag in component)
+
+
+def asks_for_gpus(component: Sequence[str]) -> bool:
+    """True if the flags give a number of GPUs that does not depend on the number of tasks."""
+    return any(re.match(r"--gpus(-per-node)?=|--gres=(.*,)?gpu\b", flag) for flag in component)
+
+
+def cpu_flags(component: Sequence[str], *, has_site_default: Callable[[], bool]) -> tuple[str, ...]:
+    """The flag that gives each GPU enough CPUs, unless the user or the site has chosen a number."""
+    is_per_task = any(flag.startswith("--gpus-per-task=") for flag in component)
+    is_chosen = any(flag.startswith(_CPU_FLAGS) for flag in component)
+    if not (is_per_task or asks_for_gpus(component)) or is_chosen or has_site_default():
+        return ()
+    return (f"--cpus-per-{'task' if is_per_task else 'gpu'}={_CPUS_PER_GPU}",)

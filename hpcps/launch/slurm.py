@@ -18,6 +18,7 @@ __all__ = [
     "check_step",
     "component_of",
     "components",
+    "has_cpus_per_gpu",
     "has_private_shm",
     "is_requeued",
     "job_hosts",
@@ -85,7 +86,10 @@ def job_hosts(environ: Mapping[str, str], run: Callable[[Sequence[str]], str] = 
 
 
 def settings_of(environ: Mapping[str, str]) -> dict[str, int]:
-    """The settings that a heterogeneous job implies: the ranks of its first component are the servers."""
+    """The settings that a heterogeneous job implies: the ranks of its first component are the servers.
+
+    That does not hold if they have GPUs, which only ``scontrol`` or the ranks themselves know.
+    """
     parts = components(environ)
     return {"server_num": parts[0].num_tasks} if len(parts) > 1 else {}
 
@@ -159,6 +163,11 @@ def has_private_shm(run: Callable[[Sequence[str]], str] = output_of) -> bool:
     """
     plugins = r"^(?:JobContainerType|NamespaceType) *= *(?:\w+/)?(?:tmpfs|linux)\b"
     return re.search(plugins, run(["scontrol", "show", "config"]), re.MULTILINE) is not None
+
+
+def has_cpus_per_gpu(run: Callable[[Sequence[str]], str] = output_of) -> bool:
+    """True if the site, or one of its partitions, has a default number of CPUs per GPU."""
+    return any("DefCpuPerGPU=" in run(["scontrol", "show", what]) for what in ("config", "partition"))
 
 
 def _number(environ: Mapping[str, str], name: str) -> int:

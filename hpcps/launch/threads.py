@@ -60,6 +60,6 @@ def binding_warning(environ: Mapping[str, str], *, ranks: Sequence[Sequence[int]
             " or srun --cpu-bind=none"
         )
     is_bare = "SLURM_STEP_ID" in environ and "SLURM_CPUS_PER_TASK" not in environ
-    if is_bare and len(cpus) < num_cpus and max(map(len, ranks)) == 1:
+    if is_bare and len(cpus) < num_cpus and (max(map(len, ranks)) == 1 or len(cpus) <= len(ranks)):
         return f"each rank has one of {num_cpus} CPUs, which is srun's default: add --cpus-per-task"
     return ""

@@ -29,9 +29,11 @@ class RolesDecision:
 class PlaceRoles:
     """Choose the server ranks; all other ranks are workers.
 
-    A single rank has both roles. Otherwise servers go to the first component of a heterogeneous Slurm job, then to
-    hosts without a GPU, then to hosts with the most memory. Among equal hosts they are spread by local rank, and ties
-    go to the lower rank. With replicas, two things count more than memory: that the hosts with an earlier attempt's
+    A single rank has both roles. Otherwise servers go to ranks for which their host has no GPU, then to the first
+    component of a heterogeneous Slurm job, then to hosts without any GPU, then to hosts with the most memory. Among
+    equal hosts they are spread by local rank, and ties go to the lower rank.
+
+    With replicas, two things count more than memory: that the hosts with an earlier attempt's
     in-memory checkpoints get a server to read them, and that the servers span enough hosts.
 
     Args:
@@ -89,7 +91,11 @@ class PlaceRoles:
             servers = [place.rank for place in order[: self._server_num]]
             spread = "hosts for replicas, then " if self._replicas else ""
             how = f"hosts without a GPU first, then {spread}most memory, then lowest rank"
-            if any(place.component for place in cluster.places):
+            if any(host.gpus for host in cluster.hosts) and _spare_ranks(cluster).issuperset(servers):
+                how = "ranks that no GPU needs"
+            if any(place.component for place in cluster.places) and not any(
+                cluster.places[rank].component for rank in servers
+            ):
                 how = "the job's first component"
         roles = Roles(
             servers=tuple(sorted(servers)),
@@ -129,7 +135,7 @@ class PlaceRoles:
             endpoint = endpoints[index % len(endpoints)]
             host = _find_host(endpoint, cluster, "server")
             free = [
-                (place.local_rank, place.rank)
+                (not place.is_gpu_hidden, place.local_rank, place.rank)
                 for place in cluster.places
                 if place.host == host and place.rank not in servers
             ]
@@ -138,7 +144,7 @@ class PlaceRoles:
                     f"cannot place server {index} on {endpoint!r}: no rank of the job is free there, need 1;"
                     " start more ranks on that host or name other endpoints"
                 )
-            servers.append(min(free)[1])
+            servers.append(min(free)[-1])
         return servers
 
 
@@ -186,8 +192,10 @@ def _by_preference(
     tiers = _memory_tiers(cluster.hosts)
     gpus = {host.name: bool(host.gpus) for host in cluster.hosts}
 
-    def kind(place: RankPlace) -> tuple[bool, int, bool]:
-        return place.host in worker_hosts, place.component, gpus[place.host]
+    spare = _spare_ranks(cluster)
+
+    def kind(place: RankPlace) -> tuple[bool, bool, int, bool]:
+        return place.host in worker_hosts, place.rank not in spare, place.component, gpus[place.host]
 
     order = sorted(cluster.places, key=lambda place: (kind(place), tiers[place.host], place.local_rank, place.rank))
     if not replicas:
@@ -198,6 +206,18 @@ def _by_preference(
     hosts = dict.fromkeys([*holders, *list(best)[: replicas + 1]])
     turns = {best[host].rank: turn for turn, host in enumerate(hosts)}
     return sorted(order, key=lambda place: (kind(place), turns.get(place.rank, len(turns))))
+
+
+def _spare_ranks(cluster: Cluster) -> set[int]:
+    """The ranks that are left over when each GPU of a host has one."""
+    num_free = {host.name: len(host.gpus) for host in cluster.hosts}
+    spare = set()
+    for place in sorted(cluster.places, key=lambda place: -place.local_rank):
+        if num_free[place.host] and not place.is_gpu_hidden:
+            num_free[place.host] -= 1
+        else:
+            spare.add(place.rank)
+    return spare
 
 
 def _memory_tiers(hosts: tuple[Host, ...]) -> dict[str, int]:

@@ -10,6 +10,7 @@ import dataclasses
 import logging
 import math
 import os
+import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -23,6 +24,7 @@ from hpcps.comm.loopback import Hub, LoopbackChannel
 from hpcps.core.config import RunConfig
 from hpcps.core.host_memory import free_memory, frozen_heap
 from hpcps.core.plan import Roles
+from hpcps.launch.layout import Layout
 from hpcps.launch.signal_relay import ADDRESS_VARIABLE, SignalReceiver
 from hpcps.launch.slurm import seconds_left
 from hpcps.policy.placement import spread_devices
@@ -40,7 +42,7 @@ from hpcps.worker.training_loop import TrainingLoop
 if TYPE_CHECKING:
     from hpcps.transport.world import World
 
-__all__ = ["RankContext", "build_single_process", "build_worker", "run_server"]
+__all__ = ["RankContext", "build_single_process", "build_worker", "layout_of", "run_server"]
 
 logger = logging.getLogger(__name__)
 
@@ -76,6 +78,11 @@ def run_server(context: RankContext) -> None:
     config, roles = context.config, context.roles
     gpu = _gpu_index(context.world, roles)
     device = "cpu" if gpu is None else device_name(gpu)
+    if gpu is not None and not config.worker_num:
+        logger.warning(
+            "this server occupies a GPU that no worker uses; hpcps launch starts one worker per GPU and the servers"
+            " beside them, or pass --worker-num to keep this GPU for the server"
+        )
     context.channel.exchange.use_device(replies_on(device, config))
     make_rule = rules_on(device, where=config.compression.where)
     hosts = [context.world.ranks[rank].host for rank in roles.servers]
@@ -108,7 +115,7 @@ def build_worker(context: RankContext) -> Job:
     from hpcps.torch.devices import device_name
 
     process, channel, events, roles = context.process, context.channel, context.events, context.roles
-    device = device_name(_gpu_index(context.world, roles) or 0)
+    device = device_name(_gpu_index(context.world, roles) or 0, is_deferred=context.config.ddp)
     client = WorkerClient(channel, context.config, roles=roles, events=events, memory=context.memory)
     loop = TrainingLoop(client, context.config, roles=roles, events=events)
 
@@ -166,7 +173,8 @@ def build_single_process(
 
     client = WorkerClient(worker_end, config, roles=roles, events=events)
     loop = TrainingLoop(client, config, roles=roles, events=events)
-    return _register(process, Job(loop, events=events, device=device_name(0), close=close, abort=abort))
+    device = device_name(0, is_deferred=config.ddp)
+    return _register(process, Job(loop, events=events, device=device, close=close, abort=abort))
 
 
 def _register(process: ProcessState, job: Job) -> Job:
@@ -175,7 +183,10 @@ def _register(process: ProcessState, job: Job) -> Job:
     from hpcps.torch.devices import memory_meter, oom_counter
 
     process.job, process.has_joined = job, True
-    job.loop.metrics.watch_memory(memory_meter(job.device), oom_counter(job.device))
+    if job.loop.config.ddp:  # the script chooses its device later, and a measurement would initialize CUDA
+        job.loop.client.measures_memory = job.device != "cpu"
+    else:
+        job.loop.metrics.watch_memory(memory_meter(job.device), oom_counter(job.device))
     job.loop.metrics.watch_compiler(count_graphs)
     return job
 
@@ -219,7 +230,9 @@ def _join_detector(
         return
     context.process.detector, channel.deadline_s = context.detector, math.inf
     if hooks.shutdown is not None:
-        _watch_signals(context.process, hooks.shutdown, hooks.supervisor)
+        _watch_signals(context, hooks.shutdown)
+    if context.world.rank == context.roles.servers[0]:
+        _connect_to_launch(context, hooks)
 
 
 def _supervisor(context: RankContext) -> Supervisor | None:
@@ -232,15 +245,37 @@ def _supervisor(context: RankContext) -> Supervisor | None:
     return Supervisor(context.roles.workers, abort) if context.world.rank == context.roles.servers[0] else None
 
 
-def _watch_signals(process: ProcessState, shutdown: RankShutdown, supervisor: Supervisor | None) -> None:
-    """Until the job closes, stop it on a signal to this rank, and on the first server also on one to the launch."""
+def _watch_signals(context: RankContext, shutdown: RankShutdown) -> None:
+    """Until the job closes, stop it on a signal to this rank."""
+    process = context.process
     process.shutdown = shutdown
     shutdown.guard_signals()
     process.at_disconnect.callback(shutdown.close)
-    if supervisor is not None:
-        receiver = SignalReceiver(os.environ.get(ADDRESS_VARIABLE, ""), partial(shutdown.report_signal, "hpcps launch"))
-        process.at_disconnect.callback(receiver.close)
-        process.at_disconnect.callback(supervisor.close)
+    if context.world.rank == context.roles.workers[0]:
+        threading.Thread(target=shutdown.report_first_step, name="hpcps-first-step", daemon=True).start()
+
+
+def _connect_to_launch(context: RankContext, hooks: JobHooks) -> None:
+    """On the first server: take the signals of ``hpcps launch``, and tell it the job's layout and first step."""
+
+    def report(number: int) -> None:
+        if hooks.shutdown is not None:
+            hooks.shutdown.report_signal("hpcps launch", number)
+
+    layout = layout_of(context.world, context.roles)
+    receiver = SignalReceiver(os.environ.get(ADDRESS_VARIABLE, ""), report, layout=layout)
+    context.process.at_disconnect.callback(receiver.close)
+    if hooks.supervisor is not None:
+        hooks.supervisor.on_trained = receiver.report_trained
+        context.process.at_disconnect.callback(hooks.supervisor.close)
+
+
+def layout_of(world: World, roles: Roles) -> Layout:
+    """The hosts of the workers and servers."""
+    return Layout(
+        workers=tuple(world.ranks[rank].host for rank in roles.workers),
+        servers=tuple(world.ranks[rank].host for rank in roles.servers),
+    )
 
 
 def _gpu_index(world: World, roles: Roles) -> int | None:

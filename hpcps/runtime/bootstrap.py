@@ -38,14 +38,16 @@ from hpcps.launch.environment import (
     mpi_defaults,
     usable_cores,
 )
+from hpcps.launch.layout import FIRST_LAYOUT_VARIABLE, Layout
 from hpcps.launch.probes import port_rates
 from hpcps.launch.slurm import check_step, component_of, components, is_requeued, settings_of
 from hpcps.launch.sockets import warn_of_silent_peers
 from hpcps.launch.threads import binding_warning, choose_threads
 from hpcps.policy.placement import PlaceRoles, RolesDecision
-from hpcps.runtime.assembly import RankContext, build_single_process, build_worker, run_server
+from hpcps.runtime.assembly import RankContext, build_single_process, build_worker, layout_of, run_server
 from hpcps.runtime.failure_detector import FailureDetector
 from hpcps.runtime.failures import install_hooks
+from hpcps.runtime.host_settings import follow_hosts
 from hpcps.runtime.paths import SCRIPT, with_absolute_paths
 from hpcps.runtime.process import Aborter, ProcessState
 from hpcps.telemetry.config import DEFAULT_DIR
@@ -106,6 +108,8 @@ def start(process: ProcessState, settings: Mapping[str, object], *, version: str
             raise _too_few_ranks(config, hint)
         return _start_single_process(process, config)
     world = _start_mpi(process, hint, resolved, version=version)
+    if resolved.sources["server_num"] == SLURM and any(each.gpus and not each.component for each in world.ranks):
+        config = dataclasses.replace(config, server_num=1)  # a first component with GPUs trains
     if config.survive:
         config = _fault_tolerant_config(process, config, world.size)
     if world.size == 1:
@@ -148,10 +152,18 @@ def place_roles(world: World, config: RunConfig, *, holders: Sequence[str] = ())
     """Decide which ranks are servers; every rank gets the same result. ``holders`` have in-memory checkpoints."""
     hosts: dict[str, Host] = {}
     for facts in world.ranks:
-        host = Host(name=facts.host, num_cores=facts.num_cores, memory_bytes=facts.memory_bytes, gpus=facts.gpus)
-        hosts.setdefault(facts.host, host)
+        host = hosts.get(facts.host) or Host(
+            name=facts.host, num_cores=facts.num_cores, memory_bytes=facts.memory_bytes
+        )
+        hosts[facts.host] = dataclasses.replace(host, gpus=tuple(dict.fromkeys((*host.gpus, *facts.gpus))))
     places = tuple(
-        RankPlace(rank=rank, host=facts.host, local_rank=facts.local_rank, component=facts.component)
+        RankPlace(
+            rank=rank,
+            host=facts.host,
+            local_rank=facts.local_rank,
+            component=facts.component,
+            is_gpu_hidden=not facts.gpus,
+        )
         for rank, facts in enumerate(world.ranks)
     )
     endpoints = {"server_endpoints": config.server_endpoints, "worker_endpoints": config.worker_endpoints}
@@ -200,6 +212,9 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
 
     decision = place_roles(world, config, holders=_replica_holders(world) if config.checkpoint.replicas else ())
     roles, rank, hosts = decision.roles, world.rank, tuple(each.host for each in world.ranks)
+    if FIRST_LAYOUT_VARIABLE in os.environ:
+        first_layout = Layout.decode(os.environ[FIRST_LAYOUT_VARIABLE])
+        config = follow_hosts(config, first=first_layout, now=layout_of(world, roles))
     check_emulation(config.emulate, roles)
     role, first = "server" if roles.is_server(rank) else "worker", roles.servers[0]
     _check_descriptors(world, first_server=first)

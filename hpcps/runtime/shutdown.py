@@ -27,13 +27,14 @@ from hpcps.policy.hang_detection import Position
 from hpcps.runtime.interpreter import flush_files
 from hpcps.runtime.signal_guard import SignalGuard
 
-__all__ = ["Ended", "Note", "RankShutdown", "Stop", "Supervisor", "call_after"]
+__all__ = ["Ended", "Note", "RankShutdown", "Stop", "Supervisor", "Trained", "call_after"]
 
 logger = logging.getLogger(__name__)
 
 _STUCK_S = 5.0
 """A wait of this length is for a script that has ended, if the job stops or that script has made no further step."""
 _POLL_S = 0.05
+_FIRST_STEP_POLL_S = 0.25
 
 
 class Stop(msgspec.Struct, tag=True, array_like=True):
@@ -53,7 +54,11 @@ class Ended(msgspec.Struct, tag=True, array_like=True):
     is_running: bool = False
 
 
-Note = Stop | Ended
+class Trained(msgspec.Struct, tag=True, array_like=True):
+    """The first worker has completed a step."""
+
+
+Note = Stop | Ended | Trained
 
 
 class Supervisor:
@@ -62,9 +67,13 @@ class Supervisor:
     Args:
         workers: their ranks.
         abort: ends all ranks with an exit code.
+
+    Attributes:
+        on_trained: called once a script has completed a step.
     """
 
     def __init__(self, workers: Sequence[int], abort: Callable[[int], None]) -> None:
+        self.on_trained: Callable[[], None] = lambda: None
         self._running = set(workers)
         self._abort = abort
         self._codes: dict[int, int] = {}
@@ -74,6 +83,10 @@ class Supervisor:
 
     def receive(self, note: Note) -> bool:
         """Take a rank's note, and return whether all ranks must get it."""
+        if isinstance(note, Trained) or (isinstance(note, Ended) and note.num_steps):
+            self.on_trained()
+        if isinstance(note, Trained):
+            return False
         if isinstance(note, Stop):
             is_news = self._stop is None
             if is_news:
@@ -139,6 +152,16 @@ class RankShutdown:
         """Stop the job on a signal that would kill this rank: Slurm signals all ranks, the servers too."""
         numbers = [signal.SIGTERM, signal.SIGHUP, *([signal.SIGINT] if self._is_server else [])]
         self._guard = SignalGuard(numbers, lambda number: self.report_signal(f"rank {self._channel.rank}", number))
+        is_main = threading.current_thread() is threading.main_thread()
+        if self._is_server and is_main and signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL:
+            signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # Slurm's warning, sbatch --signal, is for the scripts
+
+    def report_first_step(self) -> None:
+        """Send `Trained` once the script has completed a step. It returns then, or when the script has ended."""
+        while not (self._has_ended or self._num_steps()):
+            time.sleep(_FIRST_STEP_POLL_S)
+        if not self._has_ended:
+            self._send(Trained())
 
     def report_signal(self, receiver: str, number: int) -> None:
         """Have a signal passed on to all scripts. Any thread."""
@@ -154,7 +177,7 @@ class RankShutdown:
 
     def receive(self, note: Note) -> None:
         """Take a note from the `Supervisor`."""
-        if self._is_server or self._has_ended:
+        if self._is_server or self._has_ended or isinstance(note, Trained):
             return
         if isinstance(note, Ended):
             call_after(0.0, partial(self._interrupt_stuck_wait, note))

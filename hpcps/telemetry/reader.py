@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -261,7 +262,7 @@ class _RankFile:
         except OSError as error:
             raise DataError(
                 f"cannot read events of {str(self._path)!r}: {error.strerror}, need read permission; ask the owner to"
-                f" run chmod a+r {self._path}",
+                f" run chmod a+r {shlex.quote(str(self._path))}",
                 op="read_run",
             ) from error
         text = text.partition(b"\0")[0]  # a crashed host or a network file system can leave zeros at the end

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import shlex
 import signal
 import threading
 import time
@@ -66,7 +67,11 @@ class TraceRequests:
         except OSError:
             return ""
         self._num_taken += 1
-        logger.info("tracing the next %d steps; view them with hpcps trace %s", TRACED_STEPS, self._path.parent)
+        logger.info(
+            "tracing the next %d steps; view them with hpcps trace %s",
+            TRACED_STEPS,
+            shlex.quote(str(self._path.parent)),
+        )
         return f"request-{self._num_taken}"
 
 

@@ -91,7 +91,8 @@ class ChunkReducer(Reducer):
 
     @property
     def may_overlap(self) -> bool:
-        return self._is_planned
+        # Two NCCL communicators that run at once may deadlock, and a DDP script may use its own during backward.
+        return self._is_planned and not (self._client.config.ddp and self._nccl is not None)
 
     def view(self, index: int) -> torch.Tensor:
         return self._views[index]

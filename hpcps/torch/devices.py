@@ -32,6 +32,7 @@ __all__ = [
 ]
 
 
+_VISIBLE = "CUDA_VISIBLE_DEVICES"
 _USABLE_FRAC = 0.8
 """Of the free memory; the rest is left for fragmentation."""
 _last_peaks: dict[torch.device, int] = {}
@@ -51,14 +52,32 @@ def accelerator(device: torch.device | None = None) -> Any:
     return module if hasattr(module, "set_device") else None
 
 
-def device_name(number: int) -> str:
-    """Make the visible GPU with this index the current device and return its name, or "cpu" if there is none."""
-    module = accelerator()
+def device_name(number: int, *, is_deferred: bool = False) -> str:
+    """Make the visible GPU with this index the current device and return its name, or "cpu" if there is none.
+
+    If that ``is_deferred``, it happens when the script initializes CUDA, which reads its variables only once.
+    """
+    module = _module_without_init() if is_deferred else accelerator()
     count = module.device_count() if module is not None else 0
     if not count:
         return "cpu"
-    module.set_device(number % count)
+    if is_deferred and module is torch.cuda:
+        module._lazy_call(partial(_select_if_visible, number % count, os.environ.get(_VISIBLE)))
+    else:
+        module.set_device(number % count)
     return f"{module.__name__.rpartition('.')[2]}:{number % count}"
+
+
+def _select_if_visible(index: int, visible: str | None) -> None:
+    if os.environ.get(_VISIBLE) == visible:
+        torch.cuda.set_device(index)
+
+
+def _module_without_init() -> Any:
+    """Like `accelerator`, but it does not start CUDA: ``device_count`` asks NVML, unlike ``is_available``."""
+    if torch.version.cuda or torch.version.hip:
+        return torch.cuda if torch.cuda.device_count() else None
+    return accelerator()
 
 
 def cpu_default_device() -> contextlib.AbstractContextManager[object]:
@@ -67,14 +86,20 @@ def cpu_default_device() -> contextlib.AbstractContextManager[object]:
 
 
 def gpu_identities() -> tuple[str, ...]:
-    """Return an identifier for each visible GPU, in order. All processes on a host use the same identifiers."""
-    module = accelerator()
+    """Return an identifier for each visible GPU, in order. All processes on a host use the same identifiers.
+
+    With NVML this does not initialize CUDA.
+    """
+    module = _module_without_init()
     count = module.device_count() if module is not None else 0
-    numbers = os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")
+    numbers = [each.strip() for each in os.environ.get(_VISIBLE, "").split(",")]
     if len(numbers) != count:
         numbers = [str(index) for index in range(count)]
+    uuids = torch.cuda._raw_device_uuid_nvml() if count and torch.version.cuda else None
+    if uuids and all(not each.isdecimal() or int(each) < len(uuids) for each in numbers):
+        return tuple(uuids[int(each)] if each.isdecimal() else each for each in numbers)
     describe = getattr(module, "get_device_properties", lambda index: None)
-    return tuple(str(getattr(describe(index), "uuid", number)) for index, number in enumerate(numbers[:count]))
+    return tuple(str(getattr(describe(index), "uuid", number)) for index, number in enumerate(numbers))
 
 
 def pin(flat: torch.Tensor, device: torch.device) -> None:

@@ -108,7 +108,7 @@ def _seed_torch(seed: int) -> None:
 
 
 def _gpu_in_use() -> Any:
-    module = accelerator()
+    module = torch.cuda if torch.version.cuda or torch.version.hip else accelerator()  # which would start CUDA
     return module if module is not None and module.is_initialized() else None
 
 

@@ -7,7 +7,7 @@ that JSON lacks becomes an object with a single key that starts with ``$``.
 from __future__ import annotations
 
 import json
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from typing import Any
 
@@ -21,6 +21,8 @@ from hpcps.worker.client import Array
 __all__ = ["pack_tree", "unpack_tree"]
 
 _TEXT = "text"
+_FACTORIES = {kind.__name__: kind for kind in (bool, int, float, str, list, tuple, set, dict, deque, Counter)}
+"""Those of a ``defaultdict`` that are saved. ``stateful.py`` takes any other from the script's own object."""
 
 
 def pack_tree(value: object, *, name: str = "state") -> bytes:
@@ -67,6 +69,8 @@ def _write(value: Any, arrays: dict[str, Array], where: str) -> Any:
         pairs = [[_write(key, arrays, where), _write(each, arrays, f"{where}[{key!r}]")] for key, each in value.items()]
         if isinstance(value, Counter):
             return {"$counter": pairs}
+        if factory := [name for name, kind in _FACTORIES.items() if kind is getattr(value, "default_factory", None)]:
+            return {"$defaultdict": [*factory, pairs]}
         plain = all(isinstance(key, str) and not key.startswith("$") for key in value)
         return dict(pairs) if plain else {"$dict": pairs}
     if isinstance(value, (list, tuple, set, frozenset)):
@@ -113,5 +117,6 @@ _KINDS: dict[str, Callable[[Any], Any]] = {
     "$deque": lambda inner: deque(*inner),
     "$dtype": lambda name: getattr(torch, name),
     "$scalar": lambda array: array[()],
+    "$defaultdict": lambda inner: defaultdict(_FACTORIES[inner[0]], inner[1]),
     "$counter": lambda pairs: Counter(dict(pairs)),
 }

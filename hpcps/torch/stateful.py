@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 import random
-from collections import deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -21,14 +22,18 @@ __all__ = [
     "is_generator",
     "on_devices_of",
     "read_state",
+    "restore_state",
     "is_small",
     "plain_states",
     "MAX_SMALL_ITEMS",
+    "with_types_of",
     "write_state",
 ]
 
 _MUTABLE = (dict, list, set, deque, torch.Tensor, np.ndarray)
 """Objects that are their own state."""
+_NESTED = (dict, list, tuple)
+_DICTS = (defaultdict, OrderedDict)
 _GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 _MAX_SMALL_BYTES = 4 * MiB
 """Tensor data that may be copied in every epoch."""
@@ -81,6 +86,12 @@ def write_state(target: Any, state: Any) -> None:
         target.load_state_dict(state)
 
 
+def restore_state(target: Any, saved: Any) -> None:
+    """Like `write_state`, for a state that was read from a checkpoint."""
+    is_plain = not isinstance(target, torch.nn.Module | torch.optim.Optimizer)
+    write_state(target, with_types_of(read_state(target), saved) if is_plain else saved)
+
+
 def hold_dict(target: dict[Any, Any]) -> Callable[[], None]:
     """Like `Undo`, but a list or dict that has replaced an entry since stays in place, and gets the held contents.
 
@@ -106,6 +117,28 @@ def on_devices_of(current: Any, saved: Any) -> Any:
     if isinstance(current, dict) and isinstance(saved, dict):
         for key in saved.keys() & current.keys():
             saved[key] = on_devices_of(current[key], saved[key])
+    return saved
+
+
+def with_types_of(current: Any, saved: Any) -> Any:
+    """Give saved containers the types of those that they replace, since a checkpoint stores no class or function."""
+    if isinstance(current, dict) and isinstance(saved, dict):
+        factory = current.default_factory if isinstance(current, defaultdict) else None
+        items = {
+            key: with_types_of(current[key] if factory is None or key in current else factory(), each)
+            if isinstance(each, _NESTED) and (key in current or factory is not None)
+            else each
+            for key, each in saved.items()
+        }
+        restored = copy.copy(saved if type(current) is dict or not isinstance(current, _DICTS) else current)
+        assign_(restored, items)
+        return restored
+    if isinstance(current, list | tuple) and isinstance(saved, list | tuple) and current:
+        if not any(isinstance(each, _NESTED) for each in saved) and not hasattr(current, "_make"):
+            return saved
+        entries = [with_types_of(current[min(index, len(current) - 1)], each) for index, each in enumerate(saved)]
+        is_named = isinstance(saved, tuple) and hasattr(current, "_make") and len(current) == len(saved)
+        return getattr(current, "_make")(entries) if is_named else type(saved)(entries)  # noqa: B009
     return saved
 
 

@@ -73,7 +73,7 @@ def _compare_clocks(leaders: MPI.Comm) -> float:
                 leaders.Send([clock, MPI.DOUBLE], dest=other, tag=Tag.PROBE)
             elif leaders.rank == other:
                 sent_s, began_s = time.time(), time.monotonic()
-                leaders.Sendrecv([clock, MPI.DOUBLE], 0, Tag.PROBE, [clock, MPI.DOUBLE], 0, Tag.PROBE)
+                leaders.Sendrecv([np.zeros(1), MPI.DOUBLE], 0, Tag.PROBE, [clock, MPI.DOUBLE], 0, Tag.PROBE)
                 took_s = time.monotonic() - began_s
                 if took_s < fastest_s:
                     fastest_s, ahead_s = took_s, sent_s + took_s / 2 - float(clock[0])

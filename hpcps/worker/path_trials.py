@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 import msgspec
@@ -26,6 +27,7 @@ from hpcps.worker.exchange_control import SegmentRule
 from hpcps.worker.link_survey import PROBE_SENDERS
 
 __all__ = [
+    "Staging",
     "choose_exchange",
     "choose_push_transport",
     "choose_shard_sums",
@@ -50,8 +52,28 @@ _LEAST_TRIAL_BYTES, _MOST_TRIAL_BYTES = 256 * KiB, 32 * MiB
 """A trial uses the model's size, capped at what the slowest link carries in `_TRIAL_S`, clamped to these bounds."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Staging:
+    """What the exchange costs on a GPU, and a script's own process group does not.
+
+    Args:
+        trial: returns a function that copies this many bytes to the host and back.
+        widening: the bytes that the exchange sums per byte of the gradient; 2 for 16-bit parameters.
+        fits: the device has room for a second copy of the gradient.
+    """
+
+    trial: TorchTrial = lambda _: lambda: None
+    widening: float = 1.0
+    fits: bool = True
+
+
 def choose_exchange(
-    client: WorkerClient, model_bytes: int, *, on_gpu: bool = False, torch_trial: TorchTrial | None = None
+    client: WorkerClient,
+    model_bytes: int,
+    *,
+    on_gpu: bool = False,
+    torch_trial: TorchTrial | None = None,
+    staging: Staging | None = None,
 ) -> list[PathEvent]:
     """For an optimizer on the workers, choose between MPI and two hops, and the transport of the first hop.
 
@@ -90,8 +112,13 @@ def choose_exchange(
     if torch_trial is not None and _may_use_torch(client):
         is_one_sided = reduction == "servers" and transport == "rma"
         pair = _time_against_torch(client, model_bytes, "rma" if is_one_sided else reduction, torch_trial)
-        compared = {**compared, "torch": pair[0], reduction: pair[1]}
-        reduction, why_reduction = choose_path({"torch": pair[0], reduction: pair[1]})
+        staging = staging or Staging()
+        has_gpu, lacks_memory = client.gather([on_gpu, not staging.fits], "the other workers' memory").max(axis=0)
+        own_rate = _with_staging(client, pair[1], model_bytes, staging) if has_gpu else pair[1]
+        compared = {**compared, "torch": pair[0], reduction: own_rate}
+        reduction, why_reduction = choose_path({"torch": pair[0], reduction: own_rate})
+        if lacks_memory:
+            reduction, why_reduction = "torch", "a GPU has no room for the exchange's copy of the gradient"
         events = [] if reduction == "torch" else events
     events.append(PathEvent(what="reduction", chosen=reduction, bytes_per_s=compared, reason=why_reduction))
     if reduction == "mpi" and client.config.compression.may_be_lossy() and client.rank == roles.workers[0]:
@@ -226,6 +253,14 @@ def _time_against_torch(client: WorkerClient, model_bytes: int, path: str, trial
     """Measure gradient bytes per second for the script's process group, and for a path of the exchange."""
     num_bytes = _trial_bytes(client, model_bytes) if spans_hosts(client) else _one_host_trial_bytes(model_bytes)
     return num_bytes / _best_s(client, trial(num_bytes)), _time_exchanges(client, num_bytes, [path])[0][path]
+
+
+def _with_staging(client: WorkerClient, bytes_per_s: float, model_bytes: int, staging: Staging) -> float:
+    """Return the exchange's rate including its copies. They count in full, as they may not overlap with the sums."""
+    num_bytes = _one_host_trial_bytes(model_bytes)
+    copy_s = _best_s(client, staging.trial(num_bytes))
+    widening = float(client.gather([staging.widening], "the trial of a reduction").max())
+    return 1 / (widening * (1 / bytes_per_s + copy_s / num_bytes))
 
 
 def _one_host_trial_bytes(model_bytes: int) -> int:

@@ -17,6 +17,8 @@ SOURCES = {".".join(path.relative_to(PACKAGE).with_suffix("").parts): path for p
 """By path below the package; a package's ``__init__`` keeps its name."""
 LOADED_BY_CLI = ("root", "errors", "core", "cli", "checkpoint.config", "telemetry.config", "demo.__init__")
 """What a command may import when it is loaded; the rest belongs inside its functions."""
+LOADED_LATE = ("cli.attempts", "cli.implied_flags", "cli.launch_command")
+"""Parts of commands that belong to that rest themselves."""
 
 
 @dataclass(frozen=True)
@@ -77,7 +79,8 @@ def violation(module: str, found: Import) -> str:
         return f"{module} may not import {target}"
     if package in DENSE and module not in ASSEMBLY and package_of(target) in FEATURES and target not in FEATURE_DATA:
         return f"{module} may not know the feature {target}"
-    if package in ("cli", "root") and not found.deferred and not is_among(target, LOADED_BY_CLI):
+    is_light = is_among(target, LOADED_BY_CLI) and target not in LOADED_LATE
+    if package in ("cli", "root") and module not in LOADED_LATE and not (found.deferred or is_light):
         return f"{module} may not import {target} when it is loaded"
     return ""
 

@@ -42,6 +42,8 @@ for stack; do
         --log-dir "build/reports/$stack-net/digits" examples/digits.py
     check "$stack: a host that is lost" tests/net/lost_host.sh "$stack"
     if [ "${TIER:-full}" != quick ] || [ "$stack" = "$1" ]; then
+        check "$stack: restarts on the surviving hosts" \
+            tests/net/inside.sh "$stack" 5 "$python" -m pytest -q "${quick[@]:1}" tests/net/test_host_loss.py
         check "$stack: a restart from replicas" tests/net/replicas.sh "$stack"
     fi
 done

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A Slurm of six nodes on one machine, as root, for as long as a command runs. Nodes are those of tests/net/netns.sh,
+# A Slurm of eight nodes on one machine, as root, for as long as a command runs. Nodes are those of tests/net/netns.sh,
 # each with an address, a host name and a /dev/shm of its own; slurm-1 is the login node, where the command runs.
 #
 #   tests/slurm/lab.sh COMMAND ARGS...
@@ -7,6 +7,7 @@
 #   partition   nodes        preempted by urgent, whose jobs take any node
 #   cpu         slurm-2, 3   no GPU
 #   gpu         slurm-4..7   a GPU each (the null device): gpu:fast on 4 and 5, gpu:slow on 6 and 7
+#   mixed       slurm-8, 9   four gpu:fast on 8, two gpu:slow on 9
 #
 # Environment: HPCPS_SLURM_LOGS  folder that keeps Slurm's logs (default: they are gone with the lab)
 set -euo pipefail
@@ -31,7 +32,7 @@ pmix=$(ls -d /usr/lib/*/pmix2/lib 2>/dev/null | head -n 1)
 
 write_configuration() {
     mkdir -p "$dir"/{state,log,munge}
-    mknod "$dir/gpu0" c 1 3
+    for gpu in 0 1 2 3; do mknod "$dir/gpu$gpu" c 1 3; done
     cat >"$SLURM_CONF" <<END
 ClusterName=hpcps
 SlurmctldHost=slurm-1
@@ -73,12 +74,16 @@ NodeName=DEFAULT CPUs=${HPCPS_SLURM_CPUS:-4} RealMemory=2000 State=UNKNOWN
 NodeName=slurm-[2-3] Feature=cpu
 NodeName=slurm-[4-5] Gres=gpu:fast:1 Feature=fast
 NodeName=slurm-[6-7] Gres=gpu:slow:1 Feature=slow
+NodeName=slurm-8 Gres=gpu:fast:4 Feature=fast CPUs=16
+NodeName=slurm-9 Gres=gpu:slow:2 Feature=slow CPUs=8
 PartitionName=DEFAULT MaxTime=60 State=UP PriorityTier=1
 PartitionName=cpu Nodes=slurm-[2-3] Default=YES
 PartitionName=gpu Nodes=slurm-[4-7] GraceTime=15
+PartitionName=mixed Nodes=slurm-[8-9]
 PartitionName=urgent Nodes=slurm-[2-7] PriorityTier=10 PreemptMode=OFF
 END
-    printf 'NodeName=slurm-[%s] Name=gpu Type=%s File=%s\n' 4-5 fast "$dir/gpu0" 6-7 slow "$dir/gpu0" >"$dir/gres.conf"
+    printf 'NodeName=slurm-[%s] Name=gpu Type=%s File=%s\n' 4-5 fast "$dir/gpu0" 6-7 slow "$dir/gpu0" \
+        8 fast "$dir/gpu[0-3]" 9 slow "$dir/gpu[0-1]" >"$dir/gres.conf"
     echo CgroupAutomount=no >"$dir/cgroup.conf"
 }
 
@@ -88,7 +93,7 @@ start_daemons() {
     "$netns" exec slurm-1 munged --key-file="$dir/munge/key" --socket="$dir/munge/socket" --pid-file="$dir/munge/pid" \
         --log-file="$dir/log/munged.log" --seed-file="$dir/munge/seed"
     "$netns" exec slurm-1 slurmctld
-    for i in 2 3 4 5 6 7; do
+    for i in 2 3 4 5 6 7 8 9; do
         mkdir -p "$dir/slurm-$i"/{spool,tmp,cgroup}
         # a node has a /sys of its own without cgroups; slurmd starts only where it sees some, and uses none here
         "$netns" exec "slurm-$i" bash -c "
@@ -97,11 +102,11 @@ start_daemons() {
         "$netns" exec "slurm-$i" slurmd -N "slurm-$i"
     done
     for i in $(seq 200); do
-        [ "$("$netns" exec slurm-1 sinfo -h -N -o '%N %T' 2>/dev/null | sort -u | grep -c ' idle$')" != 6 ] || return 0
+        [ "$("$netns" exec slurm-1 sinfo -h -N -o '%N %T' 2>/dev/null | sort -u | grep -c ' idle$')" != 8 ] || return 0
         sleep 0.1
     done
     grep -h -E 'error|fatal' "$dir"/log/*.log | tail -n 20 >&2
-    die "cannot start Slurm: its six nodes were not idle after 20 s; its errors stand above"
+    die "cannot start Slurm: its eight nodes were not idle after 20 s; its errors stand above"
 }
 
 finish() {
@@ -113,7 +118,7 @@ exec 9>"$HPCPS_NET_DIR.lock"
 flock --wait 900 9 || die "cannot make a lab: another one is in use; see $HPCPS_NET_DIR.lock"
 trap finish EXIT
 trap 'exit 130' INT TERM HUP
-"$netns" up 7
+"$netns" up 9
 write_configuration
 start_daemons 9>&-
 "$netns" exec slurm-1 "$@" 9>&- &

@@ -1,19 +1,17 @@
-"""Slurm as its users see it, inside the lab of lab.sh: submit a job, ask for its state, and lose a node."""
+"""Slurm as its users see it, inside the lab of lab.sh: submit a job, ask for its state."""
 
 from __future__ import annotations
 
 import os
 import re
-import signal
 import subprocess
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
 
 from launching import ROOT, RunMpi, processes
 
-__all__ = ["Slurm", "lose_node", "start_node"]
+__all__ = ["Slurm", "start_node"]
 
 _ENDED = {"COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "NODE_FAIL", "PREEMPTED"}
 
@@ -82,19 +80,6 @@ class Slurm:
 def _environment() -> dict[str, str]:
     """Jobs start in their own folder, and find Slurm."""
     return {name: os.environ[name] for name in ("SLURM_CONF",)}
-
-
-def lose_node(node: str) -> None:
-    """End every process of a node at once, Slurm's own too, as a loss of power does."""
-    holder = int((Path(os.environ["HPCPS_NET_DIR"]) / f"{node}.pid").read_text())
-    host = os.readlink(f"/proc/{holder}/ns/uts")
-    for entry in Path("/proc").iterdir():
-        if entry.name.isdigit() and int(entry.name) != holder:
-            try:
-                if os.readlink(entry / "ns" / "uts") == host:
-                    os.kill(int(entry.name), signal.SIGKILL)
-            except OSError:  # it ended meanwhile
-                continue
 
 
 def start_node(node: str) -> None:

@@ -12,8 +12,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from lab_hosts import kill_processes
 from launching import ROOT, RunMpi, processes
-from slurm import Slurm, lose_node, start_node
+from slurm import Slurm, start_node
 
 JOBS = ROOT / "jobs"
 DIGITS = [str(ROOT / "examples" / "digits.py"), "--epochs", "4"]
@@ -213,7 +214,7 @@ def test_a_ddp_script_saves_on_sigterm(slurm: Slurm, flags: list[str]) -> None:
 
 def test_a_lost_node_is_named_and_the_job_goes_on(slurm: Slurm) -> None:
     job = submit_slow(slurm, "--checkpoint-every", "10")
-    lose_node("slurm-5")
+    kill_processes("slurm-5")
     (slurm.run.folder / "hurry").touch()
     assert slurm.wait(job) == "COMPLETED", slurm.output(job)
     output = slurm.output(job)

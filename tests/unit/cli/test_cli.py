@@ -288,12 +288,22 @@ def test_dry_run_prints_the_whole_command(
     flags: str,
     rest: str,
 ) -> None:
-    for name in ("PYTHONPATH", "LD_LIBRARY_PATH"):
-        monkeypatch.delenv(name, raising=False)
+    for name in set(os.environ) - {"PATH", "MPI4PY_LIBMPI"}:
+        monkeypatch.delenv(name)
     assert main(["launch", "--dry-run", *line.split()]) == 0
     out, err = capsys.readouterr()
     assert out == f"{mpirun} {flags} {sys.executable} -m hpcps run {rest}\n"
     assert "hpcps launch: --allow-run-as-root: the user is root\n" in err
+
+
+@pytest.mark.parametrize(
+    ("flags", "more"), [("--server-endpoints=a --worker-endpoints=b", {}), ("-n 2", {"PBS_JOBID": "1"})]
+)
+def test_other_hosts_get_the_variables_of_the_libraries(mpirun, capsys, flags, more):
+    names = ["HF_HOME", "NCCL_DEBUG", "PYTHONPATH", "UCX_TLS"]
+    environ = {**dict.fromkeys([*names, "CUDA_VISIBLE_DEVICES", "DISPLAY"], "x"), **more}
+    assert launch.main(["--dry-run", *flags.split(), "train.py"], environ) == 0
+    assert f" {' '.join(f'-x {name}' for name in names)} -n 2 " in capsys.readouterr().out
 
 
 LAUNCH_REFUSED = [

@@ -11,6 +11,7 @@ import pytest
 from hpcps.cli import launch
 from hpcps.cli.implied_flags import read_launch_request
 from hpcps.ddp.environment import torchrun_environment
+from hpcps.errors import LaunchError
 from hpcps.launch.mpirun import Launcher
 
 ONE_TASK = {"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "a", "SLURM_NTASKS": "1"}
@@ -82,6 +83,17 @@ TRANSLATED = [
 def test_what_the_ranks_are_told(line: str, environ: dict[str, str], expected: str) -> None:
     request, _ = read_launch_request(launch.make_parser(), line.split(), environ)
     assert " ".join([*request.flags, *request.program]) == expected
+
+
+def test_the_gpus_of_each_named_host_are_counted_there(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (folder / "mpirun").write_text('#!/bin/sh\ncase "$*" in *a:1*) echo GPUs: 3 ;; *b:1*) echo GPUs: 1 ;; esac\n')
+    (folder / "mpirun").chmod(0o755)
+    use_launcher(monkeypatch, "openmpi5", str(folder / "mpirun"))
+    line = "--nproc-per-node gpu t.py"
+    request, _ = read_launch_request(launch.make_parser(), f"--worker-endpoints a,b {line}".split(), {})
+    assert request.resolved.config.worker_endpoints == ("a", "a", "a", "b")
+    with pytest.raises(LaunchError, match="^cannot count the GPUs of c: "):
+        read_launch_request(launch.make_parser(), f"--worker-endpoints a,c {line}".split(), {})
 
 
 REFUSED = [

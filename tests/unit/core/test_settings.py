@@ -257,7 +257,7 @@ def test_errors_use_the_new_names(values: dict[str, object], text: str) -> None:
 
 
 COMPRESSION = [
-    ({"rules": ("fp16",)}, "cannot accept compression.rules: got 'fp16', need PATTERN=CODEC; write for example *=fp16"),
+    ({"rules": ("ftp16",)}, "cannot accept compression.rules: got codec 'ftp16', nearest is 'fp16'; write fp16"),
     ({"rules": ("=fp16",)}, "cannot accept compression.rules: got '=fp16', need PATTERN=CODEC"),
     ({"rules": ("*=ftp16",)}, "cannot accept compression.rules: got codec 'ftp16', nearest is 'fp16'; write fp16"),
     ({"rules": ("*=topc:0.1",)}, "got codec 'topc:0.1', nearest is 'topk'; write topk:0.1"),

@@ -31,7 +31,8 @@ ONE = "srun --mpi=pmix --kill-on-bad-exit=0 --wait=300 --cpu-bind=none"
 @pytest.fixture
 def slurm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A folder in PATH with Slurm's programs: they note their words, and srun ends with the code in ``code``."""
-    state = 'case "$*" in show*) echo "   JobState=$(cat "$0.state") Reason=None" ;; *) echo "$@" >>"$0.log" ;; esac'
+    state = 'case "$*" in --details*) cat "$0.job" ;; '
+    state += 'show*) echo "   JobState=$(cat "$0.state") Reason=None" ;; *) echo "$@" >>"$0.log" ;; esac'
     programs = {
         "srun": 'case "$1" in --mpi=list) exit ;; esac;echo "srun $*" >>"$0.log"; exit $(cat "$0.code")',
         "sbatch": 'echo "$@" >"$0.log"; cat >>"$0.log"',
@@ -95,8 +96,9 @@ def test_ranks_are_what_slurm_gives(slurm: Path, more: dict[str, str], flags: st
 
 def test_components_are_one_world(slurm: Path) -> None:
     rank = f"RANK {SAVED} train.py --epochs 3"
-    words = f"--het-group=0 --ntasks=1 {rank} : --het-group=1 --ntasks=4 --cpus-per-task=8 {rank}"
-    assert started(slurm, "train_het.sbatch", HET) == f"{ONE} {words}"
+    unbound = "--cpu-bind=none"  # srun forgets it between components
+    words = f"--het-group=0 {unbound} --ntasks=1 {rank} : --het-group=1 {unbound} --ntasks=4 --cpus-per-task=8 {rank}"
+    assert started(slurm, "train_het.sbatch", HET) == f"{ONE.removesuffix(unbound)}{words}"
 
 
 @pytest.mark.parametrize(
@@ -248,8 +250,11 @@ def written(capsys: pytest.CaptureFixture[str], *words: str) -> list[str]:
 @pytest.mark.parametrize(
     ("line", "directives"),
     [
-        ("--gpus-per-node=1 --gpus 4 --mem_per_cpu=4G", "--gpus-per-node=1 --gpus=4 --mem-per-cpu=4G"),
-        ("-ojob.out -e job.err -G=2 -t 1-00:00:00", "--output=job.out --error=job.err --gpus=2 --time=1-00:00:00"),
+        ("--gpus-per-node=1 --gpus 4 --mem_per_cpu=4G", "--gpus-per-node=1 --gpus=4 --mem-per-cpu=4G --cpus-per-gpu=4"),
+        (
+            "-ojob.out -e job.err -G=2 -t 1-00:00:00",
+            "--output=job.out --error=job.err --gpus=2 --time=1-00:00:00 --cpus-per-gpu=4",
+        ),
         ("--exclusive", "--exclusive"),
         ("--exclusive=user --nice=-5 -HQ", "--exclusive=user --nice=-5 --hold --quiet"),
         ("--array 0-3%2 -d afterok:7", "--array=0-3%2 --dependency=afterok:7"),
@@ -317,13 +322,111 @@ def test_endpoints_may_be_host_lists(
         ("-n3 --array=0-3%2 --checkpoint-dir=runs", "all tasks of the array use"),
         ("-n3 --array=0-3%1 --checkpoint-dir=runs", ""),
         ("-n3 --array=0-3", ""),
-        ("-N2 --gpus-per-node=a100:4", "one rank, but has 4 GPUs"),
-        ("-N2 --gres=gpu:2", "one rank, but has 2 GPUs"),
+        ("-N2 --gpus-per-node=a100:4", ""),
+        ("-N2 --gres=gpu:2", ""),
         ("-N2 --gpus-per-node=1", ""),
         ("-N2 --gpus-per-node=4 --ntasks-per-node=4", ""),
     ],
 )
-def test_a_doubtful_allocation_gets_a_warning(flags: str, warning: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_doubtful_allocation_gets_a_warning(
+    slurm: Path, flags: str, warning: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["sbatch", "--dry-run", *flags.split(), __file__]) == 0
     said = capsys.readouterr().err
     assert warning in said and bool(said) == bool(warning)
+
+
+@pytest.mark.parametrize(
+    ("line", "directives"),
+    [
+        ("--gpus-per-task=1 --worker-num 8", "--gpus-per-task=1 --ntasks=8 --cpus-per-task=4"),
+        ("--gpus-per-task=2 --worker-num 8 -c 2", "--gpus-per-task=2 --cpus-per-task=2 --ntasks=9"),
+        ("--gres=gpu:2 --exclusive", "--gres=gpu:2 --exclusive"),
+        (
+            "--restarts 2 --nnodes 1:3 -G a100:4 : -G v100:2",
+            "--gpus=a100:4 --cpus-per-gpu=4 --no-kill hetjob --gpus=v100:2 --cpus-per-gpu=4 --no-kill",
+        ),
+    ],
+)
+def test_sbatch_asks_for_no_gpu_for_a_server_and_for_enough_cpus(slurm, capsys, line, directives):
+    assert written(capsys, *line.split(), "train.py")[:-1] == directives.split()
+
+
+def test_sbatch_leaves_the_cpus_to_a_site_that_has_a_default(slurm, capsys):
+    (slurm / "scontrol").write_text("#!/bin/sh\necho JobDefaults=DefCpuPerGPU=16\n")
+    assert written(capsys, "--gpus=2", "train.py")[:-1] == ["--gpus=2"]
+
+
+FOUR_AND_TWO = {
+    "SLURM_JOB_ID": "77",
+    "SLURM_JOB_NODELIST": "a,b",
+    "SLURM_JOB_CPUS_PER_NODE": "16,8",
+    "SLURM_NTASKS": "6",
+    "SLURM_TASKS_PER_NODE": "4,2",
+    "SLURM_GPUS_PER_TASK": "1",
+}
+PER_GPU = (
+    "--ntasks=7 --distribution=arbitrary --nodelist=a,a,a,a,a,b,b --overcommit --gpus=6 env SLURM_GPUS_PER_TASK=1 "
+)
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        ("", PER_GPU),
+        ("--worker-num=6", PER_GPU),
+        ("--nnodes=2 --nproc-per-node=gpu", PER_GPU),
+        ("--capacity-prior=2:2:2:2:1:1", PER_GPU),
+        ("--capacity-prior=2:2:2:1:1", "--ntasks=6 /"),
+        ("--worker-num=5", "--ntasks=6 /"),
+        ("-n 6", "--ntasks=6 /"),
+    ],
+)
+def test_each_gpu_gets_a_worker_unless_the_command_counts_otherwise(slurm, monkeypatch, capsys, flags, expected):
+    nodes = "JobId=77 JobName=x\n  Nodes=a CPU_IDs=0 Mem=0 GRES=gpu:4(IDX:0-3)\n"
+    nodes += "  Nodes=b CPU_IDs=0 Mem=0 GRES=gpu:2(IDX:0-1)\n"
+    (slurm / "scontrol.job").write_text(nodes)
+    for name, value in FOUR_AND_TWO.items():
+        monkeypatch.setenv(name, value)
+    assert main(["launch", "--dry-run", *flags.split(), "train.py"]) == 0
+    line = capsys.readouterr().out
+    assert f"--cpu-bind=none {expected}" in line
+    assert line.startswith("env --unset=SLURM_GPUS_PER_TASK ") == (expected == PER_GPU)
+
+
+@pytest.mark.parametrize(
+    ("trains", "num_before", "said"),
+    [(1, 0, "and requeued"), (0, 0, "without a training step"), (1, 10, "more than 10 times")],
+)
+def test_the_steps_of_a_ddp_script_count_as_progress_but_not_forever(
+    slurm, monkeypatch, capsys, trains, num_before, said
+):
+    (slurm / "srun").write_text(f"#!{sys.executable}\n{REPORTING_JOB.format(trains=trains, code=139)}")
+    (slurm / "hpcps-run-77").mkdir()
+    (slurm / "hpcps-run-77" / "losses-77").write_text("lost\n" * num_before)
+    for name, value in {**PART, "SLURM_RESTART_COUNT": "3"}.items():
+        monkeypatch.setenv(name, value)
+    assert main(["launch", "--requeue", "--ddp", "train.py"]) == 139
+    assert said in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("trains", "num_attempts"), [(1, 4), (0, 2)])
+def test_a_ddp_script_is_restarted_while_it_trains(slurm, monkeypatch, capsys, trains, num_attempts):
+    (slurm / "srun").write_text(f"#!{sys.executable}\n{REPORTING_JOB.format(trains=trains, code=1)}")
+    for name, value in PART.items():
+        monkeypatch.setenv(name, value)
+    assert main(["launch", "--restarts=3", "--ddp", "train.py"]) == 1
+    assert capsys.readouterr().err.count("hpcps run") == num_attempts
+
+
+REPORTING_JOB = """
+import os, socket, sys
+if "--mpi=list" not in sys.argv:
+    token, port, *_ = os.environ["HPCPS_SIGNAL_RELAY"].split(",")
+    with socket.create_connection(("127.0.0.1", int(port))) as connection:
+        connection.recv(100)
+        connection.sendall(token.encode() + b"trained\\n" * {trains})
+        connection.shutdown(socket.SHUT_WR)
+        connection.recv(1)
+    sys.exit({code})
+"""

@@ -1,0 +1,260 @@
+"""Runs the attempts of ``hpcps launch``: restarts a failed job while it makes progress, on the hosts that respond.
+
+Each restart begins from the first attempt's layout, so a host that has returned gets its ranks back.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import sys
+import time
+import uuid
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from hpcps.checkpoint.config import LAUNCH_VARIABLE
+from hpcps.cli.child import FAILED, LOST, run_child
+from hpcps.cli.launch_command import (
+    ALLOCATIONS,
+    expected_layout,
+    host_command,
+    job_command,
+    relays_signals,
+    wants_reports,
+)
+from hpcps.cli.options import Request
+from hpcps.cli.script_kind import Kind, kind_of
+from hpcps.core.paths import absolute_path
+from hpcps.launch.host_monitor import HostMonitor
+from hpcps.launch.layout import FIRST_LAYOUT_VARIABLE, Layout, replace_lost
+from hpcps.launch.signal_relay import ADDRESS_VARIABLE, SignalSender
+
+__all__ = ["Outcome", "progress_of", "run_attempts", "saves_itself"]
+
+_MISUSED = 2
+"""Exit code of a script with invalid arguments."""
+_RETURN_TIMEOUTS = 10
+"""A job that has too few hosts, and cannot be requeued, waits this many heartbeat timeouts for one to return."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Outcome:
+    """How the attempts have ended.
+
+    Args:
+        code: the last exit code.
+        is_intended: that exit was a success, or was asked for.
+        has_progressed: some attempt has made progress; see `progress_of`.
+        has_lost_host: a host of the last attempt has stopped responding.
+    """
+
+    code: int
+    is_intended: bool
+    has_progressed: bool
+    has_lost_host: bool = False
+
+
+def saves_itself(request: Request) -> bool:
+    """Whether the script was written for torchrun, and so has checkpoints of its own."""
+    return request.resolved.config.ddp or kind_of(request.program) is Kind.ADAPTED
+
+
+def progress_of(request: Request) -> str:
+    """What counts as progress, for messages."""
+    return "a training step" if saves_itself(request) else "a new checkpoint"
+
+
+def run_attempts(request: Request, environ: Mapping[str, str]) -> Outcome:
+    """Run the job, and restart it after failures."""
+    checkpoint = request.resolved.config.checkpoint
+    began_s = time.monotonic()
+    launch_id = uuid.uuid4().hex
+    attempt = request
+    has_progressed = False
+    with contextlib.closing(_Hosts(request, environ)) as hosts:
+        for count in range(request.restarts + 1):
+            attempt = dataclasses.replace(
+                attempt, variables={**attempt.variables, **_counts(request, count, launch_id)}
+            )
+            outcome = _run_once(attempt, environ, hosts)
+            has_progressed |= outcome.has_progressed
+            if outcome.is_intended:
+                break
+            outcome = dataclasses.replace(outcome, has_lost_host=hosts.check())
+            left_s = checkpoint.time_limit_s + began_s - time.monotonic()
+            if count == request.restarts:
+                break
+            if checkpoint.time_limit and left_s <= 0:
+                _say("the time limit has passed; not restarting the job")
+                break
+            if count and _is_stuck(request, outcome):
+                has_none = not (checkpoint.is_on or saves_itself(request))
+                text = "and has no --checkpoint-dir to show progress" if has_none else f"without {progress_of(request)}"
+                _say(f"the script failed again {text}; not restarting it")
+                break
+            if (placed := hosts.next_attempt()) is None:
+                break
+            limit = [f"--time-limit={max(left_s, 1):.0f}s"] if checkpoint.time_limit else []
+            attempt = dataclasses.replace(placed, flags=(*placed.flags, *limit))
+            _say(f"the job failed with exit code {outcome.code}; restarting it ({request.restarts - count} left)")
+    return dataclasses.replace(outcome, has_progressed=has_progressed)
+
+
+class _Hosts:
+    """The hosts of a launch. It monitors them if the job may restart and has several."""
+
+    def __init__(self, request: Request, environ: Mapping[str, str]) -> None:
+        self._request = request
+        self._monitor: HostMonitor | None = None
+        self._alive: list[str] = []
+        self._first = Layout(workers=(), servers=())
+        self._is_reported = False
+        self._moved: Layout | None = None
+        """The layout of the current attempt, unless it is the first."""
+        self._has_lost = False
+        if request.restarts and len(request.hosts) > 1 and request.num_ranks != 1:
+            self._first = expected_layout(request, environ)
+            node = [environ["SLURMD_NODENAME"]] if request.requeue and "SLURMD_NODENAME" in environ else []
+            argv = [sys.executable, "-m", "hpcps.launch.sentinel", *node]
+            commands = {host: host_command(request, environ, host, argv) for host in request.hosts}
+            self._monitor = HostMonitor(
+                commands,
+                environ,
+                timeout_s=request.resolved.config.comm.silence_s,
+                on_return=lambda host: _say(f"{host} responds again; the next restart may use it"),
+            )
+
+    def watcher(self, sender: SignalSender | None) -> Callable[[], Sequence[str]] | None:
+        """A function that returns the lost hosts of the running attempt."""
+        monitor = self._monitor
+
+        def lost() -> Sequence[str]:
+            assert monitor is not None
+            self.note_report(sender)
+            return monitor.silent((self._moved or self._first).ranks_by_host)
+
+        return None if monitor is None else lost
+
+    def note_report(self, sender: SignalSender | None) -> None:
+        """Replace the expected layout by the one that the job has chosen."""
+        if self._monitor is None or sender is None or sender.layout is None or self._is_reported or self._moved:
+            return
+        layout = sender.layout.renamed({own: host for host, own in self._monitor.hostnames.items()})
+        if set(layout.ranks_by_host) <= set(self._request.hosts):
+            self._first = layout
+            self._is_reported = True
+
+    def check(self) -> bool:
+        """After a failure, find out which hosts respond. Returns whether the attempt has lost one."""
+        if self._monitor is None:
+            return False
+        self._alive = self._monitor.alive()
+        if not self._monitor.hostnames:
+            _say("cannot check the hosts: no process could be started on them beside the job; assuming that all work")
+            self._alive = list(self._request.hosts)
+        lost = [host for host in (self._moved or self._first).ranks_by_host if host not in self._alive]
+        if lost:
+            _say(f"lost {', '.join(lost)}")
+        self._has_lost |= bool(lost)
+        return bool(lost)
+
+    def next_attempt(self) -> Request | None:
+        """The request for the hosts that respond; None if they are too few."""
+        request = self._request
+        if self._monitor is None or not self._has_lost:
+            return request
+        gpus = {node.name: node.num_gpus for node in request.nodes}
+        num_hosts = len(set(self._first.workers))
+        min_hosts = request.min_hosts or int(not saves_itself(request))
+        min_hosts = 0 if request.min_hosts >= num_hosts else min_hosts
+        wait_s = 0.0 if request.requeue else _RETURN_TIMEOUTS * request.resolved.config.comm.silence_s
+        end_s = time.monotonic() + wait_s
+        while (layout := replace_lost(self._first, self._alive, gpus=gpus, min_hosts=min_hosts)) is None:
+            if time.monotonic() >= end_s:
+                _say(
+                    f"cannot restart the job on {', '.join(self._alive) or 'no host'}: it needs workers on"
+                    f" {min_hosts or num_hosts} hosts; allow fewer with --nnodes MIN:MAX, or name a spare host"
+                )
+                return None
+            self._alive = self._monitor.alive()
+        self._moved = layout
+        _say(
+            f"continuing with {layout.num_workers} workers on {', '.join(dict.fromkeys(filter(None, layout.workers)))}"
+        )
+        named = layout.renamed(self._monitor.hostnames)
+        flags = (
+            *request.flags,
+            f"--worker-num={layout.num_workers}",
+            f"--server-num={len(layout.servers)}",
+            "--worker-endpoints=",
+            f"--server-endpoints={','.join(named.servers)}",
+        )
+        variables = {**request.variables, FIRST_LAYOUT_VARIABLE: named.encode()}
+        return dataclasses.replace(
+            request, flags=flags, variables=variables, layout=layout, may_overcommit=True, follows_loss=True
+        )
+
+    def close(self) -> None:
+        if self._monitor is not None:
+            self._monitor.close()
+
+
+def _run_once(request: Request, environ: Mapping[str, str], hosts: _Hosts) -> Outcome:
+    config = request.resolved.config
+    command = job_command(request, environ, explains=False)
+    variables = command.environment(environ)
+    before = _newest(request)
+    with contextlib.ExitStack() as stack:
+        sender = None
+        if wants_reports(request):
+            is_local = not (config.server_endpoints or any(name in environ for name in ALLOCATIONS))
+            sender = stack.enter_context(contextlib.closing(SignalSender(is_local=is_local)))
+            sender.start()
+            variables[ADDRESS_VARIABLE] = sender.address
+        code, is_intended = run_child(
+            command.argv,
+            variables,
+            saves=config.checkpoint.is_on,
+            sender=sender if relays_signals(request) else None,
+            lost_hosts=hosts.watcher(sender),
+        )
+    hosts.note_report(sender)
+    # Open MPI's mpirun exits with 0 when it loses the daemon of another host.
+    if not code and len(request.hosts) > 1 and sender is not None and not config.survive:
+        is_cut_short = sender.is_open if sender.layout is not None else hosts.check()
+        if is_cut_short and Path(command.argv[0]).name != "srun":
+            _say("the launcher has reported success, but the job did not reach its end")
+            code = LOST
+            is_intended = False
+    has_trained = saves_itself(request) and sender is not None and sender.has_trained
+    return Outcome(code=code, is_intended=is_intended, has_progressed=has_trained or _newest(request) != before)
+
+
+def _is_stuck(request: Request, outcome: Outcome) -> bool:
+    """Whether the script has failed by itself, and another attempt would fail alike."""
+    has_excuse = outcome.has_progressed or outcome.has_lost_host or request.restarts_always
+    return outcome.code in (FAILED, _MISUSED) and not has_excuse
+
+
+def _counts(request: Request, num_restarts: int, launch_id: str) -> dict[str, str]:
+    """The variables by which torchrun tells a script about restarts, and the name that all attempts share."""
+    counts = {"TORCHELASTIC_RESTART_COUNT": str(num_restarts), "TORCHELASTIC_MAX_RESTARTS": str(request.restarts)}
+    return {**counts, LAUNCH_VARIABLE: launch_id} if request.restarts else {}
+
+
+def _newest(request: Request) -> list[Path]:
+    """The newest checkpoint, if there is one and it may decide on another attempt."""
+    if not (request.restarts or request.requeue):
+        return []
+    from hpcps.checkpoint.directory import CheckpointDirectory  # imported late, because it loads numpy
+    from hpcps.checkpoint.location import read_record
+
+    config = request.resolved.config.checkpoint
+    directory = absolute_path(config.dir or read_record(config).directory or config.default_dir)
+    return CheckpointDirectory(Path(directory)).newest_first()[:1] if directory else []
+
+
+def _say(text: str) -> None:
+    print(f"hpcps launch: {text}", file=sys.stderr, flush=True)
