@@ -100,7 +100,11 @@ class CompressionConfig:
 
     def may_be_lossy(self) -> bool:
         """Whether any rule names a lossy codec or ``auto``."""
-        return any(codec == "auto" or not CodecSpec.parse(codec).lossless for _, codec in self.parsed_rules())
+        return self.forces_lossy() or any(codec == "auto" for _, codec in self.parsed_rules())
+
+    def forces_lossy(self) -> bool:
+        """Whether any rule names a lossy codec, which is used however fast the links are."""
+        return any(codec != "auto" and not CodecSpec.parse(codec).lossless for _, codec in self.parsed_rules())
 
     def parsed_rules(self) -> tuple[tuple[str, str], ...]:
         """Return the pattern and the codec of each rule; the codec is ``auto`` or in its canonical spelling."""

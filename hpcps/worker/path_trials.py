@@ -16,7 +16,7 @@ import msgspec
 import numpy as np
 
 from hpcps.core.events import ONE_HOST, SHARED_MEMORY, PathEvent
-from hpcps.core.units import KiB, MiB
+from hpcps.core.units import KiB, MiB, format_bit_rate
 from hpcps.exchange.planner import find_topology
 from hpcps.policy.chunk_placement import chunk_bytes
 from hpcps.policy.paths import choose_path
@@ -45,6 +45,8 @@ _KEPT = "same as before the checkpoint, to keep the rounding"
 _OVER_UPLINK = "rma", "the uplink is the limit"
 _LOCAL_MPI_FACTOR = 2.0
 """With local steps MPI must win by this much: the ring overlaps better with backward, which a trial lacks."""
+_BREAK_EVEN_BYTES_PER_S = 10e9 / 8
+"""The link rate above which encoding on the CPU takes longer than it saves; from ``make bench ONLY=cpu``."""
 _NUM_TRIALS = 2
 """Timed runs per path; the fastest counts."""
 _TRIAL_S = 0.1
@@ -82,6 +84,7 @@ def choose_exchange(
     if client.config.comm.reduce == "torch":
         client.reductions["workers"] = "torch"
         return [_report(client, PathEvent(what="reduction", chosen="torch", reason="comm.reduce=torch"), "workers")]
+    _warn_of_fast_links(client)
     roles, memory_of = client.roles, client.channel.transport.memory_of
     transport, why_transport = _given_transport(client)
     topology = find_topology(roles.workers, roles.servers, memory_of)
@@ -132,6 +135,8 @@ def choose_exchange(
 
 def choose_push_transport(client: WorkerClient) -> PathEvent:
     """For an optimizer on the servers, choose between one-sided and two-sided pushes."""
+    if "workers" not in client.reductions:
+        _warn_of_fast_links(client)
     chosen, reason = _given_transport(client)
     rates: dict[str, float] = {}
     if not chosen:
@@ -196,6 +201,20 @@ def survey_links(client: WorkerClient) -> None:
         rates = client.links.rates(topology) if client.rank == client.roles.workers[0] else []
         has_racks = any(each.rack for each in rates)
         client.has_racks = bool(client.gather([has_racks], "the first worker to measure the links").any())
+
+
+def _warn_of_fast_links(client: WorkerClient) -> None:
+    """Warn a job that forces a lossy codec where it loses. A worker that measures its memory has a GPU to encode on."""
+    config, rate = client.config, client.channel.slowest_link_bytes_per_s
+    is_on_host = config.compression.where == "host" or not client.measures_memory
+    is_fast = rate > _BREAK_EVEN_BYTES_PER_S and not config.emulate.link_bytes_per_s
+    if is_fast and is_on_host and config.compression.forces_lossy() and client.rank == client.roles.workers[0]:
+        logger.warning(
+            "compression probably slows this job: its slowest link carries %s, and above %s encoding on the CPU takes"
+            " longer than it saves; pass --compression auto, or leave it out",
+            format_bit_rate(rate),
+            format_bit_rate(_BREAK_EVEN_BYTES_PER_S),
+        )
 
 
 def _report(client: WorkerClient, event: PathEvent, place: str) -> PathEvent:

@@ -1,12 +1,18 @@
+import os
+
 import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from torch.utils.data import DataLoader, DistributedSampler
 
 from hpcps.core.settings import nested_layer, resolve
+from hpcps.ddp.datasets import digest_dataset
 from hpcps.ddp.environment import torchrun_environment
 from hpcps.ddp.gathers import fill_output
-from hpcps.ddp.loaders import cut
+from hpcps.ddp.join import _is_own_address
+from hpcps.ddp.loaders import Loaders, cut
+from hpcps.ddp.shadows import balanced_copy
 from hpcps.errors import ConfigError, DataError
 
 
@@ -62,3 +68,25 @@ def test_an_output_that_cannot_be_resized_is_refused(output):
 def test_what_needs_the_hpcps_optimizer_is_refused_with_the_lines_to_change(settings):
     with pytest.raises(ConfigError, match=r"ht\.DistributedOptimizer\(optimizer, model, job\)"):
         resolve([nested_layer("test", {"ddp": True, **settings})])
+
+
+@pytest.mark.parametrize(
+    ("name", "is_for_others", "expected"),
+    [("127.0.0.1", False, True), ("127.0.0.1", True, False), ("192.0.2.1", False, False), ("", False, False)],
+)
+def test_a_master_address_is_kept_if_it_is_the_first_workers(name, is_for_others, expected):
+    assert _is_own_address(name, is_for_others=is_for_others) == expected
+    assert torchrun_environment({}, hosts="ab", worker=1, port=7, address="a-ib")["MASTER_ADDR"] == "a-ib"
+
+
+@pytest.mark.parametrize(
+    ("options", "method"), [({}, "fork"), ({"num_workers": 1, "multiprocessing_context": "spawn"}, "spawn")]
+)
+def test_a_dataset_is_read_without_a_fork_if_its_loader_avoids_one(monkeypatch, options, method):
+    dataset = list(torch.arange(8.0))
+    loader = DataLoader(dataset, 2, sampler=DistributedSampler(dataset, 2, 0), **options)
+    context = balanced_copy(loader, Loaders(0, min_batch_size=1), num_workers=2).batch_sampler.splitter.child_context
+    forked = digest_dataset(dataset, range(8))
+    if method == "spawn":
+        monkeypatch.setattr(os, "fork", None)
+    assert digest_dataset(dataset, range(8), context) == forked != 0

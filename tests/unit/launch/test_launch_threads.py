@@ -69,3 +69,9 @@ STEP = {"SLURM_STEP_ID": "0"}
 def test_few_cores_are_told(environ: dict[str, str], ranks: list[list[int]], num_cpus: int, text: str) -> None:
     found = binding_warning(environ, ranks=ranks, num_cpus=num_cpus)
     assert found.startswith(text) and bool(found) == bool(text)
+
+
+def test_one_cpu_per_task_is_noticed_when_the_ranks_share_their_cpus() -> None:
+    step = {"SLURM_STEP_ID": "0"}
+    assert "add --cpus-per-task" in binding_warning(step, ranks=[range(4)] * 4, num_cpus=64)
+    assert binding_warning(step, ranks=[range(16)] * 5, num_cpus=64) == ""

@@ -1,0 +1,65 @@
+"""The exchange in place of a DDP script's all-reduce: what its trial counts, and when its NCCL sums may run."""
+
+from __future__ import annotations
+
+import types
+
+import pytest
+import torch
+from ranks import run_ranks
+
+from hpcps.core.config import CommConfig, RunConfig
+from hpcps.ddp import reduction
+from hpcps.torch.intra_node_allreduce import IntraNodeAllReduce
+from hpcps.worker import path_trials
+
+pytestmark = pytest.mark.usefixtures("nccl")
+
+
+def choose(job, dtype=torch.float32):
+    device = torch.device("standin", job.worker_index)
+    module = torch.nn.ParameterList(torch.zeros(4096, dtype=dtype).to(device) for _ in range(4))
+    params = dict(module.named_parameters())
+    return params, reduction.choose_reduction(job.loop.client, types.SimpleNamespace(module=module), params)
+
+
+@pytest.mark.parametrize(("is_ddp", "overlaps"), [(True, False), (False, True)])
+def test_nccl_sums_wait_for_the_end_of_a_ddp_scripts_backward(monkeypatch, is_ddp, overlaps):
+    sums = []
+    original = IntraNodeAllReduce.sum_
+    monkeypatch.setattr(IntraNodeAllReduce, "sum_", lambda self, each: (sums.append(each.device), original(self, each)))
+
+    def worker(job):
+        params, chosen = choose(job)
+        for _ in range(3):
+            chosen.begin()
+            device = params["0"].device
+            before = sums.count(device)
+            for index, param in enumerate(params.values()):
+                param.grad = torch.full_like(param, 1.0 + job.worker_index)
+                chosen.on_gradient(index)
+            during = sums.count(device) - before
+            chosen.finish()
+        chosen.close()
+        return during > 0, sums.count(device) > before, params["0"].grad.cpu().unique().tolist()
+
+    config = RunConfig(ddp=is_ddp, comm=CommConfig(reduce="servers", shard_bytes=4096))
+    assert run_ranks(worker, num_workers=2, config=config).results == [(overlaps, True, [1.5])] * 2
+
+
+@pytest.mark.parametrize(
+    ("dtype", "copy_s", "free_bytes", "keeps_torch"),
+    [
+        (torch.float32, 0.0, 1 << 30, False),
+        (torch.float32, 1.0, 1 << 30, True),
+        (torch.bfloat16, 0.0, 1 << 30, True),
+        (torch.float32, 0.0, 1 << 16, True),
+    ],
+    ids=["faster", "copies", "widening", "memory"],
+)
+def test_the_exchange_must_win_with_its_copies_and_fit(monkeypatch, dtype, copy_s, free_bytes, keeps_torch):
+    monkeypatch.setattr(path_trials, "_time_against_torch", lambda *_: (1e6, 1.5e6))
+    monkeypatch.setattr(path_trials, "_best_s", lambda _, run: run() or copy_s)
+    monkeypatch.setattr(reduction, "available_memory", lambda *_, **__: free_bytes)
+    outcome = run_ranks(lambda job: choose(job, dtype)[1] is None, num_workers=2, config=RunConfig(ddp=True))
+    assert outcome.results == [keeps_torch] * 2
