@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import socket
 import sys
 import time
 import uuid
@@ -138,8 +139,11 @@ class _Hosts:
         return None if monitor is None else lost
 
     def note_report(self, sender: SignalSender | None) -> None:
-        """Replace the expected layout by the one that the job has chosen."""
-        if self._monitor is None or sender is None or sender.layout is None or self._is_reported or self._moved:
+        """Replace the expected layout and timeout by those that the job has chosen."""
+        if self._monitor is None or sender is None or sender.layout is None:
+            return
+        self._monitor.timeout_s = sender.timeout_s
+        if self._is_reported or self._moved:
             return
         layout = sender.layout.renamed({own: host for host, own in self._monitor.hostnames.items()})
         if set(layout.ranks_by_host) <= set(self._request.hosts):
@@ -208,7 +212,7 @@ def _run_once(request: Request, environ: Mapping[str, str], hosts: _Hosts) -> Ou
     before = _newest(request)
     with contextlib.ExitStack() as stack:
         sender = None
-        if wants_reports(request):
+        if wants_reports(request, environ):
             is_local = not (config.server_endpoints or any(name in environ for name in ALLOCATIONS))
             sender = stack.enter_context(contextlib.closing(SignalSender(is_local=is_local)))
             sender.start()
@@ -221,15 +225,20 @@ def _run_once(request: Request, environ: Mapping[str, str], hosts: _Hosts) -> Ou
             lost_hosts=hosts.watcher(sender),
         )
     hosts.note_report(sender)
-    # Open MPI's mpirun exits with 0 when it loses the daemon of another host.
-    if not code and len(request.hosts) > 1 and sender is not None and not config.survive:
-        is_cut_short = sender.is_open if sender.layout is not None else hosts.check()
-        if is_cut_short and Path(command.argv[0]).name != "srun":
-            _say("the launcher has reported success, but the job did not reach its end")
-            code = LOST
-            is_intended = False
+    may_hide_loss = Path(command.argv[0]).name != "srun" and not config.survive
+    if not code and may_hide_loss and sender is not None and _is_cut_short(sender, hosts):
+        _say("the launcher has reported success, but the job did not reach its end")
+        code = LOST
+        is_intended = False
     has_trained = saves_itself(request) and sender is not None and sender.has_trained
     return Outcome(code=code, is_intended=is_intended, has_progressed=has_trained or _newest(request) != before)
+
+
+def _is_cut_short(sender: SignalSender, hosts: _Hosts) -> bool:
+    """Whether a job has lost a host. Open MPI's mpirun exits with 0 when it loses the daemon of another host."""
+    if sender.layout is None:
+        return hosts.check()
+    return sender.is_open and set(sender.layout.ranks_by_host) != {socket.gethostname()}
 
 
 def _is_stuck(request: Request, outcome: Outcome) -> bool:

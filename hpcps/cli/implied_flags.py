@@ -17,7 +17,7 @@ from hpcps.cli.torchrun_flags import TorchrunFlags, take_torchrun_flags
 from hpcps.core.settings import DEFAULT_SOURCE, SLURM
 from hpcps.errors import ConfigError
 from hpcps.launch.allocation import Node, job_nodes
-from hpcps.launch.layout import gpu_layout
+from hpcps.launch.layout import PER_GPU_VARIABLE, gpu_layout
 from hpcps.launch.mpirun import hosts_from_endpoints
 from hpcps.launch.slurm import components, job_hosts
 
@@ -68,21 +68,28 @@ def _on_gpus(request: Request, environ: Mapping[str, str]) -> Request:
     """Give each GPU of a Slurm job a worker, unless the command line has placed or counted the ranks otherwise."""
     nodes = request.nodes
     num_tasks = sum(node.num_tasks for node in nodes)
-    if request.resolved.sources["server_num"] == SLURM and any(node.num_gpus for node in nodes if not node.component):
-        flags = ("--default=server_num=1", *request.flags)  # a first component with GPUs trains
-        request = dataclasses.replace(with_defaults(request, {"server_num": "1"}, environ)[0], flags=flags)
     config = request.resolved.config
+    if request.resolved.sources["server_num"] == SLURM and nodes:
+        # A first component with GPUs trains, unless the user has counted the workers without it.
+        trains = nodes[0].num_gpus and config.expected_workers + config.server_num != num_tasks
+        request = _with_servers(request, 1 if trains else config.server_num, environ)
+        config = request.resolved.config
     if config.worker_endpoints or config.server_endpoints or request.num_ranks == 1:
         return request
-    num_workers = config.worker_num or max(0, request.num_ranks - config.server_num)
-    lists = (config.precision, config.capacity.prior, config.partition.caps, config.emulate.speeds)
-    num_workers = num_workers or max((len(each) for each in lists if len(each) > 1), default=0)
+    num_workers = max(0, request.num_ranks - config.server_num) or config.expected_workers
     layout = gpu_layout(nodes, num_servers=config.server_num, num_workers=num_workers)
     if layout is None or layout.ranks_by_host == {node.name: node.num_tasks for node in nodes}:
         return request
     if num_tasks == 1 and not num_workers and (layout.num_workers == 1 or "SLURM_NTASKS" in environ):
         return request  # one process
-    return dataclasses.replace(request, layout=layout, may_overcommit=True)
+    variables = {**request.variables, PER_GPU_VARIABLE: "1"}
+    return dataclasses.replace(request, layout=layout, may_overcommit=True, variables=variables)
+
+
+def _with_servers(request: Request, num_servers: int, environ: Mapping[str, str]) -> Request:
+    """Fix the default number of servers, which ranks cannot derive from a step with other tasks than the job's."""
+    request = with_defaults(request, {"server_num": str(num_servers)}, environ)[0]
+    return dataclasses.replace(request, flags=(f"--default=server_num={num_servers}", *request.flags))
 
 
 def _implies_ddp(request: Request, torchrun: TorchrunFlags) -> bool:

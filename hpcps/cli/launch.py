@@ -35,7 +35,7 @@ _PEER_DIED = 14
 """Exit code of Open MPI's ranks after another rank has died."""
 
 _MAX_LOSSES = 10
-"""Requeues after a loss, for a script with checkpoints of its own: its steps do not show that it gets any further."""
+"""Requeues after a loss, where no new checkpoint of hpcps shows that the job gets any further."""
 _REQUEUE_S = 60.0
 """Time to wait for Slurm to end a requeued job; a job that exits earlier would count as failed."""
 
@@ -155,11 +155,12 @@ def _why_not_requeue(request: Request, environ: Mapping[str, str], outcome: Outc
 
     if read_record(request.resolved.config.checkpoint).started_over:
         return "the job names another checkpoint directory in each attempt, and so never resumes"
-    if outcome.code == REQUEUE or outcome.has_lost_host:
+    if outcome.code == REQUEUE:
         return ""
-    if is_requeued(environ) and not outcome.has_progressed:
+    if is_requeued(environ) and not (outcome.has_progressed or outcome.has_lost_host):
         return f"the job was lost again without {progress_of(request)}"
-    if saves_itself(request) and _count_loss(request, environ) > _MAX_LOSSES:
+    is_unproven = saves_itself(request) or not outcome.has_progressed
+    if is_unproven and _count_loss(request, environ) > _MAX_LOSSES:
         return f"the job was lost more than {_MAX_LOSSES} times, and may crash at the same step in each attempt"
     return ""
 

@@ -40,9 +40,10 @@ def relays_signals(request: Request) -> bool:
     return not (config.checkpoint.is_on or config.survive or request.num_ranks == 1 or request.dry_run)
 
 
-def wants_reports(request: Request) -> bool:
+def wants_reports(request: Request, environ: Mapping[str, str]) -> bool:
     """Whether the job's first server is to connect to this process."""
-    return relays_signals(request) or (len(request.hosts) > 1 and not request.dry_run)
+    may_span_hosts = bool(request.hosts) or any(name in environ for name in ALLOCATIONS)
+    return relays_signals(request) or (may_span_hosts and not request.dry_run)
 
 
 def job_command(request: Request, environ: Mapping[str, str], *, name: str = "run", explains: bool = True) -> Command:
@@ -56,7 +57,7 @@ def job_command(request: Request, environ: Mapping[str, str], *, name: str = "ru
     num_ranks, hosts = _ranks(request, environ)
     launcher = mpirun.find_launcher(environ, kind=request.launcher)
     words, reasons = protect([*request.flags, *program_words(request.program)], launcher_kind=launcher.kind)
-    address = [ADDRESS_VARIABLE] if name == "run" and wants_reports(request) else []
+    address = [ADDRESS_VARIABLE] if name == "run" and wants_reports(request, environ) else []
     takes_nodes = bool(hosts and request.may_overcommit) and launcher.kind == "srun"
     hidden = inherited_requests(environ) if takes_nodes else ()
     restored = ["env", *(f"{each}={environ[each]}" for each in hidden)] if hidden else []  # scripts may read them

@@ -106,6 +106,7 @@ class Request:
         restarts_always: restart even if the script fails again without progress, as torchrun does.
         variables: what the ranks get in their environment.
         may_overcommit: the ranks may exceed the tasks of a Slurm job, which for torchrun has one per node.
+        defaults: settings that the launch has given other defaults.
         nodes: those of the enclosing Slurm job.
         hosts: all that the job may use, spare ones included; empty if only the launcher knows them.
         min_hosts: the fewest hosts with workers, by ``--nnodes``; 0 if not given.
@@ -126,6 +127,7 @@ class Request:
     restarts_always: bool = False
     variables: Mapping[str, str] = field(default_factory=dict)
     may_overcommit: bool = False
+    defaults: Mapping[str, str] = field(default_factory=dict)
     nodes: tuple[Node, ...] = ()
     hosts: tuple[str, ...] = ()
     min_hosts: int = 0

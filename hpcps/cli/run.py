@@ -91,9 +91,10 @@ def with_defaults(request: Request, values: Mapping[str, str], environ: Mapping[
     """
     from hpcps.launch.slurm import settings_of
 
+    values = {**request.defaults, **values}
     defaults = nested_layer("defaults of the launch", values)
     resolved = resolve((nested_layer(SLURM, settings_of(environ)), defaults, *request.layers))
-    return dataclasses.replace(request, resolved=resolved), defaults
+    return dataclasses.replace(request, resolved=resolved, defaults=values), defaults
 
 
 def program_words(program: Sequence[str]) -> tuple[str, ...]:

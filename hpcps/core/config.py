@@ -257,6 +257,12 @@ class RunConfig:
         return int(self.local_steps) if re.fullmatch(r"[0-9]{1,9}", self.local_steps) else 0
 
     @property
+    def expected_workers(self) -> int:
+        """``worker_num``, or else the length of a list with a value for each worker; 0: any number fits."""
+        lists = (self.precision, self.capacity.prior, self.partition.caps, self.emulate.speeds)
+        return self.worker_num or max((len(each) for each in lists if len(each) > 1), default=0)
+
+    @property
     def wants_local_steps(self) -> bool:
         """Whether several groups should step their own optimizers."""
         return self.sync_mode != "sync" and self.local_steps != "off"

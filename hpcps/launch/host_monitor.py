@@ -137,7 +137,7 @@ class HostMonitor:
     ) -> None:
         self._on_return = on_return
         self._sentinels = {host: _Sentinel(command, environ) for host, command in commands.items()}
-        self._limit = max(2, math.ceil(timeout_s / _PING_S))
+        self.timeout_s = timeout_s
         self._num_rounds = 0
         self._pinged = threading.Condition()
         self._closed = threading.Event()
@@ -176,6 +176,10 @@ class HostMonitor:
         end_s = time.monotonic() + _EXIT_S
         for each in self._sentinels.values():
             each.stop(end_s)
+
+    @property
+    def _limit(self) -> int:
+        return max(2, math.ceil(self.timeout_s / _PING_S))
 
     def _is_lost(self, sentinel: _Sentinel) -> bool:
         return sentinel.has_failed or sentinel.num_missed > (self._limit if sentinel.hostname else _START_PINGS)

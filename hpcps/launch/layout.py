@@ -13,8 +13,10 @@ from dataclasses import dataclass
 
 from hpcps.launch.allocation import Node
 
-__all__ = ["FIRST_LAYOUT_VARIABLE", "Layout", "gpu_layout", "replace_lost"]
+__all__ = ["FIRST_LAYOUT_VARIABLE", "PER_GPU_VARIABLE", "Layout", "gpu_layout", "replace_lost"]
 
+PER_GPU_VARIABLE = "HPCPS_RANKS_BY_GPUS"
+"""Set if the number of ranks comes from `gpu_layout`, which does not know the script's own settings."""
 FIRST_LAYOUT_VARIABLE = "HPCPS_FIRST_LAYOUT"
 """After a change of hosts: the result of `replace_lost`, from which each rank finds its own settings."""
 

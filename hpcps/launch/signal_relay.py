@@ -30,6 +30,8 @@ ADDRESS_VARIABLE = "HPCPS_SIGNAL_RELAY"
 _CONNECT_S = 3.0
 _HELLO = b"hpcps launch\n"
 _TRAINED = b"trained\n"
+_SIGNALS = b"signals\n"
+_TIMEOUT = b"timeout "
 _CLOSED = b"closed\n"
 _KEEPALIVE_S = 60
 """Keeps firewalls from forgetting the connection, which is idle for as long as the job trains."""
@@ -42,6 +44,7 @@ class SignalSender:
         address: the value of `ADDRESS_VARIABLE` for the ranks.
         layout: that of the script's first job; None until it is reported.
         has_trained: a worker has completed a step.
+        timeout_s: the job's heartbeat timeout, which its script may have set; 0 until it is reported.
         is_open: a job has reported its start, but not its normal end.
     """
 
@@ -53,7 +56,9 @@ class SignalSender:
         self.address = ",".join([self._token, str(self._listener.getsockname()[1]), *hosts])
         self.layout: Layout | None = None
         self.has_trained = False
+        self.timeout_s = 0.0
         self.is_open = False
+        self._takes_signals = False
         self._thread = threading.Thread(target=self._serve, name="hpcps-relay", daemon=True)
 
     def start(self) -> None:
@@ -63,8 +68,8 @@ class SignalSender:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def send(self, number: int) -> bool:
-        """Send a signal; return False if no job is connected."""
-        connection = self._connection
+        """Send a signal; return False if no job is connected that passes it on."""
+        connection = self._connection if self._takes_signals else None
         with contextlib.suppress(OSError):
             return connection is not None and connection.send(bytes([number])) == 1
         return False
@@ -90,10 +95,15 @@ class SignalSender:
                         self._read_reports(connection)
 
     def _read_reports(self, connection: socket.socket) -> None:
+        self._takes_signals = False
         with connection.makefile("rb") as lines:
             for line in lines:
                 if line == _TRAINED:
                     self.has_trained = True
+                elif line == _SIGNALS:
+                    self._takes_signals = True
+                elif line.startswith(_TIMEOUT):
+                    self.timeout_s = float(line.removeprefix(_TIMEOUT))
                 elif line == _CLOSED:
                     self.is_open = False
                 elif line.endswith(b"\n"):
@@ -102,10 +112,18 @@ class SignalSender:
 
 
 class SignalReceiver:
-    """The end in the first server. It connects and calls ``report`` from a background thread."""
+    """The end in the first server. It connects from a background thread.
 
-    def __init__(self, address: str, report: Callable[[int], None], *, layout: Layout) -> None:
-        self._layout = layout
+    Args:
+        address: that of the `SignalSender`; empty: there is none.
+        report: called with each signal; None if the job has its own response to signals.
+        layout: the job's.
+        timeout_s: its heartbeat timeout.
+    """
+
+    def __init__(self, address: str, report: Callable[[int], None] | None, *, layout: Layout, timeout_s: float) -> None:
+        signals = b"" if report is None else _SIGNALS
+        self._greeting = signals + _TIMEOUT + f"{timeout_s}\n{layout.encode()}\n".encode()
         self._has_trained = False
         self._lock = threading.Lock()
         self._connection: socket.socket | None = None
@@ -128,7 +146,7 @@ class SignalReceiver:
                 self._connection.sendall(_CLOSED)
                 self._connection.shutdown(socket.SHUT_RDWR)
 
-    def _follow(self, address: str, report: Callable[[int], None]) -> None:
+    def _follow(self, address: str, report: Callable[[int], None] | None) -> None:
         token, port, *hosts = address.split(",")
         for host in hosts:
             with contextlib.suppress(OSError), socket.create_connection((host, int(port)), _CONNECT_S) as connection:
@@ -140,9 +158,10 @@ class SignalReceiver:
                 with self._lock:
                     if self._is_closed:
                         return
-                    connection.sendall(f"{token}{self._layout.encode()}\n".encode() + _TRAINED * self._has_trained)
+                    connection.sendall(token.encode() + self._greeting + _TRAINED * self._has_trained)
                     self._connection = connection
                 while not self._is_closed and (received := connection.recv(1)):
-                    report(received[0])
+                    if report is not None:
+                        report(received[0])
                 return
         logger.info("hpcps launch is unreachable over TCP, so it cannot pass on signals or see the job's steps")

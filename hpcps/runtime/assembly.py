@@ -257,13 +257,10 @@ def _watch_signals(context: RankContext, shutdown: RankShutdown) -> None:
 
 def _connect_to_launch(context: RankContext, hooks: JobHooks) -> None:
     """On the first server: take the signals of ``hpcps launch``, and tell it the job's layout and first step."""
-
-    def report(number: int) -> None:
-        if hooks.shutdown is not None:
-            hooks.shutdown.report_signal("hpcps launch", number)
-
+    report = None if hooks.shutdown is None else partial(hooks.shutdown.report_signal, "hpcps launch")
     layout = layout_of(context.world, context.roles)
-    receiver = SignalReceiver(os.environ.get(ADDRESS_VARIABLE, ""), report, layout=layout)
+    address = os.environ.get(ADDRESS_VARIABLE, "")
+    receiver = SignalReceiver(address, report, layout=layout, timeout_s=hooks.heartbeat_timeout_s)
     context.process.at_disconnect.callback(receiver.close)
     if hooks.supervisor is not None:
         hooks.supervisor.on_trained = receiver.report_trained

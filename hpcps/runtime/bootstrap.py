@@ -38,7 +38,7 @@ from hpcps.launch.environment import (
     mpi_defaults,
     usable_cores,
 )
-from hpcps.launch.layout import FIRST_LAYOUT_VARIABLE, Layout
+from hpcps.launch.layout import FIRST_LAYOUT_VARIABLE, PER_GPU_VARIABLE, Layout
 from hpcps.launch.probes import port_rates
 from hpcps.launch.slurm import check_step, component_of, components, is_requeued, settings_of
 from hpcps.launch.sockets import warn_of_silent_peers
@@ -108,8 +108,7 @@ def start(process: ProcessState, settings: Mapping[str, object], *, version: str
             raise _too_few_ranks(config, hint)
         return _start_single_process(process, config)
     world = _start_mpi(process, hint, resolved, version=version)
-    if resolved.sources["server_num"] == SLURM and any(each.gpus and not each.component for each in world.ranks):
-        config = dataclasses.replace(config, server_num=1)  # a first component with GPUs trains
+    config = dataclasses.replace(config, server_num=_num_servers(config, world, resolved.sources["server_num"]))
     if config.survive:
         config = _fault_tolerant_config(process, config, world.size)
     if world.size == 1:
@@ -170,6 +169,15 @@ def place_roles(world: World, config: RunConfig, *, holders: Sequence[str] = ())
     cluster = Cluster(hosts=tuple(hosts.values()), places=places)
     policy = PlaceRoles(config.server_num, config.worker_num, replicas=config.checkpoint.replicas, **endpoints)
     return policy.decide(cluster, holders=holders)
+
+
+def _num_servers(config: RunConfig, world: World, source: str) -> int:
+    """The number of servers, where the launcher or Slurm has only guessed it."""
+    num_others = world.size - config.expected_workers
+    if PER_GPU_VARIABLE in os.environ and config.expected_workers:  # the script may want fewer workers than GPUs
+        return max(config.server_num, num_others)
+    first_has_gpus = any(each.gpus and not each.component for each in world.ranks)
+    return 1 if source == SLURM and first_has_gpus and num_others != config.server_num else config.server_num
 
 
 def _replica_holders(world: World) -> list[str]:

@@ -69,8 +69,9 @@ def _write(value: Any, arrays: dict[str, Array], where: str) -> Any:
         pairs = [[_write(key, arrays, where), _write(each, arrays, f"{where}[{key!r}]")] for key, each in value.items()]
         if isinstance(value, Counter):
             return {"$counter": pairs}
-        if factory := [name for name, kind in _FACTORIES.items() if kind is getattr(value, "default_factory", None)]:
-            return {"$defaultdict": [*factory, pairs]}
+        factory = value.default_factory if isinstance(value, defaultdict) else None
+        if names := [name for name, kind in _FACTORIES.items() if kind is factory]:
+            return {"$defaultdict": [*names, pairs]}
         plain = all(isinstance(key, str) and not key.startswith("$") for key in value)
         return dict(pairs) if plain else {"$dict": pairs}
     if isinstance(value, (list, tuple, set, frozenset)):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import random
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping
@@ -33,7 +32,6 @@ __all__ = [
 _MUTABLE = (dict, list, set, deque, torch.Tensor, np.ndarray)
 """Objects that are their own state."""
 _NESTED = (dict, list, tuple)
-_DICTS = (defaultdict, OrderedDict)
 _GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 _MAX_SMALL_BYTES = 4 * MiB
 """Tensor data that may be copied in every epoch."""
@@ -130,9 +128,12 @@ def with_types_of(current: Any, saved: Any) -> Any:
             else each
             for key, each in saved.items()
         }
-        restored = copy.copy(saved if type(current) is dict or not isinstance(current, _DICTS) else current)
-        assign_(restored, items)
-        return restored
+        if isinstance(current, defaultdict):  # a subclass may take other arguments, so it becomes its base
+            return defaultdict(factory, items)
+        if isinstance(current, OrderedDict):
+            return OrderedDict(items)
+        assign_(saved, items)
+        return saved
     if isinstance(current, list | tuple) and isinstance(saved, list | tuple) and current:
         if not any(isinstance(each, _NESTED) for each in saved) and not hasattr(current, "_make"):
             return saved

@@ -13,6 +13,7 @@ that run is stored, else on another. Inexact contestants get 600 steps. stale_tr
     lossless, int8          hpcps in sync mode
     hybrid, gradients       hybrid mode; the same without local steps
     nesterov                hybrid mode with the outer optimizer that DiLoCo has on MNIST
+    halves                  hybrid mode in groups of three, whatever the cost model says
     async                   async mode
     script                  an unchanged DDP script under --ddp in hybrid mode
 
@@ -54,6 +55,7 @@ HPCPS_FLAGS = {
     "int8": "--heterogeneous on --compression *=int8",
     "hybrid": "--sync-mode hybrid",
     "nesterov": "--sync-mode hybrid --set merge.outer_lr=0.7 --set merge.outer_momentum=0.5",
+    "halves": "--sync-mode hybrid --sync-group-size 3",
     "gradients": "--sync-mode hybrid --local-steps off",
     "async": "--sync-mode async",
     "script": "--ddp --sync-mode hybrid",

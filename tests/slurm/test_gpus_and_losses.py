@@ -106,7 +106,8 @@ def finish(slurm: Slurm, job: str, *nodes: str) -> None:
     assert slurm.leaves_nothing(job)
 
 
-@pytest.mark.parametrize("way", [pytest.param("kill", marks=pytest.mark.full), "cut"])
+@pytest.mark.full
+@pytest.mark.parametrize("way", ["kill", "cut"])
 def test_a_job_loses_a_worker_and_its_server_and_stays_in_its_allocation(slurm: Slurm, way: str) -> None:
     job = submit(slurm, "--restarts=2", "-p", "gpu", "--gpus=4", "--cpus-per-gpu=2", "--server-num=2", *SURVIVOR)
     assert trains(slurm, job, "0.0") == ["slurm-4,slurm-5,slurm-6,slurm-7", "slurm-4,slurm-5"]
@@ -118,8 +119,7 @@ def test_a_job_loses_a_worker_and_its_server_and_stays_in_its_allocation(slurm: 
     assert slurm.facts(job)["Restarts"] == "0"
 
 
-@pytest.mark.full
-@pytest.mark.parametrize("way", ["kill", "cut"])
+@pytest.mark.parametrize("way", [pytest.param("kill", marks=pytest.mark.full), "cut"])
 def test_a_heterogeneous_job_loses_a_node_of_its_second_component(slurm: Slurm, way: str) -> None:
     job = submit(slurm, "--restarts=1", *["-p", "cpu", "-n1", ":", "-p", "gpu", "--gpus=slow:2"], *SURVIVOR)
     assert trains(slurm, job, "0.0") == ["slurm-6,slurm-7", "slurm-2"]

@@ -430,3 +430,32 @@ if "--mpi=list" not in sys.argv:
         connection.recv(1)
     sys.exit({code})
 """
+
+
+@pytest.mark.parametrize(
+    ("first_gpus", "flags", "num_servers", "num_ranks"),
+    [
+        ("", "", 2, 6),
+        ("gpu:2(IDX:0-1)", "", 1, 7),
+        ("gpu:2(IDX:0-1)", "--worker-num=5", 1, 6),
+        ("gpu:2(IDX:0-1)", "--worker-num=4", 2, 6),
+    ],
+)
+def test_the_first_component_serves_unless_it_has_gpus(
+    slurm, monkeypatch, capsys, first_gpus, flags, num_servers, num_ranks
+):
+    records = [
+        f"JobId={job} x\n Nodes={node} CPU_IDs=0 GRES={gpus}\n"
+        for job, node, gpus in [(77, "a", first_gpus), (78, "b", "gpu:4(IDX:0-3)")]
+    ]
+    (slurm / "scontrol.job").write_text("".join(records))
+    environ = {"SLURM_JOB_ID": "77", "SLURM_HET_SIZE": "2", "SLURM_JOB_CPUS_PER_NODE": "2"}
+    for index, (node, tasks) in enumerate([("a", 2), ("b", 4)]):
+        own = {"JOB_ID": 77 + index, "JOB_NODELIST": node, "NTASKS": tasks, "TASKS_PER_NODE": tasks}
+        environ |= {f"SLURM_{name}_HET_GROUP_{index}": str(value) for name, value in own.items()}
+    for name, value in environ.items():
+        monkeypatch.setenv(name, value)
+    assert main(["launch", "--dry-run", "--requeue", *flags.split(), "train.py"]) == 0
+    line = capsys.readouterr().out
+    assert f" --default=server_num={num_servers} " in line
+    assert sum(map(int, re.findall(r"--ntasks=(\d+)", line))) == num_ranks

@@ -59,3 +59,19 @@ def test_the_state_dict_of_an_object_keeps_them_too():
 
 def test_a_defaultdict_that_was_saved_as_a_dict_becomes_one_again():
     assert resumed({"counts": defaultdict(int)}, {"counts": {"a": 1}})["counts"]["b"] == 0
+
+
+class History(defaultdict):
+    def __init__(self):
+        super().__init__(list)
+
+
+class Attributes(dict):
+    __getattr__ = dict.__getitem__
+
+
+def test_subclasses_are_restored_in_place():
+    trained = History()
+    trained["loss"].append(1.0)
+    assert resumed(History(), trained) == {"loss": [1.0]}
+    assert resumed({"inner": Attributes()}, {"inner": Attributes(step=3)}) == {"inner": {"step": 3}}
