@@ -140,12 +140,10 @@ def _ranks(request: Request, environ: Mapping[str, str]) -> tuple[int, list[Host
         num_ranks = _num_ranks(request, environ)
         named = mpirun.hosts_from_endpoints(_endpoints(request.resolved.config, num_ranks))
         counts = {host.name: host.slots for host in named}
-    nodes = {node.name: node for node in request.nodes}
-    hosts = [
-        HostSlots(name=name, slots=slots, component=node.component, num_gpus=node.num_gpus)
-        for name, slots in counts.items()
-        for node in [nodes.get(name) or Node(name=name)]
-    ]
+    hosts = []
+    for name, slots in counts.items():
+        node = _node(request, name)
+        hosts.append(HostSlots(name=name, slots=slots, component=node.component, num_gpus=node.num_gpus))
     return num_ranks, hosts
 
 

@@ -22,7 +22,5 @@ def inherited_requests(environ: Mapping[str, str]) -> tuple[str, ...]:
 
 
 def gpu_flag(gpus: Sequence[int]) -> str:
-    """The flag of srun that asks for so many GPUs on each node; empty for none."""
-    if not any(gpus):
-        return ""
+    """The flag of srun that asks for so many GPUs on each node."""
     return f"--gpus-per-node={gpus[0]}" if len(set(gpus)) == 1 else f"--gpus={sum(gpus)}"
