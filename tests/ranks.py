@@ -20,6 +20,7 @@ from typing import Any
 
 import msgspec
 import torch
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpcps.comm.loopback import Faults, Hub, LoopbackChannel
 from hpcps.core.config import RunConfig
@@ -47,12 +48,26 @@ _RATE = 1e9
 _QUIET_S = 1e9
 """The progress interval: long enough that no line is printed."""
 _DRAWING = threading.Lock()
+"""Dispatch modes set a flag of the process, which they restore only if they end in reverse order."""
+
+
+class _OwnGenerator(TorchDispatchMode):
+    """Gives the random operations of this thread a generator of their own."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__()
+        self._generator = torch.Generator().manual_seed(seed)
+
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+        if torch.Tag.nondeterministic_seeded not in func.tags:
+            return func(*args, **(kwargs or {}))
+        return func.overloadpacket(*args, **{**(kwargs or {}), "generator": self._generator})
 
 
 @contextmanager
 def seeded(seed: int) -> Iterator[None]:
-    """Draw what the seed gives in every rank: torch has one generator for all threads."""
-    with _DRAWING:
+    """Draw what the seed gives in every rank, although another rank's DataLoader draws from torch's one generator."""
+    with _DRAWING, _OwnGenerator(seed):
         torch.manual_seed(seed)
         yield
 
