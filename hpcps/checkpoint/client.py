@@ -31,6 +31,8 @@ from hpcps.checkpoint.messages import (
 )
 from hpcps.checkpoint.replay import Replay, Script
 from hpcps.checkpoint.signals import interrupts
+from hpcps.checkpoint.staging import ShardStage
+from hpcps.core.plan import Shard
 from hpcps.errors import ConfigError
 from hpcps.protocol.arrays import write_arrays
 from hpcps.protocol.batch_messages import BatchAssignment, LoaderOpen
@@ -49,7 +51,8 @@ class WorkerState(Script, Protocol):
 
     def start(self) -> None: ...
     def check_savable(self) -> None: ...
-    def save(self, *, between_epochs: bool, loop: dict[str, Any]) -> bytes | None: ...
+    def staged_shards(self) -> list[Shard]: ...
+    def save(self, stage: ShardStage, *, between_epochs: bool, loop: dict[str, Any]) -> bytes | None: ...
     def restore(self, data: bytes) -> dict[str, Any]: ...
 
 
@@ -88,6 +91,7 @@ class CheckpointClient(LoopHooks):
         """The index of the first loader that the script creates in the epoch in which it resumes."""
         self._replay = Replay(loop, lambda: cast(WorkerState, self.state))
         self._data = DataRecord(warns=self._is_first)
+        self._stage = ShardStage(loop.client)
         self._num_queries = 0
         self._held: dict[str, set[int]] = {}
         """Per checkpoint path, the servers that have taken their snapshot."""
@@ -267,6 +271,7 @@ class CheckpointClient(LoopHooks):
     def before_batch(self, assignment: BatchAssignment) -> None:
         self._replay.before_batch(assignment.index)
         self._save(assignment.checkpoint_location, "batch", exits=assignment.exits)
+        self._prepare_stage()
 
     def _on_no_loader(self) -> None:
         """Without a loader a job can be saved only between the epochs of ``job.epochs``."""
@@ -279,6 +284,11 @@ class CheckpointClient(LoopHooks):
             logger.warning("the job %s: its script reads its batches without a DistributedLoader%s", when, remedy)
 
     # --- protocol --------------------------------------------------------------------------------------
+
+    def _prepare_stage(self) -> None:
+        """Once the optimizers have created their state, allocate the memory for its copy."""
+        if self._started and self.state is not None and self.state.num_steps > 1 and not self._stage.is_prepared:
+            self._stage.prepare(self.state.staged_shards())
 
     def _forward_signal(self) -> None:
         if interrupts.name:
@@ -308,10 +318,12 @@ class CheckpointClient(LoopHooks):
                 self._loop.stepper.flush()
             loop = {"replay": self._replay.describe(place), "data": self._data.describe()}
             is_early = self._replay.is_replaying or (place == "batch" and not self.state.num_steps)
-            data = None if is_early else self.state.save(between_epochs=place != "batch", loop=loop)
+            self._stage.begin(path)
+            data = None if is_early else self.state.save(self._stage, between_epochs=place != "batch", loop=loop)
             self._client.end_of_data()
             self._client.wait_responses()
             self._pause(path, data)
+            self._stage.send()  # only now, because the pause would wait behind it on a slow link
         if exits and self._loop.config.capacity.probe:
             self._close_job()
             raise SystemExit(0)
@@ -335,7 +347,15 @@ class CheckpointClient(LoopHooks):
                 bodies[shard.server][f"shards/{shard.key}/owed"] = residual
         bodies[0][f"workers/{self._loop.worker.worker_index}"] = np.frombuffer(data or b"", np.uint8)
         for server, arrays in enumerate(bodies):
-            message = WorkerPaused(rank=client.rank, location=path, skips=data is None, body=write_arrays(arrays))
+            message = WorkerPaused(
+                rank=client.rank,
+                location=path,
+                skips=data is None,
+                body=write_arrays(arrays),
+                uploads=self._stage.keys,
+                has_values=self._stage.has_values,
+                has_optimizer=self._stage.has_optimizer,
+            )
             client.control.send_to_server(server, message)
         client.control.wait("all to save a checkpoint", until=lambda: len(self._held.get(path, ())) == len(bodies))
         del self._held[path]

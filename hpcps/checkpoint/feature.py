@@ -69,6 +69,7 @@ class CheckpointFeature(Feature):
             hooks=self._hooks,
         )
         context.handlers.on_control(WorkerPaused, lambda message: self._send_written(writer.on_paused(message)))
+        context.handlers.on_bulk(BulkKind.SAVED_STATE, writer.on_upload)
         context.handlers.on_control(LoadCheckpoint, lambda message: self._on_load(writer, message))
         if self._coordinator is not None:
             job = self._coordinator.job

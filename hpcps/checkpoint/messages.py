@@ -200,6 +200,9 @@ class WorkerPaused(ControlMessage):
         location: where the checkpoint is saved.
         skips: the worker is in the middle of a step or absent, so this checkpoint is skipped.
         body: error-feedback residuals of the server's shards and, for the first server, the worker's script state.
+        uploads: the shard key of each upload that follows, to this server or another.
+        has_values: the workers' uploads contain the parameters.
+        has_optimizer: they contain the optimizer state.
     """
 
     sender = Sender.RANK_OR_SERVER
@@ -208,6 +211,9 @@ class WorkerPaused(ControlMessage):
     location: str
     skips: bool
     body: bytes
+    uploads: list[int] = field(default_factory=list)
+    has_values: bool = False
+    has_optimizer: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

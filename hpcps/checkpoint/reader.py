@@ -27,9 +27,11 @@ from hpcps.core.names import plain_name
 from hpcps.core.plan import Piece, Route, Shard, TensorSpec
 from hpcps.errors import StorageError
 
-__all__ = ["CheckpointReader", "SavedShard", "copy_shard", "tensor_mismatches"]
+__all__ = ["CheckpointReader", "Parts", "SavedShard", "copy_shard", "file_layout", "tensor_mismatches"]
 
 Array: TypeAlias = npt.NDArray[Any]
+Parts: TypeAlias = list[tuple[int, Array]]
+"""Ranges of an array that has one element for each of a shard's: their offsets and contents."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -171,37 +173,51 @@ class CheckpointReader:
         return self._shards[old.key]
 
 
-def copy_shard(
-    shard: Shard, values: Array, memory: Mapping[str, Array], *, spare: Mapping[str, Array] = MappingProxyType({})
-) -> dict[str, Array]:
-    """Copy a shard's state into the file layout, by the names under ``shards/<key>/``.
+def file_layout(shard: Shard, memory: Mapping[str, Array]) -> tuple[dict[str, Parts], dict[str, Array]]:
+    """Arrange a shard's optimizer state, given by ``<piece>/<name>``, by the names under ``shards/<key>/``.
 
-    Args:
-        shard: the shard.
-        values: its parameters.
-        memory: its optimizer state, by ``<piece>/<name>``.
-        spare: an earlier result whose buffers are reused; copying into fresh memory takes ten times as long.
+    Returns: the per-element state without a copy, and copies of all other arrays.
     """
-
-    def buffer(name: str, dtype: np.dtype[Any]) -> Array:
-        old = spare.get(name)
-        fits = old is not None and (old.size, old.dtype) == (shard.numel, dtype)
-        return old if old is not None and fits else np.zeros(shard.numel, dtype)
-
-    found = {"values": buffer("values", values.dtype)}
-    found["values"][:] = values
+    large: dict[str, Parts] = {}
+    small: dict[str, Array] = {}
     num_pieces = len(shard.pieces)
     for name, array in memory.items():
         number, _, word = name.partition("/")
         piece = shard.pieces[int(number)]
         if array.ndim == 0 and array.dtype.kind == "f":
-            found.setdefault(f"counts/{word}", np.full(num_pieces, np.nan, array.dtype))[int(number)] = array
+            small.setdefault(f"counts/{word}", np.full(num_pieces, np.nan, array.dtype))[int(number)] = array
         elif array.ndim and array.size == piece.numel:
-            whole = found.setdefault(f"memory/{word}", buffer(f"memory/{word}", array.dtype))
-            whole[piece.offset : piece.offset + piece.numel] = array.reshape(-1)
-            found.setdefault(f"marks/{word}", np.zeros(num_pieces, np.uint8))[int(number)] = 1
+            large.setdefault(f"memory/{word}", []).append((piece.offset, array.reshape(-1)))
+            small.setdefault(f"marks/{word}", np.zeros(num_pieces, np.uint8))[int(number)] = 1
         else:
-            found[f"other/{name}"] = array.copy()
+            small[f"other/{name}"] = array.copy()
+    return large, small
+
+
+def copy_shard(
+    shard: Shard,
+    values: Array | None,
+    memory: Mapping[str, Array],
+    *,
+    spare: Mapping[str, Array] = MappingProxyType({}),
+) -> dict[str, Array]:
+    """Copy a shard's state into the file layout.
+
+    Args:
+        shard: the shard.
+        values: its parameters; None leaves them out.
+        memory: its optimizer state, by ``<piece>/<name>``.
+        spare: an earlier result whose buffers are reused; copying into fresh memory takes ten times as long.
+    """
+    large, found = file_layout(shard, memory)
+    if values is not None:
+        large["values"] = [(0, values)]
+    for name, parts in large.items():
+        dtype = parts[0][1].dtype
+        fits = name in spare and (spare[name].size, spare[name].dtype) == (shard.numel, dtype)
+        found[name] = spare[name] if fits else np.zeros(shard.numel, dtype)
+        for offset, part in parts:
+            found[name][offset : offset + part.size] = part
     return found
 
 

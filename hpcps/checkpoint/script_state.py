@@ -19,8 +19,10 @@ from hpcps.checkpoint.hyperparameters import NOT_RESTORED, describe_changes, lis
 from hpcps.checkpoint.model_state import ModelState
 from hpcps.checkpoint.replay import RANDOM, Values
 from hpcps.checkpoint.rng_state import RngState
-from hpcps.checkpoint.update_state import restore_update, save_update
+from hpcps.checkpoint.staging import ShardStage
+from hpcps.checkpoint.update_state import restore_update, save_update, staged_shards
 from hpcps.core.names import plain_name
+from hpcps.core.plan import Shard
 from hpcps.errors import ConfigError
 from hpcps.torch.hooks import StepHooks
 from hpcps.torch.rng import WorkerRng
@@ -114,11 +116,18 @@ class ScriptState(StepHooks):
             self._steps.site.update.settle()
             self._pack(between_epochs=True, on_workers={}, loop={})
 
-    def save(self, *, between_epochs: bool, loop: dict[str, Any]) -> bytes | None:
-        """Return this worker's serialized state with the fields of its ``loop``, or None in the middle of a step."""
+    def staged_shards(self) -> list[Shard]:
+        """Return the shard of each large array that `save` would stage now, apart from residuals."""
+        return staged_shards(self._steps)
+
+    def save(self, stage: ShardStage, *, between_epochs: bool, loop: dict[str, Any]) -> bytes | None:
+        """Return this worker's serialized state with the fields of its ``loop``, or None in the middle of a step.
+
+        What it saves by shard goes to the ``stage``.
+        """
         if not self._steps.gradients.is_between_steps:
             return None
-        on_workers = save_update(self._steps)
+        on_workers = save_update(self._steps, stage)
         for hook in self._snapshot_hooks:
             hook.settle()
         return self._pack(between_epochs=between_epochs, on_workers=on_workers, loop=loop)

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from hpcps.checkpoint.hooks import SnapshotHook
 from hpcps.checkpoint.reader import copy_shard
 from hpcps.comm.channel import Array
+from hpcps.core.plan import Shard
 from hpcps.server.shard_store import ShardStore
 
 __all__ = ["Snapshot"]
@@ -26,6 +27,8 @@ class Snapshot:
         self._copies: dict[int, dict[str, Array]] = {}
         self._pending: set[int] = set()
         """Shards that are not copied yet, and have not changed since `begin`."""
+        self._with_values = True
+        self._with_optimizer = True
         store.before_change = self._copy
 
     @property
@@ -33,14 +36,16 @@ class Snapshot:
         """True until everything is copied."""
         return bool(self._pending) or any(hook.copying for hook in self._hooks)
 
-    def begin(self) -> None:
-        """Fix the current state as the one to save.
+    def begin(self, *, with_values: bool, with_optimizer: bool) -> None:
+        """Fix the current state as the one to save, without what the workers upload.
 
         Raises:
             OSError: a hook has no space for its copy.
         """
         for hook in self._hooks:
             hook.begin_snapshot()
+        self._with_values = with_values
+        self._with_optimizer = with_optimizer
         self._pending = set(self._store.keys)
         self._copies = {key: self._copies.get(key, {}) for key in sorted(self._pending)}
 
@@ -63,8 +68,7 @@ class Snapshot:
 
     def preallocation(self) -> Callable[[], None]:
         """A task for any thread that allocates the buffers: page faults would dominate the first snapshot."""
-        store = self._store
-        shards = {key: (store.shard(key), store.values(key), dict(store.saved_state(key))) for key in store.keys}
+        shards = {key: self._state(key) for key in self._store.keys}
 
         def allocate() -> None:
             for key, state in shards.items():
@@ -76,5 +80,10 @@ class Snapshot:
     def _copy(self, key: int) -> None:
         if key in self._pending:
             self._pending.remove(key)
-            state = self._store.shard(key), self._store.values(key), self._store.saved_state(key)
-            self._copies[key] = copy_shard(*state, spare=self._copies[key]) | self._store.take_residuals(key)
+            self._copies[key] = copy_shard(*self._state(key), spare=self._copies[key])
+
+    def _state(self, key: int) -> tuple[Shard, Array | None, dict[str, Array]]:
+        store = self._store
+        values = store.values(key) if self._with_values else None
+        inner = store.optimizer_state(key) if self._with_optimizer else {}
+        return store.shard(key), values, {**inner, **store.outer_state(key)}

@@ -1,7 +1,7 @@
 """Saves and restores the update's part of a checkpoint: parameters, optimizer state and error-feedback residuals.
 
 Servers write checkpoints by shard wherever the optimizer runs, so a job can resume in any mode. Workers that run the
-optimizer upload their state first. What belongs to no shard is saved with the worker's own state.
+optimizer stage their state for them. What belongs to no shard is saved with the worker's own state.
 
 With local steps the servers already hold the merged model. The optimizer state of the first worker's group is saved by
 shard, and that of every other group with its first member.
@@ -12,23 +12,36 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from hpcps.checkpoint.reader import file_layout
+from hpcps.checkpoint.staging import ShardStage
+from hpcps.core.plan import Shard
 from hpcps.protocol.shard_upload import RESIDUAL, VALUES
 from hpcps.torch.chunk_reducer import Residuals
 from hpcps.torch.local_update import LocalUpdate
 from hpcps.torch.server_optim import restore_numbers_
 from hpcps.torch.server_update import ServerUpdate
-from hpcps.torch.state_transfer import StateTransfer
+from hpcps.torch.state_transfer import StateTransfer, shard_range
 from hpcps.torch.steps import Steps
 from hpcps.torch.worker_update import WorkerUpdate
 from hpcps.worker.server_state import download_shard
 
-__all__ = ["restore_update", "save_update"]
+__all__ = ["restore_update", "save_update", "staged_shards"]
 
 _REPLY = f"{RESIDUAL}reply"
 
 
-def save_update(steps: Steps) -> dict[str, Any]:
-    """Give the servers all that they save by shard, and return the rest. Not collective."""
+def staged_shards(steps: Steps) -> list[Shard]:
+    """Return the shard of each array of values or per-element optimizer state that `save_update` would stage."""
+    update, worker = steps.site.update, steps.worker
+    if not isinstance(update, WorkerUpdate) or worker.roles.workers[0] not in worker.client.group.workers:
+        return []
+    num_values = 0 if isinstance(update, LocalUpdate) else 1
+    own = update.transfer.own_shards(None)
+    return [shard for shard in own for _ in range(num_values + update.transfer.num_moments(shard))]
+
+
+def save_update(steps: Steps, stage: ShardStage) -> dict[str, Any]:
+    """Stage all that the servers save by shard and do not hold, and return the rest. Not collective."""
     update, worker = steps.site.update, steps.worker
     if not isinstance(update, WorkerUpdate):
         update.settle()
@@ -43,7 +56,11 @@ def save_update(steps: Steps) -> dict[str, Any]:
     transfer = update.transfer
     residuals = transfer.reducer.residuals() if transfer.reducer is not None else Residuals({}, {})
     named = {f"{RESIDUAL}{worker.worker_index}": residuals.push, _REPLY: residuals.reply}
-    remainders = transfer.upload(named, None if is_local else update.source, with_values=not is_local)
+    remainders = _stage_state(stage, transfer, None if is_local else update.source, with_values=not is_local)
+    for shard in worker.client.route.shards:
+        for name, by_tensor in named.items():
+            if any(piece.tensor in by_tensor for piece in shard.pieces):
+                stage.add(shard, name, [(0, shard_range(shard, by_tensor))])
     late = _late_params(steps, transfer)
     return {
         "optimizers": remainders if worker.worker_index == 0 else None,
@@ -87,6 +104,23 @@ def restore_update(steps: Steps, saved: Mapping[str, Any]) -> None:
             rest = saved["optimizers"][index]["state"] if steps.worker.worker_index == 0 else {}
             held = update.state_of(model) if rest else {}
             update.prepare_load(model, {number: {**held.get(number, {}), **each} for number, each in rest.items()})()
+
+
+def _stage_state(
+    stage: ShardStage, transfer: StateTransfer, source: int | None, *, with_values: bool
+) -> list[dict[str, Any]]:
+    """Stage this worker's shards, and return the remainder of the optimizers' state."""
+    stage.has_values = with_values
+    stage.has_optimizer = True
+    remainders, state_of = transfer.split_state()
+    for shard in transfer.own_shards(source):
+        if with_values:
+            stage.add(shard, VALUES, transfer.values.parts(shard))
+        large, small = file_layout(shard, state_of(shard))
+        for name, parts in large.items():
+            stage.add(shard, name, parts)
+        stage.add_small(shard, small)
+    return remainders
 
 
 def _restore_on_workers(steps: Steps, transfer: StateTransfer, saved: Mapping[str, Any]) -> None:

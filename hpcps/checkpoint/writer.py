@@ -2,14 +2,15 @@
 
 each worker    has all its pull responses ── WorkerPaused ──▶ every server
 each server    all workers have paused ── SnapshotStarted ──▶ workers continue training
-               copies each shard, writes its file ── FileWritten ──▶ coordinator
+each worker    that runs the optimizer ── its staged copy of that state ──▶ the shards' servers
+each server    copies each shard, has all uploads, writes its file ── FileWritten ──▶ coordinator
 coordinator    all files are written: commits the checkpoint
 """
 
 from __future__ import annotations
 
 import os
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import asdict
@@ -22,18 +23,20 @@ from hpcps.checkpoint.reader import CheckpointReader, SavedShard
 from hpcps.checkpoint.replicas import ReplicaStore, write_problem
 from hpcps.checkpoint.restore import open_checkpoint
 from hpcps.checkpoint.snapshot import Snapshot
-from hpcps.comm.channel import Array, Channel
+from hpcps.checkpoint.uploads import Uploads
+from hpcps.comm.channel import Array, BulkMessage, Channel
 from hpcps.errors import StorageError
 from hpcps.protocol.arrays import read_arrays
 from hpcps.protocol.control_wire import encode_control
+from hpcps.protocol.shard_upload import unpack_upload
 from hpcps.server.parts import ServerParts
 
-__all__ = ["CheckpointWriter"]
+__all__ = ["NICE", "CheckpointWriter"]
 
 _NUM_RECENT = 8
 """Checkpoints for which a late worker still gets an immediate reply."""
-_NICE = 10
-"""Niceness of the writer thread, so that training steps take priority."""
+NICE = 10
+"""Niceness of the threads that work for a checkpoint, so that training steps take priority."""
 
 
 class CheckpointWriter:
@@ -75,9 +78,11 @@ class CheckpointWriter:
         self._loaded: dict[int, SavedShard] = {}
         self._snapshot = Snapshot(parts.store, hooks)
         self._preallocates = False
-        self._pending: tuple[str, dict[str, Array]] | None = None
-        """While the snapshot is copied: its location, and the workers' arrays."""
-        self._executor = ThreadPoolExecutor(1, "hpcps-checkpoint", os.nice, (_NICE,))  # affects only that thread
+        self._pending: tuple[str, dict[str, Array], int] | None = None
+        """Until the file can be written: its location, the workers' arrays, and the number of uploads that it needs."""
+        self._uploads: defaultdict[str, Uploads] = defaultdict(Uploads)
+        """By checkpoint location."""
+        self._executor = ThreadPoolExecutor(1, "hpcps-checkpoint", os.nice, (NICE,))  # affects only that thread
         self._writing: tuple[str, Future[FileInfo]] | None = None
         self.failed = False
 
@@ -98,6 +103,8 @@ class CheckpointWriter:
     def close(self) -> None:
         """Wait for the file that is being written."""
         self._executor.shutdown(cancel_futures=True)
+        while self._uploads:
+            self._uploads.popitem()[1].release()
 
     def on_paused(self, message: WorkerPaused) -> FileWritten | None:
         """Begin the snapshot once all workers have paused. Returns the report of a skipped or failed checkpoint."""
@@ -114,19 +121,33 @@ class CheckpointWriter:
         for rank in self._workers:
             self._channel.send(rank, reply)
         if any(each.skips for each in paused.values()):
-            for key in self._store.keys:
-                self._store.take_residuals(key)
             return self._report(message.location)
         self._preallocates = False
         try:
-            self._snapshot.begin()
+            self._snapshot.begin(
+                with_values=not any(each.has_values for each in paused.values()),
+                with_optimizer=not any(each.has_optimizer for each in paused.values()),
+            )
         except OSError as error:
             self.failed = True
             return self._report(message.location, problem=error.strerror or str(error))
-        self._pending = message.location, _merge_worker_arrays(paused)
+        num_uploads = sum(key in self._store.keys for each in paused.values() for key in each.uploads)
+        self._pending = message.location, _merge_worker_arrays(paused), num_uploads
         while self._snapshot.copying and self._channel.shares_memory:  # the script may modify the shared parameters
             self._snapshot.copy_next()
         return None
+
+    def on_upload(self, head: bytes, bulk: BulkMessage) -> None:
+        """Keep a worker's upload for its checkpoint. No shard migrates during a save, but it may have just before."""
+        _, key, location, arrays = unpack_upload(head, bulk.body)
+        is_awaited = location not in self._recent or (self._pending is not None and self._pending[0] == location)
+        target = None if key in self._store.keys else self._parts.migration.target(key)
+        if not is_awaited:
+            bulk.release()
+        elif target is None:
+            self._uploads[location].add(key, arrays, bulk)
+        else:
+            self._channel.bulk(self._channel.servers[target], bulk.head, bulk.body, then=bulk.release)
 
     def poll(self) -> FileWritten | None:
         """Advance the snapshot by one piece, then start the write. Returns the report once the write has ended."""
@@ -135,10 +156,12 @@ class CheckpointWriter:
             self._executor.submit(self._snapshot.preallocation())
         self._snapshot.copy_next()
         if self._pending is not None and not self._snapshot.copying:
-            (location, arrays), self._pending = self._pending, None
-            arrays |= self._snapshot.take()
-            path = self._replicas.folder(location) / f"server-{self._server}.h5"
-            self._writing = location, self._executor.submit(_write, path, arrays)
+            location, arrays, num_uploads = self._pending
+            if len(self._uploads[location]) == num_uploads:
+                self._pending = None
+                arrays |= self._snapshot.take() | self._uploads[location].arrays
+                path = self._replicas.folder(location) / f"server-{self._server}.h5"
+                self._writing = location, self._executor.submit(_write, path, arrays)
         if self._writing is None or not self._writing[1].done():
             return None
         (location, future), self._writing = self._writing, None
@@ -172,6 +195,7 @@ class CheckpointWriter:
             self._store.resume_from(key, shard.values, shard.optimizer_state, residuals=residuals, version=version)
 
     def _report(self, location: str, facts: FileInfo | None = None, *, problem: str = "") -> FileWritten:
+        self._uploads.pop(location, Uploads()).release()
         fields = asdict(facts) if facts is not None else {}
         return FileWritten(server=self._server, owner=self._server, location=location, problem=problem, **fields)
 

@@ -19,7 +19,17 @@ import numpy.typing as npt
 
 from hpcps.errors import ProtocolError
 
-__all__ = ["Array", "Bytes", "pack_arrays", "packed_bytes", "read_arrays", "unpack_arrays", "write_arrays"]
+__all__ = [
+    "Array",
+    "Bytes",
+    "describe_arrays",
+    "pack_arrays",
+    "packed_bytes",
+    "padded_bytes",
+    "read_arrays",
+    "unpack_arrays",
+    "write_arrays",
+]
 
 Array: TypeAlias = npt.NDArray[Any]
 Bytes: TypeAlias = npt.NDArray[np.uint8]
@@ -53,7 +63,13 @@ def read_arrays(data: bytes) -> dict[str, Array]:
 
 def packed_bytes(arrays: Mapping[str, Array]) -> int:
     """Return the size of the body that `pack_arrays` writes."""
-    return sum(_padded(array.nbytes) for array in arrays.values())
+    return sum(padded_bytes(array.nbytes) for array in arrays.values())
+
+
+def describe_arrays(arrays: Mapping[str, Array]) -> tuple[list[str], list[str], list[list[int]]]:
+    """Return the names, dtypes and shapes of the arrays."""
+    dtypes = [str(array.dtype) for array in arrays.values()]
+    return list(arrays), dtypes, [list(array.shape) for array in arrays.values()]
 
 
 def pack_arrays(
@@ -73,9 +89,8 @@ def pack_arrays(
     at = 0
     for array in arrays.values():
         body[at : at + array.nbytes] = np.ascontiguousarray(array).reshape(-1).view(np.uint8)
-        at += _padded(array.nbytes)
-    shapes = [list(array.shape) for array in arrays.values()]
-    return list(arrays), [str(array.dtype) for array in arrays.values()], shapes, body
+        at += padded_bytes(array.nbytes)
+    return (*describe_arrays(arrays), body)
 
 
 def unpack_arrays(names: list[str], dtypes: list[str], shapes: list[list[int]], body: Bytes) -> dict[str, Array]:
@@ -95,11 +110,12 @@ def unpack_arrays(names: list[str], dtypes: list[str], shapes: list[list[int]], 
         if at + num_bytes > body.size:
             raise ValueError(f"array {name!r} ends at byte {at + num_bytes} of {body.size}")
         arrays[name] = body[at : at + num_bytes].view(dtype).reshape(shape)
-        at += _padded(num_bytes)
+        at += padded_bytes(num_bytes)
     if at != body.size:
         raise ValueError(f"{body.size} bytes of arrays, need {at}")
     return arrays
 
 
-def _padded(num_bytes: int) -> int:
+def padded_bytes(num_bytes: int) -> int:
+    """Return the bytes that an array of this size takes in a body."""
     return -(-num_bytes // _ALIGN_BYTES) * _ALIGN_BYTES

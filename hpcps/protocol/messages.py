@@ -69,6 +69,7 @@ class BulkKind(enum.IntEnum):
     ROWS = 7
     ROW_CUT = 8
     STATE = 9
+    SAVED_STATE = 10
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

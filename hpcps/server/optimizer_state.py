@@ -73,17 +73,12 @@ class OptimizerStateService:
         return True
 
     def _serve_upload(self, bulk: BulkMessage) -> bool:
-        rank, key, arrays = unpack_upload(bulk.head[1:], bulk.body)
+        rank, key, _, arrays = unpack_upload(bulk.head[1:], bulk.body)
         if key not in self._store.keys:
             if (target := self._target(key)) is not None:
                 self._channel.bulk(self._servers[target], bulk.head, bulk.body, then=bulk.release)
             return target is not None
-        residuals = {name: arrays.pop(name).copy() for name in list(arrays) if name.startswith(RESIDUAL)}
-        if VALUES in arrays:
-            self._store.resume_from(key, arrays.pop(VALUES), arrays, version=self._renew(key))
-        elif arrays:
-            self._store.set_optimizer_state(key, arrays)
-        self._store.store_residuals(key, residuals)
+        self._store.resume_from(key, arrays.pop(VALUES), arrays, version=self._renew(key))
         bulk.release()
         self._channel.send(rank, encode_control(OptimizerStateMessage(rank=rank, key=key, body=b"")))
         return True

@@ -111,7 +111,6 @@ class ShardStore:
         self._pace = EmulatedPacer()
         self._states: dict[int, _ShardData] = {}
         self._restored_residuals: dict[int, dict[str, Array]] = {}
-        self._uploaded_residuals: dict[int, dict[str, Array]] = {}
         self._newest = -1
         self._retired: list[tuple[Bytes, list[RequestHandle]]] = []
         """Retired value buffers, each with the pull responses that may still read it."""
@@ -290,9 +289,9 @@ class ShardStore:
         """Return the optimizer state of a shard without copying it, valid until the next update."""
         return self._states[key].rule.state()
 
-    def saved_state(self, key: int) -> Mapping[str, Array]:
-        """Like `optimizer_state`, with the state of the outer optimizer."""
-        return self._saved(self._states[key])
+    def outer_state(self, key: int) -> Mapping[str, Array]:
+        """Like `optimizer_state`, for the outer optimizer."""
+        return self._states[key].outer.state()
 
     def set_optimizer_state(self, key: int, arrays: Mapping[str, Array]) -> None:
         """Replace the optimizer state of a shard.
@@ -326,15 +325,6 @@ class ShardStore:
         """Return a residual of the resumed checkpoint, until the first update. The name ``owed`` selects their sum."""
         return {name: self._restored_residuals[key][name]} if name in self._restored_residuals.get(key, {}) else {}
 
-    def store_residuals(self, key: int, residuals: Mapping[str, Array]) -> None:
-        """Store named residuals of the two-hop exchange for the next checkpoint."""
-        self.before_change(key)
-        self._uploaded_residuals.setdefault(key, {}).update(residuals)
-
-    def take_residuals(self, key: int) -> dict[str, Array]:
-        """Remove and return the stored residuals."""
-        return self._uploaded_residuals.pop(key, {})
-
     # --- migration ---------------------------------------------------------------------------------
 
     def export_shard(self, key: int) -> ShardArrays:
@@ -347,7 +337,7 @@ class ShardStore:
         total = state.total.take_sum()
         self._free_pending(state)
         arrays: dict[str, Array] = {_VALUES: state.rule.values}
-        arrays |= {_RULE + name: array for name, array in self._saved(state).items()}
+        arrays |= {_RULE + name: array for name, array in {**state.rule.state(), **state.outer.state()}.items()}
         if total is not None:
             arrays[_SUM] = total
         return ShardArrays(
@@ -398,10 +388,6 @@ class ShardStore:
         self._set_version(state, version)
 
     # --- internals ---------------------------------------------------------------------------------
-
-    @staticmethod
-    def _saved(state: _ShardData) -> dict[str, Array]:
-        return {**state.rule.state(), **state.outer.state()}
 
     def _new_state(self, shard: Shard, rule: Rule) -> _ShardData:
         outer = OuterOptimizer(shard, self._merge)

@@ -71,13 +71,13 @@ def split_optimizer_state(
             for entry, value in state.get(piece.tensor, {}).items():
                 if value is None:
                     continue
-                tensor = torch.as_tensor(value).detach().cpu()
+                tensor = torch.as_tensor(value).detach()
                 if tensor.shape == param.shape and (tensor.dim() or entry not in _COUNTS):
                     real = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
                     flat = real.reshape(-1)[piece.start : piece.stop]
-                    arrays[f"{index}/{entry}"] = flat.to(AS_TORCH[shard.dtype]).numpy()
+                    arrays[f"{index}/{entry}"] = flat.cpu().to(AS_TORCH[shard.dtype]).numpy()
                 elif tensor.dim() == 0 or piece.numel == param.numel():
-                    arrays[f"{index}/{entry}"] = np.array(tensor.numpy())
+                    arrays[f"{index}/{entry}"] = np.array(tensor.cpu().numpy())
                 else:
                     raise _shape_error(entry, tensor, param)
     return states

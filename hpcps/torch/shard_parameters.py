@@ -41,6 +41,15 @@ class ShardParameters:
             values[piece.offset : piece.offset + piece.numel].copy_(own)
         return values.numpy()
 
+    def parts(self, shard: Shard) -> list[tuple[int, Array]]:
+        """Return the offset and the host values of each piece of a shard, without a copy where that is possible."""
+        dtype = wire_dtype(self._params[shard.pieces[0].tensor].dtype)
+        found = []
+        for piece in shard.pieces:
+            own = _flat(self._params[piece.tensor].data)[piece.start : piece.stop]
+            found.append((piece.offset, own.cpu().to(dtype).numpy()))
+        return found
+
     def write(self, shard: Shard, values: Array) -> None:
         """Replace a shard's values."""
         for piece, given in _pieces(shard, values):

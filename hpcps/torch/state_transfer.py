@@ -6,7 +6,7 @@ parameter that was frozen at first, is returned to the caller.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -23,7 +23,7 @@ from hpcps.worker.client import Array
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.server_state import download_shard, upload_shards
 
-__all__ = ["StateTransfer"]
+__all__ = ["StateTransfer", "shard_range"]
 
 
 class StateTransfer:
@@ -36,6 +36,7 @@ class StateTransfer:
 
     Attributes:
         reducer: the same if it holds residuals, else None.
+        values: their parameters.
     """
 
     def __init__(self, worker: WorkerContext, models: Sequence[TrainedModel], reducer: Reducer) -> None:
@@ -44,11 +45,13 @@ class StateTransfer:
         self._client = worker.client
         self._models = models
         self._params = dict(enumerate(param for model in models for param in model.params))
-        self._values = ShardParameters(list(self._params.values()))
+        self.values = ShardParameters(list(self._params.values()))
 
     def hand_over(self) -> None:
         """Upload everything for the servers' optimizer and clear the local state. Residuals go into the next pushes."""
-        self.upload({}, None)
+        _, state_of = self.split_state()
+        states = ((shard, {VALUES: self.values.read(shard), **state_of(shard)}) for shard in self.own_shards(None))
+        upload_shards(self._client, states)
         for model in self._models:
             model.optimizer.state.clear()
         if self.reducer is None:
@@ -56,7 +59,7 @@ class StateTransfer:
         residuals, compression = self.reducer.residuals(), self._client.compression
         compression.batch_frac = 1.0
         for shard in self.lossy_shards():
-            total = _slice(shard, residuals.push) + _slice(shard, residuals.reply)
+            total = shard_range(shard, residuals.push) + shard_range(shard, residuals.reply)
             self._client.control.wait(
                 "the other workers' residuals", handles=(self._client.allreduce(total, everyone=True),)
             )
@@ -78,17 +81,25 @@ class StateTransfer:
         """Return the shards that may have an error-feedback residual."""
         return [shard for shard in self._client.route.shards if self._client.compression.may_have_residual(shard)]
 
-    def upload(
-        self, residuals: Mapping[str, Mapping[int, Array]], source: int | None, *, with_values: bool = True
-    ) -> list[dict[str, Any]]:
-        """Upload values, optimizer state and residuals. Not collective.
+    def num_moments(self, shard: Shard) -> int:
+        """Return how many kinds of per-element optimizer state the parameters of a shard have."""
+        states = self._models[shard.part].optimizer.state
+        params = [self._params[piece.tensor] for piece in shard.pieces]
+        entries = [(param, states[param]) for param in params if isinstance(states.get(param), dict)]
+        return len({name for param, state in entries for name in state if _is_moment(name, state[name], param)})
 
-        Args:
-            residuals: by name and tensor.
-            source: the index of the one worker that uploads all shards; None if each uploads its own.
-            with_values: False if the servers' values are to stay.
+    def own_shards(self, source: int | None) -> list[Shard]:
+        """Return the shards that this worker uploads; if there is a ``source``, that worker uploads all."""
+        shards = self._client.route.shards
+        if source is None:
+            return [shard for shard in shards if self._client.owns(shard.key)]
+        return list(shards) if source == self._worker.worker_index else []
 
-        Returns: each optimizer's ``state_dict`` without its groups and without what went to the shards.
+    def split_state(self) -> tuple[list[dict[str, Any]], Callable[[Shard], dict[str, Array]]]:
+        """Split the optimizer state by shard. Not collective.
+
+        Returns: each optimizer's ``state_dict`` without its groups and without what goes to the shards; and a function
+            that gives a shard's part by ``<piece>/<name>``, valid until the next step.
         """
         by_tensor: dict[int, Mapping[str, Any]] = {}
         remainders = []
@@ -108,37 +119,16 @@ class StateTransfer:
                 }
             extra = {name: value for name, value in saved.items() if name != "param_groups"}
             remainders.append(extra | {"state": state})
-        upload_shards(self._client, self._states(by_tensor, residuals, source, with_values=with_values))
-        return remainders
-
-    def _states(
-        self,
-        by_tensor: Mapping[int, Mapping[str, Any]],
-        residuals: Mapping[str, Mapping[int, Array]],
-        source: int | None,
-        *,
-        with_values: bool,
-    ) -> Iterator[tuple[Shard, dict[str, Array]]]:
-        for shard in self._client.route.shards:
-            arrays = {
-                name: _slice(shard, parts)
-                for name, parts in residuals.items()
-                if any(piece.tensor in parts for piece in shard.pieces)
-            }
-            if self._client.owns(shard.key) if source is None else source == self._worker.worker_index:
-                arrays |= {VALUES: self._values.read(shard)} if with_values else {}
-                arrays |= split_optimizer_state(by_tensor, [shard], self._params)[shard.key]
-            if arrays:
-                yield shard, arrays
+        return remainders, lambda shard: split_optimizer_state(by_tensor, [shard], self._params)[shard.key]
 
     def download(self, remainders: Sequence[Mapping[str, Any]] | None, *, wants: str) -> dict[int, Array]:
-        """Load the state of all shards, plus the remainders from `upload`; return the summed residuals by tensor."""
+        """Load the state of all shards, and the remainders of `split_state`; return the summed residuals by tensor."""
         shards, states, residuals = self._client.route.shards, {}, {}
         for shard in shards:
             states[shard.key] = arrays = download_shard(self._client, shard, wants)
             residuals[shard.key] = arrays.pop("owed", None)
             if VALUES in arrays:
-                self._values.write(shard, arrays.pop(VALUES))
+                self.values.write(shard, arrays.pop(VALUES))
         moments, first = join_optimizer_state(states, shards, self._params), 0
         for optimizer_index, model in enumerate(self._models):
             remainder = dict(remainders[optimizer_index]) if remainders else {}
@@ -163,7 +153,7 @@ class StateTransfer:
         return found
 
 
-def _slice(shard: Shard, by_tensor: Mapping[int, Array]) -> Array:
+def shard_range(shard: Shard, by_tensor: Mapping[int, Array]) -> Array:
     """Return a shard's range of flat arrays, with zeros for a tensor that has none."""
     found = np.zeros(shard.numel, shard.dtype)
     for piece in shard.pieces:

@@ -26,7 +26,10 @@ from hpcps.transport.base import Array, Bytes, Place
 __all__ = ["Buffers", "Place", "SharedMemory"]
 
 _SEGMENT_BYTES = 64 * MiB
-"""Small arrays share a segment of this size; untouched pages cost nothing."""
+"""Arrays share segments of at least this size. Untouched pages cost nothing but each segment costs file
+descriptors, so a new one is as large as all earlier ones together."""
+_MAX_SEGMENT_BYTES = 1024 * MiB
+"""Where that growth ends; a larger array has a segment of its own size."""
 _ALIGN_BYTES = 64
 _PAGE_BYTES = 4096
 _MFD_CLOEXEC = 1
@@ -48,8 +51,8 @@ def _explaining_limit() -> Iterator[None]:
         if error.errno != errno.EMFILE:
             raise
         raise ChannelError(
-            f"cannot share a buffer: all {resource.getrlimit(resource.RLIMIT_NOFILE)[0]} file descriptors are in use,"
-            " and each buffer above 16 MiB takes two; raise the hard limit (ulimit -n), or set comm.shard_bytes=16MiB"
+            f"cannot share a buffer: all {resource.getrlimit(resource.RLIMIT_NOFILE)[0]} file descriptors are in use;"
+            " raise the hard limit (ulimit -n)"
         ) from error
 
 
@@ -63,19 +66,24 @@ class SharedMemory:
         self._names: list[tuple[int, int]] = []
         """Segment ids, parallel to the ascending start addresses in ``_starts``."""
         self._newest = (0, 0)
-        self._used_bytes = _SEGMENT_BYTES
-        """Bytes used in the newest segment for small arrays."""
+        self._total_bytes = 0
+        """The size of all own segments."""
+        self._free_bytes = 0
+        """Bytes left at the end of the newest one."""
 
     def allocate(self, num_bytes: int) -> Bytes:
         """Allocate zeroed memory that other processes of this host can map."""
         with self._lock:
-            if num_bytes > _SEGMENT_BYTES // 4:
-                return self._segments[self._create(num_bytes)][:num_bytes]
-            if self._used_bytes + num_bytes > _SEGMENT_BYTES:
-                self._newest, self._used_bytes = self._create(_SEGMENT_BYTES), 0
-            begin = self._used_bytes
-            self._used_bytes += -(-num_bytes // _ALIGN_BYTES) * _ALIGN_BYTES
-            return self._segments[self._newest][begin : begin + num_bytes]
+            if num_bytes > self._free_bytes or not self._total_bytes:
+                grown_bytes = min(max(_SEGMENT_BYTES, self._total_bytes), _MAX_SEGMENT_BYTES)
+                segment_bytes = max(grown_bytes, -(-num_bytes // _PAGE_BYTES) * _PAGE_BYTES)
+                self._newest = self._create(segment_bytes)
+                self._total_bytes += segment_bytes
+                self._free_bytes = segment_bytes
+            segment = self._segments[self._newest]
+            begin = segment.size - self._free_bytes
+            self._free_bytes -= -(-num_bytes // _ALIGN_BYTES) * _ALIGN_BYTES
+            return segment[begin : begin + num_bytes]
 
     def place_of(self, array: Array) -> Place | None:
         """Locate a contiguous array; return None if it is in no known segment."""

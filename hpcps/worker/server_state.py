@@ -6,9 +6,9 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from hpcps.core.plan import Shard
 from hpcps.core.units import MiB
-from hpcps.protocol.arrays import packed_bytes, read_arrays, write_arrays
+from hpcps.protocol.arrays import pack_arrays, packed_bytes, read_arrays, write_arrays
 from hpcps.protocol.control import OptimizerStateMessage, OptimizerStateRequest
-from hpcps.protocol.shard_upload import pack_upload
+from hpcps.protocol.shard_upload import upload_head
 from hpcps.worker.client import Array, WorkerClient
 
 __all__ = ["download_shard", "init_servers", "request_optimizer_state", "send_optimizer_state", "upload_shards"]
@@ -63,7 +63,8 @@ def upload_shards(client: WorkerClient, states: Iterable[tuple[Shard, Mapping[st
     for shard, arrays in states:
         rank = client.roles.servers[shard.server]
         body, then = channel.borrow(rank, packed_bytes(arrays))
-        channel.bulk(rank, pack_upload(client.rank, shard.key, arrays, body), body, then=then)
+        pack_arrays(arrays, body)
+        channel.bulk(rank, upload_head(client.rank, shard.key, arrays), body, then=then)
         keys.append(shard.key)
         num_bytes += body.size
         if num_bytes >= _MAX_INFLIGHT_BYTES:

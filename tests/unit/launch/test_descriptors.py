@@ -27,7 +27,7 @@ from hpcps.transport.shared_memory import SharedMemory
 resource.setrlimit(resource.RLIMIT_NOFILE, (64, 200))
 print(raise_limit(100))
 memory = SharedMemory()
-[memory.allocate(17 << 20) for _ in range(200)]
+[memory.allocate(1 << 30) for _ in range(200)]
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert done.stdout == "200\n"
