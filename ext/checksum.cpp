@@ -54,8 +54,8 @@ inline uint64_t finish(uint64_t sum, uint64_t num_bytes) {
 
 }  // namespace
 
-int64_t checksum(const uint8_t* data, int64_t num_bytes) {
-    uint64_t sum = START, key_even = EVEN_START, key_odd = ODD_START;
+uint64_t checksum_terms(const uint8_t* data, int64_t num_bytes, uint64_t first_block) {
+    uint64_t sum = 0, key_even = EVEN_START + first_block * EVEN_STEP, key_odd = ODD_START + first_block * ODD_STEP;
     int64_t at = 0;
     for (; at + BLOCK_BYTES <= num_bytes; at += BLOCK_BYTES) {
         sum += fold_product(load_word(data + at) ^ key_even, load_word(data + at + 8) ^ key_odd);
@@ -67,7 +67,11 @@ int64_t checksum(const uint8_t* data, int64_t num_bytes) {
         std::memcpy(tail, data + at, static_cast<size_t>(num_bytes - at));
         sum += fold_product(load_word(tail) ^ key_even, load_word(tail + 8) ^ key_odd);
     }
-    return static_cast<int64_t>(finish(sum, static_cast<uint64_t>(num_bytes)));
+    return sum;
+}
+
+int64_t checksum(const uint8_t* data, int64_t num_bytes) {
+    return static_cast<int64_t>(finish(START + checksum_terms(data, num_bytes, 0), static_cast<uint64_t>(num_bytes)));
 }
 
 }  // namespace hpcps

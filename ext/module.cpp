@@ -23,6 +23,12 @@ int64_t checksum_of(const Input& data) {
     return checksum(readable<uint8_t>(from), from.numel);
 }
 
+uint64_t checksum_terms_of(const Input& data, uint64_t first_block) {
+    const View from = look_bytes(data, "checksum data");
+    nb::gil_scoped_release released;
+    return checksum_terms(readable<uint8_t>(from), from.numel, first_block);
+}
+
 }  // namespace
 }  // namespace hpcps
 
@@ -32,6 +38,7 @@ NB_MODULE(_native, module) {
     nanobind::set_leak_warnings(false);  // a table may live until the process ends
     module.attr("isa") = chosen_isa() == Isa::AVX2 ? "avx2" : "portable";
     module.def("checksum", &checksum_of, "data"_a.noconvert(), "63-bit checksum of bytes");
+    module.def("checksum_terms", &checksum_terms_of, "data"_a.noconvert(), "first_block"_a, "a part of a checksum");
     add_codecs(module);
     add_row_table(module);
 #if HPCPS_WITH_CUDA

@@ -6,27 +6,35 @@ the result. A file is written once and never modified.
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, BinaryIO, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
 from hpcps.core.units import MiB
 from hpcps.errors import StorageError
-from hpcps.kernels import checksum
+from hpcps.kernels import checksum, checksum_pieces
 
 __all__ = ["FileInfo", "as_os_error", "hdf5_version", "allocate_dataset", "read_file", "write_file"]
 
 Array: TypeAlias = npt.NDArray[Any]
 
-_PIECE_BYTES = 64 * MiB
+_PIECE_BYTES = 8 * MiB
+_MAX_DIRTY_BYTES = 32 * MiB
+"""How far the writer runs ahead of the disk."""
+_LIBC = ctypes.CDLL(None, use_errno=True)
+_WRITE_AND_WAIT = 7
+"""The flags of sync_file_range(2)."""
+_UNSUPPORTED = (errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP, errno.EPERM)
 _REASON = re.compile(r"error message = '([^']*)'")
 """Finds the operating system's error text inside an HDF5 error."""
 
@@ -90,11 +98,9 @@ def write_file(path: Path, arrays: Mapping[str, Array]) -> FileInfo:
             else:
                 places.append((allocate_dataset(file, name, shape=array.shape, dtype=array.dtype), array))
     with open(path, "r+b", buffering=0) as raw:
-        for offset, array in places:
-            _write(raw.fileno(), np.ascontiguousarray(array).reshape(-1).view(np.uint8), offset)
+        total = checksum_pieces(_write_pieces(raw, places))
         os.fsync(raw.fileno())
-    data = np.memmap(path, np.uint8, "r")
-    return FileInfo(name=path.name, num_bytes=data.size, checksum=f"{checksum(np.asarray(data)):016x}")
+    return FileInfo(name=path.name, num_bytes=path.stat().st_size, checksum=f"{total:016x}")
 
 
 def read_file(folder: Path, facts: FileInfo) -> dict[str, Array]:
@@ -126,7 +132,31 @@ def read_file(folder: Path, facts: FileInfo) -> dict[str, Array]:
         raise StorageError(f"cannot read {path}: {error.strerror or error}") from error
 
 
-def _write(file: int, data: Array, offset: int) -> None:
-    at = 0
-    while at < data.size:
-        at += os.pwrite(file, data[at : at + _PIECE_BYTES].data, offset + at)
+def _write_pieces(raw: BinaryIO, places: Sequence[tuple[int, Array]]) -> Iterator[Array]:
+    """Write arrays at their offsets from the start of the file to its end, and yield each finished piece of it."""
+    file = raw.fileno()
+    file_bytes = os.fstat(file).st_size
+    waiting = deque(
+        (offset, np.ascontiguousarray(array).reshape(-1).view(np.uint8))
+        for offset, array in sorted(places, key=lambda place: place[0])
+        if array.size
+    )
+    for begin in range(0, file_bytes, _PIECE_BYTES):
+        end = min(begin + _PIECE_BYTES, file_bytes)
+        while waiting and waiting[0][0] < end:
+            offset, data = waiting.popleft()
+            num_written = os.pwrite(file, data[: end - offset].data, offset)
+            if num_written < data.size:
+                waiting.appendleft((offset + num_written, data[num_written:]))
+        yield np.asarray(np.memmap(raw, np.uint8, "r", begin, end - begin))
+        _release_cache(file, end)
+
+
+def _release_cache(file: int, end: int) -> None:
+    """Start the writeback of a file up to ``end``, and free its older pages: they would take the memory of training."""
+    settled = end - _MAX_DIRTY_BYTES
+    if settled > 0 and _LIBC.sync_file_range(file, ctypes.c_int64(0), ctypes.c_int64(settled), _WRITE_AND_WAIT):
+        number = ctypes.get_errno()
+        if number not in _UNSUPPORTED:  # a write error is reported once, so fsync would not repeat it
+            raise OSError(number, os.strerror(number))
+    os.posix_fadvise(file, 0, end, os.POSIX_FADV_DONTNEED)

@@ -12,10 +12,12 @@ selects the extension's instruction set.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from hpcps.kernels.load import load_kernels
 from hpcps.kernels.reference.arrays import Bytes, RealArray
+from hpcps.kernels.reference.checksum import BLOCK_BYTES, finish_checksum
 
 if TYPE_CHECKING:
     from hpcps.kernels.reference.rows import RowMemory, RowTable
@@ -27,6 +29,7 @@ __all__ = [
     "RowTable",
     "available",
     "checksum",
+    "checksum_pieces",
     "decode",
     "decode_accumulate",
     "encode",
@@ -53,6 +56,18 @@ unique_ids = _kernels.unique_ids
 if not TYPE_CHECKING:
     RowMemory = _kernels.RowMemory
     RowTable = _kernels.RowTable
+
+
+def checksum_pieces(pieces: Iterable[Bytes]) -> int:
+    """Return the `checksum` of the concatenated pieces. The size of each but the last must be a multiple of 16."""
+    terms = 0
+    num_bytes = 0
+    for piece in pieces:
+        if num_bytes % BLOCK_BYTES:
+            raise ValueError(f"checksum piece begins at byte {num_bytes}, need a multiple of {BLOCK_BYTES}")
+        terms += _kernels.checksum_terms(piece, num_bytes // BLOCK_BYTES)
+        num_bytes += piece.size
+    return finish_checksum(terms, num_bytes)
 
 
 def available() -> bool:

@@ -24,6 +24,9 @@ class Kernels(Protocol):
     RowMemory: type[RowMemory]
     RowTable: type[RowTable]
 
+    def checksum_terms(self, data: Bytes, first_block: int) -> int:
+        """Return what bytes that begin at this 16-byte block of a longer input add to its `checksum`."""
+
     def checksum(self, data: Bytes) -> int:
         """Return a non-cryptographic checksum from 0 to 2^63 - 1, which fits an int64 header field.
 

@@ -44,6 +44,12 @@ def plain_read(path: Path) -> None:
             file[name][()]
 
 
+def evict(path: Path) -> None:
+    """A resume reads from the disk."""
+    with open(path, "rb") as raw:
+        os.posix_fadvise(raw.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 def seconds(work: object, *arguments: object) -> float:
     began_s = time.monotonic()
     work(*arguments)  # type: ignore[operator]
@@ -76,6 +82,8 @@ def main() -> None:
         plain_s, own_s = seconds(plain_write, theirs, arrays), seconds(write_file, ours, arrays)
         facts = write_file(ours, arrays)
         writes.append(plain_s / own_s)
+        evict(ours)
+        evict(theirs)
         reads.append(seconds(plain_read, theirs) / seconds(read_file, OUT, facts))
         ours.unlink()
         theirs.unlink()

@@ -138,3 +138,12 @@ def test_wrong_arrays_are_refused(checksum):
         checksum(np.zeros(8, dtype=np.uint8)[::2])
     with pytest.raises(TypeError, match="cannot checksum data: 2 dimensions, need 1; flatten it first"):
         checksum(np.zeros((2, 4), dtype=np.uint8))
+
+
+@pytest.mark.parametrize("cuts", [[], [16], [0, 48, 48, 992]])
+def test_pieces_give_the_checksum_of_the_whole(cuts):
+    data = np.random.default_rng(0).integers(0, 256, 1003, np.uint8)
+    assert kernels.checksum_pieces(np.split(data, cuts)) == reference.checksum(data)
+    assert kernels.checksum_pieces([]) == reference.checksum(data[:0])
+    with pytest.raises(ValueError, match="begins at byte 17, need a multiple of 16"):
+        kernels.checksum_pieces(np.split(data, [17]))

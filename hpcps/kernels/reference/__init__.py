@@ -5,7 +5,7 @@ Its arguments, results (bit for bit), exception types and error messages are tho
 
 from __future__ import annotations
 
-from hpcps.kernels.reference.checksum import checksum
+from hpcps.kernels.reference.checksum import checksum, checksum_terms
 from hpcps.kernels.reference.codecs import decode, decode_accumulate, encode, num_threads, set_num_threads
 from hpcps.kernels.reference.rows import RowMemory, RowTable, find_ids, sum_rows, unique_ids
 
@@ -13,6 +13,7 @@ __all__ = [
     "RowMemory",
     "RowTable",
     "checksum",
+    "checksum_terms",
     "decode",
     "decode_accumulate",
     "encode",

@@ -9,7 +9,7 @@ import numpy.typing as npt
 
 from hpcps.kernels.reference.arrays import check_bytes
 
-__all__ = ["checksum"]
+__all__ = ["BLOCK_BYTES", "checksum", "checksum_terms", "finish_checksum"]
 
 Words: TypeAlias = npt.NDArray[np.uint64]
 
@@ -22,23 +22,28 @@ _EVEN_START, _EVEN_STEP = 0x243F6A8885A308D3, 0x13198A2E03707345
 _ODD_START, _ODD_STEP = 0xA4093822299F31D1, 0x082EFA98EC4E6C89
 _MIX_LENGTH, _MIX_LAST = 0x452821E638D01377, 0xBE5466CF34E90C6D
 _MASK_64 = (1 << 64) - 1
-_BLOCK_BYTES = 16
+BLOCK_BYTES = 16
 _LOW_HALF, _HALF_BITS = np.uint64(0xFFFFFFFF), np.uint64(32)
 
 
 def checksum(data: npt.NDArray[np.uint8]) -> int:
     """Return the 63-bit checksum of a byte array."""
+    return finish_checksum(checksum_terms(data, 0), data.size)
+
+
+def checksum_terms(data: npt.NDArray[np.uint8], first_block: int) -> int:
+    """Return the sum of the terms of bytes that begin at this block of a longer input."""
     check_bytes(data, "checksum data")
-    num_blocks, num_tail = divmod(data.size, _BLOCK_BYTES)
-    whole = data[: num_blocks * _BLOCK_BYTES].view("<u8")
-    total = _START
+    num_blocks, num_tail = divmod(data.size, BLOCK_BYTES)
+    whole = data[: num_blocks * BLOCK_BYTES].view("<u8")
+    total = 0
     for begin in range(0, num_blocks, _CHUNK_ELEMS):
-        total += _sum_blocks(whole[2 * begin : 2 * (begin + _CHUNK_ELEMS)], begin)
+        total += _sum_blocks(whole[2 * begin : 2 * (begin + _CHUNK_ELEMS)], first_block + begin)
     if num_tail:
-        tail = np.zeros(_BLOCK_BYTES, dtype=np.uint8)
+        tail = np.zeros(BLOCK_BYTES, dtype=np.uint8)
         tail[:num_tail] = data[-num_tail:]
-        total += _sum_blocks(tail.view("<u8"), num_blocks)
-    return _finish(total & _MASK_64, data.size)
+        total += _sum_blocks(tail.view("<u8"), first_block + num_blocks)
+    return total & _MASK_64
 
 
 def _sum_blocks(words: Words, first_block: int) -> int:
@@ -65,7 +70,9 @@ def _high_product(a: Words, b: Words) -> Words:
     return high
 
 
-def _finish(total: int, num_bytes: int) -> int:
+def finish_checksum(terms: int, num_bytes: int) -> int:
+    """Return the checksum of an input of this length whose `checksum_terms` add up to ``terms``."""
+    total = (_START + terms) & _MASK_64
     total ^= (num_bytes * _MIX_LENGTH) & _MASK_64
     total ^= total >> 32
     total = (total * _MIX_LAST) & _MASK_64
