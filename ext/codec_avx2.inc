@@ -6,6 +6,14 @@ static inline __m256 load8(const float* from) { return _mm256_loadu_ps(from); }
 static inline __m256i bits8(__m256 v) { return _mm256_castps_si256(v); }
 static inline __m256i magnitude8(__m256 v) { return _mm256_and_si256(bits8(v), _mm256_set1_epi32(0x7fffffff)); }
 
+// Requests the 32 floats that lie 8 KiB further on. The hardware prefetcher stops at each page and pauses while a loop
+// computes. The address may be outside the array, since a prefetch never faults.
+static inline void prefetch32(const void* now) {
+    const uintptr_t ahead = (uintptr_t)now + 8192;
+    __builtin_prefetch((const void*)ahead, 0, 2);
+    __builtin_prefetch((const void*)(ahead + 64), 0, 2);
+}
+
 // An offset into the residual, which may be null.
 template <bool FEEDBACK>
 static inline float* at(float* residual, int64_t i) {
@@ -112,10 +120,12 @@ static inline uint32_t largest_of_block(const float* x, const float* residual, f
 }
 
 template <bool FEEDBACK>
-static inline void quantise_block(const float* v, float* residual, uint8_t* values, uint8_t byte) {
+static inline void quantise_block(const float* x, const float* v, float* residual, uint8_t* values, uint8_t byte) {
     const __m256 scale = _mm256_set1_ps(hpcps_int8_scale(byte)), inverse = _mm256_set1_ps(hpcps_int8_inverse(byte));
     const __m256i in_order = _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7);  // packing works within halves
     for (int i = 0; i < HPCPS_BLOCK; i += 32) {
+        prefetch32(x + i);
+        if (FEEDBACK) prefetch32(residual + i);
         __m256i whole[4];
         for (int j = 0; j < 4; ++j) {
             const __m256 each = load8(v + i + 8 * j);
@@ -150,7 +160,7 @@ static int64_t encode_int8_loop(const float* x, float* residual, uint8_t* scales
             if (__builtin_expect(scales[block] >= HPCPS_INT8_LARGEST, 0))  // clamped or not finite
                 num_not_finite += encode_int8_plain(x + i, left, scales + block, values + i, HPCPS_BLOCK);
             else
-                quantise_block<FEEDBACK>(FEEDBACK ? sums[block - first] : x + i, left, values + i, scales[block]);
+                quantise_block<FEEDBACK>(x + i, FEEDBACK ? sums[block - first] : x + i, left, values + i, scales[block]);
         }
     }
     return num_not_finite +
@@ -279,6 +289,28 @@ static inline void put8(float* acc, __m256 term) {
 }
 
 template <bool ASSIGN>
+static void add_fp32_loop(float* acc, const uint8_t* values, float weight, int64_t numel) {
+    const __m256 factor = _mm256_set1_ps(weight);
+    int64_t i = 0;
+    for (; i + 32 <= numel; i += 32) {
+        if (ASSIGN) prefetch32(acc + i);
+        prefetch32(values + 4 * i);
+        for (int64_t j = i; j < i + 32; j += 8) {
+            const __m256 each = _mm256_castsi256_ps(_mm256_loadu_si256((const __m256i*)(values + 4 * j)));
+            put8<ASSIGN>(acc + j, _mm256_mul_ps(factor, each));
+        }
+    }
+    add_fp32_plain(acc + i, values + 4 * i, weight, numel - i, ASSIGN);
+}
+
+static void add_fp32(float* acc, const uint8_t* values, float weight, int64_t numel, bool assign) {
+    if (assign)
+        add_fp32_loop<true>(acc, values, weight, numel);
+    else
+        add_fp32_loop<false>(acc, values, weight, numel);
+}
+
+template <bool ASSIGN>
 static void add_fp16_loop(float* acc, const uint8_t* values, float weight, int64_t numel) {
     const __m256 factor = _mm256_set1_ps(weight);
     int64_t i = 0;
@@ -345,6 +377,7 @@ static void add_int8_block_loop(float* acc, const uint8_t* const* values, int64_
                                 float factor) {
     const __m256 factors = _mm256_set1_ps(factor);
     for (int i = 0; i < HPCPS_BLOCK; i += 32) {
+        prefetch32(acc + i);
         __m256i low = _mm256_setzero_si256(), high = _mm256_setzero_si256();
         for (int64_t payload = 0; payload < num_payloads; ++payload) {
             const __m256i bytes = _mm256_loadu_si256((const __m256i*)(values[payload] + begin + i));

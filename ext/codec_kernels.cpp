@@ -30,7 +30,7 @@ namespace avx2 {
 HPCPS_AVX2_END
 namespace avx2 {
 static const CodecKernels codec_table = {encode_fp16, encode_bf16, encode_int8, encode_onebit, collect,
-                                         add_fp32_plain, add_fp16, add_bf16, add_onebit, add_int8};
+                                         add_fp32, add_fp16, add_bf16, add_onebit, add_int8};
 }
 #endif
 
