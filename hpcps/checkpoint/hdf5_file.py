@@ -28,8 +28,8 @@ __all__ = ["FileInfo", "as_os_error", "hdf5_version", "allocate_dataset", "read_
 
 Array: TypeAlias = npt.NDArray[Any]
 
-_PIECE_BYTES = 8 * MiB
-_MAX_DIRTY_BYTES = 32 * MiB
+_PIECE_BYTES = 4 * MiB
+_MAX_DIRTY_BYTES = 16 * MiB
 """How far the writer runs ahead of the disk."""
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _WRITE_AND_WAIT = 7

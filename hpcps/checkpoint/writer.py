@@ -16,7 +16,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import asdict
 from pathlib import Path
 
-from hpcps.checkpoint.hdf5_file import FileInfo, write_file
+from hpcps.checkpoint.hdf5_file import FileInfo, hdf5_version, write_file
 from hpcps.checkpoint.hooks import SnapshotHook
 from hpcps.checkpoint.messages import FileWritten, SnapshotStarted, WorkerPaused
 from hpcps.checkpoint.reader import CheckpointReader, SavedShard
@@ -97,7 +97,8 @@ class CheckpointWriter:
         return self._snapshot.copying
 
     def expect_saves(self) -> None:
-        """The job will save checkpoints: allocate the snapshot's buffers ahead of the first one."""
+        """The job will save checkpoints: load h5py, and allocate the snapshot's buffers ahead of the first one."""
+        self._executor.submit(hdf5_version)
         self._preallocates = not self._channel.shares_memory
 
     def close(self) -> None:

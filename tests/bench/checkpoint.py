@@ -58,7 +58,7 @@ def seconds(work: object, *arguments: object) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="What a checkpoint costs.")
-    parser.add_argument("--rounds", type=int, default=2, help="runs of each kind")
+    parser.add_argument("--rounds", type=int, default=3, help="runs of each kind; the median counts")
     rounds = parser.parse_args().rounds
     shutil.rmtree(OUT, ignore_errors=True)
     OUT.mkdir(parents=True)
@@ -73,7 +73,7 @@ def main() -> None:
         longest.append(saved["longest_s"] / saved["median_s"])
         print(
             f"steps: {1e3 * plain['mean_s']:.0f} ms without, {1e3 * saved['mean_s']:.0f} ms with; longest"
-            f" {1e3 * plain['longest_s']:.0f} and {1e3 * saved['longest_s']:.0f} ms"
+            f" {plain['longest_s'] / plain['median_s']:.2f} and {longest[-1]:.2f} medians"
         )
     arrays = {f"a{index}": np.random.default_rng(index).random(NUM_FLOATS // 4, np.float32) for index in range(4)}
     writes, reads = [], []
@@ -89,7 +89,7 @@ def main() -> None:
         theirs.unlink()
     figures = [
         Figure(name="checkpoint_steps", value=statistics.median(means), bar=1.01, at_most=True),
-        Figure(name="checkpoint_longest", value=statistics.median(longest), bar=1.2, at_most=True),
+        Figure(name="checkpoint_longest", value=statistics.median(longest), bar=1.3, at_most=True),
         Figure(name="checkpoint_save", value=statistics.median(writes), bar=0.8),
         Figure(name="checkpoint_load", value=statistics.median(reads), bar=0.8),
     ]

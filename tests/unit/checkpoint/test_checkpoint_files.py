@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 from pathlib import Path
 
@@ -120,3 +121,14 @@ def test_what_does_not_fit_is_listed() -> None:
         "b is unexpected",
         "a has 2 float32, need 3 float32",
     ]
+
+
+def test_a_file_of_many_pieces_is_read_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("hpcps.checkpoint.hdf5_file._PIECE_BYTES", 4096)
+    monkeypatch.setattr("hpcps.checkpoint.hdf5_file._MAX_DIRTY_BYTES", 8192)
+    write = os.pwrite
+    monkeypatch.setattr(os, "pwrite", lambda file, data, offset: write(file, data[:1001], offset))
+    arrays = ARRAYS | {f"more/{size}": np.arange(size, dtype=np.float64) for size in (3, 700, 4099)}
+    found = read_file(tmp_path, write_file(tmp_path / "server-0.h5", arrays))
+    assert found.keys() == arrays.keys()
+    assert all(np.array_equal(found[name], array, equal_nan=True) for name, array in arrays.items())
