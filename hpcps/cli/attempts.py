@@ -30,7 +30,7 @@ from hpcps.cli.script_kind import Kind, kind_of
 from hpcps.core.paths import absolute_path
 from hpcps.launch.host_monitor import HostMonitor
 from hpcps.launch.layout import FIRST_LAYOUT_VARIABLE, Layout, replace_lost
-from hpcps.launch.signal_relay import ADDRESS_VARIABLE, SignalSender
+from hpcps.launch.signal_relay import ADDRESS_VARIABLE, JobConnection
 
 __all__ = ["Outcome", "progress_of", "run_attempts", "saves_itself"]
 
@@ -127,25 +127,25 @@ class _Hosts:
                 on_return=lambda host: _say(f"{host} responds again; the next restart may use it"),
             )
 
-    def watcher(self, sender: SignalSender | None) -> Callable[[], Sequence[str]] | None:
+    def watcher(self, connection: JobConnection | None) -> Callable[[], Sequence[str]] | None:
         """A function that returns the lost hosts of the running attempt."""
         monitor = self._monitor
 
         def lost() -> Sequence[str]:
             assert monitor is not None
-            self.note_report(sender)
+            self.note_report(connection)
             return monitor.silent((self._moved or self._first).ranks_by_host)
 
         return None if monitor is None else lost
 
-    def note_report(self, sender: SignalSender | None) -> None:
+    def note_report(self, connection: JobConnection | None) -> None:
         """Replace the expected layout and timeout by those that the job has chosen."""
-        if self._monitor is None or sender is None or sender.layout is None:
+        if self._monitor is None or connection is None or connection.layout is None:
             return
-        self._monitor.timeout_s = sender.timeout_s
+        self._monitor.timeout_s = connection.timeout_s
         if self._is_reported or self._moved:
             return
-        layout = sender.layout.renamed({own: host for host, own in self._monitor.hostnames.items()})
+        layout = connection.layout.renamed({own: host for host, own in self._monitor.hostnames.items()})
         if set(layout.ranks_by_host) <= set(self._request.hosts):
             self._first = layout
             self._is_reported = True
@@ -211,34 +211,34 @@ def _run_once(request: Request, environ: Mapping[str, str], hosts: _Hosts) -> Ou
     variables = command.environment(environ)
     before = _newest(request)
     with contextlib.ExitStack() as stack:
-        sender = None
+        connection = None
         if wants_reports(request, environ):
             is_local = not (config.server_endpoints or any(name in environ for name in ALLOCATIONS))
-            sender = stack.enter_context(contextlib.closing(SignalSender(is_local=is_local)))
-            sender.start()
-            variables[ADDRESS_VARIABLE] = sender.address
+            connection = stack.enter_context(contextlib.closing(JobConnection(is_local=is_local)))
+            connection.start()
+            variables[ADDRESS_VARIABLE] = connection.address
         code, is_intended = run_child(
             command.argv,
             variables,
             saves=config.checkpoint.is_on,
-            sender=sender if relays_signals(request) else None,
-            lost_hosts=hosts.watcher(sender),
+            connection=connection if relays_signals(request) else None,
+            lost_hosts=hosts.watcher(connection),
         )
-    hosts.note_report(sender)
+    hosts.note_report(connection)
     may_hide_loss = Path(command.argv[0]).name != "srun" and not config.survive
-    if not code and may_hide_loss and sender is not None and _is_cut_short(sender, hosts):
+    if not code and may_hide_loss and connection is not None and _is_cut_short(connection, hosts):
         _say("the launcher has reported success, but the job did not reach its end")
         code = LOST
         is_intended = False
-    has_trained = saves_itself(request) and sender is not None and sender.has_trained
+    has_trained = saves_itself(request) and connection is not None and connection.has_trained
     return Outcome(code=code, is_intended=is_intended, has_progressed=has_trained or _newest(request) != before)
 
 
-def _is_cut_short(sender: SignalSender, hosts: _Hosts) -> bool:
+def _is_cut_short(connection: JobConnection, hosts: _Hosts) -> bool:
     """Whether a job has lost a host. Open MPI's mpirun exits with 0 when it loses the daemon of another host."""
-    if sender.layout is None:
+    if connection.layout is None:
         return hosts.check()
-    return sender.is_open and set(sender.layout.ranks_by_host) != {socket.gethostname()}
+    return connection.is_open and set(connection.layout.ranks_by_host) != {socket.gethostname()}
 
 
 def _is_stuck(request: Request, outcome: Outcome) -> bool:

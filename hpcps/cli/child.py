@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from hpcps.checkpoint.config import REQUEUE
 
 if TYPE_CHECKING:
-    from hpcps.launch.signal_relay import SignalSender
+    from hpcps.launch.signal_relay import JobConnection
 
 __all__ = ["FAILED", "LOST", "OUT_OF_MEMORY", "run_child", "set_mask"]
 
@@ -55,7 +55,7 @@ def run_child(
     environ: Mapping[str, str],
     *,
     saves: bool = False,
-    sender: SignalSender | None = None,
+    connection: JobConnection | None = None,
     lost_hosts: Callable[[], Sequence[str]] | None = None,
 ) -> tuple[int, bool]:
     """Run a child process to completion, and forward signals to it.
@@ -65,7 +65,7 @@ def run_child(
         environ: its environment.
         saves: the job checkpoints and exits on SIGUSR1, which every launcher forwards to its ranks. The first
             terminating signal is therefore forwarded as SIGUSR1.
-        sender: takes the first terminating signal to the scripts. The child is then terminated only after the grace
+        connection: takes the first terminating signal to the scripts. The child is then terminated only after the grace
             period, or by a further Ctrl-C.
         lost_hosts: returns the hosts of the job that have stopped responding. The child is then ended, because
             launchers wait for such a host.
@@ -84,14 +84,14 @@ def run_child(
     lost: list[str] = []
     child: subprocess.Popen[bytes] | None = None
     deadline: threading.Timer | None = None
-    has_own_group = saves or sender is not None
+    has_own_group = saves or connection is not None
 
     def send(child: subprocess.Popen[bytes], number: int) -> None:
         nonlocal deadline
         if saves and len(received) == 1 and number in _TERMINATING:
             os.write(2, f"hpcps launch: {signal.Signals(number).name}: requesting a checkpoint\n".encode())
             child.send_signal(signal.SIGUSR1)
-        elif number in _TERMINATING and deadline is None and sender is not None and sender.send(number):
+        elif number in _TERMINATING and deadline is None and connection is not None and connection.send(number):
             deadline = threading.Timer(GRACE_S + _ABORT_S, child.terminate)
             deadline.start()
         elif number in _TERMINATING and deadline is not None:
@@ -143,19 +143,26 @@ def run_child(
         for number in passed:
             signal.signal(number, handlers[number])
         set_mask(mask)
+    return _outcome(words[0], code, received, has_lost_host=bool(lost), was_relayed=deadline is not None)
+
+
+def _outcome(
+    launcher: str, code: int, received: Sequence[int], *, has_lost_host: bool, was_relayed: bool
+) -> tuple[int, bool]:
+    """Explain the child's return code after these signals; returns what `run_child` does."""
     was_killed = code < 0
     code = 128 - code if was_killed else code
     ends = [number for number in received if number in _TERMINATING]
     if code == REQUEUE:
         return code, True
-    if lost and not ends:
+    if has_lost_host and not ends:
         return LOST, False
-    if deadline is not None and not code:
+    if was_relayed and not code:
         code = FAILED  # the scripts have ended cleanly, but their training is incomplete
     if ends and code:
         print(f"hpcps launch: ended by {signal.Signals(ends[-1]).name}", file=sys.stderr)
         code = 128 + ends[-1] if code in (FAILED, 128 + signal.SIGUSR1) else code
-    elif code == OUT_OF_MEMORY and os.path.basename(words[0]) == "srun":
+    elif code == OUT_OF_MEMORY and os.path.basename(launcher) == "srun":
         print("hpcps launch: a rank exceeded the job's memory; raise Slurm's --mem or --mem-per-cpu", file=sys.stderr)
     elif code in _KILLED and not was_killed:
         print(

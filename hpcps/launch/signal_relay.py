@@ -19,7 +19,7 @@ from collections.abc import Callable
 from hpcps.launch.layout import Layout
 from hpcps.launch.sockets import host_addresses
 
-__all__ = ["ADDRESS_VARIABLE", "GRACE_S", "SignalReceiver", "SignalSender"]
+__all__ = ["ADDRESS_VARIABLE", "GRACE_S", "JobConnection", "SignalReceiver"]
 
 logger = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ _KEEPALIVE_S = 60
 """Keeps firewalls from forgetting the connection, which is idle for as long as the job trains."""
 
 
-class SignalSender:
+class JobConnection:
     """The end in ``hpcps launch``. It listens on loopback only if the job ``is_local``.
 
     Attributes:
@@ -115,7 +115,7 @@ class SignalReceiver:
     """The end in the first server. It connects from a background thread.
 
     Args:
-        address: that of the `SignalSender`; empty: there is none.
+        address: that of the `JobConnection`; empty: there is none.
         report: called with each signal; None if the job has its own response to signals.
         layout: the job's.
         timeout_s: its heartbeat timeout.

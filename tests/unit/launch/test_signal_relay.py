@@ -9,7 +9,7 @@ import pytest
 from lab_hosts import wait_until
 
 from hpcps.launch.layout import Layout
-from hpcps.launch.signal_relay import SignalReceiver, SignalSender
+from hpcps.launch.signal_relay import JobConnection, SignalReceiver
 
 LAYOUT = Layout(workers=("a", "a", "b"), servers=("b",))
 
@@ -17,7 +17,7 @@ LAYOUT = Layout(workers=("a", "a", "b"), servers=("b",))
 @pytest.mark.parametrize("takes_signals", [True, False])
 def test_a_job_reports_its_start_first_step_and_end(takes_signals):
     received = queue.Queue()
-    with contextlib.closing(SignalSender(is_local=True)) as sender:
+    with contextlib.closing(JobConnection(is_local=True)) as sender:
         sender.start()
         receiver = SignalReceiver(sender.address, received.put if takes_signals else None, layout=LAYOUT, timeout_s=60)
         wait_until(lambda: sender.is_open, lambda: "the job did not connect")
