@@ -8,7 +8,8 @@ The rules, in order:
    2 on, it waits for all groups.
 4. It never closes while unprocessed frames are queued, because they may be the missing pushes.
 5. If a group's next push is blocked on this window and nothing arrives for many steps of the slowest group, the window
-   closes without a quorum. This resolves groups that wait for each other in the windows of different shards.
+   closes without a quorum. This resolves groups that wait for each other in the windows of different shards. A window
+   of changes always counts as blocking: its groups wait for the response, while another may wait in a collective.
 
 Groups keep stepping after they push a change from local steps, and one that merges a response without the others'
 changes lags a period behind them. Without a configured deadline, such a window therefore stays open for a grace period.
@@ -144,7 +145,7 @@ class WindowPolicy:
         waits = self._config.deadline != "none" or facts.level >= WAIT_LONG
         quorum = min(live, max(1, math.ceil(self._config.quorum_frac * live - ROUNDING))) if waits else 1
         due_s, how = self._due(facts)
-        stuck_s = facts.opened_s + _stuck_s(facts) if facts.lapped else math.inf
+        stuck_s = facts.opened_s + _stuck_s(facts) if facts.lapped or facts.is_change else math.inf
         state = f"{arrived} of {live} groups, quorum {quorum}"
         if facts.now_s >= stuck_s:
             close, reason = True, f"{state}, a group is blocked after {facts.now_s - facts.opened_s:.3g} s"

@@ -421,6 +421,16 @@ def test_a_window_of_changes_waits_for_most_of_a_period_and_a_change_that_misses
     assert short(protocol.on_push(change(1, 2, base=1), "b", now_s=18.0)) == [("add", "b", 2.0)]
 
 
+@pytest.mark.parametrize(("level", "quorum_frac"), [(2, 0.5), (3, 0.5), (1, 1.0)])
+def test_a_change_is_answered_although_the_other_group_waits_to_regroup(level: int, quorum_frac: float) -> None:
+    protocol = server(WindowConfig(quorum_frac=quorum_frac))
+    protocol.set_sync_level(level, now_s=0.0)
+    assert closes(protocol.on_push(change(0, 1, base=-1), "a", now_s=10.0)) == []
+    assert closes(protocol.on_timer(now_s=14.0)) == []
+    assert protocol.next_deadline_s == 15.0
+    assert closes(protocol.on_timer(now_s=15.0)) == [(0.5, 1, True)]
+
+
 def test_without_a_delay_a_late_change_is_answered_at_once_so_that_its_group_catches_up() -> None:
     protocol = server(WindowConfig(), max_delay_frac=0)
     protocol.on_push(change(0, 1, base=-1), "a", now_s=10.0)
