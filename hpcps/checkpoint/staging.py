@@ -84,10 +84,16 @@ class ShardStage:
     def add(self, shard: Shard, name: str, parts: Parts) -> None:
         """Copy a per-element array of a shard, which has this name in the file."""
         free = self._free[padded_bytes(shard.num_bytes)]
-        body = free.pop() if free else self._client.channel.allocate(padded_bytes(shard.num_bytes))
+        then: Callable[[], None]
+        if free:
+            body = free.pop()
+            then = partial(free.append, body)
+        else:  # for a residual, or for another worker's shard after it has skipped a batch
+            body, then = self._client.channel.borrow(self._server_of(shard), padded_bytes(shard.num_bytes))
+            body.fill(0)
         whole = body[: shard.num_bytes].view(shard.dtype)
         _copy(whole, parts)
-        self._append(shard, {name: whole}, body, partial(free.append, body))
+        self._append(shard, {name: whole}, body, then)
 
     def add_small(self, shard: Shard, arrays: Mapping[str, Array]) -> None:
         """Copy other arrays of a shard, by their names in the file."""
@@ -97,9 +103,11 @@ class ShardStage:
     def send(self) -> None:
         """Start the staged uploads, and return at once."""
         for upload in self._uploads:
-            rank = self._client.roles.servers[upload.shard.server]
-            self._client.channel.bulk(rank, upload.head, upload.body, then=upload.then)
+            self._client.channel.bulk(self._server_of(upload.shard), upload.head, upload.body, then=upload.then)
         self._uploads = []
+
+    def _server_of(self, shard: Shard) -> int:
+        return self._client.roles.servers[shard.server]
 
     def _append(self, shard: Shard, arrays: Mapping[str, Array], body: Bytes, then: Callable[[], None] | None) -> None:
         head = upload_head(self._client.rank, shard.key, arrays, location=self.location)

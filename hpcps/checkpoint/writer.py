@@ -98,8 +98,11 @@ class CheckpointWriter:
 
     def expect_saves(self) -> None:
         """The job will save checkpoints: load h5py, and allocate the snapshot's buffers ahead of the first one."""
-        self._executor.submit(hdf5_version)
         self._preallocates = not self._channel.shares_memory
+        if self._preallocates:
+            self._executor.submit(hdf5_version)
+        else:
+            hdf5_version()  # not in a thread: a DataLoader's fork would inherit the lock of the import
 
     def close(self) -> None:
         """Wait for the file that is being written."""
@@ -143,12 +146,12 @@ class CheckpointWriter:
         _, key, location, arrays = unpack_upload(head, bulk.body)
         is_awaited = location not in self._recent or (self._pending is not None and self._pending[0] == location)
         target = None if key in self._store.keys else self._parts.migration.target(key)
-        if not is_awaited:
-            bulk.release()
-        elif target is None:
+        if target is not None:
+            self._channel.bulk(self._channel.servers[target], bulk.head, bulk.body, then=bulk.release)
+        elif is_awaited:
             self._uploads[location].add(key, arrays, bulk)
         else:
-            self._channel.bulk(self._channel.servers[target], bulk.head, bulk.body, then=bulk.release)
+            bulk.release()
 
     def poll(self) -> FileWritten | None:
         """Advance the snapshot by one piece, then start the write. Returns the report once the write has ended."""
@@ -161,6 +164,9 @@ class CheckpointWriter:
             if len(self._uploads[location]) == num_uploads:
                 self._pending = None
                 arrays |= self._snapshot.take() | self._uploads[location].arrays
+                if missing := [key for key in self._store.keys if f"shards/{key}/values" not in arrays]:
+                    self.failed = True
+                    return self._report(location, problem=f"no worker has sent the parameters of shard {missing[0]}")
                 path = self._replicas.folder(location) / f"server-{self._server}.h5"
                 self._writing = location, self._executor.submit(_write, path, arrays)
         if self._writing is None or not self._writing[1].done():

@@ -76,7 +76,9 @@ def _suits_kernel(total: torch.Tensor, gradient: torch.Tensor) -> bool:
     if gradient.numel() < _MIN_KERNEL_ELEMS or not gradient.is_cpu or gradient.dtype != torch.float32:
         return False
     is_plain = all(
-        type(each) is torch.Tensor and each.is_contiguous() and not (each.requires_grad or each.is_neg())
+        type(each) is torch.Tensor
+        and each.is_contiguous()
+        and not (each.requires_grad or each.is_neg() or each._is_zerotensor())
         for each in (total, gradient)
     )
     return is_plain and kernels.available() and kernels.num_threads() >= torch.get_num_threads()

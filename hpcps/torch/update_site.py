@@ -338,6 +338,8 @@ class UpdateSite:
                     0 if beside_batch else _FIRST_COPIES
                 )
                 needs[param.device] = needs.get(param.device, 0) + copies * param.nbytes
+                if param.is_cpu and self._worker.config.checkpoint.is_on:  # this worker's part of a checkpoint's copy
+                    needs[param.device] += (1 + model.num_moments) * param.nbytes // self._worker.num_workers
         for device in needs if beside_batch else ():  # the first batch's peak included neither of these
             needs[device] += self._offloaded.bytes_for(device) + self.update.reducer.residual_bytes(device)
         spares = {device: available_memory(device, self._client.free_memory, at_peak=beside_batch) for device in needs}

@@ -32,6 +32,8 @@ _MAX_SEGMENT_BYTES = 1024 * MiB
 """Where that growth ends; a larger array has a segment of its own size."""
 _ALIGN_BYTES = 64
 _PAGE_BYTES = 4096
+_OWN_PAGES_BYTES = 1 * MiB
+"""From this size on an array shares no page with another, so that it can be pinned by itself."""
 _MFD_CLOEXEC = 1
 
 
@@ -74,6 +76,8 @@ class SharedMemory:
     def allocate(self, num_bytes: int) -> Bytes:
         """Allocate zeroed memory that other processes of this host can map."""
         with self._lock:
+            align_bytes = _PAGE_BYTES if num_bytes >= _OWN_PAGES_BYTES else _ALIGN_BYTES
+            self._free_bytes -= self._free_bytes % align_bytes
             if num_bytes > self._free_bytes or not self._total_bytes:
                 grown_bytes = min(max(_SEGMENT_BYTES, self._total_bytes), _MAX_SEGMENT_BYTES)
                 segment_bytes = max(grown_bytes, -(-num_bytes // _PAGE_BYTES) * _PAGE_BYTES)
@@ -82,7 +86,7 @@ class SharedMemory:
                 self._free_bytes = segment_bytes
             segment = self._segments[self._newest]
             begin = segment.size - self._free_bytes
-            self._free_bytes -= -(-num_bytes // _ALIGN_BYTES) * _ALIGN_BYTES
+            self._free_bytes -= -(-num_bytes // align_bytes) * align_bytes
             return segment[begin : begin + num_bytes]
 
     def place_of(self, array: Array) -> Place | None:

@@ -6,6 +6,13 @@ import torch
 from hpcps.torch.autograd import add_weighted_
 
 
+def test_the_zero_gradient_of_a_sign_has_no_memory_to_scale():
+    param = torch.ones(1031, 517, requires_grad=True)
+    total = torch.ones_like(param)
+    add_weighted_(total, torch.autograd.grad(param.sgn().sum(), param)[0], 0.5, is_first=True)
+    assert not total.any()
+
+
 @pytest.mark.parametrize("is_transposed", [False, True])
 @pytest.mark.parametrize("shape", [(3, 5), (1031, 517)])
 def test_the_first_gradient_is_scaled_like_torch(shape, is_transposed):
