@@ -78,6 +78,7 @@ def test_a_job_continues_without_its_first_server_and_a_frozen_worker(launch: La
 
 @pytest.mark.full
 @pytest.mark.parametrize("way", ["kill", "cut"])
+@pytest.mark.timeout(600)  # nine restarts
 def test_a_job_survives_one_loss_after_another_of_hosts_that_return(launch: Launch, way: str) -> None:
     hosts = [A, B, C]
     num_losses = 9
