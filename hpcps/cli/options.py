@@ -268,9 +268,9 @@ def read_request(parser: argparse.ArgumentParser, arguments: Sequence[str], envi
         flags=tuple(passed),
         program=tuple(program),
         show_config=parsed.show_config,
-        num_ranks=_positive_int("launch {} ranks", getattr(parsed, "num_ranks", None)),
+        num_ranks=_count("launch {} ranks", getattr(parsed, "num_ranks", None), least=1),
         dry_run=getattr(parsed, "dry_run", False),
-        restarts=_positive_int("restart a job {} times", getattr(parsed, "restarts", None)),
+        restarts=_count("restart a job {} times", getattr(parsed, "restarts", None), least=0),
         launcher=getattr(parsed, "launcher", None) or "",
         requeue=getattr(parsed, "requeue", False),
     )
@@ -286,10 +286,10 @@ def _with_profile(flag: str) -> str:
     return f"{name}={read_profile(Path(value)).prior}"
 
 
-def _positive_int(what: str, text: str | None) -> int:
-    """The value of a flag that must be at least 1, or 0 if the flag is absent."""
+def _count(what: str, text: str | None, *, least: int) -> int:
+    """The value of a flag that is a whole number, or 0 if the flag is absent."""
     if text is None:
         return 0
-    if not (text.isascii() and text.isdigit() and int(text) > 0):
-        raise ConfigError(f"cannot {what.format(repr(text))}: need an integer of at least 1; write for example 4")
+    if not (text.isascii() and text.isdigit() and int(text) >= least):
+        raise ConfigError(f"cannot {what.format(repr(text))}: need an integer of at least {least}; write for example 4")
     return int(text)

@@ -129,6 +129,7 @@ def _script(arguments: Sequence[str], environ: Mapping[str, str]) -> tuple[str, 
     if config.worker_num and len(components) == 1 and not has_task_count(components[0]):
         has_gpu_each = _last("--gpus-per-task", components[0]).rpartition(":")[2] == "1"
         components[0] += (f"--ntasks={config.worker_num + (0 if has_gpu_each else config.server_num)}",)
+    _check_components(components)
     if not all(has_task_count(each) or _last("--nodes", each) or asks_for_gpus(each) for each in components):
         raise ConfigError(
             "cannot write the script: the number of ranks is not known; pass --worker-num, or --ntasks, or --gpus"
@@ -149,6 +150,23 @@ def _script(arguments: Sequence[str], environ: Mapping[str, str]) -> tuple[str, 
     for doubt in doubts_about(job, checkpoint_dir=config.checkpoint.dir):
         print(f"hpcps sbatch: warning: {doubt}", file=sys.stderr)
     return script_of(job), how
+
+
+def _check_components(components: Sequence[Sequence[str]]) -> None:
+    """Refuse a colon too many, and two kinds of GPUs without one between them: Slurm would keep only the last."""
+    example = "--gpus=a100:4 : --gpus=v100:8, with spaces around the colon"
+    for number, flags in enumerate(components, 1):
+        if not flags and len(components) > 1:
+            raise ConfigError(
+                f"cannot write the script: kind {number} of the nodes has no flags of Slurm; remove a colon, or write"
+                f" for example {example}"
+            )
+        for name in ("--gpus", "--gpus-per-node"):
+            values = [flag.partition("=")[2] for flag in flags if flag.startswith(f"{name}=")]
+            if len({value.partition(":")[0] for value in values if ":" in value}) > 1:
+                raise ConfigError(
+                    f"cannot ask for {' and '.join(values)} by {name} twice: Slurm keeps only the last; write {example}"
+                )
 
 
 def _split(arguments: Sequence[str]) -> tuple[list[tuple[str, ...]], list[str], list[str]]:

@@ -20,7 +20,11 @@ _BIT_RATE = re.compile(r"(.*?)\s*([kmgt]?)(?:b/s|bit/s|bit|bps|be|b)", re.IGNORE
 
 
 class _Ambiguous(ValueError):
-    """A value that a reader would probably misunderstand; the text says how."""
+    """A value that a reader would probably misunderstand; the text says how, and ``meant`` is the likely value."""
+
+    def __init__(self, text: str, *, meant: str = "") -> None:
+        super().__init__(text)
+        self.meant = meant
 
 
 def _positive(number: float) -> float:
@@ -48,7 +52,8 @@ def _size(text: str) -> int:
 def _model_size(text: str) -> int:
     billions = re.fullmatch(r"(\d{1,3}(?:\.\d*)?|\.\d+)\s*b", text.strip().lower())
     if billions is not None:
-        raise _Ambiguous(f"{text.strip()} may mean billions of parameters, which take {4 * float(billions[1]):g}GB")
+        meant = f"{4 * float(billions[1]):g}GB"
+        raise _Ambiguous(f"{text.strip()} may mean billions of parameters, which take {meant}", meant=meant)
     return _size(text)
 
 
@@ -142,7 +147,9 @@ FLAGS: Mapping[str, Flag] = {
         "servers, each on a host of its own if there are links; default: as measured, or 1",
     ),
     "--server-links": Flag(_listed(_link), _RATES, "25Gb/s", "of each server host; default: the fastest link"),
-    "--compression": Flag(_codec, "a fixed codec", "int8", "codec of hpcps; default: none"),
+    "--compression": Flag(
+        _codec, "one codec, such as fp16, int8 or topk:0.01, and not auto", "int8", "codec of hpcps; default: none"
+    ),
     "--ddp-bucket": Flag(_size, "a size in bytes with a unit", "25MiB", "DDP's bucket_cap_mb; default: 25MiB"),
 }
 
@@ -160,7 +167,7 @@ class Typed:
                 try:
                     self.values[name] = flag.read(text)
                 except _Ambiguous as error:
-                    raise refusal(name, str(error)) from error
+                    raise refusal(name, str(error), example=error.meant) from error
                 except (ValueError, OverflowError, ConfigError) as error:
                     raise refusal(name, f"got {abbreviate(text)}") from error
 
@@ -178,7 +185,9 @@ class Typed:
         return value
 
 
-def refusal(name: str, problem: str, need: str = "") -> ConfigError:
+def refusal(name: str, problem: str, need: str = "", *, example: str = "") -> ConfigError:
     """The error for a flag, which names an example."""
     flag = FLAGS[name]
-    return ConfigError(f"cannot accept {name}: {problem}, need {need or flag.need}; write {name} {flag.example}")
+    return ConfigError(
+        f"cannot accept {name}: {problem}, need {need or flag.need}; write {name} {example or flag.example}"
+    )

@@ -68,13 +68,13 @@ def _table(hosts: Sequence[_Ranks], findings: Sequence[Finding]) -> Iterator[str
             rows[name] = f"{rows[name]} {span}{rest}".strip()
     for line in dict.fromkeys([*rows, *(each.line for each in findings)]):
         if rows.get(line):
-            yield f"  {line:<{_WIDTH}}{rows[line]}"
+            yield f"  {line:<{_WIDTH - 1}} {rows[line]}"
         seen = set()
         for each in findings:
             if each.line == line and each.remedy not in seen:
                 seen.add(each.remedy)
                 need = f" ({each.need})" if each.need else ""
-                yield f"  {'' if rows.get(line) else line:<{_WIDTH}}FAIL: {each.got}{need}. Fix: {each.remedy}"
+                yield f"  {'' if rows.get(line) else line:<{_WIDTH - 1}} FAIL: {each.got}{need}. Fix: {each.remedy}"
 
 
 def _text_rows(ranks: _Ranks) -> dict[str, str]:

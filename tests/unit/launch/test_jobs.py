@@ -227,6 +227,8 @@ def test_sbatch_writes_such_a_script(slurm: Path, line: str, directives: list[st
 @pytest.mark.parametrize(
     ("line", "text"),
     [
+        ("--gpus=a100:4 --gpus=v100:8 train.py", "cannot ask for a100:4 and v100:8 by --gpus twice"),
+        ("--gpus=a100:4 : train.py", "cannot write the script: kind 2 of the nodes has no flags of Slurm"),
         ("train.py", "cannot write the script: the number of ranks is not known; pass --worker-num, or --ntasks"),
         ("--partitoin=gpu train.py", "cannot accept flag '--partitoin': unknown, nearest is --partition"),
         ("-n 3 --wrap=ls train.py", "cannot accept flag '--wrap': hpcps sbatch writes the command"),
