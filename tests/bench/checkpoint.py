@@ -73,7 +73,8 @@ def main() -> None:
         longest.append(saved["longest_s"] / saved["median_s"])
         print(
             f"steps: {1e3 * plain['mean_s']:.0f} ms without, {1e3 * saved['mean_s']:.0f} ms with; longest"
-            f" {plain['longest_s'] / plain['median_s']:.2f} and {longest[-1]:.2f} medians"
+            f" {plain['longest_s'] / plain['median_s']:.2f} and {longest[-1]:.2f} medians;"
+            f" while it is saved {saved['middle_s'] / saved['median_s']:.2f}"
         )
     arrays = {f"a{index}": np.random.default_rng(index).random(NUM_FLOATS // 4, np.float32) for index in range(4)}
     writes, reads = [], []

@@ -15,6 +15,8 @@ import hpcps.torch as ht
 
 NUM_STEPS = 100
 WIDTH = 5000
+MIDDLE = slice(48, 60)
+"""The steps in which the checkpoint is taken and written."""
 
 
 def main() -> None:
@@ -32,9 +34,15 @@ def main() -> None:
             optimizer.zero_grad()
             model(x).square().mean().backward()
             optimizer.step()
+        middle_s = max(times[MIDDLE])
         times = times[5:]
         if job.is_first:
-            write_result(mean_s=statistics.fmean(times), median_s=statistics.median(times), longest_s=max(times))
+            write_result(
+                mean_s=statistics.fmean(times),
+                median_s=statistics.median(times),
+                longest_s=max(times),
+                middle_s=middle_s,
+            )
 
 
 if __name__ == "__main__":
