@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from hpcps.core.cluster import Cluster, Host, RankPlace
+from hpcps.core.emulation import worker_device
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.launch.allocation import Node, job_nodes
 from hpcps.launch.layout import Layout, gpu_layout, replace_lost
@@ -118,6 +119,16 @@ def test_where_the_ranks_of_lost_hosts_go(first, alive, gpus, min_hosts, expecte
 def test_a_large_layout_fits_into_a_variable():
     large = Layout(workers=tuple(f"node{index // 8:04}" for index in range(16_000)), servers=("", "s"))
     assert Layout.decode(large.encode()) == large and len(large.encode()) < 64_000
+
+
+def test_the_columns_of_a_trace_follow_their_hosts(tmp_path):
+    (tmp_path / "trace").write_text("0 1 2 4\n9 8 16 32\n")
+    config = resolve([nested_layer("script", {"emulate.trace": str(tmp_path / "trace"), "emulate.sample_s": 1})]).config
+    moved = follow_hosts(config, first=layout("a-c/a"), now=layout("ca/a")).emulate
+    assert [[worker_device(moved, worker).seconds(step, 1) for step in (0, 9)] for worker in (0, 1)] == [
+        [4, 32],
+        [1, 8],
+    ]
 
 
 def test_settings_per_rank_follow_their_hosts():
