@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hpcps.cli import launch, run
+from hpcps.cli.help import TieredParser
 from hpcps.cli.options import Request, add_flags, add_launcher_flags, read_request
 from hpcps.cli.script_kind import Kind, kind_of
 from hpcps.core.events import BY_COUNT
@@ -53,7 +54,8 @@ class _RunFailed(Exception):
 
 def make_parser() -> argparse.ArgumentParser:
     """The parser of this command's flags."""
-    parser = argparse.ArgumentParser(
+    parser = TieredParser(
+        everyday=("--worker-num", "--server-num", "--sync-mode", "--compression", "--loss", "--batches", "--out"),
         prog="hpcps compare",
         usage="hpcps compare [flags] script.py [arguments]",
         description="Train the first batches of a script with equal batches on plain DDP, then with hpcps and the given"

@@ -18,6 +18,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from hpcps.cli.help import TieredParser
 from hpcps.cli.options import add_flags, read_request
 from hpcps.core.paths import user_path
 from hpcps.errors import ChannelError, ConfigError, HpcpsError, LaunchError
@@ -40,11 +41,12 @@ _PATH_FIELDS = ("what", "optimizer_on", "chosen", "bytes_per_s", "reason")
 
 def make_parser() -> argparse.ArgumentParser:
     """The parser of this command's flags."""
-    parser = argparse.ArgumentParser(
+    parser = TieredParser(
+        everyday=("--num-ranks", "--json", "--checkpoint-dir", "--log-dir"),
         prog="hpcps doctor",
         usage="hpcps doctor [flags]\n       mpirun ... hpcps doctor [flags]\n       srun ... hpcps doctor [flags]",
         description="Check that all hosts are set up to train together, and print a fix for each problem.",
-        epilog="It takes the flags of hpcps run, and checks the directories that they name. Exit code 0: no problems.",
+        epilog="It checks the directories that the flags name. Exit code 0: no problems.",
         allow_abbrev=False,
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object: is_well, findings, ranks, paths")

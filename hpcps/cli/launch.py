@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 from hpcps.checkpoint.config import REQUEUE
 from hpcps.cli.child import OUT_OF_MEMORY, run_child, set_mask
+from hpcps.cli.help import HELP_FLAGS, TieredParser
 from hpcps.cli.options import LAUNCHER_HELP, Request, add_flags
 from hpcps.cli.run import check_program, print_settings, with_defaults
 from hpcps.cli.torchrun_flags import add_torchrun_flags, take_torchrun_flags
@@ -42,7 +43,7 @@ _REQUEUE_S = 60.0
 
 def make_parser() -> argparse.ArgumentParser:
     """The parser of this command's flags."""
-    parser = argparse.ArgumentParser(
+    parser = TieredParser(
         prog="hpcps launch",
         usage="hpcps launch [flags] script.py [arguments]\n       hpcps launch [flags] -m module [arguments]",
         description="Start a training script on several ranks: with srun in a Slurm allocation, else with mpirun."
@@ -73,8 +74,8 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     """
     parser = make_parser()
     try:
-        if "--help" in take_torchrun_flags(parser, arguments)[1]:
-            parser.parse_args(["--help"])  # before the imports
+        if asks := [flag for flag in take_torchrun_flags(parser, arguments)[1] if flag in HELP_FLAGS]:
+            parser.parse_args(asks)  # before the imports
         from hpcps.cli.attempts import run_attempts
         from hpcps.cli.implied_flags import read_launch_request
         from hpcps.cli.launch_command import job_command

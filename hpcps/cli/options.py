@@ -241,11 +241,11 @@ def _unknown(flag: str, known: Sequence[str], prog: str) -> ConfigError:
     if name == "--nproc-per-node" and "--worker-num" in known:
         near = ["--worker-num"]
     hint = f"nearest is {_canonical(near[0])}; write that" if near else "no similar flag exists; remove it"
-    return ConfigError(f"cannot accept flag {flag!r}: unknown, {hint}, or see {prog} --help")
+    return ConfigError(f"cannot accept flag {flag!r}: unknown, {hint}, or see {prog} --help-all")
 
 
 def read_request(parser: argparse.ArgumentParser, arguments: Sequence[str], environ: Mapping[str, str]) -> Request:
-    """Parse the words after the command name. Prints and exits only for ``--help``.
+    """Parse the words after the command name. Prints and exits only for ``--help`` and ``--help-all``.
 
     Raises:
         ConfigError: a flag, a setting or the settings file is invalid.

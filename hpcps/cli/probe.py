@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from hpcps.cli import run
+from hpcps.cli.help import TieredParser
 from hpcps.cli.launch import start_ranks
 from hpcps.cli.options import add_flags, add_launcher_flags, read_request
 from hpcps.cli.output import write_private
@@ -34,7 +35,8 @@ _NOTICE = "the script stops after its warm-up; files that it writes itself until
 
 def make_parser() -> argparse.ArgumentParser:
     """The parser of this command's flags."""
-    parser = argparse.ArgumentParser(
+    parser = TieredParser(
+        everyday=("--num-ranks", "--worker-num", "--server-num", "--ddp", "--out"),
         prog="hpcps probe",
         usage="hpcps probe [flags] script.py [arguments]",
         description="Train about forty batches in sync mode, print throughput, bandwidth and memory use, and save them"

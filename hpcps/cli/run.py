@@ -17,6 +17,7 @@ import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 
+from hpcps.cli.help import TieredParser
 from hpcps.cli.options import Request, add_flags, read_request
 from hpcps.cli.script_kind import explain_if_never_joined, warn_of_torchrun_script
 from hpcps.core.config import RunConfig
@@ -30,7 +31,7 @@ _NOTE = "# The script's arguments to hpcps.init(...) are not shown; they overrid
 
 def make_parser() -> argparse.ArgumentParser:
     """The parser of this command's flags."""
-    parser = argparse.ArgumentParser(
+    parser = TieredParser(
         prog="hpcps run",
         usage="hpcps run [flags] script.py [arguments]\n       hpcps run [flags] -m module [arguments]",
         description="Run a training script as one rank, directly or under mpirun or srun.",

@@ -13,6 +13,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from hpcps.cli.help import EVERYDAY_FLAGS, TieredParser
 from hpcps.cli.options import LAUNCHER_HELP, add_flags, read_request, split_arguments
 from hpcps.cli.run import check_program, program_words
 from hpcps.core.paths import absolute_path
@@ -21,29 +22,29 @@ from hpcps.errors import ConfigError, HpcpsError, LaunchError
 __all__ = ["main", "make_parser"]
 
 _COMMON_FLAGS = (
-    ("--partition", "NAMES"),
-    ("--nodes", "N"),
-    ("--ntasks", "N"),
-    ("--ntasks-per-node", "N"),
-    ("--cpus-per-task", "N"),
-    ("--gpus", "[TYPE:]N"),
-    ("--gpus-per-node", "[TYPE:]N"),
-    ("--gpus-per-task", "N"),
-    ("--cpus-per-gpu", "N"),
-    ("--gres", "LIST"),
-    ("--constraint", "FEATURES"),
-    ("--mem", "SIZE"),
-    ("--time", "TIME"),
-    ("--account", "NAME"),
-    ("--qos", "NAME"),
-    ("--reservation", "NAME"),
-    ("--nodelist", "HOSTS"),
-    ("--exclude", "HOSTS"),
-    ("--output", "FILE"),
-    ("--mail-type", "EVENTS"),
-    ("--mail-user", "ADDRESS"),
+    ("--partition", "NAMES", "partitions that may run the job"),
+    ("--nodes", "N", "number of nodes"),
+    ("--ntasks", "N", "number of tasks; without GPUs, each is a server or a worker"),
+    ("--ntasks-per-node", "N", "tasks on each node"),
+    ("--cpus-per-task", "N", "CPUs of each task"),
+    ("--gpus", "[TYPE:]N", "GPUs in all; each gets one worker"),
+    ("--gpus-per-node", "[TYPE:]N", "GPUs on each node"),
+    ("--gpus-per-task", "N", "GPUs of each task"),
+    ("--cpus-per-gpu", "N", "CPUs for each GPU; default: the site's, or 4"),
+    ("--gres", "LIST", "generic resources of each node, GPUs among them"),
+    ("--constraint", "FEATURES", "features that the nodes must have"),
+    ("--mem", "SIZE", "memory of each node"),
+    ("--time", "TIME", "time limit in Slurm's format, HOURS:MINUTES:SECONDS"),
+    ("--account", "NAME", "account to charge"),
+    ("--qos", "NAME", "quality of service"),
+    ("--reservation", "NAME", "reservation to run in"),
+    ("--nodelist", "HOSTS", "nodes to use"),
+    ("--exclude", "HOSTS", "nodes to avoid"),
+    ("--output", "FILE", "file for the job's output"),
+    ("--mail-type", "EVENTS", "events about which Slurm sends mail"),
+    ("--mail-user", "ADDRESS", "recipient of that mail"),
 )
-"""The flags of sbatch that ``--help`` lists."""
+"""The flags of sbatch that ``--help-all`` lists."""
 _PROFILE = ("--capacity-prior", ".json")
 _OTHER = "--slurm"
 _OWN = ("--dry-run", "--test-only", "--wait", "--job-name", "--requeue")
@@ -54,7 +55,8 @@ def make_parser() -> argparse.ArgumentParser:
     """The parser of this command's flags."""
     from hpcps.launch.sbatch_flags import SWITCHES, WITH_VALUE
 
-    parser = argparse.ArgumentParser(
+    parser = TieredParser(
+        everyday=(*EVERYDAY_FLAGS, "--partition", "--ntasks", "--gpus", "--time", "--dry-run"),
         prog="hpcps sbatch",
         usage="hpcps sbatch [flags] [: flags of more nodes] script.py [arguments]",
         description="Write a Slurm batch script and submit it. Before its time limit and on preemption the job saves a"
@@ -67,10 +69,10 @@ def make_parser() -> argparse.ArgumentParser:
     slurm = parser.add_argument_group(
         "flags of Slurm's sbatch", "sbatch's other flags and its short forms are passed on too, except --wrap and -m."
     )
-    for flag, metavar in _COMMON_FLAGS:
-        slurm.add_argument(flag, metavar=metavar)
+    for flag, metavar, text in _COMMON_FLAGS:
+        slurm.add_argument(flag, metavar=metavar, help=text)
     for flag in (*WITH_VALUE, *SWITCHES):
-        if flag not in (*dict(_COMMON_FLAGS), *_OWN):
+        if flag not in (*(row[0] for row in _COMMON_FLAGS), *_OWN):
             slurm.add_argument(flag, help=argparse.SUPPRESS)  # so that a typo gets a suggestion
     slurm.add_argument(_OTHER, metavar="FLAG", action="append", help="pass on a flag that hpcps does not know")
     parser.add_argument("--job-name", metavar="NAME", help="Slurm job name; default: the script's name")

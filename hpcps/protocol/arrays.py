@@ -1,4 +1,4 @@
-"""Serializes named arrays for transfer between ranks. Checkpoints do not store this format.
+"""Serializes named arrays for transfer between ranks. Checkpoints store this format too, so it must not change.
 
     | JSON: names, dtypes, shapes | newline | the arrays, each aligned to 64 B |
 

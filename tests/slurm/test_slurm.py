@@ -85,7 +85,7 @@ def test_a_job_with_a_short_time_limit_is_accepted(short: tuple[Slurm, str]) -> 
 MISTAKES = [
     (
         "srun -p gpu -n3 --mpi=pmix hpcps run --server-numm 1 SCRIPT",
-        "cannot accept flag '--server-numm': unknown, nearest is --server-num; write that, or see hpcps run --help",
+        "cannot accept flag '--server-numm': unknown, nearest is --server-num; write that, or see hpcps run --help-all",
     ),
     (
         "srun -p gpu -n3 --mpi=pmix hpcps run --server-num 3 SCRIPT",

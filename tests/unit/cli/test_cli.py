@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -55,7 +56,10 @@ REFUSED = [
     ("--sync_grup_size=3 t.py", "cannot accept flag '--sync_grup_size': unknown, nearest is --sync-group-size;"),
     ("--server 2 t.py", "cannot accept flag '--server': unknown, nearest is --server-num; write that"),
     ("--surviv t.py", "cannot accept flag '--surviv': unknown, nearest is --fault-tolerant; write that"),
-    ("--qqq t.py", "cannot accept flag '--qqq': unknown, no similar flag exists; remove it, or see hpcps run --help"),
+    (
+        "--qqq t.py",
+        "cannot accept flag '--qqq': unknown, no similar flag exists; remove it, or see hpcps run --help-all",
+    ),
     ("--nproc-per-node 2 t.py", "cannot accept flag '--nproc-per-node': unknown, nearest is --worker-num"),
     ("-x t.py", "cannot accept flag '-x': unknown, no similar flag exists"),
     ("-n 4 t.py", "cannot accept flag '-n': unknown"),
@@ -389,12 +393,29 @@ def test_help_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None:
 @pytest.mark.parametrize("command", ["run", "launch"])
 def test_help_of_a_command_documents_the_flags(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:
-        main([command, "--seed", "1", "--help"])
+        main([command, "--seed", "1", "--help-all"])
     out = " ".join(capsys.readouterr().out.split())
     assert caught.value.code == 0
     assert "--sync-group-size N workers per group in hybrid mode; 0: chosen from the measured speeds" in out
     assert "--fault-tolerant" in out
     assert "survive" not in out
+
+
+def flags_in_help(words: list[str], capsys: pytest.CaptureFixture[str]) -> set[str]:
+    with pytest.raises(SystemExit, match="0"):
+        main(words)
+    return set(re.findall(r"^  (?:-\w(?: \S+)?, )?(--[\w-]+)", capsys.readouterr().out, re.MULTILINE))
+
+
+def test_help_shows_ten_flags(capsys: pytest.CaptureFixture[str]) -> None:
+    shown = flags_in_help(["launch", "--help"], capsys) - {"--help", "--help-all"}
+    assert len(shown) == 10 and {"--worker-num", "--ddp", "--restarts"} < shown
+
+
+@pytest.mark.parametrize("command", ["run", "launch", "sbatch", "doctor", "probe", "compare"])
+def test_help_all_shows_the_other_flags(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    short, full = (flags_in_help([command, flag], capsys) for flag in ("-h", "--help-all"))
+    assert "--help-all" in short and "--emulate-trace" in full - short and short < full
 
 
 @pytest.mark.parametrize(
