@@ -38,9 +38,9 @@ def unpack(name: str, folder: Path) -> Path:
     return folder
 
 
-@pytest.fixture(scope="module")
-def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return unpack("8d0fb8c", tmp_path_factory.mktemp("release"))
+@pytest.fixture(scope="module", params=["8d0fb8c", "7f8bbc2"])
+def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return unpack(request.param, tmp_path_factory.mktemp("release"))
 
 
 def plain(release: Path, case: str, num_steps: int) -> tuple[torch.nn.Module, torch.optim.Optimizer]:
@@ -99,7 +99,10 @@ def test_saved_residuals_reach_the_weights(release: Path, num_workers: int, tmp_
     """int8 leaves small residuals, so the result is right only if the large ones of the checkpoint are applied."""
     tolerance = 2e-4
     with h5py.File(release / "residuals" / NAME / "server-0.h5", locking=False) as file:
-        largest = max(np.abs(shard["owed"][()]).max() for shard in file["shards"].values())
+        shards = list(file["shards"].values())
+        residuals = [shard["owed"][()] for shard in shards if "owed" in shard]
+        residuals += [each[()] for shard in shards for each in shard.get("residual", {}).values()]
+    largest = max(np.abs(each).max() for each in residuals)
     assert LEARNING_RATE * largest > 10 * tolerance
     compression = CompressionConfig(rules=("*=int8",))
     weights = resume(release, "residuals", tmp_path, num_workers=num_workers, compression=compression)

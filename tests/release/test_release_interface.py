@@ -15,7 +15,8 @@ from torch.utils.data import TensorDataset
 import hpcps.torch as ht
 from hpcps.core.settings import Layer, resolve
 
-PINNED = {name: json.loads(Path(__file__).with_name(f"{name}.json").read_text()) for name in ("eb7048c", "8d0fb8c")}
+RELEASES = ("eb7048c", "8d0fb8c", "7f8bbc2")
+PINNED = {name: json.loads(Path(__file__).with_name(f"{name}.json").read_text()) for name in RELEASES}
 INTERNAL = {
     "Job": "client order stepper adopt batch_work begin_batch begin_pass end_compute end_pass end_step open_loader"
     " request_order sample_cost take_order watch_memory",
