@@ -37,25 +37,20 @@ class ShardParameters:
         dtype = wire_dtype(self._params[shard.pieces[0].tensor].dtype)
         values = torch.empty(shard.numel, dtype=dtype, device="cpu")
         for piece in shard.pieces:
-            own = _flat(self._params[piece.tensor].data)[piece.start : piece.stop]
-            values[piece.offset : piece.offset + piece.numel].copy_(own)
+            values[piece.offset : piece.offset + piece.numel].copy_(self._range(piece))
         return values.numpy()
 
     def parts(self, shard: Shard) -> list[tuple[int, Array]]:
         """Return the offset and the host values of each piece of a shard, without a copy where that is possible."""
         dtype = wire_dtype(self._params[shard.pieces[0].tensor].dtype)
-        found = []
-        for piece in shard.pieces:
-            own = _flat(self._params[piece.tensor].data)[piece.start : piece.stop]
-            found.append((piece.offset, own.cpu().to(dtype).numpy()))
-        return found
+        return [(piece.offset, self._range(piece).cpu().to(dtype).numpy()) for piece in shard.pieces]
 
     def write(self, shard: Shard, values: Array) -> None:
         """Replace a shard's values."""
         for piece, given in _pieces(shard, values):
             param = self._params[piece.tensor]
             for copy in self._copies.of(param):
-                old = _flat(param.data)[piece.start : piece.stop]
+                old = self._range(piece)
                 _change(copy, piece, given.to(old.dtype).to(given.dtype) - old.cpu(), _add)
             _change(param, piece, given, torch.Tensor.copy_)
 
@@ -75,6 +70,9 @@ class ShardParameters:
         pairs = list(zip(self._sample, self._sampled(), strict=True))
         num_changed = sum(int((old.cpu() != new.cpu()).sum()) for old, new in pairs)
         return num_changed / max(1, sum(old.numel() for old, _ in pairs))
+
+    def _range(self, piece: Piece) -> torch.Tensor:
+        return _flat(self._params[piece.tensor].data)[piece.start : piece.stop]
 
     def _sampled(self) -> list[torch.Tensor]:
         chosen = self._params[:: max(1, len(self._params) // _SAMPLED_TENSORS)]
