@@ -21,7 +21,7 @@ using nb::literals::operator""_a;
 Codec check_codec(int64_t number, const std::string& what) {
     if (number < 0 || number >= NUM_CODECS)
         throw nb::value_error(("cannot " + what + ": unknown codec " + std::to_string(number) + ", need 0 to " +
-                               std::to_string(NUM_CODECS - 1) + "; see hpcps.compression.spec.Codec").c_str());
+                               std::to_string(NUM_CODECS - 1) + "; see hpcps.core.codecs.Codec").c_str());
     return static_cast<Codec>(number);
 }
 

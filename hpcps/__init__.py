@@ -12,8 +12,8 @@ from hpcps.core import deprecated as _deprecated
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from hpcps.torch.hdf5 import HDF5Dataset
-    from hpcps.worker.job import Job
+    from hpcps.runtime.job import Job
+    from hpcps.torch.hdf5.dataset import HDF5Dataset
 
 __all__ = ["HDF5Dataset", "__version__", "init", "run"]
 
@@ -84,7 +84,7 @@ if not TYPE_CHECKING:  # hidden, or type checkers would accept any attribute of 
 
     def __getattr__(name: str) -> object:
         if name == "HDF5Dataset":  # imported lazily, because it needs torch
-            from hpcps.torch.hdf5 import HDF5Dataset
+            from hpcps.torch.hdf5.dataset import HDF5Dataset
 
             return HDF5Dataset
         return _deprecated.look_up(__name__, name)

@@ -24,13 +24,13 @@ MEASURING = (
     "hpcps.torch.",
     "hpcps.worker.",
     "hpcps.compression.device_",
-    "hpcps.compression.worker_encoders",
+    "hpcps.worker.encoders",
     "hpcps.embedding.load_monitor",
     "hpcps.embedding.tables",
 )
 """Prefixes of the worker-side modules that get the simulated clock in place of the module ``time``."""
 WAITING = (
-    "hpcps.torch.intra_node_allreduce",
+    "hpcps.torch.reduce.intra_node_allreduce",
     "hpcps.worker.client",
     "hpcps.worker.control_client",
     "hpcps.worker.exchange",

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from hpcps import kernels as native
-from hpcps.compression.spec import CodecSpec
+from hpcps.core.codecs import CodecSpec
 from hpcps.kernels import reference
 
 SIZES = (0, 1, 255, 256, 257, 10_007, 300_000)

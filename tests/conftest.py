@@ -24,7 +24,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _force_servers(monkeypatch: pytest.MonkeyPatch) -> None:
-    from hpcps.torch import update_site
+    from hpcps.torch.update import site as update_site
 
     place = update_site.place_optimizer
     monkeypatch.setattr(

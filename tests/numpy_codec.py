@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcps.compression.registry import CODECS, Codec, CodecEntry, register
+from hpcps.core.codecs import CODECS, Codec, CodecEntry, register
 
 ENTRY = CodecEntry(name="nibbles", number=200, wire_bytes=lambda numel, *_: 4 + -(-numel // 2), module=__name__)
 

@@ -26,14 +26,15 @@ from hpcps.comm.loopback import Faults, Hub, LoopbackChannel
 from hpcps.core.config import RunConfig
 from hpcps.core.events import Event
 from hpcps.core.plan import Roles
+from hpcps.runtime.features import make_features
+from hpcps.runtime.job import Job
 from hpcps.server.loop import ServerLoop
 from hpcps.server.parts import MakeRule
 from hpcps.server.stats import ServerStats
 from hpcps.telemetry.event_log import EventLog
-from hpcps.torch.server_optim import make_rule as make_torch_rule
-from hpcps.torch.worker_update import WorkerUpdate
+from hpcps.torch.server.rules import make_rule as make_torch_rule
+from hpcps.torch.update.on_workers import WorkerUpdate
 from hpcps.worker.client import WorkerClient
-from hpcps.worker.job import Job
 from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["EventList", "Outcome", "run_ranks", "seeded", "as_read"]
@@ -185,7 +186,13 @@ def run_ranks(
         channel.exchange.use_device(replies())
         loops.append(
             ServerLoop(
-                channel, config, roles=roles, make_rule=make_rule, events=events, measure=lambda rate: rate or _RATE
+                channel,
+                config,
+                roles=roles,
+                make_rule=make_rule,
+                events=events,
+                make_features=make_features,
+                measure=lambda rate: rate or _RATE,
             )
         )
     jobs = [

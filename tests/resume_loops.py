@@ -23,7 +23,7 @@ from torch.utils import data
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 NUM_SAMPLES, BATCH, NUM_BATCHES, NUM_EPOCHS = 46, 8, 6, 3
 

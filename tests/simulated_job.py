@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from hpcps.coordinator.progress_meter import ProgressMeter
 from hpcps.coordinator.service import CoordinatorService
 from hpcps.core.config import RunConfig
 from hpcps.core.events import OptimizerEvent, TopologyEvent
@@ -21,7 +22,6 @@ from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, Lo
 from hpcps.protocol.control import DecisionReport, ServerFacts
 from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
 from hpcps.telemetry.event_log import EventLog
-from hpcps.telemetry.progress import ProgressMeter
 from hpcps.worker.epoch import Epoch
 from hpcps.worker.placement import place_shards
 

@@ -24,10 +24,9 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
-from hpcps.core.config import CommConfig, RunConfig
+from hpcps.core.config import CommConfig, GuardConfig, MergeConfig, RunConfig, StalenessConfig, WindowConfig
 from hpcps.errors import HpcpsError
-from hpcps.policy.config import GuardConfig, MergeConfig, StalenessConfig, WindowConfig
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 __all__ = [
     "HABITS",

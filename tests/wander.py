@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from hpcps.policy.config import RoutingConfig
+from hpcps.core.config import RoutingConfig
 from hpcps.policy.rebalance import RebalanceDecision, RoutingFacts, ShardMove
 
 __all__ = ["WHERE", "Wander"]

@@ -15,7 +15,6 @@ from typing import Any, Protocol, cast
 
 import numpy as np
 
-from hpcps.checkpoint.config import REQUEUE, CheckpointConfig
 from hpcps.checkpoint.data_record import DataRecord
 from hpcps.checkpoint.loader_signals import IgnoreFirstTerm
 from hpcps.checkpoint.location import choose_directory, write_record
@@ -32,6 +31,7 @@ from hpcps.checkpoint.messages import (
 from hpcps.checkpoint.replay import Replay, Script
 from hpcps.checkpoint.signals import interrupts
 from hpcps.checkpoint.staging import ShardStage
+from hpcps.core.config import REQUEUE, CheckpointConfig
 from hpcps.core.plan import Shard
 from hpcps.errors import ConfigError
 from hpcps.protocol.arrays import write_arrays

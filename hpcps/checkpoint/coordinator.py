@@ -13,7 +13,6 @@ from pathlib import Path
 from hpcps.checkpoint import actions as do
 from hpcps.checkpoint.actions import Action
 from hpcps.checkpoint.directory import CheckpointDirectory, encode_index, mark_damaged, read_checkpoint
-from hpcps.checkpoint.hdf5_file import FileInfo
 from hpcps.checkpoint.index import JobDescription
 from hpcps.checkpoint.messages import CommitReplica, FileWritten, LoadResult, ResumeRequest, SaveQuery, StopRequest
 from hpcps.checkpoint.reader import CheckpointReader
@@ -25,6 +24,7 @@ from hpcps.coordinator.service import CoordinatorService
 from hpcps.core.plan import Route
 from hpcps.errors import ConfigError, HpcpsError, StorageError
 from hpcps.server.feature import Handlers
+from hpcps.storage.hdf5_file import FileInfo
 
 __all__ = ["CheckpointCoordinator", "resume_hint"]
 

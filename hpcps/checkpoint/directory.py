@@ -31,10 +31,10 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from hpcps.checkpoint.hdf5_file import FileInfo, read_file
 from hpcps.checkpoint.lock import DirectoryLock
 from hpcps.errors import ConfigError, HpcpsError, StorageError
 from hpcps.kernels import checksum
+from hpcps.storage.hdf5_file import FileInfo, read_file
 
 __all__ = [
     "Checkpoint",

@@ -13,10 +13,10 @@ import torch
 from hpcps import kernels
 from hpcps.core.names import plain_name
 from hpcps.core.plan import Shard
-from hpcps.embedding.modules import ANY_ID
 from hpcps.errors import StorageError
-from hpcps.torch.optimizer_state import OptimizerStates, join_optimizer_state
-from hpcps.torch.serialization import unpack_tree
+from hpcps.protocol.table_spec import ANY_ID
+from hpcps.torch.state.optimizer_state import OptimizerStates, join_optimizer_state
+from hpcps.torch.state.serialization import unpack_tree
 from hpcps.worker.client import Array
 
 __all__ = ["describe_modules", "join_states", "insert_tables", "write_states"]

@@ -13,7 +13,7 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from hpcps.checkpoint.config import CheckpointConfig
+from hpcps.core.config import CheckpointConfig
 from hpcps.core.paths import absolute_path
 
 __all__ = ["Record", "choose_directory", "read_record", "remove_record", "write_record"]

@@ -26,7 +26,7 @@ from pathlib import Path
 
 import msgspec
 
-from hpcps.checkpoint.config import LAUNCH_VARIABLE
+from hpcps.core.config import LAUNCH_VARIABLE
 from hpcps.errors import ConfigError
 
 __all__ = ["LOCK_NAME", "DirectoryLock"]

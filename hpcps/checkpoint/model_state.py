@@ -8,10 +8,10 @@ from typing import Any
 
 from hpcps.core.names import plain_name
 from hpcps.errors import ConfigError
-from hpcps.torch.extra_state import read_extra_state, write_extra_state
-from hpcps.torch.serialization import pack_tree
-from hpcps.torch.steps import Steps
-from hpcps.torch.undo import Undo
+from hpcps.torch.state.extra_state import read_extra_state, write_extra_state
+from hpcps.torch.state.serialization import pack_tree
+from hpcps.torch.state.undo import Undo
+from hpcps.torch.step.steps import Steps
 
 __all__ = ["ModelState"]
 

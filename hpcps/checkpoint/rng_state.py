@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from hpcps.torch.rng import WorkerRng, read_random, write_random
-from hpcps.torch.stateful import is_generator, read_state, write_state
+from hpcps.torch.device.rng import WorkerRng, read_random, write_random
+from hpcps.torch.state.stateful import is_generator, read_state, write_state
 
 __all__ = ["RngState"]
 

@@ -24,10 +24,11 @@ from hpcps.checkpoint.update_state import restore_update, save_update, staged_sh
 from hpcps.core.names import plain_name
 from hpcps.core.plan import Shard
 from hpcps.errors import ConfigError
-from hpcps.torch.hooks import StepHooks
-from hpcps.torch.rng import WorkerRng
-from hpcps.torch.serialization import pack_tree, unpack_tree
-from hpcps.torch.stateful import (
+from hpcps.torch.device.rng import WorkerRng
+from hpcps.torch.gradient.hooks import StepHooks
+from hpcps.torch.model.trained_model import State, TrainedModel
+from hpcps.torch.state.serialization import pack_tree, unpack_tree
+from hpcps.torch.state.stateful import (
     MAX_SMALL_ITEMS,
     check_stateful,
     hold_dict,
@@ -40,9 +41,8 @@ from hpcps.torch.stateful import (
     with_types_of,
     write_state,
 )
-from hpcps.torch.steps import Steps
-from hpcps.torch.trained_model import State, TrainedModel
-from hpcps.torch.undo import Undo, assign_
+from hpcps.torch.state.undo import Undo, assign_
+from hpcps.torch.step.steps import Steps
 from hpcps.worker.path_trials import restore_reductions
 
 __all__ = ["ScriptState", "SnapshotHooks"]

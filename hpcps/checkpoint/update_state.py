@@ -16,13 +16,13 @@ from hpcps.checkpoint.reader import file_layout
 from hpcps.checkpoint.staging import ShardStage
 from hpcps.core.plan import Shard
 from hpcps.protocol.shard_upload import RESIDUAL, VALUES
-from hpcps.torch.chunk_reducer import Residuals
-from hpcps.torch.local_update import LocalUpdate
-from hpcps.torch.server_optim import restore_numbers_
-from hpcps.torch.server_update import ServerUpdate
-from hpcps.torch.state_transfer import StateTransfer, shard_range
-from hpcps.torch.steps import Steps
-from hpcps.torch.worker_update import WorkerUpdate
+from hpcps.torch.reduce.chunk_reducer import Residuals
+from hpcps.torch.server.rules import restore_numbers_
+from hpcps.torch.step.steps import Steps
+from hpcps.torch.update.local_steps import LocalUpdate
+from hpcps.torch.update.on_servers import ServerUpdate
+from hpcps.torch.update.on_workers import WorkerUpdate
+from hpcps.torch.update.state_transfer import StateTransfer, shard_range
 from hpcps.worker.server_state import download_shard
 
 __all__ = ["restore_update", "save_update", "staged_shards"]

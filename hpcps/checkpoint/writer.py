@@ -16,7 +16,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import asdict
 from pathlib import Path
 
-from hpcps.checkpoint.hdf5_file import FileInfo, hdf5_version, write_file
 from hpcps.checkpoint.hooks import SnapshotHook
 from hpcps.checkpoint.messages import FileWritten, SnapshotStarted, WorkerPaused
 from hpcps.checkpoint.reader import CheckpointReader, SavedShard
@@ -30,6 +29,7 @@ from hpcps.protocol.arrays import read_arrays
 from hpcps.protocol.control_wire import encode_control
 from hpcps.protocol.shard_upload import unpack_upload
 from hpcps.server.parts import ServerParts
+from hpcps.storage.hdf5_file import FileInfo, hdf5_version, write_file
 
 __all__ = ["NICE", "CheckpointWriter"]
 

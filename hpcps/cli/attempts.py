@@ -15,7 +15,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from hpcps.checkpoint.config import LAUNCH_VARIABLE
 from hpcps.cli.child import FAILED, LOST, run_child
 from hpcps.cli.launch_command import (
     ALLOCATIONS,
@@ -27,6 +26,7 @@ from hpcps.cli.launch_command import (
 )
 from hpcps.cli.options import Request
 from hpcps.cli.script_kind import Kind, kind_of
+from hpcps.core.config import LAUNCH_VARIABLE
 from hpcps.core.paths import absolute_path
 from hpcps.launch.host_monitor import HostMonitor
 from hpcps.launch.layout import FIRST_LAYOUT_VARIABLE, Layout, replace_lost

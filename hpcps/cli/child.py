@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import FrameType
 from typing import TYPE_CHECKING
 
-from hpcps.checkpoint.config import REQUEUE
+from hpcps.core.config import REQUEUE
 
 if TYPE_CHECKING:
     from hpcps.launch.signal_relay import JobConnection

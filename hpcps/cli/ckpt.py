@@ -111,7 +111,7 @@ def _export(options: argparse.Namespace) -> int:
     from hpcps.checkpoint.export import insert_tables, join_states, write_states
     from hpcps.checkpoint.restore import open_checkpoint
     from hpcps.core.host_memory import free_memory
-    from hpcps.embedding.modules import ANY_ID
+    from hpcps.protocol.table_spec import ANY_ID
 
     found = find_checkpoints(options.path)
     path = next((each for each in found if each.suffix not in (".partial", ".damaged")), found[0])

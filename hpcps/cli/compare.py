@@ -20,11 +20,11 @@ from hpcps.cli import launch, run
 from hpcps.cli.help import TieredParser
 from hpcps.cli.options import Request, add_flags, add_launcher_flags, read_request
 from hpcps.cli.script_kind import Kind, kind_of
+from hpcps.core.config import GRADIENT_SAMPLES
 from hpcps.core.events import BY_COUNT
 from hpcps.core.paths import user_path
 from hpcps.core.settings import DEFAULT_SOURCE
 from hpcps.errors import ConfigError, DataError, LaunchError
-from hpcps.telemetry.config import GRADIENT_SAMPLES
 
 if TYPE_CHECKING:
     from hpcps.telemetry.gradient_check import Recording

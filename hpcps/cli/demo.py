@@ -22,7 +22,7 @@ from hpcps.errors import HpcpsError, StorageError
 
 if TYPE_CHECKING:
     from hpcps.demo.training import Result
-    from hpcps.worker.job import Job
+    from hpcps.runtime.job import Job
 
 __all__ = ["main", "make_parser"]
 

@@ -17,12 +17,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from hpcps.checkpoint.config import REQUEUE
 from hpcps.cli.child import OUT_OF_MEMORY, run_child, set_mask
 from hpcps.cli.help import HELP_FLAGS, TieredParser
 from hpcps.cli.options import LAUNCHER_HELP, Request, add_flags
 from hpcps.cli.run import check_program, print_settings, with_defaults
 from hpcps.cli.torchrun_flags import add_torchrun_flags, take_torchrun_flags
+from hpcps.core.config import REQUEUE
 from hpcps.core.paths import absolute_path
 from hpcps.core.settings import DEFAULT_SOURCE
 from hpcps.errors import ConfigError, HpcpsError

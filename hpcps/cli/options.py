@@ -14,6 +14,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
+from hpcps.core.config import DEFAULT_DIR
 from hpcps.core.paths import user_path
 from hpcps.core.settings import (
     COMMAND_LINE,
@@ -28,7 +29,6 @@ from hpcps.core.settings import (
     resolve,
 )
 from hpcps.errors import ConfigError
-from hpcps.telemetry.config import DEFAULT_DIR
 
 if TYPE_CHECKING:
     from hpcps.launch.allocation import Node

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hpcps.cli.output import write_private
+from hpcps.core.config import DEFAULT_DIR
 from hpcps.core.paths import user_path
-from hpcps.telemetry.config import DEFAULT_DIR
 
 __all__ = ["main", "make_parser"]
 

@@ -216,7 +216,7 @@ def _patch_torch(program: Sequence[str]) -> None:
 def _seed() -> None:
     """Make a script that sets no seed start alike in both runs of ``hpcps compare``, and differently on each rank."""
     from hpcps.launch.environment import launcher_hint
-    from hpcps.torch.rng import seed_all
+    from hpcps.torch.device.rng import seed_all
 
     hint = launcher_hint(os.environ)
     seed_all(0 if hint is None else hint.rank or 0)

@@ -22,7 +22,7 @@ import numpy as np
 
 from hpcps import kernels
 from hpcps.compression.dispatch import to_builtin
-from hpcps.compression.spec import Codec
+from hpcps.core.codecs import Codec
 from hpcps.errors import ProtocolError
 from hpcps.kernels import Bytes, RealArray
 from hpcps.kernels.gpu.arrays import address_of

@@ -14,8 +14,8 @@ import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from hpcps.compression.config import CompressionConfig
-from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.core.codecs import Codec, CodecSpec
+from hpcps.core.config import CompressionConfig
 from hpcps.errors import PlanError
 from hpcps.policy.link_estimate import LinkFacts
 

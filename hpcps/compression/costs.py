@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcps.compression import dispatch
-from hpcps.compression.spec import CodecSpec
+from hpcps.core.codecs import CodecSpec
 from hpcps.kernels import RealArray
 
 __all__ = ["Trial", "try_codec"]

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, Protocol
 
-from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.core.codecs import Codec, CodecSpec
 from hpcps.kernels import Bytes, RealArray
 
 __all__ = ["DEVICE_CODECS", "Device", "Task"]

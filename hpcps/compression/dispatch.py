@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from hpcps import kernels
-from hpcps.compression.registry import CODECS, Codec
+from hpcps.core.codecs import CODECS, Codec
 from hpcps.kernels import Bytes, RealArray
 
 __all__ = ["decode", "decode_accumulate", "encode", "to_builtin"]

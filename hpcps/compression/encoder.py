@@ -9,7 +9,7 @@ import numpy as np
 from hpcps.compression import dispatch
 from hpcps.compression.device import DEVICE_CODECS, Device, Task
 from hpcps.compression.error_feedback import ErrorFeedback
-from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.core.codecs import Codec, CodecSpec
 from hpcps.core.plan import WIRE_DTYPES
 from hpcps.errors import ConfigError
 from hpcps.kernels import Bytes, RealArray

@@ -16,7 +16,7 @@ import numpy as np
 
 from hpcps.compression import dispatch
 from hpcps.compression.device import Device
-from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.core.codecs import Codec, CodecSpec
 from hpcps.kernels import Bytes, RealArray
 
 __all__ = ["ErrorFeedback"]

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from hpcps.compression.registry import CODECS
-from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.core.codecs import CODECS, Codec, CodecSpec
 
 __all__ = ["LARGE_GRADIENT", "CodecLimits"]
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from hpcps.compression.config import CompressionConfig
+from hpcps.core.config import CompressionConfig
 from hpcps.policy.chunk_placement import HostRates, Volume
 from hpcps.policy.racks import place_in_racks
 

@@ -6,9 +6,8 @@ import difflib
 from collections.abc import Collection, Sequence
 from fnmatch import fnmatchcase
 
-from hpcps.compression.config import CompressionConfig
-from hpcps.compression.registry import CODECS
-from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.core.codecs import CODECS, Codec, CodecSpec
+from hpcps.core.config import CompressionConfig
 from hpcps.core.plan import TensorSpec
 from hpcps.errors import ConfigError
 

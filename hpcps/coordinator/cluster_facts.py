@@ -7,7 +7,7 @@ import math
 from collections.abc import Sequence
 
 from hpcps.compression.rules import AUTO, codec_of_replies
-from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.core.codecs import Codec, CodecSpec
 from hpcps.core.config import RunConfig
 from hpcps.core.events import Event, OptimizerEvent, TopologyEvent
 from hpcps.core.plan import Route, Shard

@@ -12,10 +12,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from hpcps.coordinator.speeds import Report
+from hpcps.core.config import CapacityConfig
 from hpcps.core.events import CostsEvent
 from hpcps.errors import DataError, ProtocolError
 from hpcps.policy.capacity import CapacityFit, TimedStep
-from hpcps.policy.config import CapacityConfig
 from hpcps.policy.learn_cost import CostRow, LearnCost
 from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
 

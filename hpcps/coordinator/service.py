@@ -11,9 +11,11 @@ import time
 from collections import deque
 
 from hpcps.comm.channel import Channel
+from hpcps.comm.tracing import TraceRequests
 from hpcps.coordinator.cluster_facts import with_event, with_route
 from hpcps.coordinator.divergence_monitor import DivergenceMonitor, is_single_group, ssp_bound
 from hpcps.coordinator.pauses import Pauses
+from hpcps.coordinator.progress_meter import ProgressMeter
 from hpcps.coordinator.router import Router
 from hpcps.coordinator.state_machine import Coordinator, Reply
 from hpcps.core.config import RunConfig
@@ -57,8 +59,6 @@ from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import encode_control
 from hpcps.protocol.order_messages import OrderDigest, OrderLength
 from hpcps.telemetry.event_log import EventLog
-from hpcps.telemetry.progress import ProgressMeter
-from hpcps.telemetry.tracing import TraceRequests
 
 __all__ = ["CoordinatorService"]
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from hpcps.coordinator.batches import Loader
-from hpcps.policy.config import PartitionConfig
+from hpcps.core.config import PartitionConfig
 from hpcps.policy.partition import even_within, smallest_cap, upper_bounds
 from hpcps.policy.shapes import Multiples, Shapes, default_multiple
 from hpcps.protocol.batch_messages import AssignmentRequest

@@ -14,11 +14,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from hpcps.coordinator.step_history import StepHistory
+from hpcps.core.config import CapacityConfig
 from hpcps.core.events import CapacityEvent, ChangeEvent, Event
 from hpcps.errors import DataError
 from hpcps.policy.capacity import EARLY_STEPS, RESHAPE_GAP_FRAC, CapacityFit, FitCapacity, TimedStep
 from hpcps.policy.change_point import ChangeDecision, DetectChange, LevelState
-from hpcps.policy.config import CapacityConfig
 
 __all__ = ["Report", "Speeds"]
 

@@ -8,13 +8,12 @@ from collections.abc import Sequence
 from hpcps.coordinator.batches import Loader
 from hpcps.coordinator.size_limits import SizeLimits
 from hpcps.coordinator.speeds import Report
+from hpcps.core.config import NUM_COMPARED_STEPS, CapacityConfig
 from hpcps.core.events import SharesEvent
 from hpcps.policy.capacity import TimedStep
-from hpcps.policy.config import CapacityConfig
 from hpcps.policy.early_speeds import KEPT_STEPS, SURE_STEPS, EarlySpeeds, estimate_early
 from hpcps.policy.partition import Partition, even_within, warmup_batch_sizes
 from hpcps.policy.shapes import FewShapes
-from hpcps.telemetry.config import NUM_COMPARED_STEPS
 
 __all__ = ["Warmup"]
 

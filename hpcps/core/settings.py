@@ -21,10 +21,10 @@ from pathlib import Path
 from types import MappingProxyType
 
 from hpcps.core.config import RunConfig
-from hpcps.core.deprecated_settings import DEPRECATED, deprecations, upgrade
-from hpcps.core.fields import describe
+from hpcps.core.config.deprecated import DEPRECATED, deprecations, upgrade
+from hpcps.core.config.fields import describe
+from hpcps.core.config.values import abbreviate, reader_of
 from hpcps.core.settings_file import MAX_DEPTH, read_toml
-from hpcps.core.values import abbreviate, reader_of
 from hpcps.errors import ConfigError
 
 __all__ = [

@@ -17,9 +17,9 @@ import torch
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, Dataset
 
-from hpcps.torch.devices import cpu_default_device
-from hpcps.torch.rng import SharedRng, read_random
-from hpcps.torch.samples import digest_samples
+from hpcps.torch.data.samples import digest_samples
+from hpcps.torch.device.devices import cpu_default_device
+from hpcps.torch.device.rng import SharedRng, read_random
 
 __all__ = ["LengthProbe", "digest_dataset", "probe_lengths", "sample_length"]
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 import torch
 
-from hpcps.torch.nested import tensors_in
+from hpcps.torch.trace.nested import tensors_in
 
 __all__ = ["BatchNorm", "is_scaled", "leading_length", "node_counts", "size_dependent_layers"]
 

@@ -30,7 +30,7 @@ def join(process: ProcessState) -> Session:
     if process.ddp_session is None:
         from hpcps.ddp.lightning_hosts import allow_unequal_hosts
         from hpcps.ddp.session import Session
-        from hpcps.torch.devices import gpu_identities
+        from hpcps.torch.device.devices import gpu_identities
 
         job = hpcps.init(ddp=True)
         client, index = job.loop.client, job.worker_index

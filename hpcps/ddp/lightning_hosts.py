@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from hpcps.torch.imports import when_imported
+from hpcps.torch.intercept.imports import when_imported
 
 __all__ = ["allow_unequal_hosts"]
 

@@ -23,8 +23,8 @@ from hpcps.ddp.inspection import node_counts
 from hpcps.ddp.lengths import LengthCut
 from hpcps.ddp.replay import GlobalBatch, RankEpoch
 from hpcps.ddp.vetoes import Veto
-from hpcps.torch.padding_trial import ObservedBatch
-from hpcps.torch.sampler import scaled_part
+from hpcps.torch.data.sampler import scaled_part
+from hpcps.torch.trace.padding_trial import ObservedBatch
 
 __all__ = ["Loaders", "Match", "Part", "Pass", "Schedule", "ScriptLoader", "Status", "cut"]
 

@@ -23,9 +23,9 @@ from hpcps.ddp.script_optimizers import ScriptOptimizers
 from hpcps.errors import ConfigError
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.protocol.stored_rule import stored_spec
-from hpcps.torch.aliasing import describe_shared_memory
-from hpcps.torch.shard_parameters import ShardParameters
-from hpcps.torch.shard_reducer import group_reducer
+from hpcps.torch.model.aliasing import describe_shared_memory
+from hpcps.torch.model.shard_parameters import ShardParameters
+from hpcps.torch.reduce.shard_reducer import group_reducer
 from hpcps.worker.merger import Merger
 from hpcps.worker.path_trials import choose_push_transport, choose_shard_sums, survey_links
 from hpcps.worker.training_loop import TrainingLoop

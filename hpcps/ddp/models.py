@@ -13,8 +13,8 @@ from torch.nn.parallel import DistributedDataParallel
 from hpcps.core.events import PathEvent
 from hpcps.ddp.notices import Notices
 from hpcps.ddp.reduction import Reduction, choose_reduction
-from hpcps.torch.nested import tensors_in
-from hpcps.torch.sharded_model import ShardedModel
+from hpcps.torch.sharded.model import ShardedModel
+from hpcps.torch.trace.nested import tensors_in
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["Model", "ModelState", "Models", "mark_sharded_outputs", "objection"]

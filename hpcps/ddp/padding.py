@@ -11,7 +11,7 @@ from typing import NamedTuple
 from hpcps.ddp.datasets import probe_lengths
 from hpcps.ddp.lengths import LengthCut
 from hpcps.ddp.loaders import ScriptLoader
-from hpcps.torch.padding_trial import ObservedBatch
+from hpcps.torch.trace.padding_trial import ObservedBatch
 from hpcps.worker.client import Array
 from hpcps.worker.context import WorkerContext
 

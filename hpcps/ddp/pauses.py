@@ -18,8 +18,8 @@ from typing import Any
 from hpcps.ddp.micro.collectives import call_site
 from hpcps.ddp.notices import Notices
 from hpcps.protocol.batch_messages import Pause, PauseEnd
-from hpcps.torch.read_patches import watch_reads
-from hpcps.torch.wait_patches import watch_collectives
+from hpcps.torch.intercept.read_patches import watch_reads
+from hpcps.torch.intercept.wait_patches import watch_collectives
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["Pauses"]

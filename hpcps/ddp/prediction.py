@@ -13,7 +13,7 @@ import numpy as np
 
 from hpcps.ddp import weights
 from hpcps.ddp.weights import Floats, Part, Weight
-from hpcps.torch.loss_proof import Count
+from hpcps.torch.loss.proof import Count
 
 __all__ = ["Prediction"]
 

@@ -16,11 +16,11 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hpcps.core.plan import TensorSpec
 from hpcps.errors import DataError
-from hpcps.torch.autograd import add_weighted_
-from hpcps.torch.chunk_reducer import ChunkReducer
-from hpcps.torch.devices import accelerator, available_memory, pin
-from hpcps.torch.flat import describe_tensor
-from hpcps.torch.reducer import Reducer
+from hpcps.torch.device.devices import accelerator, available_memory, pin
+from hpcps.torch.intercept.autograd import add_weighted_
+from hpcps.torch.model.flat import describe_tensor
+from hpcps.torch.reduce.chunk_reducer import ChunkReducer
+from hpcps.torch.reduce.reducer import Reducer
 from hpcps.worker.buckets import Readiness
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.exchange import GroupExchange

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 from torch.utils.data import DataLoader
 
 from hpcps.ddp.samplers import Batches, copies_for_ranks, copy_sampler, rank_holders
-from hpcps.torch.rng import States, read_random, write_random
+from hpcps.torch.device.rng import States, read_random, write_random
 
 __all__ = ["GlobalBatch", "RankBatches", "RankEpoch", "is_sharded", "with_batch_sampler"]
 

@@ -11,9 +11,9 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from hpcps.torch.optimizer_hooks import AFTER_STEP
-from hpcps.torch.serialization import pack_tree, unpack_tree
-from hpcps.torch.trained_model import restore_dtypes_
+from hpcps.torch.intercept.optimizer_hooks import AFTER_STEP
+from hpcps.torch.model.trained_model import restore_dtypes_
+from hpcps.torch.state.serialization import pack_tree, unpack_tree
 from hpcps.worker.client import WorkerClient
 
 __all__ = ["ScriptOptimizers"]

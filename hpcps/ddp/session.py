@@ -41,13 +41,13 @@ from hpcps.ddp.timing import Timing
 from hpcps.ddp.update_guard import UpdateGuard
 from hpcps.ddp.weighting import LossWeighting
 from hpcps.errors import DataError
-from hpcps.torch.autograd import at_end_of_backward, uncompiled
-from hpcps.torch.compiled_calls import keeping_stopped_traces, release_stopped_traces
-from hpcps.torch.first_gradient import FirstGradient
-from hpcps.torch.op_trace import untraced
-from hpcps.torch.sharded_model import ShardedModel
+from hpcps.runtime.job import Job
+from hpcps.torch.intercept.autograd import at_end_of_backward, uncompiled
+from hpcps.torch.sharded.model import ShardedModel
+from hpcps.torch.step.first_gradient import FirstGradient
+from hpcps.torch.trace.compiled_calls import keeping_stopped_traces, release_stopped_traces
+from hpcps.torch.trace.op_trace import untraced
 from hpcps.worker.interfaces import LoopHooks
-from hpcps.worker.job import Job
 
 __all__ = ["Session"]
 

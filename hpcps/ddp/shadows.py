@@ -9,8 +9,8 @@ from torch.utils.data import DataLoader
 
 from hpcps.ddp.loaders import Loaders, ScriptLoader
 from hpcps.ddp.replay import RankBatches, is_sharded, with_batch_sampler
-from hpcps.torch.patches import watch_fetches
-from hpcps.torch.sampler import BalancedBatchSampler
+from hpcps.torch.data.sampler import BalancedBatchSampler
+from hpcps.torch.intercept.patches import watch_fetches
 
 __all__ = ["Shadows", "balanced_copy"]
 

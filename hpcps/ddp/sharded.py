@@ -10,9 +10,9 @@ import weakref
 
 from hpcps.ddp.models import mark_sharded_outputs
 from hpcps.ddp.session import Session
-from hpcps.torch.deepspeed_patches import watch_deepspeed
-from hpcps.torch.fsdp_patches import watch_fsdp
-from hpcps.torch.sharded_model import ShardedModel
+from hpcps.torch.sharded.deepspeed import watch_deepspeed
+from hpcps.torch.sharded.fsdp import watch_fsdp
+from hpcps.torch.sharded.model import ShardedModel
 
 __all__ = ["ShardedModels", "install"]
 

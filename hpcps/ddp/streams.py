@@ -26,8 +26,8 @@ from hpcps.ddp.packing import Packer, Unsendable
 from hpcps.ddp.rows import describe_rows, join_rows, surplus_moves, take_rows
 from hpcps.ddp.transfer import transfer
 from hpcps.ddp.vetoes import Veto
-from hpcps.torch.nested import tensors_in
-from hpcps.torch.op_trace import untraced
+from hpcps.torch.trace.nested import tensors_in
+from hpcps.torch.trace.op_trace import untraced
 from hpcps.worker.client import Array
 from hpcps.worker.context import WorkerContext
 

@@ -30,7 +30,7 @@ from hpcps.runtime.process import ProcessState
 from hpcps.runtime.process_groups import ScriptConnections
 
 if TYPE_CHECKING:
-    from hpcps.worker.job import Job
+    from hpcps.runtime.job import Job
 
 __all__ = ["Takeover", "Task", "call_with_rank", "run_program"]
 

@@ -1,8 +1,9 @@
 """Times the batches and steps of a DDP script for the worker's `StepMetrics`.
 
-The clock stops for every wait for another rank. ``torch/wait_patches.py`` reports those that begin in Python. DDP waits
-for its all-reduce in a callback at the end of backward, so callbacks around that one stop and start the clock. The
-patches for sharded models report each layer's waits for its parameters and for the reduction of its gradients.
+The clock stops for every wait for another rank. ``torch/intercept/wait_patches.py`` reports those that begin in Python.
+DDP waits for its all-reduce in a callback at the end of backward, so callbacks around that one stop and start the
+clock. The patches for sharded models report each layer's waits for its parameters and for the reduction of its
+gradients.
 """
 
 from __future__ import annotations
@@ -18,10 +19,10 @@ from torch.utils.hooks import RemovableHandle
 from hpcps.ddp.loaders import Match
 from hpcps.ddp.models import Model
 from hpcps.protocol.batch_messages import BatchAssignment
-from hpcps.torch.autograd import uncompiled
-from hpcps.torch.devices import DeviceClock, memory_meter, oom_counter
-from hpcps.torch.nested import tensors_in
-from hpcps.torch.wait_patches import unwatch_waits, watch_waits
+from hpcps.torch.device.devices import DeviceClock, memory_meter, oom_counter
+from hpcps.torch.intercept.autograd import uncompiled
+from hpcps.torch.intercept.wait_patches import unwatch_waits, watch_waits
+from hpcps.torch.trace.nested import tensors_in
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.stopwatch import Span
 

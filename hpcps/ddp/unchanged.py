@@ -1,4 +1,4 @@
-"""``--ddp``: connects an unchanged script to its `Session` through the patches of ``torch/patches.py``."""
+"""``--ddp``: connects an unchanged script to its `Session` through the patches of ``torch/intercept/patches.py``."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from hpcps.ddp.gathers import fill_output, refusal
 from hpcps.ddp.micro.frameworks import watch_frameworks
 from hpcps.ddp.session import Session
 from hpcps.ddp.shadows import Shadows
-from hpcps.torch import patches
-from hpcps.torch.sharded_model import is_hidden
+from hpcps.torch.intercept import patches
+from hpcps.torch.sharded.model import is_hidden
 
 __all__ = ["install"]
 

@@ -17,10 +17,10 @@ from hpcps.ddp.guards import DriftGuard
 from hpcps.ddp.loaders import Match
 from hpcps.ddp.weights import Floats
 from hpcps.errors import DataError
-from hpcps.torch.autograd import uncompiled
-from hpcps.torch.op_trace import untraced
-from hpcps.torch.optimizer_hooks import BEFORE_STEP
-from hpcps.torch.sharded_model import ShardedModel
+from hpcps.torch.intercept.autograd import uncompiled
+from hpcps.torch.intercept.optimizer_hooks import BEFORE_STEP
+from hpcps.torch.sharded.model import ShardedModel
+from hpcps.torch.trace.op_trace import untraced
 
 __all__ = ["UpdateGuard"]
 

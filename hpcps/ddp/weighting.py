@@ -1,6 +1,6 @@
 """The loss's part of the workers' agreement: whether uneven batches are safe, and the weight of each backward pass.
 
-    read       the parts of the loss, each with the rule that a trial has shown (``torch/loss_trial.py``)
+    read       the parts of the loss, each with the rule that a trial has shown (``torch/loss/trial.py``)
     columns    this worker's numbers for the agreement
     verdict    from all workers' numbers: may batches be cut?
     apply      from those numbers: scale the gradient of each part (``weights.py``)
@@ -27,11 +27,11 @@ from hpcps.ddp.notices import Notices
 from hpcps.ddp.prediction import Prediction
 from hpcps.ddp.weights import NUM_FACTS, Floats, Part, Weight
 from hpcps.errors import DataError
-from hpcps.torch.loss_graph import LossTerm, TermKind, read_terms
-from hpcps.torch.loss_proof import Count
-from hpcps.torch.loss_trial import LossTrial, Objection
-from hpcps.torch.op_trace import untraced
-from hpcps.torch.padding_trial import ObservedBatch
+from hpcps.torch.loss.graph import LossTerm, TermKind, read_terms
+from hpcps.torch.loss.proof import Count
+from hpcps.torch.loss.trial import LossTrial, Objection
+from hpcps.torch.trace.op_trace import untraced
+from hpcps.torch.trace.padding_trial import ObservedBatch
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["NUM_COLUMNS", "LossReading", "LossWeighting", "Verdict"]

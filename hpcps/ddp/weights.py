@@ -16,10 +16,10 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from hpcps.torch.host_bridge import read_together
-from hpcps.torch.loss_counts import is_empty
-from hpcps.torch.loss_graph import Constant, LossTerm, TermKind
-from hpcps.torch.loss_proof import Count
+from hpcps.torch.device.host_bridge import read_together
+from hpcps.torch.loss.counts import is_empty
+from hpcps.torch.loss.graph import Constant, LossTerm, TermKind
+from hpcps.torch.loss.proof import Count
 
 __all__ = ["NUM_FACTS", "Floats", "Part", "Weight", "describe", "facts_of", "has_own_multiplier", "is_close", "weigh"]
 

@@ -19,9 +19,9 @@ from hpcps.core.emulation import EmulatedPacer
 from hpcps.demo import WARMUP_EPOCHS
 from hpcps.demo.task import GLOBAL_BATCH, accuracy, load_digits, make_model
 from hpcps.errors import LaunchError
-from hpcps.torch.loader import DistributedLoader
+from hpcps.runtime.job import Job
+from hpcps.torch.data.loader import DistributedLoader
 from hpcps.torch.optimizer import DistributedOptimizer
-from hpcps.worker.job import Job
 
 __all__ = ["Result", "check_shared", "train_ddp", "train_hpcps"]
 

@@ -14,9 +14,9 @@ import numpy as np
 
 from hpcps import kernels
 from hpcps.comm.channel import Array
-from hpcps.compression.spec import Codec
+from hpcps.core.codecs import Codec
 from hpcps.embedding.protocol import NUM_PARTS
-from hpcps.embedding.table_spec import TableSpec
+from hpcps.protocol.table_spec import TableSpec
 
 __all__ = ["Admission", "access_spec"]
 

@@ -10,12 +10,10 @@ from torch.nn import functional
 
 from hpcps.embedding.weight import TableFacts, concat_chunks, guard, iter_chunks, refuse_gradients
 from hpcps.errors import ConfigError, DataError
-from hpcps.torch.autograd import uncompiled
+from hpcps.protocol.table_spec import ANY_ID
+from hpcps.torch.intercept.autograd import uncompiled
 
 __all__ = ["ANY_ID", "RowSource", "ServerTable"]
-
-ANY_ID = 2**63
-"""``num_embeddings`` of a table that accepts any non-negative id."""
 
 _SHARED = ("_source", "first_values")
 

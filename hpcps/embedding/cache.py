@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from hpcps.comm.channel import Array
 from hpcps.embedding.client import Ids, RowClient
-from hpcps.embedding.table_spec import TableSpec
+from hpcps.protocol.table_spec import TableSpec
 from hpcps.worker.client import WorkerClient
 
 __all__ = ["HotRows", "CachedRows"]

@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcps.comm.channel import Array, BulkMessage, Bytes, RequestHandle
-from hpcps.compression.spec import Codec
+from hpcps.core.codecs import Codec
 from hpcps.core.units import MiB
 from hpcps.embedding.load_monitor import RowLoadMonitor
 from hpcps.embedding.partition import RowPartition, initial_partition
@@ -30,8 +30,8 @@ from hpcps.embedding.protocol import (
     unpack_rows,
 )
 from hpcps.embedding.row_codec import decode_rows, encode_ids, encode_rows, gradient_codec, rows_bytes
-from hpcps.embedding.table_spec import TableSpec
 from hpcps.protocol.batch_messages import RowMigrationRequest
+from hpcps.protocol.table_spec import TableSpec
 from hpcps.worker.client import WorkerClient
 
 __all__ = ["Ids", "RowClient"]

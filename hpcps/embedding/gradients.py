@@ -8,8 +8,8 @@ import numpy as np
 
 from hpcps.embedding.client import Ids
 from hpcps.embedding.staging import RowGradient
-from hpcps.torch.gradients import GroupGradients
-from hpcps.torch.hooks import GradientHooks
+from hpcps.torch.gradient.group import GroupGradients
+from hpcps.torch.gradient.hooks import GradientHooks
 from hpcps.worker.client import Array, RequestHandle
 
 __all__ = ["RowGradients"]

@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from hpcps.core.config import RoutingConfig
 from hpcps.embedding.partition import PartitionRows, RowLoadSample, RowPartition
 from hpcps.embedding.protocol import RowResponse
-from hpcps.policy.config import RoutingConfig
 
 __all__ = ["RowLoadMonitor"]
 

@@ -16,7 +16,7 @@ from torch.nn import functional
 from hpcps import kernels
 from hpcps.embedding.base import ANY_ID, ServerTable
 from hpcps.errors import ConfigError
-from hpcps.torch.autograd import uncompiled
+from hpcps.torch.intercept.autograd import uncompiled
 
 __all__ = ["ANY_ID", "ServerEmbedding", "ServerEmbeddingBag", "ServerTable"]
 

@@ -23,9 +23,9 @@ from typing import TypeAlias
 import numpy as np
 
 from hpcps import kernels
-from hpcps.embedding.table_spec import TableSpec
 from hpcps.kernels.reference.arrays import Floats
 from hpcps.kernels.reference.rows import Ids
+from hpcps.protocol.table_spec import TableSpec
 
 __all__ = ["ROW_OPTIMIZERS", "RowOptimizer", "StepFunction", "make_table", "state_dim", "update_rows"]
 

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
+from hpcps.core.config import RoutingConfig
 from hpcps.core.units import format_seconds
-from hpcps.policy.config import RoutingConfig
 
 __all__ = ["PartitionRows", "RowPartition", "RowLoadSample", "initial_partition"]
 

@@ -19,7 +19,7 @@ import numpy.typing as npt
 from hpcps import kernels
 from hpcps.comm.channel import RequestHandle
 from hpcps.embedding.row_codec import gradient_codec, rows_bytes
-from hpcps.embedding.table_spec import TableSpec
+from hpcps.protocol.table_spec import TableSpec
 from hpcps.worker.client import WorkerClient
 
 __all__ = ["Ids", "PushScheduler", "PushRounds"]

@@ -8,7 +8,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpcps.compression import dispatch
-from hpcps.compression.spec import Codec
+from hpcps.core.codecs import Codec
 from hpcps.kernels import Bytes
 from hpcps.kernels.reference.arrays import Floats
 from hpcps.kernels.reference.rows import Ids

@@ -13,7 +13,7 @@ import numpy as np
 from hpcps import kernels
 from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.comm.channel import Array, BulkMessage, Bytes, Channel
-from hpcps.compression.spec import Codec
+from hpcps.core.codecs import Codec
 from hpcps.core.emulation import EmulatedDevice, EmulatedPacer
 from hpcps.embedding.admission import Admission, access_spec
 from hpcps.embedding.optimizers import make_table, state_dim, update_rows
@@ -38,8 +38,8 @@ from hpcps.embedding.row_codec import (
     rows_bytes,
 )
 from hpcps.embedding.snapshot import RowSnapshot
-from hpcps.embedding.table_spec import TableSpec
 from hpcps.errors import ProtocolError
+from hpcps.protocol.table_spec import TableSpec
 
 __all__ = ["RowServer"]
 

@@ -10,11 +10,11 @@ from typing import Any
 
 import torch
 
-from hpcps.compression.spec import Codec
+from hpcps.core.codecs import Codec
 from hpcps.embedding.base import ServerTable
 from hpcps.embedding.optimizers import ROW_OPTIMIZERS
-from hpcps.embedding.table_spec import TableSpec
 from hpcps.errors import ConfigError
+from hpcps.protocol.table_spec import TableSpec
 
 __all__ = ["TrainedTable", "check_settings", "find_tables", "check_optimizer_state", "adopt_weights"]
 

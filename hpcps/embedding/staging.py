@@ -14,7 +14,7 @@ import numpy as np
 import torch
 
 from hpcps.embedding.client import Ids
-from hpcps.torch.devices import accelerator, pin
+from hpcps.torch.device.devices import accelerator, pin
 from hpcps.worker.client import Array
 
 __all__ = ["RowStaging", "RowGradient"]

@@ -25,12 +25,12 @@ from hpcps.embedding.modules import ANY_ID, ServerTable
 from hpcps.embedding.optimizers import state_dim
 from hpcps.embedding.specs import TrainedTable, check_optimizer_state, check_settings
 from hpcps.embedding.staging import RowStaging
-from hpcps.embedding.table_spec import TableSpec
 from hpcps.embedding.weight import CHUNK_ROWS, concat_chunks, iter_chunks
 from hpcps.errors import ConfigError, DataError
-from hpcps.torch.autograd import uncompiled
-from hpcps.torch.hooks import StepHooks
-from hpcps.torch.steps import Steps
+from hpcps.protocol.table_spec import TableSpec
+from hpcps.torch.gradient.hooks import StepHooks
+from hpcps.torch.intercept.autograd import uncompiled
+from hpcps.torch.step.steps import Steps
 from hpcps.worker.client import Array
 from hpcps.worker.training_loop import TrainingLoop
 

@@ -26,7 +26,7 @@ import torch
 from torch.utils.hooks import unserializable_hook
 
 from hpcps.errors import ConfigError
-from hpcps.torch.nested import tensors_in
+from hpcps.torch.trace.nested import tensors_in
 from hpcps.worker.client import Array
 
 __all__ = ["CHUNK_ROWS", "TableFacts", "TableWeight", "concat_chunks", "guard", "iter_chunks", "refuse_gradients"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 
-from hpcps.compression.spec import CodecSpec
+from hpcps.core.codecs import CodecSpec
 from hpcps.transport.base import Array, Bytes
 
 __all__ = ["PendingReply", "ReplyEncoder", "ReplyShape", "ReplyTarget"]

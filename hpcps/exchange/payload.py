@@ -10,7 +10,7 @@ import numpy as np
 from hpcps import kernels
 from hpcps.compression import dispatch
 from hpcps.compression.encoder import fits
-from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.core.codecs import Codec, CodecSpec
 from hpcps.core.plan import WIRE_DTYPES
 from hpcps.errors import ProtocolError
 from hpcps.exchange.plan import Chunk, ExchangePlan

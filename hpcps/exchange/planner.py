@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import msgspec
 import numpy as np
 
-from hpcps.compression.spec import CodecSpec
+from hpcps.core.codecs import CodecSpec
 from hpcps.core.plan import WIRE_DTYPES
 from hpcps.core.units import KiB, MiB
 from hpcps.exchange.plan import Chunk, ExchangePlan, Segment, assign_chunks, cut_segment

@@ -7,9 +7,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from hpcps.compression.spec import CodecSpec
+from hpcps.core.codecs import CodecSpec
+from hpcps.core.config.values import abbreviate, split_numbers
 from hpcps.core.units import parse_bytes, parse_seconds
-from hpcps.core.values import abbreviate, split_numbers
 from hpcps.errors import ConfigError
 
 __all__ = ["FLAGS", "Typed", "refusal"]

@@ -7,11 +7,11 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from hpcps.compression.rules import codec_of_replies
-from hpcps.compression.spec import CodecSpec
+from hpcps.core.codecs import CodecSpec
+from hpcps.core.config import PartitionConfig, StalenessConfig
 from hpcps.core.units import MiB
 from hpcps.policy.capacity import CapacityFit
 from hpcps.policy.chunk_placement import HostRates
-from hpcps.policy.config import PartitionConfig, StalenessConfig
 from hpcps.policy.cost_model import ASYNC_FACTOR, ClusterFacts, CostModel
 from hpcps.policy.group_count import ChooseGroups, ChooseLocalGroups
 from hpcps.policy.grouping import GroupWorkers

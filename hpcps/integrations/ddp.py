@@ -21,7 +21,7 @@ from hpcps.ddp.session import Session
 from hpcps.errors import ConfigError
 from hpcps.launch.environment import launcher_hint
 from hpcps.runtime.process import PROCESS
-from hpcps.torch.autograd import uncompiled
+from hpcps.torch.intercept.autograd import uncompiled
 
 __all__ = ["balance", "gather", "micro_batches", "weighted"]
 

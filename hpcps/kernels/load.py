@@ -45,9 +45,9 @@ class Kernels(Protocol):
         keeps its value (or becomes 0 if that was not finite either).
 
         Args:
-            codec: wire number of a member of `hpcps.compression.spec.Codec`.
+            codec: wire number of a member of `hpcps.core.codecs.Codec`.
             x: float32; none and fp32 also accept float64.
-            out: receives the payload; at least `hpcps.compression.spec.CodecSpec.wire_bytes` long.
+            out: receives the payload; at least `hpcps.core.codecs.CodecSpec.wire_bytes` long.
             residual: same dtype and length as x, updated in place; None for no error feedback.
             keep: for topk only, 1 to the length of x. Exactly this many elements are sent, or all nonzero ones if there
                 are fewer: the largest magnitudes, with ties broken by index.

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
+from hpcps.core.config import PartitionConfig
 from hpcps.core.units import format_seconds
 from hpcps.errors import PlanError
-from hpcps.policy.config import PartitionConfig
 
 __all__ = ["AssignSamples", "Assignment"]
 

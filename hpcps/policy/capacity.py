@@ -14,8 +14,8 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from hpcps.core.config import CapacityConfig
 from hpcps.errors import DataError, PlanError
-from hpcps.policy.config import CapacityConfig
 
 __all__ = ["EARLY_STEPS", "RESHAPE_GAP_FRAC", "CapacityFit", "FitCapacity", "TimedStep"]
 

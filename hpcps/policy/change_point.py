@@ -15,7 +15,7 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from hpcps.policy.config import CapacityConfig
+from hpcps.core.config import CapacityConfig
 
 __all__ = ["ChangeDecision", "DetectChange", "LevelState"]
 

@@ -21,8 +21,8 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from hpcps.core.config import StalenessConfig
 from hpcps.policy.chunk_placement import HostRates, Volume
-from hpcps.policy.config import StalenessConfig
 from hpcps.policy.local_steps import step_factor
 from hpcps.policy.pull_wait import wait_limit_s
 from hpcps.policy.racks import place_in_racks

@@ -23,8 +23,8 @@ import math
 import statistics
 from dataclasses import dataclass
 
+from hpcps.core.config import GuardConfig
 from hpcps.errors import PlanError
-from hpcps.policy.config import GuardConfig
 
 __all__ = ["TOP_LEVEL", "DivergenceDecision", "DivergenceFacts", "DivergenceState", "DivergencePolicy"]
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator, Mapping
 
+from hpcps.core.config import StalenessConfig
 from hpcps.core.plan import Group, Grouping
 from hpcps.core.units import format_seconds
-from hpcps.policy.config import StalenessConfig
 from hpcps.policy.cost_model import ClusterFacts, CostModel
 from hpcps.policy.grouping import GroupingDecision
 from hpcps.policy.local_steps import AUTO_PERIODS

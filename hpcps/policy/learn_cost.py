@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from hpcps.policy.config import CapacityConfig
+from hpcps.core.config import CapacityConfig
 
 __all__ = ["CostRow", "CostWeights", "LearnCost"]
 

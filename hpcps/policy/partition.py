@@ -14,10 +14,10 @@ from functools import partial
 import numpy as np
 import numpy.typing as npt
 
+from hpcps.core.config import PartitionConfig
 from hpcps.core.units import format_seconds
 from hpcps.errors import PlanError
 from hpcps.policy.capacity import CapacityFit
-from hpcps.policy.config import PartitionConfig
 from hpcps.policy.shapes import Multiples, finish_s
 
 __all__ = [

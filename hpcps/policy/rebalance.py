@@ -11,8 +11,8 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from hpcps.core.config import RoutingConfig
 from hpcps.core.units import format_bytes, format_seconds
-from hpcps.policy.config import RoutingConfig
 from hpcps.policy.routing import HELD_COPIES
 
 __all__ = ["Rebalance", "RebalanceDecision", "RoutingFacts", "ServerSpeed", "ShardMove", "ShardLoad"]

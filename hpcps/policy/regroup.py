@@ -7,7 +7,7 @@ import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from hpcps.policy.config import GroupingConfig
+from hpcps.core.config import GroupingConfig
 from hpcps.policy.grouping import GroupingDecision, Proposal
 from hpcps.policy.speed_classes import (
     ERRORS,

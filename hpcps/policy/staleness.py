@@ -1,4 +1,4 @@
-"""Weights a gradient by its staleness. The decay rules are in `hpcps.policy.decay`.
+"""Weights a gradient by its staleness. The decay rules are in `hpcps.core.decay`.
 
 Asynchronous groups are always a few versions apart, and with ``overlap`` every gradient is deliberately one version
 stale. Only staleness beyond the usual amount is therefore penalized.
@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from hpcps.core.config import StalenessConfig
+from hpcps.core.decay import DECAY_RULES
 from hpcps.errors import ProtocolError
-from hpcps.policy.config import StalenessConfig
-from hpcps.policy.decay import DECAY_RULES
 
 __all__ = ["StalenessDecision", "StalenessPolicy"]
 

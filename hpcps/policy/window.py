@@ -32,8 +32,8 @@ import math
 import statistics
 from dataclasses import dataclass
 
+from hpcps.core.config import WindowConfig
 from hpcps.errors import PlanError
-from hpcps.policy.config import WindowConfig
 
 __all__ = ["WAIT_FOR_ALL", "WAIT_LONG", "WindowDecision", "WindowFacts", "WindowPolicy"]
 

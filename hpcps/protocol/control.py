@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from hpcps.core.events import ExchangeEvent, OptimizerEvent, PathEvent, ScriptEvent, TopologyEvent
-from hpcps.embedding.table_spec import TableSpec
 from hpcps.protocol.control_base import ControlMessage, Sender
+from hpcps.protocol.table_spec import TableSpec
 
 __all__ = [
     "StartTrace",

@@ -19,7 +19,7 @@ import enum
 import struct
 from dataclasses import dataclass
 
-from hpcps.compression.spec import Codec
+from hpcps.core.codecs import Codec
 from hpcps.errors import ProtocolError
 
 __all__ = [

@@ -21,6 +21,7 @@ from hpcps.checkpoint.coordinator import resume_hint
 from hpcps.checkpoint.replicas import shortfall
 from hpcps.comm.channel import Channel
 from hpcps.comm.loopback import Hub, LoopbackChannel
+from hpcps.coordinator.progress_meter import ProgressMeter
 from hpcps.core.config import RunConfig
 from hpcps.core.host_memory import free_memory, frozen_heap
 from hpcps.core.plan import Roles
@@ -30,13 +31,12 @@ from hpcps.launch.slurm import seconds_left
 from hpcps.policy.placement import spread_devices
 from hpcps.runtime.failure_detector import FailureDetector, JobHooks
 from hpcps.runtime.failures import abort_with_error, disconnect, end_job
+from hpcps.runtime.job import Job
 from hpcps.runtime.process import ProcessState
 from hpcps.runtime.shutdown import RankShutdown, Supervisor
 from hpcps.server.loop import ServerLoop
 from hpcps.telemetry.event_log import EventLog
-from hpcps.telemetry.progress import ProgressMeter
 from hpcps.worker.client import WorkerClient
-from hpcps.worker.job import Job
 from hpcps.worker.training_loop import TrainingLoop
 
 if TYPE_CHECKING:
@@ -72,8 +72,9 @@ class RankContext:
 
 def run_server(context: RankContext) -> None:
     """Build this rank's server, and serve until the job ends."""
-    from hpcps.torch.devices import device_name
-    from hpcps.torch.server_device import replies_on, rules_on
+    from hpcps.runtime.features import make_features
+    from hpcps.torch.device.devices import device_name
+    from hpcps.torch.server.on_device import replies_on, rules_on
 
     config, roles = context.config, context.roles
     gpu = _gpu_index(context.world, roles)
@@ -97,6 +98,7 @@ def run_server(context: RankContext) -> None:
             roles=roles,
             make_rule=make_rule,
             events=context.events,
+            make_features=make_features,
             hosts=hosts,
             memory=context.memory,
             progress=context.progress,
@@ -112,7 +114,7 @@ def run_server(context: RankContext) -> None:
 
 def build_worker(context: RankContext) -> Job:
     """Build this rank's worker, and return the job for the script."""
-    from hpcps.torch.devices import device_name
+    from hpcps.torch.device.devices import device_name
 
     process, channel, events, roles = context.process, context.channel, context.events, context.roles
     device = device_name(_gpu_index(context.world, roles) or 0, is_deferred=context.config.ddp)
@@ -137,8 +139,9 @@ def build_single_process(
     process: ProcessState, config: RunConfig, *, roles: Roles, events: EventLog, progress: ProgressMeter
 ) -> Job:
     """Build a server and a worker in this process, with no MPI, thread or copy between them."""
-    from hpcps.torch.devices import device_name
-    from hpcps.torch.server_device import rules_on
+    from hpcps.runtime.features import make_features
+    from hpcps.torch.device.devices import device_name
+    from hpcps.torch.server.on_device import rules_on
 
     hub = Hub(shared_memory=True)
     server_end = LoopbackChannel(hub, 0, serves=True, deadline_s=config.comm.deadline_s)
@@ -149,6 +152,7 @@ def build_single_process(
         roles=roles,
         make_rule=rules_on("cpu", where=config.compression.where),
         events=events,
+        make_features=make_features,
         progress=progress,
     )
     hub.run_server_once = server.turn
@@ -179,8 +183,8 @@ def build_single_process(
 
 def _register(process: ProcessState, job: Job) -> Job:
     """Make the job the current one of the process, and start measuring its device memory and compilations."""
-    from hpcps.torch.compiler import count_graphs
-    from hpcps.torch.devices import memory_meter, oom_counter
+    from hpcps.torch.device.devices import memory_meter, oom_counter
+    from hpcps.torch.intercept.compiler import count_graphs
 
     process.job, process.has_joined = job, True
     if job.loop.config.ddp:  # the script chooses its device later, and a measurement would initialize CUDA

@@ -19,8 +19,10 @@ from typing import TYPE_CHECKING
 
 from hpcps import kernels
 from hpcps.checkpoint.replicas import last_written_s
+from hpcps.comm.tracing import trace_on_signal
+from hpcps.coordinator.progress_meter import ProgressMeter
 from hpcps.core.cluster import Cluster, Host, RankPlace
-from hpcps.core.config import RunConfig
+from hpcps.core.config import DEFAULT_DIR, RunConfig
 from hpcps.core.emulation import check_emulation
 from hpcps.core.events import NetworkEvent, RunEvent
 from hpcps.core.plan import Roles
@@ -48,15 +50,12 @@ from hpcps.runtime.assembly import RankContext, build_single_process, build_work
 from hpcps.runtime.failure_detector import FailureDetector
 from hpcps.runtime.failures import install_hooks
 from hpcps.runtime.host_settings import follow_hosts
+from hpcps.runtime.job import Job
 from hpcps.runtime.paths import SCRIPT, with_absolute_paths
 from hpcps.runtime.process import Aborter, ProcessState
-from hpcps.telemetry.config import DEFAULT_DIR
 from hpcps.telemetry.displays import open_displays
 from hpcps.telemetry.event_log import EventLog
 from hpcps.telemetry.logs import archive_previous_run, open_logs, run_dir
-from hpcps.telemetry.progress import ProgressMeter
-from hpcps.telemetry.tracing import trace_on_signal
-from hpcps.worker.job import Job
 
 if TYPE_CHECKING:
     from hpcps.transport.world import World
@@ -191,7 +190,7 @@ def _replica_holders(world: World) -> list[str]:
 
 def _start_mpi(process: ProcessState, hint: LauncherHint, resolved: Resolved, *, version: str) -> World:
     """Start MPI, and check that all ranks have the same software and settings. Collective: all ranks."""
-    from hpcps.torch.devices import gpu_identities
+    from hpcps.torch.device.devices import gpu_identities
 
     python = ".".join(platform.python_version_tuple()[:2])
     torch = importlib.metadata.version("torch").partition("+")[0]  # CPU and GPU hosts may have different builds
@@ -353,7 +352,7 @@ def _rank_names(hosts: Sequence[str], roles: Roles) -> list[str]:
 
 def _set_threads(world: World) -> None:
     """Set the thread counts of the kernels and of torch to this rank's part of the cores."""
-    from hpcps.torch.devices import use_threads
+    from hpcps.torch.device.devices import use_threads
 
     facts = world.ranks[world.rank]
     others = [each.cpus for rank, each in enumerate(world.ranks) if each.host == facts.host and rank != world.rank]

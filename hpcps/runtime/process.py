@@ -16,9 +16,9 @@ from hpcps.core.settings import Layer, file_layers
 if TYPE_CHECKING:
     from hpcps.comm.channel import Channel
     from hpcps.runtime.failure_detector import FailureDetector
+    from hpcps.runtime.job import Job
     from hpcps.runtime.process_groups import ScriptConnections
     from hpcps.runtime.shutdown import RankShutdown
-    from hpcps.worker.job import Job
 
 __all__ = ["PROCESS", "Aborter", "ProcessState"]
 

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 import numpy as np
 
 from hpcps.compression import dispatch
-from hpcps.compression.spec import Codec
+from hpcps.core.codecs import Codec
 from hpcps.core.plan import Shard
 from hpcps.kernels import Bytes, RealArray
 from hpcps.protocol.messages import PushHeader

@@ -1,6 +1,6 @@
 """How a feature plugs into a server: it registers message handlers, and `ServerLoop` calls its lifecycle methods.
 
-`server.assembly` lists the features.
+`hpcps.runtime.features` lists the features.
 """
 
 from __future__ import annotations

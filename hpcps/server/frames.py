@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from hpcps.comm.channel import Bytes, Message
-from hpcps.compression.spec import Codec
+from hpcps.core.codecs import Codec
 from hpcps.errors import ProtocolError
 from hpcps.kernels import checksum
 from hpcps.protocol.messages import HEADER_BYTES, FrameShape, Kind, PushHeader

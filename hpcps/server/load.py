@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 import numpy as np
 
 from hpcps.compression import dispatch
-from hpcps.compression.spec import Codec
+from hpcps.core.codecs import Codec
 from hpcps.core.host_memory import free_memory
 from hpcps.core.units import MiB
 from hpcps.protocol.control import ServerLoad

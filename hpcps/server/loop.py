@@ -12,8 +12,9 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from hpcps.comm.channel import BulkMessage, Channel, Control, Message, Push
-from hpcps.compression.decode_report import DecodeReport
+from hpcps.comm.tracing import ServerTraces
 from hpcps.compression.rules import AUTO
+from hpcps.coordinator.progress_meter import ProgressMeter
 from hpcps.coordinator.service import CoordinatorService
 from hpcps.core.config import RunConfig
 from hpcps.core.events import LoadEvent
@@ -38,15 +39,13 @@ from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
 from hpcps.protocol.messages import HEADER_BYTES, BulkKind, PushHeader
 from hpcps.server.actions import Accumulate, Action, Close, Load, Reply
-from hpcps.server.assembly import make_features
 from hpcps.server.bulk_messages import unpack_head
-from hpcps.server.feature import Handlers, ServerContext
+from hpcps.server.decode_report import DecodeReport
+from hpcps.server.feature import Feature, Handlers, ServerContext
 from hpcps.server.load import LoadMeter, measure_throughput
 from hpcps.server.parts import MakeRule, ServerParts, make_parts
 from hpcps.server.stats import ServerStats
 from hpcps.telemetry.event_log import EventLog
-from hpcps.telemetry.progress import ProgressMeter
-from hpcps.telemetry.tracing import ServerTraces
 
 __all__ = ["ServerLoop"]
 
@@ -63,6 +62,7 @@ class ServerLoop:
         roles: the ranks of servers and workers.
         make_rule: creates the optimizer of a shard.
         events: the event log.
+        make_features: creates the parts of the server besides the dense push path.
         hosts: host of each server; empty: each server has its own host.
         measure: given the emulated throughput (0: none), returns this server's throughput in gradient bytes per second.
         memory: returns the bytes of memory available to this server; 0: unknown.
@@ -78,6 +78,7 @@ class ServerLoop:
         roles: Roles,
         make_rule: MakeRule,
         events: EventLog,
+        make_features: Callable[[ServerContext], Sequence[Feature]] = lambda _: (),
         hosts: Sequence[str] = (),
         measure: Callable[[float], float] = measure_throughput,
         memory: Callable[[], int] = free_memory,

@@ -10,8 +10,8 @@ from collections.abc import Mapping
 import numpy as np
 
 from hpcps.comm.channel import Array
+from hpcps.core.config import MergeConfig
 from hpcps.core.plan import Shard
-from hpcps.policy.config import MergeConfig
 
 __all__ = ["OuterOptimizer"]
 

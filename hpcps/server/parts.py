@@ -8,7 +8,6 @@ from functools import partial
 from typing import TypeAlias
 
 from hpcps.comm.channel import Channel
-from hpcps.compression.replies import ReplyStreams
 from hpcps.core.config import RunConfig
 from hpcps.core.emulation import server_device
 from hpcps.core.plan import Roles, Route, Shard, TensorSpec
@@ -18,6 +17,7 @@ from hpcps.protocol.messages import FrameShape
 from hpcps.protocol.plan_wire import frame_shape, route_from_json, tensors_from_json
 from hpcps.protocol.stored_rule import make_or_store
 from hpcps.protocol.update_rule import Rule, RuleSpec
+from hpcps.server.delta_responses import ReplyStreams
 from hpcps.server.load import LoadMeter
 from hpcps.server.migration import Migration
 from hpcps.server.optimizer_state import OptimizerStateService

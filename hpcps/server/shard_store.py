@@ -17,16 +17,16 @@ import numpy as np
 
 from hpcps.comm.channel import Array, Bytes, Channel, Message, RequestHandle
 from hpcps.compression.accumulator import Accumulator
-from hpcps.compression.replies import Body, ReplyStreams
+from hpcps.core.config import MergeConfig
 from hpcps.core.emulation import EmulatedDevice, EmulatedPacer
 from hpcps.core.plan import Shard
 from hpcps.errors import ProtocolError
-from hpcps.policy.config import MergeConfig
 from hpcps.protocol.messages import FrameShape, Kind, PushHeader, ResponseHeader
 from hpcps.protocol.update_rule import Rule
 from hpcps.server.actions import Accumulate, Close, Load, Reject, Reply
 from hpcps.server.agreement import AgreementMeter
 from hpcps.server.bulk_messages import ShardArrays
+from hpcps.server.delta_responses import Body, ReplyStreams
 from hpcps.server.frames import Frame, parse_frame
 from hpcps.server.load import LoadMeter
 from hpcps.server.lookahead import Lookahead, has_momentum

@@ -24,7 +24,7 @@ from dataclasses import asdict, dataclass
 import numpy as np
 import numpy.typing as npt
 
-from hpcps.core.config import RunConfig
+from hpcps.core.config import CapacityConfig, RunConfig
 from hpcps.core.events import (
     CapacityEvent,
     ChangeEvent,
@@ -40,7 +40,6 @@ from hpcps.core.events import (
     SharesEvent,
 )
 from hpcps.core.units import format_bit_rate, format_seconds
-from hpcps.policy.config import CapacityConfig
 
 __all__ = ["SETTLE_STEPS", "STEP_FIELDS", "Evidence", "Finding", "Diagnosis", "WorkerTimes"]
 

@@ -6,9 +6,9 @@ import logging
 import os
 from typing import Protocol
 
+from hpcps.core.config import LogConfig
 from hpcps.core.events import ProgressEvent
 from hpcps.errors import LaunchError
-from hpcps.telemetry.config import LogConfig
 from hpcps.telemetry.console import RELAY_VARIABLE, Console, is_terminal
 from hpcps.telemetry.diagnosis import Diagnosis
 from hpcps.telemetry.prometheus import Prometheus

@@ -9,7 +9,7 @@ import json
 import math
 from typing import Any
 
-from hpcps.core.deprecated_settings import upgrade
+from hpcps.core.config.deprecated import upgrade
 
 __all__ = ["VERSION", "upgrade_line"]
 

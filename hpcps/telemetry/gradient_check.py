@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-from hpcps.telemetry.config import GRADIENT_SAMPLES
+from hpcps.core.config import GRADIENT_SAMPLES
 
 __all__ = ["Recording", "check_gradients", "check_replicas", "gradients_differ", "read_recordings"]
 

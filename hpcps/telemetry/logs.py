@@ -16,8 +16,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import IO
 
+from hpcps.core.config import DEFAULT_DIR
 from hpcps.errors import LaunchError
-from hpcps.telemetry.config import DEFAULT_DIR
 
 __all__ = ["open_file", "open_logs", "run_dir", "archive_previous_run"]
 

@@ -18,9 +18,9 @@ from typing import Any, TypeAlias, get_type_hints
 import numpy as np
 import numpy.typing as npt
 
-from hpcps.checkpoint.hdf5_file import allocate_dataset, as_os_error
 from hpcps.core.events import EVENT_VERSION, StepEvent
 from hpcps.errors import DataError
+from hpcps.storage.hdf5_file import allocate_dataset, as_os_error
 
 __all__ = ["Steps", "StepTables", "as_steps", "join_steps", "read_steps"]
 

@@ -15,9 +15,8 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from hpcps.core.config import RunConfig
+from hpcps.core.config import CapacityConfig, RunConfig
 from hpcps.errors import ConfigError, DataError
-from hpcps.policy.config import CapacityConfig
 from hpcps.telemetry.diagnosis import SETTLE_STEPS, STEP_FIELDS, Diagnosis, Evidence, WorkerTimes
 from hpcps.telemetry.reader import RunEvents
 from hpcps.telemetry.step_tables import Steps, join_steps

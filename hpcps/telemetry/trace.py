@@ -1,7 +1,7 @@
 """Merges the traced steps of a run into one timeline, in the Trace Event Format of Perfetto and Chrome.
 
 Each rank is a process and each kind of span a track. Overlapping spans of one kind, such as the pushes of several
-shards, merge into one slice. All times use one rank's clock; `hpcps.telemetry.tracing` measures the clock offsets.
+shards, merge into one slice. All times use one rank's clock; `hpcps.comm.tracing` measures the clock offsets.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The PyTorch API that a training script imports as ``hpcps.torch``.
 
-Its classes load on first use, so that feature packages can import single modules of this package without a cycle.
+Its classes load on first use, because importing any subpackage runs this module, and the classes are built on those.
 """
 
 from __future__ import annotations
@@ -9,15 +9,16 @@ import importlib
 from typing import TYPE_CHECKING
 
 from hpcps import init, run
+from hpcps.core.deprecated import look_up
 
 if TYPE_CHECKING:
     from hpcps.embedding.modules import ServerEmbedding, ServerEmbeddingBag
-    from hpcps.torch.costs import LearnedCost
-    from hpcps.torch.hdf5 import HDF5Dataset
-    from hpcps.torch.loader import DistributedLoader
-    from hpcps.torch.micro_batches import MicroBatches
+    from hpcps.torch.data.costs import LearnedCost
+    from hpcps.torch.data.loader import DistributedLoader
+    from hpcps.torch.data.micro_batches import MicroBatches
+    from hpcps.torch.data.sampler import BalancedBatchSampler
+    from hpcps.torch.hdf5.dataset import HDF5Dataset
     from hpcps.torch.optimizer import DistributedOptimizer
-    from hpcps.torch.sampler import BalancedBatchSampler
 
 __all__ = [
     "BalancedBatchSampler",
@@ -33,12 +34,12 @@ __all__ = [
 ]
 
 _MODULES = {
-    "BalancedBatchSampler": "hpcps.torch.sampler",
-    "DistributedLoader": "hpcps.torch.loader",
+    "BalancedBatchSampler": "hpcps.torch.data.sampler",
+    "DistributedLoader": "hpcps.torch.data.loader",
     "DistributedOptimizer": "hpcps.torch.optimizer",
-    "HDF5Dataset": "hpcps.torch.hdf5",
-    "LearnedCost": "hpcps.torch.costs",
-    "MicroBatches": "hpcps.torch.micro_batches",
+    "HDF5Dataset": "hpcps.torch.hdf5.dataset",
+    "LearnedCost": "hpcps.torch.data.costs",
+    "MicroBatches": "hpcps.torch.data.micro_batches",
     "ServerEmbedding": "hpcps.embedding.modules",
     "ServerEmbeddingBag": "hpcps.embedding.modules",
 }
@@ -47,7 +48,7 @@ if not TYPE_CHECKING:  # a type checker would accept any name
 
     def __getattr__(name: str) -> object:
         if name not in _MODULES:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+            return look_up(__name__, name)
         globals()[name] = value = getattr(importlib.import_module(_MODULES[name]), name)
         return value
 

@@ -1,6 +1,6 @@
 """``DistributedOptimizer``: wraps a torch optimizer so that it steps with the gradient of all workers.
 
-This is the public face of ``steps.py``.
+This is the public face of ``torch/step/steps.py``.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ from typing import Any, Literal, cast
 import torch
 
 from hpcps.errors import ConfigError, DataError
-from hpcps.torch.assembly import add_model
-from hpcps.torch.autograd import uncompiled
-from hpcps.torch.optimizer_state import check_shapes
-from hpcps.torch.replicas import broadcast_tensors
-from hpcps.torch.server_optim import needs_unsplit
-from hpcps.torch.sharding import Sharding
-from hpcps.torch.steps import Steps
-from hpcps.torch.trained_model import State, TrainedModel
-from hpcps.torch.update import own_state
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
+from hpcps.runtime.models import add_model
+from hpcps.torch.intercept.autograd import uncompiled
+from hpcps.torch.model.sharding import Sharding
+from hpcps.torch.model.trained_model import State, TrainedModel
+from hpcps.torch.server.rules import needs_unsplit
+from hpcps.torch.state.optimizer_state import check_shapes
+from hpcps.torch.step.steps import Steps
+from hpcps.torch.update.base import own_state
+from hpcps.torch.update.replicas import broadcast_tensors
 
 __all__ = ["DistributedOptimizer"]
 

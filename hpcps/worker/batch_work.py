@@ -9,8 +9,8 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from hpcps.core.config import PartitionConfig
 from hpcps.policy.assign import AssignSamples
-from hpcps.policy.config import PartitionConfig
 from hpcps.protocol.batch_messages import BatchAssignment
 
 __all__ = ["BatchWork", "SampleSelector"]

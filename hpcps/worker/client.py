@@ -14,13 +14,12 @@ from types import MappingProxyType
 from typing import Any
 
 from hpcps.comm.channel import Array, Bytes, Channel, PullResponse, RequestHandle
+from hpcps.comm.tracing import WorkerTraces
 from hpcps.compression.encoder import Encoded, plain
 from hpcps.compression.rules import codec_of_rows
-from hpcps.compression.spec import Codec
-from hpcps.compression.worker_encoders import Compression
+from hpcps.core.codecs import Codec
 from hpcps.core.config import RunConfig
 from hpcps.core.plan import Group, Grouping, Roles, Route, Shard, TensorSpec, digest
-from hpcps.embedding.table_spec import TableSpec
 from hpcps.errors import PlanMismatchError, ProtocolError
 from hpcps.kernels import checksum
 from hpcps.policy.pull_wait import PullWait
@@ -28,11 +27,12 @@ from hpcps.protocol.batch_messages import BarrierEnter, BatchAssignment, StepDro
 from hpcps.protocol.control import DecodeCosts, Done, DrainTo, EndOfData, Register, RouteChange
 from hpcps.protocol.messages import Kind
 from hpcps.protocol.plan_wire import frame_shape, to_json
+from hpcps.protocol.table_spec import TableSpec
 from hpcps.protocol.update_rule import RuleSpec
 from hpcps.telemetry.event_log import EventLog
-from hpcps.telemetry.tracing import WorkerTraces
 from hpcps.worker.collectives import WorkerCollectives
 from hpcps.worker.control_client import ControlClient
+from hpcps.worker.encoders import Compression
 from hpcps.worker.interfaces import Contribution
 from hpcps.worker.link_survey import LinkSurvey
 from hpcps.worker.placement import check_memory, check_servers, place_shards, rerouted, with_rules

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from hpcps.comm.channel import BulkMessage, Channel, Control, PullResponse, RequestHandle
+from hpcps.comm.tracing import WorkerTraces
 from hpcps.coordinator.costs import CostTermsCache
 from hpcps.core.plan import Roles
 from hpcps.errors import ProtocolError
@@ -27,7 +28,6 @@ from hpcps.protocol.control import (
 )
 from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
-from hpcps.telemetry.tracing import WorkerTraces
 
 __all__ = ["ControlClient"]
 

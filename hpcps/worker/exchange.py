@@ -15,13 +15,13 @@ import msgspec
 import numpy as np
 
 from hpcps.compression.rules import AUTO
-from hpcps.compression.spec import CodecSpec
+from hpcps.core.codecs import CodecSpec
 from hpcps.core.events import NotFiniteEvent
 from hpcps.exchange.devices import ReplyTarget
 from hpcps.exchange.member import Batch, NodeMemory, Round
 from hpcps.exchange.plan import ExchangePlan
 from hpcps.exchange.planner import find_topology
-from hpcps.policy.link_monitor import RoundTimes
+from hpcps.policy.remeasure import RoundTimes
 from hpcps.transport.base import Place
 from hpcps.worker.client import Array, RequestHandle, WorkerClient
 from hpcps.worker.exchange_control import ExchangeControl, SegmentRule

@@ -14,7 +14,7 @@ from hpcps.compression.costs import try_codec
 from hpcps.compression.limits import CodecLimits
 from hpcps.compression.link_codecs import Candidate, LinkCodecChoice, LinkCodecs, LinkFacts
 from hpcps.compression.rules import AUTO, auto_candidates
-from hpcps.compression.spec import CodecSpec
+from hpcps.core.codecs import CodecSpec
 from hpcps.core.events import ExchangeEvent
 from hpcps.core.plan import WIRE_DTYPES
 from hpcps.exchange.endpoint import GetResiduals, Install, SetResiduals
@@ -22,7 +22,7 @@ from hpcps.exchange.plan import ExchangePlan, Segment
 from hpcps.exchange.planner import Topology, find_topology, make_collective_plan, make_plan, payload_bytes, volume_of
 from hpcps.policy.chunk_placement import HostRates, Placement, Volume
 from hpcps.policy.cost_model import ring_seconds
-from hpcps.policy.link_monitor import KEPT_ROUNDS, RemeasureLinks, RoundTimes
+from hpcps.policy.remeasure import KEPT_ROUNDS, RemeasureLinks, RoundTimes
 from hpcps.policy.routing import SIMILAR_FACTOR
 from hpcps.transport.base import NO_BYTES
 from hpcps.worker.client import Array, WorkerClient

@@ -9,11 +9,10 @@ import dataclasses
 from collections.abc import Collection, Mapping, Sequence
 
 from hpcps.compression.rules import CodecRules
-from hpcps.core.config import RunConfig
+from hpcps.core.config import RoutingConfig, RunConfig
 from hpcps.core.plan import WIRE_DTYPES, Roles, Route, TensorSpec
 from hpcps.core.units import format_bytes
 from hpcps.errors import ConfigError, PlanError, ProtocolError
-from hpcps.policy.config import RoutingConfig
 from hpcps.policy.routing import MAX_OWNERS, PlaceShards, shard_size
 from hpcps.protocol.control import RouteChange, ServerFacts
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from hpcps.comm.channel import Array, PullResponse
 from hpcps.compression import dispatch
-from hpcps.compression.spec import Codec
+from hpcps.core.codecs import Codec
 from hpcps.kernels.gpu.arrays import address_of
 from hpcps.protocol.messages import FULL, Kind, ResponseHeader
 from hpcps.worker.state_machine import WorkerProtocol

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from hpcps.compression.spec import Codec
+from hpcps.core.codecs import Codec
 from hpcps.core.plan import Group, Shard
 from hpcps.errors import ProtocolError
 from hpcps.protocol.messages import CURRENT, Kind, PushHeader, ResponseHeader

@@ -13,52 +13,73 @@ HEAVY = ("mpi4py", "torch", "cupy", "h5py")
 EVERYWHERE = ("errors", "core")
 MAY_IMPORT = {
     "errors": "",
-    "core": "policy.config compression.config checkpoint.config embedding.config telemetry.config",
-    "policy": "",
+    "core": "",
     "kernels": "",
+    "policy": "",
     "transport": "",
     "launch": "",
-    "protocol": "kernels compression.spec compression.accumulator embedding.table_spec",
+    "storage": "kernels",
+    "telemetry": "storage",
+    "compression": "kernels policy",
+    "protocol": "kernels compression.accumulator",
     "exchange": "kernels policy transport compression",
-    "comm": "transport exchange",
-    "compression": "kernels policy protocol comm.channel exchange.devices telemetry.event_log worker.client"
-    " worker.link_monitor torch.arrays torch.devices",
-    "coordinator": "policy protocol comm.channel telemetry compression.rules compression.spec",
-    "telemetry": "protocol comm.channel policy.config coordinator.batch_sizes checkpoint.hdf5_file",
-    "worker": "kernels policy protocol transport.base transport.link exchange comm.channel compression telemetry"
-    " coordinator.costs embedding.table_spec checkpoint.client",
-    "server": "kernels policy protocol comm.channel compression telemetry coordinator.service checkpoint.feature"
-    " embedding.feature",
-    "torch": "root kernels policy protocol exchange compression worker embedding checkpoint.script_state"
-    " telemetry.config",
-    "checkpoint": "kernels protocol comm.channel coordinator worker server torch embedding.modules",
-    "embedding": "kernels policy.config protocol comm.channel compression worker server torch checkpoint.hooks"
-    " checkpoint.reader",
-    "runtime": "kernels policy transport comm launch telemetry worker server torch checkpoint",
-    "ddp": "root policy.partition policy.dealing protocol worker torch runtime.process runtime.failures"
-    " runtime.interpreter runtime.process_groups launch.programs",
-    "integrations": "ddp torch.autograd launch.environment runtime.process",
-    "forecast": "policy compression.rules compression.spec coordinator.cluster_facts coordinator.stalls telemetry",
-    "demo": "torch worker.job",
-    "cli": "root kernels protocol transport comm launch telemetry worker runtime checkpoint embedding demo ddp"
-    " torch.rng forecast",
-    "root": "runtime worker.job torch.hdf5",
+    "comm": "transport telemetry.event_log protocol exchange",
+    "coordinator": "policy telemetry compression.rules protocol comm.channel comm.tracing",
+    "worker": "kernels policy transport.base transport.link telemetry compression protocol exchange comm.channel"
+    " comm.tracing coordinator.costs",
+    "server": "kernels policy telemetry compression protocol comm.channel comm.tracing coordinator.service"
+    " coordinator.progress_meter",
+    "torch.intercept": "kernels",
+    "torch.hdf5": "",
+    "torch.device": "kernels compression exchange worker",
+    "torch.state": "protocol worker torch.device",
+    "torch.trace": "torch.intercept",
+    "torch.sharded": "torch.intercept torch.trace",
+    "torch.server": "kernels compression protocol torch.device",
+    "torch.model": "protocol worker torch.device torch.state torch.server",
+    "torch.reduce": "kernels compression exchange worker torch.device torch.model",
+    "torch.loss": "worker torch.intercept torch.device torch.trace torch.reduce",
+    "torch.gradient": "worker torch.intercept torch.device torch.reduce torch.loss",
+    "torch.update": "policy compression protocol worker torch.device torch.state torch.server torch.model torch.reduce"
+    " torch.gradient",
+    "torch.step": "worker torch.intercept torch.device torch.model torch.gradient torch.update",
+    "checkpoint": "kernels storage protocol comm.channel coordinator worker server torch.device torch.state"
+    " torch.server torch.model torch.reduce torch.gradient torch.update torch.step",
+    "embedding": "kernels compression protocol comm.channel worker server torch.intercept torch.device torch.trace"
+    " torch.gradient torch.step checkpoint.hooks checkpoint.reader",
+    "forecast": "policy telemetry compression.rules coordinator.cluster_facts coordinator.stalls",
+    "runtime": "kernels policy transport launch telemetry comm coordinator.progress_meter worker server"
+    " torch.intercept torch.device torch.server torch.model torch.gradient torch.update torch.step"
+    " checkpoint embedding",
+    "torch.data": "policy protocol worker torch.hdf5 torch.device torch.state torch.loss torch.gradient torch.step"
+    " runtime.job",
+    "root": "torch.hdf5 runtime",
+    "torch": "embedding.modules runtime.job runtime.models root",
+    "ddp": "policy.partition policy.dealing launch.programs protocol worker torch runtime.job runtime.process"
+    " runtime.failures runtime.interpreter runtime.process_groups root",
+    "integrations": "launch.environment torch.intercept runtime.process ddp",
+    "demo": "runtime.job torch",
+    "cli": "kernels transport launch telemetry protocol comm worker torch.device.rng checkpoint forecast runtime root"
+    " ddp demo",
     "__main__": "cli",
 }
-"""What each package may import besides itself, ``EVERYWHERE`` and the standard library."""
+"""The layers from the bottom up, and what each may import besides itself, ``EVERYWHERE`` and the standard library.
+
+``torch`` is the front end, with all its subpackages; each of those is a layer of its own.
+"""
 
 LIBRARIES = {
     "mpi4py": "transport",
     "torch": "torch ddp integrations demo embedding.base embedding.modules embedding.specs embedding.staging"
-    " embedding.tables embedding.weight compression.device_encoder compression.device_replies"
-    " checkpoint.script_state checkpoint.export",
-    "h5py": "checkpoint.hdf5_file telemetry.step_tables torch.hdf5_checks torch.hdf5_samples",
+    " embedding.tables embedding.weight"
+    " checkpoint.script_state checkpoint.export runtime.features runtime.models",
+    "h5py": "storage.hdf5_file telemetry.step_tables torch.hdf5.checks torch.hdf5.samples",
     "cupy": "kernels.gpu",
-    "numpy": "policy kernels transport protocol exchange comm compression telemetry worker server torch checkpoint"
-    " embedding demo ddp forecast",
+    "numpy": "policy kernels transport storage protocol exchange comm compression telemetry worker server torch"
+    " checkpoint embedding demo ddp forecast coordinator.progress_meter",
     "msgspec": "core transport protocol exchange telemetry worker server checkpoint embedding runtime cli ddp.packing",
     "safetensors": "checkpoint.export",
-    "threadpoolctl": "torch.devices",
+    "threadpoolctl": "torch.device.devices",
     "accelerate": "integrations.accelerate",
     "transformers": "integrations.transformers",
     "lightning": "integrations.lightning",
@@ -71,26 +92,25 @@ LIBRARIES = {
 }
 """Who may import each library."""
 
-FEATURES = ("checkpoint", "embedding")
-DENSE = ("policy", "protocol", "exchange", "comm", "compression", "coordinator", "worker", "server", "torch")
-ASSEMBLY = ("server.assembly", "torch.assembly", "worker.job", "torch.__init__")
-"""The only modules of dense training that may import a feature, other than its ``FEATURE_DATA``."""
-FEATURE_DATA = ("embedding.table_spec",)
+FEATURES = ("checkpoint.feature", "checkpoint.script_state", "embedding")
+"""What plugs into a server or a step. The layers below cannot import it, and of the runtime only ``WIRING`` may."""
+WIRING = "runtime.features"
 
 GATED = """
-    errors core.units core.config core.fields core.cluster core.plan policy
+    errors core.units core.config.run core.config.fields core.config.policies core.config.compression
+    core.config.checkpoint core.config.log core.config.tables core.cluster core.plan core.codecs core.decay policy
     protocol.control protocol.control_base protocol.control_wire protocol.batch_messages protocol.messages
     protocol.order_messages protocol.group_runs
-    compression.config compression.registry compression.spec compression.choice compression.limits compression.rules
-    compression.link_codecs telemetry.config
+    compression.choice compression.limits compression.rules
+    compression.link_codecs
     coordinator.batch_sizes coordinator.batches coordinator.cluster_facts coordinator.consistency coordinator.costs
     coordinator.divergence_monitor coordinator.lead_tracker coordinator.links coordinator.orders coordinator.position
     coordinator.assignments coordinator.pauses coordinator.merge_waits
     coordinator.backlog coordinator.plans coordinator.step_history
     coordinator.regrouping coordinator.router coordinator.speeds coordinator.stalls coordinator.state_machine
     worker.epoch worker.state_machine server.actions server.arrivals server.key_state server.shard_state
-    server.state_machine checkpoint.config checkpoint.messages
-    embedding.config embedding.table_spec embedding.partition embedding.protocol
+    server.state_machine checkpoint.messages
+    protocol.table_spec embedding.partition embedding.protocol
 """.split()  # noqa: SIM905
 """Pure modules that unit tests alone must cover."""
 PURE = (

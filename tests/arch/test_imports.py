@@ -11,11 +11,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 import pytest
-from layers import ASSEMBLY, DENSE, EVERYWHERE, FEATURE_DATA, FEATURES, HEAVY, LIBRARIES, MAY_IMPORT, PACKAGE, PURE
+from layers import EVERYWHERE, FEATURES, HEAVY, LIBRARIES, MAY_IMPORT, PACKAGE, PURE, WIRING
 
 SOURCES = {".".join(path.relative_to(PACKAGE).with_suffix("").parts): path for path in sorted(PACKAGE.rglob("*.py"))}
 """By path below the package; a package's ``__init__`` keeps its name."""
-LOADED_BY_CLI = ("root", "errors", "core", "cli", "checkpoint.config", "telemetry.config", "demo.__init__")
+LOADED_BY_CLI = ("root", "errors", "core", "cli", "demo.__init__")
 """What a command may import when it is loaded; the rest belongs inside its functions."""
 LOADED_LATE = ("cli.attempts", "cli.implied_flags", "cli.launch_command")
 """Parts of commands that belong to that rest themselves."""
@@ -61,7 +61,9 @@ def module_of(name: str) -> str:
 
 
 def package_of(module: str) -> str:
-    return "root" if module == "__init__" else module.partition(".")[0]
+    """The layer of a module or package."""
+    inner = ".".join(module.split(".")[:2])
+    return "root" if module == "__init__" else inner if inner in MAY_IMPORT else module.partition(".")[0]
 
 
 def is_among(module: str, names: Iterable[str]) -> bool:
@@ -77,7 +79,7 @@ def violation(module: str, found: Import) -> str:
     target = module_of(inner)
     if not is_among(target, (package, *EVERYWHERE, *MAY_IMPORT[package].split())):
         return f"{module} may not import {target}"
-    if package in DENSE and module not in ASSEMBLY and package_of(target) in FEATURES and target not in FEATURE_DATA:
+    if package == "runtime" and module != WIRING and is_among(target, FEATURES):
         return f"{module} may not know the feature {target}"
     is_light = is_among(target, LOADED_BY_CLI) and target not in LOADED_LATE
     if package in ("cli", "root") and module not in LOADED_LATE and not (found.deferred or is_light):
@@ -109,6 +111,12 @@ def test_imports_follow_the_layers(module: str) -> None:
     assert [reason for found in IMPORTS[module] if (reason := violation(module, found))] == []
 
 
+def test_no_package_may_import_one_above_it() -> None:
+    order = list(MAY_IMPORT)
+    allowed = [(package, package_of(name)) for package, names in MAY_IMPORT.items() for name in names.split()]
+    assert [(package, target) for package, target in allowed if order.index(target) >= order.index(package)] == []
+
+
 def test_there_are_no_cycles() -> None:
     assert set(graphlib.TopologicalSorter(GRAPH).static_order()) == set(SOURCES)
 
@@ -132,7 +140,7 @@ def test_policies_and_state_machines_read_no_clock_and_do_no_io(module: str) -> 
 
 
 def test_the_rules_name_modules_that_exist() -> None:
-    names = [*PURE, *ASSEMBLY, *" ".join([*MAY_IMPORT.values(), *LIBRARIES.values()]).split()]
+    names = [*PURE, *FEATURES, WIRING, *" ".join([*MAY_IMPORT.values(), *LIBRARIES.values()]).split()]
     assert [name for name in names if not any(is_among(module, [name]) for module in SOURCES)] == []
 
 
@@ -162,8 +170,8 @@ EXAMPLES = [
     ("policy.window", "import hpcps.comm.mpi", "import comm.mpi"),
     ("policy.window", "from hpcps import __version__", "import __init__"),
     ("policy.__init__", "from .window import WindowPolicy", ""),
-    ("policy.__init__", "from ..torch import loader", "import torch.loader"),
-    ("core.config", "from hpcps.policy.partition import Partition", "import policy.partition"),
+    ("policy.__init__", "from ..torch.data import loader", "import torch.data.loader"),
+    ("core.config.run", "from hpcps.policy.partition import Partition", "import policy.partition"),
     ("transport.world", "from mpi4py import MPI", ""),
     ("comm.mpi", "from mpi4py import MPI", "import mpi4py"),
     ("comm.mpi", "if TYPE_CHECKING:\n    import torch", "import torch"),
@@ -171,14 +179,18 @@ EXAMPLES = [
     ("embedding.server", "import torch", "import torch"),
     ("worker.client", "from hpcps.server import loop", "import server.loop"),
     ("server.loop", "from hpcps.worker import client", "import worker.client"),
-    ("server.loop", "from hpcps.embedding import feature", "know the feature embedding.feature"),
-    ("server.assembly", "from hpcps.embedding import feature", ""),
-    ("torch.steps", "from hpcps.embedding.tables import Tables", "know the feature embedding.tables"),
+    ("server.loop", "from hpcps.embedding import feature", "import embedding.feature"),
+    ("runtime.bootstrap", "from hpcps.embedding import feature", "know the feature embedding.feature"),
+    ("runtime.features", "from hpcps.embedding import feature", ""),
+    ("torch.step.steps", "from hpcps.embedding.tables import Tables", "import embedding.tables"),
+    ("torch.reduce.reducer", "from hpcps.torch.step import steps", "import torch.step.steps"),
+    ("torch.step.steps", "from hpcps.torch import DistributedLoader", "import torch.__init__"),
+    ("telemetry.report", "from hpcps.protocol import control", "import protocol.control"),
     ("cli.run", "from hpcps.runtime import bootstrap", "import runtime.bootstrap when it is loaded"),
     ("cli.run", "def f():\n    from hpcps.runtime import bootstrap", ""),
     ("cli.run", "def f():\n    import torch", "import torch"),
-    ("__init__", "from hpcps.worker.job import Job", "import worker.job when it is loaded"),
-    ("__init__", "if TYPE_CHECKING:\n    from hpcps.worker.job import Job", ""),
+    ("__init__", "from hpcps.runtime.job import Job", "import runtime.job when it is loaded"),
+    ("__init__", "if TYPE_CHECKING:\n    from hpcps.runtime.job import Job", ""),
     ("__main__", "from hpcps.cli.main import main", ""),
     ("__main__", "from hpcps.runtime import bootstrap", "import runtime.bootstrap"),
 ]

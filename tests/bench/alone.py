@@ -21,7 +21,7 @@ from torch.utils.data import TensorDataset
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 BLOCK_STEPS = 5
 NUM_BLOCKS = 12

@@ -20,7 +20,7 @@ from rich.table import Table
 from runs import Figure
 
 from hpcps import kernels
-from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.core.codecs import Codec, CodecSpec
 
 BLOCK = 256
 WEIGHT = 0.25

@@ -20,7 +20,7 @@ from torch.utils.data import TensorDataset
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 NUM_WORKERS = 2
 NUM_SAMPLES = 16 * GLOBAL_BATCH

@@ -22,7 +22,7 @@ from torch import nn
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.compression.spec import CodecSpec
+from hpcps.core.codecs import CodecSpec
 
 SETTINGS = ("none", "fp16", "int8", "topk:0.01", "auto")
 BATCHES = {"digits": 32, "text": 16, "rows": 64}

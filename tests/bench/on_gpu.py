@@ -22,9 +22,9 @@ from runs import ROOT, Figure, launch_words, read_results, run_program
 from hpcps.core.plan import Piece, Shard, TensorSpec
 from hpcps.telemetry.reader import read_run
 from hpcps.telemetry.summary import summarize
-from hpcps.torch.devices import device_name
-from hpcps.torch.server_device import rules_on, step_s
-from hpcps.torch.server_optim import describe_optimizer
+from hpcps.torch.device.devices import device_name
+from hpcps.torch.server.on_device import rules_on, step_s
+from hpcps.torch.server.rules import describe_optimizer
 
 HERE = Path(__file__).resolve().parent
 OUT = ROOT / "out" / "gpu"

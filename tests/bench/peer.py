@@ -26,9 +26,9 @@ from torch.distributed import rpc
 import hpcps
 from hpcps.core.plan import TensorSpec
 from hpcps.embedding.client import RowClient
-from hpcps.embedding.table_spec import TableSpec
+from hpcps.protocol.table_spec import TableSpec
 from hpcps.protocol.update_rule import RuleSpec
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 from hpcps.worker.server_state import init_servers
 
 LR = 0.01

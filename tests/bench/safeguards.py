@@ -30,9 +30,8 @@ from ranks import run_ranks
 from test_divergence_runs import BEST, descend
 
 import hpcps.torch as ht
-from hpcps.compression.config import CompressionConfig
-from hpcps.core.config import RunConfig
-from hpcps.worker.job import Job
+from hpcps.core.config import CompressionConfig, RunConfig
+from hpcps.runtime.job import Job
 
 NUM_SEEDS, NUM_EPOCHS = 3, 2
 

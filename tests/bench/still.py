@@ -30,7 +30,7 @@ from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
 from hpcps.core.config import EmulateConfig, RunConfig
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 sys.path.append(str(ROOT / "tests"))
 

@@ -18,8 +18,8 @@ import hpcps
 from hpcps.core.plan import TensorSpec
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.protocol.update_rule import RuleSpec
+from hpcps.runtime.job import Job
 from hpcps.worker.interfaces import Contribution
-from hpcps.worker.job import Job
 from hpcps.worker.server_state import init_servers
 
 LR = 2.0**-10  # a power of two, so that the check is exact

@@ -24,12 +24,12 @@ import torch
 from clocks import simulate_time
 from host_clock import HostClock
 
-import hpcps.compression.device_encoder
+import hpcps.torch.device.encoder
 
 if not torch.cuda.is_available():
     if shutil.which("g++"):
         standin.load()
-        hpcps.compression.device_encoder.find_module = kernels.StandinModule
+        hpcps.torch.device.encoder.find_module = kernels.StandinModule
     else:
         collect_ignore_glob = ["test_*.py"]
 

@@ -26,7 +26,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 from hpcps.core.units import MiB
 from hpcps.runtime.process import PROCESS
-from hpcps.torch.devices import memory_meter, oom_counter
+from hpcps.torch.device.devices import memory_meter, oom_counter
 
 RANK = int(os.environ["RANK"])
 SAMPLE_S = (0.002, 0.006)[RANK]

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from hpcps.torch.device_info import gpus
-from hpcps.torch.devices import accelerator
+from hpcps.torch.device.devices import accelerator
+from hpcps.torch.device.info import gpus
 
 
 def test_each_gpu_has_a_name_and_numbers_that_it_is_quick_with() -> None:

@@ -10,7 +10,7 @@ from ranks import run_ranks
 
 from hpcps.core.config import CommConfig, RunConfig
 from hpcps.ddp import reduction
-from hpcps.torch.intra_node_allreduce import IntraNodeAllReduce
+from hpcps.torch.reduce.intra_node_allreduce import IntraNodeAllReduce
 from hpcps.worker import path_trials
 
 pytestmark = pytest.mark.usefixtures("nccl")

@@ -12,7 +12,7 @@ from test_training import CHANGES, SMALL, both, crossed
 
 from hpcps.comm.loopback import LoopbackChannel
 from hpcps.core.config import CommConfig, RunConfig
-from hpcps.torch.arrays import TensorArray
+from hpcps.torch.device.arrays import TensorArray
 
 pytestmark = pytest.mark.usefixtures("made_up")
 

@@ -12,9 +12,9 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 import hpcps.torch as ht
-from hpcps.torch import loss_weights
-from hpcps.torch.devices import accelerator
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
+from hpcps.torch.device.devices import accelerator
+from hpcps.torch.loss import weights as loss_weights
 from hpcps.worker.loss_checks import WARNINGS, Finding
 
 KIND = "cuda" if torch.cuda.is_available() else "standin"

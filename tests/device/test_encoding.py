@@ -16,15 +16,14 @@ from test_training import CHANGES, KIND, ROUNDING, both, crossed
 
 from hpcps.comm.channel import RequestHandle
 from hpcps.comm.loopback import LoopbackChannel
-from hpcps.compression import device_encoder as encoding
-from hpcps.compression.config import CompressionConfig
 from hpcps.compression.device import Task
-from hpcps.compression.device_encoder import DeviceEncoder
-from hpcps.compression.spec import CodecSpec
-from hpcps.core.config import CommConfig, RunConfig
+from hpcps.core.codecs import CodecSpec
+from hpcps.core.config import CommConfig, CompressionConfig, RunConfig
 from hpcps.errors import ConfigError, NotBuiltError
-from hpcps.torch.arrays import TensorArray
-from hpcps.torch.devices import accelerator
+from hpcps.torch.device import encoder as encoding
+from hpcps.torch.device.arrays import TensorArray
+from hpcps.torch.device.devices import accelerator
+from hpcps.torch.device.encoder import DeviceEncoder
 
 pytestmark = pytest.mark.usefixtures("on_servers")
 
@@ -54,7 +53,7 @@ def test_shards_of_one_model_with_unlike_codecs() -> None:
 
 def test_what_auto_switches_to_owes_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every few steps a shard is tried on the host, which then needs what is owed."""
-    monkeypatch.setattr("hpcps.compression.auto._TRIAL_STEPS", 2)
+    monkeypatch.setattr("hpcps.worker.auto_codecs._TRIAL_STEPS", 2)
     expected, got = both(config("0.*=auto", "*=topk:0.2"), CHANGES["nothing"], num_workers=1)
     assert len(got[0]) == len(expected[0])
     assert all(torch.isfinite(each).all() for each in got[0])
@@ -86,7 +85,7 @@ def from_device(made_up: None, monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
     monkeypatch.setattr(LoopbackChannel, "push", push_from_device)
     monkeypatch.setattr(LoopbackChannel, "gpu_direct_servers", lambda self, enter: frozenset({0}))
-    monkeypatch.setattr("hpcps.compression.worker_encoders._DIRECT_BYTES", 100)
+    monkeypatch.setattr("hpcps.worker.encoders._DIRECT_BYTES", 100)
     return sizes
 
 

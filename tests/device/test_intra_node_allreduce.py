@@ -20,12 +20,10 @@ from test_training import CHANGES, MODEL, POINTS, SMALL, both, crossed
 
 import hpcps.torch as ht
 from hpcps.comm.loopback import LoopbackChannel
-from hpcps.compression.config import CompressionConfig
-from hpcps.core.config import CommConfig, RunConfig
+from hpcps.core.config import CommConfig, CompressionConfig, PartitionConfig, RunConfig, StalenessConfig, WindowConfig
 from hpcps.errors import DataError
-from hpcps.policy.config import PartitionConfig, StalenessConfig, WindowConfig
-from hpcps.torch.intra_node_allreduce import IntraNodeAllReduce
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
+from hpcps.torch.reduce.intra_node_allreduce import IntraNodeAllReduce
 
 pytestmark = pytest.mark.usefixtures("nccl", "both_places")
 
@@ -196,7 +194,7 @@ def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch, what: str
         place = (
             "standin.Stream.wait_stream"
             if what == "gradients"
-            else "hpcps.torch.intra_node_allreduce.IntraNodeAllReduce.wait"
+            else "hpcps.torch.reduce.intra_node_allreduce.IntraNodeAllReduce.wait"
         )
         monkeypatch.setattr(place, lambda *_: None, raising=False)
     expected, got = both(SMALL, CHANGES["nothing"])
@@ -227,7 +225,7 @@ def test_trouble_of_one_member_lets_all_use_their_hosts(
             return getattr(collectives, name)
 
     monkeypatch.setitem(sys.modules, "cupy.cuda.nccl", Faulty())
-    monkeypatch.setattr("hpcps.torch.intra_node_allreduce._TRIAL_TIMEOUT_S", 1.0)
+    monkeypatch.setattr("hpcps.torch.reduce.intra_node_allreduce._TRIAL_TIMEOUT_S", 1.0)
     with caplog.at_level("INFO"):
         expected, got = both(SMALL, CHANGES["nothing"])
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
@@ -251,7 +249,7 @@ def test_a_failed_test_sum_under_slurms_binding_names_the_remedy(
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     monkeypatch.setattr(collectives, "NcclCommunicator", refuse)
     monkeypatch.setattr(IntraNodeAllReduce, "_describe", lambda self: [bool(self._module)] * 2 + [self._client.rank])
-    monkeypatch.setattr("hpcps.torch.intra_node_allreduce.gpu_identities", lambda: ("its own",))
+    monkeypatch.setattr("hpcps.torch.reduce.intra_node_allreduce.gpu_identities", lambda: ("its own",))
     with caplog.at_level("WARNING"):
         expected, got = both(SMALL, CHANGES["nothing"])
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
@@ -261,7 +259,7 @@ def test_a_failed_test_sum_under_slurms_binding_names_the_remedy(
 def test_members_that_share_a_gpu_use_their_hosts(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("hpcps.torch.intra_node_allreduce.gpu_identities", lambda: ("one", "one", "one"))
+    monkeypatch.setattr("hpcps.torch.reduce.intra_node_allreduce.gpu_identities", lambda: ("one", "one", "one"))
     with caplog.at_level("INFO"):
         both(SMALL, CHANGES["nothing"])
     assert caplog.messages.count("the host sums gradients: members share a GPU") == 2

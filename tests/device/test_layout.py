@@ -15,11 +15,10 @@ from test_training import KIND, MODEL, POINTS, ROUNDING, SMALL
 from torch import nn
 
 import hpcps.torch as ht
-from hpcps.checkpoint.config import CheckpointConfig
-from hpcps.core.config import RunConfig
+from hpcps.core.config import CheckpointConfig, RunConfig
 from hpcps.errors import PlanError
-from hpcps.torch.host_bridge import Bridge
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
+from hpcps.torch.device.host_bridge import Bridge
 
 pytestmark = pytest.mark.usefixtures("shared_device")
 only_cuda = pytest.mark.skipif(KIND != "cuda", reason="needs cuDNN or Triton")

@@ -11,12 +11,11 @@ from ranks import run_ranks
 from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
-from hpcps.compression.config import CompressionConfig
-from hpcps.core.config import EmulateConfig, RunConfig
+from hpcps.core.config import CompressionConfig, EmulateConfig, RunConfig
 from hpcps.core.units import MiB
-from hpcps.torch import offloaded_state
-from hpcps.torch.devices import memory_meter, oom_counter
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
+from hpcps.torch.device.devices import memory_meter, oom_counter
+from hpcps.torch.update import offloaded_state
 
 SAMPLE_BYTES = 90 * MiB
 MOST = 11
@@ -129,6 +128,6 @@ def test_residuals_count_beside_the_state(codec: str, place: str, monkeypatch: p
         model[0].sum().backward()
         optimizer.step()
 
-    monkeypatch.setattr("hpcps.torch.update_site.available_memory", lambda *_, at_peak: 6 * 1024 if at_peak else None)
+    monkeypatch.setattr("hpcps.torch.update.site.available_memory", lambda *_, at_peak: 6 * 1024 if at_peak else None)
     config = RunConfig(compression=CompressionConfig(rules=(f"*={codec}",), where="device"))
     assert run_ranks(worker, num_workers=2, config=config).of_event("optimizer")[-1]["on"] == place

@@ -9,7 +9,7 @@ from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
 from hpcps.core.units import MiB
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 SAMPLE_BYTES = 90 * MiB
 """The mock device has 1 GiB."""

@@ -10,11 +10,10 @@ from ranks import run_ranks
 from test_training import CHANGES, KIND, ROUNDING, SMALL, both, train
 
 from hpcps.compression import dispatch
-from hpcps.compression.config import CompressionConfig
-from hpcps.compression.device_replies import DeviceDecoder
-from hpcps.compression.spec import Codec
-from hpcps.core.config import RunConfig
-from hpcps.torch.server_device import rules_on
+from hpcps.core.codecs import Codec
+from hpcps.core.config import CompressionConfig, RunConfig
+from hpcps.torch.device.responses import DeviceDecoder
+from hpcps.torch.server.on_device import rules_on
 
 
 def config_of(place: str) -> RunConfig:

@@ -11,16 +11,14 @@ import torch
 from ranks import run_ranks
 from test_training import CHANGES, KIND, ROUNDING, SMALL, train
 
-from hpcps.checkpoint.config import CheckpointConfig
-from hpcps.compression import device_encoder as encoding
-from hpcps.compression.config import CompressionConfig
-from hpcps.core.config import CommConfig, RunConfig
+from hpcps.core.config import CheckpointConfig, CommConfig, CompressionConfig, RunConfig
 from hpcps.core.plan import Piece, Shard, TensorSpec
 from hpcps.errors import ConfigError, NotBuiltError
-from hpcps.torch import server_device
-from hpcps.torch.server_device import DeviceRule, rules_on
-from hpcps.torch.server_optim import TorchRule, describe_optimizer
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
+from hpcps.torch.device import encoder as encoding
+from hpcps.torch.server import on_device as server_device
+from hpcps.torch.server.on_device import DeviceRule, rules_on
+from hpcps.torch.server.rules import TorchRule, describe_optimizer
 
 pytestmark = pytest.mark.usefixtures("on_servers")
 

@@ -12,8 +12,8 @@ from torch import nn
 
 import hpcps.torch as ht
 from hpcps.embedding.staging import RowStaging
-from hpcps.torch.devices import accelerator
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
+from hpcps.torch.device.devices import accelerator
 
 NUM_ROWS, DIM = 50, 4
 IDS = torch.randint(NUM_ROWS, (60, 5), generator=torch.Generator().manual_seed(1))

@@ -19,13 +19,10 @@ from ranks import run_ranks
 from torch import nn
 
 import hpcps.torch as ht
-from hpcps.checkpoint.config import CheckpointConfig
-from hpcps.compression.config import CompressionConfig
-from hpcps.core.config import CommConfig, RunConfig
-from hpcps.policy.config import MergeConfig
-from hpcps.torch.devices import accelerator
-from hpcps.torch.host_bridge import Bridge
-from hpcps.worker.job import Job
+from hpcps.core.config import CheckpointConfig, CommConfig, CompressionConfig, MergeConfig, RunConfig
+from hpcps.runtime.job import Job
+from hpcps.torch.device.devices import accelerator
+from hpcps.torch.device.host_bridge import Bridge
 from hpcps.worker.step_metrics import StepMetrics
 
 KIND = "cuda" if torch.cuda.is_available() else "standin"

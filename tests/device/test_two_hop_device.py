@@ -18,20 +18,18 @@ from ranks import run_ranks
 from test_training import CHANGES, KIND, SMALL, counts, crossed, train
 
 import hpcps.torch as ht
-from hpcps.checkpoint.config import CheckpointConfig
-from hpcps.compression import device_replies
-from hpcps.compression.config import CompressionConfig
-from hpcps.compression.device_encoder import DeviceEncoder, DeviceMemory
-from hpcps.compression.device_replies import choose_reply_encoder
-from hpcps.compression.spec import Codec, CodecSpec
-from hpcps.core.config import RunConfig
+from hpcps.core.codecs import Codec, CodecSpec
+from hpcps.core.config import CheckpointConfig, CompressionConfig, RunConfig
 from hpcps.errors import ConfigError, NotBuiltError
 from hpcps.exchange import aggregator
 from hpcps.exchange.devices import ReplyShape
-from hpcps.policy.link_monitor import RemeasureLinks
-from hpcps.torch.device_stage import DeviceStage
-from hpcps.torch.devices import accelerator
-from hpcps.torch.server_device import replies_on
+from hpcps.policy.remeasure import RemeasureLinks
+from hpcps.torch.device import responses as device_replies
+from hpcps.torch.device.devices import accelerator
+from hpcps.torch.device.encoder import DeviceEncoder, DeviceMemory
+from hpcps.torch.device.responses import choose_reply_encoder
+from hpcps.torch.reduce.device_stage import DeviceStage
+from hpcps.torch.server.on_device import replies_on
 
 made_up = pytest.mark.usefixtures("made_up")
 
@@ -70,7 +68,7 @@ def test_each_host_sums_by_itself_first(
     if sums == "nccl":
         request.getfixturevalue(sums)
     monkeypatch.setattr(RemeasureLinks, "decide", lambda *_, **__: True)
-    monkeypatch.setattr("hpcps.torch.intra_node_allreduce.IntraNodeAllReduce._describe", on_two_hosts)
+    monkeypatch.setattr("hpcps.torch.reduce.intra_node_allreduce.IntraNodeAllReduce._describe", on_two_hosts)
     with caplog.at_level("INFO"):
         got = run(KIND, config_of(codec), hosts=TWO_NODES)
     assert caplog.text.count("2 GPUs of this host sum gradients by NCCL") == 2 * (sums == "nccl")
@@ -104,7 +102,7 @@ def test_residuals_on_devices_are_in_a_checkpoint(tmp_path: Path) -> None:
 @made_up
 @pytest.mark.parametrize(("codec", "frac"), [("none", 1.0), ("int8", 0.252)])
 def test_only_payloads_cross_and_no_parameters(codec: str, frac: float, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("hpcps.torch.chunk_reducer.choose_reply_encoder", lambda *_, **__: None)
+    monkeypatch.setattr("hpcps.torch.reduce.chunk_reducer.choose_reply_encoder", lambda *_, **__: None)
     num_elems, (bytes_in, bytes_out, num_waits) = crossed(
         config_of(codec, comm=RunConfig().comm), width=100, num_workers=2, num_steps=5
     )
@@ -126,7 +124,7 @@ def test_workers_sum_and_encode_their_chunks_on_their_devices() -> None:
 
 @pytest.mark.usefixtures("nccl")
 def test_a_sum_crosses_once_for_a_node_and_keeps_every_bit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("hpcps.torch.intra_node_allreduce.IntraNodeAllReduce._describe", on_two_hosts)
+    monkeypatch.setattr("hpcps.torch.reduce.intra_node_allreduce.IntraNodeAllReduce._describe", on_two_hosts)
     factors = torch.tensor([-0.0, 0.0, 1e-42, -3.0]).repeat(1000)
 
     def worker(job: Any, kind: str) -> torch.Tensor:
@@ -236,7 +234,7 @@ def test_a_push_that_the_full_device_cannot_encode_is_encoded_by_the_host(monkey
 @made_up
 @pytest.mark.parametrize(
     "place",
-    ["hpcps.compression.device_encoder.find_module", "kernels.StandinModule.get_function"],
+    ["hpcps.torch.device.encoder.find_module", "kernels.StandinModule.get_function"],
     ids=["load", "compile"],
 )
 def test_a_device_without_kernels(monkeypatch: pytest.MonkeyPatch, place: str) -> None:
@@ -257,7 +255,7 @@ def test_nothing_crosses_where_nccl_sums_over_all_workers() -> None:
 @pytest.mark.usefixtures("late")
 def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch) -> None:
     """The tests above can fail."""
-    monkeypatch.setattr("hpcps.torch.devices.is_event_done", lambda *_: True)
+    monkeypatch.setattr("hpcps.torch.device.devices.is_event_done", lambda *_: True)
     assert not all(map(torch.equal, run(KIND, SMALL)[0], run("cpu", SMALL)[0]))
 
 

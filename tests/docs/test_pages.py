@@ -17,7 +17,7 @@ from pages import DOCUMENTS, ROOT, blocks, text_of
 from hpcps.cli import sbatch
 from hpcps.cli.main import COMMANDS
 from hpcps.cli.options import RENAMED_FLAGS, read_request
-from hpcps.core.deprecated_settings import DEPRECATED
+from hpcps.core.config.deprecated import DEPRECATED
 from hpcps.core.settings import names, reference
 
 CHECK = """

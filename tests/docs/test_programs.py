@@ -22,7 +22,7 @@ import hpcps
 import hpcps.torch as ht
 from hpcps.cli.main import main
 from hpcps.integrations.ddp import micro_batches
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 BATCH, NUM_BATCHES = 8, 12
 PROGRAMS = {f"{page}-{at}": block for page in DOCUMENTS for at, block in enumerate(blocks(page, "python"))}

@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 
 from hpcps import kernels
-from hpcps.compression.spec import CodecSpec
+from hpcps.core.codecs import CodecSpec
 
 CODECS = ("none", "fp32", "fp16", "bf16", "int8", "onebit", "topk:0.05", "topk:1")
 SIZES = (1, 7, 256, 700)

@@ -16,7 +16,7 @@ from rigs import make_rig
 from test_gpu_codecs import check_encode, numbers, same_bits
 
 from hpcps import kernels
-from hpcps.compression.spec import Codec
+from hpcps.core.codecs import Codec
 
 NUMEL, KEEP, NUM_SEEDS = 5000, 2600, 6
 

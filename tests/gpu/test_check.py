@@ -16,7 +16,7 @@ from rigs import Rig, make_rig
 from test_gpu_codecs import check_encode, numbers, payloads_of, same_bits
 
 from hpcps import kernels
-from hpcps.compression.spec import Codec
+from hpcps.core.codecs import Codec
 
 TYPES = {"l": np.int64, "i": np.int32, "f": np.float32, "p": np.uint64}
 

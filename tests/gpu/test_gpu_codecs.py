@@ -7,7 +7,7 @@ import pytest
 from rigs import Rig
 
 from hpcps import kernels
-from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.core.codecs import Codec, CodecSpec
 
 CODECS = list(Codec)
 SIZES = (0, 1, 31, 32, 255, 256, 257, 2047, 2048, 2049, 4096, 9001)

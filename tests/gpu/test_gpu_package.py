@@ -11,7 +11,7 @@ from types import ModuleType, SimpleNamespace
 import numpy as np
 import pytest
 
-from hpcps.compression.spec import Codec
+from hpcps.core.codecs import Codec
 from hpcps.errors import NotBuiltError
 from hpcps.kernels.gpu import (
     BuiltModule,

@@ -12,7 +12,7 @@ from host_module import KERNELS
 from rigs import make_rig
 from test_gpu_codecs import check_encode, numbers
 
-from hpcps.compression.spec import Codec
+from hpcps.core.codecs import Codec
 
 SYNCS = [
     line

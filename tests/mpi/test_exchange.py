@@ -7,8 +7,7 @@ import pytest
 from mpi_ranks import Ranks
 
 from hpcps.comm.mpi import MpiChannel
-from hpcps.compression.config import CompressionConfig
-from hpcps.core.config import CommConfig, RunConfig
+from hpcps.core.config import CommConfig, CompressionConfig, RunConfig
 from hpcps.core.plan import Piece, Route, Shard
 from hpcps.exchange.member import Batch
 from hpcps.telemetry.event_log import EventLog

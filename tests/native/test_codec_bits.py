@@ -15,7 +15,7 @@ import pytest
 from codec_cases import CODECS, KINDS, LOSSY, bits, decode, encode, values
 
 from hpcps import kernels
-from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.core.codecs import Codec, CodecSpec
 from hpcps.kernels import reference
 
 
@@ -157,7 +157,7 @@ sys.path.insert(0, sys.argv[1])
 import hashlib, numpy as np
 from codec_cases import CODECS, bits, decode, encode, values
 from hpcps import kernels
-from hpcps.compression.spec import CodecSpec
+from hpcps.core.codecs import CodecSpec
 numel = 800_001  # three parts
 for kind in ("ties", "not_finite"):
     xs = [values(kind, numel, seed) for seed in range(2)]

@@ -9,7 +9,7 @@ import pytest
 from codec_cases import CODECS, decode, encode, values
 
 from hpcps import kernels as native
-from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.core.codecs import Codec, CodecSpec
 from hpcps.kernels import reference
 
 NUMEL = 1000

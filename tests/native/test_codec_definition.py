@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from codec_cases import CODECS, FLOAT_MAX, KINDS, LOSSY, bits, decode, encode, values
 
-from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.core.codecs import Codec, CodecSpec
 
 NUMEL = 600  # two blocks and a part of one
 

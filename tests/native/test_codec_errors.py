@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from codec_cases import CODECS, encode, values
 
-from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.core.codecs import Codec, CodecSpec
 
 NUMEL = 300
 
@@ -31,7 +31,7 @@ def read_only(array: np.ndarray) -> np.ndarray:
 @pytest.mark.parametrize("number", [-1, 7, 8, 255])
 def test_an_unknown_codec_is_refused_with_its_number(codecs, number):
     acc = np.zeros(NUMEL, dtype=np.float32)
-    want = rf"unknown codec {number}, need 0 to 6; see hpcps.compression.spec.Codec$"
+    want = rf"unknown codec {number}, need 0 to 6; see hpcps.core.codecs.Codec$"
     with pytest.raises(ValueError, match=f"^cannot encode x: {want}"):
         codecs.encode(number, floats(), buf())
     with pytest.raises(ValueError, match=f"^cannot decode payload: {want}"):

@@ -8,8 +8,8 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
+from hpcps.core.config import CapacityConfig
 from hpcps.policy.change_point import DetectChange, LevelState
-from hpcps.policy.config import CapacityConfig
 
 POLICY = DetectChange(CapacityConfig())
 NUM_STEPS = 10_000

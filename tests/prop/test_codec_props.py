@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
-from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.core.codecs import Codec, CodecSpec
 
 each_implementation = pytest.mark.parametrize("codecs", IMPLEMENTATIONS)
 few = settings(max_examples=60, deadline=None, derandomize=True)

@@ -14,9 +14,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hpcps.coordinator.state_machine import Coordinator
-from hpcps.core.config import RunConfig
+from hpcps.core.config import CapacityConfig, GroupingConfig, PartitionConfig, RunConfig, StalenessConfig
 from hpcps.core.plan import Group, Grouping
-from hpcps.policy.config import CapacityConfig, GroupingConfig, PartitionConfig, StalenessConfig
 from hpcps.policy.grouping import GroupingDecision
 from hpcps.policy.policies import Policies
 from hpcps.policy.regroup import RegroupFacts

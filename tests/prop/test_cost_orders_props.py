@@ -10,9 +10,8 @@ from hypothesis import strategies as st
 
 from hpcps.coordinator.costs import CostTermsCache
 from hpcps.coordinator.state_machine import Coordinator
-from hpcps.core.config import RunConfig
+from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
 from hpcps.policy.assign import AssignSamples
-from hpcps.policy.config import CapacityConfig, PartitionConfig
 from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
 from hpcps.protocol.control_wire import decode_control, encode_control

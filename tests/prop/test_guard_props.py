@@ -14,8 +14,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hpcps.coordinator.divergence_monitor import ssp_bound
+from hpcps.core.config import GuardConfig, StalenessConfig, WindowConfig
 from hpcps.core.plan import Shard
-from hpcps.policy.config import GuardConfig, StalenessConfig, WindowConfig
 from hpcps.policy.divergence import DivergenceFacts, DivergencePolicy, DivergenceState
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy

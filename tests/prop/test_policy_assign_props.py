@@ -8,9 +8,9 @@ import numpy as np
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from hpcps.core.config import PartitionConfig
 from hpcps.policy.assign import AssignSamples
 from hpcps.policy.capacity import CapacityFit
-from hpcps.policy.config import PartitionConfig
 from hpcps.policy.partition import Partition
 
 costs_of = st.one_of(st.sampled_from([0.0, 1.0, 2.0, 3.0]), st.floats(0.01, 100))

@@ -6,8 +6,8 @@ import numpy as np
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from hpcps.core.config import CapacityConfig
 from hpcps.policy.capacity import CapacityFit, FitCapacity, TimedStep
-from hpcps.policy.config import CapacityConfig
 
 CONFIG = CapacityConfig()
 SIZES = (16, 32, 64, 128)

@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hpcps.compression.choice import Backoff, ChoiceState, CodecChoice, CodecCost, CodecFacts
-from hpcps.compression.config import CompressionConfig
-from hpcps.compression.spec import CodecSpec
+from hpcps.core.codecs import CodecSpec
+from hpcps.core.config import CompressionConfig
 from hpcps.policy.link_estimate import LinkEstimate, LinkFacts
 
 SPECS = [CodecSpec.parse(text) for text in ("none", "fp16", "int8", "topk:0.01", "bf16", "onebit")]

@@ -9,7 +9,7 @@ import numpy as np
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpcps.policy.config import CapacityConfig
+from hpcps.core.config import CapacityConfig
 from hpcps.policy.learn_cost import CostRow, LearnCost, _non_negative
 
 POLICY = LearnCost(CapacityConfig())

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from hpcps.core.config import PartitionConfig
 from hpcps.errors import PlanError
 from hpcps.policy.capacity import CapacityFit
-from hpcps.policy.config import PartitionConfig
 from hpcps.policy.partition import Partition, equal_batch_sizes, warmup_batch_sizes
 
 fixed = st.one_of(st.sampled_from([0.0, 1.0, 2.0]), st.floats(0, 10))

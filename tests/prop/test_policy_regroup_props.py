@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpcps.policy.config import GroupingConfig
+from hpcps.core.config import GroupingConfig
 from hpcps.policy.grouping import GroupingDecision, GroupWorkers
 from hpcps.policy.regroup import CONFIRM_STEPS, Regroup, RegroupFacts
 from hpcps.policy.speed_classes import WorkerFacts

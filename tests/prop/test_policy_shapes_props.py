@@ -7,8 +7,8 @@ import itertools
 from hypothesis import given
 from hypothesis import strategies as st
 
+from hpcps.core.config import PartitionConfig
 from hpcps.policy.capacity import CapacityFit
-from hpcps.policy.config import PartitionConfig
 from hpcps.policy.partition import Partition, warmup_batch_sizes
 from hpcps.policy.shapes import Multiples, finish_s
 

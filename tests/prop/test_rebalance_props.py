@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from hpcps.core.config import RoutingConfig
 from hpcps.core.units import MiB
-from hpcps.policy.config import RoutingConfig
 from hpcps.policy.rebalance import STATE_COPIES, Rebalance, RebalanceDecision, RoutingFacts, ServerSpeed, ShardLoad
 from hpcps.policy.routing import HELD_COPIES
 from hpcps.policy.server_rate import NUM_LOAD_SAMPLES, EstimateRate, LoadSample, RateAtHigherLoad

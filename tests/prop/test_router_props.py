@@ -9,9 +9,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from hpcps.coordinator.router import MAX_IN_FLIGHT, Router
-from hpcps.core.config import RunConfig
+from hpcps.core.config import RoutingConfig, RunConfig
 from hpcps.core.plan import Route, TensorSpec
-from hpcps.policy.config import RoutingConfig
 from hpcps.policy.rebalance import Rebalance
 from hpcps.policy.routing import HELD_COPIES, PlaceShards
 from hpcps.protocol.control import DrainTo, Move, Moved, RouteChange, ServerFacts, ServerLoad

@@ -24,14 +24,12 @@ from torch.utils.data import DataLoader, Dataset
 
 import hpcps.torch as ht
 from hpcps.checkpoint import replicas as copies
-from hpcps.checkpoint.config import CheckpointConfig
 from hpcps.checkpoint.directory import CheckpointDirectory
 from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.checkpoint.writer import CheckpointWriter
-from hpcps.compression.config import CompressionConfig
-from hpcps.core.config import CommConfig, RunConfig
+from hpcps.core.config import CheckpointConfig, CommConfig, CompressionConfig, RunConfig
 from hpcps.errors import ConfigError
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 pytestmark = pytest.mark.usefixtures("both_places")
 

@@ -15,10 +15,9 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
-from hpcps.checkpoint.config import CheckpointConfig
 from hpcps.cli.main import main
-from hpcps.core.config import CommConfig, RunConfig
-from hpcps.worker.job import Job
+from hpcps.core.config import CheckpointConfig, CommConfig, RunConfig
+from hpcps.runtime.job import Job
 
 BATCH, NUM_BATCHES, SAVED = 12, 10, 4
 X = torch.randn(BATCH * NUM_BATCHES, 20, generator=torch.Generator().manual_seed(5))

@@ -14,9 +14,9 @@ from ranks import run_ranks
 from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
 
 import hpcps.torch as ht
-from hpcps.torch.costs import read_costs
-from hpcps.torch.samples import digest_samples, reads_like, without_bypass
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
+from hpcps.torch.data.costs import read_costs
+from hpcps.torch.data.samples import digest_samples, reads_like, without_bypass
 
 VALUES = torch.arange(1.0, 9.0)
 

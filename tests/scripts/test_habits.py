@@ -19,14 +19,13 @@ from torch.utils.data import TensorDataset
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.core.config import CommConfig, EmulateConfig, RunConfig
-from hpcps.policy.config import StalenessConfig
+from hpcps.core.config import CommConfig, EmulateConfig, RunConfig, StalenessConfig
 from hpcps.protocol.batch_messages import BatchAssignment
-from hpcps.torch.inflight_gradient import InflightGradient
-from hpcps.torch.rng import WorkerRng
-from hpcps.torch.stream import Stream
+from hpcps.runtime.job import Job
+from hpcps.torch.data.stream import Stream
+from hpcps.torch.device.rng import WorkerRng
+from hpcps.torch.gradient.inflight import InflightGradient
 from hpcps.worker.client import WorkerClient
-from hpcps.worker.job import Job
 
 pytestmark = pytest.mark.usefixtures("both_places")
 

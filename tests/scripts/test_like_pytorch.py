@@ -17,13 +17,11 @@ from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 from torch.utils.data import DataLoader, TensorDataset
 
 import hpcps.torch as ht
-from hpcps.checkpoint.config import CheckpointConfig
-from hpcps.core.config import CommConfig, RunConfig
+from hpcps.core.config import CapacityConfig, CheckpointConfig, CommConfig, RunConfig
 from hpcps.errors import ConfigError, DataError
-from hpcps.policy.config import CapacityConfig
-from hpcps.torch import update_site
-from hpcps.torch.optimizer_trial import try_on_servers
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
+from hpcps.torch.model.optimizer_trial import try_on_servers
+from hpcps.torch.update import site as update_site
 
 _DRAW = torch.Generator().manual_seed(0)
 DATA = TensorDataset(torch.randint(40, (60,), generator=_DRAW), torch.randn(60, 2, generator=_DRAW).double())
@@ -244,7 +242,7 @@ def test_the_trial_finds_adaptive_optimizers_and_accepts_noise() -> None:
 
 def test_an_optimizer_that_fails_the_trial_stays_on_the_workers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(update_site, "available_memory", lambda *_, **__: 100)
-    monkeypatch.setattr("hpcps.torch.trained_model.num_moments", lambda _: 1)
+    monkeypatch.setattr("hpcps.torch.model.trained_model.num_moments", lambda _: 1)
     check(with_optimizer("normalized"))
     with pytest.raises(ConfigError, match="cannot run Normalized on servers"):
         run(with_optimizer("normalized"), sync_mode="async")

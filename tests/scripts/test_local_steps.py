@@ -26,7 +26,7 @@ from hpcps.errors import ConfigError
 from hpcps.policy.group_count import ChooseLocalGroups
 from hpcps.policy.grouping import GroupingDecision
 from hpcps.protocol.messages import Kind
-from hpcps.torch.update_site import UpdateSite
+from hpcps.torch.update.site import UpdateSite
 from hpcps.worker.merger import Merger
 
 BATCH = 12

@@ -14,7 +14,7 @@ import hpcps.torch as ht
 from hpcps.comm.channel import Array, RequestHandle
 from hpcps.comm.loopback import LoopbackChannel
 from hpcps.core.config import CommConfig, RunConfig
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 NUM_BATCHES = 120
 BATCH = 16

@@ -14,11 +14,9 @@ from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
 from hpcps.comm.hub import Faults
-from hpcps.compression.config import CompressionConfig
-from hpcps.core.config import CommConfig, EmulateConfig, RunConfig
+from hpcps.core.config import CapacityConfig, CommConfig, CompressionConfig, EmulateConfig, RunConfig, StalenessConfig
 from hpcps.errors import ConfigError, DataError
-from hpcps.policy.config import CapacityConfig, StalenessConfig
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 pytestmark = pytest.mark.usefixtures("both_places")
 

@@ -13,8 +13,8 @@ from torch.utils.data import TensorDataset
 import hpcps.torch as ht
 from hpcps.core.config import RunConfig
 from hpcps.errors import ConfigError, DataError
-from hpcps.torch.precision import Precision, choose_precision
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
+from hpcps.torch.device.precision import Precision, choose_precision
 
 pytestmark = pytest.mark.usefixtures("both_places")
 
@@ -188,7 +188,7 @@ def test_a_device_computes_in_what_it_is_quick_with(
     monkeypatch: pytest.MonkeyPatch, device: str, capability: tuple[int, int], hip: str | None, expected: torch.dtype
 ) -> None:
     gpu = SimpleNamespace(get_device_name=lambda _: "a card", get_device_capability=lambda _: capability)
-    monkeypatch.setattr("hpcps.torch.precision.accelerator", lambda _: gpu)
+    monkeypatch.setattr("hpcps.torch.device.precision.accelerator", lambda _: gpu)
     monkeypatch.setattr("torch.version.hip", hip)
     assert choose_precision((), torch.device(device), worker=0, num_workers=1).dtype is expected
 

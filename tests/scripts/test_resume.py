@@ -22,7 +22,7 @@ from hpcps.checkpoint import script_state
 from hpcps.cli.main import main
 from hpcps.core.config import RunConfig
 from hpcps.errors import ConfigError, DataError
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 pytestmark = pytest.mark.usefixtures("both_places")
 

@@ -25,12 +25,10 @@ from torch import nn
 from torch.utils import data
 
 import hpcps.torch as ht
-from hpcps.checkpoint.config import CheckpointConfig
-from hpcps.core.config import RunConfig
+from hpcps.core.config import CapacityConfig, CheckpointConfig, PartitionConfig, RunConfig, StalenessConfig
 from hpcps.errors import DataError
-from hpcps.policy.config import CapacityConfig, PartitionConfig, StalenessConfig
-from hpcps.torch import order_source, orders
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
+from hpcps.torch.data import order_source, orders
 
 NUM_SAMPLES = 50
 POINTS = torch.randn(NUM_SAMPLES, 4, generator=torch.Generator().manual_seed(0))

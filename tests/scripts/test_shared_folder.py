@@ -14,11 +14,10 @@ from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
 from hpcps.checkpoint import lock
-from hpcps.checkpoint.config import CheckpointConfig
 from hpcps.checkpoint.directory import CheckpointDirectory
-from hpcps.core.config import RunConfig
+from hpcps.core.config import CheckpointConfig, RunConfig
 from hpcps.errors import ConfigError
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 
 def train(job: Job, *, after_step: Callable[[int], None] = lambda step: None) -> bool:

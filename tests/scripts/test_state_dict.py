@@ -16,7 +16,7 @@ from torch.utils.data import TensorDataset
 import hpcps.torch as ht
 from hpcps.core.config import CommConfig, RunConfig
 from hpcps.errors import ConfigError
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 pytestmark = pytest.mark.usefixtures("both_places")
 

@@ -15,11 +15,10 @@ from torch.utils.data import TensorDataset
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.core.config import CommConfig, RunConfig
+from hpcps.core.config import CapacityConfig, CommConfig, PartitionConfig, RunConfig, StalenessConfig
 from hpcps.errors import DataError, PlanError
-from hpcps.policy.config import CapacityConfig, PartitionConfig, StalenessConfig
 from hpcps.protocol.batch_messages import StepDropped
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 from hpcps.worker.step_agreement import StepAgreement
 
 pytestmark = pytest.mark.usefixtures("both_places")

@@ -16,14 +16,12 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import hpcps.torch as ht
-from hpcps.checkpoint.config import CheckpointConfig
 from hpcps.cli.ckpt import main as ckpt
-from hpcps.compression.config import CompressionConfig
-from hpcps.core.config import CommConfig, RunConfig
+from hpcps.core.config import CapacityConfig, CheckpointConfig, CommConfig, CompressionConfig, RunConfig
 from hpcps.errors import ConfigError, DataError
-from hpcps.policy.config import CapacityConfig
-from hpcps.torch import replicas, update_site
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
+from hpcps.torch.update import replicas
+from hpcps.torch.update import site as update_site
 
 _DRAW = torch.Generator().manual_seed(0)
 DATA = TensorDataset(

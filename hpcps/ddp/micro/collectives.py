@@ -16,9 +16,9 @@ from typing import Any, NamedTuple, TypeAlias
 import torch
 import torch.distributed as dist
 
-from hpcps.torch.autograd import uncompiled
-from hpcps.torch.nested import tensors_in
-from hpcps.torch.wait_patches import COLLECTIVES
+from hpcps.torch.intercept.autograd import uncompiled
+from hpcps.torch.intercept.wait_patches import COLLECTIVES
+from hpcps.torch.trace.nested import tensors_in
 
 __all__ = ["Collective", "call_site", "intercept", "num_collectives", "unintercepted"]
 

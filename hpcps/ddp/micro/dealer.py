@@ -18,8 +18,8 @@ from hpcps.ddp.inspection import leading_length
 from hpcps.ddp.packing import Packed, Packer, Unsendable
 from hpcps.ddp.transfer import transfer
 from hpcps.policy.dealing import NUM_FEATURES, CostFit, Floats, Ints, deal, predict
-from hpcps.torch.devices import activation_headroom
-from hpcps.torch.nested import tensors_in
+from hpcps.torch.device.devices import activation_headroom
+from hpcps.torch.trace.nested import tensors_in
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["Dealer", "Hand", "Offers", "features_of"]

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 
 import torch
 
-from hpcps.torch.nested import tensors_in
-from hpcps.torch.op_trace import Op, OpTrace, View, untraced, views_in
-from hpcps.torch.patches import is_fetching
+from hpcps.torch.intercept.patches import is_fetching
+from hpcps.torch.trace.nested import tensors_in
+from hpcps.torch.trace.op_trace import Op, OpTrace, View, untraced, views_in
 
 __all__ = ["BatchFlow", "Reading"]
 

@@ -6,7 +6,7 @@ from functools import partial
 
 from hpcps.ddp.micro import accelerate_loop, lightning_loop, trainer_loop
 from hpcps.ddp.session import Session
-from hpcps.torch.imports import when_imported
+from hpcps.torch.intercept.imports import when_imported
 
 __all__ = ["watch_frameworks"]
 

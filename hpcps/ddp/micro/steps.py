@@ -26,7 +26,7 @@ from hpcps.ddp.micro.trial import Objection, Trial
 from hpcps.ddp.session import Session
 from hpcps.errors import DataError
 from hpcps.policy.dealing import Floats
-from hpcps.torch.autograd import uncompiled
+from hpcps.torch.intercept.autograd import uncompiled
 
 __all__ = ["WholeSteps", "accumulates_enough", "ddp_of", "with_last"]
 

@@ -218,7 +218,7 @@ HPCPS_KERNEL hpcps_encode_onebit_kernel(const float* x, float* residual, uint8_t
 
 // --- decode: dense ---------------------------------------------------------------------------------------------------
 
-// Wire numbers of the codecs (hpcps.compression.spec.Codec).
+// Wire numbers of the codecs (hpcps.core.codecs.Codec).
 enum { HPCPS_NONE = 0, HPCPS_FP32 = 1, HPCPS_FP16 = 2, HPCPS_BF16 = 3, HPCPS_INT8 = 4, HPCPS_ONEBIT = 5 };
 
 // A term of a sum: address of the payload, then the codec and, in the low half, the bits of the weight.

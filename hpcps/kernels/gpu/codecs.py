@@ -20,7 +20,7 @@ from hpcps.kernels.gpu.topk import DeviceTopk, PayloadScan
 __all__ = ["DeviceCodecs", "Encoding"]
 
 _NAMES = ("none", "fp32", "fp16", "bf16", "int8", "onebit", "topk")
-"""Indexed by wire number (`hpcps.compression.spec.Codec`)."""
+"""Indexed by wire number (`hpcps.core.codecs.Codec`)."""
 _FP32, _TOPK = 1, 6
 _BLOCK = 256
 _STATE_WORDS = 11

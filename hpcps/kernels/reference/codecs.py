@@ -149,7 +149,7 @@ def _payload_bytes(codec: int, numel: int, itemsize: int) -> int:
 def _check_codec(codec: int, what: str) -> None:
     if not 0 <= codec < len(_NAMES):
         raise ValueError(
-            f"cannot {what}: unknown codec {int(codec)}, need 0 to {len(_NAMES) - 1}; see hpcps.compression.spec.Codec"
+            f"cannot {what}: unknown codec {int(codec)}, need 0 to {len(_NAMES) - 1}; see hpcps.core.codecs.Codec"
         )
 
 

@@ -8,9 +8,8 @@ from ranks import run_ranks, seeded
 from torch import nn
 
 import hpcps.torch as ht
-from hpcps.checkpoint.config import CheckpointConfig
 from hpcps.checkpoint.staging import ShardStage
-from hpcps.core.config import CommConfig, RunConfig
+from hpcps.core.config import CheckpointConfig, CommConfig, RunConfig
 
 DATA = torch.utils.data.TensorDataset(torch.randn(80, 30, generator=torch.Generator().manual_seed(0)))
 

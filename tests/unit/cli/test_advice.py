@@ -14,7 +14,7 @@ import pytest
 import hpcps
 from hpcps.cli.main import COMMANDS
 from hpcps.cli.options import read_request
-from hpcps.core.deprecated_settings import DEPRECATED
+from hpcps.core.config.deprecated import DEPRECATED
 from hpcps.core.settings import Layer, names, reference, resolve
 from hpcps.core.units import parse_bytes, parse_seconds
 from hpcps.errors import ConfigError

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from hpcps import kernels
 from hpcps.compression.accumulator import Accumulator
-from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.core.codecs import Codec, CodecSpec
 from hpcps.errors import ProtocolError
 
 DTYPES = ("float32", "float64")

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from hpcps.compression.choice import Backoff, ChoiceState, CodecChoice, CodecCost, CodecDecision, CodecFacts
-from hpcps.compression.config import CompressionConfig
-from hpcps.compression.spec import CodecSpec
+from hpcps.core.codecs import CodecSpec
+from hpcps.core.config import CompressionConfig
 from hpcps.errors import PlanError
 from hpcps.policy.link_estimate import LinkFacts
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from hpcps.compression.config import CompressionConfig
 from hpcps.compression.rules import CodecRules, auto_candidates, codec_of_rows
-from hpcps.compression.spec import Codec
+from hpcps.core.codecs import Codec
+from hpcps.core.config import CompressionConfig
 from hpcps.core.plan import TensorSpec
 from hpcps.errors import ConfigError
 

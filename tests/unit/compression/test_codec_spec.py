@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from hpcps.compression.spec import Codec, CodecSpec, codec_names
+from hpcps.core.codecs import Codec, CodecSpec, codec_names
 from hpcps.errors import ConfigError
 
 NAMES = ("none", "fp32", "fp16", "bf16", "int8", "onebit", "topk")

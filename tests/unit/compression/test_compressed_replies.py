@@ -15,16 +15,13 @@ from scripted_groups import cycle, follow
 from wander import WHERE, Wander
 
 import hpcps.torch as ht
-from hpcps.checkpoint.config import CheckpointConfig
 from hpcps.comm.channel import PullResponse
 from hpcps.comm.loopback import Faults
-from hpcps.compression.config import CompressionConfig
-from hpcps.compression.replies import ReplyStreams
-from hpcps.compression.spec import Codec
-from hpcps.core.config import CommConfig, RunConfig
-from hpcps.policy.config import RoutingConfig, StalenessConfig
+from hpcps.core.codecs import Codec
+from hpcps.core.config import CheckpointConfig, CommConfig, CompressionConfig, RoutingConfig, RunConfig, StalenessConfig
 from hpcps.protocol.messages import FULL, Kind, PushHeader, ResponseHeader
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
+from hpcps.server.delta_responses import ReplyStreams
 from hpcps.worker.pull_responses import PullResponses
 from hpcps.worker.state_machine import WorkerProtocol
 

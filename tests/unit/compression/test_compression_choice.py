@@ -10,18 +10,17 @@ import pytest
 from ranks import as_read
 
 from hpcps.comm.channel import Counters
-from hpcps.compression import auto
 from hpcps.compression.choice import CodecChoice, CodecFacts
-from hpcps.compression.config import CompressionConfig
 from hpcps.compression.costs import Trial
-from hpcps.compression.spec import Codec, CodecSpec
-from hpcps.compression.worker_encoders import Compression
-from hpcps.core.config import RunConfig
+from hpcps.core.codecs import Codec, CodecSpec
+from hpcps.core.config import CompressionConfig, RunConfig
 from hpcps.core.events import Event
 from hpcps.core.plan import Piece, Shard
 from hpcps.protocol.control import DecodeCosts
 from hpcps.telemetry.event_log import EventLog
 from hpcps.transport.link import LinkUse
+from hpcps.worker import auto_codecs as auto
+from hpcps.worker.encoders import Compression
 
 NUMEL = 250_000
 FP16 = CodecSpec.parse("fp16")

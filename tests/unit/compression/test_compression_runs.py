@@ -12,17 +12,15 @@ import hpcps
 import hpcps.torch as ht
 from hpcps.comm.channel import Message
 from hpcps.comm.loopback import Faults, LoopbackChannel
-from hpcps.compression.config import CompressionConfig
-from hpcps.compression.spec import Codec, CodecSpec
-from hpcps.compression.worker_encoders import Compression
-from hpcps.core.config import CommConfig, EmulateConfig, RunConfig
+from hpcps.core.codecs import Codec, CodecSpec
+from hpcps.core.config import CommConfig, CompressionConfig, EmulateConfig, RunConfig, StalenessConfig, WindowConfig
 from hpcps.errors import ConfigError
-from hpcps.policy.config import StalenessConfig, WindowConfig
 from hpcps.protocol.messages import HEADER_BYTES, Kind, PushHeader
+from hpcps.runtime.job import Job
 from hpcps.server.loop import ServerLoop
 from hpcps.transport.link import LinkUse
 from hpcps.worker.client import WorkerClient
-from hpcps.worker.job import Job
+from hpcps.worker.encoders import Compression
 
 pytestmark = pytest.mark.usefixtures("on_servers")
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from hpcps.compression.accumulator import Accumulator, DecodeTime
-from hpcps.compression.decode_report import DecodeReport
-from hpcps.compression.spec import Codec
+from hpcps.core.codecs import Codec
 from hpcps.protocol.control import DecodeCosts
+from hpcps.server.decode_report import DecodeReport
 
 
 def spent(**times: tuple[int, float]) -> list[Accumulator]:

@@ -11,7 +11,7 @@ from hpcps import kernels
 from hpcps.compression.costs import try_codec
 from hpcps.compression.encoder import Encoded, ShardEncoder, empty_payload, fits, plain
 from hpcps.compression.error_feedback import ErrorFeedback
-from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.core.codecs import Codec, CodecSpec
 from hpcps.errors import ConfigError
 
 NUMEL = 1000

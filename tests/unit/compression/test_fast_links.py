@@ -8,8 +8,7 @@ from ranks import run_ranks
 
 import hpcps.torch as ht
 from hpcps.comm.loopback import LoopbackChannel
-from hpcps.compression.config import CompressionConfig
-from hpcps.core.config import RunConfig
+from hpcps.core.config import CompressionConfig, RunConfig
 
 
 @pytest.mark.parametrize("place", ["workers", "servers"])

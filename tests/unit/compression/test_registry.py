@@ -17,16 +17,12 @@ from numpy_codec import ENTRY, registered
 from ranks import run_ranks
 
 import hpcps.torch as ht
-from hpcps.checkpoint.config import CheckpointConfig
 from hpcps.compression import dispatch
-from hpcps.compression.config import CompressionConfig
-from hpcps.compression.registry import CODECS, Codec, register
 from hpcps.compression.rules import codec_of_replies, codec_of_rows
-from hpcps.compression.spec import CodecSpec, codec_names
-from hpcps.core.config import CommConfig, RunConfig
+from hpcps.core.codecs import CODECS, Codec, CodecSpec, codec_names, register
+from hpcps.core.config import CheckpointConfig, CommConfig, CompressionConfig, RunConfig, StalenessConfig
 from hpcps.errors import ConfigError
-from hpcps.policy.config import StalenessConfig
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 NUMEL, BATCH, NUM_STEPS, RATE = 1001, 8, 24, 0.1
 DATA = torch.randn(NUM_STEPS * BATCH, NUMEL, generator=torch.Generator().manual_seed(0))
@@ -50,7 +46,7 @@ def test_every_kernel_has_an_entry_of_its_name() -> None:
 
 
 def test_reading_the_registry_loads_neither_numpy_nor_torch() -> None:
-    code = "import sys, hpcps.compression.config; sys.exit(bool({'numpy', 'torch'} & set(sys.modules)))"
+    code = "import sys, hpcps.core.config; sys.exit(bool({'numpy', 'torch'} & set(sys.modules)))"
     subprocess.run([sys.executable, "-c", code], check=True)
 
 

@@ -10,9 +10,8 @@ import pytest
 from ranks import as_read
 
 from hpcps.coordinator.state_machine import Coordinator
-from hpcps.core.config import RunConfig
+from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
 from hpcps.errors import DataError, ProtocolError
-from hpcps.policy.config import CapacityConfig, PartitionConfig
 from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import (
     AssignmentRequest,

@@ -11,12 +11,11 @@ from ranks import as_read
 from hpcps.coordinator.costs import Costs, CostTermsCache
 from hpcps.coordinator.speeds import Speeds
 from hpcps.coordinator.state_machine import Coordinator
-from hpcps.core.config import RunConfig
+from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
 from hpcps.errors import DataError, ProtocolError
 from hpcps.policy.assign import AssignSamples
 from hpcps.policy.capacity import CapacityFit, FitCapacity, TimedStep
 from hpcps.policy.change_point import DetectChange
-from hpcps.policy.config import CapacityConfig, PartitionConfig
 from hpcps.policy.learn_cost import LearnCost
 from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen

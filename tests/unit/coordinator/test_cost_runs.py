@@ -15,20 +15,27 @@ from torch import nn
 
 import hpcps.torch as ht
 from hpcps.comm.loopback import Faults
-from hpcps.compression.spec import Codec
-from hpcps.core.config import CommConfig, DataConfig, RunConfig
+from hpcps.core.codecs import Codec
+from hpcps.core.config import (
+    CapacityConfig,
+    CommConfig,
+    DataConfig,
+    PartitionConfig,
+    RunConfig,
+    StalenessConfig,
+    WindowConfig,
+)
 from hpcps.core.plan import Piece, Shard
 from hpcps.errors import DataError
-from hpcps.policy.config import CapacityConfig, PartitionConfig, StalenessConfig, WindowConfig
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy
 from hpcps.protocol.batch_messages import AssignmentRequest
 from hpcps.protocol.messages import Kind, PushHeader
+from hpcps.runtime.job import Job
 from hpcps.server.actions import Accumulate
 from hpcps.server.state_machine import ServerProtocol
 from hpcps.server.stats import ServerStats
 from hpcps.telemetry.event_log import EventLog
-from hpcps.worker.job import Job
 
 NUM_SAMPLES, BATCH, LONGEST, WIDTH = 211, 16, 24, 5
 PRIORS = {1: (1.0,), 2: (3.0, 1.0), 4: (3.0, 2.0, 1.0, 1.0)}

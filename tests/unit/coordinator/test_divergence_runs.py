@@ -16,18 +16,27 @@ from ranks import Outcome, run_ranks
 import hpcps.torch as ht
 from hpcps.comm.loopback import Faults
 from hpcps.coordinator.service import CoordinatorService
-from hpcps.core.config import CommConfig, DataConfig, EmulateConfig, RunConfig
+from hpcps.core.config import (
+    CapacityConfig,
+    CommConfig,
+    DataConfig,
+    EmulateConfig,
+    GuardConfig,
+    LogConfig,
+    RoutingConfig,
+    RunConfig,
+    StalenessConfig,
+    WindowConfig,
+)
 from hpcps.core.plan import Roles
-from hpcps.policy.config import CapacityConfig, GuardConfig, RoutingConfig, StalenessConfig, WindowConfig
 from hpcps.policy.divergence import DivergenceDecision, DivergenceFacts, DivergencePolicy, DivergenceState
 from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
 from hpcps.protocol.control import SyncLevel
 from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import decode_control
-from hpcps.telemetry.config import LogConfig
+from hpcps.runtime.job import Job
 from hpcps.telemetry.event_log import EventLog
-from hpcps.worker.job import Job
 
 DIM = 64
 POINTS = torch.utils.data.TensorDataset(1.0 + 0.1 * torch.randn(512, DIM, generator=torch.Generator().manual_seed(0)))

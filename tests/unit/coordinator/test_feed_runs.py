@@ -9,7 +9,7 @@ from ranks import run_ranks
 
 from hpcps.core.config import RunConfig
 from hpcps.ddp.feed import Feed, Shape
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 
 def proposals(shapes: Sequence[Shape]) -> list[tuple[int, ...]]:

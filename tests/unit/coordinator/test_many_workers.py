@@ -9,8 +9,7 @@ from ranks import EventList
 from simulated_job import MEAN_BATCH, SimulatedJob
 
 from hpcps.checkpoint.schedule import Schedule
-from hpcps.core.config import DataConfig, RunConfig
-from hpcps.policy.config import StalenessConfig
+from hpcps.core.config import DataConfig, RunConfig, StalenessConfig
 
 
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])

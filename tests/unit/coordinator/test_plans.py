@@ -10,14 +10,12 @@ import torch
 from ranks import run_ranks
 
 import hpcps.torch as ht
-from hpcps.checkpoint.config import CheckpointConfig
 from hpcps.coordinator.service import CoordinatorService
 from hpcps.coordinator.state_machine import Coordinator
-from hpcps.core.config import DataConfig, RunConfig
+from hpcps.core.config import CapacityConfig, CheckpointConfig, DataConfig, RunConfig
 from hpcps.errors import DataError
-from hpcps.policy.config import CapacityConfig
 from hpcps.protocol.batch_messages import AssignmentRequest
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 NUM_SAMPLES, BATCH = 12 * 40 + 5, 12
 

@@ -12,11 +12,10 @@ from ranks import as_read
 
 from hpcps.coordinator.speeds import Speeds
 from hpcps.coordinator.state_machine import Coordinator, Reply
-from hpcps.core.config import RunConfig
+from hpcps.core.config import CapacityConfig, GroupingConfig, PartitionConfig, RunConfig, StalenessConfig
 from hpcps.core.events import Event, GroupingEvent
 from hpcps.core.plan import Group, Grouping
 from hpcps.errors import DataError
-from hpcps.policy.config import CapacityConfig, GroupingConfig, PartitionConfig, StalenessConfig
 from hpcps.policy.grouping import GroupingDecision
 from hpcps.policy.policies import Policies
 from hpcps.policy.regroup import CONFIRM_STEPS, Regroup, RegroupFacts

@@ -18,14 +18,12 @@ from scripted_groups import Groups, cycle, follow
 
 import hpcps.torch as ht
 from hpcps.comm.loopback import Faults
-from hpcps.compression.config import CompressionConfig
 from hpcps.coordinator import regrouping
-from hpcps.core.config import CommConfig, RunConfig
+from hpcps.core.config import CommConfig, CompressionConfig, PartitionConfig, RunConfig, StalenessConfig, WindowConfig
 from hpcps.errors import DataError, ProtocolError
-from hpcps.policy.config import PartitionConfig, StalenessConfig, WindowConfig
 from hpcps.protocol.batch_messages import BatchAssignment
+from hpcps.runtime.job import Job
 from hpcps.worker.client import WorkerClient
-from hpcps.worker.job import Job
 
 BATCH, NUM_WORKERS, RATE, WIDTH = 8, 4, 0.5, 200
 PAIRS = ([[1, 2], [3, 4]], [[1, 3], [2, 4]], [[1, 4], [2, 3]])

@@ -10,10 +10,9 @@ import pytest
 from ranks import as_read
 
 from hpcps.coordinator.router import Router
-from hpcps.core.config import RunConfig
+from hpcps.core.config import RoutingConfig, RunConfig
 from hpcps.core.plan import Route, TensorSpec
 from hpcps.errors import ProtocolError
-from hpcps.policy.config import RoutingConfig
 from hpcps.policy.rebalance import Rebalance
 from hpcps.policy.routing import HELD_COPIES, PlaceShards
 from hpcps.protocol.control import DrainTo, Move, Moved, RouteChange, ServerFacts, ServerLoad

@@ -14,10 +14,9 @@ import pytest
 from hpcps.coordinator.batches import Loader
 from hpcps.coordinator.size_limits import SizeLimits
 from hpcps.coordinator.state_machine import Coordinator
-from hpcps.core.config import RunConfig
+from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
 from hpcps.core.events import CapacityEvent, ChangeEvent, Event
 from hpcps.errors import PlanError
-from hpcps.policy.config import CapacityConfig, PartitionConfig
 from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen
 from hpcps.worker.observer import Observer

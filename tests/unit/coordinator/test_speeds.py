@@ -10,10 +10,10 @@ import pytest
 from ranks import as_read
 
 from hpcps.coordinator.speeds import Speeds
+from hpcps.core.config import CapacityConfig
 from hpcps.errors import DataError
 from hpcps.policy.capacity import CapacityFit, FitCapacity, TimedStep
 from hpcps.policy.change_point import DetectChange
-from hpcps.policy.config import CapacityConfig
 
 Events = list[tuple[str, dict[str, object]]]
 CONFIG = CapacityConfig()

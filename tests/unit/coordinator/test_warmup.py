@@ -10,8 +10,7 @@ from typing import Any
 import pytest
 
 from hpcps.coordinator.state_machine import Coordinator
-from hpcps.core.config import RunConfig
-from hpcps.policy.config import CapacityConfig, PartitionConfig
+from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
 from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen
 

@@ -20,7 +20,7 @@ from hpcps.core.emulation import (
 )
 from hpcps.core.plan import Roles
 from hpcps.errors import ConfigError, LaunchError
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 ROLES = Roles(servers=(0, 1), workers=(2, 3, 4))
 NEED = "need STEP:WORKER=SPEED, above 0, or STEP:sSERVER=BYTES_PER_S; write for example 300:0=1 or 400:s1=25e6"

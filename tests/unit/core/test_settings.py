@@ -11,9 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpcps.compression.config import CompressionConfig
 from hpcps.core import settings as layered
-from hpcps.core.config import RunConfig
+from hpcps.core.config import CompressionConfig, RunConfig, WindowConfig
 from hpcps.core.settings import (
     Layer,
     document,
@@ -27,7 +26,6 @@ from hpcps.core.settings import (
     show,
 )
 from hpcps.errors import ConfigError
-from hpcps.policy.config import WindowConfig
 
 
 def layer(source: str = "command line", **values: object) -> Layer:

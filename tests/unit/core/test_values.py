@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from hpcps.checkpoint.config import CheckpointConfig
 from hpcps.cli.main import main
-from hpcps.core.config import RunConfig
+from hpcps.core.config import CheckpointConfig, RunConfig
 from hpcps.core.settings import Layer, load_toml, nested_layer, reference, resolve
 from hpcps.core.settings_file import MAX_FILE_BYTES
 from hpcps.core.units import parse_bytes, parse_seconds

@@ -21,7 +21,7 @@ from torch.utils.checkpoint import checkpoint
 
 from hpcps.ddp.sharded import ShardedModels
 from hpcps.errors import DataError
-from hpcps.torch.fsdp_patches import watch_fsdp
+from hpcps.torch.sharded.fsdp import watch_fsdp
 
 WIDTH = 10
 NUM_BATCHES = 10

@@ -11,7 +11,8 @@ from ranks import seeded
 from torch import nn
 
 from hpcps.errors import DataError
-from hpcps.torch import loss_trial, sample_flow
+from hpcps.torch.loss import trial as loss_trial
+from hpcps.torch.trace import sample_flow
 
 
 def each(out, y):

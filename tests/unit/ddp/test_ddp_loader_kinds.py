@@ -16,7 +16,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Rando
 from hpcps.ddp.datasets import digest_dataset
 from hpcps.ddp.replay import RankBatches
 from hpcps.ddp.shadows import Shadows
-from hpcps.torch import patches
+from hpcps.torch.intercept import patches
 
 
 @pytest.fixture(autouse=True)

@@ -7,7 +7,7 @@ import pytest
 
 from hpcps import kernels
 from hpcps.embedding.admission import Admission, access_spec
-from hpcps.embedding.table_spec import TableSpec
+from hpcps.protocol.table_spec import TableSpec
 
 NUM_IDS = 300
 

@@ -9,8 +9,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 import hpcps.torch as ht
-from hpcps.core.config import RunConfig
-from hpcps.policy.config import CapacityConfig
+from hpcps.core.config import CapacityConfig, RunConfig
 
 NUM_ROWS, CLASSES, BATCH = 20, 3, 12
 _DRAW = torch.Generator().manual_seed(1)

@@ -20,17 +20,21 @@ from ranks import Outcome, run_ranks, seeded
 from torch import nn
 
 import hpcps.torch as ht
-from hpcps.checkpoint.config import CheckpointConfig
 from hpcps.comm.loopback import Faults, LoopbackChannel
-from hpcps.compression.config import CompressionConfig
-from hpcps.core.config import EmulateConfig, RunConfig
+from hpcps.core.config import (
+    CheckpointConfig,
+    CompressionConfig,
+    EmulateConfig,
+    PartitionConfig,
+    RoutingConfig,
+    RunConfig,
+    TablesConfig,
+)
 from hpcps.embedding import snapshot
-from hpcps.embedding.config import TablesConfig
 from hpcps.embedding.modules import ServerTable
 from hpcps.errors import ConfigError, DataError
-from hpcps.policy.config import PartitionConfig, RoutingConfig
+from hpcps.runtime.job import Job
 from hpcps.worker.control_client import ControlClient
-from hpcps.worker.job import Job
 
 NUM_ROWS, DIM, BATCH = 40, 5, 12
 IDS = torch.randint(NUM_ROWS, (50, 7), generator=torch.Generator().manual_seed(1))

@@ -18,7 +18,7 @@ from sklearn.preprocessing import OneHotEncoder
 from torch import nn
 
 import hpcps.torch as ht
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 DATA = Path(os.environ.get("HPCPS_DATA", Path(__file__).resolve().parents[4] / "shared" / "data")) / "ctr"
 DIM, BATCH, LR = 8, 256, 0.05

@@ -12,11 +12,10 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
-from hpcps.checkpoint.config import CheckpointConfig
 from hpcps.comm.loopback import LoopbackChannel
-from hpcps.core.config import RunConfig
+from hpcps.core.config import CheckpointConfig, RunConfig
 from hpcps.embedding.cache import HotRows
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 NUM_ROWS = 100_000
 

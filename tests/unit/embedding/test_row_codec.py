@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from hpcps.compression.spec import Codec
+from hpcps.core.codecs import Codec
 from hpcps.embedding.row_codec import (
     decode_ids,
     decode_rows,

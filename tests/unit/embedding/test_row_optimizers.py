@@ -13,14 +13,11 @@ import torch
 from ranks import run_ranks
 
 import hpcps.torch as ht
-from hpcps.checkpoint.config import CheckpointConfig
-from hpcps.core.config import EmulateConfig, RunConfig
-from hpcps.embedding.config import TablesConfig
+from hpcps.core.config import CheckpointConfig, EmulateConfig, RoutingConfig, RunConfig, TablesConfig
 from hpcps.embedding.optimizers import ROW_OPTIMIZERS, RowOptimizer, make_table, state_dim, update_rows
-from hpcps.embedding.table_spec import TableSpec
 from hpcps.errors import ConfigError
-from hpcps.policy.config import RoutingConfig
-from hpcps.worker.job import Job
+from hpcps.protocol.table_spec import TableSpec
+from hpcps.runtime.job import Job
 
 NUM_ROWS, DIM, BATCH = 40, 5, 12
 IDS = torch.randint(NUM_ROWS, (48, 3), generator=torch.Generator().manual_seed(1))

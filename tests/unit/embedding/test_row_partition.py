@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from hpcps.core.config import RoutingConfig
 from hpcps.embedding.partition import PartitionRows, RowLoadSample, RowPartition, initial_partition
-from hpcps.policy.config import RoutingConfig
 
 EVEN = initial_partition([1.0, 1.0])
 

@@ -15,13 +15,11 @@ from ranks import run_ranks
 from torch import nn
 
 import hpcps.torch as ht
-from hpcps.checkpoint.config import CheckpointConfig
-from hpcps.core.config import RunConfig
+from hpcps.core.config import CheckpointConfig, RunConfig, TablesConfig
 from hpcps.embedding import tables
 from hpcps.embedding import weight as table_weight
-from hpcps.embedding.config import TablesConfig
 from hpcps.errors import ConfigError, HpcpsError
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 NUM_ROWS, DIM = 40, 5
 FIRST = torch.randn(NUM_ROWS, DIM, generator=torch.Generator().manual_seed(0))

@@ -8,17 +8,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpcps.compression.config import CompressionConfig
 from hpcps.compression.limits import CodecLimits
 from hpcps.compression.link_codecs import Candidate, LinkCodecChoice, LinkCodecs, LinkFacts
-from hpcps.core.config import EmulateConfig, RunConfig
+from hpcps.core.config import CompressionConfig, EmulateConfig, RunConfig
 from hpcps.core.units import KiB, MiB
 from hpcps.errors import ConfigError
 from hpcps.exchange.plan import ALIGN_ELEMS, Segment, assign_chunks, cut_segment
 from hpcps.exchange.planner import Topology, find_topology, make_plan
 from hpcps.policy.chunk_placement import HostRates, Volume, chunk_bytes, in_flight_bytes, place_chunks
-from hpcps.policy.link_monitor import KEPT_ROUNDS, RemeasureLinks, RoundTimes
 from hpcps.policy.optimizer_place import OptimizerFacts, place_optimizer
+from hpcps.policy.remeasure import KEPT_ROUNDS, RemeasureLinks, RoundTimes
 
 
 def links(*rates: float) -> list[HostRates]:

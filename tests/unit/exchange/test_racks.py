@@ -13,12 +13,11 @@ from ranks import Outcome, run_ranks
 from test_two_hop import NUM_STEPS, NUMEL, config_of, exchange, left_out, true_means
 
 import hpcps.torch as ht
-from hpcps.checkpoint.config import CheckpointConfig
 from hpcps.comm.loopback import Faults
-from hpcps.core.config import CommConfig, RunConfig
-from hpcps.policy.link_monitor import RemeasureLinks
+from hpcps.core.config import CheckpointConfig, CommConfig, RunConfig
+from hpcps.policy.remeasure import RemeasureLinks
+from hpcps.runtime.job import Job
 from hpcps.transport.loopback import LoopbackTransport
-from hpcps.worker.job import Job
 
 LAYOUTS = {
     "a host each": ({}, {3, 4, 5}),

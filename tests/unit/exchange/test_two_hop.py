@@ -14,16 +14,20 @@ from ranks import run_ranks
 from scripted_groups import cycle, follow
 
 import hpcps.torch as ht
-from hpcps.checkpoint.config import CheckpointConfig
 from hpcps.comm.loopback import Faults
-from hpcps.compression.config import CompressionConfig
-from hpcps.core.config import CommConfig, RunConfig
+from hpcps.core.config import (
+    CheckpointConfig,
+    CommConfig,
+    CompressionConfig,
+    PartitionConfig,
+    RunConfig,
+    StalenessConfig,
+)
 from hpcps.errors import ProtocolError
-from hpcps.policy.config import PartitionConfig, StalenessConfig
-from hpcps.policy.link_monitor import RemeasureLinks
+from hpcps.policy.remeasure import RemeasureLinks
+from hpcps.runtime.job import Job
 from hpcps.transport.loopback import LoopbackTransport
 from hpcps.transport.tags import Stream
-from hpcps.worker.job import Job
 
 NUMEL, NUM_STEPS = 6000, 6
 SMALL = CommConfig(shard_bytes=1024)

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from hpcps.launch.threads import ThreadCount, binding_warning, choose_threads, given_threads
-from hpcps.torch.devices import use_threads
+from hpcps.torch.device.devices import use_threads
 
 # cores, processors of this rank, those of the others of the host, threads, reason
 SHARES = [

@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from hpcps.core.config import PartitionConfig
 from hpcps.errors import PlanError
 from hpcps.policy.assign import AssignSamples
-from hpcps.policy.config import PartitionConfig
 
 # costs, fixed seconds, seconds a unit, caps, least share; the member of each sample
 TABLE = [

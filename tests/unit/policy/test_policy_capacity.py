@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from hpcps.core.config import CapacityConfig
 from hpcps.errors import DataError, PlanError
 from hpcps.policy.capacity import CapacityFit, FitCapacity, TimedStep
-from hpcps.policy.config import CapacityConfig
 
 CONFIG = CapacityConfig()
 

@@ -7,8 +7,8 @@ import random
 
 import pytest
 
+from hpcps.core.config import CapacityConfig
 from hpcps.policy.change_point import ChangeDecision, DetectChange, LevelState
-from hpcps.policy.config import CapacityConfig
 
 POLICY = DetectChange(CapacityConfig())
 

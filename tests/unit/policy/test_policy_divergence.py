@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 import pytest
 
+from hpcps.core.config import GuardConfig
 from hpcps.errors import PlanError
-from hpcps.policy.config import GuardConfig
 from hpcps.policy.divergence import DivergenceDecision, DivergenceFacts, DivergencePolicy, DivergenceState
 
 CONFIG = GuardConfig(loss_rise_frac=0.1, min_agreement=-0.2, hold_steps=50)

@@ -10,16 +10,14 @@ from typing import Any
 import numpy as np
 import pytest
 
-from hpcps.compression.config import CompressionConfig
 from hpcps.coordinator.cluster_facts import with_event, with_route
 from hpcps.coordinator.regrouping import Regrouping
 from hpcps.coordinator.stalls import Stalls
-from hpcps.core.config import CommConfig, RunConfig
+from hpcps.core.config import CommConfig, CompressionConfig, RunConfig, StalenessConfig
 from hpcps.core.events import Event, GroupingEvent, GroupingKeptEvent, OptimizerEvent, TopologyEvent
 from hpcps.core.plan import Group, Grouping, Piece, Route, Shard
 from hpcps.errors import ConfigError
 from hpcps.policy.capacity import TimedStep
-from hpcps.policy.config import StalenessConfig
 from hpcps.policy.cost_model import ClusterFacts, CostModel
 from hpcps.policy.group_count import ChooseLocalGroups
 from hpcps.policy.grouping import GroupWorkers

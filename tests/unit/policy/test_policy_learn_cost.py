@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from hpcps.policy.config import CapacityConfig
+from hpcps.core.config import CapacityConfig
 from hpcps.policy.learn_cost import CostRow, LearnCost
 
 SPEEDS = (3.0, 2.0, 1.0, 1.0)

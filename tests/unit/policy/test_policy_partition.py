@@ -7,9 +7,9 @@ from functools import partial
 
 import pytest
 
+from hpcps.core.config import CapacityConfig, PartitionConfig
 from hpcps.errors import ConfigError, PlanError
 from hpcps.policy.capacity import CapacityFit
-from hpcps.policy.config import CapacityConfig, PartitionConfig
 from hpcps.policy.partition import BatchSizes, Partition, equal_batch_sizes, warmup_batch_sizes
 
 

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 
+from hpcps.core.config import RoutingConfig
 from hpcps.core.units import MiB
-from hpcps.policy.config import RoutingConfig
 from hpcps.policy.rebalance import SIGMAS, Rebalance, RebalanceDecision, RoutingFacts, ServerSpeed, ShardLoad, ShardMove
 from hpcps.policy.routing import HELD_COPIES
 from hpcps.policy.server_rate import EstimateRate, LoadSample, RateAtHigherLoad

@@ -6,10 +6,10 @@ import math
 
 import pytest
 
-from hpcps.core.fields import describe
+from hpcps.core.config import StalenessConfig
+from hpcps.core.config.fields import describe
+from hpcps.core.decay import DECAY_RULES
 from hpcps.errors import ConfigError, ProtocolError
-from hpcps.policy.config import StalenessConfig
-from hpcps.policy.decay import DECAY_RULES
 from hpcps.policy.staleness import StalenessPolicy
 
 NONE = StalenessConfig(decay="none")

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from hpcps.core.config import WindowConfig
 from hpcps.errors import PlanError
-from hpcps.policy.config import WindowConfig
 from hpcps.policy.window import WindowFacts, WindowPolicy
 
 FIXED = WindowConfig(deadline="fixed", fixed_s=0.5)

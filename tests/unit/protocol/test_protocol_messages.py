@@ -7,7 +7,7 @@ import struct
 
 import pytest
 
-from hpcps.compression.spec import Codec
+from hpcps.core.codecs import Codec
 from hpcps.errors import ProtocolError
 from hpcps.protocol.messages import HEADER_BYTES, MAGIC, PROTOCOL_VERSION, FrameShape, Kind, PushHeader, ResponseHeader
 

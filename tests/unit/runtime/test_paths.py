@@ -12,8 +12,8 @@ import torch
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.checkpoint.config import CheckpointConfig
 from hpcps.checkpoint.location import read_record
+from hpcps.core.config import CheckpointConfig
 from hpcps.core.settings import Layer, resolve
 from hpcps.runtime.paths import SCRIPT, with_absolute_paths
 from hpcps.runtime.process import PROCESS

@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 
 from hpcps.checkpoint.file_transfer import FileTransfer, pack_file, unpack_file
-from hpcps.checkpoint.hdf5_file import FileInfo
 from hpcps.errors import ProtocolError
 from hpcps.server.bulk_messages import (
     BulkKind,
@@ -23,6 +22,7 @@ from hpcps.server.bulk_messages import (
     unpack_shard,
 )
 from hpcps.server.key_state import KeyState
+from hpcps.storage.hdf5_file import FileInfo
 
 STATE = KeyState(
     version=3,

@@ -9,11 +9,10 @@ from ranks import run_ranks
 
 import hpcps.torch as ht
 from hpcps.comm.channel import PullResponse
-from hpcps.core.config import RunConfig
-from hpcps.policy.config import StalenessConfig
+from hpcps.core.config import RunConfig, StalenessConfig
 from hpcps.protocol.messages import Kind, ResponseHeader
+from hpcps.runtime.job import Job
 from hpcps.server.lookahead import Lookahead, has_momentum
-from hpcps.worker.job import Job
 from hpcps.worker.pull_responses import PullResponses
 from hpcps.worker.state_machine import WorkerProtocol
 

@@ -18,15 +18,21 @@ from wander import WHERE, Wander
 
 import hpcps.torch as ht
 from hpcps.comm.loopback import Faults
-from hpcps.compression.config import CompressionConfig
-from hpcps.core.config import CommConfig, RunConfig
+from hpcps.core.config import (
+    CommConfig,
+    CompressionConfig,
+    PartitionConfig,
+    RoutingConfig,
+    RunConfig,
+    StalenessConfig,
+    WindowConfig,
+)
 from hpcps.core.plan import Shard
 from hpcps.errors import ConfigError
-from hpcps.policy.config import PartitionConfig, RoutingConfig, StalenessConfig, WindowConfig
+from hpcps.runtime.job import Job
 from hpcps.server.actions import Action
 from hpcps.server.key_state import KeyState
 from hpcps.server.state_machine import ServerProtocol
-from hpcps.worker.job import Job
 
 pytestmark = pytest.mark.usefixtures("on_servers")
 

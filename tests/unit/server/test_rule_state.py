@@ -12,7 +12,7 @@ from hpcps.compression.accumulator import Accumulator
 from hpcps.core.plan import Piece, Shard, TensorSpec
 from hpcps.errors import ProtocolError
 from hpcps.protocol.update_rule import Rule, RuleSpec
-from hpcps.torch.server_optim import ELEMENTWISE, describe_optimizer, make_rule
+from hpcps.torch.server.rules import ELEMENTWISE, describe_optimizer, make_rule
 
 SIZES = (7, 33, 1)
 TENSORS = tuple(

@@ -11,10 +11,10 @@ import pytest
 
 from hpcps import kernels
 from hpcps.comm.channel import Push, RequestHandle
-from hpcps.compression.spec import Codec, CodecSpec
+from hpcps.core.codecs import Codec, CodecSpec
+from hpcps.core.config import StalenessConfig, WindowConfig
 from hpcps.core.plan import Shard
 from hpcps.kernels import RealArray
-from hpcps.policy.config import StalenessConfig, WindowConfig
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy
 from hpcps.protocol.messages import FrameShape, Kind, PushHeader

@@ -8,9 +8,9 @@ from typing import Any
 import msgspec
 import pytest
 
+from hpcps.core.config import StalenessConfig, WindowConfig
 from hpcps.core.plan import Shard
 from hpcps.errors import ProtocolError
-from hpcps.policy.config import StalenessConfig, WindowConfig
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy
 from hpcps.protocol.messages import Kind, PushHeader

@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 
 from hpcps.comm.channel import Bytes, Message, Push, RequestHandle
+from hpcps.core.config import StalenessConfig, WindowConfig
 from hpcps.core.plan import Piece, Route, Shard, TensorSpec
 from hpcps.errors import ProtocolError
-from hpcps.policy.config import StalenessConfig, WindowConfig
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy
 from hpcps.protocol.control import Move
@@ -27,7 +27,7 @@ from hpcps.server.migration import Migration
 from hpcps.server.shard_store import ShardStore
 from hpcps.server.state_machine import ServerProtocol
 from hpcps.server.stats import ServerStats
-from hpcps.torch.server_optim import TorchRule
+from hpcps.torch.server.rules import TorchRule
 from hpcps.transport.timeline import Timeline
 
 NUMEL = 4

@@ -11,10 +11,9 @@ import pytest
 from made_runs import made_run, recorded
 
 from hpcps.core.cluster import HostLink
-from hpcps.core.config import RunConfig
+from hpcps.core.config import CapacityConfig, RunConfig
 from hpcps.core.events import CapacityEvent, Event, NetworkEvent, ScriptEvent, SharesEvent
 from hpcps.errors import DataError
-from hpcps.policy.config import CapacityConfig
 from hpcps.telemetry.diagnosis import Evidence
 from hpcps.telemetry.reader import RunEvents, read_run
 from hpcps.telemetry.summary import diagnose

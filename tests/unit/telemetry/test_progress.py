@@ -16,15 +16,14 @@ from tensorboard.util.tensor_util import make_ndarray
 from terminal import terminal
 
 from hpcps.coordinator.batch_sizes import Progress
-from hpcps.core.config import RunConfig
+from hpcps.coordinator.progress_meter import ProgressMeter
+from hpcps.core.config import LogConfig, RunConfig
 from hpcps.core.events import ProgressEvent
 from hpcps.errors import ConfigError, LaunchError
 from hpcps.protocol.batch_messages import AssignmentRequest
-from hpcps.telemetry.config import LogConfig
 from hpcps.telemetry.console import fitted
 from hpcps.telemetry.displays import open_displays
 from hpcps.telemetry.event_log import EventLog
-from hpcps.telemetry.progress import ProgressMeter
 
 
 class Made:
@@ -125,7 +124,7 @@ def test_the_launcher_draws_the_live_line_from_fields(tmp_path: Path) -> None:
     rank = """
 import sys
 from hpcps.core.events import ProgressEvent
-from hpcps.telemetry.config import LogConfig
+from hpcps.core.config import LogConfig
 from hpcps.telemetry.displays import open_displays
 [console] = open_displays(LogConfig(), is_alone=False)
 print("hpcps: epoch 9, 9 samples/s; mine", file=sys.stderr)

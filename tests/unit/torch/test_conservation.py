@@ -17,10 +17,17 @@ from wander import WHERE, Wander
 
 import hpcps.torch as ht
 from hpcps.comm.loopback import Faults
-from hpcps.core.config import CommConfig, DataConfig, RunConfig
-from hpcps.policy.config import CapacityConfig, RoutingConfig, StalenessConfig, WindowConfig
+from hpcps.core.config import (
+    CapacityConfig,
+    CommConfig,
+    DataConfig,
+    RoutingConfig,
+    RunConfig,
+    StalenessConfig,
+    WindowConfig,
+)
 from hpcps.policy.rebalance import Rebalance
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 pytestmark = pytest.mark.usefixtures("both_places")
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import itertools
 from collections import OrderedDict, defaultdict, namedtuple
 
-from hpcps.torch.serialization import pack_tree, unpack_tree
-from hpcps.torch.stateful import read_state, restore_state
+from hpcps.torch.state.serialization import pack_tree, unpack_tree
+from hpcps.torch.state.stateful import read_state, restore_state
 
 Best = namedtuple("Best", "loss step")
 

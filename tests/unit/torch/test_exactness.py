@@ -19,10 +19,9 @@ from torch import nn
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.core.config import CommConfig, DataConfig, RunConfig
+from hpcps.core.config import CapacityConfig, CommConfig, DataConfig, RunConfig
 from hpcps.errors import ConfigError, DataError, PlanMismatchError
-from hpcps.policy.config import CapacityConfig
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 pytestmark = pytest.mark.usefixtures("both_places")
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from hpcps.torch.device_info import kernel_problem
-from hpcps.torch.devices import device_name, gpu_identities
+from hpcps.torch.device.devices import device_name, gpu_identities
+from hpcps.torch.device.info import kernel_problem
 
 CUDA_13 = ["sm_75", "sm_80", "sm_86", "sm_90", "sm_100", "sm_120", "compute_120"]
 CUDA_12_6 = ["sm_50", "sm_60", "sm_70", "sm_75", "sm_80", "sm_86", "sm_90"]

@@ -22,8 +22,8 @@ from torch.utils.data import DataLoader, Subset, TensorDataset
 import hpcps
 import hpcps.torch as ht
 from hpcps.errors import DataError, StorageError
-from hpcps.torch import hdf5_samples as samples
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
+from hpcps.torch.hdf5 import samples
 
 SIZE = 50
 IMAGES = np.random.default_rng(0).integers(0, 256, (SIZE, 6, 5)).astype(np.float32)

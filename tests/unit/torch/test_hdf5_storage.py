@@ -19,7 +19,7 @@ from torch.utils.data import ConcatDataset, DataLoader
 
 from hpcps import HDF5Dataset
 from hpcps.errors import DataError, StorageError
-from hpcps.torch.samples import digest_samples
+from hpcps.torch.data.samples import digest_samples
 
 
 def num_open(folder: Path) -> int:

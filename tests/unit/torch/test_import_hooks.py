@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from hpcps.torch.imports import when_imported
+from hpcps.torch.intercept.imports import when_imported
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
 from hpcps.core.config import RunConfig
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 NUM_BATCHES, BATCH = 150, 64
 FIXED_S = 100.0

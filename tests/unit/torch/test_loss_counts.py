@@ -10,8 +10,8 @@ from torch import nn
 from torch.nn.functional import cross_entropy, mse_loss
 from torch.utils.checkpoint import checkpoint
 
-from hpcps.torch.loss_counts import is_empty
-from hpcps.torch.loss_graph import read_terms
+from hpcps.torch.loss.counts import is_empty
+from hpcps.torch.loss.graph import read_terms
 
 X = torch.randn(5, 4, generator=torch.Generator().manual_seed(0))
 NONE = torch.zeros(5, dtype=torch.bool)

@@ -17,10 +17,9 @@ from torch import nn
 from torch.nn.functional import cross_entropy, kl_div, mse_loss
 
 import hpcps.torch as ht
-from hpcps.core.config import RunConfig
-from hpcps.policy.config import CapacityConfig, StalenessConfig, WindowConfig
-from hpcps.torch.chunk_reducer import ChunkReducer
-from hpcps.worker.job import Job
+from hpcps.core.config import CapacityConfig, RunConfig, StalenessConfig, WindowConfig
+from hpcps.runtime.job import Job
+from hpcps.torch.reduce.chunk_reducer import ChunkReducer
 from hpcps.worker.loss_checks import WARNINGS, Finding
 
 BATCH, LENGTH, CLASSES = 12, 10, 3
@@ -361,7 +360,7 @@ def test_a_closure_returns_the_loss_of_the_pooled_batch(loss: Loss) -> None:
 
 
 def test_a_summed_loss_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
-    with caplog.at_level(logging.INFO, "hpcps.torch.loss_weights"):
+    with caplog.at_level(logging.INFO, "hpcps.torch.loss.weights"):
         distributed(summed)
     assert caplog.text.count("the gradient is the sum over all workers") == 1
 

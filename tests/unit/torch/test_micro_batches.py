@@ -17,10 +17,9 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import IterableDataset, TensorDataset
 
 import hpcps.torch as ht
-from hpcps.core.config import RunConfig
+from hpcps.core.config import CapacityConfig, RunConfig
 from hpcps.errors import DataError
-from hpcps.policy.config import CapacityConfig
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 from hpcps.worker.loss_checks import WARNINGS, Finding
 
 BATCH, LENGTH, CLASSES = 14, 6, 3

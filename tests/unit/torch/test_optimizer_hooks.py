@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from hpcps.torch.optimizer_hooks import AFTER_STEP, BEFORE_STEP
+from hpcps.torch.intercept.optimizer_hooks import AFTER_STEP, BEFORE_STEP
 
 
 @pytest.mark.parametrize("hook", [BEFORE_STEP, AFTER_STEP], ids=["before", "after"])

@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from hpcps.core.plan import Piece, Shard
-from hpcps.torch.parameter_copies import ParameterCopies
-from hpcps.torch.shard_parameters import ShardParameters
+from hpcps.torch.model.shard_parameters import ShardParameters
+from hpcps.torch.state.parameter_copies import ParameterCopies
 
 NUM_VALUES = 4000
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from hpcps.errors import ConfigError
-from hpcps.torch.serialization import pack_tree, unpack_tree
+from hpcps.torch.state.serialization import pack_tree, unpack_tree
 
 
 def test_all_that_a_state_is_made_of_comes_back() -> None:

@@ -11,7 +11,7 @@ import torch
 from hpcps.core.plan import Piece, Shard, TensorSpec
 from hpcps.errors import ConfigError, ProtocolError
 from hpcps.protocol.update_rule import RuleSpec
-from hpcps.torch.server_optim import ELEMENTWISE, TorchRule, describe_optimizer, make_rule, num_moments, option_row
+from hpcps.torch.server.rules import ELEMENTWISE, TorchRule, describe_optimizer, make_rule, num_moments, option_row
 
 SIZES = (7, 33, 1)
 CUT = 20

@@ -11,7 +11,7 @@ from ranks import run_ranks
 import hpcps.torch as ht
 from hpcps.core.config import CommConfig, RunConfig
 from hpcps.errors import ConfigError, DataError
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 CONFIG = RunConfig(comm=CommConfig(shard_bytes=1024))
 Script = Callable[[torch.nn.Module, ht.DistributedOptimizer, torch.Tensor, int], None]

@@ -19,10 +19,9 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
-from hpcps.core.config import RunConfig
+from hpcps.core.config import CapacityConfig, RunConfig
 from hpcps.errors import DataError, HpcpsError
-from hpcps.policy.config import CapacityConfig
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 BATCH = 12
 UNEVEN = RunConfig(heterogeneous=True, capacity=CapacityConfig(prior=(3.0, 2.0, 1.0), warmup_steps=1000))

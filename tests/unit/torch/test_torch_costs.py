@@ -12,7 +12,7 @@ from torch.utils.data import Dataset, TensorDataset
 
 import hpcps.torch as ht
 from hpcps.errors import DataError
-from hpcps.torch.costs import read_costs
+from hpcps.torch.data.costs import read_costs
 
 LENGTHS = [1, 2, 3, 6]
 ALL = np.arange(4)

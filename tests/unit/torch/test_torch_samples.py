@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch.utils.data import TensorDataset
 
-from hpcps.torch.samples import digest_samples
+from hpcps.torch.data.samples import digest_samples
 
 
 def test_the_last_sample_of_many_is_found() -> None:

@@ -11,8 +11,8 @@ from ranks import run_ranks
 import hpcps.torch as ht
 from hpcps.core.plan import TensorSpec
 from hpcps.errors import ConfigError, PlanMismatchError
-from hpcps.torch.sharding import Sharding, choose_servers
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
+from hpcps.torch.model.sharding import Sharding, choose_servers
 
 SPECS = (
     TensorSpec(name="embedding.weight", numel=6000, dtype="float32", param_group=0),

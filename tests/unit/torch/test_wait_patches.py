@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import all_reduce
 
-from hpcps.torch.wait_patches import unwatch_waits, watch_waits
+from hpcps.torch.intercept.wait_patches import unwatch_waits, watch_waits
 
 
 class Watcher:

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from hpcps.torch.autograd import add_weighted_
+from hpcps.torch.intercept.autograd import add_weighted_
 
 
 def test_the_zero_gradient_of_a_sign_has_no_memory_to_scale():

@@ -13,8 +13,8 @@ from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
 from hpcps.protocol.batch_messages import BatchAssignment
+from hpcps.runtime.job import Job
 from hpcps.worker.control_client import ControlClient
-from hpcps.worker.job import Job
 
 WITHHELD_S = 100.0
 """Simulated."""

@@ -12,8 +12,8 @@ import hpcps
 import hpcps.torch as ht
 from hpcps.core.config import RunConfig
 from hpcps.errors import DataError
-from hpcps.torch.sharded_gradient import ShardedGradient
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
+from hpcps.torch.gradient.sharded import ShardedGradient
 
 pytestmark = pytest.mark.usefixtures("both_places")
 

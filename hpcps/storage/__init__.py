@@ -1,0 +1,1 @@
+"""File formats that checkpoints and telemetry share."""

@@ -1,0 +1,194 @@
+"""Per-sample costs, read from a column or computed by a function, or the features from which they are learned.
+
+Every worker reads the costs of all samples once at the start, because it may be assigned any sample. The workers
+compare a digest of the costs. This module makes no decisions.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch.utils.data import Dataset, TensorDataset
+
+from hpcps.errors import DataError
+from hpcps.torch.data.samples import reads_like
+
+__all__ = ["Cost", "Floats", "LearnedCost", "SampleIndices", "SampleCosts", "read_costs"]
+
+Floats: TypeAlias = npt.NDArray[np.float64]
+SampleIndices: TypeAlias = npt.NDArray[np.int64]
+"""Indices of samples in the dataset."""
+
+Column: TypeAlias = str | int | Sequence[Any] | npt.NDArray[Any] | torch.Tensor | Callable[[Any], Any]
+"""A key of dict samples, an index into tuple samples, one number per sample, or a function of the sample."""
+
+MAX_FEATURES = 4
+"""Each feature adds two weights, and a few dozen steps cannot determine more than this."""
+
+MIN_COST = 1e-3
+"""Lower bound on a learned cost, relative to the mean sample, so that no sample is predicted to be free."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LearnedCost:
+    """Learn each sample's compute cost during training, from features such as its length.
+
+    Pass it as ``cost`` to ``DistributedLoader``. The cost model has a linear and a quadratic term per feature. All
+    samples cost the same until enough steps have been timed.
+
+    Args:
+        features: one to four non-negative numbers per sample, given as an array with a row per sample, a key of dict
+            samples, an index into tuple samples, or a function of the sample.
+
+    Example:
+        Balance text batches by sequence length::
+
+            import hpcps.torch as ht
+
+            lengths = [len(tokens) for tokens, label in dataset]
+            loader = ht.DistributedLoader(dataset, 256, job, cost=ht.LearnedCost(features=lengths))
+    """
+
+    features: Column
+
+
+Cost: TypeAlias = Column | LearnedCost
+
+
+class SampleCosts:
+    """The costs of all samples, scaled to a mean of 1, or the features from which they are learned.
+
+    Sums use a fixed order and no fused operations, so that all machines get the same bits.
+
+    Args:
+        columns: costs, shape [num_samples, 1]; or features, shape [num_samples, num_features], each of mean 1.
+        learned: whether ``columns`` holds features.
+    """
+
+    def __init__(self, columns: Floats, *, learned: bool) -> None:
+        self._columns = columns
+        self._learned = learned
+        kind = f"{'features' if learned else 'costs'} {columns.shape[1]} "
+        data = np.ascontiguousarray(columns, dtype="<f8").tobytes()
+        self.digest = hashlib.sha256(kind.encode() + data).hexdigest()[:16]
+
+    @property
+    def num_features(self) -> int:
+        """Features per sample; 0 if the costs are given."""
+        return self._columns.shape[1] if self._learned else 0
+
+    def of(self, samples: SampleIndices, weights: Sequence[float]) -> Floats:
+        """Return the costs of some samples.
+
+        Args:
+            samples: their indices.
+            weights: the learned weight of each feature; if empty, every sample costs 1. Ignored for given costs.
+        """
+        if not self._learned:
+            costs: Floats = self._columns[samples, 0]
+            return costs
+        if not weights:
+            return np.ones(len(samples))
+        total = np.zeros(len(samples))
+        for index, weight in enumerate(weights):
+            total += weight * self._columns[samples, index]
+        return np.maximum(total, MIN_COST)
+
+    def sums(self, samples: SampleIndices) -> tuple[float, ...]:
+        """Sum each feature over some samples; empty if the costs are given."""
+        return tuple(self._columns[samples].sum(axis=0).tolist()) if self._learned else ()
+
+
+def read_costs(dataset: Dataset[Any], cost: Cost, num_samples: int) -> SampleCosts:
+    """Read the costs or features of all samples, as specified by the loader's ``cost`` argument.
+
+    Raises:
+        DataError: the shape is wrong, or a value is out of range; names the sample.
+    """
+    if isinstance(cost, LearnedCost):
+        features = _table(dataset, cost.features, num_samples, what="feature")
+        _check(features, features >= 0, what="feature", need="a finite number of 0 or more")
+        if features.shape[1] > MAX_FEATURES:
+            raise DataError(
+                f"cannot learn costs from {features.shape[1]} features per sample; need 1 to {MAX_FEATURES}; choose"
+                " those that best predict a sample's compute time"
+            )
+        parts = [np.ones((num_samples, 1))]
+        for column in features.T:
+            parts += [_scaled(column)[:, None], _scaled(column * column)[:, None]]
+        return SampleCosts(np.concatenate(parts, axis=1), learned=True)
+    costs = _table(dataset, cost, num_samples, what="cost")
+    _check(costs, costs > 0, what="cost", need="a finite number above 0")
+    if costs.shape[1] != 1:
+        raise DataError(f"cannot use {costs.shape[1]} costs per sample; need one; use LearnedCost for features")
+    return SampleCosts(_scaled(costs[:, 0])[:, None], learned=False)
+
+
+def _table(dataset: Dataset[Any], column: Column, num_samples: int, *, what: str) -> Floats:
+    """Read a column into an array with one row per sample."""
+    values: Any = column
+    if isinstance(column, int) and reads_like(dataset, TensorDataset):
+        _check_index(column, len(dataset.tensors), what=what)
+        values = dataset.tensors[column]
+    elif callable(column):
+        values = [column(dataset[index]) for index in range(num_samples)]
+    elif isinstance(column, (str, int)):
+        values = [_field(dataset[index], column, index, what=what) for index in range(num_samples)]
+    if isinstance(values, torch.Tensor):
+        values = values.detach().cpu()
+        values = (values.to(torch.float64) if values.is_floating_point() else values).numpy()
+    try:
+        table = np.asarray(values, dtype=np.float64)
+    except (TypeError, ValueError, RuntimeError) as error:
+        raise DataError(f"cannot read the {what} of each sample: {error}; give one number per sample") from error
+    if table.ndim == 1:
+        table = table[:, None]
+    if table.ndim != 2 or len(table) != num_samples or table.shape[1] < 1:
+        raise DataError(
+            f"cannot read the {what} of each sample: got shape {np.shape(values)}, need {num_samples} rows, one per"
+            " sample; pass the column of this dataset"
+        )
+    return table
+
+
+def _field(sample: Any, column: str | int, index: int, *, what: str) -> Any:
+    try:
+        return sample[column]
+    except (KeyError, IndexError, TypeError) as error:
+        raise DataError(
+            f"cannot read the {what} of sample {index}: a {type(sample).__name__} has no field {column!r}; pass the key"
+            " of a dict sample, an index into a tuple sample, or a function of the sample"
+        ) from error
+
+
+def _check_index(column: int, count: int, *, what: str) -> None:
+    if not -count <= column < count:
+        raise DataError(
+            f"cannot read the {what} of each sample: the dataset has {count} tensors, got index {column}; pass the"
+            " index of the column"
+        )
+
+
+def _check(table: Floats, valid: npt.NDArray[np.bool_], *, what: str, need: str) -> None:
+    """Raise for the first sample whose value is not finite or out of range."""
+    bad = np.flatnonzero(~(valid & np.isfinite(table)).all(axis=1))
+    if bad.size:
+        index = int(bad[0])
+        raise DataError(
+            f"cannot use the {what} of sample {index}: got {', '.join(map(str, table[index].tolist()))}, need {need};"
+            " correct the column or the function"
+        )
+
+
+def _scaled(column: Floats) -> Floats:
+    """Scale a column to a mean of 1, unless it is all zero. The sum is exact, hence equal on every machine."""
+    mean = math.fsum(column.tolist()) / len(column)
+    scaled: Floats = column / mean if mean > 0 else column
+    return scaled

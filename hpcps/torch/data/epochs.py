@@ -1,0 +1,158 @@
+"""Runs the epochs of one loader: tells the training loop which batch the script has, and ends each with a step."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, TypeAlias
+
+import torch
+
+from hpcps.torch.device.rng import WorkerRng
+from hpcps.torch.gradient.hooks import StepHooks
+from hpcps.torch.loss.trial import NUM_BATCHES
+from hpcps.torch.step.steps import Steps
+from hpcps.worker.current_batch import WorkerEpoch
+from hpcps.worker.training_loop import TrainingLoop
+
+__all__ = ["Batch", "EpochRunner", "Reader", "Rows"]
+
+Batch: TypeAlias = tuple[Any, float]
+"""A batch, and the seconds that reading it took (0 if unknown)."""
+
+Reader: TypeAlias = Callable[[WorkerEpoch], Iterator[Batch]]
+"""Adds each assignment to an epoch and yields its batch; in evaluation only if this worker has samples in it.
+
+The call itself draws the order of the epoch, so that a resumed job can restore the RNG state before the first batch.
+"""
+
+Rows: TypeAlias = Callable[[Any], Mapping[Any, torch.Tensor]]
+"""Maps a batch to the ids that it will look up in each embedding table."""
+
+
+class EpochRunner:
+    """The epochs of one loader on one worker.
+
+    Args:
+        loop: this worker's training loop.
+        loader: the index that ``loop.open_loader`` returned.
+        global_batch: its planned size.
+        train: False for evaluation.
+    """
+
+    def __init__(self, loop: TrainingLoop, loader: int, *, global_batch: int, train: bool) -> None:
+        self._loop = loop
+        self._loader = loader
+        self._global_batch = global_batch
+        self._train = train
+        self._epoch: WorkerEpoch | None = None
+        """The latest one."""
+
+    @property
+    def batch_index(self) -> int:
+        """The number of the latest batch in its epoch, from 0, including the batches of earlier attempts."""
+        return self._epoch.first_index + max(0, self._epoch.num_yielded - 1) if self._epoch is not None else 0
+
+    def run(self, read: Reader, *, lookahead: int, rows: Rows | None = None) -> Iterator[Any]:
+        """Yield the batches of the next epoch. ``read`` is up to ``lookahead`` batches ahead of what it yields."""
+        if any(hook.skips_epoch(self._loader) for hook in self._loop.hooks):
+            return
+        ahead = lookahead + (rows is not None)
+        epoch = self._epoch = self._loop.begin_epoch(self._loader, self._epoch, trains=self._train, lookahead=ahead)
+        epoch.first_index = -(-self._loop.first_position(epoch) // self._global_batch)
+        batches = read(epoch) if rows is None else self._prefetching(read(epoch), rows)
+        try:
+            if self._train:
+                yield from self._train_on(epoch, batches, lambda: self.run(read, lookahead=lookahead, rows=rows))
+            else:
+                yield from self._evaluate_on(epoch, batches)
+        except GeneratorExit:
+            self._loop.exit_loop(epoch)
+            raise
+        self._loop.end_epoch(epoch)
+
+    def _hooks(self) -> Sequence[StepHooks]:
+        steps = self._loop.stepper
+        return steps.hooks if isinstance(steps, Steps) else ()
+
+    def _prefetching(self, batches: Iterator[Batch], rows: Rows) -> Iterator[Batch]:
+        """Yield each batch after announcing the next one to the features."""
+        following = next(batches, None)
+        while following is not None:
+            batch, following = following, next(batches, None)
+            if following is not None and (hooks := self._hooks()):
+                keys = rows(following[0])
+                for hook in hooks:
+                    hook.prefetch(keys)
+            yield batch
+
+    def _train_on(
+        self, epoch: WorkerEpoch, batches: Iterator[Batch], restart: Callable[[], Iterator[Any]]
+    ) -> Iterator[Any]:
+        """Yield the training batches, with this worker's own random streams."""
+        worker, hooks = self._loop.worker, self._hooks()
+        rng = WorkerRng(worker.worker_index) if worker.num_workers > 1 else None
+        for hook in hooks:
+            hook.begin_epoch(rng)
+        for loop_hook in self._loop.hooks:
+            loop_hook.begin_pass(epoch)
+        try:
+            yield from self._steps(epoch, batches)
+            if epoch.peeked:  # another loop has restarted this epoch in the meantime, so restart here too
+                yield from restart()
+        finally:
+            peeked = self._loop.only_peeked(epoch)
+            if rng is not None:
+                rng.rewind() if peeked else rng.resync()
+            for loop_hook in self._loop.hooks if epoch is self._epoch else ():
+                loop_hook.end_pass(peeked=peeked)
+
+    def _steps(self, epoch: WorkerEpoch, batches: Iterator[Batch]) -> Iterator[Any]:
+        """Yield the training batches, and make sure that each one ends with a step."""
+        while True:
+            stepper = self._loop.stepper
+            for hook in self._hooks():
+                hook.before_fetch()
+            began_s, waited_s = time.monotonic(), epoch.waited_s
+            batch = next(batches, None)
+            if batch is None:
+                return
+            if stepper is None and not epoch.has_samples:
+                epoch.skip()
+                continue
+            fetch_s = batch[1] or time.monotonic() - began_s - (epoch.waited_s - waited_s)
+            assignment, work = epoch.pop()
+            self._loop.begin_batch(epoch, assignment, fetch_s=fetch_s if assignment.count else 0.0, work=work)
+            epoch.gradients_before = stepper.num_gradients if stepper is not None else 0
+            with self._audit(epoch, batch[0]):
+                yield batch[0]
+            if epoch.peeked:
+                return
+            self._loop.metrics.pause()
+            if self._loop.stepper is not None:
+                self._loop.stepper.end_batch(epoch.gradients_before)
+            epoch.num_done += 1
+
+    def _audit(self, epoch: WorkerEpoch, batch: object) -> AbstractContextManager[None]:
+        """Trace the loader's first batches. A resumed job traces the same ones, so that it runs the same kernels."""
+        steps = self._loop.stepper
+        if epoch.number or self.batch_index >= NUM_BATCHES or not isinstance(steps, Steps):
+            return nullcontext()
+        return steps.gradients.losses.audited(batch)
+
+    def _evaluate_on(self, epoch: WorkerEpoch, batches: Iterator[Batch]) -> Iterator[Any]:
+        """Yield the evaluation batches that have samples for this worker."""
+        current = self._loop.batch
+        weight = current.weight
+        try:
+            for batch in batches:
+                epoch.skip_empty()
+                current.weight = float(epoch.pop()[0].count)
+                self._loop.location = f" in batch {epoch.num_yielded} of an evaluation"
+                yield batch[0]
+                self._loop.location = ""
+                epoch.num_done += 1
+            epoch.skip_empty()
+        finally:
+            current.weight, self._loop.location = weight, ""

@@ -1,0 +1,330 @@
+"""``DistributedLoader``: a ``DataLoader`` over this worker's part of every global batch, sized by its throughput.
+
+It checks the arguments and reads samples. Its ``BalancedBatchSampler`` chooses them; a stream has none.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
+from contextlib import closing
+from functools import partial
+from typing import Any, Literal, cast
+
+import numpy as np
+import torch
+from torch.utils.data import BatchSampler, DataLoader, Dataset, IterableDataset, SequentialSampler, TensorDataset
+
+from hpcps.errors import DataError
+from hpcps.protocol.batch_messages import STREAM_SAMPLES
+from hpcps.runtime.job import Job
+from hpcps.torch.data.costs import Cost, SampleIndices, read_costs
+from hpcps.torch.data.epochs import Batch, EpochRunner, Rows
+from hpcps.torch.data.micro_batches import MicroBatcher, MicroCollate, check_micro_batch, rows_of_parts
+from hpcps.torch.data.order_source import EpochSampler
+from hpcps.torch.data.orders import NUM_FILLERS
+from hpcps.torch.data.sampler import BalancedBatchSampler
+from hpcps.torch.data.samples import digest_samples, reads_like, without_bypass
+from hpcps.torch.data.splitter import JobSplitter
+from hpcps.torch.data.stream import Stream
+from hpcps.torch.device.devices import cpu_default_device
+from hpcps.worker.current_batch import WorkerEpoch
+
+__all__ = ["DistributedLoader"]
+
+logger = logging.getLogger(__name__)
+
+_PREFETCH_FACTOR = 2
+"""The default of torch's DataLoader."""
+
+_FORWARDED = ("multiprocessing_context", "prefetch_factor", "timeout")
+_IGNORED = ("persistent_workers",)
+"""DataLoader workers end with each epoch."""
+
+
+class _TrueByDefault(int):
+    """The default of ``shuffle``, which unlike an explicit True does not exclude a sampler."""
+
+    def __repr__(self) -> str:
+        return "True"
+
+
+_SHUFFLE = cast(bool, _TrueByDefault(1))
+
+
+class DistributedLoader(DataLoader[Any]):
+    """A ``DataLoader`` that yields this worker's part of each global batch. It needs no ``DistributedSampler``.
+
+    Each iteration is one epoch, in which every sample goes to exactly one worker. With ``heterogeneous``, local batch
+    sizes follow the workers' throughput. All workers must create the same loaders in the same order.
+
+    Args:
+        dataset: a map-style dataset, the same on every worker; or an iterable one that yields the same samples on every
+            worker, each of which reads all of it and keeps its own.
+        global_batch: samples of one full step over all workers, at least 1. Optional with a ``batch_sampler``.
+        job: the result of ``hpcps.init()``.
+        shuffle: reshuffle every epoch from the job's seed; an evaluation loader shuffles the same way every time.
+            Leave it out with a sampler.
+        sampler: yields the indices of an epoch for all workers together, the same on every worker.
+        batch_sampler: likewise, yields the global batches. Their sizes may vary.
+        generator: its initial seed seeds the sampler and the DataLoader workers, together with the job's seed. It does
+            not change the order of ``shuffle``.
+        train: set it to False for evaluation: local batch sizes are then equal, and no step is expected.
+        num_workers: DataLoader worker processes; 0 loads in the main process.
+        collate_fn: merges samples into a batch; torch's by default.
+        drop_last: drop the samples of an epoch that do not fill a global batch.
+        pin_memory: return batches in pinned memory.
+        worker_init_fn: called in each DataLoader worker with its id.
+        cost: the compute cost of each sample in any unit, if samples differ: one number per sample; the key or index of
+            such a field in a sample; a function of the sample; or a ``LearnedCost`` of those. With a function, key or
+            index, every worker reads the whole dataset once at construction, so pass numbers for a large one.
+        rows: maps a batch to a dict of the ids that it will look up in each embedding table. The loader then reads one
+            batch ahead, and prefetches those rows while the previous batch is computed.
+        micro_batch: the most samples in one forward pass; it may differ between workers. The loader then yields
+            ``MicroBatches`` in place of a batch, and a faster worker gets more of them. ``"auto"`` measures how many
+            samples fit in the GPU's memory.
+        options: ``prefetch_factor``, ``timeout`` and ``multiprocessing_context``, as for ``DataLoader``.
+
+    Raises:
+        DataError: the dataset does not fit the other arguments, the batch is smaller than 1, or a cost is missing or
+            out of range. During an epoch: the workers' samplers yield different indices.
+        ValueError: options exclude each other, as in ``DataLoader``.
+        TypeError: an option of ``DataLoader`` does not apply here.
+
+    Example:
+        train = ht.DistributedLoader(dataset, 256, job)
+        test = ht.DistributedLoader(test_set, 1024, job, train=False)
+        for epoch in job.epochs(3):
+            for x, y in train:
+                optimizer.zero_grad()
+                torch.nn.functional.cross_entropy(model(x), y).backward()
+                optimizer.step()
+            correct = job.sum(sum(int((model(x).argmax(1) == y).sum()) for x, y in test))
+    """
+
+    # DataLoader refuses to set attributes after construction, and a context without workers; released scripts do both.
+    __setattr__ = object.__setattr__  # type: ignore[assignment]
+    multiprocessing_context: Any = None
+
+    def __init__(
+        self,
+        dataset: Dataset[Any],
+        global_batch: int | None = None,
+        job: Job | None = None,
+        *,
+        shuffle: bool = _SHUFFLE,
+        sampler: Iterable[int] | None = None,
+        batch_sampler: Iterable[Sequence[int]] | None = None,
+        generator: torch.Generator | None = None,
+        train: bool = True,
+        num_workers: int = 0,
+        collate_fn: Callable[[list[Any]], Any] | None = None,
+        drop_last: bool = False,
+        pin_memory: bool = False,
+        worker_init_fn: Callable[[int], None] | None = None,
+        cost: Cost | None = None,
+        rows: Rows | None = None,
+        micro_batch: int | Literal["auto"] | None = None,
+        **options: Any,
+    ) -> None:
+        _check_options(options)
+        if job is None or (global_batch is None and batch_sampler is None):
+            raise TypeError(
+                f"cannot make a DistributedLoader without {'job' if job is None else 'global_batch'}; write"
+                " DistributedLoader(dataset, global_batch, job) or DistributedLoader(dataset, job=job,"
+                " batch_sampler=batches)"
+            )
+        if global_batch is not None and global_batch < 1:
+            raise DataError(f"cannot use a global batch of {global_batch}; need at least 1")
+        _check_exclusive(sampler, batch_sampler, shuffle=shuffle is not _SHUFFLE and shuffle, drop_last=drop_last)
+        if micro_batch is not None:
+            check_micro_batch(micro_batch, has_costs=cost is not None)
+        self.dataset = dataset
+        self.batch_size = global_batch
+        self.drop_last = drop_last
+        self.num_workers = num_workers
+        self.collate_fn = collate_fn  # type: ignore[assignment]
+        self.pin_memory = pin_memory
+        self.worker_init_fn = worker_init_fn
+        self._rows = rows if rows is None or micro_batch is None else partial(rows_of_parts, rows)
+        self._micro = None if micro_batch is None else MicroBatcher(job, micro_batch, train=train)
+        self._loop, self._train = job.loop, train
+        self._splitter: JobSplitter | None = None
+        has_sampler = sampler is not None or batch_sampler is not None
+        if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__getitem__"):
+            _check_stream(dataset, needs_indices=bool(num_workers or pin_memory or cost is not None or has_sampler))
+            self._index = job.loop.open_loader(STREAM_SAMPLES, cast(int, global_batch), trains=train)
+            self._runner = EpochRunner(job.loop, self._index, global_batch=cast(int, global_batch), train=train)
+            self._add_attributes(options, sampler=None, batch_sampler=None, generator=generator, _dataset_kind=1)
+            return
+        if generator is not None and shuffle and not has_sampler and job.is_first:
+            logger.warning(
+                "generator= does not change the order of shuffle=True, which follows --seed; to shuffle by it, pass"
+                " sampler=RandomSampler(dataset, generator=generator)"
+            )
+        if batch_sampler is None:
+            sampler = EpochSampler(_num_samples(dataset), shuffle=bool(shuffle)) if sampler is None else sampler
+            batch_sampler = BatchSampler(sampler, int(cast(int, global_batch)), bool(drop_last))
+        elif isinstance(batch_sampler, BalancedBatchSampler):
+            batch_sampler = batch_sampler.batches
+        self._splitter = JobSplitter(
+            batch_sampler,
+            job,
+            global_batch=global_batch,
+            train=train,
+            seed=generator.initial_seed() if isinstance(generator, torch.Generator) else None,
+            costs=read_costs(dataset, cost, _num_samples(dataset)) if cost is not None else None,
+            digest_samples=partial(digest_samples, dataset),
+        )
+        self._runner = self._splitter.runner
+        self._balanced = BalancedBatchSampler(batch_sampler, self._splitter)
+        sampler = getattr(batch_sampler, "sampler", SequentialSampler(cast(Any, dataset)))  # the default is torch's
+        self._add_attributes(options, sampler=sampler, batch_sampler=self._balanced, generator=generator)
+
+    def _add_attributes(self, options: dict[str, Any], **values: Any) -> None:
+        """Add the other attributes of a ``DataLoader``, except those that a subclass defines."""
+        values |= {name: options[name] for name in _FORWARDED if name in options}
+        if self.num_workers and values.get("prefetch_factor") is None:
+            values["prefetch_factor"] = _PREFETCH_FACTOR
+        for name, value in (vars(DataLoader(cast(Dataset[Any], ()))) | values).items():
+            if not hasattr(self, name) or name in options:
+                vars(self)[name] = value
+
+    @property
+    def batch_index(self) -> int:
+        """The number of the current batch in its epoch, from 0.
+
+        When the job resumes in mid-epoch, it continues from the saved batch, whereas ``enumerate`` starts at 0 again.
+        """
+        return self._runner.batch_index
+
+    def __len__(self) -> int:
+        """Return the number of global batches in an epoch, which is the number of steps of every worker."""
+        if self._splitter is not None:
+            return len(self._balanced)
+        try:
+            full, tail = divmod(len(self.dataset), cast(int, self.batch_size))  # type: ignore[arg-type]
+        except (TypeError, NotImplementedError) as error:
+            name = type(self.dataset).__name__
+            raise TypeError(f"a stream has no length: {name} is iterable-style; give it a __len__") from error
+        return full + (tail > 0 and not self.drop_last)
+
+    def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
+        """Yield this worker's batches of the next epoch."""
+        if self._micro is None:
+            if self._train:
+                self._loop.metrics.micro_batch = 0
+            yield from self._batches()
+            return
+        self._micro.begin_epoch()
+        with closing(self._batches()) as batches:
+            yield from map(self._micro.wrap, batches)
+
+    def _batches(self) -> Generator[Any]:
+        if self._splitter is None:
+            yield from self._runner.run(self._read_stream, lookahead=0, rows=self._rows)
+        else:
+            lookahead = (self.prefetch_factor or _PREFETCH_FACTOR) * self.num_workers
+            read = self._read_with_torch if self.num_workers or self.pin_memory else self._read_here
+            yield from self._splitter.iterate(read, lookahead=lookahead, rows=self._rows)
+
+    def _collate(self) -> Callable[[Sequence[Any]], Any]:
+        collate = _Collate(self.collate_fn)
+        return collate if self._micro is None else MicroCollate(collate, self._micro.cutter)
+
+    def _read_stream(self, epoch: WorkerEpoch) -> Iterator[Batch]:
+        seeds = np.random.SeedSequence((self._loop.config.seed, self._index, epoch.number))
+        seed = int(seeds.generate_state(1)[0]) if self._loop.worker.num_workers > 1 else None
+        stream = Stream(cast(Iterable[Any], self.dataset), spare=NUM_FILLERS, seed=seed)
+        min_size = cast(int, self.batch_size) if self.drop_last else 1
+        return stream.read(self._loop, epoch, collate=self._collate(), min_size=min_size)
+
+    def _read_here(self, epoch: WorkerEpoch) -> Iterator[Batch]:
+        dataset = without_bypass(self.dataset)
+        for indices in self._balanced.arrays():
+            began_s = time.monotonic()
+            if self._micro is None:
+                batch = _fetch(dataset, indices, self.collate_fn)
+            else:
+                parts = [indices[each] for each in self._micro.cutter.cut(len(indices))]
+                batch = [(len(part), _fetch(dataset, part, self.collate_fn)) for part in parts]
+            yield batch, time.monotonic() - began_s
+
+    def _read_with_torch(self, epoch: WorkerEpoch) -> Iterator[Batch]:
+        assert self._splitter is not None
+        # With its own generator the DataLoader consumes none of the script's, so a resumed epoch draws the same.
+        seeds = self._splitter.source.script_seeds(epoch.number).generate_state(1 + self._loop.worker.worker_index)
+        loader = DataLoader(
+            without_bypass(self.dataset),
+            batch_sampler=self._balanced,
+            num_workers=self.num_workers,
+            collate_fn=self._collate(),
+            pin_memory=self.pin_memory,
+            worker_init_fn=self._loop.wrap_worker_init(self.worker_init_fn),
+            generator=torch.Generator().manual_seed(int(seeds[-1])),
+            **{name: getattr(self, name) for name in _FORWARDED if self.num_workers},
+        )
+        with cpu_default_device():  # its generator is on the CPU
+            batches = iter(loader)
+        for batch in batches:
+            yield batch, 0.0
+
+
+def _fetch(dataset: Dataset[Any], indices: SampleIndices, collate_fn: Callable[[list[Any]], Any] | None) -> Any:
+    if reads_like(dataset, TensorDataset) and collate_fn is None and indices[indices.argmin()] >= 0:
+        chosen = torch.from_numpy(indices)
+        return [tensor.index_select(0, chosen.to(tensor.device)) for tensor in dataset.tensors]
+    get_many, wanted = getattr(dataset, "__getitems__", None), indices.tolist()
+    return _Collate(collate_fn)(get_many(wanted) if get_many is not None else [dataset[index] for index in wanted])
+
+
+class _Collate:
+    """Passes the samples as a list to the script's collate function, or else to torch's."""
+
+    def __init__(self, collate_fn: Callable[[list[Any]], Any] | None) -> None:
+        self._collate_fn = collate_fn
+
+    def __call__(self, samples: Sequence[Any]) -> Any:
+        if self._collate_fn is not None:
+            return self._collate_fn(list(samples))
+        return torch.utils.data.default_collate(list(samples))
+
+
+def _num_samples(dataset: Any) -> int:
+    if (num_samples := len(dataset)) == 0:
+        raise DataError("cannot distribute an empty dataset; need at least one sample")
+    return num_samples
+
+
+def _check_options(options: Collection[str]) -> None:
+    for name in options:
+        if name not in (*_FORWARDED, *_IGNORED):
+            hint = "; write global_batch, the samples of a step over all workers" if name == "batch_size" else ""
+            raise TypeError(f"cannot make a DistributedLoader with {name!r}: there is no such option{hint}")
+
+
+def _check_exclusive(sampler: object, batch_sampler: object, *, shuffle: bool, drop_last: bool) -> None:
+    given = {"sampler": sampler is not None, "shuffle=True": shuffle, "drop_last=True": drop_last}
+    if batch_sampler is not None:
+        first, others = "batch_sampler", [name for name, is_given in given.items() if is_given]
+    else:
+        first, others = "sampler", ["shuffle=True"] if sampler is not None and shuffle else []
+    if others:
+        raise ValueError(
+            f"cannot make a DistributedLoader with {first} and {others[0]}: they are mutually exclusive; leave out"
+            f" {others[0]}"
+        )
+
+
+def _check_stream(dataset: object, *, needs_indices: bool) -> None:
+    if not hasattr(dataset, "__iter__") or hasattr(dataset, "__next__"):
+        raise DataError(
+            f"cannot distribute a {type(dataset).__name__}: need a dataset with __len__ and __getitem__, or one that"
+            " restarts at each __iter__"
+        )
+    if needs_indices:
+        raise DataError(
+            f"cannot distribute a {type(dataset).__name__} with these options: it is a stream, and samplers,"
+            " num_workers, pin_memory and cost need a dataset with __len__ and __getitem__"
+        )

@@ -1,0 +1,244 @@
+"""``JobSplitter``: cuts global batches as the coordinator assigns them, in jobs with a ``DistributedOptimizer``.
+
+Each position of an epoch's order goes to exactly one worker. If samples have costs, a range belongs to a group, whose
+members select their samples from it by the same rule. All scripts see the same number of training batches: a worker
+without samples in one gets filler samples of weight 0.
+
+A loader reads indices before the script gets their batch, so the splitter yields them only within `iterate`, which
+sees both moments. It refuses loaders with which a batch would get the weight of another one.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from hpcps.errors import DataError
+from hpcps.protocol.batch_messages import STREAM_SAMPLES, BatchAssignment
+from hpcps.protocol.order_messages import OrderDigest, OrderLength
+from hpcps.runtime.job import Job
+from hpcps.torch.data.costs import SampleCosts, SampleIndices
+from hpcps.torch.data.epochs import Batch, EpochRunner, Reader, Rows
+from hpcps.torch.data.order_source import OrderSource
+from hpcps.torch.data.orders import NUM_FILLERS, DrawnOrder, Order
+from hpcps.worker.batch_work import BatchWork, SampleSelector
+from hpcps.worker.current_batch import WorkerEpoch
+
+__all__ = ["ONE_TO_ONE", "JobSplitter"]
+
+ONE_TO_ONE = "write loader = DataLoader(dataset, batch_sampler=sampler), and filter or merge batches inside the loop"
+"""The remedy for a loader whose batches are not those of the sampler."""
+
+_MARGIN_BATCHES = 64
+"""Batches that are drawn beyond the requested ones: the coordinator must know of a short last batch to merge it."""
+
+
+@dataclass(slots=True)
+class _Reading:
+    """One loader's pass over the splitter."""
+
+    epoch: WorkerEpoch
+    order: Order
+    lookahead: int
+    thread: int = field(default_factory=threading.get_ident)
+    num_sampled: int = 0
+    """Lists of indices that the loader has taken."""
+    num_loaded: int = 0
+    """Batches that it has returned."""
+    has_ended: bool = False
+    length: int = -1
+    """The length of the order that the coordinator knows."""
+
+
+class JobSplitter:
+    """The `Splitter` of one loader of a job. All workers must create the same ones in the same order.
+
+    Args:
+        batches: yields an epoch's global batches.
+        job: the job.
+        global_batch: the size that local batch sizes are planned for; None: that of the largest batch.
+        train: False for evaluation.
+        seed: of the script's ``generator``, if it passed one.
+        costs: of the dataset's samples, if they differ.
+        digest_samples: hashes the dataset; an empty digest is not compared.
+
+    Attributes:
+        source: draws the order of each epoch.
+        runner: runs the epochs.
+    """
+
+    def __init__(
+        self,
+        batches: Iterable[Sequence[int]],
+        job: Job,
+        *,
+        global_batch: int | None = None,
+        train: bool = True,
+        seed: int | None = None,
+        costs: SampleCosts | None = None,
+        digest_samples: Callable[[], str] = str,
+    ) -> None:
+        if global_batch is not None and global_batch < 1:
+            raise DataError(f"cannot use a global batch of {global_batch}; need at least 1")
+        self._loop = loop = job.loop
+        self._batches, self._train, self._costs = batches, train, costs
+        self._selector = SampleSelector(loop.config.partition)
+        self._unclaimed: _Reading | None = None
+        self._digest_samples, self._order_digest = digest_samples, ""
+        self.source = OrderSource(
+            batches,
+            global_batch,
+            # With less, the coordinator might merge the last two batches.
+            min_size=max(NUM_FILLERS, loop.config.partition.min_share) * job.num_workers,
+            entropy=(loop.config.seed, loop.num_loaders),
+            seed=seed,
+            reshuffles=train,
+            is_restored=lambda source: any(hook.restores(source) for hook in loop.hooks),
+        )
+        index = loop.open_loader(
+            self.source.length,
+            self.source.size,
+            trains=train,
+            costs=costs.digest if costs is not None else "",
+            num_features=costs.num_features if costs is not None else 0,
+            samples=digest_samples() if job.num_workers > 1 else "",
+            fingerprints=self,
+        )
+        self.runner = EpochRunner(loop, index, global_batch=self.source.size, train=train)
+
+    def digest_data(self) -> str:
+        """Hash the selection of samples; empty if that is not possible, as for sparse tensors or keys that are text."""
+        try:
+            return self._digest_samples() + self.source.digest_subset()
+        except (RuntimeError, TypeError, ValueError):
+            return ""
+
+    def digest_order(self) -> str:
+        """Hash the order of the latest epoch."""
+        return self._order_digest
+
+    def num_batches(self) -> int:
+        """Return the number of global batches in an epoch, after a last one that is too small has been merged."""
+        batches: Any = self._batches
+        if self.source.varies:
+            return len(batches)
+        full, tail = divmod(len(batches.sampler), self.source.size)
+        min_size = self._loop.client.min_batch_size
+        merges_tail = self._train and min_size > 1 and tail < min_size * self._loop.worker.num_workers
+        return max(1, full + (tail > 0 and not batches.drop_last and not merges_tail))
+
+    def iterate(self, read: Reader, *, lookahead: int, rows: Rows | None = None) -> Iterator[Any]:
+        """Yield the batches of the next epoch, which ``read`` makes of the indices from `split`."""
+        return self.runner.run(partial(self._begin, read, lookahead), lookahead=lookahead, rows=rows)
+
+    def split(self, batches: Iterable[Sequence[int]]) -> Iterator[list[int]]:
+        """Yield this worker's sample indices for the epoch that `iterate` has begun."""
+        return (indices.tolist() for indices in self.arrays())
+
+    def arrays(self) -> Iterator[SampleIndices]:
+        """Like `split`, without the cost of making lists."""
+        reading, self._unclaimed = self._unclaimed, None
+        if reading is None:
+            raise DataError(
+                "cannot iterate over a BalancedBatchSampler directly: the job would not know which batch the script"
+                " trains on, and would weight the gradients wrongly; write for batch in sampler.iterate(loader)"
+            )
+        self._check_reader(reading)
+        for assignment in self._assignments(reading):
+            indices = self._local_indices(reading, assignment)
+            if indices.size:
+                reading.num_sampled += 1
+                yield indices
+                self._check_reader(reading)
+        reading.has_ended = True
+
+    def _begin(self, read: Reader, lookahead: int, epoch: WorkerEpoch) -> Iterator[Batch]:
+        """Draw the order of an epoch up to its first position, and return its batches."""
+        reading = _Reading(epoch, self.source.order(epoch.number), lookahead)
+        self._order_digest = reading.order.digest
+        self._draw_ahead(reading, self._loop.first_position(epoch))
+        return self._read(read, reading)
+
+    def _read(self, read: Reader, reading: _Reading) -> Iterator[Batch]:
+        """Yield the loader's batches, and check that it makes exactly one of each list of indices."""
+        self._unclaimed, epoch = reading, reading.epoch
+        for batch in read(epoch):
+            reading.num_loaded += 1
+            if reading.num_loaded > reading.num_sampled:
+                break
+            yield batch
+            if epoch.num_done:  # after a mere peek the order may still change, for example by set_epoch
+                self._report_digests(reading)
+        self._unclaimed = None
+        if reading.num_loaded != reading.num_sampled or not reading.has_ended:
+            raise DataError(
+                f"cannot weight the batches of the loader: it returned {reading.num_loaded} for {reading.num_sampled}"
+                f" of the BalancedBatchSampler, need one for each up to the sampler's end; {ONE_TO_ONE}"
+            )
+        self._report_digests(reading)
+
+    def _check_reader(self, reading: _Reading) -> None:
+        if threading.get_ident() != reading.thread:
+            raise DataError(
+                "cannot read a BalancedBatchSampler in a background thread: need the thread of the training loop;"
+                " prefetch with DataLoader(dataset, batch_sampler=sampler, num_workers=2)"
+            )
+
+    def _assignments(self, reading: _Reading) -> Iterator[BatchAssignment]:
+        """Yield the assignments of an epoch, requesting them ahead of their use."""
+        loop, epoch = self._loop, reading.epoch
+        loop.request_ahead(epoch)
+        while not (assignment := loop.take_assignment(epoch)).end:
+            self._draw_ahead(reading, assignment.batch_start)
+            yield assignment
+            if (num_ahead := reading.num_sampled - reading.num_loaded) > reading.lookahead:
+                raise DataError(
+                    f"cannot weight the batches of the loader: it reads at least {num_ahead} ahead, need at most"
+                    f" {reading.lookahead}; if it prefetches n batches write sampler.iterate(loader, lookahead=n), else"
+                    f" {ONE_TO_ONE}"
+                )
+            loop.request_ahead(epoch)
+
+    def _local_indices(self, reading: _Reading, planned: BatchAssignment) -> SampleIndices:
+        """Queue a batch in its epoch, and return the indices of this worker's samples."""
+        min_size = self._loop.client.min_batch_size if self._train else 1
+        assignment, group = reading.order.locate(planned, min_size=min_size)
+        first = assignment.start - assignment.group_start
+        work, own = None, group[first : first + assignment.count]
+        if self._costs is not None and assignment.fixed_s:
+            costs = self._costs.of(group, assignment.cost_weights)
+            assignment, mine = self._selector.select(assignment, costs)
+            own = group[mine]
+            work = BatchWork(own=float(costs[mine].sum()), group=float(costs.sum()), features=self._costs.sums(own))
+        reading.epoch.add(assignment, work)
+        return reading.order.fillers(planned) if self._train and not own.size else own
+
+    def _draw_ahead(self, reading: _Reading, position: int) -> None:
+        """Draw the batches after a position, so that the coordinator knows the end before it assigns beyond it."""
+        order, epoch, client = reading.order, reading.epoch, self._loop.client
+        if not isinstance(order, DrawnOrder):
+            return
+        order.draw_ahead(position, self._loop.max_prefetch_steps + _MARGIN_BATCHES)
+        if order.length != reading.length:
+            reading.length = order.length
+            num_samples = order.num_samples if order.length < STREAM_SAMPLES else 0
+            client.control.send_to_coordinator(
+                OrderLength(
+                    rank=client.rank,
+                    loader=epoch.loader,
+                    epoch=epoch.number,
+                    length=order.length,
+                    num_samples=num_samples,
+                )
+            )
+
+    def _report_digests(self, reading: _Reading) -> None:
+        order, epoch, client = reading.order, reading.epoch, self._loop.client
+        while isinstance(order, DrawnOrder) and order.digests:
+            first, digest = order.digests.pop(0)
+            client.control.send_to_coordinator(
+                OrderDigest(rank=client.rank, loader=epoch.loader, epoch=epoch.number, first=first, digest=digest)
+            )

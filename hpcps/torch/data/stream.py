@@ -1,0 +1,90 @@
+"""Iterable datasets: every worker reads the whole stream and keeps its own samples.
+
+All workers read the same sequence, even if the stream shuffles with the generators of torch, numpy or Python.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+from hpcps.protocol.batch_messages import BatchAssignment
+from hpcps.torch.data.epochs import Batch
+from hpcps.torch.device.rng import SharedRng
+from hpcps.worker.current_batch import WorkerEpoch
+from hpcps.worker.training_loop import TrainingLoop
+
+__all__ = ["Stream"]
+
+
+class Stream:
+    """One pass over an iterable dataset.
+
+    Args:
+        samples: the dataset.
+        spare: how many recent samples to keep, for a worker that has none in a batch.
+        seed: for the stream's random numbers, the same on all workers; None with a single worker.
+    """
+
+    def __init__(self, samples: Iterable[Any], *, spare: int, seed: int | None = None) -> None:
+        self._rng = SharedRng(seed)
+        with self._rng:
+            self._samples = iter(samples)
+        self._spare: deque[Any] = deque(maxlen=spare)
+        self._position = 0
+        self._ended = False
+
+    def read(
+        self, loop: TrainingLoop, epoch: WorkerEpoch, *, collate: Callable[[list[Any]], Any], min_size: int
+    ) -> Iterator[Batch]:
+        """Yield this worker's batches, until fewer than ``min_size`` samples are left for a global batch."""
+        loop.request_ahead(epoch)
+        while True:
+            planned = loop.take_assignment(epoch)
+            began_s = time.monotonic()
+            min_length = planned.batch_start + min_size
+            assignment, samples = self.take(planned, through=min_length)
+            if self.ends_before(min_length - 1):
+                loop.request_assignment(epoch, leaves_after=epoch.num_yielded + 1)
+                return
+            epoch.add(assignment, None)
+            if samples or epoch.trains:
+                yield collate(samples or self.spare), time.monotonic() - began_s
+            loop.request_ahead(epoch)
+
+    def take(self, assignment: BatchAssignment, *, through: int = 0) -> tuple[BatchAssignment, list[Any]]:
+        """Return the assignment, truncated to the stream's length, and this worker's samples of it.
+
+        Args:
+            assignment: the batch.
+            through: read at least this many samples in total, to find out whether they exist.
+        """
+        own, end = [], max(through, assignment.group_start + assignment.group_count)
+        with self._rng:
+            while self._position < end and not self._ended:
+                try:
+                    sample = next(self._samples)
+                except StopIteration:
+                    self._ended = True
+                    break
+                if assignment.start <= self._position < assignment.start + assignment.count:
+                    own.append(sample)
+                self._spare.append(sample)
+                self._position += 1
+        if self._ended:
+            group_count = min(assignment.group_count, max(0, self._position - assignment.group_start))
+            share_frac = assignment.batch_frac if group_count else 0.0
+            assignment = dataclasses.replace(assignment, count=len(own), group_count=group_count, batch_frac=share_frac)
+        return assignment, own
+
+    def ends_before(self, position: int) -> bool:
+        """Return True if the stream is known to have no sample at a position."""
+        return self._ended and self._position <= position
+
+    @property
+    def spare(self) -> list[Any]:
+        """The last samples that were read."""
+        return list(self._spare)

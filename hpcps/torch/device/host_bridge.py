@@ -1,0 +1,144 @@
+"""Copies a model's flat buffers between its device and the host, where ranks exchange them.
+
+    gradients   device ──▶ host     each shard as soon as it is complete, on a side stream during backward
+    means       host ──▶ device     where the script may read and modify them
+    values      host ──▶ device
+
+On the device the values have gaps, so that every parameter is aligned; the host's values, and so the wire, have none.
+Copies are asynchronous; only their consumer waits. Column-wise checksums of the raw bits detect changes by the script,
+because torch does not track writes through ``.data``.
+"""
+
+from __future__ import annotations
+
+import bisect
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+
+from hpcps.torch.device.devices import accelerator, pin, record_event
+
+__all__ = ["ALIGNMENT_BYTES", "Bridge", "read_together"]
+
+
+ALIGNMENT_BYTES = 16
+"""torch.compile's GPU kernels load parameters in vectors of this size, and do not check their addresses."""
+_COLUMNS = 1021
+"""A prime, so that values that are permuted also change columns."""
+
+
+class Bridge:
+    """The device copy of one flat space.
+
+    Args:
+        device: the device of the parameters.
+        values: the flat values on the host.
+        grads: the flat gradients on the host.
+        starts: the ascending offsets in ``values`` at which parameters begin.
+    """
+
+    def __init__(
+        self, device: torch.device, values: torch.Tensor, grads: torch.Tensor, *, starts: Sequence[int] = ()
+    ) -> None:
+        self.device = device
+        self._begins, self._shifts = _aligned_runs(starts, ALIGNMENT_BYTES // values.itemsize)
+        row = _COLUMNS * 8 // values.itemsize
+        sizes = (values.numel() + self._shifts[-1], grads.numel())
+        self._padded = [torch.zeros(-(-size // row) * row, dtype=values.dtype, device=device) for size in sizes]
+        self.values, self.grads = (each[:size] for each, size in zip(self._padded, sizes, strict=True))
+        self._runs = [
+            (values[begin:end], self.values[begin + shift : end + shift])
+            for begin, end, shift in zip(self._begins, [*self._begins[1:], values.numel()], self._shifts, strict=True)
+        ]
+        """The values between two gaps, on the host and on the device."""
+        self._host_values = values  # pinned as long as this tensor lives
+        self._host_grads = grads
+        self._module: Any = accelerator(device)
+        self._stream = self._module.Stream(device=device)
+        self._uploaded = self._module.Event()
+        """Completes when the last upload has."""
+        self.is_host_current = False
+        """Whether the host holds the current gradients or their means."""
+        self._uploaded_checksums = self._checksums()
+        for flat in (values, grads):
+            pin(flat, device)
+
+    def shift_of(self, offset: int) -> int:
+        """By how many elements the value at an offset of the host's buffer lies further back in ``values``."""
+        return self._shifts[bisect.bisect_right(self._begins, offset) - 1]
+
+    def start_download(self, begin: int, end: int) -> Callable[[], bool]:
+        """Start copying a range of gradients to the host. Returns a function that polls for completion."""
+        self._stream.wait_stream(self._module.current_stream(self.device))
+        with self._module.stream(self._stream):
+            self._host_grads[begin:end].copy_(self.grads[begin:end], non_blocking=True)
+        self.is_host_current = True
+        return record_event(self.device, self._stream)
+
+    def upload_gradients(self) -> None:
+        """Upload the mean gradients from the host."""
+        self.grads.copy_(self._host_grads, non_blocking=True)
+        self._record_upload()
+
+    def install(self) -> None:
+        """Upload new values from the host."""
+        for on_host, on_device in self._runs:
+            on_device.copy_(on_host, non_blocking=True)
+        self._record_upload()
+
+    def wait_uploads(self) -> None:
+        """Wait for the last upload. Call this before writing the host's values or gradients."""
+        if not self._uploaded.query():
+            self._uploaded.synchronize()
+
+    def fetch_values(self) -> None:
+        """Download values that the script changed."""
+        for on_host, on_device in self._runs:
+            on_host.copy_(on_device)
+
+    def fetch_grads(self) -> None:
+        """Download gradients that the script changed or that were computed without an exchange."""
+        self._host_grads.copy_(self.grads)
+        self.is_host_current = True
+
+    def fetch_ranges(self, ranges: Sequence[tuple[int, int]]) -> None:
+        """Download some ranges of the gradients; the rest of the host's copy stays stale."""
+        self._stream.wait_stream(self._module.current_stream(self.device))
+        with self._module.stream(self._stream):
+            for begin, end in ranges:
+                self._host_grads[begin:end].copy_(self.grads[begin:end], non_blocking=True)
+        self._stream.synchronize()
+
+    def changed(self) -> torch.Tensor:
+        """Whether the values and the gradients changed since the last upload, as two flags on the device."""
+        return (self._checksums() != self._uploaded_checksums).any(1)
+
+    def _record_upload(self) -> None:
+        self._uploaded_checksums = self._checksums()
+        self._uploaded.record(self._module.current_stream(self.device))
+
+    def _checksums(self) -> torch.Tensor:
+        return torch.stack([each.view(torch.int64).view(-1, _COLUMNS).sum(0) for each in self._padded])
+
+
+def _aligned_runs(starts: Sequence[int], multiple: int) -> tuple[list[int], list[int]]:
+    """Split a buffer into the fewest runs such that shifting each puts all ``starts`` at multiples.
+
+    Returns: the offset at which each run begins, and its shift.
+    """
+    begins, shifts = [0], [0]
+    for start in starts:
+        if gap := -(start + shifts[-1]) % multiple:
+            begins.append(start)
+            shifts.append(shifts[-1] + gap)
+    return begins, shifts
+
+
+def read_together(numbers: Sequence[torch.Tensor]) -> list[Any]:
+    """Convert tensors of equal shape to Python values, with one synchronization per device."""
+    found: dict[int, Any] = {}
+    for device in {each.device for each in numbers}:
+        here = [index for index, each in enumerate(numbers) if each.device == device]
+        found |= zip(here, torch.stack([numbers[index] for index in here]).tolist(), strict=True)
+    return [found[index] for index in range(len(numbers))]

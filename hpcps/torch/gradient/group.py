@@ -1,0 +1,480 @@
+"""Connects autograd to the group: hooks collect the gradients, and after backward ``p.grad`` is the group's mean.
+
+    backward   each parameter's hook writes gradient * (local samples / group samples) to the reducer's buffer;
+               complete buckets are sent at once
+    its end    the remaining buckets and the summary are sent
+
+`StepState` decides and a `Reducer` sums; this module keeps ``p.grad`` as plain PyTorch would have it.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Protocol
+
+import torch
+
+from hpcps.errors import DataError
+from hpcps.torch.device.precision import Precision
+from hpcps.torch.gradient.hooks import GradientHooks
+from hpcps.torch.gradient.inflight import InflightGradient
+from hpcps.torch.gradient.sharded import ShardedGradient
+from hpcps.torch.gradient.sparse import SparseGradients
+from hpcps.torch.intercept.autograd import add_weighted_, at_end_of_backward, uncompiled
+from hpcps.torch.loss.weights import LossWeights
+from hpcps.torch.reduce.reducer import Reducer
+from hpcps.worker.buckets import Readiness
+from hpcps.worker.context import WorkerContext
+from hpcps.worker.step_state import Phase, StepState
+
+__all__ = ["GroupGradients", "Trainer"]
+
+
+class Trainer(Protocol):
+    """The owner of the parameters, as `GroupGradients` needs it."""
+
+    def find_parameters(self) -> None:
+        """Call `GroupGradients.add_parameters` for the parameters that the script has begun to train."""
+
+    def name_of(self, param: torch.Tensor) -> str:
+        """Return a parameter's name, for errors."""
+
+    def begin_reduce(self) -> list[float]:
+        """Return this member's extra numbers for the summary, the same count on all members."""
+
+
+class GroupGradients:
+    """The gradients of one worker and its group.
+
+    Args:
+        reducer: sums them over the group.
+        worker: this worker.
+        trainer: owns the parameters.
+        precision: the compute dtype and loss scale.
+        sharded: each member keeps only the part of the gradient that it pushes.
+        sums_loss: the loss is a sum over samples, not a mean, and so is the gradient.
+
+    Attributes:
+        state: of the step. Other objects read it, and report the script's settings and optimizer steps to it.
+        losses: finds the weight of each backward pass.
+        hooks: of the features that hold further gradients.
+        present: per parameter, whether any member had a gradient in the last reduction.
+        waited_s: how long this worker waited for that reduction.
+        is_assigned: the last gradient came from `begin_assigned`.
+    """
+
+    def __init__(
+        self,
+        reducer: Reducer,
+        worker: WorkerContext,
+        *,
+        trainer: Trainer,
+        precision: Precision,
+        sharded: bool,
+        sums_loss: bool,
+    ) -> None:
+        self.reducer = reducer
+        self.state = StepState(worker.rank, sums_loss=sums_loss)
+        self.losses = LossWeights(worker, self.state, lambda: self.reducer)
+        self.hooks: list[GradientHooks] = []
+        self.sparse = SparseGradients(worker.client)
+        self.present: Sequence[bool] = ()
+        self.waited_s = 0.0
+        self.is_assigned = False
+        self._worker = worker
+        self._trainer = trainer
+        self._precision = precision
+        self._sharded = sharded
+        self._readiness = Readiness()
+        self._lock = threading.RLock()  # autograd has a thread for each device
+        self._by_job = False
+        """The running backward pass was started by ``job.backward``."""
+        self._syncs = True
+        """It ends with a reduction."""
+        self._exposed = _Exposed()
+        self._handles: list[Any] = []
+        self._frozen_handles: dict[int, Any] = {}
+        self._hook_new()
+        self.start_step()
+
+    @property
+    def is_between_steps(self) -> bool:
+        """True if no gradient is waiting for a step."""
+        return self.state.is_between_steps and not self._exposed.is_restored
+
+    def use_reducer(self, reducer: Reducer) -> None:
+        """Close the reducer, and use another one for the same parameters from the next step on."""
+        self.reducer.wait_free()
+        self.reducer.close()
+        self.reducer = reducer
+        self._readiness.reset(reducer.buckets)
+
+    def add_parameters(self, params: Sequence[torch.nn.Parameter], codecs: Sequence[str]) -> None:
+        """Train more parameters, each with its compression rule."""
+        self.reducer.add(params, codecs)
+        self._hook_new()
+
+    def hook_frozen(self, frozen: Sequence[torch.nn.Parameter]) -> None:
+        """Hook frozen parameters, to detect a backward pass that reaches only parameters that were unfrozen since."""
+        for param in frozen:
+            if id(param) not in self._frozen_handles and (param.is_floating_point() or param.is_complex()):
+                param.requires_grad_(True)  # torch accepts a hook only now, but keeps it afterward
+                self._frozen_handles[id(param)] = param.register_post_accumulate_grad_hook(self._on_unfrozen)  # type: ignore[no-untyped-call]
+                param.requires_grad_(False)
+
+    def detach(self) -> None:
+        """Remove all hooks from the parameters, so that another optimizer can train them."""
+        self.reducer.close()
+        self.losses.close()
+        for hook in (*self._handles, *self._frozen_handles.values()):
+            hook.remove()
+        for param in self.reducer.params:
+            if isinstance(param.grad, InflightGradient):
+                param.grad = param.grad.held
+
+    # --- between backwards -----------------------------------------------------------------------------
+
+    def start_step(self, *, kept: bool = False, carries: bool = False, is_lost: bool = False) -> None:
+        """Begin a new gradient, and discard an unapplied one unless it is ``kept``; see `GradientHooks.start_step`."""
+        is_dropped = self.state.phase is Phase.REDUCED
+        if is_dropped:
+            self._worker.client.drop_step(self.state.num_reduced, adds=kept)
+        self.reducer.decisions.end(commits=False)
+        self.reducer.wait_idle()
+        self.reducer.reset(discarded=is_dropped and not kept)
+        self.state.reset(is_lost=is_lost)
+        self._readiness.reset(self.reducer.buckets)
+        for hook in self.hooks:
+            hook.start_step(kept=kept, carries=carries)
+        self.sparse.reset()
+        self._exposed = _Exposed()
+
+    def abort_failed_backward(self) -> bool:
+        """Drop the batch of a backward pass that raised, e.g. an out-of-memory error that the script caught.
+
+        If some buckets were already sent, the step continues with zeros for the rest.
+
+        Returns:
+            True if the group still waits for this member's part of the step.
+        """
+        if self.state.phase is Phase.BACKWARD:
+            num_started = self._readiness.num_started
+            self.state.abort_backward(syncs=self._syncs, num_started=num_started)
+            if num_started:
+                self.reducer.clear(num_started)
+            else:
+                self.start_step()
+        return self.state.phase is Phase.FAILED
+
+    def begin_assigned(self) -> None:
+        """Begin a gradient that consists of the values in ``p.grad``, which the script has set without a backward."""
+        self._begin()
+        self.is_assigned = True
+        self._worker.metrics.end_compute()
+
+    def take_plain(self) -> None:
+        """Move an unreduced gradient that a group of one has kept in ``p.grad`` into the reducer's buffer."""
+        if self.state.phase is Phase.LOCAL and self.state.gradient.is_plain:
+            self.state.end_plain()
+            for index in filter(self.is_exposed, list(self._exposed.tensors)):
+                self._take(index, self.reducer.params[index], 1.0)
+
+    def is_exposed(self, index: int) -> bool:
+        """Whether a parameter's ``p.grad`` is the tensor that `expose` has put there."""
+        return self.reducer.params[index].grad is self._exposed.tensors.get(index)
+
+    def zero_grad(self, optimizer_index: int, params: Collection[int]) -> None:
+        """Drop the gradients of one of several optimizers, whose parameters have these indices."""
+        for hook in self.hooks:
+            hook.zero_grad(optimizer_index, params)
+        for index in params:
+            if self.state.is_reduced:
+                self._exposed.tensors.pop(index, None)
+            else:
+                self.state.set_present(index, False)
+        if not (self.state.is_reduced or any(self.state.gradient.present)):
+            self.start_step()
+
+    def release_cleared(self) -> None:
+        """Release the references to gradients that the script has cleared."""
+        params, exposed = self.reducer.params, self._exposed.tensors
+        self._exposed.tensors = {index: grad for index, grad in exposed.items() if params[index].grad is grad}
+
+    def discard_reduced(self) -> None:
+        """Discard a reduced gradient that no step has applied."""
+        if self.state.phase is Phase.REDUCED:
+            self.start_step(is_lost=True)
+
+    def copy_exposed(self) -> dict[int, torch.Tensor]:
+        """Return copies of the unapplied group gradients that are still in ``p.grad``, by parameter index."""
+        exposed = {} if self._sharded or self.is_between_steps else self._exposed.tensors
+        return {index: grad.clone() for index, grad in exposed.items() if self.reducer.params[index].grad is grad}
+
+    def restore_exposed(self, kept: dict[int, torch.Tensor]) -> None:
+        """Put the copies from `copy_exposed` back into ``p.grad`` if all members skipped the batch."""
+        if not any(self.state.last.computed):
+            for index, grad in kept.items():
+                self.expose(index, grad)
+            self._exposed.is_restored = bool(kept)
+
+    def expose(self, index: int, gradient: torch.Tensor) -> None:
+        """Put the group's gradient, or a placeholder for it, into ``p.grad``."""
+        self.reducer.params[index].grad = self._exposed.tensors[index] = gradient
+
+    def finish_backward(self) -> None:
+        """Make sure that the gradient is reduced, even if this worker computed none."""
+        if self.state.phase is Phase.APPLIED:
+            self.reducer.wait_free()
+            self.start_step()
+        if not self.state.is_reduced:
+            self._trainer.find_parameters()
+            self.state.join_without_gradient(self.losses.local_batch().group_samples)
+            self._reduce()
+
+    # --- backward --------------------------------------------------------------------------------------
+
+    @contextmanager
+    def scaled(self) -> Iterator[None]:
+        """Unscale the gradients of a backward pass in this context before autograd accumulates them."""
+        self._trainer.find_parameters()
+        factor = 1 / self._precision.scale
+        hooks = [
+            param.register_hook(lambda gradient: gradient * factor)  # type: ignore[no-untyped-call]
+            for param in self.reducer.params
+            if factor != 1 and param.requires_grad
+        ]
+        self._by_job = True
+        try:
+            yield
+        finally:
+            self._by_job = False
+            for hook in hooks:
+                hook.remove()
+
+    def add_external(self, add: Callable[[float], None]) -> None:
+        """Report a feature's gradient from an autograd hook. ``add`` gets its scale factor, unless that is 0."""
+        with self._lock:
+            self._enter_backward()
+            if scale := self.state.gradient.scale:
+                add(scale / (self._precision.scale if self._by_job else 1.0))
+
+    def backward_factors(self) -> tuple[float, float]:
+        """Return the factor for the gradients of the running backward pass, and the job's loss scale in it."""
+        return self.losses.scale, self._precision.scale if self._by_job else 1.0
+
+    def _hook_new(self) -> None:
+        first, params = len(self._handles), self.reducer.params
+        self.state.add_parameters(len(params) - first)
+        for index, param in enumerate(params[first:], first):
+            hook = partial(self._on_gradient, index)
+            self._handles.append(param.register_post_accumulate_grad_hook(hook))  # type: ignore[no-untyped-call]
+
+    def _begin(self) -> None:
+        """Prepare for the first gradient of a batch: free the buffers and fix its weight."""
+        if self._worker.batch.has_untracked and self._worker.batch.micro is None:
+            raise DataError(
+                f"cannot weight a gradient at rank {self._worker.rank}: it is computed outside the loop over its"
+                " micro-batches; write for x, y in step: ... loss.backward(), without list(step) or a prefetcher"
+            )
+        if self._worker.batch.is_stale:
+            self._worker.metrics.begin_epoch()
+            self._worker.batch.clear()
+        if self.abort_failed_backward():
+            raise DataError(
+                f"cannot compute a batch again at rank {self._worker.rank}: an earlier backward failed after part of"
+                " its gradient was reduced; continue with the next batch"
+            )
+        self._trainer.find_parameters()
+        state, batch, params = self.state, self.losses.local_batch(), self.reducer.params
+        # The script has either cleared the last gradient, or left it in p.grad to add to.
+        kept = {index for index, exposed in self._exposed.tensors.items() if params[index].grad is exposed}
+        was_applied = state.phase is Phase.APPLIED
+        is_discarded = state.gradient.is_discarded and not was_applied and bool(kept)
+        closes = (state.sums_loss and batch.num_members > 1) or (state.custom_weight is not None and not was_applied)
+        closes |= batch.micro is not None and batch.micro == state.gradient.micro
+        if was_applied:
+            self.reducer.wait_free()
+            self.start_step()
+            for hook in self.hooks:
+                hook.add_to_applied(kept)
+        elif state.is_reduced:
+            self._add_to_reduced(bool(kept))
+        self._exposed.kept, self._exposed.closed = kept, kept if closes else set()
+        self._syncs, self.is_assigned = state.syncs and (batch.micro is None or batch.micro.is_last), False
+        if state.custom_weight is None and not state.sums_loss:
+            self._worker.metrics.loader_use.check_samples_known()
+        self.losses.begin_gradient(is_scaled=self._by_job and self._precision.scales, is_discarded=is_discarded)
+
+    def _add_to_reduced(self, is_kept: bool) -> None:
+        """Begin a gradient after a reduced one that no step has applied."""
+        if is_kept and not all(self.state.last.computed):
+            raise DataError(
+                f"cannot add to the gradient at rank {self._worker.rank}: another worker skipped a batch of it; put all"
+                " backward calls of a step but the last into optimizer.no_sync(), or skip a batch on all workers"
+                " with job.any(flag)"
+            )
+        self.start_step(kept=is_kept, carries=is_kept or not any(param.numel() for param in self.reducer.params))
+
+    def _enter_backward(self) -> None:
+        """Begin a backward pass, unless one is already running."""
+        if self.state.phase is Phase.BACKWARD:
+            return
+        if self._precision.is_used and not self._by_job:
+            raise DataError(
+                f"cannot take a gradient at rank {self._worker.rank}: the script computes in job.autocast(), where some"
+                " devices need a scaled loss; write job.backward(loss) for loss.backward()"
+            )
+        self._begin()
+        self.state.enter_backward()
+        at_end_of_backward(self._end_backward)
+
+    @uncompiled
+    def _on_gradient(self, index: int, param: torch.nn.Parameter) -> None:
+        with self._lock:
+            self._enter_backward()
+            if param.grad is None:
+                return
+            if index in self._exposed.closed:
+                raise DataError(
+                    f"cannot add to a gradient at rank {self._worker.rank} that is the sum or the weighted mean of its"
+                    " group's; put all backward calls of a step but the last into optimizer.no_sync()"
+                )
+            if self._readiness.is_late(index):
+                raise DataError(
+                    f"cannot reduce gradients at rank {self._worker.rank}: {self._trainer.name_of(param)} got one more"
+                    " gradient than in earlier steps; use torch.utils.checkpoint with use_reentrant=False"
+                )
+            gradient, given = self.state.gradient, param.grad
+            self._take(index, param, gradient.scale)
+            if self._syncs and not gradient.is_plain:
+                stop = self._readiness.note(index)
+                if not gradient.is_scaled and self.reducer.may_overlap:
+                    self._start(stop)
+            del given  # only now: freeing a large tensor would delay its chunks
+
+    @uncompiled
+    def _on_unfrozen(self, _: torch.Tensor) -> None:
+        with self._lock:
+            self._enter_backward()
+
+    def _take(self, index: int, param: torch.nn.Parameter, scale: float) -> None:
+        """Move ``p.grad``, times ``scale``, into the reducer's buffer."""
+        given, gradient = param.grad, self.state.gradient
+        assert given is not None
+        # An exposed p.grad holds the whole gradient so far, and the script may have changed it.
+        is_first = self._exposed.tensors.pop(index, None) is not None or not gradient.present[index]
+        self.state.set_present(index)
+        if gradient.is_plain and self.reducer.keeps_autograd_gradient:
+            self.expose(index, given.to_dense() if given.is_sparse and id(param) not in self.sparse.kept else given)
+            return
+        if given.is_sparse and scale:
+            self.sparse.note(index, param, given)
+        view = self.reducer.view(index)
+        add_weighted_(view, given, scale, is_first=is_first)
+        param.grad = None
+        if gradient.is_plain and param.dtype == view.dtype and param.device == view.device:
+            self.expose(index, view)
+
+    def _start(self, stop: int) -> None:
+        begin = self._readiness.num_started
+        if stop > begin:
+            self._readiness.start(stop)
+            self.reducer.start(begin, stop)
+
+    def _end_backward(self) -> None:
+        """Reduce and expose the group's mean gradient, unless the script only accumulates."""
+        self.state.leave_backward(syncs=self._syncs)
+        if (micro := self.state.gradient.micro) is not None and not micro.is_last:
+            return  # the local batch is timed as a whole
+        self._worker.metrics.end_compute()
+        if self._syncs:
+            self._reduce()
+        self._worker.metrics.resume()
+
+    # --- group -----------------------------------------------------------------------------------------
+
+    def _reduce(self) -> None:
+        """All-reduce the gradients and the summary over the group."""
+        began_s, metrics, client, reducer = time.monotonic(), self._worker.metrics, self._worker.client, self.reducer
+        members, state = client.group.workers, self.state
+        for hook in self.hooks:
+            hook.before_reduce()
+        self._complete()
+        self._readiness.end_backward()
+        batch_id = self._worker.batch.global_id
+        client.sum_after(batch_id)
+        reducer.prepare(self._readiness.arrivals)
+        if len(members) > 1 or not state.gradient.is_plain or self._sharded:
+            self._start(reducer.buckets.count)
+        own, losses = self._trainer.begin_reduce(), self.losses.facts()
+        row, num_shared = [*own, self.sparse.has_any, *losses, *reducer.facts()], reducer.num_shared
+        sparse_column, member = len(own), members.index(client.rank)
+        summary = state.summary(row, batch_id=batch_id, member=member, num_members=len(members), num_shared=num_shared)
+        handles = [client.allreduce(summary)]
+        for hook in self.hooks:
+            handles += hook.start_reduce()
+        was_sent = reducer.wait(handles)
+        lag_s = metrics.sync_device() if was_sent else 0.0
+        self.waited_s = max(0.0, time.monotonic() - began_s - lag_s)  # the device's lag is compute time
+        summed = state.on_summary(summary, num_members=len(members), num_shared=num_shared)
+        self.losses.on_summary(summed.rows[:, sparse_column + 1 :][:, : len(losses)])
+        reducer.note_present(state.gradient.present)
+        self.present = reducer.finish(summed, computed=state.gradient.computed)
+        reducer.decisions.begin(num_computing=sum(summed.computed), computes=state.gradient.computed)
+        if not (state.gradient.is_plain and reducer.keeps_autograd_gradient):
+            self._expose_means()
+        if summed.rows[:, sparse_column].any():
+            for index in self.sparse.restore(reducer.params):
+                self._exposed.tensors[index] = reducer.params[index].grad  # type: ignore[assignment]
+
+    def _complete(self) -> None:
+        """Fill in the parameters that got no gradient from a hook, and discard all if a scaled loss overflowed."""
+        gradient, reducer = self.state.gradient, self.reducer
+        for index, param in enumerate(reducer.params):
+            is_unweighted = reducer.keeps_autograd_gradient and not gradient.is_plain and index in self._exposed.tensors
+            if gradient.present[index] and not is_unweighted:
+                continue
+            if gradient.computed and not self._sharded and param.grad is not None:  # left from an earlier backward
+                is_sum = self.state.sums_loss and index in self._exposed.kept
+                self._take(index, param, 1 / len(self._worker.client.group.workers) if is_sum else gradient.scale)
+            elif not (reducer.keeps_autograd_gradient or self._readiness.is_late(index)):
+                reducer.view(index).zero_()
+        overflowed = gradient.is_scaled and self._precision.update_scale(
+            is_finite=reducer.is_finite() and all(hook.is_finite() for hook in self.hooks)
+        )
+        if self.state.on_overflow(overflowed):
+            reducer.clear(self._readiness.num_started)
+            for hook in self.hooks:
+                hook.discard()
+            for exposed in self._exposed.tensors.values():
+                exposed.zero_()
+
+    def _expose_means(self) -> None:
+        with torch.no_grad():
+            for index, (param, present) in enumerate(zip(self.reducer.params, self.present, strict=True)):
+                if not present:
+                    param.grad = None
+                elif self._sharded:
+                    self.expose(index, ShardedGradient(param, index, self.reducer.decisions.unscale))
+                else:
+                    self.expose(index, self.reducer.visible_gradient(index))
+
+
+class _Exposed:
+    """What the script can see of the gradient in progress."""
+
+    __slots__ = ("closed", "is_restored", "kept", "tensors")
+
+    def __init__(self) -> None:
+        self.tensors: dict[int, torch.Tensor] = {}
+        """By parameter index, the tensor that was in ``p.grad`` when control last returned to the script."""
+        self.kept: set[int] = set()
+        """Parameters whose last group gradient the script had not cleared when this gradient began."""
+        self.closed: set[int] = set()
+        """Those of them that this gradient must not add to, because the old and the new part need different weights."""
+        self.is_restored = False
+        """``p.grad`` is from before a batch that all members skipped."""

@@ -1,0 +1,117 @@
+"""The hooks through which a feature takes part in the dense step. ``runtime/features.py`` registers the features.
+
+A feature subclasses these and overrides what it needs; the defaults do nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+import torch
+
+from hpcps.torch.device.rng import WorkerRng
+from hpcps.worker.client import RequestHandle
+
+__all__ = ["GradientHooks", "StepHooks"]
+
+
+class GradientHooks:
+    """Calls from `GroupGradients` to a feature that holds gradients outside ``p.grad``."""
+
+    def start_step(self, *, kept: bool, carries: bool) -> None:
+        """Begin a new gradient.
+
+        Args:
+            kept: the script has not cleared the reduced gradient in ``p.grad``, and adds to it.
+            carries: the feature's part of that gradient counts toward the new one too.
+        """
+
+    def add_to_applied(self, params: Collection[int]) -> None:
+        """Record that the script adds to the gradients of these parameters although a step has applied them."""
+
+    def zero_grad(self, optimizer_index: int, params: Collection[int]) -> None:
+        """Clear the gradients of one of several optimizers, whose parameters have these indices."""
+
+    def is_finite(self) -> bool:
+        """Return whether the gradients of a scaled loss are finite."""
+        return True
+
+    def discard(self) -> None:
+        """Give this worker's gradient weight 0, because a scaled loss overflowed."""
+
+    def before_reduce(self) -> None:
+        """Run before the first collective that follows a backward pass."""
+
+    def start_reduce(self) -> Sequence[RequestHandle]:
+        """Start the feature's communication within the group; the reduction waits for the returned handles."""
+        return ()
+
+
+class StepHooks:
+    """Calls from `Steps`, `DistributedOptimizer` and `DistributedLoader` to a feature. ``check_*`` hooks may raise."""
+
+    needs_none_grads = False
+    """``zero_grad`` must set gradients to None, also with ``set_to_none=False``."""
+
+    # --- loader ----------------------------------------------------------------------------------------
+
+    def begin_epoch(self, rng: WorkerRng | None) -> None:
+        """Run when a training epoch begins; ``rng`` is None with a single worker."""
+
+    def before_fetch(self) -> None:
+        """Run before the loader reads a training batch."""
+
+    def skip_batch(self) -> None:
+        """Run when the script has left a training batch without a gradient."""
+
+    def prefetch(self, keys: Mapping[Any, torch.Tensor]) -> None:
+        """Receive what the loader's ``rows`` function returned for the next batch."""
+
+    # --- optimizer -------------------------------------------------------------------------------------
+
+    def check_grad_scaler(self) -> None:
+        """Run before a ``GradScaler`` steps."""
+
+    def check_clip(self, optimizer_index: int) -> None:
+        """Run before an optimizer's gradient is clipped."""
+
+    def check_step(self, optimizer_index: int) -> None:
+        """Run before an optimizer steps."""
+
+    def check_load(self, module: torch.nn.Module, state: Mapping[torch.Tensor, Mapping[str, Any]]) -> None:
+        """Run before the optimizer of a module loads this state."""
+
+    def before_state_dict(self, optimizer_index: int) -> None:
+        """Run before the script reads an optimizer's state."""
+
+    def has_added_group(self, params: Sequence[torch.Tensor]) -> bool:
+        """Return True if the feature has already added the parameter group that the script is adding."""
+        return False
+
+    # --- step ------------------------------------------------------------------------------------------
+
+    def push(self, optimizer_index: int, *, share_frac: float, num_steps: int) -> None:
+        """Run after the dense push to the servers, before its pull responses are awaited.
+
+        Args:
+            optimizer_index: the optimizer that steps.
+            share_frac: the group's fraction of a full global batch.
+            num_steps: optimizer steps of the script so far.
+        """
+
+    def end_step(self, fields: dict[str, float]) -> float:
+        """Add the feature's fields of the `StepEvent`, and return the seconds that it waited for other ranks."""
+        return 0.0
+
+    def settle(self) -> None:
+        """Wait until the servers have applied all that the feature pushed."""
+
+    def invalidate(self) -> None:
+        """Drop cached server state, which may have changed."""
+
+    def after_refresh(self) -> None:
+        """Run during a regrouping, once all pushes are applied. Collective over the workers."""
+
+    def close(self) -> None:
+        """Run when the job closes, or when a further optimizer replaces the `Steps`."""

@@ -1,0 +1,1 @@
+"""``HDF5Dataset`` and the reading of its files."""

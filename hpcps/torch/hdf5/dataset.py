@@ -1,0 +1,83 @@
+"""``HDF5Dataset``: a map-style dataset that reads its samples from an HDF5 file on demand."""
+
+from __future__ import annotations
+
+import operator
+import os
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from torch.utils.data import Dataset
+
+from hpcps.errors import DataError
+from hpcps.torch.hdf5.samples import SampleFile
+from hpcps.torch.hdf5.values import is_numeric, to_values
+
+__all__ = ["HDF5Dataset"]
+
+
+class HDF5Dataset(Dataset[Any]):
+    """A dataset backed by an HDF5 file, for ``DistributedLoader`` or torch's ``DataLoader``.
+
+    A sample is a tuple of tensors, as in a ``TensorDataset``. A batch is read in one call, which reads each HDF5 chunk
+    at most once. The dataset is safe to use with DataLoader workers, and in a ``ConcatDataset`` of any number
+    of files.
+
+    Args:
+        path: the HDF5 file.
+        keys: the names of its datasets, each with one row per sample.
+        transform: called with the values of one sample; returns the sample to use. Numbers and rows of variable length
+            arrive as tensors, strings as ``str``, records as dicts by field name, and opaque data as ``bytes``.
+
+    Raises:
+        StorageError: the file is missing, damaged or still being written, or needs a missing file or filter.
+        DataError: a key is missing, differs from the others in its number of rows, or needs a transform.
+
+    Example:
+        Read images and labels, and scale each image::
+
+            import hpcps.torch as ht
+
+            dataset = ht.HDF5Dataset("train.h5", "images", "labels", transform=lambda x, y: (x / 255, y))
+            loader = ht.DistributedLoader(dataset, 256, job)
+    """
+
+    def __init__(self, path: str | os.PathLike[str], *keys: str, transform: Callable[..., Any] | None = None) -> None:
+        self._file = SampleFile(path, keys)
+        self._transform = transform
+        for key, dtype in zip(keys, self._file.dtypes, strict=True):
+            if transform is None and not is_numeric(dtype):
+                raise DataError(
+                    f"cannot convert {key!r} of {self._file.path} to tensors: it has type {dtype}, need numbers; pass"
+                    " transform=, which gets a string as str, a record as a dict and a row of variable length as a"
+                    " tensor"
+                )
+
+    def __len__(self) -> int:
+        return self._file.num_rows
+
+    def __getitem__(self, number: int) -> Any:
+        return (self._samples if self._overrides_item_only() else self.__getitems__)([number])[0]
+
+    def __getitems__(self, numbers: Iterable[int]) -> list[Any]:
+        """Read a batch of samples; one at a time if a subclass overrides ``__getitem__``."""
+        return [self[number] for number in numbers] if self._overrides_item_only() else self._samples(numbers)
+
+    def _overrides_item_only(self) -> bool:
+        own = type(self)
+        return own.__getitem__ is not HDF5Dataset.__getitem__ and own.__getitems__ is HDF5Dataset.__getitems__
+
+    def _samples(self, numbers: Iterable[int]) -> list[Any]:
+        samples = zip(*self.read(numbers), strict=True)
+        return list(samples) if self._transform is None else [self._transform(*sample) for sample in samples]
+
+    def read(self, numbers: Iterable[int]) -> list[Any]:
+        """Read some samples without the transform. Returns per key a tensor with one row per sample, or a list."""
+        rows = [self._row(number) for number in numbers]
+        return [to_values(each) for each in self._file.read(rows)]
+
+    def _row(self, number: int) -> int:
+        try:
+            return range(len(self))[operator.index(number)]
+        except IndexError:
+            raise IndexError(f"cannot read sample {number} of {self._file.path}: it has {len(self)}") from None

@@ -1,0 +1,216 @@
+"""Replaces attributes of torch. Each function takes the code to run in the patched call."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import sys
+import threading
+from collections.abc import Callable
+from typing import Any, TypeAlias
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data.dataloader import _BaseDataLoaderIter
+
+from hpcps.torch.intercept.autograd import uncompiled
+
+__all__ = [
+    "DIFFERENTIABLE_GATHER",
+    "is_fetching",
+    "watch_backward",
+    "watch_batch_samplers",
+    "watch_clipping",
+    "watch_ddp",
+    "watch_fetches",
+    "watch_gathers",
+    "watch_streams",
+]
+
+BackwardWatcher: TypeAlias = Callable[[list[torch.Tensor], list[torch.Tensor | None]], None]
+ClipWatcher: TypeAlias = Callable[[list[torch.Tensor]], list[torch.Tensor]]
+GatherWatcher: TypeAlias = Callable[[str, Any, torch.Tensor, Any], bool]
+
+_GATHERS = ("all_gather", "all_gather_into_tensor", "all_gather_single", "gather")
+DIFFERENTIABLE_GATHER = "nn.functional.all_gather"
+_FUNCTIONAL = "torch.distributed.nn.functional"
+_SYNC_BATCH_NORM = "torch.nn.modules._functions"
+"""It gathers statistics of a fixed size."""
+
+
+class _Watchers(threading.local):
+    """A thread's own watcher; the class attribute holds that of all other threads."""
+
+    current: BackwardWatcher | None = None
+    clipping: ClipWatcher | None = None
+    is_fetching = False
+
+
+_watchers = _Watchers()
+
+
+def watch_backward(watcher: BackwardWatcher | None, *, all_threads: bool = False) -> None:
+    """Call ``watcher(losses, gradients)`` before each outermost backward pass of this thread; None ends that."""
+    if all_threads:
+        _Watchers.current = None if watcher is None else staticmethod(uncompiled(watcher))
+    else:
+        _watchers.current = None if watcher is None else uncompiled(watcher)
+    if watcher is None or hasattr(torch.autograd.backward, "hpcps_patch"):
+        return
+    original = torch.autograd.backward
+
+    @functools.wraps(original)
+    def backward(tensors: Any, *args: Any, **kwargs: Any) -> None:
+        current = _watchers.current
+        if current is not None and torch._C._current_graph_task_id() == -1:
+            losses = tensors if isinstance(tensors, list | tuple) else [tensors]
+            given = args[0] if args else kwargs.get("grad_tensors")
+            gradients = given if isinstance(given, list | tuple) else [given] * len(losses)
+            pairs = [pair for pair in zip(losses, gradients, strict=False) if torch.is_tensor(pair[0])]
+            current([loss for loss, _ in pairs], [gradient for _, gradient in pairs])
+        original(tensors, *args, **kwargs)
+
+    backward.hpcps_patch = True  # type: ignore[attr-defined]
+    torch.autograd.backward = uncompiled(backward) if all_threads else backward
+
+
+def watch_clipping(watcher: ClipWatcher | None) -> None:
+    """Let torch's clipping functions in this thread use ``watcher(gradients)`` for their gradients; None ends that.
+
+    The patch is in a helper that they all call, so it holds however the script has imported them.
+    """
+    _watchers.clipping = None if watcher is None else uncompiled(watcher)
+    module: Any = torch.nn.utils.clip_grad
+    original = module._group_tensors_by_device_and_dtype
+    if watcher is None or hasattr(original, "hpcps_patch"):
+        return
+
+    def group(lists: list[list[torch.Tensor]], *args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_compiling() and _watchers.clipping is not None:
+            lists = [_watchers.clipping(lists[0]), *lists[1:]]
+        return original(lists, *args, **kwargs)
+
+    group.hpcps_patch = True  # type: ignore[attr-defined]
+    module._group_tensors_by_device_and_dtype = group
+
+
+def watch_batch_samplers(replace: Callable[[DataLoader[Any]], object]) -> None:
+    """Let the iterators of a loader take their indices from ``replace(loader)``, and not from its batch sampler.
+
+    The patch is in the property that every iterator reads, so it holds for subclasses with their own ``__iter__``.
+    """
+    original = vars(DataLoader)["_index_sampler"].fget
+
+    def index_sampler(loader: DataLoader[Any]) -> Any:
+        own = original(loader)
+        return replace(loader) if own is loader.batch_sampler else own
+
+    DataLoader._index_sampler = property(index_sampler)  # type: ignore[method-assign, assignment]
+
+
+@functools.cache
+def watch_fetches() -> None:
+    """From now on, let `is_fetching` tell when a loader reads a batch, and call ``note_delivery`` of its splitter."""
+    original = _BaseDataLoaderIter.__next__
+
+    @functools.wraps(original)
+    def fetch(iterator: _BaseDataLoaderIter) -> Any:
+        outer = _watchers.is_fetching
+        _watchers.is_fetching = True
+        try:
+            batch = original(iterator)
+        finally:
+            _watchers.is_fetching = outer
+        splitter = getattr(getattr(iterator, "_index_sampler", None), "splitter", None)
+        if splitter is not None and hasattr(splitter, "note_delivery"):
+            splitter.note_delivery(batch)
+        return batch
+
+    _BaseDataLoaderIter.__next__ = fetch  # type: ignore[method-assign, assignment]
+
+
+def watch_streams(begin_pass: Callable[[Any], Callable[[Callable[[], Any]], Any]]) -> None:
+    """Call ``draw = begin_pass(dataset)`` for each pass over an iterable dataset; its batches are ``draw(fetch)``."""
+    watch_fetches()
+    original_next = _BaseDataLoaderIter.__next__
+
+    def beginning(original: Callable[..., None]) -> Callable[..., None]:
+        @functools.wraps(original)
+        def begin(iterator: Any, loader: DataLoader[Any], *args: Any, **kwargs: Any) -> None:
+            original(iterator, loader, *args, **kwargs)
+            if isinstance(loader.dataset, IterableDataset):
+                iterator._hpcps_draw = begin_pass(loader.dataset)
+
+        return begin
+
+    @functools.wraps(original_next)
+    def draw(iterator: Any) -> Any:
+        own = getattr(iterator, "_hpcps_draw", None)
+        return original_next(iterator) if own is None else own(functools.partial(original_next, iterator))
+
+    for name in ("__init__", "_reset"):  # persistent workers begin a pass with the second
+        setattr(_BaseDataLoaderIter, name, beginning(getattr(_BaseDataLoaderIter, name)))
+    _BaseDataLoaderIter.__next__ = draw  # type: ignore[method-assign, assignment]
+
+
+def is_fetching() -> bool:
+    """Return whether this thread is inside a loader."""
+    return _watchers.is_fetching
+
+
+def watch_ddp(
+    *,
+    made: Callable[[DistributedDataParallel], None],
+    before_forward: Callable[[DistributedDataParallel, object], None],
+    after_forward: Callable[[DistributedDataParallel, object], None],
+) -> None:
+    """Report each new DDP model, and each of its forward passes with the inputs and the outputs."""
+    original_init, original_forward = DistributedDataParallel.__init__, DistributedDataParallel.forward
+    before_forward, after_forward = uncompiled(before_forward), uncompiled(after_forward)
+
+    @functools.wraps(original_init)
+    def init(model: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
+        original_init(model, *args, **kwargs)
+        made(model)
+
+    @functools.wraps(original_forward)
+    def forward(model: DistributedDataParallel, *args: Any, **kwargs: Any) -> Any:
+        before_forward(model, (args, kwargs))
+        outputs = None
+        try:
+            outputs = original_forward(model, *args, **kwargs)  # type: ignore[no-untyped-call]
+        finally:
+            after_forward(model, outputs)
+        return outputs
+
+    DistributedDataParallel.__init__ = init  # type: ignore[method-assign, assignment]
+    DistributedDataParallel.forward = forward  # type: ignore[method-assign, assignment]
+
+
+def watch_gathers(watcher: GatherWatcher) -> None:
+    """Call ``watcher(name, output, tensor, group)`` before each gather. It returns True if it has done the gather."""
+    for name in _GATHERS:
+        if hasattr(torch.distributed, name):
+            setattr(torch.distributed, name, _watched_gather(name, uncompiled(watcher)))
+
+
+def _watched_gather(name: str, watcher: GatherWatcher) -> Callable[..., Any]:
+    original = getattr(torch.distributed, name)
+    signature = inspect.signature(original)
+
+    @functools.wraps(original)
+    def gather(*args: Any, **kwargs: Any) -> Any:
+        if torch.compiler.is_compiling() or (caller := sys._getframe(1).f_globals.get("__name__")) == _SYNC_BATCH_NORM:
+            return original(*args, **kwargs)
+        bound = signature.bind(*args, **kwargs)
+        bound.apply_defaults()
+        output, tensor = bound.args[1::-1] if name == "gather" else bound.args[:2]
+        group = bound.arguments["group"]
+        if not watcher(DIFFERENTIABLE_GATHER if caller == _FUNCTIONAL else name, output, tensor, group):
+            return original(*args, **kwargs)
+        if bound.arguments["async_op"]:  # the script needs a handle to wait for
+            return torch.distributed.all_reduce(torch.zeros(1, device=tensor.device), group=group, async_op=True)
+        return None
+
+    return gather

@@ -1,0 +1,66 @@
+"""Patches the calls with which a script turns from training a model to using it. They change no argument or result."""
+
+from __future__ import annotations
+
+import functools
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch.utils.data.dataloader import _BaseDataLoaderIter
+
+from hpcps.torch.intercept.autograd import uncompiled
+
+__all__ = ["watch_reads"]
+
+_METHODS = ("state_dict", "load_state_dict", "named_parameters", "train", "_apply", "__reduce_ex__")
+"""Of a module. ``parameters``, ``eval``, ``to``, pickling and ``deepcopy`` call one of them."""
+
+
+class _Watchers(threading.local):
+    current: Callable[[str], None] | None = None
+
+
+_watchers = _Watchers()
+
+
+def watch_reads(watcher: Callable[[str], None] | None) -> None:
+    """Call ``watcher(method)`` before this thread reads a module, and when it exhausts a loader; None ends that."""
+    _watchers.current = None if watcher is None else uncompiled(watcher)
+    if watcher is not None:
+        _install()
+
+
+@functools.cache
+def _install() -> None:
+    for name in _METHODS:
+        setattr(torch.nn.Module, name, _watched(getattr(torch.nn.Module, name), name))
+    original = _BaseDataLoaderIter.__next__
+
+    @functools.wraps(original)
+    def fetch(iterator: _BaseDataLoaderIter) -> Any:
+        try:
+            return original(iterator)
+        except StopIteration:
+            if _watchers.current is not None:
+                _watchers.current("__next__")
+            raise
+
+    _BaseDataLoaderIter.__next__ = fetch  # type: ignore[method-assign, assignment]
+
+
+def _watched(original: Callable[..., Any], name: str) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def method(*args: Any, **kwargs: Any) -> Any:
+        watcher = None if torch.compiler.is_compiling() else _watchers.current
+        if watcher is None:
+            return original(*args, **kwargs)
+        watcher(name)
+        _watchers.current = None  # the method calls itself for each submodule
+        try:
+            return original(*args, **kwargs)
+        finally:
+            _watchers.current = watcher
+
+    return method

@@ -1,0 +1,109 @@
+"""Patches the calls in which torch makes the host or the current stream wait for another rank.
+
+The patches are on the classes below ``torch.distributed``'s functions, so they hold however a script has imported
+those, and for object collectives and ``SyncBatchNorm``. They change no argument and no result.
+"""
+
+from __future__ import annotations
+
+import functools
+import threading
+from collections.abc import Callable, Iterable
+from typing import Any, Protocol
+
+import torch
+import torch.distributed as dist
+
+from hpcps.torch.intercept.autograd import uncompiled
+
+__all__ = ["COLLECTIVES", "WaitWatcher", "report_as_waits", "unwatch_waits", "watch_collectives", "watch_waits"]
+
+COLLECTIVES = (
+    "allgather", "all_gather", "allreduce", "all_reduce", "alltoall", "all_to_all", "barrier", "broadcast",
+    "end_coalescing", "gather", "monitored_barrier", "recv", "reduce", "scatter", "send",
+)  # fmt: skip
+"""Prefixes of a process group's methods. NCCL runs a blocking collective on the current stream, without a handle."""
+
+
+class WaitWatcher(Protocol):
+    """Is told of waits."""
+
+    def begin_wait(self) -> bool:
+        """Run before a wait, and return whether `end_wait` must follow."""
+
+    def end_wait(self) -> None:
+        """Run after it, also if it raised."""
+
+
+class _Watchers(threading.local):
+    """A thread's own watcher, and the one of autograd's threads, which is set on the class."""
+
+    own: WaitWatcher | None = None
+    in_backward: WaitWatcher | None = None
+    before_collective: Callable[[str, Any], None] | None = None
+
+
+_watchers = _Watchers()
+
+
+def watch_waits(watcher: WaitWatcher) -> None:
+    """Report the waits of this thread and of backward passes. Those of other threads do not hold up training."""
+    if _watchers.own is not watcher:
+        _watchers.own = watcher
+        _Watchers.in_backward = watcher
+        _install()
+
+
+def watch_collectives(watcher: Callable[[str, Any], None] | None) -> None:
+    """Call ``watcher(name, group)`` before this thread's collectives and a group's ``shutdown``; None ends that."""
+    _watchers.before_collective = watcher
+    _install()
+
+
+def unwatch_waits(watcher: WaitWatcher) -> None:
+    """Undo `watch_waits`. The patches stay, and only pass calls on."""
+    if _watchers.own is watcher:
+        _watchers.own = None
+    if _Watchers.in_backward is watcher:
+        _Watchers.in_backward = None
+
+
+def report_as_waits(owner: Any, names: Iterable[str]) -> None:
+    """Count each call of these methods as one wait. Names that this version of their library lacks are skipped."""
+    for name in names:
+        if hasattr(owner, name):
+            setattr(owner, name, _watched(getattr(owner, name), name))
+
+
+@functools.cache
+def _install() -> None:
+    collectives = [name for name in vars(dist.ProcessGroup) if name.lstrip("_").startswith(COLLECTIVES)]
+    places: list[tuple[Any, list[str]]] = [
+        (dist.ProcessGroup, [*collectives, "shutdown"]),
+        (dist.Work, ["wait", "synchronize", "block_current_stream"]),
+        (torch._C.Future, ["wait"]),
+        # DDP calls its process group from C++ in these.
+        (torch._C._distributed_c10d.Reducer, ["_rebuild_buckets", "_delay_all_reduce"]),
+        (dist, ["_broadcast_coalesced", "_verify_params_across_processes"]),
+    ]
+    for owner, names in places:
+        report_as_waits(owner, names)
+
+
+def _watched(original: Callable[..., Any], name: str) -> Callable[..., Any]:
+    def call(process_group: Any, *args: Any, **kwargs: Any) -> Any:  # the functions take it by this keyword too
+        if _watchers.before_collective is not None and isinstance(process_group, dist.ProcessGroup):
+            _watchers.before_collective(name, process_group)
+        watcher = _watchers.own
+        if watcher is None and torch._C._current_graph_task_id() != -1:
+            watcher = _watchers.in_backward
+        if watcher is None or not watcher.begin_wait():
+            return original(process_group, *args, **kwargs)
+        try:
+            return original(process_group, *args, **kwargs)
+        finally:
+            watcher.end_wait()
+
+    # For a Python subclass, pybind11 takes the patch for an override, and calls it again unless the frame has its name.
+    call.__code__ = call.__code__.replace(co_name=name)
+    return uncompiled(functools.wraps(original)(call))

@@ -1,0 +1,180 @@
+"""Classifies a loss by its terms: a mean, a mean over counted targets, a sum, or unknown. It reads no device value.
+
+The kind depends on the structure of the graph, so that all workers find the same one. The exception is a sum that is
+divided by a number: it is a mean if that number is the local batch size, and both outcomes give the same weight.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import itertools
+import math
+import operator
+from collections.abc import Sequence
+
+import torch
+
+from hpcps.torch.loss.graph import Constant, LossTerm, TermKind
+
+__all__ = ["BatchTerm", "LossForm", "LossKind", "as_multiplier", "describe_loss"]
+
+
+class LossKind(enum.IntEnum):
+    """How a loss is reduced over the batch."""
+
+    MEAN = 1
+    """Every term is a mean, and the batch is weighted by its samples."""
+    COUNTED = 2
+    """Every term is a mean over a count that depends on the targets, and the batch is weighted by the first count."""
+    SUM = 3
+    UNKNOWN = 4
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class BatchTerm:
+    """A term that depends on the batch. If it is a mean, it equals ``sum / (count or num_elems) / divisor``.
+
+    Args:
+        term: its place in the graph.
+        count: what its sum is divided by, if that is a tensor.
+        num_elems: the value of ``count`` if nothing is ignored or weighted.
+        divisor: the Python numbers by which the script may have normalized it.
+    """
+
+    term: LossTerm
+    count: torch.Tensor | None = None
+    num_elems: int = 1
+    divisor: float = 1.0
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class LossForm:
+    """What the graph of a loss shows.
+
+    Args:
+        kind: of the whole loss.
+        terms: those that depend on the batch; none if the kind is unknown.
+        penalties: those that depend on parameters alone.
+        is_multiplied: the script multiplies the whole loss by a Python number, which may be its own weight.
+        is_times_samples: that number is the local batch size.
+    """
+
+    kind: LossKind
+    terms: Sequence[BatchTerm] = ()
+    penalties: Sequence[LossTerm] = ()
+    is_multiplied: bool = False
+    is_times_samples: bool = False
+
+    @property
+    def signature(self) -> tuple[object, ...]:
+        """A value that is equal for the same loss on different batches: its operations and their numbers of classes."""
+        return self.kind, *((each.term.name, each.term.shape[1:2] * _is_nll(each.term)) for each in self.terms)
+
+    @property
+    def loss_scales(self) -> list[torch.Tensor]:
+        """The tensors that multiply its terms, such as the scale of a ``GradScaler``."""
+        return _tensors([constant for each in self.terms for constant in each.term.multipliers])
+
+
+def describe_loss(terms: Sequence[LossTerm], samples: int | None) -> LossForm:
+    """Classify a loss.
+
+    Args:
+        terms: of the loss.
+        samples: the local batch size; None if the script makes its own batches.
+    """
+    penalties = [term for term in terms if term.kind is TermKind.PARAMETERS]
+    data = [term for term in terms if term.kind is not TermKind.PARAMETERS]
+    own = [term for before, term in zip([None, *data], data, strict=False) if not _is_smoothing(term, before)]
+    if not own:
+        return LossForm(kind=LossKind.MEAN, penalties=penalties)
+    if all(map(_is_bare_sum, own)):
+        return LossForm(kind=LossKind.SUM, terms=[BatchTerm(term=term) for term in data], penalties=penalties)
+    shared = [each for each in own[0].multipliers if all(any(each is c for c in term.multipliers) for term in own)]
+    factors = _script_numbers(shared)
+    means = [mean for term in own if (mean := _as_mean(term, samples, factors)) is not None]
+    if len(means) < len(own):
+        return LossForm(kind=LossKind.UNKNOWN)
+    is_counted = not factors and all(mean.count is not None for mean in means)
+    rows = samples or (own[0].shape or (0,))[0]
+    return LossForm(
+        kind=LossKind.COUNTED if is_counted else LossKind.MEAN,
+        terms=means,
+        penalties=penalties,
+        is_multiplied=bool(factors),
+        is_times_samples=rows > 1 and rows in factors and rows not in _numbers(own[0].divisors),
+    )
+
+
+def as_multiplier(gradient: torch.Tensor) -> torch.Tensor:
+    """Return a scalar argument of ``backward`` as autograd would have saved it in ``loss * number``."""
+    number = float(gradient.item())
+    size = round(1 / number) if 2.0**-53 < number < 1 else 0
+    if size and math.isclose(number * size, 1.0, rel_tol=torch.finfo(gradient.dtype).eps):
+        number = 1 / size  # undo the rounding to the tensor's dtype
+    with torch.enable_grad():  # only autograd makes a tensor that `_is_number` accepts
+        product = torch.ones((), device="cpu", requires_grad=True) * number
+    wrapped: torch.Tensor = product.grad_fn._saved_other  # type: ignore[union-attr]
+    return wrapped
+
+
+def _as_mean(term: LossTerm, samples: int | None, factors: Sequence[float]) -> BatchTerm | None:
+    """Describe a term as a mean, or return None if it may not be one. ``factors`` multiply the whole loss."""
+    counts, divisors = _tensors(term.divisors), _numbers(term.divisors)
+    if term.kind is TermKind.UNKNOWN or not all(divisors):
+        return None
+    divisor = math.prod(divisors) / (math.prod(factors) or 1.0)
+    if term.is_mean:
+        mean = BatchTerm(term=term, count=term.total_weight, num_elems=term.num_elems, divisor=divisor)
+        return None if counts else mean
+    num_elems = math.prod(term.shape) // (max(1, term.shape[1]) if _is_nll(term) and len(term.shape) > 1 else 1)
+    if counts:
+        is_innermost = len(counts) == 1 and counts[0] is term.divisors[-1]
+        return BatchTerm(term=term, count=counts[0], num_elems=num_elems, divisor=divisor) if is_innermost else None
+    sizes = {samples or num_elems, num_elems, *itertools.accumulate(term.shape, operator.mul)}
+    if not sizes.isdisjoint(divisors):
+        return BatchTerm(term=term, divisor=divisor)
+    for factor in _script_numbers(term.multipliers):
+        if any(math.isclose(factor * size, 1.0) for size in sizes):
+            return BatchTerm(term=term, divisor=divisor if factor in factors else divisor / factor)
+    return None
+
+
+def _is_bare_sum(term: LossTerm) -> bool:
+    """Whether a term is a loss function with ``reduction="sum"``, at most multiplied by a loss scale."""
+    return term.kind is TermKind.LOSS and not (term.is_mean or term.divisors or _script_numbers(term.multipliers))
+
+
+def _is_smoothing(term: LossTerm, before: LossTerm | None) -> bool:
+    """Whether a term is the second of the two that a cross entropy with label smoothing consists of."""
+    if before is None or not _is_nll(before) or term.kind is not TermKind.REDUCTION:
+        return False
+    return all(each.multipliers and isinstance(each.multipliers[-1], float) for each in (before, term))
+
+
+def _is_nll(term: LossTerm) -> bool:
+    return term.name.startswith("NllLoss")
+
+
+def _is_number(constant: Constant) -> bool:
+    """Whether a constant was a Python number. Autograd wraps it in a tensor that takes no part in type promotion."""
+    if not isinstance(constant, torch.Tensor):
+        return True
+    if not constant.is_cpu or constant.dtype not in (torch.float64, torch.int64):
+        return False
+    narrow = torch.float16 if constant.is_floating_point() else torch.int8
+    return torch.result_type(constant, torch.empty((), dtype=narrow, device="cpu")) == narrow
+
+
+def _numbers(constants: Sequence[Constant]) -> list[float]:
+    return [float(each) for each in constants if _is_number(each)]
+
+
+def _script_numbers(constants: Sequence[Constant]) -> list[float]:
+    """Return the Python numbers of the script. Those inside torch's loss functions are not wrapped in tensors."""
+    return _numbers([each for each in constants if isinstance(each, torch.Tensor)])
+
+
+def _tensors(constants: Sequence[Constant]) -> list[torch.Tensor]:
+    return [each for each in constants if isinstance(each, torch.Tensor) and not _is_number(each)]

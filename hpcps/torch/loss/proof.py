@@ -1,0 +1,132 @@
+"""Decides from a `SampleFlow` whether a term of a loss can be weighted, and by what.
+
+A term is safe if it is a sum over samples that do not depend on each other, scaled by shared constants and by at most
+one count. Its gradient on the pooled batch is then a weighted sum of the workers' gradients.
+"""
+
+from __future__ import annotations
+
+import enum
+import zlib
+from dataclasses import dataclass
+
+import torch
+
+from hpcps.torch.loss.graph import Constant, LossTerm, TermKind
+from hpcps.torch.trace.op_trace import OpTrace
+from hpcps.torch.trace.sample_flow import SampleFlow
+from hpcps.torch.trace.sample_labels import SHARED, Cause, Kind, Label
+
+__all__ = ["Count", "Rule", "assumed_rule", "mixes_samples", "prove", "term_key"]
+
+_KEY_DEPTH = 4
+"""Operations below a term that tell it from other terms."""
+
+
+class Count(enum.IntEnum):
+    """What a term is a mean over."""
+
+    NOTHING = 0
+    """It is a sum, or the same on all workers."""
+    SAMPLES = enum.auto()
+    """The local samples; the graph does not show the count."""
+    ELEMENTS = enum.auto()
+    """All elements of the local batch."""
+    TARGETS = enum.auto()
+    """Those elements that the data selects."""
+    DIVISOR = enum.auto()
+    """It is a sum, and one of its divisors is a local count."""
+
+
+@dataclass(frozen=True, slots=True)
+class Rule:
+    """How to weight a term, or why that cannot be done."""
+
+    count: Count = Count.NOTHING
+    cause: Cause = Cause.NONE
+
+
+def term_key(term: LossTerm) -> int:
+    """Return a digest of the operations of a term, which is equal on other batches and workers."""
+    names = [term.kind.name, str(term.is_mean)]
+    node = term.node
+    while node is not None and len(names) < 2 + _KEY_DEPTH and term.kind is not TermKind.PARAMETERS:
+        names.append(type(node).__name__)
+        node = next((each for each, _ in node.next_functions if each is not None), None)
+    return zlib.crc32(" ".join(names).encode())
+
+
+def assumed_rule(term: LossTerm) -> Rule:
+    """Return the rule that the graph alone suggests, for a term that no trace has seen yet."""
+    if term.kind is TermKind.UNKNOWN:
+        return Rule(Count.SAMPLES)
+    if term.total_weight is not None:
+        return Rule(Count.TARGETS)
+    return Rule(Count.ELEMENTS if term.is_mean else Count.NOTHING)
+
+
+def prove(term: LossTerm, flow: SampleFlow, trace: OpTrace, *, num_items: float | None = None) -> Rule:
+    """Return the rule of a term whose operators ``flow`` has followed.
+
+    Args:
+        term: of the loss.
+        flow: has followed the trace up to the backward pass.
+        trace: describes the constants of the term.
+        num_items: the ``num_items_in_batch`` that transformers has passed to the model.
+    """
+    label = _label_of_term(term, flow)
+    if term.kind is TermKind.UNKNOWN and num_items and _is_divided_by(term, num_items):
+        is_mixed = label is not None and label.is_certain and label.cause is Cause.GATHER
+        return Rule(cause=Cause.GATHER if is_mixed else Cause.NONE)
+    if label is None or label.kind in (Kind.ROWS, Kind.COUNT):
+        return Rule(cause=Cause.UNTRACKED)
+    multipliers = [_label_of_constant(each, flow, trace) for each in term.multipliers]
+    divisors = [_label_of_constant(each, flow, trace) for each in term.divisors]
+    if cause := max(each.cause for each in (label, *multipliers, *divisors)):
+        return Rule(cause=cause)
+    if any(each.is_routed for each in (label, *multipliers, *divisors)):
+        return Rule(cause=Cause.STATISTIC)
+    counts = [each for each in divisors if each.kind is not Kind.SHARED]
+    if any(each.kind is Kind.MEAN for each in counts) or len(counts) > (label.kind is Kind.SUM):
+        return Rule(cause=Cause.STATISTIC)
+    if any(each.kind is not Kind.SHARED for each in multipliers):
+        return Rule(cause=Cause.STATISTIC)
+    if label.kind is not Kind.MEAN:
+        return Rule(Count.DIVISOR if counts else Count.NOTHING)
+    if term.kind is not TermKind.UNKNOWN and label.node in term.sequence_numbers:
+        return Rule(Count.TARGETS if label.is_ragged or term.total_weight is not None else Count.ELEMENTS)
+    return Rule(cause=Cause.UNTRACKED) if label.is_ragged else Rule(Count.SAMPLES)
+
+
+def mixes_samples(term: LossTerm, flow: SampleFlow) -> bool:
+    """Return whether the values that a term reduces clearly depend on several samples each."""
+    label = None if term.kind is TermKind.UNKNOWN else _label_of_term(term, flow)
+    return label is not None and label.is_certain
+
+
+def _label_of_term(term: LossTerm, flow: SampleFlow) -> Label | None:
+    """Return None for compiled and custom functions, whose backward pass may compute anything."""
+    if term.kind is TermKind.PARAMETERS:
+        return SHARED
+    if hasattr(term.node, "_forward_cls") or term.is_recomputed:
+        return None
+    return flow.by_node.get(term.node._sequence_nr())
+
+
+def _label_of_constant(constant: Constant, flow: SampleFlow, trace: OpTrace) -> Label:
+    if not isinstance(constant, torch.Tensor):
+        return flow.label_of_number(constant)
+    label = flow.label(trace.describe(constant))
+    if label.kind is Kind.SHARED and constant.is_cpu:  # autograd wraps Python numbers in tensors
+        return flow.label_of_number(constant.item())
+    return label
+
+
+def _is_divided_by(term: LossTerm, number: float) -> bool:
+    """Whether a term has this divisor, or has saved it for its backward pass. Some models accept it and ignore it."""
+    is_compiled = term.name == "CompiledFunction"
+    for each in (*term.divisors, *(term.node.saved_tensors if is_compiled else ())):
+        is_number = not isinstance(each, torch.Tensor) or each.numel() == 1
+        if is_number and each is not None and float(each) == number:
+            return True
+    return False

@@ -1,0 +1,385 @@
+"""Weights each backward pass as the graph of its loss requires, for ``loss="auto"``.
+
+    before backward   `LossWeights.inspect` classifies the loss (``form.py``) and reads its counts
+    first gradient    `LossWeights.begin_gradient` gives `StepState` the result
+    summary           the members compare their results (``worker/loss_checks.py``), and the first worker warns
+
+The *density* of a batch is its count, such as its targets that are not ignored, per sample. No member waits for another
+here, so members may skip batches.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import logging
+import math
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+
+import torch
+from torch.utils.hooks import RemovableHandle
+
+from hpcps.torch.device.devices import record_event
+from hpcps.torch.device.host_bridge import read_together
+from hpcps.torch.intercept.patches import watch_backward
+from hpcps.torch.loss.audit import LossAudit
+from hpcps.torch.loss.counts import is_empty
+from hpcps.torch.loss.form import BatchTerm, LossForm, LossKind, as_multiplier, describe_loss
+from hpcps.torch.loss.graph import reaches, read_terms
+from hpcps.torch.reduce.reducer import Reducer
+from hpcps.worker.context import WorkerContext
+from hpcps.worker.loss_checks import MISFIT_FRAC, WARNINGS, Finding, LossChecks, LossReport
+from hpcps.worker.step_state import EMPTY_DENSITY, Floats, LocalBatch, MicroBatch, Phase, StepState
+
+__all__ = ["LossWeights"]
+
+logger = logging.getLogger(__name__)
+
+_LARGE_DENSITY = 8.0
+"""A density above this, or below its inverse, moves gradients toward the limits of an fp16 codec."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class _Reading:
+    """The weight of one backward pass.
+
+    Args:
+        report: for the other members.
+        batch_id: of its batch.
+        signature: of its loss.
+        density: what the batch's samples are multiplied by.
+        is_sum: its loss is a sum.
+        is_rescaled: that sum's gradient has been scaled to that of a mean.
+        micro: its micro-batch, if it had one.
+    """
+
+    report: LossReport
+    batch_id: float
+    signature: tuple[object, ...] = ()
+    density: float = 1.0
+    is_sum: bool = False
+    is_rescaled: bool = False
+    micro: MicroBatch | None = None
+
+
+class LossWeights:
+    """The weights of one worker's backward passes. Until `start` is called, every batch is weighted by its samples.
+
+    Args:
+        worker: this worker.
+        state: of its step.
+        reducer: returns the current reducer.
+    """
+
+    def __init__(self, worker: WorkerContext, state: StepState, reducer: Callable[[], Reducer]) -> None:
+        self._worker = worker
+        self._state = state
+        self._reducer = reducer
+        self._is_started = self._only_micro = False
+        self._checks = LossChecks()
+        self._counts = _CountReader()
+        self._audit = LossAudit(worker)
+        self._is_coupled = False
+        self._unscaled: torch.Tensor | None = None
+        self._handles: list[RemovableHandle] = []
+        self._next: _Reading | None = None
+        """Of the backward pass that has started, until it yields a gradient."""
+        self._last: _Reading | None = None
+        """Of the last backward pass of ``_gradient``, with the findings of all."""
+        self._before_loop: _Reading | None = None
+        """Of the last backward pass of ``_gradient`` before its current loop over micro-batches."""
+        self._gradient: object = None
+        self._has_large_scales: bool | None = None
+        self._has_summed = False
+        self._has_passed_factor = False
+        """The script has called ``backward`` with a scalar other than 1."""
+
+    def start(self, *, only_micro: bool = False) -> None:
+        """Inspect the losses of this thread's backward passes from now on. Call it on all workers or on none.
+
+        A single worker passes ``only_micro``: only its micro-batches need weights.
+        """
+        self._is_started, self._only_micro = True, only_micro
+        watch_backward(self.inspect)
+
+    def close(self) -> None:
+        """Stop inspecting."""
+        if self._is_started:
+            watch_backward(None)
+            self._audit.end_batch()
+
+    @contextmanager
+    def unscaled(self, loss: torch.Tensor) -> Iterator[None]:
+        """Inspect ``loss`` in this context, in place of its product with the job's loss scale."""
+        self._unscaled = loss
+        try:
+            yield
+        finally:
+            self._unscaled = None
+
+    @contextmanager
+    def audited(self, batch: object) -> Iterator[None]:
+        """Follow the samples of a batch to its loss, while the script has that batch."""
+        local = self.local_batch()
+        if self._inspects(local) and not self._worker.metrics.micro_batch:
+            self._audit.begin_batch(batch, size=int(local.samples))
+        try:
+            yield
+        finally:
+            self._audit.end_batch()
+
+    def local_batch(self) -> LocalBatch:
+        """Return this worker's part of the current batch, weighted by its samples."""
+        batch, num_members = self._worker.batch, len(self._worker.client.group.workers)
+        if batch.assignment is None or batch.is_stale:
+            return LocalBatch(samples=1.0, group_samples=float(num_members), num_members=num_members)
+        return LocalBatch(
+            samples=float(batch.assignment.count if batch.micro is None else batch.micro.size),
+            group_samples=float(batch.assignment.group_count),
+            share_frac=batch.assignment.batch_frac,
+            batch_id=batch.global_id,
+            num_members=num_members,
+            micro=batch.micro,
+        )
+
+    @property
+    def scale(self) -> float:
+        """The factor for the gradients of the running backward pass, also before it has yielded the first."""
+        state = self._state
+        return state.gradient.scale if state.phase is Phase.BACKWARD else state.scale_of(self._weighted_batch())
+
+    def _weighted_batch(self) -> LocalBatch:
+        """Return this worker's part of the current batch, with the weight of the backward pass that has started."""
+        batch, reading = self.local_batch(), self._next
+        if reading is None or reading.batch_id != batch.batch_id:
+            return batch
+        return dataclasses.replace(
+            batch,
+            density=reading.density,
+            is_counted=reading.report.kind == LossKind.COUNTED,
+            is_sum=reading.is_sum,
+            is_rescaled=reading.is_rescaled,
+        )
+
+    # --- a step ----------------------------------------------------------------------------------------
+
+    def inspect(self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None] = ()) -> None:
+        """Find the weight of a backward pass that is about to start. It may never reach a trained parameter."""
+        self._audit.pause()
+        while self._handles:
+            self._handles.pop().remove()
+        batch, self._next = self.local_batch(), None
+        if not self._inspects(batch):
+            return
+        try:
+            given = itertools.zip_longest(losses if self._unscaled is None else [self._unscaled], gradients)
+            terms = [term for loss, gradient in given for term in read_terms(loss, self._multiplier(gradient))]
+        except RuntimeError:  # the graph is freed or modified, which backward will report
+            return
+        self._is_coupled |= self._audit.mixes_samples(losses, terms)
+        form = describe_loss(terms, int(batch.samples) if batch.batch_id else None)
+        if form.kind is LossKind.SUM and not self._are_loss_scales(form.loss_scales):
+            form = LossForm(kind=LossKind.UNKNOWN)
+        earlier = self._last if self._gradient is self._state.gradient and self._state.phase is Phase.LOCAL else None
+        if batch.micro is not None:  # each micro-batch continues what preceded their loop, not the one before it
+            if earlier is None or not batch.micro.shares_loop(earlier.micro):
+                self._before_loop = earlier
+            elif earlier.micro != batch.micro:
+                earlier = self._before_loop
+        read = self._read_sum if form.kind is LossKind.SUM else self._read_mean
+        self._next = read(form, batch, earlier)
+
+    def begin_gradient(self, *, is_scaled: bool, is_discarded: bool) -> None:
+        """Call `StepState.begin_gradient` with the weight of the running backward pass."""
+        batch, reading, self._next = self._weighted_batch(), self._next, None
+        if self._gradient is not self._state.gradient:
+            self._gradient, self._last = self._state.gradient, None
+        if self._inspects(batch):
+            if reading is None or reading.batch_id != batch.batch_id:  # e.g. the script has assigned p.grad
+                report = LossReport(kind=LossKind.UNKNOWN, findings=Finding.UNKNOWN)
+                reading = _Reading(report=report, batch_id=batch.batch_id, micro=batch.micro)
+            self._last = reading if self._last is None else _joined(self._last, reading)
+        if batch.density > EMPTY_DENSITY and not 1 / _LARGE_DENSITY <= batch.density <= _LARGE_DENSITY:
+            self._reducer().note_scaled()
+        if batch.is_sum and not self._has_summed and self._worker.worker_index == 0:
+            logger.info('the loss has reduction="sum", so the gradient is the sum over all workers')
+        self._has_summed |= batch.is_sum
+        self._state.begin_gradient(batch, is_scaled=is_scaled, is_discarded=is_discarded)
+
+    def facts(self) -> list[float]:
+        """Return this member's numbers for the summary, the same count on all members."""
+        last = self._last if self._gradient is self._state.gradient and self._state.gradient.computed else None
+        report = LossReport() if last is None else last.report
+        if self._is_coupled:
+            report = report._replace(findings=int(report.findings) | Finding.COUPLED)
+        return [*report] if self._is_started else []
+
+    def on_summary(self, rows: Floats) -> None:
+        """Compare the members' `facts`, and warn of what is new."""
+        if self._is_started:
+            for finding in self._checks.decide([LossReport(*row) for row in rows.tolist()]):
+                if self._worker.worker_index == 0:
+                    logger.warning(WARNINGS[finding])
+
+    # --- internals -------------------------------------------------------------------------------------
+
+    def _inspects(self, batch: LocalBatch) -> bool:
+        if self._only_micro and batch.micro is None:
+            return False
+        return self._is_started and self._checks.is_trusted and self._state.custom_weight is None and batch.samples > 0
+
+    def _multiplier(self, gradient: torch.Tensor | None) -> torch.Tensor | None:
+        """Return the factor that the argument of ``backward`` stands for. A tensor on a device is not read."""
+        if gradient is None or gradient.numel() != 1 or not gradient.is_cpu:
+            return gradient
+        # A 1 is ``ones_like(loss)``, unless other values have shown that it may be 1 / samples.
+        self._has_passed_factor |= gradient.item() != 1
+        return as_multiplier(gradient) if self._has_passed_factor else None
+
+    def _are_loss_scales(self, factors: Sequence[torch.Tensor]) -> bool:
+        """Whether the tensors that multiply a sum are loss scales, not inverse counts. Reads only the first it gets."""
+        if factors and self._has_large_scales is None:
+            self._has_large_scales = min(read_together([each.reshape(()) for each in factors])) >= 1
+        return not factors or bool(self._has_large_scales)
+
+    def _read_sum(self, form: LossForm, batch: LocalBatch, earlier: _Reading | None) -> _Reading:
+        """Weight a sum. Penalties and a gradient in ``p.grad`` are equal on all members, and must count only once."""
+        factor = batch.sum_scale * batch.group_samples / batch.samples
+        is_sum = earlier is None or earlier.is_sum
+        is_rescaled = not is_sum or any(param.grad is not None for param in self._reducer().params)
+        scaled = [each.term for each in form.terms] if is_rescaled else form.penalties
+        if factor != 1 and scaled and not reaches([each.term for each in form.terms], self._reducer().params):
+            factor = 1.0  # the script trains something of its own, such as a probe
+        if factor != 1 and is_rescaled:
+            self._handles += [each.term.scale_gradient(factor) for each in form.terms]
+        elif factor != 1:
+            self._handles += [each.scale_gradient(1 / factor) for each in form.penalties]
+        density = _inherited(earlier)
+        return _Reading(
+            report=LossReport(kind=form.kind, is_weighted=True, misfit=-math.log(density)),
+            batch_id=batch.batch_id,
+            signature=form.signature,
+            density=density,
+            is_sum=is_sum,
+            is_rescaled=is_rescaled,
+            micro=batch.micro,
+        )
+
+    def _read_mean(self, form: LossForm, batch: LocalBatch, earlier: _Reading | None) -> _Reading:
+        """Weight any other loss. ``earlier`` is the previous backward pass of the same gradient."""
+        counts, is_late = self._counts.read(form.terms)
+        if not all(0 <= count < math.inf for count in counts):
+            form, counts = LossForm(kind=LossKind.UNKNOWN), []
+        counts = [0.0 if _is_clamped(term, count) else count for term, count in zip(form.terms, counts, strict=True)]
+        findings, density = Finding.LATE if is_late else Finding(0), 1.0
+        is_same_loss = earlier is not None and earlier.signature == form.signature
+        if earlier is not None and (not is_same_loss or earlier.batch_id == batch.batch_id != 0):
+            density = _inherited(earlier)  # the losses of a step add up, so they must keep their proportions
+        elif form.kind is LossKind.COUNTED:
+            density = _density(form.terms[0], counts[0], batch)
+            if earlier is not None and not math.isclose(density, earlier.density):
+                findings |= Finding.ACCUMULATED
+        if form.kind is LossKind.UNKNOWN:
+            findings |= Finding.UNKNOWN
+        if form.is_times_samples:
+            findings |= Finding.TIMES_SAMPLES
+        if batch.num_members == 1 and any(  # there is no other member to compare with
+            count != term.num_elems and not math.isclose(_density(term, count, batch), density)
+            for term, count in zip(form.terms, counts, strict=True)
+        ):
+            findings |= Finding.MISFIT
+        is_divided = form.kind is LossKind.COUNTED and not form.terms[0].term.is_mean
+        report = LossReport(
+            kind=form.kind,
+            is_weighted=density != 1,
+            findings=findings,
+            misfit=_misfit(form.terms, counts, batch.samples * density),
+            count_value=counts[0] if is_divided else 0.0,
+            num_elems=form.terms[0].num_elems if is_divided else 0.0,
+            samples=batch.samples,
+        )
+        return _Reading(
+            report=report, batch_id=batch.batch_id, signature=form.signature, density=density, micro=batch.micro
+        )
+
+
+class _CountReader:
+    """Reads the counts of terms. It waits for a device only at first, and once a count has differed from its size."""
+
+    def __init__(self) -> None:
+        self._waits: bool | None = None
+        self._copies: deque[tuple[Callable[[], bool], torch.Tensor, int]] = deque()
+        """Of counts on their way to the host: whether the copy is done, the copy, and the value that was assumed."""
+
+    def read(self, terms: Sequence[BatchTerm]) -> tuple[list[float], bool]:
+        """Return the count of each term, and whether an earlier call has turned out to be wrong."""
+        is_late = False
+        while self._copies and self._copies[0][0]():
+            _, copy, assumed = self._copies.popleft()
+            is_late |= _differs(copy.item(), assumed, copy.dtype)
+        if is_late:
+            self._waits = True
+            self._copies.clear()
+        counts = [float(term.num_elems) for term in terms]
+        given = {at: term.count.detach().reshape(()) for at, term in enumerate(terms) if term.count is not None}
+        for at in [at for at, count in given.items() if count.is_cpu or self._waits is False]:
+            count = given.pop(at)
+            if count.is_cpu:
+                counts[at] = float(count)
+            else:
+                copy = count.to("cpu", non_blocking=True)
+                self._copies.append((record_event(count.device), copy, terms[at].num_elems))
+        for (at, count), value in zip(given.items(), read_together(list(given.values())), strict=True):
+            counts[at] = float(value)
+            self._waits = self._waits or _differs(value, terms[at].num_elems, count.dtype)
+        return counts, is_late
+
+
+def _differs(count: float, num_elems: int, dtype: torch.dtype) -> bool:
+    """Whether a count is not its term's size, rounded as a tensor of this dtype would round it."""
+    return count != num_elems and count != torch.tensor(float(num_elems), device="cpu").to(dtype).item()
+
+
+def _is_clamped(term: BatchTerm, count: float) -> bool:
+    """Whether the script has replaced a count of 0 by a small number."""
+    return term.count is not None and not term.term.is_mean and 0 < count <= 1 and is_empty(term.term)
+
+
+def _density(term: BatchTerm, count: float, batch: LocalBatch) -> float:
+    """Return a term's count per sample. Without a loader the samples are unknown, and batches count as equal."""
+    if count:
+        return count / (batch.samples if batch.batch_id else max(1, term.num_elems))
+    # If all targets are ignored, the gradient is zero and the optimizer steps. Any other division by 0 yields NaN.
+    if not term.term.is_mean:
+        return EMPTY_DENSITY if term.count is not None and bool(term.count) else 0.0  # the script has clamped it
+    is_finite = not term.term.multipliers and term.term.node._saved_weight is None
+    return EMPTY_DENSITY if is_finite else 0.0
+
+
+def _inherited(earlier: _Reading | None) -> float:
+    return earlier.density if earlier is not None and earlier.density > EMPTY_DENSITY else 1.0
+
+
+def _misfit(terms: Sequence[BatchTerm], counts: Sequence[float], weight: float) -> float:
+    """Return `LossReport.misfit`. The terms get different coefficients, so that their errors do not cancel."""
+    needed = [abs(count * term.divisor) for term, count in zip(terms, counts, strict=True)]
+    if not (needed and all(needed) and weight):
+        return math.nan
+    return sum(math.sqrt(place) * math.log(each / weight) for place, each in enumerate(needed, 1))
+
+
+def _joined(earlier: _Reading, reading: _Reading) -> _Reading:
+    """Return the later of two readings of a gradient, with a report that covers both."""
+    findings = Finding(int(earlier.report.findings) | int(reading.report.findings))
+    is_same_loop = reading.micro is not None and reading.micro.shares_loop(earlier.micro)
+    is_comparable = is_same_loop and earlier.micro != reading.micro and earlier.signature == reading.signature
+    if is_comparable and abs(earlier.report.misfit - reading.report.misfit) > MISFIT_FRAC:
+        findings |= Finding.MISFIT  # micro-batches must agree as the members of a group do
+    report = reading.report._replace(
+        kind=earlier.report.kind,
+        is_weighted=earlier.report.is_weighted or reading.report.is_weighted,
+        findings=findings,
+    )
+    return dataclasses.replace(reading, report=report)

@@ -1,0 +1,345 @@
+"""A worker's flat buffers: parameters and gradients concatenated, one buffer per space.
+
+Where possible, a parameter is a view of the flat values, so that a pull writes straight into the model, and its
+gradient is a view of the flat gradients, so that a push needs no copy. A parameter with another dtype or memory format
+keeps its own storage, and its values are copied by logical index. If the parameters of a space are on a device, the
+flat buffers exist both there and on the host (``torch/device/host_bridge.py``).
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Collection, Mapping, Sequence
+
+import torch
+from torch.utils import dlpack
+
+from hpcps.core.plan import Route, Space, TensorSpec
+from hpcps.errors import DataError
+from hpcps.torch.device.arrays import as_array
+from hpcps.torch.device.host_bridge import ALIGNMENT_BYTES, Bridge, read_together
+from hpcps.torch.model.aliasing import describe_shared_memory
+from hpcps.worker.client import Array, Bytes
+
+__all__ = ["FlatTensors", "describe_parameters", "describe_tensor", "shaped", "wire_dtype"]
+
+_WIRE = {
+    torch.float16: torch.float32,
+    torch.bfloat16: torch.float32,
+    torch.float32: torch.float32,
+    torch.float64: torch.float64,
+    torch.complex64: torch.float32,
+    torch.complex128: torch.float64,
+}
+_NAMES = {torch.float32: "float32", torch.float64: "float64"}
+
+
+def wire_dtype(dtype: torch.dtype) -> torch.dtype:
+    """Return the real dtype in which gradients of a dtype are summed."""
+    return _WIRE[dtype]
+
+
+def describe_tensor(param: torch.Tensor, name: str, *, param_group: int = 0, whole: bool = False) -> TensorSpec:
+    """Describe a trainable parameter for the other ranks.
+
+    Raises:
+        DataError: the parameter has no shape yet, or its dtype is not supported.
+    """
+    if torch.nn.parameter.is_lazy(param):
+        raise DataError(
+            f"cannot train parameter {name!r}: it belongs to a lazy module and has no shape yet; call the model on one"
+            " batch before creating the DistributedOptimizer"
+        )
+    wire = _WIRE.get(param.dtype)
+    if wire is None:
+        raise DataError(
+            f"cannot train parameter {name!r}: its dtype is {param.dtype}, need one of"
+            f" {', '.join(str(dtype) for dtype in _WIRE)}; convert it or freeze it"
+        )
+    numel = param.numel() * (2 if param.is_complex() else 1)
+    shape = tuple(param.shape) or (1,) if whole else ()
+    return TensorSpec(name=name, numel=numel, dtype=_NAMES[wire], param_group=param_group, shape=shape)
+
+
+def describe_parameters(
+    param_groups: Sequence[Mapping[str, object]], names: Mapping[int, str], *, whole: bool = False
+) -> tuple[list[torch.nn.Parameter], tuple[TensorSpec, ...]]:
+    """Return an optimizer's trainable parameters, in its order, and their descriptions for the servers.
+
+    Args:
+        param_groups: the optimizer's parameter groups.
+        names: parameter names by ``id``; a tied parameter has its first name in the model.
+        whole: whether the optimizer needs unsplit tensors.
+
+    Raises:
+        DataError: a parameter's dtype is not supported.
+    """
+    params: list[torch.nn.Parameter] = []
+    specs: list[TensorSpec] = []
+    for group_index, group in enumerate(param_groups):
+        for param in group["params"]:  # type: ignore[attr-defined]
+            if not param.requires_grad:
+                continue
+            name = names.get(id(param), f"param_groups[{group_index}][{len(params)}]")
+            specs.append(describe_tensor(param, name, param_group=group_index, whole=whole))
+            params.append(param)
+    return params, tuple(specs)
+
+
+class FlatTensors:
+    """The flat values and gradients of a model.
+
+    Args:
+        params: the trainable parameters, in the order of ``specs``.
+        specs: their descriptions.
+        route: the shards that partition the flat spaces.
+        allocate: allocates send buffers for the gradients; if None, nothing is sent and all buffers stay on the
+            parameters' device.
+        holds_values: if False there are only gradients, and the parameters are left alone.
+    """
+
+    def __init__(
+        self,
+        params: Sequence[torch.nn.Parameter],
+        specs: Sequence[TensorSpec],
+        *,
+        route: Route,
+        allocate: Callable[[int], Bytes] | None,
+        holds_values: bool = True,
+    ) -> None:
+        self.holds_values = holds_values
+        self.params = list(params)
+        self.names = [spec.name for spec in specs]
+        self._route = route
+        sizes: dict[Space, int] = {}
+        starts: dict[Space, list[int]] = {}
+        for spec in specs:
+            starts.setdefault(spec.space, []).append(sizes.get(spec.space, 0))
+            sizes[spec.space] = sizes.get(spec.space, 0) + spec.numel
+        kinds = {name: dtype for dtype, name in _NAMES.items()}
+        space_devices, host = self._find_devices(specs), torch.device("cpu")
+        self._grads = {
+            space: torch.from_numpy(allocate(size * kinds[space[0]].itemsize).view(space[0]))
+            if allocate
+            else torch.zeros(size, dtype=kinds[space[0]], device=space_devices.get(space, host))
+            for space, size in sizes.items()
+            if size
+        }
+        self.values = {  # a bridge needs at least one value
+            space: torch.zeros_like(grads if holds_values else grads[:1]) for space, grads in self._grads.items()
+        }
+        self._bridges = {
+            space: Bridge(device, self.values[space], self._grads[space], starts=starts[space] if holds_values else ())
+            for space, device in space_devices.items()
+            if allocate and space in self.values
+        }
+        local_values = self.values | {space: bridge.values for space, bridge in self._bridges.items()}
+        local_grads = self._grads | {space: bridge.grads for space, bridge in self._bridges.items()}
+        begins = dict.fromkeys(sizes, 0)
+        self.value_views: list[torch.Tensor] = []
+        self.grad_views: list[torch.Tensor] = []
+        for param, spec in zip(self.params, specs, strict=True):
+            space = spec.space
+            begin, end = begins[space], begins[space] + spec.numel
+            begins[space] = end
+            self.grad_views.append(shaped(local_grads.get(space), begin, end, param))
+            if holds_values:
+                shift = self._bridges[space].shift_of(begin) if space in self._bridges else 0
+                self.value_views.append(shaped(local_values.get(space), begin + shift, end + shift, param))
+                _adopt(param, self.value_views[-1])
+        for bridge in self._bridges.values():
+            bridge.fetch_values()
+        self._spaces = [spec.space for spec in specs]
+        self._seen = [_state(param) for param in self.params]
+        self.keys_of: list[list[int]] = [[] for _ in self.params]
+        self.tensors_of: list[list[int]] = []
+        for shard in route.shards:
+            tensors = sorted({piece.tensor for piece in shard.pieces})
+            self.tensors_of.append(tensors)
+            for tensor in tensors:
+                self.keys_of[tensor].append(shard.key)
+
+    def shard_values(self) -> list[Array]:
+        """Return the values of every shard as array views of the flat buffers."""
+        return self._cut(self.values)
+
+    def shard_grads(self) -> list[Array]:
+        """Return the gradients of every shard as array views of the flat buffers."""
+        return self._cut(self._grads)
+
+    def _find_devices(self, specs: Sequence[TensorSpec]) -> dict[Space, torch.device]:
+        """Return the device of each space whose parameters are all on the same accelerator."""
+        devices: dict[Space, set[torch.device]] = {}
+        for param, spec in zip(self.params, specs, strict=True):
+            devices.setdefault(spec.space, set()).add(param.device)
+        found = {space: next(iter(each)) for space, each in devices.items() if len(each) == 1}
+        # Complex values need even offsets and shards have no padding, so such parameters are copied one by one.
+        complex_spaces = {spec.space for param, spec in zip(self.params, specs, strict=True) if param.is_complex()}
+        return {
+            space: device for space, device in found.items() if device.type != "cpu" and space not in complex_spaces
+        }
+
+    # --- transfers between device and host ------------------------------------------------------------
+
+    def start_download(self, key: int) -> Callable[[], bool] | None:
+        """Start copying a shard's gradient to the host. Returns a poll function, or None if it is already there."""
+        shard = self._route.shards[key]
+        bridge = self._bridges.get(shard.space)
+        return bridge.start_download(shard.begin, shard.begin + shard.numel) if bridge is not None else None
+
+    def clear_gradient(self, key: int) -> None:
+        """Zero a shard's gradient."""
+        shard = self._route.shards[key]
+        bridge = self._bridges.get(shard.space)
+        local = bridge.grads if bridge is not None else self._grads[shard.space]
+        local[shard.begin : shard.begin + shard.numel].zero_()
+
+    def has_finite_gradients(self) -> bool:
+        """Whether all gradients are finite, checked on the device that computed them."""
+        local = self._grads | {space: bridge.grads for space, bridge in self._bridges.items()}
+        return all(read_together([flat.isfinite().all() for flat in local.values()]))
+
+    def upload_gradients(self) -> None:
+        """Copy the group's mean gradients back to the device if they were computed on the host."""
+        for bridge in self._bridges.values():
+            if bridge.is_host_current:
+                bridge.upload_gradients()
+
+    def invalidate_gradients(self) -> None:
+        """Mark the host's gradients as stale at the end of a step."""
+        for bridge in self._bridges.values():
+            bridge.is_host_current = False
+
+    def wait_uploads(self) -> None:
+        """Wait for pending uploads. Call this before writing the host's values or gradients."""
+        for bridge in self._bridges.values():
+            bridge.wait_uploads()
+
+    def invalidate_gradient(self, index: int) -> None:
+        """Mark the host's copy of a parameter's gradient as stale."""
+        bridge = self._bridges.get(self._spaces[index])
+        if bridge is not None:
+            bridge.is_host_current = False
+
+    @property
+    def devices(self) -> set[torch.device]:
+        """The devices that hold flat gradients in addition to the host."""
+        return {bridge.device for bridge in self._bridges.values()}
+
+    def device_gradient(self, key: int) -> torch.Tensor | None:
+        """Return a shard's device gradient, or None if it exists only on the host."""
+        shard = self._route.shards[key]
+        bridge = self._bridges.get(shard.space)
+        return bridge.grads[shard.begin : shard.begin + shard.numel] if bridge is not None else None
+
+    def fetch_gradients(self, keys: Collection[int]) -> None:
+        """Copy some shards' gradients to the host if the script changed them or they were never exchanged."""
+        for space, bridge in self._bridges.items():
+            shards = [shard for shard in self._route.shards if shard.space == space]
+            wanted = [shard for shard in shards if shard.key in keys]
+            if bridge.is_host_current or not wanted:
+                continue
+            if len(wanted) == len(shards):
+                bridge.fetch_grads()
+            else:
+                bridge.fetch_ranges([(shard.begin, shard.begin + shard.numel) for shard in wanted])
+
+    # --- values ---------------------------------------------------------------------------------------
+
+    def install(self) -> None:
+        """Copy the flat values into the parameters that are not, or no longer, views of them."""
+        for bridge in self._bridges.values():
+            bridge.install()
+        with torch.no_grad():
+            for index, (param, view) in enumerate(zip(self.params, self.value_views, strict=True)):
+                if param.data_ptr() != view.data_ptr():
+                    param.copy_(view)
+                self._seen[index] = _state(param)
+
+    def collect(self) -> list[int]:
+        """Return the parameters that the script visibly changed, and copy those with separate storage back."""
+        edited = self._check_bridges()
+        own = [
+            index
+            for index, (param, view) in enumerate(zip(self.params, self.value_views, strict=True))
+            if param.data_ptr() != view.data_ptr()
+        ]
+        changed = {index for index, param in enumerate(self.params) if _state(param) != self._seen[index]}
+        if any(self.params[index].data_ptr() != self._seen[index][1] for index in changed):
+            self._check_not_tied()
+        with torch.no_grad():
+            local = [index for index in own if self.params[index].device == self.value_views[index].device]
+            pairs = [(self.params[index], self.value_views[index]) for index in local]
+            differs = _differ(pairs)
+            changed = {index for index in changed if index not in local}.union(itertools.compress(local, differs))
+            for index in changed.intersection(own):
+                self.value_views[index].copy_(self.params[index])
+        changed |= {index for index, space in enumerate(self._spaces) if space in edited}
+        for space in {self._spaces[index] for index in changed}.intersection(self._bridges):
+            self._bridges[space].fetch_values()
+        return sorted(changed)
+
+    def _check_not_tied(self) -> None:
+        if shared := describe_shared_memory(list(zip(self.names, self.params, strict=True))):
+            raise DataError(f"cannot train the model on servers: {shared}")
+
+    def _check_bridges(self) -> set[Space]:
+        """Return the spaces whose device values the script changed, and mark changed gradients as stale."""
+        spaces = list(self._bridges)
+        edited = set()
+        for space, (values, grads) in zip(
+            spaces, read_together([self._bridges[space].changed() for space in spaces]), strict=True
+        ):
+            self._bridges[space].is_host_current &= not grads
+            if values:
+                edited.add(space)
+        return edited
+
+    def is_pushed(self, index: int, gradient: torch.Tensor) -> bool:
+        """Whether a push reads this gradient in place."""
+        return self._spaces[index] not in self._bridges and gradient is self.grad_views[index]
+
+    def _cut(self, flats: Mapping[Space, torch.Tensor]) -> list[Array]:
+        arrays = {space: as_array(flat) for space, flat in flats.items()}
+        return [arrays[shard.space][shard.begin : shard.begin + shard.numel] for shard in self._route.shards]
+
+
+def _differ(pairs: Sequence[tuple[torch.Tensor, torch.Tensor]]) -> list[bool]:
+    """Whether each parameter differs from its flat values, with one synchronization per device."""
+    found = {
+        index: not torch.equal(own, flat.to(own.dtype))
+        for index, (own, flat) in enumerate(pairs)
+        if own.device.type == "cpu"
+    }
+    others = [index for index in range(len(pairs)) if index not in found]
+    flags = [(pairs[index][0] != pairs[index][1].to(pairs[index][0].dtype)).any() for index in others]
+    found |= zip(others, read_together(flags), strict=True)
+    return [found[index] for index in range(len(pairs))]
+
+
+def _state(param: torch.Tensor) -> tuple[int, int]:
+    """A value that changes when a script writes to a parameter or replaces its storage; misses ``p.data.clamp_()``."""
+    return param._version, param.data_ptr()
+
+
+def _adopt(param: torch.nn.Parameter, view: torch.Tensor) -> None:
+    """Copy a parameter into the flat buffer and, if possible, make it a view of that buffer.
+
+    A single process steps the device's buffer in place, without gaps; there a misaligned parameter keeps its storage.
+    """
+    is_aligned = view.device.type == "cpu" or view.data_ptr() % ALIGNMENT_BYTES == 0
+    with torch.no_grad():
+        view.copy_(param)
+        if param.dtype == view.dtype and param.device == view.device and param.is_contiguous() and is_aligned:
+            param.data = view
+
+
+def shaped(flat: torch.Tensor | None, begin: int, end: int, param: torch.nn.Parameter) -> torch.Tensor:
+    """View a range of a flat tensor in a parameter's shape, complex values as pairs. ``flat`` is None if empty."""
+    if flat is None or begin == end:
+        return torch.empty_like(param, dtype=_WIRE[param.dtype] if not param.is_complex() else param.dtype)
+    # Use a separate storage object, so that saving part of a model does not save the whole buffer.
+    own: torch.Tensor = dlpack.from_dlpack(dlpack.to_dlpack(flat[begin:end]))  # type: ignore[attr-defined]
+    if param.is_complex():
+        return torch.view_as_complex(own.view(*param.shape, 2))
+    return own.view(param.shape)

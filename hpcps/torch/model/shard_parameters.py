@@ -1,0 +1,102 @@
+"""Reads and writes a model's parameters by shard, wherever they are stored. Their storage and versions stay."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+import torch
+
+from hpcps.core.plan import Piece, Shard
+from hpcps.torch.model.flat import wire_dtype
+from hpcps.torch.state.parameter_copies import ParameterCopies
+from hpcps.worker.client import Array
+
+__all__ = ["ShardParameters"]
+
+_SAMPLED_TENSORS = 8
+_SAMPLED_VALUES = 16
+
+
+class ShardParameters:
+    """Some parameters, numbered as in the servers' route.
+
+    Args:
+        params: the parameters.
+        optimizers: returns their optimizers, whose `ParameterCopies` move with them.
+    """
+
+    def __init__(
+        self, params: Sequence[torch.Tensor], optimizers: Callable[[], Iterable[torch.optim.Optimizer]] = tuple
+    ) -> None:
+        self._params = params
+        self._copies = ParameterCopies(optimizers)
+        self._sample: list[torch.Tensor] = []
+
+    def read(self, shard: Shard) -> Array:
+        """Return a copy of a shard's values on the host."""
+        dtype = wire_dtype(self._params[shard.pieces[0].tensor].dtype)
+        values = torch.empty(shard.numel, dtype=dtype, device="cpu")
+        for piece in shard.pieces:
+            values[piece.offset : piece.offset + piece.numel].copy_(self._range(piece))
+        return values.numpy()
+
+    def parts(self, shard: Shard) -> list[tuple[int, Array]]:
+        """Return the offset and the host values of each piece of a shard, without a copy where that is possible."""
+        dtype = wire_dtype(self._params[shard.pieces[0].tensor].dtype)
+        return [(piece.offset, self._range(piece).cpu().to(dtype).numpy()) for piece in shard.pieces]
+
+    def write(self, shard: Shard, values: Array) -> None:
+        """Replace a shard's values."""
+        for piece, given in _pieces(shard, values):
+            param = self._params[piece.tensor]
+            for copy in self._copies.of(param):
+                old = self._range(piece)
+                _change(copy, piece, given.to(old.dtype).to(given.dtype) - old.cpu(), _add)
+            _change(param, piece, given, torch.Tensor.copy_)
+
+    def add(self, shard: Shard, values: Array) -> None:
+        """Add to a shard's values."""
+        for piece, given in _pieces(shard, values):
+            param = self._params[piece.tensor]
+            for tensor in (param, *self._copies.of(param)):
+                _change(tensor, piece, given, _add)
+
+    def note_values(self) -> None:
+        """Remember a sample of the values. It stays on the device, so nothing waits."""
+        self._sample = [each.clone() for each in self._sampled()]
+
+    def changed_frac(self) -> float:
+        """Return the fraction of that sample that has changed since."""
+        pairs = list(zip(self._sample, self._sampled(), strict=True))
+        num_changed = sum(int((old.cpu() != new.cpu()).sum()) for old, new in pairs)
+        return num_changed / max(1, sum(old.numel() for old, _ in pairs))
+
+    def _range(self, piece: Piece) -> torch.Tensor:
+        return _flat(self._params[piece.tensor].data)[piece.start : piece.stop]
+
+    def _sampled(self) -> list[torch.Tensor]:
+        chosen = self._params[:: max(1, len(self._params) // _SAMPLED_TENSORS)]
+        rows = [param.data[(0,) * (param.dim() - 1)] for param in chosen if param.numel()]
+        return [row.reshape(-1)[:_SAMPLED_VALUES] for row in rows]
+
+
+def _pieces(shard: Shard, values: Array) -> list[tuple[Piece, torch.Tensor]]:
+    return [(piece, torch.from_numpy(values[piece.offset : piece.offset + piece.numel])) for piece in shard.pieces]
+
+
+def _change(
+    tensor: torch.Tensor, piece: Piece, given: torch.Tensor, change_: Callable[[torch.Tensor, torch.Tensor], object]
+) -> None:
+    own = tensor.data
+    whole = own.contiguous()
+    change_(_flat(whole)[piece.start : piece.stop], given)
+    if whole is not own:
+        own.copy_(whole)
+
+
+def _add(own: torch.Tensor, given: torch.Tensor) -> None:
+    own.add_(given.to(own.device))
+
+
+def _flat(tensor: torch.Tensor) -> torch.Tensor:
+    return (torch.view_as_real(tensor) if tensor.is_complex() else tensor).reshape(-1)

@@ -1,0 +1,158 @@
+"""A model with its optimizer, and their description for the plan."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from collections.abc import Mapping, Sequence
+from typing import Any, TypeAlias
+
+import torch
+
+from hpcps.core.plan import TensorSpec
+from hpcps.errors import ConfigError
+from hpcps.protocol.stored_rule import stored_spec
+from hpcps.protocol.update_rule import RuleSpec
+from hpcps.torch.model.flat import describe_parameters
+from hpcps.torch.model.sharding import Sharding, choose_servers, spread
+from hpcps.torch.server.rules import describe_optimizer, needs_unsplit, num_moments, option_row
+from hpcps.worker.client import WorkerClient
+
+__all__ = ["State", "TrainedModel", "describe_model", "restore_dtypes_"]
+
+State: TypeAlias = Mapping[int, Mapping[str, Any]]
+"""An optimizer's state, by torch's parameter numbers."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class TrainedModel:
+    """A model and the optimizer that trains it.
+
+    Args:
+        module: the model.
+        optimizer: the script's own.
+        params: the parameters that were trainable at wrapping, in group order; servers know no others.
+        specs: their description.
+        rule: the optimizer's description for the servers.
+        refusal: why servers cannot run it; None if they can.
+        num_moments: elements of optimizer state per parameter element.
+        sharded: each worker keeps only the part of the gradient that it pushes.
+        loss: "mean" or "sum" over the samples, or "auto" if the graph of the loss decides.
+    """
+
+    module: torch.nn.Module
+    optimizer: torch.optim.Optimizer
+    params: Sequence[torch.nn.Parameter]
+    specs: tuple[TensorSpec, ...]
+    rule: RuleSpec
+    refusal: ConfigError | None
+    num_moments: int
+    sharded: bool
+    loss: str
+
+    @property
+    def sums_loss(self) -> bool:
+        """True if the loss is declared to be a sum over samples, not a mean."""
+        return self.loss == "sum"
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        """The optimizer's own groups, whose hyperparameters may change."""
+        return self.optimizer.param_groups
+
+    @property
+    def has_custom_optimizer(self) -> bool:
+        """True if the optimizer's class is not from torch.optim; its kind is then ``module:name``."""
+        return ":" in self.rule.kind
+
+    @property
+    def options(self) -> tuple[float, ...]:
+        """The hyperparameters of all groups that servers can follow, flattened."""
+        return tuple(number for group in self.param_groups for number in option_row(group, self.rule.option_names))
+
+    @property
+    def all_params(self) -> list[torch.nn.Parameter]:
+        """The current parameters of all groups, including frozen ones, in torch's numbering."""
+        return [param for group in self.param_groups for param in group["params"]]
+
+    @property
+    def numbered_groups(self) -> list[dict[str, Any]]:
+        """The groups as in torch's ``state_dict``, with numbers in place of parameters."""
+        count = itertools.count()
+        return [{**group, "params": [next(count) for _ in group["params"]]} for group in self.param_groups]
+
+    @property
+    def numbers(self) -> list[int]:
+        """Torch's number of each of ``params``."""
+        own = set(map(id, self.params))
+        return [number for number, param in enumerate(self.all_params) if id(param) in own]
+
+    def load(self, state_dict: Mapping[str, Any]) -> None:
+        """Call the optimizer's ``load_state_dict``, but keep the group objects, which the script may hold."""
+        optimizer, groups = self.optimizer, self.param_groups
+        optimizer.load_state_dict(dict(state_dict))
+        for group, loaded in zip(groups, optimizer.param_groups, strict=True):
+            group.update(loaded)
+        optimizer.param_groups = groups
+
+    def load_state(self, state: State, extra: Mapping[str, Any] | None = None, *, exact: bool = False) -> None:
+        """Load the optimizer's state without changing its groups.
+
+        Args:
+            state: by parameter number.
+            extra: further entries of the ``state_dict``.
+            exact: keep dtypes and devices, which torch would convert; for state that is on its way to the servers.
+        """
+        if exact:
+            self.optimizer.state.update({self.all_params[number]: dict(each) for number, each in state.items()})
+        else:
+            self.load({**self.optimizer.state_dict(), **(extra or {}), "state": state})
+            if self.has_custom_optimizer:
+                restore_dtypes_(self.optimizer, state)
+
+
+def restore_dtypes_(optimizer: torch.optim.Optimizer, state: State) -> None:
+    """Undo the cast of loaded state to its parameter's dtype, which would round master weights."""
+    params = [param for group in optimizer.param_groups for param in group["params"]]
+    for number, given in state.items():
+        loaded = optimizer.state.get(params[number], {}) if isinstance(number, int) else {}
+        for name, value in loaded.items():
+            if torch.is_tensor(value) and torch.is_tensor(given.get(name)) and given[name].dtype != value.dtype:
+                loaded[name] = given[name].to(value.device)
+
+
+def describe_model(
+    client: WorkerClient,
+    module: torch.nn.Module,
+    optimizer: torch.optim.Optimizer,
+    *,
+    sharded: bool,
+    loss: str,
+    sharding: Sharding | None,
+) -> TrainedModel:
+    """Describe a model and its optimizer, and choose each parameter's codec and, if pinned, its server."""
+    names = {id(param): name for name, param in reversed(list(module.named_parameters(remove_duplicate=False)))}
+    refusal = None
+    try:
+        rule = describe_optimizer(optimizer)
+    except ConfigError as error:
+        kind = f"{type(optimizer).__module__}:{type(optimizer).__qualname__}"
+        rule, refusal = stored_spec(kind, len(optimizer.param_groups)), error
+    whole, num_servers = needs_unsplit(optimizer), len(client.roles.servers)
+    params, specs = describe_parameters(optimizer.param_groups, names, whole=whole)
+    specs = client.with_rules(specs, [name for name, _ in module.named_parameters()])
+    if not client.roles.is_single_process:
+        specs = choose_servers(specs, sharding, num_servers=num_servers)
+        if whole:
+            specs = spread(specs, servers=client.config.routing.servers or range(num_servers))
+    return TrainedModel(
+        module=module,
+        optimizer=optimizer,
+        params=params,
+        specs=specs,
+        rule=rule,
+        refusal=refusal,
+        num_moments=num_moments(optimizer),
+        sharded=sharded,
+        loss=loss,
+    )

@@ -1,0 +1,1 @@
+"""Sums gradients over a sync group during backward."""

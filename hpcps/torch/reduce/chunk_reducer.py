@@ -1,0 +1,324 @@
+"""Gradient all-reduce for an optimizer on the workers, in two hops or by MPI. Each chunk of the plan is a bucket.
+
+Gradients are stored in flat *segments*, one per dtype and compression rule. Parameters that are unfrozen later get new
+segments, so existing memory never moves. The parameters themselves are not touched.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+
+from hpcps.compression.limits import LARGE_GRADIENT
+from hpcps.errors import DataError
+from hpcps.torch.device.encoder import choose_encoder, is_encoded
+from hpcps.torch.device.host_bridge import read_together
+from hpcps.torch.device.responses import DeviceReplies, choose_reply_encoder
+from hpcps.torch.model.flat import describe_tensor, shaped
+from hpcps.torch.reduce.device_collectives import mpi_sums_on
+from hpcps.torch.reduce.device_stage import DeviceStage
+from hpcps.torch.reduce.intra_node_allreduce import IntraNodeAllReduce
+from hpcps.torch.reduce.reducer import Reducer
+from hpcps.worker.buckets import Buckets
+from hpcps.worker.client import Array, RequestHandle, WorkerClient
+from hpcps.worker.exchange import NUM_FACTS, Batch, GroupExchange
+from hpcps.worker.exchange_control import SegmentRule
+from hpcps.worker.step_state import GroupSum
+
+__all__ = ["ChunkReducer", "Residuals"]
+
+_TRIAL_ELEMS = 1 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Residuals:
+    """Flat error-feedback residuals by parameter index: of a worker's pushes and, on the first worker, of replies."""
+
+    push: Mapping[int, Array]
+    reply: Mapping[int, Array]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Segment:
+    """A flat gradient, the indices of its non-empty parameters, and their boundaries in it."""
+
+    rule: SegmentRule
+    indices: list[int]
+    bounds: list[int]
+    flat: torch.Tensor
+
+    def overlapping(self, begin: int, end: int) -> list[int]:
+        return self.indices[bisect_right(self.bounds, begin) - 1 : bisect_left(self.bounds, end)]
+
+    def split(self, flat: Array | None) -> dict[int, Array]:
+        pairs = zip(self.indices, self.bounds, self.bounds[1:], strict=False)
+        return {} if flat is None else {index: flat[begin:end] for index, begin, end in pairs}
+
+
+class ChunkReducer(Reducer):
+    """The reducer for a single group of two or more workers.
+
+    Args:
+        params: the trainable parameters.
+        codecs: the compression rule of each parameter.
+        client: this worker's client.
+        exchange: the group's gradient exchange.
+    """
+
+    def __init__(
+        self, params: Sequence[torch.nn.Parameter], codecs: Sequence[str], client: WorkerClient, exchange: GroupExchange
+    ) -> None:
+        super().__init__([], client)
+        self._exchange = exchange
+        self._segments: list[_Segment] = []
+        self._views: list[torch.Tensor] = []
+        device = params[0].device if params else torch.device("cpu")
+        self._stage = DeviceStage(device, client.rank) if device.type != "cpu" else None
+        self._intra_node: IntraNodeAllReduce | None = None
+        self._replies: DeviceReplies | None = None
+        self._is_planned = False
+        self._arrivals: Sequence[int] = ()
+        self._present: Sequence[bool] = ()
+        self._restored = Residuals({}, {})
+        """Residuals from a checkpoint or from a server-side optimizer, held until the first plan."""
+        self._has_restored = False
+        self.add(params, codecs)
+        self.num_shared, self._num_planned = len(self.params), len(self._segments)
+
+    @property
+    def may_overlap(self) -> bool:
+        # Two NCCL communicators that run at once may deadlock, and a DDP script may use its own during backward.
+        return self._is_planned and not (self._client.config.ddp and self._nccl is not None)
+
+    def view(self, index: int) -> torch.Tensor:
+        return self._views[index]
+
+    def add(self, params: Sequence[torch.nn.Parameter], codecs: Sequence[str]) -> None:
+        first, specs = len(self.params), [describe_tensor(param, "") for param in params]
+        codecs = ["none"] * len(codecs) if self._exchange.is_collective else codecs
+        self.params += params
+        self._views += [shaped(None, 0, 0, param) if not param.numel() else param for param in params]
+        for dtype, codec in sorted({(spec.dtype, codec) for spec, codec in zip(specs, codecs, strict=True)}):
+            own = [at for at, spec in enumerate(specs) if (spec.dtype, codecs[at]) == (dtype, codec) and spec.numel]
+            own.sort(key=lambda at: not params[at].is_complex())  # complex values need even offsets
+            bounds = np.cumsum([0, *(specs[at].numel for at in own)]).tolist()
+            if own:
+                self._add_segment(
+                    SegmentRule(numel=bounds[-1], dtype=dtype, codec=codec), [first + at for at in own], bounds
+                )
+
+    def prepare(self, arrivals: Sequence[int]) -> None:
+        self._arrivals = arrivals or self._arrivals
+        if not self._is_planned:
+            rows = self._client.gather(
+                [self._new_params_digest(), self._is_large()], "the other workers' first gradient"
+            )
+            self._check_shared(rows[:, 0])
+            if rows[:, 1].any():
+                self.note_scaled()
+            self._replan()
+
+    def start(self, begin: int, stop: int) -> None:
+        nccl, stage = self._nccl, self._stage
+        batch = Batch(stop=stop) if stage is None else stage.start_transfer(begin, stop, nccl)
+        if not self._stays_on_devices:
+            target = stage if stage is not None and stage.has_node_sum else None
+            self._exchange.submit(batch, is_node_sum=nccl is not None, target=target)
+
+    def clear(self, begin: int) -> None:
+        plan = self._exchange.plan
+        for segment in self._segments[self._num_planned if begin else 0 :]:
+            segment.flat.zero_()
+        for chunk in plan.chunks[begin:] if begin and plan is not None else ():
+            self._segments[chunk.segment].flat[chunk.begin : chunk.end].zero_()
+
+    def is_finite(self) -> bool:
+        return all(read_together([segment.flat.isfinite().all() for segment in self._segments]))
+
+    def facts(self) -> list[float]:
+        return [self._new_params_digest(), *self._exchange.facts()]
+
+    def wait(self, handles: Sequence[RequestHandle] = ()) -> bool:
+        own = self._exchange.handle
+        super().wait([*handles, own] if own is not None else handles)
+        if self._intra_node is not None:
+            self._intra_node.wait()
+        if self._stage is not None and not self._stays_on_devices:
+            self._stage.publish_sums(range(self._num_planned), self._nccl)
+        return True
+
+    def note_present(self, present: Sequence[bool]) -> None:
+        self._present = present
+
+    def finish(self, summed: GroupSum, *, computed: bool) -> Sequence[bool]:
+        wants_plan = self._exchange.end_round(summed.rows[:, -NUM_FACTS:])
+        digests = summed.rows[:, -NUM_FACTS - 1]
+        self._check_shared(digests, is_summed=False)
+        present = [*summed.present, *self._sum_new()] if digests[0] else summed.present
+        self._divide(summed)
+        if wants_plan or digests[0]:
+            self.num_shared = len(self.params)
+            self._replan()
+        return present
+
+    def reset(self, *, discarded: bool) -> None:
+        if discarded:  # the residual of a discarded gradient must not leak into the next step
+            self.drop_residuals()
+            self._exchange.note_discard()
+
+    def note_scaled(self) -> None:
+        self._exchange.note_scaled()
+
+    def close(self) -> None:
+        if self._intra_node is not None:
+            self._intra_node.close()
+
+    # --- residuals -------------------------------------------------------------------------------------
+
+    def residual_bytes(self, device: torch.device) -> int:
+        if self._stage is None or device != self._stage.device:
+            return 0
+        return self._stage.residual_bytes + (0 if self._replies is None else self._replies.residual_bytes)
+
+    def residuals(self) -> Residuals:
+        """Copy this worker's residuals. The residuals of all workers add up to the total compression error."""
+        if not self._is_planned:
+            return self._restored
+        push: dict[int, Array] = {}
+        reply: dict[int, Array] = {}
+        for number, segment in enumerate(self._segments[: self._num_planned]):
+            shared, own = self._exchange.residual(number), self._exchange.own_residual(number)
+            if shared is not None:
+                flat = np.zeros_like(shared) if own is None else own.copy()
+                if self._stage is not None:
+                    self._stage.add_residuals_to(number, flat)
+                push |= segment.split(flat if flat.any() else None)
+                reply |= segment.split(self._exchange.reply_residual(number))
+        return Residuals(push, reply)
+
+    def restore_residuals(self, residuals: Residuals) -> None:
+        """Set the initial residuals. Call it on all workers, before the first gradient."""
+        self._restored, self._has_restored = residuals, True
+
+    def drop_residuals(self) -> None:
+        """Discard this worker's residuals."""
+        self._exchange.drop_residuals()
+        if self._stage is not None:
+            self._stage.drop_residuals()
+
+    def _join(self, parts: Mapping[int, Array]) -> dict[int, Array]:
+        """Convert per-parameter arrays to per-segment arrays."""
+        joined: dict[int, Array] = {}
+        for number, segment in enumerate(self._segments):
+            if segment.rule.codec != "none" and not parts.keys().isdisjoint(segment.indices):
+                joined[number] = np.zeros(segment.rule.numel, segment.rule.dtype)
+                for index, part in segment.split(joined[number]).items():
+                    part[:] = parts.get(index, 0)
+        return joined
+
+    # --- internals -------------------------------------------------------------------------------------
+
+    @property
+    def _nccl(self) -> IntraNodeAllReduce | None:
+        """The NCCL all-reduce over this worker's node, if it is in use."""
+        return self._intra_node if self._intra_node is not None and self._intra_node.is_used else None
+
+    @property
+    def _stays_on_devices(self) -> bool:
+        """True if NCCL sums over all workers."""
+        return self._intra_node is not None and self._intra_node.num_members == len(self._client.roles.workers)
+
+    def _add_segment(self, rule: SegmentRule, indices: list[int], bounds: list[int]) -> None:
+        number, stage = len(self._segments), self._stage
+        flat = torch.from_numpy(self._exchange.segment(number, rule))
+        if stage is not None and all(self.params[index].device == stage.device for index in indices):
+            flat = stage.add(number, flat)
+            if stage.encoder is None and is_encoded(rule.codec) and len(self._exchange.nodes) > 1:
+                where = self._client.config.compression.where
+                stage.encoder = choose_encoder(stage.device, where=where, numel=min(rule.numel, _TRIAL_ELEMS))
+                self._replies = None if stage.encoder is None else choose_reply_encoder(stage.device, where=where)
+                self._client.channel.exchange.use_device(self._replies)
+        self._segments.append(_Segment(rule=rule, indices=indices, bounds=bounds, flat=flat))
+        for index, begin, end in zip(indices, bounds, bounds[1:], strict=False):
+            self._views[index] = shaped(flat, begin, end, self.params[index])
+
+    def _is_large(self) -> bool:
+        """Whether a gradient under the fp16 codec looks loss-scaled. A non-finite gradient does."""
+        narrow = [segment.flat for segment in self._segments if segment.rule.codec == "fp16"]
+        largest = read_together([torch.linalg.vector_norm(flat, torch.inf) for flat in narrow])
+        return not all(each <= LARGE_GRADIENT for each in largest)
+
+    def _new_params_digest(self) -> float:
+        """A fingerprint of the parameters that the other members may not know about yet; 0 if there are none."""
+        return float(sum(place * (1 + param.numel()) for place, param in enumerate(self.params[self.num_shared :], 1)))
+
+    def _check_shared(self, digests: Array, *, is_summed: bool = True) -> None:
+        if np.ptp(digests):
+            raise DataError(
+                f"cannot sum gradients at rank {self._client.rank}: the workers train different parameters; unfreeze"
+                " parameters and add parameter groups on all workers before the same batch"
+            )
+        if is_summed:
+            self.num_shared = len(self.params)
+
+    def _sum_new(self) -> list[bool]:
+        """Sum the segments that no plan covers yet. Returns, per parameter, whether any member had a gradient."""
+        present = np.array(self._present[self.num_shared :], np.uint8)
+        new = [segment.flat for segment in self._segments[self._num_planned :]]
+        hosts = [flat.cpu() for flat in new]
+        super().wait([self._client.allreduce(each) for each in (present, *(host.numpy() for host in hosts))])
+        for flat, host in zip(new, hosts, strict=True):
+            flat.copy_(host)
+        return [bool(each) for each in present]
+
+    def _divide(self, summed: GroupSum) -> None:
+        plan, (_, last) = self._exchange.plan, summed.bucket_divisors[-1]
+        has_failed = len(summed.bucket_divisors) > 1 and plan is not None
+        for segment in self._segments[self._num_planned if has_failed else 0 :] if last != 1.0 else ():
+            segment.flat.div_(last)
+        for number, chunk in enumerate(plan.chunks if has_failed and plan is not None else ()):
+            self._segments[chunk.segment].flat[chunk.begin : chunk.end].div_(summed.divisor_of(number))
+
+    def _replan(self) -> None:
+        """Make a plan for all segments, in the gradient order of the last backward. Collective over the workers."""
+        exchange, stage = self._exchange, self._stage
+        for number in range(self._num_planned) if stage is not None else ():
+            if stage is not None and (residual := exchange.residual(number)) is not None:
+                stage.move_residuals_to(number, residual)
+        if self._has_restored:
+            exchange.add_residuals(self._join(self._restored.push), self._join(self._restored.reply))
+            self._restored, self._has_restored = Residuals({}, {}), False
+        if not self._is_planned or self._num_planned < len(self._segments):
+            self._choose_nccl()
+        arrival_order = {index: place for place, index in enumerate(self._arrivals)}
+
+        def ready_at(segment: int, begin: int, end: int) -> int:
+            return max(
+                arrival_order.get(index, len(self._arrivals))
+                for index in self._segments[segment].overlapping(begin, end)
+            )
+
+        plan = exchange.replan(ready_at, as_one_node=self._stays_on_devices)
+        starts: Sequence[int] = range(len(plan.chunks))
+        if stage is not None:
+            stage.is_read_by_mpi = plan.is_collective and mpi_sums_on(self._client, stage.device)
+            starts = stage.adopt(plan, exchange.residual, is_node_sum=self._nccl is not None)
+        firsts = [len(plan.chunks)] * len(self.params)
+        for start, chunk in zip(starts, plan.chunks, strict=True):
+            for index in self._segments[chunk.segment].overlapping(chunk.begin, chunk.end):
+                firsts[index] = min(firsts[index], start)
+        self.buckets, self._is_planned, self._num_planned = Buckets(len(plan.chunks), firsts), True, len(self._segments)
+
+    def _choose_nccl(self) -> None:
+        config, mirrors = self._client.config, self._stage.mirrors if self._stage is not None else {}
+        self.close()
+        are_separate = self._exchange.wants_links and len(self._exchange.nodes) == len(self._client.roles.workers)
+        if not (config.survive or config.comm.sums == "host" or are_separate or self._exchange.is_collective):
+            self._intra_node = IntraNodeAllReduce(
+                self._client, [mirrors.get(number) for number in range(len(self._segments))]
+            )
+            self._intra_node.choose(self._exchange.nodes)

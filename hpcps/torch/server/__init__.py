@@ -1,0 +1,1 @@
+"""Runs a script's optimizer on the shards of a server."""

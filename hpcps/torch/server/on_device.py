@@ -1,0 +1,185 @@
+"""Accumulates gradients and updates shards on a server's GPU, if that is faster than the CPU.
+
+    payload ──▶ decode, accumulate, step ──▶ values on the host, where workers read them
+
+Optimizer state and accumulators stay on the device.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any, TypeAlias
+
+import numpy as np
+import torch
+
+from hpcps.compression.accumulator import Accumulator
+from hpcps.core.config import RunConfig
+from hpcps.core.plan import Shard, TensorSpec
+from hpcps.errors import ConfigError
+from hpcps.kernels import Bytes, RealArray
+from hpcps.kernels.gpu import DeviceCodecs
+from hpcps.protocol.update_rule import Rule, RuleSpec
+from hpcps.torch.device.arrays import TensorArray
+from hpcps.torch.device.devices import accelerator
+from hpcps.torch.device.encoder import DeviceMemory, is_encoded, kernels_of
+from hpcps.torch.device.responses import DeviceReplies, choose_reply_encoder
+from hpcps.torch.server import rules as server_optim
+from hpcps.torch.server.rules import TorchRule
+
+__all__ = ["DeviceRule", "ServerDevice", "replies_on", "rules_on", "step_s"]
+
+logger = logging.getLogger(__name__)
+
+MakeRule: TypeAlias = Callable[[Shard, RuleSpec, Sequence[TensorSpec]], Rule]
+
+_ROUNDS = 3
+_COPIES = 6
+"""Device memory per shard, in multiples of its size: values, a gradient, an accumulator and optimizer state."""
+_MAX_MEMORY_FRAC = 0.8
+"""Shards may use this fraction of the device memory that is free at the start."""
+
+
+class ServerDevice:
+    """A GPU that no worker uses, given by its torch device name."""
+
+    def __init__(self, name: str) -> None:
+        self.device = torch.device(name)
+        self.memory = DeviceMemory(self.device)
+        self._module = accelerator(self.device)
+        self._codecs = DeviceCodecs(self.memory, kernels_of(self.device))
+        self._free_bytes = _MAX_MEMORY_FRAC * self._module.mem_get_info(self.device)[0]
+
+    def claim(self, shard: Shard) -> bool:
+        """Reserve memory for a shard. Returns False if the kernels do not support its dtype or it does not fit."""
+        need = _COPIES * shard.num_bytes
+        fits = shard.dtype == "float32" and need <= self._free_bytes
+        self._free_bytes -= need if fits else 0
+        return fits
+
+    def release(self, shard: Shard) -> None:
+        """Release a shard's reservation."""
+        self._free_bytes += _COPIES * shard.num_bytes
+
+    def empty(self, numel: int, dtype: Any) -> TensorArray:
+        """Allocate an accumulator."""
+        return self.memory.empty(numel, dtype)
+
+    def decode_accumulate(
+        self, acc: Any, payloads: Sequence[Bytes], codecs: Sequence[int], weights: Sequence[float], *, assign: bool
+    ) -> None:
+        """Like `hpcps.kernels.decode_accumulate`; the host may overwrite the payloads afterwards."""
+        with self._module.device(self.device):
+            on_device = [self.memory.asarray(payload) for payload in payloads]
+            self._codecs.decode_accumulate(acc, on_device, codecs, weights, assign=assign)
+
+
+class DeviceRule(TorchRule):
+    """The optimizer of a shard on a GPU. The values are mirrored on the host.
+
+    Args:
+        shard: the shard to update.
+        spec: the worker's optimizer.
+        tensors: all tensors of the model.
+        place: the GPU.
+    """
+
+    def __init__(self, shard: Shard, spec: RuleSpec, *, tensors: Sequence[TensorSpec], place: ServerDevice) -> None:
+        self._gpu = place
+        super().__init__(shard, spec, tensors=tensors)
+
+    def accumulator(self) -> Accumulator:
+        return Accumulator(self._shard.numel, self._shard.dtype, self._gpu)
+
+    def load(self, values: RealArray) -> None:
+        super().load(values)
+        self._device_values[:] = values
+
+    def move_to(self, values: RealArray) -> None:
+        np.copyto(values, self.values)
+        self.values = values
+
+    def step(self, gradient: Any, **how: Any) -> None:
+        on_device: Any = gradient if isinstance(gradient, TensorArray) else self._gpu.memory.asarray(gradient)
+        super().step(on_device, **how)
+        torch.from_numpy(self.values).copy_(self._device_values.tensor)
+
+    def _build(self, values: RealArray, *, fused: bool) -> None:
+        on_device: Any = self._gpu.memory.zeros(values.size, values.dtype)
+        self._device_values = on_device
+        super()._build(on_device, fused=False)  # torch picks the fastest implementation on a GPU
+        self.values = values
+
+
+def rules_on(device: str, *, where: str) -> MakeRule:
+    """Return a factory for the optimizers of a server's shards.
+
+    Args:
+        device: the server's own torch device, or "cpu".
+        where: "host", "device", or "auto" for whichever is faster on the first shard.
+
+    Raises:
+        ConfigError: ``where`` is "device" and the device is unusable.
+    """
+    if device == "cpu" or where == "host":
+        return server_optim.make_rule
+    place: ServerDevice | None = None
+    is_chosen = False
+
+    def make(shard: Shard, spec: RuleSpec, tensors: Sequence[TensorSpec]) -> Rule:
+        nonlocal place, is_chosen
+        if not is_chosen:
+            place, is_chosen = _choose(device, where, shard, spec, tensors), True
+        if place is not None and place.claim(shard):
+            rule = DeviceRule(shard, spec, tensors=tensors, place=place)
+            weakref.finalize(rule, place.release, shard)
+            return rule
+        return server_optim.make_rule(shard, spec, tensors)
+
+    return make
+
+
+def replies_on(device: str, config: RunConfig) -> DeviceReplies | None:
+    """Return the device that sums and encodes a server's chunks of the two-hop exchange, or None for the host.
+
+    Raises:
+        ConfigError: ``compression.where`` is "device" and the device is unusable.
+    """
+    exchanges = config.sync_mode != "async" and config.optimizer_on != "servers"
+    if not (exchanges and any(is_encoded(codec) for _, codec in config.compression.parsed_rules())):
+        return None
+    return choose_reply_encoder(torch.device(device), where=config.compression.where)
+
+
+def _choose(
+    device: str, where: str, shard: Shard, spec: RuleSpec, tensors: Sequence[TensorSpec]
+) -> ServerDevice | None:
+    try:
+        place = ServerDevice(device)
+        device_s = step_s(DeviceRule(shard, spec, tensors=tensors, place=place), shard, spec)
+    except Exception as error:  # drivers, compilers and CuPy raise arbitrary types
+        if where == "device":
+            raise ConfigError(f"cannot serve on {device}: {error}; or set compression.where auto") from error
+        logger.info("this server uses no GPU: %s", error)
+        return None
+    host_s = step_s(server_optim.make_rule(shard, spec, tensors), shard, spec)
+    is_faster = device_s < host_s
+    winner = device if is_faster else "the CPU"
+    logger.info("%s updates shards: %.2g ms each on the GPU, %.2g ms on the CPU", winner, 1e3 * device_s, 1e3 * host_s)
+    return place if is_faster or where == "device" else None
+
+
+def step_s(rule: Rule, shard: Shard, spec: RuleSpec) -> float:
+    """Measure the time from two gradients on the host to updated values on the host."""
+    total, taken_s = rule.accumulator(), []
+    gradient = np.ones_like(rule.values)
+    for _ in range(_ROUNDS):
+        began_s = time.perf_counter()
+        for _ in range(2):
+            total.add(gradient.view(np.uint8), 1.0)
+        rule.step(total.mean(2.0), present=[True] * len(shard.pieces), hyper=spec.options, step_frac=1.0)
+        taken_s.append(time.perf_counter() - began_s)
+    return min(taken_s)

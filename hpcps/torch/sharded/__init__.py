@@ -1,0 +1,1 @@
+"""Observes models whose state FSDP2 or DeepSpeed shards over the workers."""

@@ -1,0 +1,100 @@
+"""What hpcps knows of a model whose library shards its state over the workers and reduces its gradients."""
+
+from __future__ import annotations
+
+import abc
+import functools
+import threading
+from collections.abc import Callable, Iterable
+from contextlib import nullcontext
+from typing import Any, Protocol
+
+import torch
+from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
+
+from hpcps.torch.intercept.autograd import uncompiled
+from hpcps.torch.trace.op_trace import OpTrace, untraced
+
+__all__ = ["ShardedModel", "ShardedWatcher", "hide_methods", "is_hidden"]
+
+
+class ShardedModel(abc.ABC):
+    """A sharded model. The library's own object holds it, so both are freed together.
+
+    Attributes:
+        module: the script's model.
+        device: on which it computes.
+    """
+
+    def __init__(self, module: torch.nn.Module, device: torch.device) -> None:
+        self.module = module
+        self.device = device
+
+    @property
+    @abc.abstractmethod
+    def syncs(self) -> bool:
+        """Whether a backward pass that began now would complete the reduction."""
+
+    @property
+    @abc.abstractmethod
+    def is_trained(self) -> bool:
+        """False for a frozen model, such as a teacher."""
+
+    @abc.abstractmethod
+    def objection(self, num_workers: int) -> str:
+        """Return why the model needs even batches, or ""."""
+
+    @abc.abstractmethod
+    def is_updated_by(self, optimizer: torch.optim.Optimizer) -> bool:
+        """Return whether an optimizer holds shards of the model."""
+
+    def gradient_shards(self) -> list[torch.Tensor]:
+        """Return this worker's part of at most two reduced gradients, if the script can change them."""
+        return []
+
+
+class ShardedWatcher(Protocol):
+    """Is told of the passes of sharded models."""
+
+    def begin_forward(self, model: ShardedModel, inputs: object) -> None:
+        """Run before a forward pass."""
+
+    def end_forward(self, model: ShardedModel, outputs: object) -> None:
+        """Run after it. FSDP leaves this out if the pass has raised."""
+
+    def on_backward(self, model: ShardedModel) -> None:
+        """Run at least once inside each backward pass that gives the model gradients."""
+
+
+class _Thread(threading.local):
+    is_hidden = False
+
+
+_thread = _Thread()
+
+
+def is_hidden() -> bool:
+    """Return whether this thread is inside one of the methods of `hide_methods`."""
+    return _thread.is_hidden
+
+
+def hide_methods(owner: type, names: Iterable[str]) -> None:
+    """Keep methods that move shards out of the trace of the loss. Their gathers have nothing to do with the batch."""
+    for name in names:
+        if hasattr(owner, name):
+            setattr(owner, name, _hidden(getattr(owner, name)))
+
+
+def _hidden(original: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        outer = _thread.is_hidden
+        _thread.is_hidden = True
+        try:
+            is_traced = any(isinstance(mode, OpTrace) for mode in _get_current_dispatch_mode_stack())
+            with untraced() if is_traced else nullcontext():  # which suspends the script's own modes too
+                return original(*args, **kwargs)
+        finally:
+            _thread.is_hidden = outer
+
+    return uncompiled(call)

@@ -1,0 +1,1 @@
+"""Reads, writes and serializes the state of a script's objects."""

@@ -1,0 +1,103 @@
+"""Gradients that a script puts into ``p.grad`` itself, for example from ``torch.autograd.grad``.
+
+No hook sees them, so the group reduces them when they are first used: by a step, or by clipping.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import TypeGuard
+
+import torch
+
+from hpcps.errors import DataError
+from hpcps.torch.gradient.group import GroupGradients
+from hpcps.torch.gradient.sharded import ShardedGradient
+from hpcps.torch.model.trained_model import TrainedModel
+from hpcps.worker.step_state import Phase
+
+__all__ = ["AssignedGradients"]
+
+logger = logging.getLogger(__name__)
+
+
+class AssignedGradients:
+    """Finds the assigned gradients of a job's ``models``."""
+
+    def __init__(self, gradients: GroupGradients, models: Sequence[TrainedModel]) -> None:
+        self._gradients = gradients
+        self._models = models
+        self._has_checked = False
+
+    def take(self, model: TrainedModel) -> None:
+        """Begin a gradient from ``p.grad`` if a model's optimizer needs one that no backward pass has provided."""
+        gradients, state = self._gradients, self._gradients.state
+        if state.phase is Phase.REDUCED or state.can_apply(self._models.index(model)):
+            added = self._added_to_reduced(model)
+            is_assigned = bool(added)
+            if added and not gradients.is_assigned and (state.sums_loss or model.sharded):
+                # The rest of p.grad is the group's sum or a placeholder, and cannot be reduced again.
+                is_assigned = model.sharded and _has_values(added)
+                self._check_unsummed(added)
+        else:
+            made_none = state.phase is Phase.APPLIED or not (state.gradient.computed or state.is_lost)
+            is_assigned = made_none and any(_is_full(param.grad) for param in model.all_params)
+        if is_assigned and model.sharded:
+            raise DataError(
+                "cannot use gradients that the script has assigned to p.grad with gradients='sharded'; pass"
+                " gradients='replicated'"
+            )
+        if is_assigned:
+            gradients.begin_assigned()
+
+    def before_clip(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+        """Return the tensors that torch is about to clip, with the group's gradient in place of each assigned one."""
+        gradients, state = self._gradients, self._gradients.state
+        if not state.syncs or (state.phase is Phase.REDUCED and self._is_complete()) or state.phase is Phase.BACKWARD:
+            return tensors
+        params = gradients.reducer.params
+        owners = {id(param.grad): index for index, param in enumerate(params) if param.grad is not None}
+        indices = [owners.get(id(each)) for each in tensors]
+        new = {id(params[index]) for index in indices if index is not None and not gradients.is_exposed(index)}
+        for model in self._models if new else ():
+            if not new.isdisjoint(map(id, model.all_params)) and not gradients.abort_failed_backward():
+                self.take(model)
+        if not (gradients.is_assigned and state.phase is Phase.LOCAL):
+            return tensors
+        gradients.finish_backward()
+        pooled = [None if index is None else params[index].grad for index in indices]
+        return [own if each is None else each for own, each in zip(tensors, pooled, strict=True)]
+
+    def _is_complete(self) -> bool:
+        """Whether a backward pass has given every parameter its part of the reduced gradient."""
+        return not self._gradients.is_assigned and all(self._gradients.present)
+
+    def _check_unsummed(self, added: list[torch.Tensor]) -> None:
+        if self._gradients.state.sums_loss and not self._has_checked and _has_values(added):
+            logger.warning(
+                'with loss="sum", a p.grad that the script sets after backward is not summed over the workers; make it'
+                " a term of the loss"
+            )
+        self._has_checked = True
+
+    def _added_to_reduced(self, model: TrainedModel) -> list[torch.Tensor]:
+        """Return each ``p.grad`` that the script has set and cannot have derived from the reduced gradient."""
+        gradients, state = self._gradients, self._gradients.state
+        if self._is_complete() or state.last.is_partial:  # members without samples wait for the step
+            return []
+        own, may_be_stale = set(map(id, model.all_params)), gradients.is_assigned and not state.sums_loss
+        return [
+            param.grad
+            for index, (param, present) in enumerate(zip(gradients.reducer.params, gradients.present, strict=False))
+            if (may_be_stale or not present) and id(param) in own and _is_full(param.grad)
+            if not gradients.is_exposed(index)
+        ]
+
+
+def _has_values(gradients: list[torch.Tensor]) -> bool:
+    return any(bool(each.any()) for each in gradients)
+
+
+def _is_full(gradient: torch.Tensor | None) -> TypeGuard[torch.Tensor]:
+    return gradient is not None and not isinstance(gradient, ShardedGradient)

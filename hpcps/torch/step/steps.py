@@ -1,0 +1,423 @@
+"""A worker's dense step: reduce the gradient over the group, then update on workers or servers.
+
+A job may have several optimizers: one backward pass produces the gradients of all, and each steps separately. The
+training loop calls this module, never the reverse. Features take part through `StepHooks`.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import Any
+
+import torch
+
+from hpcps.errors import ConfigError, DataError
+from hpcps.torch.device.devices import DeviceClock
+from hpcps.torch.device.precision import Precision
+from hpcps.torch.gradient.group import GroupGradients
+from hpcps.torch.gradient.hooks import StepHooks
+from hpcps.torch.intercept.autograd import uncompiled
+from hpcps.torch.intercept.patches import watch_clipping
+from hpcps.torch.model.buffers import BufferSync
+from hpcps.torch.model.flat import describe_tensor
+from hpcps.torch.model.trained_model import TrainedModel
+from hpcps.torch.step.assigned_gradients import AssignedGradients
+from hpcps.torch.step.micro_loops import MicroLoops
+from hpcps.torch.update.site import UpdateSite
+from hpcps.worker.context import WorkerContext
+from hpcps.worker.step_state import EMPTY_DENSITY, Phase
+
+__all__ = ["Steps"]
+
+logger = logging.getLogger(__name__)
+
+
+class Steps:
+    """The optimizer steps of one worker; ``runtime/models.py`` builds it. Construction is collective over the workers.
+
+    Args:
+        worker: this worker.
+        models: all models of the job.
+        site: holds the update, which has begun.
+        precision: the compute dtype and loss scale.
+        hooks: of the registered features.
+
+    Attributes:
+        buffers: the models' buffers, and their parameters that servers do not hold.
+        num_steps: calls of ``step``, over all optimizers.
+        is_closed: the job is over.
+    """
+
+    def __init__(
+        self,
+        worker: WorkerContext,
+        models: Sequence[TrainedModel],
+        *,
+        site: UpdateSite,
+        precision: Precision,
+        hooks: list[StepHooks],
+    ) -> None:
+        self.worker = worker
+        self.models = tuple(models)
+        self.site = site
+        self.precision = precision
+        self.hooks = hooks
+        self.num_steps = 0
+        self.is_closed = False
+        self._rank, self._client, self._metrics = worker.rank, worker.client, worker.metrics
+        self._warned_unused = False
+        self._frozen: list[torch.nn.Parameter] = []
+        self._num_listed = -1
+        """Parameters that the optimizers had when ``_frozen`` was collected."""
+        params = [param for model in models for param in model.params]
+        self.buffers = BufferSync(torch.nn.ModuleList([model.module for model in models]), params, worker)
+        self.buffers.broadcast()
+        if not worker.roles.is_single_process and params and params[0].device.type != "cpu":
+            worker.metrics.watch_device(DeviceClock(params[0].device))  # the backward pass ends on this device
+        self.gradients = GroupGradients(
+            site.update.reducer,
+            worker,
+            trainer=self,
+            precision=precision,
+            sharded=models[0].sharded,
+            sums_loss=models[0].sums_loss,
+        )
+        self.assigned = AssignedGradients(self.gradients, self.models)
+        self.micro_loops = MicroLoops(worker, self.gradients, is_auto=all(each.loss == "auto" for each in models))
+        self._keep_sparse()
+
+    # --- called by DistributedOptimizer ----------------------------------------------------------------
+
+    def zero_grad(self, model: TrainedModel) -> None:
+        """Reset the step's state after the script cleared a model's gradients."""
+        gradients = self.gradients
+        self.micro_loops.zero_grad(model)
+        if len(self.models) == 1:
+            self._drop_gradients()
+        elif not gradients.abort_failed_backward():
+            gradients.zero_grad(self.models.index(model), self.indices_of(model))
+        if gradients.state.phase is Phase.APPLIED:
+            gradients.release_cleared()
+        self.find_parameters()
+
+    def clip(self, model: TrainedModel, max_norm: float) -> torch.Tensor:
+        """Clip the norm of a model's reduced gradient, and return the norm before clipping."""
+        self._check_not_lost()
+        if not self._take_gradient(model):
+            self.gradients.finish_backward()
+        return self._clip(model, max_norm)
+
+    def step(self, model: TrainedModel, run: Callable[[], object], *, max_grad_norm: float | None) -> None:
+        """Step a model with the group's gradient; ``run`` is the local step, used if workers run the optimizer."""
+        self._check_not_lost()
+        gradients, index = self.gradients, self.models.index(model)
+        is_reduced = self._take_gradient(model)
+        self._metrics.begin_update()
+        if is_reduced or self._finish_gradient():
+            if max_grad_norm is not None and gradients.state.gradient.computed:
+                self._clip(model, max_grad_norm)
+            self._apply(index, run)
+        if not gradients.state.gradient.computed:
+            self._miss_batch()
+        self.num_steps += 1
+        self._metrics.resume()
+
+    def evaluate(self, model: TrainedModel, closure: Callable[[], Any], *, max_grad_norm: float | None) -> Any:
+        """Run a closure for an optimizer such as LBFGS, and reduce both its gradient and its loss over the group."""
+        loss, gradients = closure(), self.gradients
+        self._take_gradient(model)
+        gradients.finish_backward()
+        if gradients.state.last.is_partial:
+            raise DataError(
+                f"cannot make this step at rank {self._rank}: a batch has no gradient on some workers, which cannot"
+                " know how often the optimizer calls its closure; skip a batch on all workers with job.any(flag)"
+            )
+        if max_grad_norm is not None:
+            self._clip(model, max_grad_norm)
+        if loss is None or self.worker.num_workers == 1:
+            return loss
+        weight, local = gradients.state.gradient.weight, float(loss.detach() if torch.is_tensor(loss) else loss)
+        factor = 1.0 if gradients.state.last.is_sum else weight / (gradients.state.last.total_weight or 1.0)
+        counts = weight > 0 and factor > math.sqrt(EMPTY_DENSITY)  # a mean over no targets is NaN
+        rows = self._client.gather([local * factor if counts else 0.0], "the other workers' losses", everyone=False)
+        total = float(rows.sum())
+        return torch.full_like(loss.detach(), total) if torch.is_tensor(loss) else total
+
+    def state_dict(self, model: TrainedModel) -> dict[str, Any]:
+        """Return the ``state_dict`` of a model's optimizer, wherever it runs."""
+        self.check_state_available()
+        for hook in self.hooks:
+            hook.before_state_dict(self.models.index(model))
+        return self.site.update.state_dict(model)
+
+    def check_state_available(self) -> None:
+        """Raise `ConfigError` if the optimizer state was on servers that have shut down."""
+        if self.is_closed and self.site.on_servers:
+            raise ConfigError(
+                "cannot access the optimizer state: the job is over, and its servers have shut down; call"
+                " optimizer.state_dict() inside 'with hpcps.init()'"
+            )
+
+    def indices_of(self, model: TrainedModel) -> list[int]:
+        """Return the reducer's indices of a model's parameters."""
+        own = set(map(id, model.all_params))
+        return [index for index, param in enumerate(self.gradients.reducer.params) if id(param) in own]
+
+    # --- called by GroupGradients ----------------------------------------------------------------------
+
+    def find_parameters(self) -> None:
+        """Start training the parameters that the script has unfrozen or added since the last call."""
+        num_listed = sum(len(group["params"]) for model in self.models for group in model.param_groups)
+        if num_listed == self._num_listed and not any(param.requires_grad for param in self._frozen):
+            return
+        known = set(map(id, self.gradients.reducer.params))
+        others = [param for model in self.models for param in model.all_params if id(param) not in known]
+        new = [param for param in others if param.requires_grad]
+        if new and self.site.has_fixed_plan:
+            return  # _check_step raises once a step would omit them
+        self._num_listed, self._frozen = num_listed, [param for param in others if not param.requires_grad]
+        if not self.site.has_fixed_plan:
+            self.gradients.hook_frozen(self._frozen)
+        if new:
+            specs = tuple(describe_tensor(param, self.name_of(param)) for param in new)
+            names = [name for model in self.models for name, _ in model.module.named_parameters()]
+            self.gradients.add_parameters(new, [spec.codec for spec in self._client.with_rules(specs, names)])
+            self._keep_sparse()
+
+    def name_of(self, param: torch.Tensor) -> str:
+        """Return a parameter's first name in any model."""
+        named = (each for model in self.models for each in model.module.named_parameters())
+        return next((name for name, other in named if other is param), "a parameter outside of the model")
+
+    def begin_reduce(self) -> list[float]:
+        """Check the control flow, and return this member's step count and `Update.facts` for the summary."""
+        self.worker.flow.begin_step(self.num_steps, self._options)
+        return [float(self.num_steps), *self.site.update.facts()]
+
+    # --- called by Job, TrainingLoop and DistributedLoader ---------------------------------------------
+
+    def autocast(self) -> AbstractContextManager[object]:
+        """Return an autocast context for this worker's compute dtype."""
+        return self.precision.autocast()
+
+    @uncompiled
+    def backward(self, loss: torch.Tensor, **options: Any) -> None:
+        """Run the backward pass with this worker's loss scale."""
+        with self.gradients.scaled(), self.gradients.losses.unscaled(loss):
+            (loss * self.precision.scale).backward(**options)  # type: ignore[no-untyped-call]
+
+    @property
+    def num_gradients(self) -> int:
+        """Gradients that the script has computed. If the count stays the same, it has skipped a batch."""
+        return self.gradients.state.num_gradients
+
+    def end_batch(self, gradients_before: int) -> None:
+        """End a batch. If `num_gradients` has not grown since it began, join the group's step with weight 0."""
+        self.gradients.abort_failed_backward()
+        if self.num_gradients <= gradients_before or self.gradients.state.owes_reduction:
+            for hook in self.hooks:
+                hook.skip_batch()
+            self._miss_batch()
+            self._idle_step()
+
+    def drop_reduced(self) -> None:
+        """Drop a gradient that no step will apply, unless it is still being accumulated."""
+        if not self.gradients.state.accumulating:
+            self._drop_gradients()
+
+    def before_barrier(self) -> None:
+        """End an open step: members without samples wait for its outcome, and would never reach the barrier."""
+        self.micro_loops.join_reduction()
+        if self.gradients.reducer.decisions.is_open:
+            self.gradients.discard_reduced()
+
+    def leave_group(self, *, stays: bool, num_groups: int) -> None:
+        """Prepare for a new generation of ``num_groups`` groups; ``stays`` means that the membership is unchanged.
+
+        Raises:
+            DataError: the membership changes during gradient accumulation.
+        """
+        gradients = self.gradients
+        if gradients.state.accumulating and not stays:
+            raise DataError(
+                f"cannot change groups at rank {self._rank}: gradient accumulation is in progress; accumulate the same"
+                " number of batches from the start of each epoch, or set grouping.regroup=false"
+            )
+        if not stays:
+            gradients.discard_reduced()
+            gradients.state.leave_group()
+        gradients.reducer.wait_idle()
+        self._settle()
+        self.site.leave_group(num_groups, gradients, stays=stays)
+
+    @property
+    def has_residuals(self) -> bool:
+        """Whether the groups that `leave_group` has left may have error-feedback residuals of their pushes."""
+        return self.site.may_push_gradients
+
+    def join_group(self) -> None:
+        """Pull the latest parameters, once all pushes of the old groups are applied. Collective over the workers."""
+        for hook in self.hooks:
+            hook.invalidate()
+        self.site.refresh()
+        for hook in self.hooks:
+            hook.after_refresh()
+
+    def enter_group(self) -> None:
+        """Start stepping in the new groups. Collective over the workers."""
+        self.site.enter_group(self.gradients)
+
+    def flush(self) -> None:
+        """Let the servers apply all that the group's local steps have changed. Collective over the group."""
+        self.site.flush()
+
+    def before_close(self) -> None:
+        """Run before the worker leaves the job."""
+        self.site.before_close()
+
+    def finish(self) -> None:
+        """Flush all pushes and give every worker the final parameters. Collective over the workers."""
+        self._drop_gradients()
+        if self.site.may_push_gradients:  # a merge waits for its responses, once no window waits for this group
+            self._client.wait_responses()
+        self._settle()
+        for hook in self.hooks:
+            hook.invalidate()
+        self.site.update.finish()
+        self.buffers.finish()
+        self._client.barrier()
+
+    def close(self) -> None:
+        """Detach from the models."""
+        self.is_closed = True
+        self.site.close()
+        watch_clipping(None)
+        self.gradients.detach()
+        for hook in self.hooks:
+            hook.close()
+
+    # --- internals -------------------------------------------------------------------------------------
+
+    def _take_gradient(self, model: TrainedModel) -> bool:
+        """Take any assigned gradients; return True if another optimizer has stepped with the model's gradient."""
+        if not self.gradients.abort_failed_backward():
+            self.micro_loops.check_complete(model)
+            self.assigned.take(model)
+        return self.gradients.state.can_apply(self.models.index(model))
+
+    def _idle_step(self) -> None:
+        """Take part in the group's step without samples."""
+        gradients, kept = self.gradients, {}
+        if not gradients.abort_failed_backward():
+            if not gradients.state.awaits_sum:
+                self._client.skip_batch(gradients.state.num_reduced, self.worker.batch.global_id)
+                return
+            kept = gradients.copy_exposed()
+            self._drop_gradients()
+        if self._finish_gradient():
+            self._apply(0, None)
+        # The script never saw this gradient. It may clear gradients only after its own steps.
+        for param in gradients.reducer.params:
+            param.grad = None
+        gradients.restore_exposed(kept)
+
+    def _drop_gradients(self) -> None:
+        """Drop the gradients that no step has applied, including accumulated ones."""
+        if not (self.gradients.abort_failed_backward() or self.gradients.state.phase is Phase.APPLIED):
+            self.gradients.start_step()
+
+    def _clip(self, model: TrainedModel, max_norm: float) -> torch.Tensor:
+        for hook in self.hooks:
+            hook.check_clip(self.models.index(model))
+        if model.sharded:
+            return self.gradients.reducer.decisions.clip(max_norm)
+        return torch.nn.utils.clip_grad_norm_(model.all_params, max_norm)
+
+    def _finish_gradient(self) -> bool:
+        """Complete the reduction; return False if the other members drop the step."""
+        gradients = self.gradients
+        gradients.finish_backward()
+        if len(self.models) > 1 and gradients.state.last.is_partial:
+            raise DataError(
+                f"cannot make this step at rank {self._rank}: a batch has no gradient on some workers, which cannot"
+                f" know how many steps {len(self.models)} optimizers make of it; skip a batch on all workers with"
+                " job.any(flag)"
+            )
+        if gradients.state.gradient.computed or gradients.reducer.decisions.follow():
+            return True
+        gradients.start_step()
+        return False
+
+    def _apply(self, index: int, run: Callable[[], object] | None) -> None:
+        """Step an optimizer with the reduced gradient; ``run`` is None if this worker's script skipped the batch."""
+        gradients, began_s = self.gradients, time.monotonic()
+        self._check_step(index)
+        self.site.before_step()
+        is_first = gradients.state.phase is Phase.REDUCED
+        exchange_s = self.site.update.apply(gradients, index, num_steps=self.num_steps, run=run)
+        gradients.state.apply(index)
+        for param in self.models[index].all_params if gradients.state.sums_loss else ():
+            param.grad = None  # a member cannot accumulate its own gradient onto the group's sum
+        self.site.after_step(gradients)
+        fields: dict[str, float] = {}
+        waited_s = is_first * gradients.waited_s  # counted once, even if several optimizers apply the gradient
+        for hook in self.hooks:
+            waited_s += hook.end_step(fields)
+        if (
+            self.worker.roles.is_single_process
+        ):  # a single process never waits: report the optimizer's time for the diagnosis
+            exchange_s = time.monotonic() - began_s
+        self._metrics.end_step(
+            index,
+            num_optimizers=len(self.models),
+            waited_s=waited_s + exchange_s,
+            exchange_s=exchange_s,
+            staleness=self._client.take_staleness(),
+            fields=fields,
+        )
+
+    def _check_step(self, index: int) -> None:
+        if self.site.has_fixed_plan:
+            num_trained = sum(param.requires_grad for each in self.models for param in each.all_params)
+            if num_trained > sum(param.requires_grad for param in self.gradients.reducer.params):
+                raise DataError(
+                    f"cannot step at rank {self._rank}: a parameter was frozen when DistributedOptimizer was made and"
+                    f" is trainable now, but the servers do not hold it ({self.site.server_reason}); freeze after"
+                    " making the optimizer"
+                )
+        for hook in self.hooks:
+            hook.check_step(index)
+
+    def _settle(self) -> None:
+        self.site.update.settle()
+        for hook in self.hooks:
+            hook.settle()
+
+    def _keep_sparse(self) -> None:
+        """Keep gradients sparse for SparseAdam, and for the optimizers that servers cannot run."""
+        models = [each for each in self.models if each.refusal or isinstance(each.optimizer, torch.optim.SparseAdam)]
+        self.gradients.sparse.kept = {id(param) for model in models for param in model.all_params}
+
+    def _options(self) -> list[float]:
+        return [number for model in self.models for number in model.options]
+
+    def _miss_batch(self) -> None:
+        self._metrics.miss_batch()
+        if not self._warned_unused:
+            logger.warning(
+                "the script computed no gradient for a batch, so this worker has weight 0 in that step. A script that"
+                " prefetches must fetch after optimizer.step(), or its gradients get the weight of the wrong batch"
+            )
+            self._warned_unused = True
+
+    def _check_not_lost(self) -> None:
+        if self.gradients.state.is_lost and not self.gradients.state.gradient.computed:
+            raise DataError(
+                f"cannot use the gradient at rank {self._rank}: it was discarded by a regrouping or a barrier between"
+                " backward and step; call step before job.barrier and before fetching the next batch, or set"
+                " grouping.regroup=false"
+            )

@@ -1,0 +1,1 @@
+"""Traces the operators of a batch, and follows its samples through them."""

@@ -1,0 +1,390 @@
+"""Follows the samples of a batch through a trace of operators, to show that a loss is a sum over samples.
+
+Every storage gets a label (``sample_labels.py``). A tensor that was made outside the trace has rows if its shape fits
+the batch size, unless an earlier batch has used it too. Inside a model, code often routes tokens in ways that no rule
+follows, so there the result of a layer has rows again, unless real values of several samples were clearly combined.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+
+from hpcps.torch.trace.carried_rows import CarriedRows
+from hpcps.torch.trace.number_flow import NumberFlow
+from hpcps.torch.trace.op_trace import Op, View, views_in
+from hpcps.torch.trace.sample_labels import SHARED, Cause, Kind, Label, Operand, label_of_rows, label_of_totals, mixed
+
+__all__ = ["BACKWARD", "FORWARD", "GATHERED", "OUTPUTS", "SampleFlow", "is_multiple"]
+
+FORWARD = "<forward>"
+"""Marks a model's inputs. Its argument ``is_new`` says whether a new batch begins."""
+OUTPUTS = "<outputs>"
+"""Marks a model's outputs. Its argument ``is_opaque`` says whether compiled or custom code has made one of them."""
+BACKWARD = "<backward>"
+"""Marks the start of a backward pass that is weighted."""
+GATHERED = "<gathered>"
+"""Marks the result of a gather."""
+
+_FACTORIES = ("empty", "zeros", "ones", "full", "rand", "new_", "lift_fresh", "scalar_tensor", "normal")
+_LAYERS = ("mm", "addmm", "convolution", "embedding")
+_STATISTICS = (
+    "max", "min", "amax", "amin", "aminmax", "std", "var", "std_mean", "var_mean", "median", "linalg_vector_norm",
+    "logsumexp", "_softmax", "_log_softmax",
+)  # fmt: skip
+"""Operators that no routing of tokens applies across samples."""
+_MAX_VIEWS = 4
+"""A leading dimension of up to this many batch sizes is taken for concatenated views of each sample."""
+
+
+class SampleFlow:
+    """The labels of one trace.
+
+    Args:
+        num_workers: scripts multiply their batch size by it.
+
+    Attributes:
+        by_node: the label of each differentiable result since the last `follow`, by its node's sequence number.
+        factors: the Python numbers that have scaled batch data since then, apart from those of its ``visible`` nodes.
+        input_cause: why an input of a model was mixed since then, if one was.
+        numbers: the Python numbers behind each tensor, apart from the divisors of ``visible`` nodes.
+        carried: finds rows that one batch hands to the next.
+        has_read_statistic: the script has read a statistic of its batch, other than a loss, into Python.
+        has_batch_norm: batch statistics have normalized a layer.
+        reorders_inputs: the script mixes its input with a reordered copy, as mixup does.
+        has_unweighted_update: a gradient from a backward pass without weights has reached a parameter.
+        node_counts: set by the owner: first dimensions that count the nodes of a batch of graphs.
+    """
+
+    def __init__(self, num_workers: int) -> None:
+        self.by_node: dict[int, Label] = {}
+        self.factors: set[float] = set()
+        self.input_cause = Cause.NONE
+        self.numbers = NumberFlow()
+        self.carried = CarriedRows()
+        self.has_read_statistic = False
+        self.has_batch_norm = False
+        self.reorders_inputs = False
+        self.has_unweighted_update = False
+        self.node_counts: frozenset[int] = frozenset()
+        self._num_workers = num_workers
+        self._size = 0
+        self._labels: dict[int, tuple[Label, int]] = {}
+        """By storage: its label, and for rows the stride from one sample to the next."""
+        self._of_this_batch: set[int] = set()
+        """Storages that count as constants if the next batch uses them too."""
+        self._read: dict[float, Label] = {}
+        """The fractions that the script has read from tensors. Whole numbers equal a constant too often."""
+        self._unweighted: set[int] = set()
+        self._differentiable: set[int] = set()
+        self._visible: frozenset[int] = frozenset()
+        self._cleared: frozenset[float] = frozenset()
+        self._depth = 0
+        self._is_in_batch = False
+        self._awaits_backward = False
+        self._is_in_weighted = False
+
+    def follow(
+        self, ops: Sequence[Op], *, size: int, visible: Iterable[int] = (), cleared: Iterable[float] = ()
+    ) -> None:
+        """Label the results of further operators.
+
+        Args:
+            ops: the next records of the trace.
+            size: the local batch size.
+            visible: autograd nodes whose constants the caller checks itself.
+            cleared: numbers that are known not to follow the batch size.
+        """
+        self._size = max(1, size)
+        self._visible = frozenset(visible)
+        self._cleared = frozenset(cleared)
+        self.factors = set()
+        self.input_cause = Cause.NONE
+        for op in ops:
+            if op.name.startswith("<"):
+                self._on_mark(op)
+            else:
+                self._follow_unweighted(op)
+                self._on_op(op)
+                if not op.is_backward:
+                    self.numbers.follow(op, is_visible=op.name in ("mul", "div") and op.node in self._visible)
+
+    def label(self, view: View) -> Label:
+        """Return the current label of a tensor."""
+        if view.is_parameter:
+            return SHARED
+        if view.storage not in self._labels:
+            seed = self._by_shape(view)
+            is_helper = self._depth and seed.kind is Kind.ROWS and not view.requires_grad  # a mask or a table
+            self._store(view, seed._replace(is_guess=True) if is_helper else seed)
+        label, stride = self._labels[view.storage]
+        if label.kind is not Kind.ROWS:
+            return label
+        for dim, (length, step) in enumerate(zip(view.shape, view.strides, strict=True)):
+            if label.num_rows < 2 and length == label.num_rows:
+                return label._replace(dim=dim)
+            if length > 1 and step and stride and not stride % step and not length * step % (stride * label.num_rows):
+                return label._replace(dim=dim, inner=stride // step)
+        return SHARED if label.is_guess else mixed(Cause.UNTRACKED)  # a part of the rows
+
+    def label_of_number(self, number: float) -> Label:
+        """Return the label of the tensor from which the script has read a number, or its inverse."""
+        inverse = 1 / number if number else 0.0
+        return self._read.get(number) or self._read.get(round(inverse, 9)) or SHARED
+
+    def _on_mark(self, op: Op) -> None:
+        if op.name == FORWARD:
+            if op.args["is_new"]:
+                self._begin_batch()
+            for view in op.outputs:
+                self._check_input(view)
+            if not any(self.label(view).kind is Kind.ROWS for view in op.outputs):
+                self.input_cause = max(self.input_cause, Cause.UNTRACKED)
+            self._depth += 1
+        elif op.name == OUTPUTS:
+            self._depth = max(0, self._depth - 1)
+            for view in op.outputs:
+                label = self.label(view)
+                is_lost = label.kind is Kind.MIXED and not label.is_certain
+                if (
+                    is_lost
+                    or (label.is_guess and label.kind is Kind.ROWS)
+                    or (op.args["is_opaque"] and not label.is_certain)
+                ):
+                    found = self._by_shape(view)
+                    self._store(view, found._replace(is_guess=False) if found.kind is Kind.ROWS else label)
+        elif op.name == BACKWARD:
+            self._awaits_backward = True
+            self._is_in_batch = False
+            self.carried.begin_backward()
+        else:
+            for view in op.outputs:
+                self._store(view, mixed(Cause.GATHER)._replace(is_certain=True))
+
+    def _begin_batch(self) -> None:
+        self.carried.begin_batch()
+        for storage in self._of_this_batch:
+            if self._labels[storage][0].cause is not Cause.GATHER:
+                self._labels[storage] = SHARED, 0
+        self._of_this_batch.clear()
+        for storage, (label, _) in self._labels.items():
+            if label.is_guess and label.kind in (Kind.SUM, Kind.MEAN):  # a running average of the first batch
+                self._labels[storage] = label._replace(is_guess=False), 0
+        self._is_in_batch = True
+
+    def _check_input(self, view: View) -> None:
+        label = self.label(view)
+        if label.kind is Kind.ROWS:
+            self._store(view, label._replace(is_guess=False))
+        elif label.cause is Cause.REORDERED and not view.requires_grad:
+            self.reorders_inputs = True
+            self._store(view, self._by_shape(view))
+        elif view.shape:
+            self.input_cause = max(self.input_cause, label.cause)
+
+    def _follow_unweighted(self, op: Op) -> None:
+        """Follow what a backward pass without weights has computed, as by ``torch.autograd.grad``."""
+        if op.is_backward and self._awaits_backward:
+            self._awaits_backward = False
+            self._is_in_weighted = True
+        self._is_in_weighted &= op.is_backward
+        sources = [view for view in views_in(op.args.values()) if view.storage in self._unweighted]
+        if self._is_in_weighted or not (sources or op.is_backward):
+            return
+        self._unweighted.update(view.storage for view in op.outputs)
+        self.has_unweighted_update |= any(view.is_parameter for view in op.outputs)
+
+    def _on_op(self, op: Op) -> None:
+        if self._is_in_weighted or not (op.outputs or op.value is not None):
+            return
+        known = len(self._labels)
+        operands = [Operand(name, view, self.label(view)) for name, arg in op.args.items() for view in views_in([arg])]
+        if self._is_in_batch and len(self._labels) > known and op.name not in ("_to_copy", "copy", "_pin_memory"):
+            self._of_this_batch.update(each.view.storage for each in operands if not each.view.is_parameter)
+        if op.name == "_local_scalar_dense":
+            self._on_read(op.value, operands)
+            return
+        if "batch_norm" in op.name:  # its statistics are the layer's own affair, which the user is told about
+            self.has_batch_norm |= bool(op.args.get("training")) and operands[0].label.kind is Kind.ROWS
+            self._store(op.outputs[0], operands[0].label if op.outputs[0].shape == operands[0].view.shape else SHARED)
+            return
+        for position, output in enumerate(op.outputs):
+            label = self._result(op, operands, output)
+            if label is None or (position and label.cause is Cause.UNTRACKED):
+                self._labels.pop(output.storage, None)
+                self._of_this_batch.discard(output.storage)
+                continue
+            if any(each.label.is_routed for each in operands) and not _is_layer(op, operands):
+                label = label._replace(is_routed=True)
+            self._store(output, label)
+            self.carried.follow(op, operands, output, has_rows=label.kind is Kind.ROWS)
+            if op.node >= 0:
+                self._differentiable.add(output.storage)
+                self.by_node.setdefault(op.node, label)
+                self._of_this_batch.add(output.storage)
+
+    def _on_read(self, value: object, operands: Sequence[Operand]) -> None:
+        for _, view, label in operands:
+            if isinstance(value, float) and not value.is_integer():
+                self._read[value] = label
+                self._read[round(value, 9)] = label
+            is_local = label.kind is not Kind.SHARED and not label.is_guess and not isinstance(value, bool)
+            self.has_read_statistic |= is_local and view.storage not in self._differentiable
+
+    def _result(self, op: Op, operands: list[Operand], output: View) -> Label | None:
+        """Return the label of a result; None if its shape is to decide."""
+        if op.is_collective:
+            return _collective(op, operands)
+        if op.name.startswith(_FACTORIES) and not op.name.endswith("_like") and op.name != "normal_functional":
+            return self._new_tensor(op, output)
+        if op.name == "arange":
+            return SHARED._replace(is_index=True)
+        operands = [each for each in operands if each.name != "out"]
+        if op.name in ("mul", "div") and op.node in self._visible:
+            return next(each.label for each in operands if each.view.requires_grad)
+        operands += self._read_operands(op)
+        data = [each for each in operands if each.label.kind is not Kind.SHARED]
+        if not data and any(each.label.is_pooled for each in operands):
+            return self._from_pooled(op)
+        if not data:
+            return operands[0].label if op.name in ("_to_copy", "clone") else SHARED
+        if self._scales_by_size(op, operands, data[0].view):
+            return mixed(Cause.SIZE)
+        label = self._combine(op, operands, output)
+        if label.cause is Cause.REORDERED and self.reorders_inputs and op.node < 0:
+            return None  # the targets of mixup
+        if self._depth and label.kind is Kind.MIXED and not label.is_certain and op.name in _LAYERS:
+            length = output.shape[0] if output.shape else 0
+            if length and not length % self._size and length not in self.node_counts:
+                return Label(Kind.ROWS, inner=length // self._size, num_rows=self._size)
+            return Label(Kind.ROWS, is_ragged=True)
+        return label
+
+    def _combine(self, op: Op, operands: list[Operand], output: View) -> Label:
+        is_guess = all(each.label.is_guess for each in operands if each.label.kind is not Kind.SHARED)
+        is_routed = False
+        if self._depth and op.name != "index" and any(each.label.kind is Kind.ROWS for each in operands):
+            is_routed = any(_may_route(each) and _is_of_samples(each.label) for each in operands)
+            operands = [_as_shared(each) if _may_route(each) else each for each in operands]
+        labels = [each.label for each in operands]
+        kinds = {label.kind for label in labels} - {Kind.SHARED}
+        if Kind.MIXED in kinds:
+            label = max(labels, key=lambda label: (label.is_certain, label.cause))
+            return label._replace(is_guess=is_guess)
+        if Kind.ROWS not in kinds:
+            label = label_of_totals(op, operands)
+        elif len(kinds) > 1:
+            label = mixed(Cause.STATISTIC)
+        else:
+            label = label_of_rows(op, operands, output)
+        if label.kind is Kind.ROWS:
+            return label._replace(is_routed=is_routed)
+        is_statistic = label.cause is Cause.STATISTIC and (kinds != {Kind.ROWS} or op.name in _STATISTICS)
+        is_real = not is_guess and all(each.view.dtype.is_floating_point for each in operands)
+        is_certain = (is_statistic and is_real) or (op.node >= 0 and label.cause is Cause.PAIRS)
+        return label._replace(is_certain=is_certain, is_guess=is_guess and op.node < 0, is_routed=is_routed)
+
+    def _from_pooled(self, op: Op) -> Label:
+        """Label a function of a sum over all ranks, which scripts divide by ``len(x) * world_size``."""
+        number = op.args.get("other") if op.name in ("mul", "div") else None
+        if isinstance(number, int | float) and number:
+            value = max(abs(number), 1 / abs(number))
+            if abs(number) not in self._cleared and is_multiple(value, self._size) and value != self._num_workers:
+                self.factors.add(abs(number))
+                return mixed(Cause.SIZE)._replace(is_certain=True)
+        return SHARED._replace(is_pooled=True)
+
+    def _new_tensor(self, op: Op, output: View) -> Label | None:
+        number = op.args.get("fill_value", op.args.get("s", op.value))
+        if not isinstance(number, int | float):
+            return None
+        if math.prod(output.shape) == 1:
+            label = self.label_of_number(number)
+            return label._replace(literal=number) if label.kind is Kind.SHARED else label
+        return mixed(Cause.SIZE) if self._is_size(number, output) else None
+
+    def _read_operands(self, op: Op) -> list[Operand]:
+        """Return the numbers among an operator's arguments that the script has computed from its batch."""
+        if self._depth or not op.is_pointwise:
+            return []
+        numbers = [(name, each) for name, each in op.args.items() if isinstance(each, float)]
+        found = [(name, self.label_of_number(each)) for name, each in numbers]
+        scalar = op.outputs[0]._replace(shape=(), strides=(), requires_grad=False)
+        return [Operand(name, scalar, label) for name, label in found if label.kind is not Kind.SHARED]
+
+    def _scales_by_size(self, op: Op, operands: Sequence[Operand], view: View) -> bool:
+        """Note the numbers by which an operator scales batch data, and return whether one may be the batch size."""
+        if op.name in ("mul", "div"):
+            numbers = [op.args.get("other"), *(each.label.literal for each in operands)]
+        else:
+            numbers = [op.args.get("alpha")]
+        factors = [abs(each) for each in numbers if isinstance(each, int | float) and abs(each) not in (0, 1)]
+        self.factors.update(factors)
+        return any(self._is_size(factor, view) for factor in factors)
+
+    def _is_size(self, number: float, view: View) -> bool:
+        """Models have many constants, such as the scale of attention; only a second batch size can tell for those."""
+        if self._depth or abs(number) in (0, 1) or abs(number) in self._cleared or not math.isfinite(number):
+            return False
+        multiples = {1, self._num_workers, math.prod(view.shape) // self._size}
+        value = max(abs(number), 1 / abs(number))
+        return any(math.isclose(value, self._size * each, rel_tol=1e-6) for each in multiples)
+
+    def _by_shape(self, view: View) -> Label:
+        size = self._size
+        if view.shape and view.shape[0] != size and view.shape[0] in self.node_counts:
+            return Label(Kind.ROWS, is_ragged=True)
+        if size in view.shape:
+            dim = view.shape.index(size)
+            if not dim or view.shape[0] % size or view.shape[0] > _MAX_VIEWS * size:
+                return Label(Kind.ROWS, dim=dim, num_rows=size, is_guess=dim > 0)
+        if view.shape and view.shape[0] and not view.shape[0] % size:
+            is_views = view.shape[0] <= _MAX_VIEWS * size
+            return Label(Kind.ROWS, num_rows=size if is_views else 0, is_guess=not is_views)
+        return SHARED
+
+    def _store(self, view: View, label: Label) -> None:
+        stride = 0
+        if label.kind is Kind.ROWS and label.dim >= len(view.shape):
+            label = mixed(Cause.UNTRACKED)
+        elif label.kind is Kind.ROWS:
+            length = view.shape[label.dim]
+            if not label.num_rows or length % (label.inner * label.num_rows):
+                label = label._replace(inner=1, num_rows=length)
+            stride = view.strides[label.dim] * label.inner
+        self._labels[view.storage] = label, stride
+
+
+def is_multiple(number: float, size: int) -> bool:
+    """Return whether a positive number, or its inverse, is a multiple of a batch size."""
+    ratio = max(number, 1 / number) / size
+    return math.isfinite(ratio) and round(ratio) > 0 and math.isclose(ratio, round(ratio), rel_tol=1e-6)
+
+
+def _is_layer(op: Op, operands: Sequence[Operand]) -> bool:
+    return op.name in _LAYERS and any(each.label.kind is Kind.SHARED for each in operands)
+
+
+def _is_of_samples(label: Label) -> bool:
+    return label.kind is not Kind.SHARED and not label.is_guess
+
+
+def _may_route(operand: Operand) -> bool:
+    """Whether an operand inside a model may be a mask, a table of positions or a route of tokens."""
+    view, label = operand.view, operand.label
+    is_total = label.kind is not Kind.MIXED and _is_of_samples(label) and view.dtype.is_floating_point
+    return not (view.requires_grad or label.is_certain or label.kind is Kind.ROWS or is_total)
+
+
+def _as_shared(operand: Operand) -> Operand:
+    return operand._replace(label=SHARED, view=operand.view._replace(strides=(0,) * len(operand.view.shape)))
+
+
+def _collective(op: Op, operands: Sequence[Operand]) -> Label:
+    """A sum over all ranks does not depend on the cut. Rows and means of other ranks do."""
+    is_in_place = not any(each.name.startswith("input") for each in operands)
+    labels = [each.label for each in operands if is_in_place or each.name.startswith("input")]
+    if all(label.kind in (Kind.SHARED, Kind.SUM, Kind.COUNT) or label.is_guess for label in labels):
+        return SHARED._replace(is_pooled=any(label.kind in (Kind.SUM, Kind.COUNT) for label in labels))
+    is_mean = all(label.kind is Kind.MEAN for label in labels) or "reduce" in op.name
+    return mixed(Cause.STATISTIC if is_mean else Cause.GATHER)._replace(is_certain=not is_mean)

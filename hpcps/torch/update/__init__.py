@@ -1,0 +1,1 @@
+"""Turns a reduced gradient into new parameters: on the workers, on the servers, or by local steps."""

@@ -1,0 +1,348 @@
+"""The update on the servers: each member pushes the shards that it owns, and pulls new values as the mode requires.
+
+The parameters live in flat buffers that pull responses are written to. The script's own optimizer holds no state.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+
+from hpcps.compression.encoder import Encoded
+from hpcps.core.plan import TensorSpec
+from hpcps.errors import DataError
+from hpcps.torch.device.arrays import TensorArray
+from hpcps.torch.device.encoder import choose_encoder, is_encoded
+from hpcps.torch.gradient.group import GroupGradients
+from hpcps.torch.gradient.hooks import StepHooks
+from hpcps.torch.gradient.inflight import InflightGradient
+from hpcps.torch.gradient.sparse import densify_
+from hpcps.torch.model.flat import FlatTensors
+from hpcps.torch.model.trained_model import State, TrainedModel
+from hpcps.torch.reduce.shard_reducer import ShardReducer
+from hpcps.torch.server.rules import restore_numbers_
+from hpcps.torch.state.optimizer_state import join_optimizer_state, split_optimizer_state
+from hpcps.torch.update.base import own_state
+from hpcps.worker.client import Array
+from hpcps.worker.context import WorkerContext
+from hpcps.worker.interfaces import Contribution
+from hpcps.worker.server_state import init_servers, request_optimizer_state, send_optimizer_state
+from hpcps.worker.step_state import GroupSum
+from hpcps.worker.weight_edits import EditComparison, WeightEdits
+
+__all__ = ["ServerUpdate"]
+
+logger = logging.getLogger(__name__)
+
+
+class ServerUpdate:
+    """The `Update` that runs on the servers. Construction is collective over the workers, and needs a registered plan.
+
+    Args:
+        worker: this worker.
+        models: all models of the job.
+        specs: their parameters.
+        hooks: of the features, which push after the dense gradient.
+    """
+
+    def __init__(
+        self,
+        worker: WorkerContext,
+        models: Sequence[TrainedModel],
+        specs: Sequence[TensorSpec],
+        hooks: Sequence[StepHooks],
+    ) -> None:
+        self._worker = worker
+        self._client = client = worker.client
+        self._models = models
+        self._hooks = hooks
+        self._sharded = models[0].sharded
+        self._overlap = 0 if worker.roles.is_single_process else worker.config.overlap
+        self._params = [param for model in models for param in model.params]
+        in_place = worker.roles.is_single_process and not self._sharded
+        self._flat = FlatTensors(
+            self._params, specs, route=client.route, allocate=None if in_place else client.allocate
+        )
+        for module in (each for model in models for each in model.module.modules()):
+            if isinstance(module, torch.nn.RNNBase):  # cuDNN needs contiguous weights
+                module.flatten_parameters()
+        self._values = self._flat.shard_values()
+        encoded = [shard.numel for shard in client.route.shards if is_encoded(shard.codec)]
+        devices, where = self._flat.devices, worker.config.compression.where
+        is_encodable = encoded and len(devices) == 1
+        client.compression.use_device(
+            choose_encoder(devices.pop(), where=where, numel=max(encoded)) if is_encodable else None
+        )
+        self.reducer = ShardReducer(self._flat, worker, owned=self._sharded)
+        self._edits = WeightEdits(client.route.shards, self._values)
+        self._comparison = EditComparison(self._values)
+        self._last = GroupSum()
+        self._has_pushed = False
+
+    def begin(self) -> None:
+        """Give all workers and the servers the first worker's values, and the servers its optimizer state."""
+        worker = self._worker
+        for flat in self._flat.values.values() if not worker.roles.is_single_process else ():
+            self._client.broadcast(flat.numpy())
+        self._flat.install()
+        states: dict[int, dict[str, Array]] = {}
+        for model in self._models:
+            state = own_state(model)
+            states |= self._split(model, state) if state else {}
+        first = self._values
+        if worker.worker_index == 0 and not worker.roles.is_single_process:
+            first = self._flat.shard_grads()  # servers read these in place
+            for shard, values in zip(first, self._values, strict=True):
+                shard[:] = values
+        init_servers(self._client, first, self._options(), states)
+        self._edits.note(self._watched())
+
+    def facts(self) -> list[float]:
+        return [*itertools.chain(*self._options()), *self._comparison.facts]
+
+    def apply(
+        self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
+    ) -> float:
+        began_s, reducer, metrics = time.monotonic(), self.reducer, self._worker.metrics
+        summed = self._last = gradients.state.last
+        changed = self._find_edits(before_push=True)
+        self._has_pushed = True
+        if not all(self._client.owns(key) for key in changed):
+            raise DataError(
+                f"cannot step at rank {self._worker.rank}: the script changed weights by itself after a batch that had"
+                " no samples for another worker, which missed the change; use drop_last=True or a global batch that"
+                " divides the dataset"
+            )
+        self._flat.wait_uploads()
+        edits = self._client.overwrite(changed, self._values, self._options())
+        computed = gradients.state.gradient.computed
+        present = self._gather(summed.present, computed=computed)
+        self._client.control.wait("the last payloads to leave", handles=self._client.encoded_pushes)
+        encoded, assignment = self._encode(optimizer_index), self._worker.batch.assignment
+        contribution = Contribution(
+            weight=summed.total_weight,
+            share_frac=assignment.batch_frac if assignment is not None else 1.0,
+            options=self._group_options(optimizer_index, num_steps),
+            present=present,
+            sample_cost=metrics.sample_cost,
+        )
+        reducer.decisions.end(commits=True)
+        self._send_to_idle(computed=computed)
+        number, wait = gradients.state.num_reduced, reducer.decisions.wait
+        pushes = self._client.push(
+            reducer.shards, contribution, part=optimizer_index, number=number, encoded=encoded, wait=wait
+        )
+        encoded_handles = set(self._client.encoded_pushes)
+        plain = [each for each in pushes if each not in encoded_handles]
+        reducer.pushes = [each for each in reducer.pushes if not each.done] + edits + plain
+        for hook in self._hooks:
+            hook.push(optimizer_index, share_frac=contribution.share_frac, num_steps=num_steps)
+        self._take_responses(optimizer_index)
+        if reducer.has_inflight_pushes:
+            self._wrap_inflight(gradients, optimizer_index)
+        return time.monotonic() - began_s + reducer.take_push_wait_s()
+
+    def state_of(self, model: TrainedModel) -> State:
+        first, numbers = self._first_tensor(model), model.numbers
+        found = join_optimizer_state(
+            request_optimizer_state(self._client, self._models.index(model)),
+            self._client.route.shards,
+            {first + index: param for index, param in enumerate(model.params)},
+        )
+        restore_numbers_(found.values(), model.rule.numbers)
+        return {numbers[tensor - first]: kept for tensor, kept in found.items()}
+
+    def state_dict(self, model: TrainedModel) -> dict[str, Any]:
+        """The script's optimizer holds the state during the call, so that its hooks and overrides see it."""
+        model.load_state(self.state_of(model), exact=True)
+        try:
+            return model.optimizer.state_dict()
+        finally:
+            model.optimizer.state.clear()
+
+    def prepare_load(self, model: TrainedModel, state: State) -> Callable[[], None]:
+        return partial(self._load, self._split(model, state))
+
+    def _load(self, states: Mapping[int, Mapping[str, Array]]) -> None:
+        self._client.end_of_data()
+        self._client.wait_responses()
+        self._client.wait_for_workers("the other workers to load the state of an optimizer")
+        if self._worker.worker_index == 0:
+            send_optimizer_state(self._client, states)
+        self._client.wait_for_workers("the servers to take the state of an optimizer")
+
+    def settle(self) -> None:
+        self._client.overwrite_and_wait(self._find_edits(), self._values, self._options())
+        self._edits.note(self._watched(), whole=True)
+
+    def refresh(self) -> None:
+        """Pull the latest parameters, once all pushes are applied. Collective over the workers."""
+        self._flat.wait_uploads()
+        self._client.refresh(self._values)
+        self._install(whole=True)
+
+    def finish(self) -> None:
+        self._client.wait_for_workers("the other workers to end")
+        self.refresh()
+        self._flat.wait_uploads()
+
+    # --- gradient --------------------------------------------------------------------------------------
+
+    @torch.no_grad()
+    def _gather(self, present: Sequence[bool], *, computed: bool) -> Sequence[bool]:
+        """Copy the gradients that the script has changed or replaced back into the flat buffer.
+
+        Returns: per parameter, whether it is updated; it is not if the script removed its gradient.
+        """
+        if computed:
+            present = [each and param.grad is not None for each, param in zip(present, self._params, strict=True)]
+        for index, param in enumerate(self._params if not self._sharded else ()):
+            view = self._flat.grad_views[index]
+            if not present[index]:
+                continue
+            if param.grad is None:
+                view.zero_()
+            elif param.grad.is_sparse:
+                densify_(view, param.grad)
+            elif param.grad.data_ptr() != view.data_ptr():
+                view.copy_(param.grad)
+            else:
+                continue
+            self._flat.invalidate_gradient(index)
+        return present
+
+    def _encode(self, optimizer_index: int) -> Mapping[int, Encoded]:
+        """Return the payloads that the device encodes, by shard key, and copy the other own shards to the host."""
+        client, keys = self._client, range(len(self._values))
+        if self._sharded or self._last.is_partial or self._last.total_weight <= 0:
+            if not (self._sharded and self.reducer.sums):
+                self._flat.fetch_gradients(keys)
+            return {}
+        own = [shard for shard in client.route.shards if shard.part == optimizer_index and client.owns(shard.key)]
+        on_device = {
+            shard.key: TensorArray(gradient)
+            for shard in own
+            if client.compression.fits_device(shard) and (gradient := self._flat.device_gradient(shard.key)) is not None
+        }
+        self._flat.fetch_gradients({shard.key for shard in own} - on_device.keys())
+        return client.compression.encode_on_device(on_device)
+
+    def _send_to_idle(self, *, computed: bool) -> None:
+        """Send the members without samples the shards that they push, including the other scripts' changes to them."""
+        if self._sharded or not self._last.is_partial:
+            return
+        idle, first = self._idle()
+        sums = []
+        for shard in self._client.route.shards:
+            if self._client.owner(shard.key) in idle:
+                gradient = self.reducer.shards[shard.key]
+                if not computed:
+                    gradient[:] = 0
+                elif self._worker.rank != first:
+                    gradient = np.zeros_like(gradient)
+                sums.append(self._client.sum(shard.key, gradient, all_members=False))
+        self._client.control.wait("the gradients of the group", handles=sums)
+
+    def _idle(self) -> tuple[list[int], int]:
+        """Return the members without samples, and the first member with samples, which stands in for them."""
+        members, computed = self._client.group.workers, self._last.computed
+        idle = [rank for rank, has_part in zip(members, computed, strict=True) if not has_part]
+        return idle, members[list(computed).index(True)]
+
+    def _wrap_inflight(self, gradients: GroupGradients, optimizer_index: int) -> None:
+        """Wrap the gradients that a push is still reading, because the script may use them after the step."""
+        first = self._first_tensor(self._models[optimizer_index])
+        for index, param in enumerate(self._models[optimizer_index].params, first):
+            if param.grad is not None and self._flat.is_pushed(index, param.grad):
+                gradients.expose(index, InflightGradient(param.grad, self.reducer.wait_free))
+
+    # --- values ----------------------------------------------------------------------------------------
+
+    def _take_responses(self, optimizer_index: int) -> None:
+        """Take the pull responses that the mode requires; with ``overlap`` this step's arrive during the next one."""
+        slack = self._overlap
+        if len(self._client.grouping.groups) > 1:
+            # Windows of different shards may hold different groups, each waiting for another's next step. That step
+            # must therefore be pushed before the last one has its response.
+            slack = max(1 + self._overlap, self._worker.config.staleness.bound)
+            if not self._overlap:
+                self._client.wait_for_fresh_pull(optimizer_index)
+        self._client.take(self._values, slack=slack, part=optimizer_index)
+        self._install()
+
+    def _install(self, *, whole: bool = False) -> None:
+        """Install the pulled values, and record them for edit detection: in full with ``whole``, else as scheduled."""
+        self._flat.install()
+        self._edits.note(self._watched(), whole=whole)
+
+    def _watched(self) -> Iterator[int]:
+        """Return the shards whose edits by the script this worker reports; none if server and model share memory.
+
+        A member without samples does not run its script, so another member covers its shards.
+        """
+        rank, computed = self._worker.rank, self._last.computed
+        members = {rank} if not self._worker.roles.is_single_process else set()
+        if members and len(computed) == len(self._client.group.workers) and any(computed):
+            idle, first = self._idle()
+            members = set() if rank in idle else {rank, *(idle if first == rank else ())}
+        return (key for key in range(len(self._values)) if self._client.owner(key) in members)
+
+    def _find_edits(self, *, before_push: bool = False) -> list[int]:
+        """Return the shards whose weights the script has changed since the last pull responses."""
+        known = {key for index in self._flat.collect() for key in self._flat.keys_of[index]}
+        found = self._edits.find()
+        changed = sorted({*found, *known.intersection(self._watched())})
+        if before_push and len(self._client.group.workers) > 1:
+            self._compare_edits(is_written=bool(known), is_found=bool(found))
+        if changed and ((self._overlap > 0 and self._has_pushed) or len(self._client.grouping.groups) > 1):
+            raise DataError(
+                f"cannot step at rank {self._worker.rank}: the script changed weights by itself, and the servers have"
+                " newer ones than it saw; train in sync mode without overlap, or change them before the first batch"
+                " or after job.epochs"
+            )
+        return changed
+
+    def _compare_edits(self, *, is_written: bool, is_found: bool) -> None:
+        begin = 1 + sum(len(model.rule.option_names) * len(model.param_groups) for model in self._models)
+        if self._comparison.differ(self._last.rows[:, begin : begin + 2]) and self._worker.worker_index == 0:
+            logger.warning(
+                "the script changes weights differently on each worker, so the servers get a mix of their changes; make"
+                " the same change on all workers, from values that they share, such as those of job.mean"
+            )
+        is_comparable = len(self._client.grouping.groups) == 1 and not self._last.is_partial
+        self._comparison.note(is_comparable=is_comparable, is_written=is_written, is_found=is_found)
+
+    # --- optimizer -------------------------------------------------------------------------------------
+
+    def _first_tensor(self, model: TrainedModel) -> int:
+        return sum(len(each.params) for each in self._models[: self._models.index(model)])
+
+    def _split(self, model: TrainedModel, state: State) -> dict[int, dict[str, Array]]:
+        """Split a model's optimizer state by shard."""
+        first = self._first_tensor(model)
+        by_tensor = {first + index: state.get(number, {}) for index, number in enumerate(model.numbers)}
+        params = {first + index: param for index, param in enumerate(model.params)}
+        return split_optimizer_state(by_tensor, self._client.route.shards, params)
+
+    def _group_options(self, optimizer_index: int, num_steps: int) -> tuple[float, ...]:
+        """Return the hyperparameters of the member with the most steps, if it has more than this worker.
+
+        A script that skipped a batch did not step its scheduler.
+        """
+        rows, own = self._last.rows, self._options()
+        lead = int(rows[:, 0].argmax())
+        if rows[lead, 0] <= num_steps:
+            return own[optimizer_index]
+        begin = 1 + sum(map(len, own[:optimizer_index]))
+        return tuple(rows[lead, begin : begin + len(own[optimizer_index])].tolist())
+
+    def _options(self) -> list[tuple[float, ...]]:
+        """Return the hyperparameters of each optimizer."""
+        return [model.options for model in self._models]

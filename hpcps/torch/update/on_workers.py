@@ -1,0 +1,218 @@
+"""The update on the workers: every member has the group's gradient, and the script's own optimizer steps with it.
+
+Parameters keep their storage and are not sent. They are copied only to repair replicas (``replicas.py``), and to a
+worker whose script skipped a batch: it makes no step, and takes another worker's result.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, TypeGuard
+
+import numpy as np
+import torch
+
+from hpcps.torch.gradient.group import GroupGradients
+from hpcps.torch.model.trained_model import State, TrainedModel
+from hpcps.torch.reduce.reducer import Reducer
+from hpcps.torch.server.rules import restore_numbers_
+from hpcps.torch.state.serialization import pack_tree, unpack_tree
+from hpcps.torch.update.base import own_state
+from hpcps.torch.update.replicas import Replicas
+from hpcps.torch.update.state_transfer import StateTransfer
+from hpcps.worker.context import WorkerContext
+
+__all__ = ["WorkerUpdate"]
+
+
+class WorkerUpdate:
+    """The `Update` that runs on the workers.
+
+    Args:
+        worker: this worker.
+        models: all models of the job.
+        reducer: sums their gradients over the group.
+
+    Attributes:
+        transfer: moves the state to and from the servers.
+        source: if some members skipped the last step, the index of one that made it.
+    """
+
+    def __init__(self, worker: WorkerContext, models: Sequence[TrainedModel], reducer: Reducer) -> None:
+        self._worker = worker
+        self._client = worker.client
+        self._models = models
+        self.reducer = reducer
+        self._replicas = Replicas(worker.client, models, reducer.params)
+        self.transfer = StateTransfer(worker, models, reducer)
+        self.source: int | None = None
+
+    def begin(self, *, params: bool = True) -> None:
+        """Give all workers the first worker's optimizer state, and its parameters. Collective over the workers."""
+        if self._worker.num_workers > 1:
+            Replicas(self._client, self._models, self.reducer.params, everyone=True).copy_from(params=params)
+            self._replicas.note_step()
+
+    def share_state(self) -> None:
+        """Give all members of a new group the first one's optimizer state. Collective over the group."""
+        self.source = None
+        if not self._is_alone:
+            self._replicas.copy_from(params=False)
+
+    @property
+    def _is_alone(self) -> bool:
+        return len(self._client.group.workers) == 1
+
+    def facts(self) -> list[float]:
+        if self._is_alone:
+            return []
+        return [zlib.crc32(repr(self._options()).encode()), self._replicas.was_edited()]
+
+    def apply(
+        self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
+    ) -> float:
+        summed, metrics = gradients.state.last, self._worker.metrics
+        self._client.commit_step(gradients.state.num_reduced)
+        if self._is_alone:
+            if summed.total_weight > 0 and run is not None:
+                self._step(run)
+            return 0.0
+        began_s, replicas = time.monotonic(), self._replicas
+        self.reducer.decisions.end(commits=True)
+        if summed.total_weight <= 0:
+            return time.monotonic() - began_s
+        steps, digests, edits = summed.rows[:, :3].T
+        source = list(summed.computed).index(True)
+        replicas.before_step(source=source, was_edited=bool(edits.any()), was_partial=self.source is not None)
+        with self._options_of(int(steps.argmax())) if np.ptp(digests) else contextlib.nullcontext():
+            waited_s, before = time.monotonic() - began_s, self._options() if summed.is_partial else []
+            if run is not None and gradients.state.gradient.computed:
+                metrics.resume()  # the step is compute time, and takes longer on a slower device
+                self._step(run)
+                self._unalias_gradients(self._models[optimizer_index])
+                metrics.pause()
+            began_s, after = time.monotonic(), self._options() if summed.is_partial else []
+        self.source = source if summed.is_partial else None
+        if summed.is_partial:
+            self._copy_changed_options(before, after, source)
+            replicas.copy_from(source)
+        elif replicas.have_diverged and replicas.differ():
+            replicas.repair(source)
+        replicas.note_step()
+        return waited_s + time.monotonic() - began_s
+
+    def state_of(self, model: TrainedModel) -> State:
+        return own_state(model)
+
+    def state_dict(self, model: TrainedModel) -> dict[str, Any]:
+        return model.optimizer.state_dict()
+
+    def prepare_load(self, model: TrainedModel, state: State) -> Callable[[], None] | None:
+        """The script's optimizer has already loaded the state."""
+        return None if self._is_alone else partial(self._replicas.copy_from, params=False)
+
+    def settle(self) -> None:
+        """Nothing is in flight between two steps."""
+
+    def finish(self) -> None:
+        if len(self._client.grouping.groups) == 1:
+            # After a mistake of the script, another member may still be in a reduction on the group's communicator.
+            self._client.wait_for_workers("the other workers to end training")
+        if not self._is_alone and self._replicas.differ():
+            self._replicas.copy_from(self.source or 0)
+
+    def hand_over(self) -> None:
+        """Move parameters, optimizer state and residuals to the servers. Collective over the workers."""
+        if not self._is_alone:
+            self._replicas.copy_from(self.source or 0)
+        self.transfer.hand_over()
+
+    def take_over(self) -> None:
+        """Reverse `hand_over`; all workers already have the servers' latest values. Collective over the workers."""
+        self.transfer.take_over()
+        for model in self._models:
+            restore_numbers_(model.optimizer.state.values(), model.rule.numbers)
+        self._replicas.copy_from(params=False)
+
+    def _step(self, run: Callable[[], object]) -> None:
+        began_s = time.monotonic()
+        run()
+        self._client.channel.timeline.add("apply", began_s, what="the optimizer step")
+
+    def _unalias_gradients(self, model: TrainedModel) -> None:
+        """Clone the state of a third-party optimizer that aliases ``p.grad``, which the next backward overwrites."""
+        for param, state in model.optimizer.state.items() if model.has_custom_optimizer else ():
+            if isinstance(state, dict) and isinstance(param, torch.Tensor) and _is_dense(param.grad):
+                memory = param.grad.untyped_storage().data_ptr()
+                state.update(
+                    {
+                        name: each.clone()
+                        for name, each in state.items()
+                        if _is_dense(each) and each.untyped_storage().data_ptr() == memory
+                    }
+                )
+
+    def _copy_changed_options(self, before: list[dict[str, Any]], after: list[dict[str, Any]], source: int) -> None:
+        """Broadcast what the step changed in the parameter groups, where some optimizers keep counters. Collective."""
+        changed = [
+            {name: value for name, value in new.items() if old.get(name) != value}
+            for old, new in zip(before, after, strict=True)
+        ]
+        groups = [group for model in self._models for group in model.param_groups]
+        for group, theirs in zip(groups, self._broadcast(changed, source), strict=True):
+            group.update({name: _like(group.get(name), value) for name, value in theirs.items()})
+
+    def _broadcast(self, tree: object, source: int) -> Any:
+        return unpack_tree(self._client.broadcast_bytes(pack_tree(tree), source=source, everyone=False))
+
+    def _options(self) -> list[dict[str, Any]]:
+        """Return the scalar hyperparameters of all parameter groups, which a scheduler may change."""
+        return [
+            {
+                name: float(value) if isinstance(value, torch.Tensor) else value
+                for name, value in group.items()
+                if _is_option(value)
+            }
+            for model in self._models
+            for group in model.param_groups
+        ]
+
+    @contextlib.contextmanager
+    def _options_of(self, lead: int) -> Iterator[None]:
+        """Use the ``lead`` worker's hyperparameters: a script that skipped a batch did not step its scheduler.
+        Collective.
+        """
+        groups, own = [group for model in self._models for group in model.param_groups], self._options()
+        theirs = self._broadcast(own, lead)
+        before = [
+            {name: group[name] for name in other if name in mine and other[name] != mine[name]}
+            for group, mine, other in zip(groups, own, theirs, strict=True)
+        ]
+        for group, replaced, other in zip(groups, before, theirs, strict=True):
+            group.update({name: _like(value, other[name]) for name, value in replaced.items()})
+        try:
+            yield
+        finally:
+            for group, replaced, other in zip(groups, before, theirs, strict=True):
+                # keep the values that the optimizer itself has changed
+                group.update(
+                    {name: value for name, value in replaced.items() if group[name] == _like(value, other[name])}
+                )
+
+
+def _is_dense(value: object) -> TypeGuard[torch.Tensor]:
+    return isinstance(value, torch.Tensor) and not value.is_sparse
+
+
+def _is_option(value: object) -> bool:
+    if isinstance(value, tuple):
+        return all(isinstance(each, int | float) for each in value)
+    return isinstance(value, int | float) or (isinstance(value, torch.Tensor) and value.dim() == 0)
+
+
+def _like(own: Any, number: Any) -> Any:
+    return torch.full_like(own, number) if isinstance(own, torch.Tensor) else number

@@ -1,0 +1,257 @@
+"""Keeps the replicas of parameters and optimizer state equal when every worker runs its own optimizer.
+
+All workers apply the same gradient, so replicas diverge only if hardware rounds differently or the script treats
+workers differently. Checksums are compared at steps 1, 2, 4, 8 and every 16th, and whenever the script writes to a
+parameter. A rounding difference is repaired at most every 256 steps. Any other difference is repaired at once, with a
+warning, and from then on every step is checked. A repair broadcasts one worker's parameters and optimizer state.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+
+from hpcps.core.units import MiB
+from hpcps.errors import ConfigError, DataError
+from hpcps.torch.device.host_bridge import read_together
+from hpcps.torch.model.trained_model import TrainedModel
+from hpcps.torch.state.serialization import pack_tree, unpack_tree
+from hpcps.worker.client import Array, WorkerClient
+
+__all__ = ["Replicas", "broadcast_tensors"]
+
+logger = logging.getLogger(__name__)
+
+CHECK_STEPS, REPAIR_STEPS = 16, 256
+_ROUNDING_ULPS = 16
+"""The largest mean difference of the sampled values, in ulps, that counts as rounding."""
+_NUM_SAMPLED = 64
+"""Values sampled per parameter to estimate the size of a difference."""
+_STAGED_BYTES = 16 * MiB
+_AS_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+class Replicas:
+    """The replicas in this worker's group. All methods but ``was_edited`` and ``note_step`` are collective.
+
+    Args:
+        client: this worker's client.
+        models: all trained models.
+        trained: the trainable parameters; this is the reducer's list, which grows in place.
+        everyone: the replicas are those of all workers instead.
+    """
+
+    def __init__(
+        self,
+        client: WorkerClient,
+        models: Sequence[TrainedModel],
+        trained: Sequence[torch.Tensor],
+        *,
+        everyone: bool = False,
+    ) -> None:
+        self._everyone = everyone
+        self._client = client
+        self._models = models
+        self._trained = trained
+        self._num_steps = 0
+        self._repaired = -REPAIR_STEPS
+        self._versions = 0
+        self._warned = False
+        self._checksums: list[int] = []
+        """The checksum of each parameter at the last comparison."""
+        self.have_diverged = False
+        """Whether the script has ever made the replicas differ."""
+
+    def was_edited(self) -> bool:
+        """Whether torch has seen the script write to a parameter since the last step."""
+        return self._versions != self._count_versions()
+
+    def note_step(self) -> None:
+        """Record the parameter versions after an optimizer step."""
+        self._versions = self._count_versions()
+
+    def before_step(self, *, source: int, was_edited: bool, was_partial: bool) -> None:
+        """Compare the replicas if a check is due, and repair them if they differ.
+
+        Args:
+            source: the index of the member whose replica is kept.
+            was_edited: whether the script wrote to a parameter on any worker.
+            was_partial: whether some worker's script skipped the previous step.
+
+        Raises:
+            DataError: that worker missed a change that the other workers' scripts made.
+        """
+        self._num_steps += 1
+        number = self._num_steps
+        is_due = number % CHECK_STEPS == 0 or (number < CHECK_STEPS and number & (number - 1) == 0)
+        if (is_due or was_edited or was_partial or self.have_diverged) and self.differ():
+            if was_partial:
+                raise DataError(
+                    f"cannot continue training at rank {self._client.rank}: the script modified weights after a batch"
+                    " in which another worker had no samples, so that worker missed the change; use drop_last=True or a"
+                    " global batch size that divides the dataset size"
+                )
+            self.repair(source)
+
+    def differ(self) -> bool:
+        """Whether the checksum of any parameter differs between workers."""
+        words = [_real(param.detach()) for param in self._trained]
+        sums = [each.view(kind := _AS_INTEGERS[each.itemsize]).sum(dtype=kind).long() for each in words]
+        self._checksums = read_together(sums)
+        checksum = hash(tuple(self._checksums)) % (1 << 52)
+        return bool(np.ptp(self._gather(checksum)))
+
+    def repair(self, source: int) -> None:
+        """Make the replicas equal after `differ` returned True, unless it is rounding and the last repair is recent."""
+        if not self.have_diverged and not self._is_rounding():
+            self.have_diverged = True
+            self._warn(
+                "the workers' parameters differ by more than rounding, so the script changes weights or gradients"
+                " differently on each; from now on they are compared in every step and reset to the first worker's"
+            )
+        if self.have_diverged or self._num_steps >= self._repaired + REPAIR_STEPS:
+            logger.info("the workers' parameters differ at step %d; synchronizing them", self._num_steps)
+            self._repaired = self._num_steps
+            self.copy_from(source, only=self._differing(source) if self.have_diverged else None)
+
+    def copy_from(self, source: int = 0, *, params: bool = True, only: Sequence[torch.Tensor] | None = None) -> None:
+        """Broadcast the optimizer state and parameters (all, or ``only`` some) of the worker with index ``source``."""
+        if params:
+            self._broadcast_tensors(self._trained if only is None else only, source)
+        for model in self._models:
+            self._copy_state(model, source, None if only is None else set(map(id, only)))
+            if model.has_custom_optimizer:  # third-party optimizers may keep counters in attributes
+                own = {name: each for name, each in vars(model.optimizer).items() if type(each) in (bool, int, float)}
+                vars(model.optimizer).update(unpack_tree(self._broadcast_bytes(pack_tree(own), source)))
+        self.note_step()
+
+    def _differing(self, source: int) -> list[torch.Tensor]:
+        theirs = np.array(self._checksums, np.int64)
+        self._client.broadcast(theirs, source=source, everyone=self._everyone)
+        differs = (theirs != np.array(self._checksums, np.int64)).astype(np.uint8)
+        self._client.control.wait(
+            "the other workers to compare their parameters",
+            handles=(self._client.allreduce(differs, everyone=self._everyone),),
+        )
+        return [param for param, each in zip(self._trained, differs, strict=True) if each]
+
+    def _copy_state(self, model: TrainedModel, source: int, only: set[int] | None) -> None:
+        """Broadcast optimizer state: in place if its structure matches, otherwise by loading it."""
+        tensors: list[torch.Tensor] = []
+        own = {name: value for name, value in model.optimizer.state_dict().items() if name != "param_groups"}
+        others = {number for number, param in enumerate(model.all_params) if only is not None and id(param) not in only}
+        kept = {number: each for number, each in own["state"].items() if number in others}
+        own["state"] = {number: each for number, each in own["state"].items() if number not in others}
+        try:
+            structure = pack_tree(_map_tensors(own, lambda tensor: _to_meta(tensor, tensors)))
+        except ConfigError as error:
+            structure = b""
+            self._warn(f"workers cannot copy each other's optimizer state: {error}")
+        theirs = self._broadcast_bytes(structure, source)
+        if not theirs:
+            return
+        if theirs == structure:
+            self._broadcast_tensors(tensors, source)
+            return
+        tensors.clear()
+        made = _map_tensors(unpack_tree(theirs), lambda meta: _from_meta(meta, tensors))
+        self._broadcast_tensors(tensors, source)
+        model.load_state(kept | made.pop("state"), made)
+
+    def _is_rounding(self) -> bool:
+        params = [_real(param.detach()).reshape(-1) for param in self._trained if param.numel()]
+        samples = [each[:: max(1, len(each) // _NUM_SAMPLED)].cpu().double() for each in params]
+        own = torch.cat(samples).numpy()
+        first = own.copy()
+        self._client.broadcast(first, everyone=self._everyone)
+        ulps = np.concatenate(
+            [np.full(len(some), torch.finfo(each.dtype).eps) for some, each in zip(samples, params, strict=True)]
+        )
+        with np.errstate(invalid="ignore"):  # non-finite parameters do not count as a difference
+            is_far = np.abs(own - first).sum() > _ROUNDING_ULPS * (ulps * np.abs(first)).sum()
+        return not self._gather(bool(is_far)).any()
+
+    def _gather(self, number: float) -> Array:
+        return self._client.gather([number], "the other workers to compare their parameters", everyone=self._everyone)
+
+    def _broadcast_tensors(self, tensors: Sequence[torch.Tensor], source: int) -> None:
+        broadcast_tensors(self._client, tensors, source=source, everyone=self._everyone)
+
+    def _broadcast_bytes(self, data: bytes, source: int) -> bytes:
+        return self._client.broadcast_bytes(data, source=source, everyone=self._everyone)
+
+    def _count_versions(self) -> int:
+        return sum(param._version for param in self._trained)
+
+    def _warn(self, text: str) -> None:
+        if not self._warned and self._client.rank == self._client.roles.workers[0]:
+            logger.warning("%s", text)
+        self._warned = True
+
+
+def broadcast_tensors(
+    client: WorkerClient, tensors: Sequence[torch.Tensor], *, source: int = 0, everyone: bool = True
+) -> None:
+    """Broadcast one worker's tensors in place to all workers or to its group, through a small buffer. Collective."""
+    ranks = client.roles.workers if everyone else client.group.workers
+    if len(ranks) == 1:
+        return
+    is_source = client.rank == ranks[source]
+    for some in _batches([tensor.data for tensor in tensors if tensor.numel()]):
+        ends = np.cumsum([-(-tensor.nbytes // 16) * 16 for tensor in some]).tolist()
+        staged = torch.empty(ends[-1], dtype=torch.uint8, device="cpu")
+        views = [
+            staged[begin : begin + tensor.nbytes].view(tensor.dtype).view(tensor.shape)
+            for begin, tensor in zip([0, *ends], some, strict=False)
+        ]
+        for view, tensor in zip(views, some, strict=True) if is_source else ():
+            view.copy_(tensor)
+        client.broadcast(staged.numpy(), source=source, everyone=everyone)
+        for view, tensor in zip(views, some, strict=True) if not is_source else ():
+            tensor.copy_(view)
+
+
+def _batches(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
+    """Batch small tensors together, and split large ones by rows."""
+    batch: list[torch.Tensor] = []
+    num_bytes = 0
+    for tensor in tensors:
+        is_large = tensor.nbytes > _STAGED_BYTES
+        for part in (
+            torch.split(tensor, max(1, len(tensor) * _STAGED_BYTES // tensor.nbytes)) if is_large else (tensor,)
+        ):
+            if batch and num_bytes + part.nbytes > _STAGED_BYTES:
+                yield batch
+                batch, num_bytes = [], 0
+            batch.append(part)
+            num_bytes += part.nbytes
+    if batch:
+        yield batch
+
+
+def _real(tensor: torch.Tensor) -> torch.Tensor:
+    return torch.view_as_real(tensor) if tensor.is_complex() else tensor
+
+
+def _map_tensors(value: Any, change: Callable[[torch.Tensor], torch.Tensor]) -> Any:
+    if isinstance(value, torch.Tensor):
+        return change(value)
+    if isinstance(value, dict):
+        return {name: _map_tensors(each, change) for name, each in value.items()}
+    return type(value)(_map_tensors(each, change) for each in value) if type(value) in (list, tuple) else value
+
+
+def _to_meta(tensor: torch.Tensor, tensors: list[torch.Tensor]) -> torch.Tensor:
+    if tensor.is_sparse:
+        raise ConfigError("it has a sparse tensor")
+    tensors.append(tensor)
+    return torch.empty(tensor.shape, dtype=tensor.dtype, device="meta")
+
+
+def _from_meta(meta: torch.Tensor, tensors: list[torch.Tensor]) -> torch.Tensor:
+    tensors.append(torch.empty_like(meta, device="cpu"))
+    return tensors[-1]

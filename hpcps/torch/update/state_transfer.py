@@ -1,0 +1,176 @@
+"""Moves parameters, optimizer state and residuals between workers that run the optimizer and the servers.
+
+State that has a parameter's shape goes to its shard. The remainder of an optimizer's state, including all state of a
+parameter that was frozen at first, is returned to the caller.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+
+from hpcps.core.plan import Shard
+from hpcps.protocol.shard_upload import VALUES
+from hpcps.torch.model.shard_parameters import ShardParameters
+from hpcps.torch.model.trained_model import TrainedModel
+from hpcps.torch.reduce.chunk_reducer import ChunkReducer, Residuals
+from hpcps.torch.reduce.reducer import Reducer
+from hpcps.torch.state.optimizer_state import join_optimizer_state, split_optimizer_state
+from hpcps.worker.client import Array
+from hpcps.worker.context import WorkerContext
+from hpcps.worker.server_state import download_shard, upload_shards
+
+__all__ = ["StateTransfer", "shard_range"]
+
+
+class StateTransfer:
+    """The transfers of one worker. Tensors are numbered as in the servers' route.
+
+    Args:
+        worker: this worker.
+        models: all models of the job.
+        reducer: their reducer.
+
+    Attributes:
+        reducer: the same if it holds residuals, else None.
+        values: their parameters.
+    """
+
+    def __init__(self, worker: WorkerContext, models: Sequence[TrainedModel], reducer: Reducer) -> None:
+        self.reducer = reducer if isinstance(reducer, ChunkReducer) else None
+        self._worker = worker
+        self._client = worker.client
+        self._models = models
+        self._params = dict(enumerate(param for model in models for param in model.params))
+        self.values = ShardParameters(list(self._params.values()))
+
+    def hand_over(self) -> None:
+        """Upload everything for the servers' optimizer and clear the local state. Residuals go into the next pushes."""
+        _, state_of = self.split_state()
+        states = ((shard, {VALUES: self.values.read(shard), **state_of(shard)}) for shard in self.own_shards(None))
+        upload_shards(self._client, states)
+        for model in self._models:
+            model.optimizer.state.clear()
+        if self.reducer is None:
+            return
+        residuals, compression = self.reducer.residuals(), self._client.compression
+        compression.batch_frac = 1.0
+        for shard in self.lossy_shards():
+            total = shard_range(shard, residuals.push) + shard_range(shard, residuals.reply)
+            self._client.control.wait(
+                "the other workers' residuals", handles=(self._client.allreduce(total, everyone=True),)
+            )
+            if self._client.owns(shard.key):
+                compression.set_residual(shard, total)
+        self.reducer.drop_residuals()
+
+    def take_over(self) -> None:
+        """Reverse `hand_over`: the first worker takes the state, and each worker the residuals of its pushes."""
+        if self._worker.worker_index == 0:
+            self.download(None, wants="")
+        if self.reducer is not None:
+            compression = self._client.compression
+            compression.batch_frac = 1.0
+            residuals = {shard.key: compression.take_residual(shard) for shard in self.lossy_shards()}
+            self.reducer.restore_residuals(Residuals(self.by_tensor(residuals), {}))
+
+    def lossy_shards(self) -> list[Shard]:
+        """Return the shards that may have an error-feedback residual."""
+        return [shard for shard in self._client.route.shards if self._client.compression.may_have_residual(shard)]
+
+    def num_moments(self, shard: Shard) -> int:
+        """Return how many kinds of per-element optimizer state the parameters of a shard have."""
+        states = self._models[shard.part].optimizer.state
+        params = [self._params[piece.tensor] for piece in shard.pieces]
+        entries = [(param, states[param]) for param in params if isinstance(states.get(param), dict)]
+        return len({name for param, state in entries for name in state if _is_moment(name, state[name], param)})
+
+    def own_shards(self, source: int | None) -> list[Shard]:
+        """Return the shards that this worker uploads; if there is a ``source``, that worker uploads all."""
+        shards = self._client.route.shards
+        if source is None:
+            return [shard for shard in shards if self._client.owns(shard.key)]
+        return list(shards) if source == self._worker.worker_index else []
+
+    def split_state(self) -> tuple[list[dict[str, Any]], Callable[[Shard], dict[str, Array]]]:
+        """Split the optimizer state by shard. Not collective.
+
+        Returns: each optimizer's ``state_dict`` without its groups and without what goes to the shards; and a function
+            that gives a shard's part by ``<piece>/<name>``, valid until the next step.
+        """
+        by_tensor: dict[int, Mapping[str, Any]] = {}
+        remainders = []
+        for model in self._models:
+            saved = model.optimizer.state_dict()
+            state = {number: dict(each) if isinstance(each, dict) else each for number, each in saved["state"].items()}
+            for number, param, spec in zip(model.numbers, model.params, model.specs, strict=True):
+                own = state.get(number, {})
+                # The servers' optimizer needs the counters too.
+                portable = (
+                    {}
+                    if model.refusal is not None
+                    else {name: each for name, each in own.items() if _is_count(each, whole=bool(spec.shape))}
+                )
+                by_tensor[len(by_tensor)] = portable | {
+                    name: own.pop(name) for name in list(own) if _is_moment(name, own[name], param)
+                }
+            extra = {name: value for name, value in saved.items() if name != "param_groups"}
+            remainders.append(extra | {"state": state})
+        return remainders, lambda shard: split_optimizer_state(by_tensor, [shard], self._params)[shard.key]
+
+    def download(self, remainders: Sequence[Mapping[str, Any]] | None, *, wants: str) -> dict[int, Array]:
+        """Load the state of all shards, and the remainders of `split_state`; return the summed residuals by tensor."""
+        shards, states, residuals = self._client.route.shards, {}, {}
+        for shard in shards:
+            states[shard.key] = arrays = download_shard(self._client, shard, wants)
+            residuals[shard.key] = arrays.pop("owed", None)
+            if VALUES in arrays:
+                self.values.write(shard, arrays.pop(VALUES))
+        moments, first = join_optimizer_state(states, shards, self._params), 0
+        for optimizer_index, model in enumerate(self._models):
+            remainder = dict(remainders[optimizer_index]) if remainders else {}
+            state = remainder.pop("state", {})
+            for tensor, number in enumerate(model.numbers, first):
+                if tensor in moments:
+                    state[number] = moments[tensor] | state.get(number, {})
+            model.load_state(state, remainder)
+            first += len(model.params)
+        return self.by_tensor(residuals)
+
+    def by_tensor(self, by_shard: Mapping[int, Array | None]) -> dict[int, Array]:
+        """Rearrange arrays by shard key into flat arrays by tensor."""
+        found: dict[int, Array] = {}
+        for key, values in by_shard.items():
+            for piece in self._client.route.shards[key].pieces if values is not None else ():
+                assert values is not None
+                if piece.tensor not in found:
+                    param = self._params[piece.tensor]
+                    found[piece.tensor] = np.zeros(param.numel() * (1 + param.is_complex()), values.dtype)
+                found[piece.tensor][piece.start : piece.stop] = values[piece.offset : piece.offset + piece.numel]
+        return found
+
+
+def shard_range(shard: Shard, by_tensor: Mapping[int, Array]) -> Array:
+    """Return a shard's range of flat arrays, with zeros for a tensor that has none."""
+    found = np.zeros(shard.numel, shard.dtype)
+    for piece in shard.pieces:
+        if piece.tensor in by_tensor:
+            found[piece.offset : piece.offset + piece.numel] = by_tensor[piece.tensor][piece.start : piece.stop]
+    return found
+
+
+def _is_moment(name: object, value: object, param: torch.Tensor) -> bool:
+    """Return True for optimizer state that has one element per parameter element."""
+    is_like = isinstance(value, torch.Tensor) and (value.shape, value.dtype) == (param.shape, param.dtype)
+    is_named = isinstance(name, str) and name.isidentifier()
+    return is_like and is_named and param.dim() > 0 and param.numel() > 0 and not value.is_sparse  # type: ignore[attr-defined]
+
+
+def _is_count(value: object, *, whole: bool) -> bool:
+    """Return True for other state that a shard can hold: a scalar, or any tensor of an unsplit parameter."""
+    if isinstance(value, torch.Tensor):
+        return not value.is_sparse and (whole or value.dim() == 0)
+    return isinstance(value, int | float)

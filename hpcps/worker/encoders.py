@@ -1,0 +1,261 @@
+"""A worker's gradient compression: one encoder per shard that it pushes. `AutoTuner` handles the rule ``auto``."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import numpy as np
+
+from hpcps.comm.channel import Array, Channel
+from hpcps.compression.choice import NONE
+from hpcps.compression.device import Device
+from hpcps.compression.encoder import Encoded, ShardEncoder, empty_payload, fits
+from hpcps.compression.rules import AUTO
+from hpcps.core.codecs import CodecSpec
+from hpcps.core.config import RunConfig
+from hpcps.core.events import NotFiniteEvent
+from hpcps.core.plan import Shard
+from hpcps.protocol.control import DecodeCosts
+from hpcps.telemetry.event_log import EventLog
+from hpcps.worker.auto_codecs import AutoState, AutoTuner, ShardState
+
+__all__ = ["Compression"]
+
+logger = logging.getLogger(__name__)
+
+_DIRECT_BYTES = 32 * 1024
+"""Smaller payloads are copied to the host together, because GPU-aware MPI does a handshake per message. An estimate."""
+
+
+class Compression:
+    """The encoders of one worker.
+
+    Args:
+        channel: the worker's channel, which counts the traffic.
+        config: the run's settings.
+        events: records codec switches and non-finite gradients.
+        clock: monotonic seconds.
+    """
+
+    def __init__(
+        self,
+        channel: Channel,
+        config: RunConfig,
+        *,
+        events: EventLog,
+        clock: Callable[[], float] = time.perf_counter,
+    ) -> None:
+        self.batch_frac = 1.0
+        """The group's fraction of the global batch in the last push."""
+        self.device: Device | None = None
+        """The device that encodes gradients, which then are not copied to the host."""
+        self._direct_servers: frozenset[int] = frozenset()
+        """Servers that receive payloads directly from device memory."""
+        self._may_send_direct = config.comm.gpu_aware and not config.comm.checksum
+        self._channel = channel
+        self._config = config.compression
+        self._events = events
+        self._clock = clock
+        self._tuner = AutoTuner(channel, self._config, events=events, clock=clock)
+        self._states: dict[int, ShardState] = {}
+        self._step = 1
+        self._raw_bytes = 0
+        self._reported: dict[str, int] = {}
+        self._warned_not_finite = False
+        self._pinned: CodecSpec | None = None
+
+    def use_device(self, device: Device | None) -> None:
+        """Encode on a device where possible, or on the host for None. Testing GPU-aware MPI may take seconds."""
+        self.device = device
+        if device is not None and self._may_send_direct:
+            self._direct_servers = self._channel.gpu_direct_servers(device.enter)
+
+    # --- one step ----------------------------------------------------------------------------------
+
+    def encode(self, shard: Shard, gradient: Array, *, counts: bool = True) -> Encoded:
+        """Return the payload of this step's push; it is valid until the next call for the shard.
+
+        Args:
+            shard: a shard that this worker pushes.
+            gradient: has the shard's size and dtype.
+            counts: False for a gradient of weight 0: it is not sent, and the residual is kept for a later step.
+        """
+        if not counts:
+            self._raw_bytes += shard.num_bytes
+            return empty_payload(gradient)
+        state = self._state_of(shard)
+        auto = self._active_auto(state)
+        if auto is not None and self._tuner.is_trial_due(auto):
+            self._tuner.run_trials(auto, gradient, self.device)
+        began_s = self._clock()
+        encoded = state.encoder.encode(gradient)
+        self._record_encoded(state, encoded, self._clock() - began_s)
+        return encoded
+
+    def encode_exactly(self, shard: Shard, values: Array) -> Encoded:
+        """Like `encode`, but uncompressed and with the whole residual."""
+        encoder = self._state_of(shard).encoder
+        spec = encoder.spec
+        encoder.use(NONE)
+        encoded = encoder.encode(values)
+        encoder.use(spec)
+        self._raw_bytes += shard.num_bytes
+        return encoded
+
+    def fits_device(self, shard: Shard) -> bool:
+        """Return whether the device encodes the shard in this step, so that the host does not need its gradient."""
+        if self.device is None:
+            return False
+        state = self._state_of(shard)
+        auto = self._active_auto(state)
+        return state.encoder.fits_device and not (auto is not None and self._tuner.is_trial_due(auto))
+
+    def encode_on_device(self, gradients: Mapping[int, Any]) -> dict[int, Encoded]:
+        """Like `encode`, for device arrays by shard key. `fits_device` must be True for each shard."""
+        if self.device is None or not gradients:
+            return {}
+        states = {key: self._states[key] for key in gradients}
+        began_s = self._clock()
+        payloads = self.device.encode(
+            {
+                key: state.encoder.begin(gradients[key], self.device)._replace(keep_on_device=self._sends_direct(state))
+                for key, state in states.items()
+            }
+        )
+        elem_s = (self._clock() - began_s) / max(1, sum(state.shard.numel for state in states.values()))
+        encoded = {key: Encoded(states[key].encoder.spec.codec, *each) for key, each in payloads.items()}
+        for key, state in states.items():
+            self._record_encoded(state, encoded[key], elem_s * state.shard.numel)
+        return encoded
+
+    def _sends_direct(self, state: ShardState) -> bool:
+        num_bytes = state.encoder.spec.wire_bytes(state.shard.numel)
+        return state.shard.server in self._direct_servers and num_bytes >= _DIRECT_BYTES
+
+    def _record_encoded(self, state: ShardState, encoded: Encoded, seconds: float) -> None:
+        self._raw_bytes += state.shard.num_bytes
+        state.step = self._step
+        auto = self._active_auto(state)
+        if auto is not None and not auto.probing:
+            auto.encode_s.append(seconds)
+            auto.num_bytes = encoded.payload.size
+        if encoded.num_not_finite:
+            self._report_not_finite(state.shard, encoded.num_not_finite)
+
+    def end_step(self, *, exchange_s: float, hidden_s: float) -> None:
+        """Finish a step once the next parameters have arrived; ``auto`` shards may switch codecs.
+
+        Args:
+            exchange_s: time from the first push to the last pull that the worker waited for.
+            hidden_s: transfer time that overlapped with other work.
+        """
+        pushed = [state for state in self._states.values() if state.step == self._step]
+        self._tuner.end_step(pushed, exchange_s=exchange_s, hidden_s=hidden_s, is_pinned=self._pinned is not None)
+        self._step += 1
+
+    def volume(self) -> dict[str, int]:
+        """Return the bytes since the last call: sent, received, and the uncompressed size of the pushes.
+
+        A push that is still queued counts in the step in which it is sent.
+        """
+        counters, traffic = self._channel.counters, self._channel.exchange.traffic
+        total = {
+            "push_bytes": counters.pushed_bytes + traffic.sent_bytes,
+            "pull_bytes": counters.response_bytes + traffic.received_bytes,
+            "raw_bytes": self._raw_bytes + traffic.raw_bytes,
+        }
+        fresh = {name: num_bytes - self._reported.get(name, 0) for name, num_bytes in total.items()}
+        self._reported = total
+        return fresh
+
+    def on_decode_costs(self, costs: DecodeCosts) -> None:
+        """Record a server's decoding times."""
+        self._tuner.on_decode_costs(costs)
+
+    def pin(self, spec: CodecSpec | None) -> None:
+        """Force one codec on all ``auto`` shards and pause the measurements; None resumes the automatic choice.
+
+        A shard that the codec does not fit is sent uncompressed.
+        """
+        self._pinned = spec
+        for state in self._states.values():
+            if state.auto is not None:
+                state.auto.probing = False
+                self._use(state, state.auto.choice.spec if spec is None else spec)
+
+    def reroute(self, shard: Shard) -> None:
+        """Follow a shard to another server: keep its residual, discard the exchange times of the old link."""
+        state = self._states.get(shard.key)
+        if state is not None:
+            state.shard = shard
+            if state.auto is not None:
+                state.auto.exchange_s.clear()
+                state.auto.before_s = None
+
+    # --- regrouping --------------------------------------------------------------------------------
+
+    def may_have_residual(self, shard: Shard) -> bool:
+        """Return whether any worker may hold a residual of the shard; the result is the same on all workers."""
+        return self._config.error_feedback and shard.codec != "none"
+
+    def take_residual(self, shard: Shard) -> Array:
+        """Remove and return the group's residual of a shard, scaled by the group's fraction of the batch."""
+        state = self._states.get(shard.key)
+        residual = state.encoder.feedback.take() if state is not None else None
+        if residual is None:
+            return np.zeros(shard.numel, shard.dtype)
+        residual *= residual.dtype.type(self.batch_frac)
+        return residual
+
+    def peek_residual(self, shard: Shard) -> Array | None:
+        """Like `take_residual`, but keep the residual, and return None if there is none."""
+        state = self._states.get(shard.key)
+        residual = state.encoder.feedback.take() if state is not None else None
+        if state is None or residual is None:
+            return None
+        state.encoder.feedback.put(residual)
+        scaled: Array = residual * residual.dtype.type(self.batch_frac)
+        return scaled
+
+    def set_residual(self, shard: Shard, residual: Array) -> None:
+        """Replace the residual of a shard, taking ownership of the array."""
+        state = self._state_of(shard)
+        state.encoder.feedback.put(residual)
+
+    # --- internals ---------------------------------------------------------------------------------
+
+    def _state_of(self, shard: Shard) -> ShardState:
+        return self._states.get(shard.key) or self._open(shard)
+
+    def _active_auto(self, state: ShardState) -> AutoState | None:
+        """Return the shard's ``auto`` state, or None if its codec is fixed or pinned."""
+        return state.auto if self._pinned is None else None
+
+    def _open(self, shard: Shard) -> ShardState:
+        encoder = ShardEncoder(shard.numel, shard.dtype, feedback=self._config.error_feedback)
+        auto = self._tuner.new_state(shard, delay_steps=len(self._states)) if shard.codec == AUTO else None
+        state = self._states[shard.key] = ShardState(shard, encoder, auto)
+        self._use(state, CodecSpec.parse(shard.codec) if auto is None else self._pinned or NONE)
+        return state
+
+    @staticmethod
+    def _use(state: ShardState, spec: CodecSpec) -> None:
+        """Set the codec of a shard, or ``none`` if the codec would enlarge it."""
+        shard = state.shard
+        usable = fits(spec, numel=shard.numel, dtype=shard.dtype)
+        if not usable:
+            logger.info("shard %d is sent uncompressed: %s would be larger than %d B", shard.key, spec, shard.num_bytes)
+        state.encoder.use(spec if usable else NONE)
+
+    def _report_not_finite(self, shard: Shard, count: int) -> None:
+        self._events.write(NotFiniteEvent(step=self._step, key=shard.key, num_elems=count))
+        if not self._warned_not_finite:
+            self._warned_not_finite = True
+            logger.warning(
+                "the gradient of shard %d has %d elements that are not finite; they never enter the residual",
+                shard.key,
+                count,
+            )
