@@ -23,8 +23,8 @@ from hpcps.coordinator.position import CheckpointHook, Position
 from hpcps.coordinator.service import CoordinatorService
 from hpcps.core.plan import Route
 from hpcps.errors import ConfigError, HpcpsError, StorageError
+from hpcps.files.hdf5_file import FileInfo
 from hpcps.server.feature import Handlers
-from hpcps.storage.hdf5_file import FileInfo
 
 __all__ = ["CheckpointCoordinator", "resume_hint"]
 

@@ -33,8 +33,8 @@ import numpy as np
 
 from hpcps.checkpoint.lock import DirectoryLock
 from hpcps.errors import ConfigError, HpcpsError, StorageError
+from hpcps.files.hdf5_file import FileInfo, read_file
 from hpcps.kernels import checksum
-from hpcps.storage.hdf5_file import FileInfo, read_file
 
 __all__ = [
     "Checkpoint",

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 
 import msgspec
 
+from hpcps.files.hdf5_file import FileInfo
 from hpcps.protocol.messages import BulkKind
 from hpcps.server.bulk_messages import (
     unreadable_header,
 )
-from hpcps.storage.hdf5_file import FileInfo
 
 __all__ = ["FileTransfer", "pack_file", "unpack_file"]
 

@@ -25,7 +25,7 @@ from hpcps.checkpoint.directory import Checkpoint
 from hpcps.core.names import plain_name
 from hpcps.core.plan import Piece, Route, Shard, TensorSpec
 from hpcps.errors import StorageError
-from hpcps.storage.hdf5_file import read_file
+from hpcps.files.hdf5_file import read_file
 
 __all__ = ["CheckpointReader", "Parts", "SavedShard", "copy_shard", "file_layout", "tensor_mismatches"]
 

@@ -22,7 +22,7 @@ from hpcps.checkpoint.directory import write_index
 from hpcps.checkpoint.file_transfer import FileTransfer, pack_file, unpack_file
 from hpcps.checkpoint.messages import CommitReplica, FileWritten, GatherReplicas
 from hpcps.comm.channel import BulkMessage, Bytes, Channel
-from hpcps.storage.hdf5_file import FileInfo
+from hpcps.files.hdf5_file import FileInfo
 
 __all__ = ["ReplicaStore", "find_holders", "last_written_s", "shortfall", "write_problem"]
 

@@ -9,8 +9,8 @@ from hpcps.checkpoint.index import JobDescription
 from hpcps.checkpoint.messages import ResumeReply
 from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.errors import ConfigError, StorageError
+from hpcps.files.hdf5_file import read_file
 from hpcps.protocol.plan_wire import route_from_json, tensors_from_json
-from hpcps.storage.hdf5_file import read_file
 
 __all__ = ["is_damaged", "open_for_job", "open_checkpoint", "resume_replies"]
 

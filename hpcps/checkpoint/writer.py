@@ -25,11 +25,11 @@ from hpcps.checkpoint.snapshot import Snapshot
 from hpcps.checkpoint.uploads import Uploads
 from hpcps.comm.channel import Array, BulkMessage, Channel
 from hpcps.errors import StorageError
+from hpcps.files.hdf5_file import FileInfo, hdf5_version, write_file
 from hpcps.protocol.arrays import read_arrays
 from hpcps.protocol.control_wire import encode_control
 from hpcps.protocol.shard_upload import unpack_upload
 from hpcps.server.parts import ServerParts
-from hpcps.storage.hdf5_file import FileInfo, hdf5_version, write_file
 
 __all__ = ["NICE", "CheckpointWriter"]
 

@@ -20,7 +20,7 @@ import numpy.typing as npt
 
 from hpcps.core.events import EVENT_VERSION, StepEvent
 from hpcps.errors import DataError
-from hpcps.storage.hdf5_file import allocate_dataset, as_os_error
+from hpcps.files.hdf5_file import allocate_dataset, as_os_error
 
 __all__ = ["Steps", "StepTables", "as_steps", "join_steps", "read_steps"]
 

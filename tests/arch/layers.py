@@ -18,8 +18,8 @@ MAY_IMPORT = {
     "policy": "",
     "transport": "",
     "launch": "",
-    "storage": "kernels",
-    "telemetry": "storage",
+    "files": "kernels",
+    "telemetry": "files",
     "compression": "kernels policy",
     "protocol": "kernels compression.accumulator",
     "exchange": "kernels policy transport compression",
@@ -43,7 +43,7 @@ MAY_IMPORT = {
     "torch.update": "policy compression protocol worker torch.device torch.state torch.server torch.model torch.reduce"
     " torch.gradient",
     "torch.step": "worker torch.intercept torch.device torch.model torch.gradient torch.update",
-    "checkpoint": "kernels storage protocol comm.channel coordinator worker server torch.device torch.state"
+    "checkpoint": "kernels files protocol comm.channel coordinator worker server torch.device torch.state"
     " torch.server torch.model torch.reduce torch.gradient torch.update torch.step",
     "embedding": "kernels compression protocol comm.channel worker server torch.intercept torch.device torch.trace"
     " torch.gradient torch.step checkpoint.hooks checkpoint.reader",
@@ -73,9 +73,9 @@ LIBRARIES = {
     "torch": "torch ddp integrations demo embedding.base embedding.modules embedding.specs embedding.staging"
     " embedding.tables embedding.weight"
     " checkpoint.script_state checkpoint.export runtime.features runtime.models",
-    "h5py": "storage.hdf5_file telemetry.step_tables torch.hdf5.checks torch.hdf5.samples",
+    "h5py": "files.hdf5_file telemetry.step_tables torch.hdf5.checks torch.hdf5.samples",
     "cupy": "kernels.gpu",
-    "numpy": "policy kernels transport storage protocol exchange comm compression telemetry worker server torch"
+    "numpy": "policy kernels transport files protocol exchange comm compression telemetry worker server torch"
     " checkpoint embedding demo ddp forecast coordinator.progress_meter",
     "msgspec": "core transport protocol exchange telemetry worker server checkpoint embedding runtime cli ddp.packing",
     "safetensors": "checkpoint.export",

@@ -16,7 +16,7 @@ import h5py
 import numpy as np
 from runs import ROOT, Figure, launch_words, read_results, run_program
 
-from hpcps.storage.hdf5_file import read_file, write_file
+from hpcps.files.hdf5_file import read_file, write_file
 
 OUT = ROOT / "out" / "checkpoint"
 NUM_FLOATS = 50_000_000

@@ -13,7 +13,7 @@ from hpcps.checkpoint.directory import CheckpointDirectory, read_checkpoint
 from hpcps.checkpoint.reader import copy_shard, tensor_mismatches
 from hpcps.core.plan import Piece, Route, Shard, TensorSpec
 from hpcps.errors import StorageError
-from hpcps.storage.hdf5_file import read_file, write_file
+from hpcps.files.hdf5_file import read_file, write_file
 
 ARRAYS = {
     "shards/0/values": np.arange(5000, dtype=np.float32),
@@ -124,8 +124,8 @@ def test_what_does_not_fit_is_listed() -> None:
 
 
 def test_a_file_of_many_pieces_is_read_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("hpcps.storage.hdf5_file._PIECE_BYTES", 4096)
-    monkeypatch.setattr("hpcps.storage.hdf5_file._MAX_DIRTY_BYTES", 8192)
+    monkeypatch.setattr("hpcps.files.hdf5_file._PIECE_BYTES", 4096)
+    monkeypatch.setattr("hpcps.files.hdf5_file._MAX_DIRTY_BYTES", 8192)
     write = os.pwrite
     monkeypatch.setattr(os, "pwrite", lambda file, data, offset: write(file, data[:1001], offset))
     arrays = ARRAYS | {f"more/{size}": np.arange(size, dtype=np.float64) for size in (3, 700, 4099)}

@@ -13,7 +13,7 @@ from made_runs import recorded
 from hpcps.checkpoint.directory import CheckpointDirectory, find_checkpoints, mark_damaged, read_checkpoint
 from hpcps.checkpoint.stop_file import StopFile
 from hpcps.cli.main import main
-from hpcps.storage.hdf5_file import write_file
+from hpcps.files.hdf5_file import write_file
 from hpcps.telemetry.logs import archive_previous_run
 
 

@@ -12,6 +12,7 @@ import pytest
 
 from hpcps.checkpoint.file_transfer import FileTransfer, pack_file, unpack_file
 from hpcps.errors import ProtocolError
+from hpcps.files.hdf5_file import FileInfo
 from hpcps.server.bulk_messages import (
     BulkKind,
     ShardArrays,
@@ -22,7 +23,6 @@ from hpcps.server.bulk_messages import (
     unpack_shard,
 )
 from hpcps.server.key_state import KeyState
-from hpcps.storage.hdf5_file import FileInfo
 
 STATE = KeyState(
     version=3,
