@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import sys
 import threading
-from functools import partial
 from typing import Protocol
 
 import pytest
 
 import hpcps.torch
-from hpcps.core.emulation import EmulatedPacer
+from hpcps.core.config import EmulateConfig
+from hpcps.core.emulation import EmulatedDevice, EmulatedPacer, worker_device
 
 __all__ = ["Clock", "ThreadClock", "simulate_time"]
 
@@ -68,11 +68,15 @@ def simulate_time(monkeypatch: pytest.MonkeyPatch, clock: Clock | None = None) -
     for name in hpcps.torch.__all__:  # they load on first use, and only loaded modules can be patched
         getattr(hpcps.torch, name)
     for name, module in list(sys.modules.items()):
-        if name.startswith(MEASURING) and name not in WAITING:
-            if "time" in vars(module):
-                monkeypatch.setattr(module, "time", clock)
-            if "EmulatedPacer" in vars(module):
-                monkeypatch.setattr(
-                    module, "EmulatedPacer", partial(EmulatedPacer, clock=clock.monotonic, sleep=clock.sleep)
-                )
+        if name.startswith(MEASURING) and name not in WAITING and "time" in vars(module):
+            monkeypatch.setattr(module, "time", clock)
+
+    def simulated_device(config: EmulateConfig, worker: int) -> EmulatedDevice | None:
+        device = worker_device(config, worker)
+        if device is not None:
+            device._pacer = EmulatedPacer(clock=clock.monotonic, sleep=clock.sleep)
+        return device
+
+    for module in ("ranks", "hpcps.runtime.assembly"):
+        monkeypatch.setattr(f"{module}.worker_device", simulated_device)
     return clock

@@ -1,4 +1,4 @@
-"""A whole job in one process: ranks are threads over the in-process channel.
+"""A whole job in one process: ranks are threads over the in-process transport.
 
 ``run_ranks`` gives every worker thread a real ``Job``, as ``hpcps.init()`` does, runs a real ``ServerLoop`` a server,
 and raises the first error of any of them. Servers have the first ranks, workers the rest.
@@ -20,10 +20,12 @@ from typing import Any
 
 import msgspec
 import torch
+from faults import Faults, Network
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from hpcps.comm.loopback import Faults, Hub, LoopbackChannel
+from hpcps.comm.channel import Channel
 from hpcps.core.config import RunConfig
+from hpcps.core.emulation import server_device, worker_device
 from hpcps.core.events import Event
 from hpcps.core.plan import Roles
 from hpcps.runtime.features import make_features
@@ -119,7 +121,7 @@ class Outcome:
 class _Threads:
     """Threads of a job, and the first error of any."""
 
-    hub: Hub
+    network: Network
     threads: list[threading.Thread] = field(default_factory=list)
     errors: list[BaseException] = field(default_factory=list)
 
@@ -135,8 +137,7 @@ class _Threads:
 
     def fail(self, error: BaseException) -> None:
         self.errors.append(error)
-        for end in list(self.hub.ends.values()):
-            end.abort(1)
+        self.network.channels[0].abort(1)
 
     def join(self, timeout_s: float) -> None:
         end_s = time.monotonic() + timeout_s
@@ -176,13 +177,15 @@ def run_ranks(
     config = dataclasses.replace(config or RunConfig(), server_num=num_servers)
     config = dataclasses.replace(config, log=dataclasses.replace(config.log, progress_s=_QUIET_S))
     roles = Roles(servers=tuple(range(num_servers)), workers=tuple(range(num_servers, num_servers + num_workers)))
-    hub = Hub(faults=faults, hosts=hosts)
-    group = _Threads(hub)
+    network = Network(num_servers, num_workers, deadline_s=_CHANNEL_DEADLINE_S, faults=faults, hosts=hosts)
+    for channel in network.channels:  # the job treats its links as emulated ones, but nothing slows them
+        channel.transport.link.emulated_bytes_per_s = config.emulate.link_bytes_per_s
+    group = _Threads(network)
     server_logs = [EventList(rank=rank) for rank in roles.servers]
     worker_logs = [EventList(rank=rank) for rank in roles.workers]
     loops: list[ServerLoop] = []
     for rank, events in zip(roles.servers, server_logs, strict=True):
-        channel = LoopbackChannel(hub, rank, serves=True, deadline_s=_CHANNEL_DEADLINE_S)
+        channel = network.channels[rank]
         channel.exchange.use_device(replies())
         loops.append(
             ServerLoop(
@@ -192,11 +195,13 @@ def run_ranks(
                 make_rule=make_rule,
                 events=events,
                 make_features=make_features,
+                emulated=server_device(config.emulate, rank),
                 measure=lambda rate: rate or _RATE,
             )
         )
     jobs = [
-        _make_job(hub, rank, config, roles, events) for rank, events in zip(roles.workers, worker_logs, strict=True)
+        _make_job(network.channels[rank], config, roles, events)
+        for rank, events in zip(roles.workers, worker_logs, strict=True)
     ]
     results: list[Any] = [None] * num_workers
 
@@ -231,7 +236,7 @@ def run_ranks(
             group.start(f"worker-{index}", work(index))
         group.join(timeout_s)
     finally:
-        hub.stop()
+        network.stop()
         WorkerUpdate.apply = apply
         threading.excepthook = before
         gc.enable()
@@ -247,11 +252,11 @@ def run_ranks(
     )
 
 
-def _make_job(hub: Hub, rank: int, config: RunConfig, roles: Roles, events: EventLog) -> Job:
-    channel = LoopbackChannel(hub, rank, serves=False, deadline_s=_CHANNEL_DEADLINE_S)
+def _make_job(channel: Channel, config: RunConfig, roles: Roles, events: EventLog) -> Job:
+    emulated = worker_device(config.emulate, roles.workers.index(channel.rank))
     client = WorkerClient(channel, config, roles=roles, events=events)
     return Job(
-        TrainingLoop(client, config, roles=roles, events=events),
+        TrainingLoop(client, config, roles=roles, events=events, emulated=emulated),
         events=events,
         device="cpu",
         close=channel.close,

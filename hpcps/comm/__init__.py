@@ -1,1 +1,1 @@
-"""The channel between workers and servers, over MPI or within one process. Has no heavy imports."""
+"""The channel between workers and servers, over any transport. Has no notion of models."""

@@ -1,32 +1,34 @@
-"""The channel interface, through which workers and servers communicate. It moves bytes and makes no decisions.
+"""The channel through which workers and servers communicate, over any `Transport`. It makes no decisions.
 
-Only the rank's main thread uses a channel; the transport may run its own thread behind it. Calls return a request
-handle immediately, and ``wait`` blocks without spinning. The channel owns a buffer until its handle is done.
+Only the rank's main thread uses a channel, which turns its calls into work for the transport's progress thread. Calls
+return a request handle immediately. The channel owns a buffer until its handle is done.
+
+A server sends one pull response per group. The member that receives it forwards it around the group's ring of hosts, so
+that it crosses each link once.
 """
 
 from __future__ import annotations
 
-import abc
-import logging
-import threading
+import math
+import struct
 import time
-from collections import deque
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
 
 import numpy as np
 
-from hpcps.errors import ChannelError, DeadlineError, RankLost
+from hpcps.comm.inbox import BulkMessage, Control, Event, Inbox, PullResponse, Push, RequestHandle
+from hpcps.core.cluster import HostLink
+from hpcps.errors import ChannelError
 from hpcps.exchange.endpoint import Endpoint
+from hpcps.exchange.ring import Ring
+from hpcps.exchange.small_sums import MAX_BYTES, MAX_MEMBERS, SmallSums
+from hpcps.exchange.sums import Sums
 from hpcps.transport.base import Array, Bytes, Message, Transport
-from hpcps.transport.link import LinkUse
-from hpcps.transport.timeline import Timeline, nothing
-
-logger = logging.getLogger(__name__)
-
-_WARN_S = 60.0
-"""Interval of the warnings about a long wait."""
+from hpcps.transport.link import LinkMeter, LinkUse
+from hpcps.transport.tags import Tag
 
 __all__ = [
     "PullResponse",
@@ -42,45 +44,10 @@ __all__ = [
     "RequestHandle",
 ]
 
-
-class RequestHandle:
-    """A pending operation, and the function that ends its trace span."""
-
-    __slots__ = ("done", "end_span")
-
-    def __init__(self, end_span: Callable[[], None] = nothing) -> None:
-        self.done = False
-        self.end_span = end_span
-
-
-@dataclass(frozen=True, slots=True)
-class Control:
-    """A received control message."""
-
-    source: int
-    data: bytes
-    came_s: float = field(default_factory=time.monotonic, compare=False)
-
-
-class Push(Message):
-    """A worker's push frame, received by its server."""
-
-    __slots__ = ()
-
-
-class PullResponse(Message):
-    """A server's response to a frame of this worker's group."""
-
-    __slots__ = ()
-
-
-class BulkMessage(Message):
-    """Any other large message from another rank."""
-
-    __slots__ = ()
-
-
-Event: TypeAlias = Control | Push | PullResponse | BulkMessage
+_MAX_INFLIGHT_PARTS = 4
+"""Unreleased partial sums that a member may hold from another; more would only fill its memory."""
+_ROOT = struct.Struct("<i")
+"""Prefix of a pull response's header: the member that received it first, or -1 when it comes from the server."""
 
 
 @dataclass(slots=True)
@@ -97,101 +64,126 @@ class Counters:
     bulk_bytes: int = 0
 
 
-class Channel(abc.ABC):
-    """One rank's communication endpoint.
+class Channel(Inbox):
+    """One rank's communication endpoint. It starts its transport.
 
     Args:
-        rank: world rank.
+        transport: moves this rank's bytes.
+        servers: world ranks of the servers.
+        workers: world ranks of the workers.
         deadline_s: timeout of one ``wait``.
+        max_inflight_pushes: unreleased push bodies that a server may hold from one worker.
 
     Attributes:
-        transport: moves this rank's bytes.
         exchange: this rank's endpoint of the two-hop gradient exchange.
+        links: how each host reaches the first server, as measured at start-up; empty within one process.
         put_targets: world ranks of the servers to which this worker pushes one-sided.
         why_no_windows: why one-sided pushes are unavailable; empty if the job has RMA windows.
     """
 
-    transport: Transport
-    exchange: Endpoint
-    put_targets: frozenset[int] = frozenset()
-    why_no_windows = "all ranks are threads of one process"
-
-    def __init__(self, rank: int, *, deadline_s: float) -> None:
-        self.rank = rank
-        self.deadline_s = deadline_s
+    def __init__(
+        self,
+        transport: Transport,
+        *,
+        servers: Sequence[int],
+        workers: Sequence[int],
+        deadline_s: float,
+        max_inflight_pushes: int = 2,
+    ) -> None:
+        super().__init__(transport.rank, deadline_s=deadline_s)
+        self.transport = transport
+        self.servers = tuple(servers)
         self.counters = Counters()
-        self.timeline = Timeline()
-        self._inbox: deque[Event] = deque()
-        self._changed = threading.Condition()
-        self.waits_for = ""
-        """Description of the current wait."""
-        self._until: Callable[[], bool] | None = None
-        """Condition of the current wait. Notifiers test it first, which avoids spurious wakeups."""
-        self._failure: BaseException | None = None
+        self.exchange = Endpoint(transport, timeline=self.timeline)
+        self.links: tuple[HostLink, ...] = ()
+        self.put_targets: frozenset[int] = frozenset()
+        self.why_no_windows = "all ranks are threads of one process"
+        self._workers = tuple(workers)
+        self._group = frozenset(workers)
+        self._is_closed = False
+        self._discards = False
+        self._reads_device: bool | None = None
+        self._pushes = [LinkMeter() for _ in servers]
+        self._responses = [LinkMeter() for _ in servers]
+        self._sums = Sums(transport)
+        self._small_sums: dict[bool, SmallSums] = {}
+        """By ``everyone``. A fault-tolerant job keeps MPI's collectives, which fail when a member dies."""
+        if 1 < len(workers) <= MAX_MEMBERS and all(map(self._is_local, workers)) and not transport.is_fault_tolerant:
+            self._small_sums[False] = SmallSums(transport, workers, tag=Tag.GROUP_SUM)
+            self._small_sums[True] = SmallSums(transport, workers, tag=Tag.WORKERS_SUM)
+        if self.rank in workers:
+            self._join(workers)
+        transport.handlers |= dict.fromkeys((Tag.CONTROL, Tag.PUSH, Tag.RESPONSE, Tag.BULK), self._on_message)
+        transport.kinds |= {Tag.PUSH: Push, Tag.RESPONSE: PullResponse, Tag.BULK: BulkMessage}
+        transport.max_inflight |= {Tag.PUSH: max_inflight_pushes, Tag.PART: _MAX_INFLIGHT_PARTS}
+        transport.start(is_awaited=lambda: bool(self.waits_for), on_error=self._fail)
 
     @property
     def shares_memory(self) -> bool:
         """True if arrays are passed by reference, so that worker and server may share the parameters."""
-        return False
+        return self.transport.is_single_process
 
     @property
     def slowest_link_bytes_per_s(self) -> float:
         """Bandwidth of the slowest link between hosts, the same on all ranks; 0 on one host."""
-        return 0.0
+        return min((link.bytes_per_s for link in self.links if link.bytes_per_s > 0), default=0.0)
 
     @property
     def host_names(self) -> Sequence[str]:
         """Host names, ordered by their first ranks; empty within one process."""
-        return ()
-
-    @property
-    @abc.abstractmethod
-    def servers(self) -> Sequence[int]:
-        """World ranks of the servers."""
+        return [link.host for link in self.links]
 
     # --- lifecycle -------------------------------------------------------------------------------------
 
     def allocate(self, num_bytes: int) -> Bytes:
         """Allocate a zeroed buffer that is sent often. Ranks of the same host read it in place."""
-        return np.zeros(num_bytes, np.uint8)
+        return self.transport.allocate(num_bytes)
 
-    @abc.abstractmethod
     def close(self) -> None:
         """Wait for all ranks, then free all resources. Collective and idempotent.
 
         The wait has no timeout: one rank may evaluate the model for hours after the others have finished.
         """
+        if self._is_closed:
+            return
+        self._is_closed = True
 
-    @abc.abstractmethod
+        def discard_messages() -> None:
+            self._discards = True
+            while self._inbox:
+                self._put_into_inbox(self._inbox.popleft())
+
+        self._run(partial(self.transport.drain, discard_messages), "all ranks to end", deadline_s=math.inf)
+        self.transport.close()
+
     def abort(self, code: int) -> None:
         """Terminate all ranks of the job with an exit code. Returns only if there is no other process."""
-
-    def mark_rank_lost(self) -> None:
-        """Report that another rank has died: current and future waits raise ``RankLost``. Thread-safe."""
-        self._fail(RankLost())
-
-    def interrupt(self, error: ChannelError) -> None:
-        """Make current and future waits raise an error. Thread-safe."""
-        self._fail(error)
+        self.transport.abort(code)
 
     def abandon(self) -> None:
         """Give up the channel after ``RankLost``, without completing anything. No other call may follow."""
-        self._inbox.clear()
+        self.transport.abandon()
 
-    # --- control and collectives ------------------------------------------------------------------
+    # --- control and collectives -----------------------------------------------------------------------
 
-    @abc.abstractmethod
     def send(self, rank: int, data: bytes) -> None:
         """Send a control message; messages of one pair of ranks arrive in order.
 
         Workers send to servers, servers to workers and to other servers.
         """
+        self._check_receiver(rank, "control")
+        self.counters.control_messages += 1
+        self.transport.call(partial(self.transport.send, rank, Tag.CONTROL, data))
 
-    @abc.abstractmethod
     def regroup(self, groups: Sequence[Sequence[int]]) -> None:
         """Create the communicator of this worker's group. Blocking; collective over the workers."""
 
-    @abc.abstractmethod
+        def regroup(done: Callable[[], None]) -> None:
+            self._join(next(group for group in groups if self.rank in group))
+            self.transport.regroup(groups, done)
+
+        self._run(regroup, "the other workers to regroup")
+
     def sum(
         self,
         buffer: Array,
@@ -213,17 +205,30 @@ class Channel(abc.ABC):
             is_ready: thread-safe; returns whether a device has filled the buffer. None if it is already filled.
             by_mpi: use an MPI collective on the group's communicator instead of the ring.
         """
+        handle = RequestHandle(self.timeline.begin("reduce", to=root, num_bytes=buffer.nbytes))
+        self.counters.reduced_bytes += buffer.nbytes
+        if buffer.size == 0 or (len(self._group) == 1 and is_ready is None):
+            handle.done = True
+            return handle
+        finish = partial(self.finish, handle)
+        queue = partial(self._sums.queue, buffer, root, all_members=all_members, is_ready=is_ready, finish=finish)
+        self.transport.call(partial(queue, by_mpi=by_mpi and len(self._group) > 1))
+        return handle
 
-    @abc.abstractmethod
     def allreduce(self, buffer: Array, *, everyone: bool = False) -> RequestHandle:
         """Sum floats in place: a small buffer over the group, or one of any size over all workers.
 
         Bytes are combined by bitwise OR instead. Collective: all members start their reductions in the same order.
         """
+        self.counters.reduced_bytes += buffer.nbytes
+        size = len(self._workers) if everyone else len(self._group)
+        if self._small_sums and size == len(self._workers) and buffer.nbytes <= MAX_BYTES:
+            return self._collective(buffer, self._small_sums[everyone].begin, size=size)
+        return self._collective(buffer, partial(self.transport.allreduce, everyone=everyone), size=size)
 
-    @abc.abstractmethod
     def broadcast(self, buffer: Array, root: int) -> RequestHandle:
         """Broadcast the buffer of the worker with world rank ``root``. Collective over the workers."""
+        return self._collective(_bytes(buffer), partial(self.transport.broadcast, root=root), size=len(self._workers))
 
     # --- pushes, pull responses and bulk messages ------------------------------------------------------
 
@@ -231,14 +236,9 @@ class Channel(abc.ABC):
         """Push one-sided to these servers (world ranks) from now on. Requires RMA windows."""
         self.put_targets = frozenset(servers)
 
-    @property
-    def flush_s(self) -> float:
-        """Time for which ``MPI_Win_flush`` has blocked the progress thread so far."""
-        return 0.0
-
     def reduces_on_device(self, enter: Callable[[Bytes], Any]) -> bool:
         """Return whether the group's collectives accept device memory. For ``enter`` see `gpu_direct_servers`."""
-        return False
+        return self.transport.may_reduce_on_device and self._can_read_device(enter)
 
     def gpu_direct_servers(self, enter: Callable[[Bytes], Any]) -> frozenset[int]:
         """Return the indices of the servers to which payloads can be sent from device memory. May take seconds.
@@ -246,138 +246,167 @@ class Channel(abc.ABC):
         Args:
             enter: picklable; copies bytes to the device and makes it the calling thread's current device.
         """
-        return frozenset()
+        remote = frozenset(index for index, rank in enumerate(self.servers) if not self._is_local(rank))
+        return remote if remote and self._can_read_device(enter) else frozenset()
 
-    @abc.abstractmethod
     def push(self, server: int, head: bytes, payload: Bytes) -> RequestHandle:
         """Send a frame to a server (by index). The payload may be reused once the handle is done."""
+        meter = self._pushes[server]
+        rank = self.servers[server]
+        num_bytes = len(head) + payload.size
+        handle = RequestHandle(self.timeline.begin("push", to=rank, num_bytes=num_bytes))
+        one_sided = rank in self.put_targets
+        is_shared = self._is_local(rank) and not one_sided
 
-    @abc.abstractmethod
+        def transmit(since_s: float) -> None:
+            self.counters.pushes += 1
+            self.counters.pushed_bytes += num_bytes
+            if is_shared:  # a shared-memory push takes time only on an emulated link
+                meter.add(num_bytes, began_s=since_s, now_s=time.monotonic())
+            self.transport.send(rank, Tag.PUSH, head, payload, on_sent, one_sided=one_sided)
+
+        def on_sent(began_s: float) -> None:
+            if not is_shared:
+                meter.add(num_bytes, began_s=began_s, now_s=time.monotonic())
+            self.finish(handle)
+
+        self.transport.call(lambda: self.transport.link.upload(num_bytes, partial(transmit, time.monotonic())))
+        return handle
+
     def respond(self, worker: int, head: bytes, values: Array) -> RequestHandle:
         """Send a pull response to a worker (by world rank), which forwards it to its group.
 
         The values may be changed once the handle is done.
         """
+        handle = RequestHandle(self.timeline.begin("answer", to=worker, num_bytes=values.nbytes))
+        send = partial(self.transport.send, worker, Tag.RESPONSE, _ROOT.pack(-1) + head, _bytes(values))
+        self.transport.call(partial(send, lambda _: self.finish(handle)))
+        return handle
 
-    @abc.abstractmethod
     def bulk(self, rank: int, head: bytes, body: Array, *, then: Callable[[], None] | None = None) -> None:
         """Send a bulk message of any size, from a server to any rank or from a worker to a server.
 
         Bulk messages of one pair of ranks arrive in order. The channel owns the body until it calls ``then``.
         """
+        self._check_receiver(rank, "bulk")
+        self.counters.bulk_messages += 1
+        self.counters.bulk_bytes += len(head) + body.nbytes
+        done = None if then is None else lambda _: then()
+        self.transport.call(partial(self.transport.send, rank, Tag.BULK, head, _bytes(body), done))
 
     def borrow(self, rank: int, num_bytes: int) -> tuple[Bytes, Callable[[], None]]:
         """Return an uninitialized body for one bulk message to ``rank``, and the ``then`` callback that frees it."""
-        return np.empty(num_bytes, np.uint8), lambda: None
+        return self.transport.borrow(rank, num_bytes)
 
     def bulk_parts(self, rank: int, head: bytes, parts: Sequence[Array]) -> None:
         """Send the concatenation of ``parts`` as a bulk message. They are copied, so they may be reused at once."""
-        flat = [part.reshape(-1).view(np.uint8) for part in parts]
+        flat = [_bytes(part) for part in parts]
         body, then = self.borrow(rank, sum(part.size for part in flat))
         if flat:
             np.concatenate(flat, out=body)
         self.bulk(rank, head, body, then=then)
 
-    @abc.abstractmethod
     def link_use(self, server: int) -> LinkUse:
         """Return the size and duration of this worker's pushes to a server (by index) so far."""
+        return self._pushes[server].use
 
-    @abc.abstractmethod
     def response_use(self, server: int) -> LinkUse:
         """Return the size and duration of the pull responses from a server (by index) so far."""
+        return self._responses[server].use
 
-    # --- waiting -----------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------
 
-    def take(self) -> list[Event]:
-        """Remove and return all received events, oldest first.
+    def _is_local(self, rank: int) -> bool:
+        return self.transport.memory_of(rank) == self.transport.memory_of(self.rank)
 
-        Raises:
-            ChannelError: the transport failed; the cause is chained.
-        """
-        self._raise_failure()
-        with self._changed:
-            events = list(self._inbox)
-            self._inbox.clear()
-        return events
+    def _can_read_device(self, enter: Callable[[Bytes], Any]) -> bool:
+        if self._reads_device is None:
+            # without kernel bypass, MPI would stage device memory through the host itself
+            bypasses_kernel = any(link.bytes_per_s and not link.interface for link in self.links)
+            self._reads_device = bypasses_kernel and self.transport.reads_devices(enter)
+        if self._reads_device:
+            self.transport.call(lambda: enter(np.zeros(1, np.uint8)))  # the device must be current on MPI's thread
+        return self._reads_device
 
-    def wait(self, until: Callable[[], bool], what: str, *, deadline_s: float | None = None) -> None:
-        """Block until a condition on request handles or on the inbox holds.
-
-        Args:
-            until: the condition; it runs under the channel's lock, so it must be fast.
-            what: describes the wait in warnings and errors.
-            deadline_s: overrides the channel's timeout.
-
-        Raises:
-            DeadlineError: the wait timed out; names the rank, the wait and the timeout.
-        """
-        began_s = time.monotonic()
-        limit_s = self.deadline_s if deadline_s is None else deadline_s
-        with self._changed:
-            self._until, self.waits_for = until, what
-            try:
-                while not until():
-                    self._raise_failure()
-                    self._sleep(what, began_s, limit_s)
-            finally:
-                self._until, self.waits_for = None, ""
-        self.timeline.add("wait", began_s, what=what)
-
-    @property
-    def num_events(self) -> int:
-        """Number of events that ``take`` would return."""
-        return len(self._inbox)
-
-    def wait_events(self, timeout_s: float) -> None:
-        """Block until an event arrives or the timeout expires."""
-        with self._changed:
-            if not self._inbox and self._failure is None:
-                began_s = time.monotonic()
-                self._changed.wait(timeout_s)
-                self.timeline.add("wait", began_s, what="a message")
-
-    def _sleep(self, what: str, began_s: float, limit_s: float) -> None:
-        """Sleep until notified, but at most until the next warning is due."""
-        waited_s = time.monotonic() - began_s
-        if waited_s >= limit_s:
-            raise DeadlineError(
-                f"cannot continue at rank {self.rank}: waited {self.deadline_s:g} s for {what}; check the other"
-                " ranks' logs for the first error, or raise comm.deadline_s",
-                rank=self.rank,
-                op=what,
-            )
-        if not self._changed.wait(min(limit_s - waited_s, _WARN_S)):
-            waited_s = time.monotonic() - began_s
-            if waited_s >= _WARN_S:
-                logger.warning("still waiting for %s after %.0f s", what, waited_s)
-
-    def _deliver(self, *events: Event) -> None:
-        with self._changed:
-            self._inbox.extend(events)
-            self._wake()
-
-    def finish(self, handle: RequestHandle) -> None:
-        """Mark an operation as done and wake its waiter. Thread-safe."""
-        handle.end_span()
-        with self._changed:
-            handle.done = True
-            self._wake()
-
-    def _wake(self) -> None:
-        if self._until is None or self._until():
-            self._changed.notify_all()
-
-    def _fail(self, error: BaseException) -> None:
-        with self._changed:
-            self._failure = self._failure or error
-            self._changed.notify_all()
-
-    def _raise_failure(self) -> None:
-        if isinstance(self._failure, RankLost):
-            raise RankLost
-        if self._failure is not None:
+    def _check_receiver(self, rank: int, op: str) -> None:
+        has_server = rank in self.servers or self.rank in self.servers
+        if not has_server or (rank == self.rank and not self.shares_memory):
             raise ChannelError(
-                f"cannot continue at rank {self.rank}: the transport failed with {self._failure!r};"
-                " the first error of the job is in the other ranks' logs",
+                f"cannot send a {op} message from rank {self.rank} to rank {rank}: both are workers, or the same rank;"
+                " send it through a server",
                 rank=self.rank,
-            ) from self._failure
+                op=op,
+            )
+
+    def _collective(
+        self, buffer: Array, start: Callable[[Array, Callable[[], None]], None], *, size: int
+    ) -> RequestHandle:
+        handle = RequestHandle()
+        if size == 1 or buffer.size == 0:
+            handle.done = True
+        else:
+            self.transport.call(partial(start, buffer, partial(self.finish, handle)))
+        return handle
+
+    def _run(self, start: Callable[[Callable[[], None]], None], what: str, *, deadline_s: float | None = None) -> None:
+        """Start an operation on the progress thread, and wait until it calls back."""
+        handle = RequestHandle()
+        self.transport.call(partial(start, partial(self.finish, handle)))
+        self.wait(lambda: handle.done, what, deadline_s=deadline_s)
+
+    # --- progress thread -------------------------------------------------------------------------------
+
+    def _on_message(self, message: Message) -> None:
+        if isinstance(message, PullResponse):
+            self._forward(message)
+        elif isinstance(message, Push | BulkMessage):
+            self._put_into_inbox(message)
+        else:
+            self._put_into_inbox(Control(message.source, message.head + message.body.tobytes()))
+            message.release()
+
+    def _forward(self, response: PullResponse) -> None:
+        """Forward a pull response within the group, once per host, and deliver it to this rank."""
+        (root,) = _ROOT.unpack_from(response.head)
+        response.head = response.head[_ROOT.size :]
+        first = root < 0
+        root = self.rank if first else root
+        header = _ROOT.pack(root) + response.head
+        # A response that a newer one overtook may outlive its group. Nobody waits for it then.
+        next_ranks = self._ring.next_ranks(self.rank, root) if root in self._group else []
+        response.hold(len(next_ranks))
+        turn = self._sums.num_begun  # after the partial sums that others wait for, before those of the next step
+
+        def on_sent(end_span: Callable[[], None], _: float) -> None:
+            end_span()
+            response.release()
+
+        for member in next_ranks:
+            end_span = self.timeline.begin("share", to=member, num_bytes=response.body.size)
+            self.transport.send(member, Tag.RESPONSE, header, response.body, partial(on_sent, end_span), turn=turn)
+        if not first:
+            self._put_into_inbox(response)
+            return
+        meter = self._responses[self.servers.index(response.source)]
+        began_s = response.began_s or time.monotonic()
+
+        def arrive() -> None:
+            meter.add(response.body.size, began_s=began_s, now_s=time.monotonic())
+            self._put_into_inbox(response)
+
+        self.transport.link.download(response.body.size, arrive)
+
+    def _put_into_inbox(self, event: Event) -> None:
+        if not self._discards:
+            self._deliver(event)
+        elif isinstance(event, Message):
+            event.release()
+
+    def _join(self, group: Sequence[int]) -> None:
+        self._ring = Ring(sorted(group), {rank: self.transport.host_of(rank) for rank in group})
+        self._group = frozenset(group)
+        self._sums.join(self._ring)
+
+
+def _bytes(array: Array) -> Bytes:
+    return array.reshape(-1).view(np.uint8)

@@ -3,50 +3,32 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Protocol
 
-from hpcps.comm.mpi import MpiChannel
+from hpcps.comm.channel import Channel
 from hpcps.core.cluster import HostLink
+from hpcps.core.config import CommConfig
 from hpcps.errors import ChannelError
+from hpcps.transport.backoff import Backoff
 from hpcps.transport.intra_node import find_intra_node, gather_memory_ids
+from hpcps.transport.mpi import MpiTransport
 from hpcps.transport.network import PRECISE_PIECES, measure_links
 from hpcps.transport.shared_memory import SharedMemory
 from hpcps.transport.wakeup import PeerWakeups, WakeupPipe
 from hpcps.transport.windows import open_windows
 from hpcps.transport.world import World
 
-__all__ = ["CommSettings", "open_channel"]
-
-
-class CommSettings(Protocol):
-    """The ``comm`` settings that the channel reads."""
-
-    @property
-    def mode(self) -> str:
-        """auto, rma, p2p or messages."""
-
-    @property
-    def deadline_s(self) -> float:
-        """Timeout of one wait."""
-
-    @property
-    def poll_max_s(self) -> float:
-        """Longest sleep of the progress thread."""
-
-    @property
-    def pushes_at_once(self) -> int:
-        """Unreleased push bodies that a server may hold from one worker."""
+__all__ = ["open_channel"]
 
 
 def open_channel(
     world: World,
     workers: Sequence[int],
-    settings: CommSettings,
+    settings: CommConfig,
     *,
     link_bytes_per_s: float = 0.0,
     fault_tolerant: bool = False,
     is_probe: bool = False,
-) -> MpiChannel:
+) -> Channel:
     """Create this rank's channel. Collective: all ranks, same arguments.
 
     Args:
@@ -62,8 +44,10 @@ def open_channel(
     """
     memory, wakeup = SharedMemory(), WakeupPipe()
     local_peers = find_intra_node(world, memory, wakeup.write_fd) if settings.mode != "messages" else {}
-    server = next(rank for rank in range(world.size) if rank not in workers)
-    links = measure_links(world, server, shares_memory=bool(local_peers), min_pieces=PRECISE_PIECES if is_probe else 1)
+    servers = [rank for rank in range(world.size) if rank not in workers]
+    links = measure_links(
+        world, servers[0], shares_memory=bool(local_peers), min_pieces=PRECISE_PIECES if is_probe else 1
+    )
     has_wakeups = _has_wakeups(world, local_peers, links)
     if has_wakeups:
         wakeup.add(world.event_loops)
@@ -71,22 +55,27 @@ def open_channel(
     slots = _why_no_windows(settings.mode, memory_ids, fault_tolerant=fault_tolerant) or open_windows(world, workers)
     if isinstance(slots, str) and settings.mode == "rma":
         raise ChannelError(f"cannot accept comm.mode=rma: {slots}; use --comm-mode auto", rank=world.rank)
-    channel = MpiChannel(
+    transport = MpiTransport(
         world,
         workers,
         memory=memory,
+        memory_ids=memory_ids,
         local_peers=PeerWakeups(local_peers),
-        deadline_s=settings.deadline_s,
-        longest_sleep_s=settings.poll_max_s,
         wakeup=wakeup,
-        has_wakeups=has_wakeups,
-        pushes_at_once=settings.pushes_at_once,
+        backoff=Backoff(settings.poll_max_s, has_wakeups=has_wakeups),
         link_bytes_per_s=link_bytes_per_s,
         fault_tolerant=fault_tolerant,
-        memory_ids=memory_ids,
         slots=None if isinstance(slots, str) else slots,
     )
-    channel.links, channel.why_no_windows = links, slots if isinstance(slots, str) else ""
+    channel = Channel(
+        transport,
+        servers=servers,
+        workers=workers,
+        deadline_s=settings.deadline_s,
+        max_inflight_pushes=settings.pushes_at_once,
+    )
+    channel.links = links
+    channel.why_no_windows = slots if isinstance(slots, str) else ""
     if settings.mode == "rma":
         channel.put_to(channel.servers)
     return channel

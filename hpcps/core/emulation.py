@@ -38,6 +38,11 @@ class EmulatedDevice:
     def __init__(self, changes: Sequence[tuple[int, float]]) -> None:
         self._steps = [step for step, _ in changes]
         self._unit_s = [unit_s for _, unit_s in changes]
+        self._pacer = EmulatedPacer()
+
+    def pace(self, step: int, work: float, *, began_s: float) -> None:
+        """Sleep until the device would have finished the work that it began at this monotonic time."""
+        self._pacer.sleep_until_done(began_s, self.seconds(step, work))
 
     def seconds(self, step: int, work: float) -> float:
         """Seconds that this amount of work takes at a step; 0: the real time."""

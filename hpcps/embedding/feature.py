@@ -10,7 +10,6 @@ from hpcps import kernels
 from hpcps.checkpoint.hooks import SnapshotHook
 from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.comm.channel import Array, BulkMessage
-from hpcps.core.emulation import server_device
 from hpcps.core.names import plain_name
 from hpcps.embedding.protocol import is_row_message
 from hpcps.embedding.server import RowServer
@@ -42,8 +41,9 @@ class EmbeddingFeature(Feature, SnapshotHook):
         limits = context.config.tables
         spill_dir = (limits.dir or tempfile.gettempdir()) if tables and limits.memory_bytes else ""
         memory = kernels.RowMemory(spill_dir, limits.memory_bytes) if spill_dir else None
-        device = server_device(context.config.emulate, context.index)
-        self._rows = RowServer(context.channel, context.index, tables, memory=memory, folder=spill_dir, device=device)
+        self._rows = RowServer(
+            context.channel, context.index, tables, memory=memory, folder=spill_dir, device=context.emulated
+        )
         self._sizes = [[table.name, table.num_rows, table.dim] for table in tables]
         for kind in filter(is_row_message, BulkKind):
             context.handlers.on_bulk(kind, self._on_rows)

@@ -14,7 +14,7 @@ from hpcps import kernels
 from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.comm.channel import Array, BulkMessage, Bytes, Channel
 from hpcps.core.codecs import Codec
-from hpcps.core.emulation import EmulatedDevice, EmulatedPacer
+from hpcps.core.emulation import EmulatedDevice
 from hpcps.embedding.admission import Admission, access_spec
 from hpcps.embedding.optimizers import make_table, state_dim, update_rows
 from hpcps.embedding.partition import RowPartition, initial_partition
@@ -122,7 +122,8 @@ class RowServer:
         """Worker rank and request number of a repartition that still waits for rows from other servers."""
         self._num_senders = 0
         """Servers whose rows for the newest partition have arrived."""
-        self._device, self._pace, self._clock = device, EmulatedPacer(clock=clock), clock
+        self._device = device
+        self._clock = clock
         self._busy_s, self._num_rows = 0.0, 0
 
     def on_bulk(self, bulk: BulkMessage) -> None:
@@ -139,7 +140,7 @@ class RowServer:
             (worker, number), self._repartition, self._num_senders = self._repartition, None, 0
             self._send(worker, RowResponse(number=number, changed=[]), [])
         if self._device is not None:
-            self._pace.sleep_until_done(began_s, self._device.seconds(max(self._num_steps), num_bytes))
+            self._device.pace(max(self._num_steps), num_bytes, began_s=began_s)
         self._busy_s += self._clock() - began_s
 
     def _dispatch(self, header: Any, bulk: BulkMessage) -> None:

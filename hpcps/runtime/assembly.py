@@ -1,5 +1,6 @@
 """Assembly: builds a server, a worker, or both in one process, and connects them to torch and the failure detector.
 
+Emulated devices enter here, and an emulated link with the transport; no lower layer reads their settings.
 torch is imported inside the functions, so that a script under ``hpcps run`` can set its environment variables first.
 """
 
@@ -20,9 +21,9 @@ from typing import TYPE_CHECKING
 from hpcps.checkpoint.coordinator import resume_hint
 from hpcps.checkpoint.replicas import shortfall
 from hpcps.comm.channel import Channel
-from hpcps.comm.loopback import Hub, LoopbackChannel
 from hpcps.coordinator.progress_meter import ProgressMeter
 from hpcps.core.config import RunConfig
+from hpcps.core.emulation import server_device, worker_device
 from hpcps.core.host_memory import free_memory, frozen_heap
 from hpcps.core.plan import Roles
 from hpcps.launch.layout import Layout
@@ -36,6 +37,7 @@ from hpcps.runtime.process import ProcessState
 from hpcps.runtime.shutdown import RankShutdown, Supervisor
 from hpcps.server.loop import ServerLoop
 from hpcps.telemetry.event_log import EventLog
+from hpcps.transport.loopback import single_process_pair
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.training_loop import TrainingLoop
 
@@ -100,6 +102,7 @@ def run_server(context: RankContext) -> None:
             events=context.events,
             make_features=make_features,
             hosts=hosts,
+            emulated=server_device(config.emulate, roles.servers.index(context.world.rank)),
             memory=context.memory,
             progress=context.progress,
         )
@@ -119,7 +122,8 @@ def build_worker(context: RankContext) -> Job:
     process, channel, events, roles = context.process, context.channel, context.events, context.roles
     device = device_name(_gpu_index(context.world, roles) or 0, is_deferred=context.config.ddp)
     client = WorkerClient(channel, context.config, roles=roles, events=events, memory=context.memory)
-    loop = TrainingLoop(client, context.config, roles=roles, events=events)
+    emulated = worker_device(context.config.emulate, roles.workers.index(channel.rank))
+    loop = TrainingLoop(client, context.config, roles=roles, events=events, emulated=emulated)
 
     def close() -> None:
         events.end()
@@ -143,9 +147,10 @@ def build_single_process(
     from hpcps.torch.device.devices import device_name
     from hpcps.torch.server.on_device import rules_on
 
-    hub = Hub(shared_memory=True)
-    server_end = LoopbackChannel(hub, 0, serves=True, deadline_s=config.comm.deadline_s)
-    worker_end = LoopbackChannel(hub, 0, serves=False, deadline_s=config.comm.deadline_s)
+    server_end, worker_end = (
+        Channel(transport, servers=roles.servers, workers=roles.workers, deadline_s=config.comm.deadline_s)
+        for transport in single_process_pair()
+    )
     server = ServerLoop(
         server_end,
         _with_time_limit(process, config),
@@ -153,9 +158,10 @@ def build_single_process(
         make_rule=rules_on("cpu", where=config.compression.where),
         events=events,
         make_features=make_features,
+        emulated=server_device(config.emulate, 0),
         progress=progress,
     )
-    hub.run_server_once = server.turn
+    worker_end.run_server_once = server.turn
 
     def release() -> None:
         progress.close()
@@ -176,7 +182,7 @@ def build_single_process(
         release()
 
     client = WorkerClient(worker_end, config, roles=roles, events=events)
-    loop = TrainingLoop(client, config, roles=roles, events=events)
+    loop = TrainingLoop(client, config, roles=roles, events=events, emulated=worker_device(config.emulate, 0))
     device = device_name(0, is_deferred=config.ddp)
     return _register(process, Job(loop, events=events, device=device, close=close, abort=abort))
 

@@ -13,6 +13,7 @@ from typing import Any, TypeAlias, TypeVar
 from hpcps.comm.channel import BulkMessage, Channel
 from hpcps.coordinator.service import CoordinatorService
 from hpcps.core.config import RunConfig
+from hpcps.core.emulation import EmulatedDevice
 from hpcps.core.plan import Roles
 from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.messages import BulkKind
@@ -57,6 +58,7 @@ class ServerContext:
         roles: the ranks of servers and workers.
         index: index of this server.
         hosts: host of each server.
+        emulated: the emulated device; None for the real one.
         clock: monotonic time in seconds.
         handlers: where features register their handlers.
         coordinator: the job's coordinator; None on all but the first server.
@@ -68,6 +70,7 @@ class ServerContext:
     roles: Roles
     index: int
     hosts: Sequence[str]
+    emulated: EmulatedDevice | None
     clock: Callable[[], float]
     handlers: Handlers
     coordinator: CoordinatorService | None

@@ -17,6 +17,7 @@ from hpcps.compression.rules import AUTO
 from hpcps.coordinator.progress_meter import ProgressMeter
 from hpcps.coordinator.service import CoordinatorService
 from hpcps.core.config import RunConfig
+from hpcps.core.emulation import EmulatedDevice
 from hpcps.core.events import LoadEvent
 from hpcps.core.host_memory import free_memory
 from hpcps.core.plan import Roles
@@ -64,6 +65,7 @@ class ServerLoop:
         events: the event log.
         make_features: creates the parts of the server besides the dense push path.
         hosts: host of each server; empty: each server has its own host.
+        emulated: the emulated device, whose unit of work is a gradient byte; None for the real one.
         measure: given the emulated throughput (0: none), returns this server's throughput in gradient bytes per second.
         memory: returns the bytes of memory available to this server; 0: unknown.
         clock: monotonic time in seconds.
@@ -80,6 +82,7 @@ class ServerLoop:
         events: EventLog,
         make_features: Callable[[ServerContext], Sequence[Feature]] = lambda _: (),
         hosts: Sequence[str] = (),
+        emulated: EmulatedDevice | None = None,
         measure: Callable[[float], float] = measure_throughput,
         memory: Callable[[], int] = free_memory,
         clock: Callable[[], float] = time.monotonic,
@@ -90,6 +93,7 @@ class ServerLoop:
         self._roles = roles
         self._make_rule = make_rule
         self._events = events
+        self._emulated = emulated
         self._measure = measure
         self._memory = memory
         self._clock = clock
@@ -124,6 +128,7 @@ class ServerLoop:
                 roles=roles,
                 index=self._index,
                 hosts=hosts or [str(server) for server in roles.servers],
+                emulated=emulated,
                 clock=clock,
                 handlers=handlers,
                 coordinator=self._coordinator,
@@ -284,10 +289,10 @@ class ServerLoop:
 
     def _send_facts(self) -> None:
         """Announce this server's capacity, which the workers need to place shards."""
-        rates = self._config.emulate.server_bytes_per_s
+        byte_s = 0.0 if self._emulated is None else self._emulated.seconds(0, 1)
         facts = ServerFacts(
             server=self._index,
-            bytes_per_s=self._measure(rates[self._index] if rates else 0.0),
+            bytes_per_s=self._measure(1 / byte_s if byte_s else 0.0),
             memory_bytes=self._memory(),
         )
         for rank in self._roles.workers:
@@ -361,6 +366,7 @@ class ServerLoop:
             new_rule=self._make_rule,
             stats=self.stats,
             meter=self._meter,
+            emulated=self._emulated,
             memory=self._memory,
             clock=self._clock,
         )

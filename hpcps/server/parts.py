@@ -9,7 +9,7 @@ from typing import TypeAlias
 
 from hpcps.comm.channel import Channel
 from hpcps.core.config import RunConfig
-from hpcps.core.emulation import server_device
+from hpcps.core.emulation import EmulatedDevice
 from hpcps.core.plan import Roles, Route, Shard, TensorSpec
 from hpcps.policy.policies import Policies
 from hpcps.protocol.control import Register
@@ -66,6 +66,7 @@ def make_parts(
     new_rule: MakeRule,
     stats: ServerStats,
     meter: LoadMeter,
+    emulated: EmulatedDevice | None,
     memory: Callable[[], int],
     clock: Callable[[], float],
 ) -> ServerParts:
@@ -78,14 +79,14 @@ def make_parts(
         make = partial(new_rule, shard, specs[shard.part], tensors)
         return make_or_store(make, shard, specs[shard.part]) if registration.on_workers else make()
 
-    has_links = channel.slowest_link_bytes_per_s > 0 or config.emulate.link_bytes_per_s > 0
+    has_links = channel.slowest_link_bytes_per_s > 0 or channel.transport.link.emulated_bytes_per_s > 0
     compresses = {"auto": has_links, "on": True, "off": False}[config.compression.replies]
     store = ShardStore(
         channel,
         num_options=[len(spec.option_names) for spec in specs],
         stats=stats,
         meter=meter,
-        device=server_device(config.emulate, index),
+        device=emulated,
         replies=ReplyStreams(memory) if compresses else None,
         option_names=[spec.option_names for spec in specs] if config.staleness.lookahead else (),
         merge=config.merge,

@@ -18,7 +18,7 @@ import numpy as np
 from hpcps.comm.channel import Array, Bytes, Channel, Message, RequestHandle
 from hpcps.compression.accumulator import Accumulator
 from hpcps.core.config import MergeConfig
-from hpcps.core.emulation import EmulatedDevice, EmulatedPacer
+from hpcps.core.emulation import EmulatedDevice
 from hpcps.core.plan import Shard
 from hpcps.errors import ProtocolError
 from hpcps.protocol.messages import FrameShape, Kind, PushHeader, ResponseHeader
@@ -108,7 +108,6 @@ class ShardStore:
         self._stats = stats
         self._meter = meter
         self._device = device
-        self._pace = EmulatedPacer()
         self._states: dict[int, _ShardData] = {}
         self._restored_residuals: dict[int, dict[str, Array]] = {}
         self._newest = -1
@@ -215,7 +214,7 @@ class ShardStore:
         else:
             self._stats.num_skipped += 1
         if self._device is not None:
-            self._pace.sleep_until_done(began_s, self._device.seconds(action.version, state.window_bytes))
+            self._device.pace(action.version, state.window_bytes, began_s=began_s)
         self._free_pending(state)
         state.window_bytes, state.is_new = 0, True
         state.presence = bytearray(len(state.shard.pieces))

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from hpcps.transport.link import Link
 from hpcps.transport.tags import Stream, Tag
 
 __all__ = ["NO_BYTES", "Array", "Bytes", "Done", "Message", "Place", "Transport"]
@@ -77,12 +78,61 @@ _refcount_lock = threading.Lock()
 
 
 class Transport(abc.ABC):
-    """The transport endpoint of one world rank."""
+    """The transport endpoint of one world rank.
+
+    Attributes:
+        link: delays this rank's transfers if its bandwidth is emulated.
+        kinds: by tag, the message class if it is not `Message`.
+        max_inflight: by tag, how many unreleased bodies a receiver may hold from one sender; the rest queue.
+        is_single_process: this rank is the whole job, and passes pushes and pull responses by reference.
+        is_fault_tolerant: the job continues when a rank dies.
+        may_reduce_on_device: `reduce` accepts device memory wherever `reads_devices` holds.
+    """
+
+    is_single_process = False
+    is_fault_tolerant = False
+    may_reduce_on_device = False
 
     def __init__(self, rank: int) -> None:
         self.rank = rank
+        self.link = Link()
+        self.kinds: dict[Tag, type[Message]] = {}
+        self.max_inflight: dict[Tag, int] = {}
         self.handlers: dict[Tag, Callable[[Message], None]] = {}
         """Message handler for each tag; register it before the first such message can arrive."""
+
+    @abc.abstractmethod
+    def start(self, *, is_awaited: Callable[[], bool], on_error: Callable[[BaseException], None]) -> None:
+        """Begin to transfer. Main thread.
+
+        Args:
+            is_awaited: returns whether the main thread is blocked in a wait.
+            on_error: called with the exception that ends the transport.
+        """
+
+    @abc.abstractmethod
+    def drain(self, discard_messages: Callable[[], None], done: Callable[[], None]) -> None:
+        """Call ``done`` once all messages have arrived and all bodies are released. Collective: all ranks.
+
+        ``discard_messages`` is called once all ranks are shutting down; it must release all current and future
+        messages.
+        """
+
+    @abc.abstractmethod
+    def close(self) -> None:
+        """Free all resources, after `drain`. Main thread."""
+
+    @abc.abstractmethod
+    def abandon(self) -> None:
+        """Stop after a rank died, and leave all requests pending. Main thread."""
+
+    @abc.abstractmethod
+    def abort(self, code: int) -> None:
+        """Terminate all ranks of the job with an exit code. Any thread."""
+
+    @abc.abstractmethod
+    def host_of(self, rank: int) -> str:
+        """Return the name of a rank's host. Thread-safe."""
 
     @abc.abstractmethod
     def memory_of(self, rank: int) -> int:
@@ -98,7 +148,15 @@ class Transport(abc.ABC):
 
     @abc.abstractmethod
     def send(
-        self, rank: int, tag: Tag, head: bytes, body: Bytes = NO_BYTES, done: Done | None = None, *, turn: int = 0
+        self,
+        rank: int,
+        tag: Tag,
+        head: bytes,
+        body: Bytes = NO_BYTES,
+        done: Done | None = None,
+        *,
+        turn: int = 0,
+        one_sided: bool = False,
     ) -> None:
         """Send a message to another rank. Messages with the same sender, receiver and tag arrive in order.
 
@@ -109,6 +167,7 @@ class Transport(abc.ABC):
             body: contiguous; must not change until ``done`` is called.
             done: called when the body may be reused.
             turn: priority among queued large bodies; the lowest is sent first.
+            one_sided: put a body in host memory into the RMA window of the receiving server.
         """
 
     @abc.abstractmethod
@@ -133,6 +192,35 @@ class Transport(abc.ABC):
 
         Collective: all members start their reductions in the same order.
         """
+
+    @abc.abstractmethod
+    def allreduce(self, buffer: Array, done: Callable[[], None], *, everyone: bool) -> None:
+        """Sum floats, or OR bytes, in place over the group or all workers, in an order apart from that of `reduce`."""
+
+    @abc.abstractmethod
+    def broadcast(self, buffer: Bytes, done: Callable[[], None], *, root: int) -> None:
+        """Copy the buffer of the worker with world rank ``root`` to all workers."""
+
+    @abc.abstractmethod
+    def regroup(self, groups: Sequence[Sequence[int]], done: Callable[[], None]) -> None:
+        """Make the group with this rank that of the reductions. Collective over the workers, initially one group."""
+
+    @property
+    def flush_s(self) -> float:
+        """Time for which ``MPI_Win_flush`` has blocked the progress thread so far."""
+        return 0.0
+
+    def reads_devices(self, enter: Callable[[Bytes], Any]) -> bool:
+        """Test whether bodies may be in the device memory that ``enter`` copies to. Main thread; may take seconds."""
+        return False
+
+    def allocate(self, num_bytes: int) -> Bytes:
+        """Allocate a zeroed buffer that ranks of the same host can read in place. Thread-safe."""
+        return np.zeros(num_bytes, np.uint8)
+
+    def borrow(self, rank: int, num_bytes: int) -> tuple[Bytes, Callable[[], None]]:
+        """Return an uninitialized body for one message to ``rank``, and the function that frees it. Thread-safe."""
+        return np.empty(num_bytes, np.uint8), lambda: None
 
     @abc.abstractmethod
     def share(self, num_bytes: int) -> tuple[Bytes, Place]:

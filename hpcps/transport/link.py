@@ -1,12 +1,15 @@
-"""Usage counters and bandwidth emulation for one direction of a rank's link."""
+"""Usage counters and bandwidth emulation for a rank's link."""
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-__all__ = ["NO_USE", "LinkMeter", "LinkUse", "Throttle"]
+from hpcps.transport.progress_thread import Operation
+
+__all__ = ["NO_USE", "EmulatedLink", "Link", "LinkMeter", "LinkUse", "Throttle"]
 
 
 class LinkUse(NamedTuple):
@@ -50,7 +53,7 @@ class Throttle:
         self._bytes_per_s = bytes_per_s
         self._free_s = 0.0
         self.waiting: deque[tuple[float, Callable[[], None]]] = deque()
-        """Completion time and callback of each stream transfer."""
+        """Completion time and callback of each transfer."""
 
     @property
     def is_real(self) -> bool:
@@ -63,3 +66,54 @@ class Throttle:
             return now_s
         self._free_s = max(now_s, self._free_s) + num_bytes / self._bytes_per_s
         return self._free_s
+
+
+class Link:
+    """A rank's real link, which adds no delay.
+
+    Attributes:
+        emulated_bytes_per_s: the bandwidth in each direction if the link is emulated, else 0.
+    """
+
+    emulated_bytes_per_s = 0.0
+
+    def upload(self, num_bytes: int, then: Callable[[], None]) -> None:
+        """Call ``then`` once the link has carried these outgoing bytes and all earlier ones."""
+        then()
+
+    def download(self, num_bytes: int, then: Callable[[], None]) -> None:
+        """Call ``then`` once the link has carried these incoming bytes and all earlier ones."""
+        then()
+
+
+class EmulatedLink(Link):
+    """A link of a given bandwidth. ``submit`` runs an operation on the progress thread."""
+
+    def __init__(self, bytes_per_s: float, submit: Callable[[Operation], None]) -> None:
+        self.emulated_bytes_per_s = bytes_per_s
+        self._submit = submit
+        self._up = Throttle(bytes_per_s)
+        self._down = Throttle(bytes_per_s)
+
+    def upload(self, num_bytes: int, then: Callable[[], None]) -> None:
+        self._delay(self._up, num_bytes, then)
+
+    def download(self, num_bytes: int, then: Callable[[], None]) -> None:
+        self._delay(self._down, num_bytes, then)
+
+    def _delay(self, throttle: Throttle, num_bytes: int, then: Callable[[], None]) -> None:
+        is_first = not throttle.waiting
+        throttle.waiting.append((throttle.reserve(num_bytes, now_s=time.monotonic()), then))
+        if is_first:
+            self._submit(_release(throttle))
+
+
+def _release(throttle: Throttle) -> Operation:
+    while throttle.waiting:
+        due_s, then = throttle.waiting[0]
+        is_due = time.monotonic() >= due_s
+        if is_due:
+            then()
+            throttle.waiting.popleft()
+        if throttle.waiting:
+            yield is_due

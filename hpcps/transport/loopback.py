@@ -1,4 +1,4 @@
-"""The in-process transport, in which ranks are threads.
+"""The in-process transport, for a job of one process, without threads or copies, or one whose ranks are threads.
 
 There is no progress thread: the callbacks of all ranks run one at a time, on whichever thread gets there first.
 """
@@ -7,17 +7,18 @@ from __future__ import annotations
 
 import threading
 import time
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
 
 import numpy as np
 
+from hpcps.errors import ChannelError
 from hpcps.transport.base import NO_BYTES, Array, Bytes, Done, Message, Place, Transport
 from hpcps.transport.tags import Stream, Tag
 
-__all__ = ["Fabric", "LoopbackTransport"]
+__all__ = ["Fabric", "LoopbackTransport", "single_process_pair"]
 
 _POLL_S = 50e-6
 _DEFAULT_BYTES_PER_S = 1e9
@@ -27,13 +28,12 @@ class Fabric:
     """Connects the transports of one process.
 
     Args:
-        carry: runs an action for a pair of ranks, now or later, preserving the order within that pair.
+        workers: world ranks of the workers, ascending.
         hosts: host id by rank. Ranks with the same id share memory; unlisted ranks share none.
     """
 
-    def __init__(
-        self, carry: Callable[[int, int, Callable[[], None]], None], *, hosts: Mapping[int, int] = MappingProxyType({})
-    ) -> None:
+    def __init__(self, workers: Sequence[int], *, hosts: Mapping[int, int] = MappingProxyType({})) -> None:
+        self.workers = tuple(workers)
         self.hosts = hosts
         self.rates: dict[int, float] = {}
         """Declared link bandwidth by rank, in bytes per second. It does not slow transfers down."""
@@ -41,7 +41,8 @@ class Fabric:
         """Declared bandwidth of each rack's shared uplink, keyed by the rack's ranks."""
         self.ends: dict[int, LoopbackTransport] = {}
         self.shared: dict[int, Bytes] = {}
-        self._carry = carry
+        self.collectives: dict[object, dict[int, tuple[Array, Callable[[], None]]]] = {}
+        """For each collective that has begun: the buffer and callback of the members that have joined it."""
         self._lock = threading.Lock()
         self._calls: deque[Callable[[], None]] = deque()
         self._is_running = False
@@ -53,77 +54,140 @@ class Fabric:
             if self._is_running:
                 return
             self._is_running = True
-        while True:
-            with self._lock:
-                if not self._calls:
-                    self._is_running = False
-                    return
-                function = self._calls.popleft()
-            function()
+        try:
+            while (queued := self._take()) is not None:
+                queued()
+        except BaseException:  # a script that catches KeyboardInterrupt still has to close its job
+            self._is_running = False
+            raise
 
-    def carry(self, source: int, target: int, arrive: Callable[[], None]) -> None:
-        """Run ``arrive`` as a delivery from ``source`` to ``target``."""
-        self._carry(source, target, partial(self.call, arrive))
+    def carry(self, source: int, target: int, kind: Tag | Stream, arrive: Callable[[], None]) -> None:
+        """Run ``arrive`` as a delivery from ``source`` to ``target``. A subclass may delay it."""
+        self.call(arrive)
+
+    def _take(self) -> Callable[[], None] | None:
+        with self._lock:
+            self._is_running = bool(self._calls)
+            return self._calls.popleft() if self._calls else None
+
+
+def single_process_pair() -> tuple[LoopbackTransport, LoopbackTransport]:
+    """Return the transports of a server and a worker that are both rank 0. Each sends to the other."""
+    server = LoopbackTransport(Fabric([0]), 0)
+    worker = LoopbackTransport(Fabric([0]), 0)
+    for own, other in ((server, worker), (worker, server)):
+        own.fabric.ends[0] = other
+        own.is_single_process = True
+    return server, worker
 
 
 class LoopbackTransport(Transport):
-    """One endpoint of a fabric.
+    """The endpoint of one world rank in a fabric. All endpoints must exist before any is used."""
 
-    Args:
-        fabric: connects the endpoints.
-        rank: world rank.
-        reduce: sums a buffer over this rank's group, to all members or to a root, then runs a callback.
-    """
-
-    def __init__(
-        self, fabric: Fabric, rank: int, *, reduce: Callable[[Array, int | None, Callable[[], None]], None]
-    ) -> None:
+    def __init__(self, fabric: Fabric, rank: int) -> None:
         super().__init__(rank)
-        self._reduce = reduce
-        self._fabric = fabric
+        self.fabric = fabric
+        self._group = fabric.workers
+        self._num_begun: Counter[object] = Counter()
+        """Collectives so far, by sequence and members."""
+        self._num_held: Counter[tuple[int, Tag]] = Counter()
+        self._queued: dict[tuple[int, Tag], deque[Callable[[], None]]] = defaultdict(deque)
         self._reads: dict[tuple[int, Stream], deque[tuple[Bytes, Callable[[int], None]]]] = defaultdict(deque)
         self._writes: dict[tuple[int, Stream], deque[tuple[Bytes, Callable[[], None] | None]]] = defaultdict(deque)
         fabric.ends[rank] = self
 
+    def start(self, *, is_awaited: Callable[[], bool], on_error: Callable[[BaseException], None]) -> None:
+        self._on_error = on_error
+
+    def drain(self, discard_messages: Callable[[], None], done: Callable[[], None]) -> None:
+        """Do not wait for other ranks: the callbacks of this one keep running on their threads."""
+        discard_messages()
+        done()
+
+    def close(self) -> None:
+        """Do nothing: there are no resources."""
+
+    def abandon(self) -> None:
+        """Do nothing: there is no thread."""
+
+    def abort(self, code: int) -> None:
+        error = ChannelError(f"cannot continue: rank {self.rank} aborted the job with code {code}", rank=self.rank)
+        for end in (self, *self.fabric.ends.values()):
+            end._on_error(error)
+
+    def host_of(self, rank: int) -> str:
+        return str(self.fabric.hosts.get(rank))
+
     def memory_of(self, rank: int) -> int:
-        return self._fabric.hosts.get(rank, -1 - rank)
+        return self.fabric.hosts.get(rank, -1 - rank)
 
     def declared_bytes_per_s(self, senders: Sequence[int] = ()) -> float:
         shared = (
             rate
-            for rack, rate in self._fabric.uplinks.items()
+            for rack, rate in self.fabric.uplinks.items()
             if senders and all((sender in rack) != (self.rank in rack) for sender in senders)
         )
-        return min([self._fabric.rates.get(self.rank, _DEFAULT_BYTES_PER_S), *shared])
+        return min([self.fabric.rates.get(self.rank, _DEFAULT_BYTES_PER_S), *shared])
 
     def call(self, function: Callable[[], None], *, when: Callable[[], bool] | None = None) -> None:
         if when is None or when():
-            self._fabric.call(function)
+            self.fabric.call(function)
             return
 
         def wait() -> None:
             while not when():
                 time.sleep(_POLL_S)
-            self._fabric.call(function)
+            self.fabric.call(function)
 
         threading.Thread(target=wait, name="hpcps-poll", daemon=True).start()
 
     def send(
-        self, rank: int, tag: Tag, head: bytes, body: Bytes = NO_BYTES, done: Done | None = None, *, turn: int = 0
+        self,
+        rank: int,
+        tag: Tag,
+        head: bytes,
+        body: Bytes = NO_BYTES,
+        done: Done | None = None,
+        *,
+        turn: int = 0,
+        one_sided: bool = False,
     ) -> None:
-        message = Message(self.rank, head, body.copy())
-        self._fabric.carry(self.rank, rank, lambda: self._fabric.ends[rank].handlers[tag](message))
-        if done is not None:
-            self._fabric.call(partial(done, time.monotonic()))
+        end = self.fabric.ends[rank]
+        route = rank, tag
+        is_limited = tag in self.max_inflight
+        by_reference = self.is_single_process and tag is not Tag.BULK
+        message = end.kinds.get(tag, Message)(self.rank, head, body if by_reference else body.copy())
+        sent = partial(done or (lambda _: None), time.monotonic())
+        is_lent = by_reference and is_limited
+
+        def transmit() -> None:
+            self._num_held[route] += is_limited
+            self.fabric.carry(self.rank, rank, tag, lambda: end.handlers[tag](message))
+
+        def on_released() -> None:
+            self._num_held[route] -= 1
+            if is_lent:
+                sent()
+            if self._queued[route]:
+                self._queued[route].popleft()()
+
+        if is_limited:
+            message.on_release = partial(self.fabric.carry, rank, self.rank, Tag.RELEASE, on_released)
+        if is_limited and self._num_held[route] >= self.max_inflight[tag]:
+            self._queued[route].append(transmit)
+        else:
+            transmit()
+        if not is_lent:
+            self.fabric.call(sent)
 
     def write(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[], None] | None = None) -> None:
-        end, route = self._fabric.ends[rank], (self.rank, stream)
+        end, route = self.fabric.ends[rank], (self.rank, stream)
 
         def arrive() -> None:
             end._writes[route].append((buffer, done))
             end._match(route)
 
-        self._fabric.carry(self.rank, rank, arrive)
+        self.fabric.carry(self.rank, rank, stream, arrive)
 
     def read(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[int], None]) -> None:
         self._reads[rank, stream].append((buffer, done))
@@ -138,21 +202,59 @@ class LoopbackTransport(Transport):
         """Do nothing: a write stays in the sender's memory until it is read."""
 
     def reduce(self, buffer: Array, done: Callable[[], None], *, root: int | None = None) -> None:
-        self._reduce(buffer, root, partial(self._fabric.call, done))
+        self._join("reduce", self._group, buffer, done, root=root)
+
+    def allreduce(self, buffer: Array, done: Callable[[], None], *, everyone: bool) -> None:
+        self._join("everyone" if everyone else "group", self.fabric.workers if everyone else self._group, buffer, done)
+
+    def broadcast(self, buffer: Bytes, done: Callable[[], None], *, root: int) -> None:
+        if self.rank != root:  # then the bitwise OR is the root's buffer
+            buffer[:] = 0
+        self.allreduce(buffer, done, everyone=True)
+
+    def regroup(self, groups: Sequence[Sequence[int]], done: Callable[[], None]) -> None:
+        self._group = next(tuple(sorted(group)) for group in groups if self.rank in group)
+        self._join("regroup", self.fabric.workers, np.empty(0), done)
 
     def share(self, num_bytes: int) -> tuple[Bytes, Place]:
         shared = np.zeros(num_bytes, np.uint8)
-        self._fabric.shared[id(shared)] = shared
+        self.fabric.shared[id(shared)] = shared
         return shared, Place(0, id(shared), 0)
 
     def attach(self, place: Place, num_bytes: int) -> Bytes:
-        return self._fabric.shared[place.segment][:num_bytes]
+        return self.fabric.shared[place.segment][:num_bytes]
+
+    def _join(
+        self,
+        sequence: str,
+        members: tuple[int, ...],
+        buffer: Array,
+        done: Callable[[], None],
+        *,
+        root: int | None = None,
+    ) -> None:
+        """Join the next reduction of a sequence. The last member to arrive completes it, in rank order."""
+        self._num_begun[sequence, members] += 1
+        name = sequence, members, self._num_begun[sequence, members]
+        joined = self.fabric.collectives.setdefault(name, {})
+        joined[self.rank] = buffer, done
+        if len(joined) < len(members):
+            return
+        del self.fabric.collectives[name]
+        combine = np.bitwise_or if buffer.itemsize == 1 else np.add
+        total = np.array(joined[members[0]][0])
+        for member in members[1:]:
+            combine(total, np.asarray(joined[member][0]), out=total)
+        for member, (each, finish) in joined.items():
+            if root in (None, member):
+                each[...] = total
+            self.fabric.call(finish)
 
     def _match(self, route: tuple[int, Stream]) -> None:
         reads, writes = self._reads[route], self._writes[route]
         while reads and writes:
             (into, on_read), (buffer, on_written) = reads.popleft(), writes.popleft()
             into[: buffer.size] = buffer
-            self._fabric.call(partial(on_read, buffer.size))
+            self.fabric.call(partial(on_read, buffer.size))
             if on_written is not None:
-                self._fabric.call(on_written)
+                self.fabric.call(on_written)

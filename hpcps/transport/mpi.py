@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import logging
 import os
-import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Any
 
 import numpy as np
 from mpi4py import MPI
 
-from hpcps.errors import ChannelError
+from hpcps.errors import ChannelError, RankLost
 from hpcps.transport.backoff import Backoff
-from hpcps.transport.base import NO_BYTES, Array, Bytes, Done, Message, Place, Transport
+from hpcps.transport.base import NO_BYTES, Array, Bytes, Done, Place, Transport
+from hpcps.transport.chunking import pieces
 from hpcps.transport.collectives import Collectives
+from hpcps.transport.device_memory import is_built_for_devices, reads_devices
 from hpcps.transport.envelopes import may_use_wildcards
-from hpcps.transport.link import Throttle
+from hpcps.transport.link import EmulatedLink
 from hpcps.transport.messages import Messenger
 from hpcps.transport.progress_thread import Operation, ProgressThread
 from hpcps.transport.requests import Requests
@@ -24,9 +27,12 @@ from hpcps.transport.streams import Streams
 from hpcps.transport.tags import Stream, Tag
 from hpcps.transport.wakeup import PeerWakeups, WakeupPipe
 from hpcps.transport.windows import Slots, Windows
+from hpcps.transport.worker_comms import WorkerComms
 from hpcps.transport.world import World
 
 __all__ = ["MpiError", "MpiTransport"]
+
+logger = logging.getLogger(__name__)
 
 MpiError = MPI.Exception
 
@@ -39,40 +45,34 @@ _abandoned: list[MPI.Request] = []
 
 
 class MpiTransport(Transport):
-    """The transport endpoint of this rank. Nothing is transferred before ``progress.start()``.
+    """The transport endpoint of this rank. Collective: all ranks construct it.
 
     Args:
         world: the opened world.
+        workers: world ranks of the workers.
         memory: this rank's shared memory.
         memory_ids: the result of `Transport.memory_of` for each rank.
         local_peers: the ranks that share memory with this one.
         wakeup: wakes the progress thread.
         backoff: sleep schedule of the progress thread.
-        max_inflight: by tag, how many unreleased bodies a receiver may hold from one sender.
-        kinds: by tag, the message class if it is not `Message`.
-        link_bytes_per_s: emulated bandwidth for streams, per direction; 0 disables emulation.
+        link_bytes_per_s: emulated bandwidth of each worker, per direction; 0 disables emulation.
         fault_tolerant: the job continues when a rank dies.
         slots: the job's RMA windows, if it has any.
-        is_awaited: returns whether the training thread is blocked in a wait.
-        on_error: called once with the exception that ended the progress thread.
     """
 
     def __init__(
         self,
         world: World,
+        workers: Sequence[int],
         *,
         memory: SharedMemory,
         memory_ids: Sequence[int],
         local_peers: PeerWakeups,
         wakeup: WakeupPipe,
         backoff: Backoff,
-        max_inflight: Mapping[Tag, int],
-        kinds: Mapping[Tag, type[Message]],
         link_bytes_per_s: float,
         fault_tolerant: bool,
         slots: Slots | None,
-        is_awaited: Callable[[], bool],
-        on_error: Callable[[BaseException], None],
     ) -> None:
         super().__init__(world.rank)
         self._world = world
@@ -80,8 +80,15 @@ class MpiTransport(Transport):
         self._local_peers = local_peers
         self._memory = memory
         self._memory_ids = memory_ids
-        self._up, self._down = Throttle(link_bytes_per_s), Throttle(link_bytes_per_s)
-        self._is_real = self._up.is_real
+        self._workers = tuple(workers)
+        self._comms = WorkerComms(world, workers)
+        self._num_collectives = 0
+        """All-reduces and broadcasts in flight."""
+        self._is_built_for_devices = is_built_for_devices()
+        self._is_throttled = link_bytes_per_s > 0 and world.rank in workers
+        self.is_fault_tolerant = fault_tolerant
+        # Open MPI accepts device memory only in blocking reductions
+        self.may_reduce_on_device = not world.library.startswith("Open MPI")
         self.requests = Requests(fault_tolerant=fault_tolerant)
         self.collectives = Collectives(self.requests)
         self._has_local_peers = bool(local_peers.ranks)
@@ -91,11 +98,15 @@ class MpiTransport(Transport):
             has_inflight=lambda: self.messenger.has_inflight or self.collectives.has_inflight or self._is_writing(),
             is_polled=self._is_polled,
             # within a host, each poll advances a collective by only a few small fragments
-            is_urgent=lambda: self._has_local_peers and self.collectives.has_inflight and is_awaited(),
+            is_urgent=lambda: self._has_local_peers and self.collectives.has_inflight and self._is_awaited(),
             wakeup=wakeup,
             backoff=backoff,
-            on_error=on_error,
+            on_error=self._fail,
         )
+        if link_bytes_per_s:
+            self.link = EmulatedLink(link_bytes_per_s, self.progress.submit)
+        if world.rank in workers:
+            self.collectives.join(self._comms.group, sorted(workers))
         windows = None
         if slots is not None:
             windows = Windows(
@@ -109,13 +120,21 @@ class MpiTransport(Transport):
             requests=self.requests,
             memory=memory,
             local_peers=local_peers,
-            max_inflight=max_inflight,
-            kinds=kinds,
+            max_inflight=self.max_inflight,
+            kinds=self.kinds,
             deliver=lambda tag, message: self.handlers[tag](message),
             call=self.progress.call,
             windows=windows,
             wildcards=may_use_wildcards(world.library, fault_tolerant=fault_tolerant),
         )
+
+    def start(self, *, is_awaited: Callable[[], bool], on_error: Callable[[BaseException], None]) -> None:
+        self._is_awaited = is_awaited
+        self._on_error = on_error
+        self.progress.start()
+
+    def host_of(self, rank: int) -> str:
+        return self._world.ranks[rank].host
 
     def memory_of(self, rank: int) -> int:
         return self._memory_ids[rank]
@@ -127,18 +146,26 @@ class MpiTransport(Transport):
             self.progress.submit(_once(when, function))
 
     def send(
-        self, rank: int, tag: Tag, head: bytes, body: Bytes = NO_BYTES, done: Done | None = None, *, turn: int = 0
+        self,
+        rank: int,
+        tag: Tag,
+        head: bytes,
+        body: Bytes = NO_BYTES,
+        done: Done | None = None,
+        *,
+        turn: int = 0,
+        one_sided: bool = False,
     ) -> None:
-        self.messenger.send(rank, tag, head, body, done, turn=turn)
+        self.messenger.send(rank, tag, head, body, done, turn=turn, one_sided=one_sided)
 
     def write(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[], None] | None = None) -> None:
-        if self._is_real:
-            self.streams.write(rank, stream, buffer, done)
+        if self._is_throttled:
+            self.link.upload(buffer.size, partial(self.streams.write, rank, stream, buffer, done))
         else:
-            self._delay(self._up, partial(self.streams.write, rank, stream, buffer, done), buffer.size)
+            self.streams.write(rank, stream, buffer, done)
 
     def read(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[int], None]) -> None:
-        late = done if self._is_real else lambda size: self._delay(self._down, partial(done, size), size)
+        late = (lambda size: self.link.download(size, partial(done, size))) if self._is_throttled else done
         self.streams.read(rank, stream, buffer, late)
 
     def cancel_reads(self, stream: Stream) -> None:
@@ -150,6 +177,34 @@ class MpiTransport(Transport):
     def reduce(self, buffer: Array, done: Callable[[], None], *, root: int | None = None) -> None:
         self.collectives.reduce(buffer, done, root=root)
 
+    def allreduce(self, buffer: Array, done: Callable[[], None], *, everyone: bool) -> None:
+        self._in_pieces(buffer, partial(self._comms.allreduce, everyone=everyone), done)
+
+    def broadcast(self, buffer: Bytes, done: Callable[[], None], *, root: int) -> None:
+        self._in_pieces(buffer, partial(self._comms.broadcast, root=self._workers.index(root)), done)
+
+    def regroup(self, groups: Sequence[Sequence[int]], done: Callable[[], None]) -> None:
+        color = next(index for index, group in enumerate(groups) if self.rank in group)
+        self._comms.regroup(color)
+        self.collectives.join(self._comms.group, sorted(groups[color]))
+        done()
+
+    @property
+    def flush_s(self) -> float:
+        return 0.0 if self.windows is None else self.windows.flush_s
+
+    def reads_devices(self, enter: Callable[[Bytes], Any]) -> bool:
+        return self._is_built_for_devices and reads_devices(enter)
+
+    def allocate(self, num_bytes: int) -> Bytes:
+        return self._memory.allocate(num_bytes) if self._has_local_peers else super().allocate(num_bytes)
+
+    def borrow(self, rank: int, num_bytes: int) -> tuple[Bytes, Callable[[], None]]:
+        if rank not in self._local_peers.ranks:  # not pooled: the body is read once, and large ones are rare
+            return super().borrow(rank, num_bytes)
+        buffer = self.messenger.buffers.take(num_bytes)
+        return buffer[:num_bytes], partial(self.messenger.buffers.give, buffer)
+
     def share(self, num_bytes: int) -> tuple[Bytes, Place]:
         shared = self._memory.allocate(max(1, num_bytes))
         place = self._memory.place_of(shared)
@@ -159,12 +214,10 @@ class MpiTransport(Transport):
     def attach(self, place: Place, num_bytes: int) -> Bytes:
         return self._memory.read(place, num_bytes)
 
-    def drain(self, discard_messages: Callable[[], None]) -> Operation:
-        """Wait until all messages have arrived and all bodies are released. Collective: all ranks.
+    def drain(self, discard_messages: Callable[[], None], done: Callable[[], None]) -> None:
+        self.progress.submit(self._drain(discard_messages, done))
 
-        Args:
-            discard_messages: called once all ranks are shutting down; must release all current and future messages.
-        """
+    def _drain(self, discard_messages: Callable[[], None], done: Callable[[], None]) -> Operation:
         control = self._world.control
         yield from _completion(control.Ibarrier())
         self.streams.close()
@@ -183,21 +236,20 @@ class MpiTransport(Transport):
         self.requests.cancel()
         if self.windows is not None:
             self.windows.free()
+        done()
 
     def close(self) -> None:
-        """Stop the progress thread and free the communicators, after `drain`. Main thread."""
         self._close_wakeups(has_stopped=self.progress.stop(_STOP_S))
         self.collectives.leave()
         self._world.control.Free()
         self._world.data.Free()
+        self._comms.free()
 
     def abandon(self) -> None:
-        """Stop the progress thread after a rank died, and leave all requests pending. Main thread."""
         self._close_wakeups(has_stopped=self.progress.abandon(_STOP_S))
         _abandoned.extend(self.requests.pending)
 
     def abort(self, code: int) -> None:
-        """Terminate all ranks of the job with an exit code. Any thread."""
         self.progress.call(lambda: MPI.COMM_WORLD.Abort(code))
         if self.progress.stop(_ABORT_S):
             MPI.COMM_WORLD.Abort(code)
@@ -217,14 +269,26 @@ class MpiTransport(Transport):
     def _is_polled(self) -> bool:
         """Return whether intra-node MPI traffic is in flight; it triggers no wakeup."""
         is_putting = self.windows is not None and self.windows.is_polled
-        return self.streams.num_local > 0 or is_putting or (self._has_local_peers and self.collectives.has_inflight)
+        is_reducing = self.collectives.has_inflight or self._num_collectives > 0
+        return self.streams.num_local > 0 or is_putting or (self._has_local_peers and is_reducing)
 
-    def _delay(self, link: Throttle, then: Callable[[], None], num_bytes: int) -> None:
-        """Call ``then`` once the emulated link has carried these bytes and all earlier ones."""
-        is_first = not link.waiting
-        link.waiting.append((link.reserve(num_bytes, now_s=time.monotonic()), then))
-        if is_first:
-            self.progress.submit(_release(link))
+    def _in_pieces(self, buffer: Array, start: Callable[[Array], MPI.Request], done: Callable[[], None]) -> None:
+        """Run a collective in pieces. All start together, because other ranks may start the next collective sooner."""
+
+        def finish() -> None:
+            self._num_collectives -= 1
+            done()
+
+        self._num_collectives += 1
+        starts = [partial(start, piece) for piece in pieces(buffer)]
+        self.requests.add_batch(starts, finish, max_inflight=len(starts))
+
+    def _fail(self, error: BaseException) -> None:
+        # a ChannelError counts because a dead local peer's shared memory disappears with it
+        if self.is_fault_tolerant and isinstance(error, MpiError | ChannelError):
+            logger.info("a rank may be lost: %s", error)
+            error = RankLost()
+        self._on_error(error)
 
 
 def _completion(request: MPI.Request) -> Operation:
@@ -236,14 +300,3 @@ def _once(when: Callable[[], bool], function: Callable[[], None]) -> Operation:
     while not when():
         yield False
     function()
-
-
-def _release(link: Throttle) -> Operation:
-    while link.waiting:
-        due_s, then = link.waiting[0]
-        is_due = time.monotonic() >= due_s
-        if is_due:
-            then()
-            link.waiting.popleft()
-        if link.waiting:
-            yield is_due

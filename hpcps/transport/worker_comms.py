@@ -9,9 +9,7 @@ from mpi4py import MPI
 from hpcps.transport.base import Array, Bytes
 from hpcps.transport.world import World
 
-__all__ = ["Request", "WorkerComms"]
-
-Request = MPI.Request
+__all__ = ["WorkerComms"]
 
 _REDUCTIONS = {1: (MPI.BYTE, MPI.BOR), 4: (MPI.FLOAT, MPI.SUM), 8: (MPI.DOUBLE, MPI.SUM)}
 """Datatype and operation by item size."""
@@ -34,12 +32,12 @@ class WorkerComms:
         old, self.group = self.group, self._all.Split(color, self._rank)
         old.Free()
 
-    def allreduce(self, buffer: Array, *, everyone: bool) -> Request:
+    def allreduce(self, buffer: Array, *, everyone: bool) -> MPI.Request:
         """Start an in-place sum of floats, or bitwise OR of bytes, over the group or over all workers."""
         datatype, op = _REDUCTIONS[buffer.itemsize]
         return (self._all if everyone else self.group).Iallreduce(MPI.IN_PLACE, [buffer, datatype], op=op)
 
-    def broadcast(self, buffer: Bytes, *, root: int) -> Request:
+    def broadcast(self, buffer: Bytes, *, root: int) -> MPI.Request:
         """Start a broadcast to all workers from the worker with index ``root``."""
         return self._all.Ibcast([buffer, MPI.BYTE], root=root)
 

@@ -74,9 +74,7 @@ class WorkerClient(WorkerCollectives):
         self.events = events
         self.free_memory = memory
         self.compression = Compression(channel, config, events=events)
-        self.links = LinkSurvey(
-            channel, control, emulated_bytes_per_s=config.emulate.link_bytes_per_s, report=self.report
-        )
+        self.links = LinkSurvey(channel, control, report=self.report)
         self.min_batch_size = config.partition.min_share
         """The smallest local batch size other than 0."""
         self.measures_memory = False

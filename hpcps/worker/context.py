@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from hpcps.core.config import RunConfig
-from hpcps.core.emulation import worker_device
+from hpcps.core.emulation import EmulatedDevice
 from hpcps.core.plan import Roles
 from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.client import WorkerClient
@@ -17,7 +17,15 @@ __all__ = ["WorkerContext"]
 class WorkerContext:
     """One worker's identity, settings, client, current batch, metrics and control-flow checker."""
 
-    def __init__(self, client: WorkerClient, config: RunConfig, *, roles: Roles, events: EventLog) -> None:
+    def __init__(
+        self,
+        client: WorkerClient,
+        config: RunConfig,
+        *,
+        roles: Roles,
+        events: EventLog,
+        emulated: EmulatedDevice | None,
+    ) -> None:
         self.client = client
         self.config = config
         self.roles = roles
@@ -30,6 +38,6 @@ class WorkerContext:
             events,
             self.batch,
             num_servers=0 if roles.is_single_process else len(roles.servers),
-            device=worker_device(config.emulate, self.worker_index),
+            device=emulated,
         )
         self.flow = ControlFlow(client, self.batch, self.metrics)

@@ -68,7 +68,7 @@ class GroupExchange:
         config, workers = client.config, client.roles.workers
         codecs = {codec for _, codec in config.compression.parsed_rules()} - {AUTO}
         is_lossy = not all(CodecSpec.parse(each).lossless for each in codecs)
-        self.wants_links = config.emulate.link_bytes_per_s > 0 or is_lossy or config.comm.mode == "rma"
+        self.wants_links = transport.link.emulated_bytes_per_s > 0 or is_lossy or config.comm.mode == "rma"
         is_separate = self.wants_links and not client.spans_hosts(workers)
         self._memory_of: Callable[[int], int] = (lambda rank: rank) if is_separate else transport.memory_of
         self._nodes = find_topology(workers, (), self._memory_of).nodes

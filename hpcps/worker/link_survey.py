@@ -36,7 +36,6 @@ class LinkSurvey:
     Args:
         channel: this rank's channel.
         control: handles control messages during waits.
-        emulated_bytes_per_s: the bandwidth of an emulated link; 0 for real links.
         report: receives every measurement.
 
     Attributes:
@@ -48,13 +47,12 @@ class LinkSurvey:
         channel: Channel,
         control: ControlClient,
         *,
-        emulated_bytes_per_s: float,
         report: Callable[[TopologyEvent], None],
     ) -> None:
         self.cost_s = 0.0
         self._channel = channel
         self._control = control
-        self._emulated = emulated_bytes_per_s
+        self._emulated = channel.transport.link.emulated_bytes_per_s
         self._report = report
         self._known: dict[Topology, list[HostRates]] = {}
         self._racks: dict[str, list[list[int]]] = {}

@@ -207,7 +207,7 @@ def _warn_of_fast_links(client: WorkerClient) -> None:
     """Warn a job that forces a lossy codec where it loses. A worker that measures its memory has a GPU to encode on."""
     config, rate = client.config, client.channel.slowest_link_bytes_per_s
     is_on_host = config.compression.where == "host" or not client.measures_memory
-    is_fast = rate > _BREAK_EVEN_BYTES_PER_S and not config.emulate.link_bytes_per_s
+    is_fast = rate > _BREAK_EVEN_BYTES_PER_S and not _is_emulated(client)
     if is_fast and is_on_host and config.compression.forces_lossy() and client.rank == client.roles.workers[0]:
         logger.warning(
             "compression probably slows this job: its slowest link carries %s, and above %s encoding on the CPU takes"
@@ -230,7 +230,7 @@ def _given_transport(client: WorkerClient) -> tuple[str, str]:
         return mode, f"comm.mode={mode}"
     if not client.spans_hosts((*client.roles.workers, *client.roles.servers)):
         return SHARED_MEMORY, "all ranks share one host"
-    if client.config.emulate.link_bytes_per_s:
+    if _is_emulated(client):
         return "p2p", "the links are emulated, so a trial would show nothing"
     return ("p2p", channel.why_no_windows) if channel.why_no_windows else ("", "")
 
@@ -256,7 +256,7 @@ def _why_not_mpi(client: WorkerClient, place: str) -> str:
     reasons = {
         "MPI cannot sum compressed gradients": place == "workers" and client.config.compression.may_be_lossy(),
         "--fault-tolerant cannot abort a large collective that includes a failed rank": client.config.survive,
-        "emulated links do not slow MPI's collectives": client.config.emulate.link_bytes_per_s > 0,
+        "emulated links do not slow MPI's collectives": _is_emulated(client),
     }
     return next((reason for reason, holds in reasons.items() if holds), "")
 
@@ -265,7 +265,7 @@ def _may_use_torch(client: WorkerClient) -> bool:
     """Whether no setting asks for something that only the hpcps exchange has."""
     config = client.config
     is_free = config.comm.reduce == config.comm.mode == "auto"
-    return is_free and not (config.compression.may_be_lossy() or config.emulate.link_bytes_per_s)
+    return is_free and not (config.compression.may_be_lossy() or _is_emulated(client))
 
 
 def _time_against_torch(client: WorkerClient, model_bytes: int, path: str, trial: TorchTrial) -> tuple[float, float]:
@@ -288,7 +288,7 @@ def _one_host_trial_bytes(model_bytes: int) -> int:
 
 def _time_pushes(client: WorkerClient, server: int, senders: list[int]) -> tuple[dict[str, float], float]:
     """Measure a server's receive rate per transport, and the fraction of time that Flush blocked a sender."""
-    rates, put_s, before_s = {"rma": 0.0, "p2p": 0.0}, 0.0, client.channel.flush_s
+    rates, put_s, before_s = {"rma": 0.0, "p2p": 0.0}, 0.0, client.channel.transport.flush_s
     piece_bytes = chunk_bytes(client.channel.slowest_link_bytes_per_s)
     client.wait_for_workers("the other workers to start")
     for name in [*rates] * _NUM_TRIALS if client.rank == client.roles.workers[0] else ():
@@ -296,7 +296,7 @@ def _time_pushes(client: WorkerClient, server: int, senders: list[int]) -> tuple
         rates[name] = max(rates[name], client.links.receive_rate(server, senders, piece_bytes, one_sided=name == "rma"))
         put_s += (time.monotonic() - began_s) * (name == "rma")
     client.wait_for_workers("the trial of one-sided pushes")
-    row = [*rates.values(), put_s, client.channel.flush_s - before_s]
+    row = [*rates.values(), put_s, client.channel.transport.flush_s - before_s]
     one_sided, two_sided, put_s, flush_s = client.gather(row, "the trial of one-sided pushes").max(axis=0).tolist()
     return {"rma": one_sided, "p2p": two_sided}, flush_s / put_s
 
@@ -317,9 +317,9 @@ def _time_exchanges(client: WorkerClient, num_bytes: int, paths: Sequence[str]) 
             path == "rma",
         )
         plan = exchange.replan(lambda _, begin, __: begin)
-        began_s, before_s = time.monotonic(), client.channel.flush_s
+        began_s, before_s = time.monotonic(), client.channel.transport.flush_s
         rates[path] = num_bytes / _best_s(client, partial(run, len(plan.chunks)))
-        blocked_frac = max(blocked_frac, (client.channel.flush_s - before_s) / (time.monotonic() - began_s))
+        blocked_frac = max(blocked_frac, (client.channel.transport.flush_s - before_s) / (time.monotonic() - began_s))
     client.compression.volume()  # reset the counter, so the trial does not count towards the first step
     return rates, float(client.gather([blocked_frac], "the trial of a reduction").max())
 
@@ -350,3 +350,7 @@ def _best_s(client: WorkerClient, run: Callable[[], None]) -> float:
         run()
         times_s.append(time.monotonic() - began_s)
     return float(client.gather(times_s[1:], "the trial of a reduction").max(axis=0).min())
+
+
+def _is_emulated(client: WorkerClient) -> bool:
+    return client.channel.transport.link.emulated_bytes_per_s > 0

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from hpcps.core.emulation import EmulatedDevice, EmulatedPacer
+from hpcps.core.emulation import EmulatedDevice
 from hpcps.core.events import StepEvent
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.telemetry.diagnosis import STEP_FIELDS
@@ -59,7 +59,6 @@ class StepMetrics:
         self._batch = batch
         self._timeline = client.channel.timeline
         self._device = device
-        self._pace = EmulatedPacer()
         self._observer = Observer(client.channel, num_servers=num_servers)
         self._times = BatchTimes()
         self._timed = TimedBatch()
@@ -391,7 +390,7 @@ class StepMetrics:
 
     def _emulate(self, cost: float) -> None:
         if self._device is not None:
-            self._pace.sleep_until_done(self._batch_began_s, self._device.seconds(self.num_steps + 1, cost))
+            self._device.pace(self.num_steps + 1, cost, began_s=self._batch_began_s)
 
     def _read_times(self) -> None:
         if not self._busy.is_behind:

@@ -14,6 +14,7 @@ from dataclasses import replace
 from functools import partial
 
 from hpcps.core.config import RunConfig
+from hpcps.core.emulation import EmulatedDevice
 from hpcps.core.plan import Roles
 from hpcps.errors import DataError
 from hpcps.protocol.batch_messages import (
@@ -54,8 +55,16 @@ class TrainingLoop:
         location: the evaluation batch that the script is in, appended to waypoints: some workers may not get it.
     """
 
-    def __init__(self, client: WorkerClient, config: RunConfig, *, roles: Roles, events: EventLog) -> None:
-        self.worker = worker = WorkerContext(client, config, roles=roles, events=events)
+    def __init__(
+        self,
+        client: WorkerClient,
+        config: RunConfig,
+        *,
+        roles: Roles,
+        events: EventLog,
+        emulated: EmulatedDevice | None = None,
+    ) -> None:
+        self.worker = worker = WorkerContext(client, config, roles=roles, events=events, emulated=emulated)
         self.client, self.config, self.roles = client, config, roles
         self.batch, self.metrics = worker.batch, worker.metrics
         self.stepper: Stepper | None = None

@@ -127,8 +127,8 @@ def test_pure_modules_load_no_heavy_library(module: str) -> None:
 
 
 def test_indirect_imports_are_found() -> None:
-    assert not any(found.name.startswith("mpi4py") for found in IMPORTS["comm.mpi"])
-    assert "mpi4py" in heavy_libraries("comm.mpi")
+    assert not any(found.name.startswith("mpi4py") for found in IMPORTS["comm.start"])
+    assert "mpi4py" in heavy_libraries("comm.start")
 
 
 @pytest.mark.parametrize(
@@ -167,14 +167,14 @@ EXAMPLES = [
     ("policy.window", "from ..comm import channel", "import comm.channel"),
     ("policy.window", "def f():\n    import torch", "import torch"),
     ("policy.window", "from hpcps import comm", "import comm.__init__"),
-    ("policy.window", "import hpcps.comm.mpi", "import comm.mpi"),
+    ("policy.window", "import hpcps.comm.start", "import comm.start"),
     ("policy.window", "from hpcps import __version__", "import __init__"),
     ("policy.__init__", "from .window import WindowPolicy", ""),
     ("policy.__init__", "from ..torch.data import loader", "import torch.data.loader"),
     ("core.config.run", "from hpcps.policy.partition import Partition", "import policy.partition"),
     ("transport.world", "from mpi4py import MPI", ""),
-    ("comm.mpi", "from mpi4py import MPI", "import mpi4py"),
-    ("comm.mpi", "if TYPE_CHECKING:\n    import torch", "import torch"),
+    ("comm.start", "from mpi4py import MPI", "import mpi4py"),
+    ("comm.start", "if TYPE_CHECKING:\n    import torch", "import torch"),
     ("embedding.modules", "import torch", ""),
     ("embedding.server", "import torch", "import torch"),
     ("worker.client", "from hpcps.server import loop", "import server.loop"),

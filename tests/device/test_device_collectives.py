@@ -10,9 +10,10 @@ import torch
 from kernels import on_host
 from test_training import CHANGES, SMALL, both, crossed
 
-from hpcps.comm.loopback import LoopbackChannel
+from hpcps.comm.channel import Channel
 from hpcps.core.config import CommConfig, RunConfig
 from hpcps.torch.device.arrays import TensorArray
+from hpcps.transport.loopback import LoopbackTransport
 
 pytestmark = pytest.mark.usefixtures("made_up")
 
@@ -20,13 +21,13 @@ pytestmark = pytest.mark.usefixtures("made_up")
 @pytest.fixture
 def gpu_aware(monkeypatch: pytest.MonkeyPatch) -> None:
     """The collective reads and writes the device's memory at once and knows of no streams, as MPI does."""
-    reduce = LoopbackChannel._reduce
+    reduce = LoopbackTransport.reduce
 
-    def on_device(self: LoopbackChannel, buffer: Any, *rest: Any) -> None:
-        reduce(self, on_host(buffer) if isinstance(buffer, TensorArray) else buffer, *rest)
+    def on_device(self: LoopbackTransport, buffer: Any, *rest: Any, **options: Any) -> None:
+        reduce(self, on_host(buffer) if isinstance(buffer, TensorArray) else buffer, *rest, **options)
 
-    monkeypatch.setattr(LoopbackChannel, "_reduce", on_device)
-    monkeypatch.setattr(LoopbackChannel, "reduces_on_device", lambda self, enter: True)
+    monkeypatch.setattr(LoopbackTransport, "reduce", on_device)
+    monkeypatch.setattr(Channel, "reduces_on_device", lambda self, enter: True)
 
 
 @pytest.mark.usefixtures("gpu_aware")

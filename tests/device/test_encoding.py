@@ -14,8 +14,7 @@ import torch
 from kernels import on_host
 from test_training import CHANGES, KIND, ROUNDING, both, crossed
 
-from hpcps.comm.channel import RequestHandle
-from hpcps.comm.loopback import LoopbackChannel
+from hpcps.comm.channel import Channel, RequestHandle
 from hpcps.compression.device import Task
 from hpcps.core.codecs import CodecSpec
 from hpcps.core.config import CommConfig, CompressionConfig, RunConfig
@@ -75,16 +74,16 @@ def test_what_crosses_in_a_step(rule: str, elem_bytes: float) -> None:
 @pytest.fixture
 def from_device(made_up: None, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Sizes of payloads that the channel read on the device: at once, so that one which is late has old bytes."""
-    push, sizes = LoopbackChannel.push, []
+    push, sizes = Channel.push, []
 
-    def push_from_device(self: LoopbackChannel, server: int, head: bytes, payload: Any) -> RequestHandle:
+    def push_from_device(self: Channel, server: int, head: bytes, payload: Any) -> RequestHandle:
         if isinstance(payload, TensorArray):
             sizes.append(payload.size)
             payload = on_host(payload)
         return push(self, server, head, payload)
 
-    monkeypatch.setattr(LoopbackChannel, "push", push_from_device)
-    monkeypatch.setattr(LoopbackChannel, "gpu_direct_servers", lambda self, enter: frozenset({0}))
+    monkeypatch.setattr(Channel, "push", push_from_device)
+    monkeypatch.setattr(Channel, "gpu_direct_servers", lambda self, enter: frozenset({0}))
     monkeypatch.setattr("hpcps.worker.encoders._DIRECT_BYTES", 100)
     return sizes
 

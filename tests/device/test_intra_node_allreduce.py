@@ -19,7 +19,7 @@ from sweep import HABITS, check, covering, text
 from test_training import CHANGES, MODEL, POINTS, SMALL, both, crossed
 
 import hpcps.torch as ht
-from hpcps.comm.loopback import LoopbackChannel
+from hpcps.comm.channel import Channel
 from hpcps.core.config import CommConfig, CompressionConfig, PartitionConfig, RunConfig, StalenessConfig, WindowConfig
 from hpcps.errors import DataError
 from hpcps.runtime.job import Job
@@ -44,13 +44,13 @@ def hosts_sum_in_rank_order(monkeypatch: pytest.MonkeyPatch) -> None:
     """As the mock NCCL does, so that bits can be compared: the ring begins with another member for each shard."""
 
     def in_rank_order(
-        self: LoopbackChannel, buffer: Any, root: int, *, all_members: bool, is_ready: Any = None, by_mpi: bool = False
+        self: Channel, buffer: Any, root: int, *, all_members: bool, is_ready: Any = None, by_mpi: bool = False
     ) -> Any:
         while is_ready is not None and not is_ready():
             os.sched_yield()
         return self.allreduce(buffer)
 
-    monkeypatch.setattr(LoopbackChannel, "sum", in_rank_order)
+    monkeypatch.setattr(Channel, "sum", in_rank_order)
 
 
 @pytest.mark.parametrize("name", CHANGES)

@@ -18,7 +18,6 @@ from typing import TypeVar
 from mpi4py import MPI
 
 from hpcps.comm.channel import Channel, Event, RequestHandle
-from hpcps.comm.mpi import MpiChannel
 from hpcps.comm.start import open_channel
 from hpcps.core.config import CommConfig
 from hpcps.core.plan import Roles
@@ -59,7 +58,7 @@ class Ranks:
         """The first ranks serve."""
         return Roles(servers=tuple(range(num_servers)), workers=tuple(range(num_servers, self.size)))
 
-    def play(self, mode: str, num_servers: int, body: Callable[[MpiChannel], T], *, hosts: int = 0) -> T:
+    def play(self, mode: str, num_servers: int, body: Callable[[Channel], T], *, hosts: int = 0) -> T:
         """Open a channel, run the body on it, close it, agree. Returns what the body returned.
 
         A rank that waits for one that failed comes to the end by its deadline; ``close`` waits for it.

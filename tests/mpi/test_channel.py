@@ -20,7 +20,6 @@ from mpi_ranks import DEADLINE_S, Inbox, Ranks, all_done, free_world
 
 from hpcps.comm import mpi
 from hpcps.comm.channel import BulkMessage, Bytes, Channel, Control, PullResponse, Push
-from hpcps.comm.mpi import MpiChannel
 from hpcps.comm.start import open_channel
 from hpcps.core.config import CommConfig
 from hpcps.core.units import MiB
@@ -229,7 +228,7 @@ def test_payloads_for_other_hosts_leave_from_a_device(
     is_read = is_built and not interface
     others = {server for server in roles.servers if is_read and hosts[server] != hosts[ranks.rank]}
 
-    def body(channel: MpiChannel) -> None:
+    def body(channel: Channel) -> None:
         if ranks.rank in roles.servers:
             serve_slowly(channel, roles.workers)
         else:
@@ -594,7 +593,7 @@ def test_deadline_error_names_rank_and_wait(ranks: Ranks) -> None:
 @pytest.mark.mpi(min_size=2)
 @MODES
 def test_closed_channels_leave_no_communicator_also_where_nobody_took_what_came(ranks: Ranks, mode: str) -> None:
-    def body(channel: MpiChannel) -> None:
+    def body(channel: Channel) -> None:
         if ranks.rank:
             channel.regroup([list(range(1, ranks.size))])
             for size in (16, 100_000):

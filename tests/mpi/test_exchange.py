@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from mpi_ranks import Ranks
 
-from hpcps.comm.mpi import MpiChannel
+from hpcps.comm.channel import Channel
 from hpcps.core.config import CommConfig, CompressionConfig, RunConfig
 from hpcps.core.plan import Piece, Route, Shard
 from hpcps.exchange.member import Batch
@@ -29,7 +29,7 @@ def test_sums_and_residuals_make_up_the_gradients(ranks: Ranks, mode: str, hosts
     """With a new plan in the middle, which moves the residuals."""
     roles = ranks.roles(1)
 
-    def body(channel: MpiChannel) -> tuple[np.ndarray, np.ndarray] | None:
+    def body(channel: Channel) -> tuple[np.ndarray, np.ndarray] | None:
         if ranks.rank == 0:
             return None  # its progress thread sums until all have closed
         config = RunConfig(comm=CommConfig(mode=mode), compression=CompressionConfig(rules=(f"*={codec}",)))

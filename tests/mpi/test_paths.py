@@ -17,8 +17,7 @@ from mpi_ranks import Inbox, Ranks, all_done, free_world
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.comm.channel import Control, RequestHandle
-from hpcps.comm.mpi import MpiChannel
+from hpcps.comm.channel import Channel, Control, RequestHandle
 from hpcps.comm.start import open_channel
 from hpcps.core.config import CommConfig, RunConfig
 from hpcps.errors import ChannelError
@@ -157,7 +156,7 @@ def test_a_worker_that_is_ahead_overwrites_no_slot(ranks: Ranks) -> None:
     def payload(worker: int, number: int) -> np.ndarray:
         return np.random.default_rng([worker, number]).integers(0, 256, sizes[number], np.uint8)
 
-    def body(channel: MpiChannel) -> None:
+    def body(channel: Channel) -> None:
         transport, handles = channel.transport, [RequestHandle() for _ in sizes]
         if ranks.rank:
             for number, handle in enumerate(handles):
@@ -183,7 +182,7 @@ def test_a_worker_that_is_ahead_overwrites_no_slot(ranks: Ranks) -> None:
     ranks.play("rma", 1, body)
 
 
-def choose(ranks: Ranks, channel: MpiChannel) -> list[Any]:
+def choose(ranks: Ranks, channel: Channel) -> list[Any]:
     """The start-up trials, on workers."""
     if ranks.rank == 0:
         return []

@@ -11,6 +11,7 @@ from functools import partial
 
 import pytest
 import torch
+from faults import Faults
 from position_optimizers import DualAveraging, WithMasterWeights
 from ranks import run_ranks, seeded
 from torch import nn
@@ -19,7 +20,6 @@ from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
 from hpcps.cli.main import main
-from hpcps.comm.loopback import Faults
 from hpcps.core.plan import Group, Grouping
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.errors import ConfigError

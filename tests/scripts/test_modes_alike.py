@@ -11,8 +11,7 @@ import torch
 from ranks import run_ranks
 
 import hpcps.torch as ht
-from hpcps.comm.channel import Array, RequestHandle
-from hpcps.comm.loopback import LoopbackChannel
+from hpcps.comm.channel import Array, Channel, RequestHandle
 from hpcps.core.config import CommConfig, RunConfig
 from hpcps.runtime.job import Job
 
@@ -45,9 +44,9 @@ def test_the_weight_moves_as_far_in_every_mode(
 
 def test_a_worker_may_hear_of_the_plan_last(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first worker has heard from all servers, and they have answered its first values, when this one has not."""
-    send = LoopbackChannel.send
+    send = Channel.send
 
-    def late(self: LoopbackChannel, rank: int, data: bytes) -> None:
+    def late(self: Channel, rank: int, data: bytes) -> None:
         if self.rank == 1 and rank == 3 and b"RegisterReply" in data:
             threading.Timer(0.3, lambda: send(self, rank, data)).start()
         else:
@@ -58,13 +57,13 @@ def test_a_worker_may_hear_of_the_plan_last(monkeypatch: pytest.MonkeyPatch) -> 
         ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
         return len(job.loop.client.route.shards)
 
-    def broadcast(self: LoopbackChannel, buffer: Array, root: int) -> RequestHandle:
+    def broadcast(self: Channel, buffer: Array, root: int) -> RequestHandle:
         """As MPI, which lets the root go on when the others have not come."""
         handle = RequestHandle()
         handle.done = True
         return handle
 
-    monkeypatch.setattr(LoopbackChannel, "send", late)
-    monkeypatch.setattr(LoopbackChannel, "broadcast", broadcast)
+    monkeypatch.setattr(Channel, "send", late)
+    monkeypatch.setattr(Channel, "broadcast", broadcast)
     config = RunConfig(comm=CommConfig(shard_bytes=1024))
     assert run_ranks(worker, num_workers=2, num_servers=2, config=config).results[0] > 2

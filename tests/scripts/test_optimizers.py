@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 import torch
+from faults import Faults
 from ranks import run_ranks
 from torch import nn
 from torch.nn.functional import softplus
 from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
-from hpcps.comm.hub import Faults
 from hpcps.core.config import CapacityConfig, CommConfig, CompressionConfig, EmulateConfig, RunConfig, StalenessConfig
 from hpcps.errors import ConfigError, DataError
 from hpcps.runtime.job import Job

@@ -10,13 +10,13 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from faults import Faults
 from ranks import run_ranks
 from scripted_groups import cycle, follow
 from wander import WHERE, Wander
 
 import hpcps.torch as ht
 from hpcps.comm.channel import PullResponse
-from hpcps.comm.loopback import Faults
 from hpcps.core.codecs import Codec
 from hpcps.core.config import CheckpointConfig, CommConfig, CompressionConfig, RoutingConfig, RunConfig, StalenessConfig
 from hpcps.protocol.messages import FULL, Kind, PushHeader, ResponseHeader

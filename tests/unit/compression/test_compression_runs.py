@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 import torch
 from clocks import ThreadClock, simulate_time
+from faults import Faults
 from ranks import Outcome, run_ranks
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.comm.channel import Message
-from hpcps.comm.loopback import Faults, LoopbackChannel
+from hpcps.comm.channel import Channel, Message
 from hpcps.core.codecs import Codec, CodecSpec
 from hpcps.core.config import CommConfig, CompressionConfig, EmulateConfig, RunConfig, StalenessConfig, WindowConfig
 from hpcps.errors import ConfigError
@@ -280,13 +280,13 @@ def test_what_is_not_finite_is_reported_reaches_the_servers_and_is_never_owed(co
 def with_link(monkeypatch: pytest.MonkeyPatch, bytes_per_s: float) -> None:
     """Let the channel report that its frames took what a link of this rate takes, and exchanges as long as them."""
     monkeypatch.setitem(Compression.__init__.__kwdefaults__, "clock", ThreadClock().monotonic)  # times the codecs
-    real = LoopbackChannel.link_use
+    real = Channel.link_use
 
-    def link_use(self: LoopbackChannel, server: int) -> LinkUse:
+    def link_use(self: Channel, server: int) -> LinkUse:
         use = real(self, server)
         return use._replace(busy_s=20e-6 * use.num_frames + use.num_bytes / bytes_per_s)
 
-    monkeypatch.setattr(LoopbackChannel, "link_use", link_use)
+    monkeypatch.setattr(Channel, "link_use", link_use)
     real_end, seen = Compression.end_step, {}
 
     def end_step(self: Compression, *, exchange_s: float, hidden_s: float) -> None:

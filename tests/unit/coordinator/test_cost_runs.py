@@ -10,11 +10,11 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from faults import Faults
 from ranks import run_ranks
 from torch import nn
 
 import hpcps.torch as ht
-from hpcps.comm.loopback import Faults
 from hpcps.core.codecs import Codec
 from hpcps.core.config import (
     CapacityConfig,

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 import torch
+from faults import Faults
 from ranks import Outcome, run_ranks
 
 import hpcps.torch as ht
-from hpcps.comm.loopback import Faults
 from hpcps.coordinator.service import CoordinatorService
 from hpcps.core.config import (
     CapacityConfig,

@@ -13,11 +13,11 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from faults import Faults
 from ranks import Outcome, run_ranks
 from scripted_groups import Groups, cycle, follow
 
 import hpcps.torch as ht
-from hpcps.comm.loopback import Faults
 from hpcps.coordinator import regrouping
 from hpcps.core.config import CommConfig, CompressionConfig, PartitionConfig, RunConfig, StalenessConfig, WindowConfig
 from hpcps.errors import DataError, ProtocolError

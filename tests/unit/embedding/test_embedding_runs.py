@@ -16,11 +16,12 @@ from typing import Any
 import pytest
 import torch
 from clocks import simulate_time
+from faults import Faults
 from ranks import Outcome, run_ranks, seeded
 from torch import nn
 
 import hpcps.torch as ht
-from hpcps.comm.loopback import Faults, LoopbackChannel
+from hpcps.comm.channel import Channel
 from hpcps.core.config import (
     CheckpointConfig,
     CompressionConfig,
@@ -165,7 +166,7 @@ def test_over_links_rows_that_the_next_batch_wants_are_stepped_first(
         ], job.loop.client.channel.counters.bulk_messages
 
     ((whole, few),) = run_ranks(worker, num_workers=1, num_servers=2).results
-    monkeypatch.setattr(LoopbackChannel, "slowest_link_bytes_per_s", bytes_per_s)
+    monkeypatch.setattr(Channel, "slowest_link_bytes_per_s", bytes_per_s)
     ((in_parts, more),) = run_ranks(worker, num_workers=1, num_servers=2).results
     assert all(map(torch.equal, in_parts, whole))
     assert more - few == 2 * 8 * (2 * num_turns - 1), "to each server, in all steps but the last of an epoch"
@@ -194,7 +195,7 @@ def test_members_agree_on_the_turn_of_each_row(monkeypatch: pytest.MonkeyPatch, 
         return table.rows(data), job.loop.client.channel.counters.bulk_messages
 
     whole, few = run_ranks(worker, num_workers=3, num_servers=2).results[0]
-    monkeypatch.setattr(LoopbackChannel, "slowest_link_bytes_per_s", 1e3)
+    monkeypatch.setattr(Channel, "slowest_link_bytes_per_s", 1e3)
     in_parts, more = run_ranks(worker, num_workers=3, num_servers=2, faults=Faults(seed=1, delay_s=0.002)).results[0]
     assert torch.equal(in_parts, whole)
     assert more > few + 2 * 10 * 4, "to each server, in most steps, four more turns"

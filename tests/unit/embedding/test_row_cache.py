@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
-from hpcps.comm.loopback import LoopbackChannel
+from hpcps.comm.channel import Channel
 from hpcps.core.config import CheckpointConfig, RunConfig
 from hpcps.embedding.cache import HotRows
 from hpcps.runtime.job import Job
@@ -78,7 +78,7 @@ def test_rows_cross_a_network_less_often(monkeypatch: pytest.MonkeyPatch, mode: 
             optimizer.step()
             optimizer.zero_grad()
 
-    monkeypatch.setattr(LoopbackChannel, "slowest_link_bytes_per_s", 1e8)
+    monkeypatch.setattr(Channel, "slowest_link_bytes_per_s", 1e8)
     run_ranks(worker, num_workers=1 if mode == "sync" else 2, config=RunConfig(sync_mode=mode))
     assert (asked[-1] < asked[0]) == (frozen or mode == "async")
 
@@ -98,7 +98,7 @@ def test_what_was_kept_before_a_job_goes_on_is_forgotten(monkeypatch: pytest.Mon
                 optimizer.zero_grad()
         return model[0](torch.arange(9))
 
-    monkeypatch.setattr(LoopbackChannel, "slowest_link_bytes_per_s", 1e8)
+    monkeypatch.setattr(Channel, "slowest_link_bytes_per_s", 1e8)
     config = RunConfig(checkpoint=CheckpointConfig(dir=str(tmp_path), every="4"))
     first, later = (run_ranks(worker, num_workers=1, config=config).results[0] for _ in range(2))
     assert torch.equal(first, later)

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 import torch
+from faults import Faults
 from ranks import Outcome, run_ranks
 from test_two_hop import NUM_STEPS, NUMEL, config_of, exchange, left_out, true_means
 
 import hpcps.torch as ht
-from hpcps.comm.loopback import Faults
 from hpcps.core.config import CheckpointConfig, CommConfig, RunConfig
 from hpcps.policy.remeasure import RemeasureLinks
 from hpcps.runtime.job import Job
@@ -32,7 +32,7 @@ def in_racks(worker: Any, layout: str, config: RunConfig, **options: Any) -> Out
     hosts, far = LAYOUTS[layout]
 
     def wired(job: Job) -> Any:
-        job.loop.client.channel.transport._fabric.uplinks[frozenset(far)] = 1e8
+        job.loop.client.channel.transport.fabric.uplinks[frozenset(far)] = 1e8
         return worker(job)
 
     return run_ranks(wired, num_workers=5, config=config, hosts=hosts, **options)

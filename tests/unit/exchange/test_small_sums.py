@@ -15,11 +15,8 @@ from hpcps.transport.tags import Tag
 
 
 def members(count: int) -> list[SmallSums]:
-    fabric = Fabric(lambda source, target, action: action())
-    return [
-        SmallSums(LoopbackTransport(fabric=fabric, rank=rank, reduce=pytest.fail), range(count), tag=Tag.GROUP_SUM)
-        for rank in range(count)
-    ]
+    fabric = Fabric(range(count))
+    return [SmallSums(LoopbackTransport(fabric, rank), range(count), tag=Tag.GROUP_SUM) for rank in range(count)]
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations(range(3))))

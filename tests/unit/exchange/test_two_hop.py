@@ -10,11 +10,11 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from faults import Faults
 from ranks import run_ranks
 from scripted_groups import cycle, follow
 
 import hpcps.torch as ht
-from hpcps.comm.loopback import Faults
 from hpcps.core.config import (
     CheckpointConfig,
     CommConfig,
@@ -110,7 +110,7 @@ def test_no_bit_depends_on_placement_chunk_size_or_arrival(
 
     def change_links(job: Job, step: int) -> None:
         if job.is_first:
-            job.loop.client.channel.transport._fabric.rates.update(
+            job.loop.client.channel.transport.fabric.rates.update(
                 {rank: 1e8 * (1 + (rank + step) % 5) for rank in range(5)}
             )
 

@@ -11,13 +11,13 @@ from collections.abc import Callable
 
 import pytest
 import torch
+from faults import Faults
 from ranks import Outcome, run_ranks
 from scripted_groups import cycle, follow
 from torch import nn
 from wander import WHERE, Wander
 
 import hpcps.torch as ht
-from hpcps.comm.loopback import Faults
 from hpcps.core.config import (
     CommConfig,
     CompressionConfig,

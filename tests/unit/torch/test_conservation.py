@@ -12,11 +12,11 @@ from dataclasses import dataclass
 
 import pytest
 import torch
+from faults import Faults
 from ranks import Outcome, run_ranks
 from wander import WHERE, Wander
 
 import hpcps.torch as ht
-from hpcps.comm.loopback import Faults
 from hpcps.core.config import (
     CapacityConfig,
     CommConfig,

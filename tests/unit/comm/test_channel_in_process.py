@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
 import numpy as np
 import pytest
+from faults import Faults, Network
 
 from hpcps.comm.channel import BulkMessage, Channel, Control, Event, Message, PullResponse, Push
-from hpcps.comm.loopback import Faults, Hub, LoopbackChannel
 from hpcps.errors import ChannelError, DeadlineError
 
 FAULTS = Faults(seed=3, delay_s=0.002, drop_frac=0.4, repeat_frac=0.5)
@@ -20,23 +21,27 @@ class Job:
     """Two servers, ranks 0 and 1, and three workers, ranks 2 to 4, in one group."""
 
     def __init__(self, faults: Faults | None = None) -> None:
-        self.hub = Hub(faults=faults)
-        self.servers = [LoopbackChannel(self.hub, rank, serves=True, deadline_s=10.0) for rank in (0, 1)]
-        self.workers = [LoopbackChannel(self.hub, rank, serves=False, deadline_s=10.0) for rank in (2, 3, 4)]
+        self.network = Network(2, 3, deadline_s=10.0, faults=faults)
+        self.servers = self.network.channels[:2]
+        self.workers = self.network.channels[2:]
+
+    def regroup(self, groups: list[list[int]]) -> None:
+        with ThreadPoolExecutor(len(self.workers)) as pool:
+            list(pool.map(lambda worker: worker.regroup(groups), self.workers))
 
 
 @pytest.fixture
 def job() -> Iterator[Job]:
     job = Job()
     yield job
-    job.hub.stop()
+    job.network.stop()
 
 
 @pytest.fixture
 def faulty() -> Iterator[Job]:
     job = Job(FAULTS)
     yield job
-    job.hub.stop()
+    job.network.stop()
 
 
 def gather(end: Channel, kind: type[Kind], until: Callable[[list[Kind]], bool]) -> list[Kind]:
@@ -62,7 +67,7 @@ def test_frames_come_whole_under_delay_loss_and_repeats(faulty: Job) -> None:
     payload = np.zeros(7)
     for number in range(num_frames):
         payload[:] = number
-        handle = faulty.workers[0].push(1, b"%d" % number, payload[: number % 8])
+        handle = faulty.workers[0].push(1, b"%d" % number, payload[: number % 8].view(np.uint8))
         faulty.workers[0].wait(lambda handle=handle: handle.done, "the payload")  # type: ignore[misc]
         payload[:] = np.nan
     heads: list[bytes] = []
@@ -82,9 +87,9 @@ def test_frames_come_whole_under_delay_loss_and_repeats(faulty: Job) -> None:
 
 def test_a_server_has_two_frames_of_a_worker_until_it_releases_one(job: Job) -> None:
     for number in range(5):
-        job.workers[0].push(0, b"%d" % number, np.zeros(1))
-    job.workers[1].push(0, b"other", np.zeros(1))
-    job.workers[0].push(1, b"elsewhere", np.zeros(1))
+        job.workers[0].push(0, b"%d" % number, np.zeros(8, np.uint8))
+    job.workers[1].push(0, b"other", np.zeros(8, np.uint8))
+    job.workers[0].push(1, b"elsewhere", np.zeros(8, np.uint8))
     first, second, other = gather(job.servers[0], Push, lambda got: len(got) == 3)
     assert [push.head for push in (first, second, other)] == [b"0", b"1", b"other"]
     assert [push.head for push in gather(job.servers[1], Push, bool)] == [b"elsewhere"]
@@ -104,7 +109,7 @@ def test_a_server_has_two_frames_of_a_worker_until_it_releases_one(job: Job) -> 
 
 
 def test_an_answer_reaches_every_member_of_the_pushers_group(faulty: Job) -> None:
-    faulty.hub.groups = [[2, 4], [3]]
+    faulty.regroup([[2, 4], [3]])
     values = np.arange(4.0)
     handle = faulty.servers[1].respond(4, b"head", values)
     faulty.servers[1].wait(lambda: handle.done, "the values")
@@ -116,6 +121,18 @@ def test_an_answer_reaches_every_member_of_the_pushers_group(faulty: Job) -> Non
     faulty.servers[1].respond(3, b"alone", values)
     assert [response.head for response in gather(faulty.workers[1], PullResponse, bool)] == [b"alone"]
     assert not faulty.workers[0].num_events
+
+
+def test_a_response_that_outlives_its_group_is_delivered_but_not_forwarded(job: Job, monkeypatch) -> None:
+    held = []
+    with monkeypatch.context() as patch:
+        patch.setattr(job.network, "carry", lambda source, target, kind, arrive: held.append(arrive))
+        job.servers[0].respond(2, b"late", np.zeros(1))
+        job.network.call(held.pop())
+    job.regroup([[2], [3, 4]])
+    for arrive in held:
+        job.network.call(arrive)
+    assert sum(worker.num_events for worker in job.workers) == 1 + len(held) > 1
 
 
 # --- sums -----------------------------------------------------------------------------------------------
@@ -138,13 +155,13 @@ def test_nobody_has_a_sum_before_all_have_come(job: Job) -> None:
     assert [handle.done for handle in early] == [False, False]
     assert job.workers[2].sum(buffers[2], 2, all_members=True).done
     assert all(handle.done for handle in early)
-    job.hub.groups = [[2, 3], [4]]
+    job.regroup([[2, 3], [4]])
     assert job.workers[2].sum(buffers[2], 4, all_members=False).done, "alone there is nobody to wait for"
     assert buffers[2].tolist() == [3.0]
 
 
 def test_reductions_and_broadcasts_of_all_workers_do_not_mind_groups(job: Job) -> None:
-    job.hub.groups = [[2, 3], [4]]
+    job.regroup([[2, 3], [4]])
     buffers = [np.array([float(rank)]) for rank in (2, 3, 4)]
     for worker, buffer in zip(job.workers, buffers, strict=True):
         worker.allreduce(buffer, everyone=True)
@@ -178,9 +195,7 @@ def test_parcels_of_a_pair_come_once_whole_and_in_order_whatever_the_line_does(f
             assert numbers(bulk) == body.tolist()
         assert faulty.servers[source].counters.bulk_messages == num_parcels
         assert faulty.servers[source].counters.bulk_bytes == sum(len(each.head) + each.body.size for each in got)
-    faulty.hub.stop()
-    with faulty.hub.lock:  # the last body is given back just after its bulk message has come
-        assert free == [list(range(num_parcels))] * 2
+    assert free == [list(range(num_parcels))] * 2
 
 
 def test_a_parcel_for_a_server_that_left_is_dropped_and_its_body_given_back(job: Job) -> None:
@@ -193,7 +208,8 @@ def test_a_parcel_for_a_server_that_left_is_dropped_and_its_body_given_back(job:
 def test_servers_send_control_messages_to_each_other_and_to_workers(job: Job) -> None:
     job.servers[0].send(1, b"to a server")
     job.servers[1].send(2, b"to a worker")
-    job.servers[0].send(0, b"to nobody")
+    with pytest.raises(ChannelError, match="from rank 0 to rank 0: both are workers, or the same rank"):
+        job.servers[0].send(0, b"to itself")
     assert job.servers[1].take() == [Control(0, b"to a server")]
     assert job.workers[0].take() == [Control(1, b"to a worker")]
     assert job.servers[0].take() == []
@@ -203,7 +219,7 @@ def test_servers_send_control_messages_to_each_other_and_to_workers(job: Job) ->
 
 
 def test_who_waits_in_vain_gets_an_error() -> None:
-    end = LoopbackChannel(Hub(), 3, serves=False, deadline_s=0.01)
+    end = Network(3, 1, deadline_s=0.01).channels[3]
     with pytest.raises(DeadlineError, match=r"cannot continue at rank 3: waited 0\.01 s for nothing at all; check the"):
         end.wait(lambda: False, "nothing at all")
 
