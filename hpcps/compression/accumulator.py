@@ -13,9 +13,7 @@ over memory. `Accumulator.flush` adds them to the sum, which releases the caller
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Any, Protocol
 
 import numpy as np
@@ -27,15 +25,7 @@ from hpcps.errors import ProtocolError
 from hpcps.kernels import Bytes, RealArray
 from hpcps.kernels.gpu.arrays import address_of
 
-__all__ = ["Accumulator", "DecodeTime"]
-
-
-@dataclass(slots=True)
-class DecodeTime:
-    """The time spent decoding payloads of one codec."""
-
-    num_elems: int = 0
-    busy_s: float = 0.0
+__all__ = ["Accumulator"]
 
 
 class Arithmetic(Protocol):
@@ -83,7 +73,6 @@ class Accumulator:
         self._payloads: list[Bytes] = []
         self._codecs: list[Codec] = []
         self._weights: list[float] = []
-        self.times: dict[Codec, DecodeTime] = {}
 
     @property
     def num_pending(self) -> int:
@@ -158,16 +147,11 @@ class Accumulator:
             return
         if self._sum is None:
             self._sum = self._place.empty(self._numel, self._dtype)
-        began_s = time.perf_counter()
         try:
             payloads, codecs = to_builtin(self._payloads, self._codecs, self._numel)
             self._place.decode_accumulate(self._sum, payloads, codecs, weights, assign=not self._has_sum)
         except ValueError as error:
             raise ProtocolError(f"{error}; run the same hpcps on every rank", op="accumulate") from error
-        if len(set(self._codecs)) == 1:
-            spent = self.times.setdefault(self._codecs[0], DecodeTime())
-            spent.num_elems += self._numel * len(self._payloads)
-            spent.busy_s += time.perf_counter() - began_s
         self._has_sum = True
         self._clear_pending()
 

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcps.compression import dispatch
+from hpcps.compression.device import DEVICE_CODECS, Device, Task
 from hpcps.core.codecs import CodecSpec
 from hpcps.kernels import RealArray
 
@@ -27,12 +28,19 @@ class Trial(NamedTuple):
     error: float
 
 
-def try_codec(spec: CodecSpec, gradient: RealArray, *, clock: Callable[[], float] = time.perf_counter) -> Trial:
+def try_codec(
+    spec: CodecSpec,
+    gradient: RealArray,
+    *,
+    device: Device | None = None,
+    clock: Callable[[], float] = time.perf_counter,
+) -> Trial:
     """Encode a gradient with error feedback and decode it again.
 
     Args:
         spec: a codec that fits the shard.
         gradient: may have non-finite elements; it is not modified.
+        device: encodes the gradients of the job, if it has kernels for the codec.
         clock: monotonic seconds.
     """
     keep = spec.keep(gradient.size)
@@ -46,6 +54,17 @@ def try_codec(spec: CodecSpec, gradient: RealArray, *, clock: Callable[[], float
         encoded_s = clock()
         dispatch.decode_accumulate(decoded, [out[:num_bytes]], [spec.codec], [1.0], assign=True)
         encode_s, decode_s = min(encode_s, encoded_s - began_s), min(decode_s, clock() - encoded_s)
+    if device is not None and spec.codec in DEVICE_CODECS:
+        encode_s = _time_on_device(device, Task(spec, device.put(gradient), device.put(np.zeros_like(gradient))), clock)
     size = float(np.linalg.norm(gradient))
     error = float(np.linalg.norm(residual)) / size if size > 0 else 0.0
     return Trial(encode_s, decode_s, num_bytes, error if np.isfinite(error) else 0.0)
+
+
+def _time_on_device(device: Device, task: Task, clock: Callable[[], float]) -> float:
+    best_s = float("inf")
+    for _ in range(_ROUNDS):  # the first call also loads the kernels
+        began_s = clock()
+        device.encode({-1: task})
+        best_s = min(best_s, clock() - began_s)
+    return best_s

@@ -22,11 +22,10 @@ from hpcps.core.config import RunConfig
 from hpcps.core.events import GroupingEvent, GroupingFixedEvent, GroupingKeptEvent, RowsEvent
 from hpcps.core.plan import Group, Grouping
 from hpcps.errors import DataError
-from hpcps.policy.cost_model import ClusterFacts
+from hpcps.policy.cost_model import ClusterFacts, WorkerFacts
 from hpcps.policy.group_count import ChooseGroups, ChooseLocalGroups
 from hpcps.policy.grouping import GroupingDecision, GroupWorkers
 from hpcps.policy.regroup import CONFIRM_STEPS, Regroup, RegroupFacts
-from hpcps.policy.speed_classes import WorkerFacts
 
 __all__ = ["Regrouping"]
 

@@ -29,10 +29,9 @@ from hpcps.coordinator.speeds import Report, Speeds
 from hpcps.core.config import RunConfig
 from hpcps.core.plan import Grouping
 from hpcps.errors import ProtocolError
-from hpcps.policy.cost_model import ClusterFacts
+from hpcps.policy.cost_model import ClusterFacts, WorkerFacts
 from hpcps.policy.partition import smallest_cap
 from hpcps.policy.policies import Policies
-from hpcps.policy.speed_classes import WorkerFacts
 from hpcps.protocol.batch_messages import (
     PROMPT_BATCHES,
     STREAM_SAMPLES,

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 
 from hpcps.errors import ConfigError
 
-__all__ = ["CODECS", "Codec", "CodecEntry", "CodecSpec", "codec_names", "register"]
+__all__ = ["CODECS", "NONE", "Codec", "CodecEntry", "CodecSpec", "codec_names", "register"]
 
 
 class Codec(enum.IntEnum):
@@ -211,3 +211,6 @@ class CodecSpec:
         """Return the maximum payload size for ``numel`` elements; only ``none`` depends on ``itemsize``."""
         entry = CODECS[self.codec]
         return entry.wire_bytes(numel, itemsize, self.keep(numel)) + bool(entry.module)  # the status byte of `dispatch`
+
+
+NONE = CodecSpec(codec=Codec.NONE)

@@ -12,12 +12,12 @@ from hpcps.core.config import PartitionConfig, StalenessConfig
 from hpcps.core.units import MiB
 from hpcps.policy.capacity import CapacityFit
 from hpcps.policy.chunk_placement import HostRates
-from hpcps.policy.cost_model import ASYNC_FACTOR, ClusterFacts, CostModel
+from hpcps.policy.cost_model import ASYNC_FACTOR, ClusterFacts, CostModel, WorkerFacts
 from hpcps.policy.group_count import ChooseGroups, ChooseLocalGroups
 from hpcps.policy.grouping import GroupWorkers
 from hpcps.policy.partition import Partition, equal_batch_sizes
 from hpcps.policy.shapes import Multiples
-from hpcps.policy.speed_classes import WorkerFacts, cut_by_speed, in_order
+from hpcps.policy.speed_classes import cut_by_speed, in_order
 
 __all__ = ["DDP_BUCKET_BYTES", "MODES", "Forecast", "Outlook", "Scenario", "forecast"]
 

@@ -22,13 +22,13 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from hpcps.core.config import StalenessConfig
+from hpcps.policy.capacity import CapacityFit
 from hpcps.policy.chunk_placement import HostRates, Volume
 from hpcps.policy.local_steps import step_factor
 from hpcps.policy.pull_wait import wait_limit_s
 from hpcps.policy.racks import place_in_racks
-from hpcps.policy.speed_classes import Ranks, WorkerFacts
 
-__all__ = ["ASYNC_FACTOR", "ClusterFacts", "CostModel", "Prediction", "ring_seconds"]
+__all__ = ["ASYNC_FACTOR", "ClusterFacts", "CostModel", "Prediction", "Ranks", "WorkerFacts", "ring_seconds"]
 
 BACKWARD_FRAC = 2 / 3
 """Fraction of a step's compute that the reduction can overlap with."""
@@ -41,7 +41,36 @@ wait for the reply to their previous step. ``make bench ONLY=stale`` measures 1.
 """
 MAX_CHANGE_LOAD_FRAC = 0.9
 """The part of a period that changes may keep a link busy; the rest is for control messages and jitter."""
+_DEFAULT_STALENESS = StalenessConfig()
 _NORMAL = statistics.NormalDist()
+
+Ranks = tuple[tuple[int, ...], ...]
+"""World ranks, by group or class."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerFacts:
+    """The speed and step time of one worker.
+
+    Args:
+        speed: throughput at large batch sizes, in any common unit; finite and above 0.
+        error_frac: relative standard error of the speed, 0 or more.
+        num_samples: its local batch size in a full global batch, 0 or more.
+        step_s: predicted step time at that size.
+    """
+
+    speed: float
+    error_frac: float = 0.0
+    num_samples: int = 0
+    step_s: float = 0.0
+
+    @classmethod
+    def of(cls, fit: CapacityFit, num_samples: int) -> WorkerFacts:
+        """Evaluate a fit at a local batch size. A fit that was specified by hand counts as exact."""
+        error_frac = math.hypot(fit.error_frac, fit.slope_error_s / fit.per_sample_s) if fit.num_steps else 0.0
+        return cls(
+            speed=fit.speed, error_frac=error_frac, num_samples=num_samples, step_s=fit.seconds(float(num_samples))
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -108,14 +137,21 @@ class CostModel:
 
     Args:
         workers: measured step times by world rank.
-        cluster: links, servers, gradient sizes and stalls.
+        cluster: links, servers, gradient sizes and stalls; None: only compute counts.
         staleness: determines how long a group waits for its replies.
     """
 
-    def __init__(self, workers: Mapping[int, WorkerFacts], cluster: ClusterFacts, staleness: StalenessConfig) -> None:
+    def __init__(
+        self,
+        workers: Mapping[int, WorkerFacts],
+        cluster: ClusterFacts | None = None,
+        staleness: StalenessConfig | None = None,
+    ) -> None:
+        cluster = cluster or ClusterFacts()
         self._workers = workers
+        self._is_timed = any(worker.step_s for worker in workers.values())
         self._cluster = cluster
-        self._staleness = staleness
+        self._staleness = staleness or _DEFAULT_STALENESS
         self._host_of = {rank: number for number, host in enumerate(cluster.hosts) for rank in host}
         # A server that is not listed in `hosts` is colocated with workers; any worker node can represent it.
         worker_nodes = iter(range(cluster.num_nodes))
@@ -154,6 +190,11 @@ class CostModel:
             least_s = max(least_s, self._served_s(len(groups), num_samples / rate if rate else 0.0))
             least_s = max(least_s, self._uplink_s(groups))
         return Prediction(seconds=max(least_s, seconds), step_factor=factor)
+
+    def samples_per_s(self, groups: Ranks, *, period: int = 0) -> float:
+        """Predict the throughput of these groups; 0 if step times are unknown."""
+        seconds = self.predict(groups, period=period).seconds if self._is_timed else 0.0
+        return sum(worker.num_samples for worker in self._workers.values()) / seconds if seconds else 0.0
 
     def predict_ddp(self, bucket_bytes: float) -> float:
         """Predict the time of a global batch under DDP: one ring over all workers, of uncompressed buckets."""

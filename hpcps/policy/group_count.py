@@ -8,10 +8,9 @@ from collections.abc import Iterator, Mapping
 from hpcps.core.config import StalenessConfig
 from hpcps.core.plan import Group, Grouping
 from hpcps.core.units import format_seconds
-from hpcps.policy.cost_model import ClusterFacts, CostModel
+from hpcps.policy.cost_model import ClusterFacts, CostModel, Ranks, WorkerFacts
 from hpcps.policy.grouping import GroupingDecision
 from hpcps.policy.local_steps import AUTO_PERIODS
-from hpcps.policy.speed_classes import Ranks, WorkerFacts
 
 __all__ = ["ChooseGroups", "ChooseLocalGroups"]
 
@@ -72,10 +71,9 @@ class ChooseGroups:
             return by_speed
         named = {chosen: "these groups", others[0]: "one group", speed_groups: "groups by speed"}
         times = ", ".join(f"{name} {format_seconds(found[groups].seconds)}" for groups, name in named.items())
-        num_samples = sum(worker.num_samples for worker in workers.values())
         decision = _replace_groups(by_speed, chosen, f"predicted time per global batch: {times}")
-        rates = [num_samples / found[groups].seconds for groups in (chosen, present or others[0])]
-        return dataclasses.replace(decision, samples_per_s=rates[0], before_samples_per_s=rates[1])
+        before = model.samples_per_s(present or others[0])
+        return dataclasses.replace(decision, samples_per_s=model.samples_per_s(chosen), before_samples_per_s=before)
 
 
 class ChooseLocalGroups:
@@ -110,7 +108,7 @@ class ChooseLocalGroups:
             present: the current grouping, which is favored.
             least_period: shorter periods have made groups wait, whatever the links were measured to carry.
         """
-        model = CostModel(workers, cluster, StalenessConfig())
+        model = CostModel(workers, cluster)
         together = (tuple(sorted(workers)),)
         held = tuple(group.workers for group in present.groups)
         candidates = self._candidates(model, by_speed, workers, held=held, has_stalls=bool(cluster.stalls_s))
@@ -136,11 +134,12 @@ class ChooseLocalGroups:
                 f" and {chosen.step_factor:.2f} times the steps, against {format_seconds(whole.seconds)} in one group"
             )
         decision = _replace_groups(by_speed, groups, how)
-        num_samples = sum(worker.num_samples for worker in workers.values())
-        before = model.predict(held, period=present.period)
-        rates = [num_samples / each.seconds if is_timed else 0.0 for each in (chosen, before)]
-        grouping = dataclasses.replace(decision.grouping, period=period)
-        return dataclasses.replace(decision, grouping=grouping, samples_per_s=rates[0], before_samples_per_s=rates[1])
+        return dataclasses.replace(
+            decision,
+            grouping=dataclasses.replace(decision.grouping, period=period),
+            samples_per_s=model.samples_per_s(groups, period=period),
+            before_samples_per_s=model.samples_per_s(held, period=present.period),
+        )
 
     def _candidates(
         self,

@@ -7,10 +7,9 @@ from dataclasses import dataclass
 
 from hpcps.core.plan import Grouping
 from hpcps.errors import ConfigError
+from hpcps.policy.cost_model import CostModel, Ranks, WorkerFacts
 from hpcps.policy.speed_classes import (
     Members,
-    Ranks,
-    WorkerFacts,
     check_speeds,
     cut_by_size,
     cut_by_speed,
@@ -18,7 +17,6 @@ from hpcps.policy.speed_classes import (
     how_found,
     in_order,
     join_singletons,
-    predict_samples_per_s,
     ranks_of,
 )
 
@@ -98,13 +96,14 @@ class GroupWorkers:
         check_speeds(speeds)
         ordered = in_order(speeds)
         classes, runs, how = self._runs(ordered, workers or {})
+        model = CostModel(workers or {})
         sizes = "+".join(str(len(run)) for run in runs)
         return GroupingDecision(
             grouping=grouping_of(runs, generation),
             reason=f"{self._sync_mode}: {how}; sizes {sizes}",
             classes=ranks_of(classes),
-            samples_per_s=predict_samples_per_s(runs, workers or {}),
-            before_samples_per_s=predict_samples_per_s([ordered], workers or {}),
+            samples_per_s=model.samples_per_s(ranks_of(runs)),
+            before_samples_per_s=model.samples_per_s(ranks_of([ordered])),
         )
 
     def _runs(self, ordered: Members, workers: Mapping[int, WorkerFacts]) -> tuple[list[Members], list[Members], str]:

@@ -8,13 +8,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from hpcps.core.config import GroupingConfig
+from hpcps.policy.cost_model import CostModel, Ranks, WorkerFacts
 from hpcps.policy.grouping import GroupingDecision, Proposal
 from hpcps.policy.speed_classes import (
     ERRORS,
     SIMILAR_FACTOR,
     Members,
-    Ranks,
-    WorkerFacts,
     by_speed,
     check_speeds,
     cut_by_size,
@@ -23,7 +22,6 @@ from hpcps.policy.speed_classes import (
     in_order,
     join_singletons,
     median_speed,
-    predict_samples_per_s,
     ranks_of,
 )
 
@@ -106,7 +104,7 @@ class Regroup:
             grouping=grouping_of(runs, facts.present.grouping.generation + 1),
             reason=f"hybrid: {'; '.join([*notes, how])}; sizes {sizes}",
             classes=ranks_of(classes),
-            samples_per_s=predict_samples_per_s(runs, facts.workers),
+            samples_per_s=CostModel(facts.workers).samples_per_s(groups),
             before_samples_per_s=_present_samples_per_s(facts),
         )
 
@@ -198,5 +196,4 @@ class Regroup:
 
 
 def _present_samples_per_s(facts: RegroupFacts) -> float:
-    runs = [[(facts.workers[rank].speed, rank) for rank in group.workers] for group in facts.present.grouping.groups]
-    return predict_samples_per_s(runs, facts.workers)
+    return CostModel(facts.workers).samples_per_s(tuple(group.workers for group in facts.present.grouping.groups))

@@ -1,4 +1,4 @@
-"""Speed classes and throughput predictions, shared by `grouping` and `regroup`."""
+"""Sorts workers into classes of similar speed, the candidate groups of `grouping` and `regroup`."""
 
 from __future__ import annotations
 
@@ -6,18 +6,15 @@ import itertools
 import math
 import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 
 from hpcps.core.plan import Group, Grouping
 from hpcps.errors import PlanError
-from hpcps.policy.capacity import CapacityFit
+from hpcps.policy.cost_model import CostModel, Ranks, WorkerFacts
 
 __all__ = [
     "ERRORS",
     "SIMILAR_FACTOR",
     "Members",
-    "Ranks",
-    "WorkerFacts",
     "by_speed",
     "check_speeds",
     "cut_by_size",
@@ -27,7 +24,6 @@ __all__ = [
     "in_order",
     "join_singletons",
     "median_speed",
-    "predict_samples_per_s",
     "ranks_of",
 ]
 
@@ -42,34 +38,6 @@ ERRORS = 3.0
 
 Members = list[tuple[float, int]]
 """Speed and rank of workers, fastest first."""
-
-Ranks = tuple[tuple[int, ...], ...]
-"""World ranks, by group or class."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerFacts:
-    """The speed and step time of one worker.
-
-    Args:
-        speed: throughput at large batch sizes, in any common unit; finite and above 0.
-        error_frac: relative standard error of the speed, 0 or more.
-        num_samples: its local batch size in a full global batch, 0 or more.
-        step_s: predicted step time at that size.
-    """
-
-    speed: float
-    error_frac: float = 0.0
-    num_samples: int = 0
-    step_s: float = 0.0
-
-    @classmethod
-    def of(cls, fit: CapacityFit, num_samples: int) -> WorkerFacts:
-        """Evaluate a fit at a local batch size. A fit that was specified by hand counts as exact."""
-        error_frac = math.hypot(fit.error_frac, fit.slope_error_s / fit.per_sample_s) if fit.num_steps else 0.0
-        return cls(
-            speed=fit.speed, error_frac=error_frac, num_samples=num_samples, step_s=fit.seconds(float(num_samples))
-        )
 
 
 def check_speeds(speeds: Mapping[int, float]) -> None:
@@ -181,19 +149,9 @@ def _gains(runs: Sequence[Members], index: int, workers: Mapping[int, WorkerFact
         return False
     pair = [rank for run in runs[index : index + 2] for _, rank in run]
     joined = [*runs[:index], runs[index] + runs[index + 1], *runs[index + 2 :]]
-    apart_rate, joined_rate = predict_samples_per_s(runs, workers), predict_samples_per_s(joined, workers)
+    model = CostModel(workers)
     if any(len(run) == 1 and run[0][1] in alone for run in runs[index : index + 2]):
         need = SINGLETON_GAIN / 2
     else:
         need = SINGLETON_GAIN + ERRORS * max(workers[rank].error_frac for rank in pair)
-    return apart_rate > (1 + need) * joined_rate
-
-
-def predict_samples_per_s(runs: Sequence[Members], workers: Mapping[int, WorkerFacts]) -> float:
-    """Sum each group's samples over the step time of its slowest member; 0 if step times are unknown."""
-    rate = 0.0
-    for run in runs if workers else ():
-        members = [workers[rank] for _, rank in run]
-        step_s = max(member.step_s for member in members)
-        rate += sum(member.num_samples for member in members) / step_s if step_s > 0 else 0.0
-    return rate
+    return model.samples_per_s(ranks_of(runs)) > (1 + need) * model.samples_per_s(ranks_of(joined))

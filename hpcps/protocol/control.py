@@ -11,7 +11,6 @@ from hpcps.protocol.table_spec import TableSpec
 __all__ = [
     "StartTrace",
     "DecisionReport",
-    "DecodeCosts",
     "Done",
     "DrainTo",
     "EndOfData",
@@ -61,23 +60,6 @@ class RegisterReply(ControlMessage):
     """Server to worker: an empty refusal means that the server accepts pushes."""
 
     refusal: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DecodeCosts(ControlMessage):
-    """Server to worker: the time that the server takes to decode and accumulate one element.
-
-    Args:
-        server: index of the server.
-        codecs: ids of the measured codecs, without duplicates.
-        elem_s: seconds per element, for each codec.
-    """
-
-    sender = Sender.SERVER
-
-    server: int
-    codecs: list[int]
-    elem_s: list[float]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

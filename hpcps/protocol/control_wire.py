@@ -22,7 +22,7 @@ _ENCODER = msgspec.msgpack.Encoder(enc_hook=lambda value: value.item())  # numpy
 _DECODER = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw])
 _SIGNED = ("sums", "cost_weights", "agreement", "options")
 """Fields that may be negative. Sums of logged values and optimizer hyperparameters need not even be finite."""
-_PARALLEL = (("logged", "sums", "weights"), ("keys", "pushes"), ("keys", "servers"), ("codecs", "elem_s"))
+_PARALLEL = (("logged", "sums", "weights"), ("keys", "pushes"), ("keys", "servers"))
 """Lists that have equal lengths if a message has all of them."""
 _MAX_INT = 1 << 62
 """Large enough for any count or size, and small enough for floating-point arithmetic."""

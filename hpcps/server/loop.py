@@ -13,7 +13,6 @@ from typing import Any
 
 from hpcps.comm.channel import BulkMessage, Channel, Control, Message, Push
 from hpcps.comm.tracing import ServerTraces
-from hpcps.compression.rules import AUTO
 from hpcps.coordinator.progress_meter import ProgressMeter
 from hpcps.coordinator.service import CoordinatorService
 from hpcps.core.config import RunConfig
@@ -41,7 +40,6 @@ from hpcps.protocol.control_wire import check_sender, decode_control, encode_con
 from hpcps.protocol.messages import HEADER_BYTES, BulkKind, PushHeader
 from hpcps.server.actions import Accumulate, Action, Close, Load, Reply
 from hpcps.server.bulk_messages import unpack_head
-from hpcps.server.decode_report import DecodeReport
 from hpcps.server.feature import Feature, Handlers, ServerContext
 from hpcps.server.load import LoadMeter, measure_throughput
 from hpcps.server.parts import MakeRule, ServerParts, make_parts
@@ -110,7 +108,6 @@ class ServerLoop:
         self._parts: ServerParts | None = None
         self._moves: list[tuple[Move, float]] = []
         """Shards to migrate at the end of this turn, each with the arrival time of its request."""
-        self._decoding = DecodeReport(self._index)
         self._meter = LoadMeter(self._index, interval_steps=config.routing.interval_steps, memory=memory)
         self._traces = ServerTraces(channel, events, num_workers=len(roles.workers))
         self.stats = ServerStats()
@@ -217,7 +214,6 @@ class ServerLoop:
             if due:
                 self._execute(parts.protocol.on_timer(now_s=self._clock()))
             parts.store.settle()
-            self._send_decode_costs(parts)
         if self._coordinator is not None:
             self._coordinator.serve_requests(yields=True)
         self._meter.iteration_ended(worked=bool(events) or due)
@@ -446,12 +442,3 @@ class ServerLoop:
                 parts.store.load(action)
             else:
                 parts.store.reject(action)
-
-    def _send_decode_costs(self, parts: ServerParts) -> None:
-        """Send the workers this server's decoding costs, if they choose the codec of any of its shards."""
-        chosen = parts.store.totals(AUTO)
-        costs = self._decoding.poll(self.stats.num_windows, chosen) if chosen else None
-        if costs is not None:
-            for rank in self._roles.workers:
-                if rank not in self._done:
-                    self._channel.send(rank, encode_control(costs))

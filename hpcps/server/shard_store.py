@@ -135,10 +135,6 @@ class ShardStore:
         """Highest version of any shard on this server, -1 for none."""
         return self._newest
 
-    def totals(self, codec: str) -> list[Accumulator]:
-        """Return the accumulators of the shards with this codec rule."""
-        return [state.total for state in self._states.values() if state.shard.codec == codec]
-
     # --- frames ------------------------------------------------------------------------------------
 
     def frame(self, header: PushHeader, head: bytes, message: Message, *, shape: FrameShape) -> Frame:

@@ -1,39 +1,39 @@
-"""Collects a worker's measurements for the shards whose rule is ``auto``, and applies the decisions of `CodecChoice`.
+"""The rule ``auto`` for a worker's pushes to the servers: measures each link and its shards for a `CodecTuner`.
 
     step 3 + i      shard i benchmarks all candidates on its gradient: encode time, decode time, size, error
-    every step      record the encode time and payload size of the current codec, and each link's bytes and time
-    every 5 steps   once all shards are benchmarked, the policy chooses; a switch is logged and keeps the residual
+    every step      the link's estimate follows its traffic
+    every 5 steps   once all shards are benchmarked, the tuner chooses; a switch is logged and keeps the residuals
 
-Shards are evaluated together because they share the timed exchange. An exchange that includes a benchmark is not timed.
+The small frames of a codec would never reveal that the link has become faster. So a compressed link sends one step
+uncompressed now and then, at growing intervals. Such a probe is not timed, nor is a step with a benchmark.
 """
 
 from __future__ import annotations
 
-import itertools
 import logging
+import math
 import statistics
 from collections import defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
 
 from hpcps.comm.channel import Array, Channel
-from hpcps.compression.choice import NONE, ChoiceState, CodecChoice, CodecCost, CodecDecision, CodecFacts
 from hpcps.compression.costs import Trial, try_codec
-from hpcps.compression.device import DEVICE_CODECS, Device, Task
+from hpcps.compression.device import Device
 from hpcps.compression.encoder import ShardEncoder, fits
-from hpcps.compression.rules import auto_candidates
-from hpcps.core.codecs import CodecSpec
+from hpcps.compression.rules import AUTO, auto_candidates
+from hpcps.compression.tuner import Candidate, CodecDecision, CodecTuner, ExchangeTime
+from hpcps.core.codecs import NONE, CodecSpec
 from hpcps.core.config import CompressionConfig
 from hpcps.core.events import CodecEvent
 from hpcps.core.plan import Shard
 from hpcps.policy.link_estimate import LinkFacts
-from hpcps.protocol.control import DecodeCosts
 from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.link_monitor import LinkMonitor
 
-__all__ = ["AutoState", "AutoTuner", "ShardState"]
+__all__ = ["AutoCodecs", "ShardState"]
 
 logger = logging.getLogger(__name__)
 
@@ -44,27 +44,8 @@ _CHOICE_STEPS = 5
 _MEDIAN_SAMPLES = 9
 _MIN_SAMPLES = 5
 """Exchanges with a codec before they are compared with those before the switch."""
-
-
-@dataclass(slots=True)
-class AutoState:
-    """The measurements and policy state of one ``auto`` shard."""
-
-    candidates: tuple[CodecSpec, ...]
-    choice: ChoiceState = field(default_factory=ChoiceState)
-    trials: dict[CodecSpec, Trial] = field(default_factory=dict)
-    density: float = 1.0
-    encode_s: deque[float] = field(default_factory=lambda: deque(maxlen=_MEDIAN_SAMPLES))
-    num_bytes: int = 0
-    exchange_s: deque[float] = field(default_factory=lambda: deque(maxlen=_MEDIAN_SAMPLES))
-    before_s: float | None = None
-    next_trial_step: int = 0
-    probing: bool = False
-
-    @property
-    def ready(self) -> bool:
-        """Whether all candidates are benchmarked and there is a baseline to compare a switch with."""
-        return len(self.trials) + 1 >= len(self.candidates) and len(self.exchange_s) >= _MIN_SAMPLES
+_PROBE_FRAC = 0.02
+"""Fraction of the exchange time that uncompressed probes may take."""
 
 
 @dataclass(slots=True)
@@ -73,23 +54,29 @@ class ShardState:
 
     shard: Shard
     encoder: ShardEncoder
-    auto: AutoState | None
     step: int = 0
     """The last step in which this worker encoded it."""
+    next_trial_step: int = 0
+    trials: dict[CodecSpec, Trial] = field(default_factory=dict)
+    """With ``auto``, the benchmarks of the candidates that fit it."""
 
 
 @dataclass(slots=True)
 class _Link:
-    """The link to one server."""
+    """The ``auto`` shards of one dtype on one server."""
 
+    tuner: CodecTuner
     monitor: LinkMonitor = field(default_factory=LinkMonitor)
-    raw_bytes: deque[int] = field(default_factory=lambda: deque(maxlen=_MEDIAN_SAMPLES))
-    """Mean uncompressed frame size of the recent steps: the link estimate must be reliable for this size."""
-    decode_s: dict[int, float] = field(default_factory=dict)
-    """Seconds per element by codec, as measured by the server."""
+    exchange_s: deque[float] = field(default_factory=lambda: deque(maxlen=_MEDIAN_SAMPLES))
+    choice_step: int = 0
+    num_changes: int = 0
+    is_probing: bool = False
+    probe_step: float = 0
+    """The step of the last probe or switch; minus infinity once the link has changed."""
+    num_probes: int = 0
 
 
-class AutoTuner:
+class AutoCodecs:
     """Chooses the codecs of one worker's ``auto`` shards.
 
     Args:
@@ -97,149 +84,149 @@ class AutoTuner:
         config: the compression settings.
         events: records codec switches.
         clock: monotonic seconds.
+
+    Attributes:
+        pinned: a codec that replaces the choice, for benchmarks; measurements pause meanwhile.
     """
 
     def __init__(
         self, channel: Channel, config: CompressionConfig, *, events: EventLog, clock: Callable[[], float]
     ) -> None:
+        self.pinned: CodecSpec | None = None
         self._channel = channel
         self._config = config
         self._events = events
         self._clock = clock
-        self._choice = CodecChoice(config)
-        self._links: defaultdict[int, _Link] = defaultdict(_Link)
-        self._measured_steps = 1
-        """Does not advance while a codec is pinned."""
-        self._trial_in_step = False
+        self._links: defaultdict[tuple[int, str], _Link] = defaultdict(lambda: _Link(CodecTuner(config)))
+        self._step = 1
+        self._last_trial_step = 0
+        self._compute_s: deque[float] = deque(maxlen=_MEDIAN_SAMPLES)
 
-    def new_state(self, shard: Shard, *, delay_steps: int) -> AutoState:
-        """Return the initial state of a shard; ``delay_steps`` staggers the benchmarks of different shards."""
-        specs = auto_candidates(self._config, shard.dtype)
-        candidates = tuple(spec for spec in specs if fits(spec, numel=shard.numel, dtype=shard.dtype))
-        return AutoState(candidates, next_trial_step=max(_FIRST_TRIAL_STEP, self._measured_steps) + delay_steps)
+    def first_trial_step(self, num_earlier: int) -> int:
+        """Return when a new shard is benchmarked, after that many others."""
+        return max(_FIRST_TRIAL_STEP, self._step) + num_earlier
 
-    def on_decode_costs(self, costs: DecodeCosts) -> None:
-        """Record a server's decoding times."""
-        self._links[costs.server].decode_s = dict(zip(costs.codecs, costs.elem_s, strict=True))
+    def codec_of(self, shard: Shard) -> CodecSpec:
+        """Return the codec for this step's push of an ``auto`` shard, which it may not fit."""
+        link = self._links[shard.server, shard.dtype]
+        return self.pinned or (NONE if link.is_probing else CodecSpec.parse(link.tuner.current))
 
-    def is_trial_due(self, auto: AutoState) -> bool:
+    def is_trial_due(self, state: ShardState) -> bool:
         """Return whether the shard should be benchmarked in this step."""
-        return self._measured_steps >= auto.next_trial_step
+        return state.shard.codec == AUTO and self.pinned is None and self._step >= state.next_trial_step
 
-    def run_trials(self, auto: AutoState, gradient: Array, device: Device | None) -> None:
+    def run_trials(self, state: ShardState, gradient: Array, device: Device | None) -> None:
         """Benchmark all candidates on a gradient. If it is not finite, the next step tries again."""
         if not np.isfinite(gradient).all():
             return
-        auto.next_trial_step = self._measured_steps + _TRIAL_STEPS
-        self._trial_in_step = True
-        auto.density = np.count_nonzero(gradient) / gradient.size
-        for spec in auto.candidates:
-            if spec == NONE:
-                continue
-            trial = try_codec(spec, gradient, clock=self._clock)
-            if device is not None and spec.codec in DEVICE_CODECS:
-                trial = trial._replace(encode_s=self._time_on_device(device, spec, gradient))
-            auto.trials[spec] = trial
+        shard = state.shard
+        state.next_trial_step = self._step + _TRIAL_STEPS
+        self._last_trial_step = self._step
+        state.trials[NONE] = Trial(encode_s=0.0, decode_s=0.0, num_bytes=shard.num_bytes, error=0.0)
+        for spec in auto_candidates(self._config, shard.dtype):
+            if spec != NONE and fits(spec, numel=shard.numel, dtype=shard.dtype):
+                state.trials[spec] = try_codec(spec, gradient, device=device, clock=self._clock)
 
-    def end_step(self, pushed: list[ShardState], *, exchange_s: float, hidden_s: float, is_pinned: bool) -> None:
+    def end_step(self, pushed: Sequence[ShardState], *, exchange_s: float, step_s: float, is_overlapped: bool) -> None:
         """Record a step's measurements and choose codecs if that is due; see `Compression.end_step`."""
-        shards = [(state, state.auto) for state in pushed if state.auto is not None]
-        for server in {state.shard.server for state, _ in shards}:
-            link, use = self._links[server], self._channel.link_use(server)
-            raw_bytes = [state.shard.num_bytes for state in pushed if state.shard.server == server]
-            link.raw_bytes.append(sum(raw_bytes) // len(raw_bytes))
-            link.monitor.poll(use, number=self._measured_steps, counts=not is_pinned)
-        if not is_pinned:
-            self._record_exchange(shards, exchange_s)
-            if self._measured_steps % _CHOICE_STEPS == 0 and all(auto.ready for _, auto in shards):
-                self._choose_all(shards, hidden_s, num_elems=max(1, sum(state.shard.numel for state in pushed)))
-            self._measured_steps += 1
-        self._trial_in_step = False
+        by_link: dict[tuple[int, str], list[ShardState]] = defaultdict(list)
+        for state in pushed:
+            if state.shard.codec == AUTO:
+                by_link[state.shard.server, state.shard.dtype].append(state)
+        for key in by_link:
+            self._links[key].monitor.poll(self._channel.link_use(key[0]), number=self._step, counts=self.pinned is None)
+        if self.pinned is not None:
+            return
+        is_timed = self._last_trial_step != self._step and not any(link.is_probing for link in self._links.values())
+        if is_timed:
+            self._compute_s.append(max(0.0, step_s - exchange_s))
+        is_ready = all(each.trials for own in by_link.values() for each in own)
+        for key, states in by_link.items():
+            link = self._links[key]
+            link.is_probing = False
+            if is_timed:
+                link.exchange_s.append(exchange_s)
+            if is_ready and len(link.exchange_s) >= _MIN_SAMPLES and self._step >= link.choice_step:
+                link.choice_step = self._step + _CHOICE_STEPS
+                frame_bytes = [each.shard.num_bytes for each in pushed if each.shard.server == key[0]]
+                self._choose(link, states, frame_bytes, is_overlapped=is_overlapped)
+        self._step += 1
 
-    def _time_on_device(self, device: Device, spec: CodecSpec, gradient: Array) -> float:
-        task, marks_s = Task(spec, device.put(gradient), device.put(np.zeros_like(gradient))), [self._clock()]
-        for _ in range(2):  # the first call loads the kernels
-            device.encode({-1: task})
-            marks_s.append(self._clock())
-        return min(after - before for before, after in itertools.pairwise(marks_s))
+    def _choose(
+        self, link: _Link, states: Sequence[ShardState], frame_bytes: Sequence[int], *, is_overlapped: bool
+    ) -> None:
+        """Choose a link's codec. ``frame_bytes`` are the uncompressed sizes of all its frames, of any rule."""
+        facts = link.monitor.estimate.facts(sum(frame_bytes) // len(frame_bytes))
+        if not facts.num_transfers:
+            return
+        if facts.num_changes != link.num_changes:
+            link.num_changes = facts.num_changes
+            link.probe_step = -math.inf
+            link.num_probes = 0
+            link.tuner.forget()
+        compute_s = statistics.median(self._compute_s)
+        own_frac = sum(each.shard.num_bytes for each in states) / sum(frame_bytes)
+        hidden_s = compute_s * own_frac if is_overlapped else 0.0
 
-    def _record_exchange(self, shards: list[tuple[ShardState, AutoState]], exchange_s: float) -> None:
-        """End a probe, or record the exchange time unless the step had a benchmark."""
-        probed = any(auto.probing for _, auto in shards)
-        for state, auto in shards:
-            if auto.probing:
-                auto.probing = False
-                state.encoder.use(auto.choice.spec)
-            if not probed and not self._trial_in_step:
-                auto.exchange_s.append(exchange_s)
+        def predict(candidate: Candidate) -> ExchangeTime:
+            transfer_s = len(states) * facts.seconds(candidate.num_bytes / len(states))
+            return ExchangeTime(transfer_s + candidate.seconds, max(0.0, transfer_s - hidden_s) + candidate.seconds)
 
-    def _choose_all(self, shards: list[tuple[ShardState, AutoState]], hidden_s: float, *, num_elems: int) -> None:
-        """Choose for all ``auto`` shards. Times are split by size; ``num_elems`` is the total of all pushed shards."""
-        estimates = {}
-        for server in {state.shard.server for state, _ in shards}:
-            link = self._links[server]
-            estimates[server] = link.monitor.estimate.facts(round(statistics.fmean(link.raw_bytes)))
-        for state, auto in shards:
-            if estimates[state.shard.server].num_transfers:
-                frac = state.shard.numel / num_elems
-                self._choose(state, auto, estimates[state.shard.server], hidden_s=hidden_s * frac, frac=frac)
-        probed = {state.shard.server for state, auto in shards if auto.probing}
-        for state, auto in shards:
-            if state.shard.server in probed:  # probe with all shards of a link: a mean over mixed codecs is useless
-                auto.probing = True
-                state.encoder.use(NONE)
+        before = link.tuner.current
+        candidates = [_candidate(spec, states) for spec in auto_candidates(self._config, states[0].shard.dtype)]
+        if not facts.trusted:  # small frames understate the bandwidth, so they justify no other lossy codec
+            candidates = [each for each in candidates if each.name in ("none", before)]
+        measured_s = statistics.median(link.exchange_s)
+        decision = link.tuner.decide(candidates, predict, step=self._step, compute_s=compute_s, measured_s=measured_s)
+        if decision.codec.name != before:
+            link.exchange_s.clear()
+            link.probe_step = self._step
+            link.num_probes = 0
+            self._log_switch(states, before, decision, candidates, facts)
+        elif before != "none" and not facts.trusted:
+            self._consider_probe(link, decision.times["none"].total_s / decision.times[before].total_s)
 
-    def _choose(self, state: ShardState, auto: AutoState, link: LinkFacts, *, hidden_s: float, frac: float) -> None:
-        exchange_s = statistics.median(auto.exchange_s)
-        facts = CodecFacts(
-            now_step=self._measured_steps,
-            numel=state.shard.numel,
-            itemsize=state.shard.itemsize,
-            link=link,
-            costs=tuple(self._cost(spec, state.shard, auto) for spec in auto.candidates),
-            hidden_s=hidden_s,
-            density=auto.density,
-            measured_s=exchange_s * frac,
-            measured_before_s=None if auto.before_s is None else auto.before_s * frac,
-            state=auto.choice,
-        )
-        decision = self._choice.decide(facts)
-        if decision.switched:
-            self._log_switch(state, auto, decision, link_rate=link.bytes_per_s)
-            auto.before_s = exchange_s
-            auto.exchange_s.clear()
-            auto.encode_s.clear()
-        auto.choice = decision.state
-        auto.probing = decision.probe
-        state.encoder.use(decision.spec)
+    def _consider_probe(self, link: _Link, cost_steps: float) -> None:
+        """Send the next step uncompressed if enough steps have passed; that costs as much as ``cost_steps`` others."""
+        interval = max(self._config.hold_steps, math.ceil(cost_steps / _PROBE_FRAC)) << link.num_probes
+        if self._step >= link.probe_step + interval:
+            link.is_probing = True
+            link.probe_step = self._step
+            link.num_probes += 1
 
-    def _cost(self, spec: CodecSpec, shard: Shard, auto: AutoState) -> CodecCost:
-        """Return a candidate's cost: from recent steps if it is in use, else from its benchmark."""
-        numel, link = shard.numel, self._links[shard.server]
-        if spec == NONE:
-            return CodecCost(spec=spec, encode_s=0.0, decode_s=link.decode_s.get(spec.codec, 0.0) * numel)
-        trial = auto.trials[spec]
-        in_use = spec == auto.choice.spec and len(auto.encode_s) >= _MIN_SAMPLES
-        return CodecCost(
-            spec=spec,
-            encode_s=statistics.median(auto.encode_s) if in_use else trial.encode_s,
-            decode_s=link.decode_s.get(spec.codec, trial.decode_s / numel) * numel,
-            wire_bytes=auto.num_bytes if in_use else trial.num_bytes,
-            error=trial.error,
-        )
-
-    def _log_switch(self, state: ShardState, auto: AutoState, decision: CodecDecision, *, link_rate: float) -> None:
-        logger.info("shard %d: %s", state.shard.key, decision.reason)
-        self._events.write(
-            CodecEvent(
-                step=state.step,
-                key=state.shard.key,
-                server=state.shard.server,
-                codec=str(decision.spec),
-                codec_before=str(auto.choice.spec),
-                predicted_s={str(cost.spec): cost.seconds for cost in decision.costs},
-                wire_bytes={str(cost.spec): round(cost.wire_bytes) for cost in decision.costs},
-                link_bytes_per_s=link_rate,
-                reason=decision.reason,
+    def _log_switch(
+        self,
+        states: Sequence[ShardState],
+        before: str,
+        decision: CodecDecision,
+        candidates: Sequence[Candidate],
+        link: LinkFacts,
+    ) -> None:
+        reason = f"{decision.codec.name}: {decision.reason}"
+        logger.info("pushes to server %d use %s", states[0].shard.server, reason)
+        for state in states:
+            frac = state.shard.num_bytes / sum(each.shard.num_bytes for each in states)
+            self._events.write(
+                CodecEvent(
+                    step=state.step,
+                    key=state.shard.key,
+                    server=state.shard.server,
+                    codec=decision.codec.name,
+                    codec_before=before,
+                    predicted_s={name: frac * times.wait_s for name, times in decision.times.items()},
+                    wire_bytes={each.name: round(frac * each.num_bytes) for each in candidates},
+                    link_bytes_per_s=link.bytes_per_s,
+                    reason=reason,
+                )
             )
-        )
+
+
+def _candidate(spec: CodecSpec, states: Sequence[ShardState]) -> Candidate:
+    """Sum a codec's benchmarks over shards. Those that it does not fit stay uncompressed."""
+    trials = [state.trials.get(spec, state.trials[NONE]) for state in states]
+    return Candidate(
+        name=str(spec),
+        num_bytes=sum(each.num_bytes for each in trials),
+        seconds=sum(each.encode_s + each.decode_s for each in trials),
+        error=max(each.error for each in trials),
+    )

@@ -24,7 +24,7 @@ from hpcps.errors import PlanMismatchError, ProtocolError
 from hpcps.kernels import checksum
 from hpcps.policy.pull_wait import PullWait
 from hpcps.protocol.batch_messages import BarrierEnter, BatchAssignment, StepDropped
-from hpcps.protocol.control import DecodeCosts, Done, DrainTo, EndOfData, Register, RouteChange
+from hpcps.protocol.control import Done, DrainTo, EndOfData, Register, RouteChange
 from hpcps.protocol.messages import Kind
 from hpcps.protocol.plan_wire import frame_shape, to_json
 from hpcps.protocol.table_spec import TableSpec
@@ -359,7 +359,7 @@ class WorkerClient(WorkerCollectives):
             step_s: the time since the end of the previous step.
         """
         runs_ahead = self.config.overlap > 0 or len(self.grouping.groups) > 1
-        self.compression.end_step(exchange_s=exchange_s, hidden_s=step_s - exchange_s if runs_ahead else 0.0)
+        self.compression.end_step(exchange_s=exchange_s, step_s=step_s, is_overlapped=runs_ahead)
 
     def owns(self, key: int) -> bool:
         """Whether this member pushes the shard for its group."""
@@ -500,11 +500,9 @@ class WorkerClient(WorkerCollectives):
 
         self.control.wait(what, until=take_available, num_missing=lambda: len(left))
 
-    def _on_notification(self, message: RouteChange | DecodeCosts | StepDropped) -> None:
+    def _on_notification(self, message: RouteChange | StepDropped) -> None:
         if isinstance(message, StepDropped):
             self._agreement.on_dropped(message)
-        elif isinstance(message, DecodeCosts):
-            self.compression.on_decode_costs(message)
         else:
             self._route = rerouted(self.route, message)
             for key in message.keys:

@@ -19,7 +19,6 @@ from hpcps.errors import ProtocolError
 from hpcps.protocol.batch_messages import BarrierLeave, BatchAssignment, StepDropped
 from hpcps.protocol.control import (
     ClockSync,
-    DecodeCosts,
     OptimizerStateMessage,
     RegisterReply,
     RouteChange,
@@ -51,7 +50,7 @@ class ControlClient:
         *,
         roles: Roles,
         on_response: Callable[[PullResponse], None],
-        on_news: Callable[[RouteChange | DecodeCosts | StepDropped], None],
+        on_news: Callable[[RouteChange | StepDropped], None],
         traces: WorkerTraces,
     ) -> None:
         self._channel = channel
@@ -67,9 +66,7 @@ class ControlClient:
         self.facts: dict[int, ServerFacts] = {}
         self.on_bulk: Callable[[BulkMessage], None] = BulkMessage.release
         """Handles bulk messages."""
-        self._handlers: dict[type, Callable[[Any], object]] = dict.fromkeys(
-            (RouteChange, DecodeCosts, StepDropped), on_news
-        )
+        self._handlers: dict[type, Callable[[Any], object]] = dict.fromkeys((RouteChange, StepDropped), on_news)
         self.register(BatchAssignment, self._on_assignment)
         self.register(BarrierLeave, self._on_barrier)
         self.register(RegisterReply, lambda reply: self._replies.append(reply.refusal))

@@ -1,4 +1,4 @@
-"""A worker's gradient compression: one encoder per shard that it pushes. `AutoTuner` handles the rule ``auto``."""
+"""A worker's gradient compression: one encoder per shard that it pushes. `AutoCodecs` handles the rule ``auto``."""
 
 from __future__ import annotations
 
@@ -10,17 +10,15 @@ from typing import Any
 import numpy as np
 
 from hpcps.comm.channel import Array, Channel
-from hpcps.compression.choice import NONE
 from hpcps.compression.device import Device
 from hpcps.compression.encoder import Encoded, ShardEncoder, empty_payload, fits
 from hpcps.compression.rules import AUTO
-from hpcps.core.codecs import CodecSpec
+from hpcps.core.codecs import NONE, CodecSpec
 from hpcps.core.config import RunConfig
 from hpcps.core.events import NotFiniteEvent
 from hpcps.core.plan import Shard
-from hpcps.protocol.control import DecodeCosts
 from hpcps.telemetry.event_log import EventLog
-from hpcps.worker.auto_codecs import AutoState, AutoTuner, ShardState
+from hpcps.worker.auto_codecs import AutoCodecs, ShardState
 
 __all__ = ["Compression"]
 
@@ -58,14 +56,12 @@ class Compression:
         self._channel = channel
         self._config = config.compression
         self._events = events
-        self._clock = clock
-        self._tuner = AutoTuner(channel, self._config, events=events, clock=clock)
+        self._auto = AutoCodecs(channel, self._config, events=events, clock=clock)
         self._states: dict[int, ShardState] = {}
         self._step = 1
         self._raw_bytes = 0
         self._reported: dict[str, int] = {}
         self._warned_not_finite = False
-        self._pinned: CodecSpec | None = None
 
     def use_device(self, device: Device | None) -> None:
         """Encode on a device where possible, or on the host for None. Testing GPU-aware MPI may take seconds."""
@@ -87,12 +83,10 @@ class Compression:
             self._raw_bytes += shard.num_bytes
             return empty_payload(gradient)
         state = self._state_of(shard)
-        auto = self._active_auto(state)
-        if auto is not None and self._tuner.is_trial_due(auto):
-            self._tuner.run_trials(auto, gradient, self.device)
-        began_s = self._clock()
+        if self._auto.is_trial_due(state):
+            self._auto.run_trials(state, gradient, self.device)
         encoded = state.encoder.encode(gradient)
-        self._record_encoded(state, encoded, self._clock() - began_s)
+        self._record_encoded(state, encoded)
         return encoded
 
     def encode_exactly(self, shard: Shard, values: Array) -> Encoded:
@@ -110,50 +104,44 @@ class Compression:
         if self.device is None:
             return False
         state = self._state_of(shard)
-        auto = self._active_auto(state)
-        return state.encoder.fits_device and not (auto is not None and self._tuner.is_trial_due(auto))
+        return state.encoder.fits_device and not self._auto.is_trial_due(state)
 
     def encode_on_device(self, gradients: Mapping[int, Any]) -> dict[int, Encoded]:
         """Like `encode`, for device arrays by shard key. `fits_device` must be True for each shard."""
         if self.device is None or not gradients:
             return {}
         states = {key: self._states[key] for key in gradients}
-        began_s = self._clock()
         payloads = self.device.encode(
             {
                 key: state.encoder.begin(gradients[key], self.device)._replace(keep_on_device=self._sends_direct(state))
                 for key, state in states.items()
             }
         )
-        elem_s = (self._clock() - began_s) / max(1, sum(state.shard.numel for state in states.values()))
         encoded = {key: Encoded(states[key].encoder.spec.codec, *each) for key, each in payloads.items()}
         for key, state in states.items():
-            self._record_encoded(state, encoded[key], elem_s * state.shard.numel)
+            self._record_encoded(state, encoded[key])
         return encoded
 
     def _sends_direct(self, state: ShardState) -> bool:
         num_bytes = state.encoder.spec.wire_bytes(state.shard.numel)
         return state.shard.server in self._direct_servers and num_bytes >= _DIRECT_BYTES
 
-    def _record_encoded(self, state: ShardState, encoded: Encoded, seconds: float) -> None:
+    def _record_encoded(self, state: ShardState, encoded: Encoded) -> None:
         self._raw_bytes += state.shard.num_bytes
         state.step = self._step
-        auto = self._active_auto(state)
-        if auto is not None and not auto.probing:
-            auto.encode_s.append(seconds)
-            auto.num_bytes = encoded.payload.size
         if encoded.num_not_finite:
             self._report_not_finite(state.shard, encoded.num_not_finite)
 
-    def end_step(self, *, exchange_s: float, hidden_s: float) -> None:
+    def end_step(self, *, exchange_s: float, step_s: float, is_overlapped: bool) -> None:
         """Finish a step once the next parameters have arrived; ``auto`` shards may switch codecs.
 
         Args:
             exchange_s: time from the first push to the last pull that the worker waited for.
-            hidden_s: transfer time that overlapped with other work.
+            step_s: time since the end of the previous step.
+            is_overlapped: the worker computes during transfers.
         """
         pushed = [state for state in self._states.values() if state.step == self._step]
-        self._tuner.end_step(pushed, exchange_s=exchange_s, hidden_s=hidden_s, is_pinned=self._pinned is not None)
+        self._auto.end_step(pushed, exchange_s=exchange_s, step_s=step_s, is_overlapped=is_overlapped)
         self._step += 1
 
     def volume(self) -> dict[str, int]:
@@ -171,29 +159,17 @@ class Compression:
         self._reported = total
         return fresh
 
-    def on_decode_costs(self, costs: DecodeCosts) -> None:
-        """Record a server's decoding times."""
-        self._tuner.on_decode_costs(costs)
-
     def pin(self, spec: CodecSpec | None) -> None:
         """Force one codec on all ``auto`` shards and pause the measurements; None resumes the automatic choice.
 
         A shard that the codec does not fit is sent uncompressed.
         """
-        self._pinned = spec
-        for state in self._states.values():
-            if state.auto is not None:
-                state.auto.probing = False
-                self._use(state, state.auto.choice.spec if spec is None else spec)
+        self._auto.pinned = spec
 
     def reroute(self, shard: Shard) -> None:
-        """Follow a shard to another server: keep its residual, discard the exchange times of the old link."""
-        state = self._states.get(shard.key)
-        if state is not None:
+        """Follow a shard to another server, and keep its residual."""
+        if (state := self._states.get(shard.key)) is not None:
             state.shard = shard
-            if state.auto is not None:
-                state.auto.exchange_s.clear()
-                state.auto.before_s = None
 
     # --- regrouping --------------------------------------------------------------------------------
 
@@ -228,27 +204,23 @@ class Compression:
     # --- internals ---------------------------------------------------------------------------------
 
     def _state_of(self, shard: Shard) -> ShardState:
-        return self._states.get(shard.key) or self._open(shard)
-
-    def _active_auto(self, state: ShardState) -> AutoState | None:
-        """Return the shard's ``auto`` state, or None if its codec is fixed or pinned."""
-        return state.auto if self._pinned is None else None
+        """Return a shard's state, with the codec of this step."""
+        state = self._states.get(shard.key) or self._open(shard)
+        if shard.codec == AUTO:
+            spec = self._auto.codec_of(state.shard)
+            state.encoder.use(spec if fits(spec, numel=shard.numel, dtype=shard.dtype) else NONE)
+        return state
 
     def _open(self, shard: Shard) -> ShardState:
         encoder = ShardEncoder(shard.numel, shard.dtype, feedback=self._config.error_feedback)
-        auto = self._tuner.new_state(shard, delay_steps=len(self._states)) if shard.codec == AUTO else None
-        state = self._states[shard.key] = ShardState(shard, encoder, auto)
-        self._use(state, CodecSpec.parse(shard.codec) if auto is None else self._pinned or NONE)
-        return state
-
-    @staticmethod
-    def _use(state: ShardState, spec: CodecSpec) -> None:
-        """Set the codec of a shard, or ``none`` if the codec would enlarge it."""
-        shard = state.shard
-        usable = fits(spec, numel=shard.numel, dtype=shard.dtype)
-        if not usable:
+        spec = NONE if shard.codec == AUTO else CodecSpec.parse(shard.codec)
+        if fits(spec, numel=shard.numel, dtype=shard.dtype):
+            encoder.use(spec)
+        else:
             logger.info("shard %d is sent uncompressed: %s would be larger than %d B", shard.key, spec, shard.num_bytes)
-        state.encoder.use(spec if usable else NONE)
+        state = ShardState(shard, encoder, next_trial_step=self._auto.first_trial_step(len(self._states)))
+        self._states[shard.key] = state
+        return state
 
     def _report_not_finite(self, shard: Shard, count: int) -> None:
         self._events.write(NotFiniteEvent(step=self._step, key=shard.key, num_elems=count))

@@ -12,8 +12,9 @@ import numpy as np
 
 from hpcps.compression.costs import try_codec
 from hpcps.compression.limits import CodecLimits
-from hpcps.compression.link_codecs import Candidate, LinkCodecChoice, LinkCodecs, LinkFacts
+from hpcps.compression.link_codecs import LinkCodecs, LinkFacts, choose_link_codecs
 from hpcps.compression.rules import AUTO, auto_candidates
+from hpcps.compression.tuner import Candidate, CodecTuner
 from hpcps.core.codecs import CodecSpec
 from hpcps.core.events import ExchangeEvent
 from hpcps.core.plan import WIRE_DTYPES
@@ -63,6 +64,7 @@ class ExchangeControl:
         self._memory_of = memory_of
         self._remeasure = RemeasureLinks()
         self._limits = CodecLimits()
+        self._tuner = CodecTuner(client.config.compression)
         self._warned: set[str] = set()
         self._topology = Topology(nodes=(), servers=())
         self._rates: list[HostRates] = []
@@ -73,7 +75,9 @@ class ExchangeControl:
         """For each codec: the time to encode and decode one element, and the relative error."""
         self._pending_residuals: dict[int, Array] = {}
         """Reply residuals that no aggregator currently holds, by segment."""
-        self._num_rounds = self._switched = 0
+        self._num_rounds = 0
+        self._held_until = 0
+        """The round before which the push codecs alone do not change again."""
         self._wants_rates = self.wants_plan = self._has_links = False
         self._reason = "first gradient"
 
@@ -239,8 +243,6 @@ class ExchangeControl:
         plan, numel = self._plan, sum(rule.numel for rule in self._rules if _is_auto(rule))
         if plan is None or not numel:
             return
-        if self._switched and self._num_rounds < self._switched + self._config.compression.hold_steps:
-            return
         num_nodes = len(plan.nodes)
         fixed = volume_of(
             [each for each, rule in zip(plan.segments, self._rules, strict=True) if not _is_auto(rule)], num_nodes
@@ -258,11 +260,14 @@ class ExchangeControl:
                 (ready[-1][0] - at_s, left[begin] / left[0]) for (at_s, _), begin in zip(ready, begins, strict=True)
             ],
             compute_s=max(0.0, usual.step_s - usual.wait_s),
-            current=current.reply,
         )
-        chosen, reason = LinkCodecChoice(self._config.compression).decide(facts)
-        if chosen != current:
-            self._auto, self._switched, self._reason, self.wants_plan = chosen, self._num_rounds, reason, True
+        chosen, reason = choose_link_codecs(self._tuner, facts, step=self._num_rounds)
+        is_held = chosen.reply == current.reply and self._num_rounds < self._held_until
+        if chosen != current and not is_held:
+            self._auto = chosen
+            self._held_until = self._num_rounds + self._config.compression.hold_steps
+            self._reason = reason
+            self.wants_plan = True
 
     def _candidates(self, numel: int) -> list[Candidate]:
         """Return the codecs that ``auto`` may choose, with their cost on this host."""
@@ -273,10 +278,8 @@ class ExchangeControl:
                 trial = try_codec(spec, np.random.default_rng(0).standard_normal(_TRIAL_ELEMS, np.float32))
                 self._trials[name] = (trial.encode_s + trial.decode_s) / _TRIAL_ELEMS * (not spec.lossless), trial.error
             elem_s, error = self._trials[name]
-            if config.error_feedback or error <= config.max_error:
-                found.append(
-                    Candidate(name=name, num_bytes=payload_bytes(name, numel, "float32"), seconds=elem_s * numel)
-                )
+            num_bytes = payload_bytes(name, numel, "float32")
+            found.append(Candidate(name=name, num_bytes=num_bytes, seconds=elem_s * numel, error=error))
         return found
 
     def _report(self, plan: ExchangePlan, fractions: Sequence[float], seconds: float) -> None:

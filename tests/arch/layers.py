@@ -101,7 +101,7 @@ GATED = """
     core.config.checkpoint core.config.log core.config.tables core.cluster core.plan core.codecs core.decay policy
     protocol.control protocol.control_base protocol.control_wire protocol.batch_messages protocol.messages
     protocol.order_messages protocol.group_runs
-    compression.choice compression.limits compression.rules
+    compression.tuner compression.limits compression.rules
     compression.link_codecs
     coordinator.batch_sizes coordinator.batches coordinator.cluster_facts coordinator.consistency coordinator.costs
     coordinator.divergence_monitor coordinator.lead_tracker coordinator.links coordinator.orders coordinator.position

@@ -18,14 +18,13 @@ import pytest
 from mpi4py import MPI
 from mpi_ranks import DEADLINE_S, Inbox, Ranks, all_done, free_world
 
-from hpcps.comm import mpi
 from hpcps.comm.channel import BulkMessage, Bytes, Channel, Control, PullResponse, Push
 from hpcps.comm.start import open_channel
 from hpcps.core.config import CommConfig
 from hpcps.core.units import MiB
 from hpcps.errors import ChannelError, DeadlineError
 from hpcps.transport import chunking as pieces
-from hpcps.transport import device_memory, intra_node
+from hpcps.transport import device_memory, intra_node, mpi
 from hpcps.transport.device_memory import is_built_for_devices
 from hpcps.transport.intra_node import find_intra_node
 from hpcps.transport.messages import ENVELOPE_BYTES

@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hpcps.core.config import GroupingConfig
+from hpcps.policy.cost_model import WorkerFacts
 from hpcps.policy.grouping import GroupingDecision, GroupWorkers
 from hpcps.policy.regroup import CONFIRM_STEPS, Regroup, RegroupFacts
-from hpcps.policy.speed_classes import WorkerFacts
 
 CONFIG = GroupingConfig(hold_steps=1)
 STEPS = 20

@@ -157,7 +157,6 @@ def test_payloads_of_several_codecs_go_into_one_mean():
         kernels.decode(codec, payload, decoded[-1])
         accumulator.add(payload, weight, codec=codec)
     assert accumulator.mean(10.0).tobytes() == oracle(decoded, weights, 10.0).tobytes()
-    assert accumulator.times == {}, "several codecs in a pass: whose time is it?"
 
 
 def test_more_payloads_than_one_pass_takes_are_folded_on_the_way():
@@ -169,7 +168,6 @@ def test_more_payloads_than_one_pass_takes_are_folded_on_the_way():
         assert accumulator.num_pending <= Accumulator.max_pending
     assert accumulator.num_pending == 1
     assert accumulator.mean(count).tobytes() == oracle(xs, [1.0] * count, count).tobytes()
-    assert accumulator.times[Codec.NONE].num_elems == count * 1000
 
 
 def test_what_does_not_fit_is_refused():

@@ -289,10 +289,10 @@ def with_link(monkeypatch: pytest.MonkeyPatch, bytes_per_s: float) -> None:
     monkeypatch.setattr(Channel, "link_use", link_use)
     real_end, seen = Compression.end_step, {}
 
-    def end_step(self: Compression, *, exchange_s: float, hidden_s: float) -> None:
+    def end_step(self: Compression, *, exchange_s: float, step_s: float, is_overlapped: bool) -> None:
         busy_s = self._channel.link_use(0).busy_s
         before_s, seen[id(self)] = seen.get(id(self), 0.0), busy_s
-        real_end(self, exchange_s=busy_s - before_s, hidden_s=hidden_s)
+        real_end(self, exchange_s=busy_s - before_s, step_s=busy_s - before_s, is_overlapped=is_overlapped)
 
     monkeypatch.setattr(Compression, "end_step", end_step)
 

@@ -9,7 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hpcps.compression.limits import CodecLimits
-from hpcps.compression.link_codecs import Candidate, LinkCodecChoice, LinkCodecs, LinkFacts
+from hpcps.compression.link_codecs import LinkCodecs, LinkFacts, choose_link_codecs
+from hpcps.compression.tuner import Candidate, CodecTuner
 from hpcps.core.config import CompressionConfig, EmulateConfig, RunConfig
 from hpcps.core.units import KiB, MiB
 from hpcps.errors import ConfigError
@@ -96,7 +97,7 @@ def test_chunks_leave_in_the_order_of_backward_and_nodes_sum_at_their_delegates(
         assert chunk.aggregator in (0, plan.delegate(0, number), plan.delegate(1, number))
 
 
-def choose(*mbit: float, current: str = "none") -> LinkCodecs:
+def choose(*mbit: float) -> LinkCodecs:
     """For 5 MB that a backward of 180 ms yields evenly; the last host is a server."""
     sizes = {"none": 5e6, "fp16": 2.5e6, "int8": 1.25e6, "topk:0.01": 4e4}
     facts = LinkFacts(
@@ -107,9 +108,8 @@ def choose(*mbit: float, current: str = "none") -> LinkCodecs:
         ],
         backlog=[(0.012 * left, (left + 1) / 16) for left in range(16)],
         compute_s=0.27,
-        current=current,
     )
-    return LinkCodecChoice(CompressionConfig()).decide(facts)[0]
+    return choose_link_codecs(CodecTuner(CompressionConfig()), facts, step=0)[0]
 
 
 @pytest.mark.parametrize(("mbit", "codec"), [(2000, "none"), (200, "fp16"), (110, "int8"), (10, "topk:0.01")])

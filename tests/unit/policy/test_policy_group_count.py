@@ -18,13 +18,12 @@ from hpcps.core.events import Event, GroupingEvent, GroupingKeptEvent, Optimizer
 from hpcps.core.plan import Group, Grouping, Piece, Route, Shard
 from hpcps.errors import ConfigError
 from hpcps.policy.capacity import TimedStep
-from hpcps.policy.cost_model import ClusterFacts, CostModel
+from hpcps.policy.cost_model import ClusterFacts, CostModel, WorkerFacts
 from hpcps.policy.group_count import ChooseLocalGroups
 from hpcps.policy.grouping import GroupWorkers
 from hpcps.policy.paths import choose_path
 from hpcps.policy.policies import Policies
 from hpcps.policy.pull_wait import wait_limit_s
-from hpcps.policy.speed_classes import WorkerFacts
 
 STEP_S, MODEL_BYTES, MBIT = 0.27, 5_000_000, 125_000
 SIX, ALL = (2, 2, 2, 1, 1, 1), ((1, 2, 3, 4, 5, 6),)

@@ -11,9 +11,9 @@ from hpcps.core.config import GroupingConfig
 from hpcps.core.plan import Group, Grouping
 from hpcps.errors import PlanError
 from hpcps.policy.capacity import CapacityFit
+from hpcps.policy.cost_model import WorkerFacts
 from hpcps.policy.grouping import GroupingDecision, GroupWorkers, Proposal
 from hpcps.policy.regroup import CONFIRM_STEPS, Regroup, RegroupFacts
-from hpcps.policy.speed_classes import WorkerFacts
 
 Ranks = list[tuple[int, ...]]
 

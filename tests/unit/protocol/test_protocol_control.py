@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from hpcps.errors import ProtocolError
 from hpcps.protocol.batch_messages import AssignmentRequest, BarrierEnter, BarrierLeave, BatchAssignment, LoaderOpen
-from hpcps.protocol.control import DecodeCosts, Done, EndOfData, Move, Register, RegisterReply, RouteChange, SyncLevel
+from hpcps.protocol.control import Done, EndOfData, Move, Register, RegisterReply, RouteChange, ServerFacts, SyncLevel
 from hpcps.protocol.control_base import MESSAGE_TYPES, ControlMessage, Sender
 from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
 
@@ -48,7 +48,7 @@ MESSAGES: list[ControlMessage] = [
     BarrierEnter(rank=2, index=1),
     BarrierLeave(index=1),
     Done(rank=3),
-    DecodeCosts(server=1, codecs=[2, 4], elem_s=[1e-9, 5e-10]),
+    ServerFacts(server=1, bytes_per_s=1e9, memory_bytes=5),
 ]
 values = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.floats() | st.text(),
@@ -110,10 +110,9 @@ OUT_OF_RANGE = [
     (MESSAGES[3], {"sums": []}, "fields logged, sums, weights differ in length"),
     (MESSAGES[4], {"groups": [[1, -2]]}, "field groups is"),
     (MESSAGES[5], {"clock": -1}, "field clock is -1"),
-    (MESSAGES[9], {"elem_s": [1e-9]}, "fields codecs, elem_s differ in length"),
     (RouteChange(epoch=1, keys=[0], servers=[1]), {"servers": []}, "fields keys, servers differ in length"),
     (MESSAGES[6], {"index": 2**63}, "field index is 9223"),
-    (MESSAGES[9], {"elem_s": [math.inf, 1e-9]}, "field elem_s is"),
+    (MESSAGES[9], {"bytes_per_s": math.inf}, "field bytes_per_s is"),
     (MESSAGES[4], {"cost_weights": [math.nan]}, "field cost_weights or agreement is not finite"),
 ]
 
@@ -138,9 +137,9 @@ SENDERS = [
     (Done(rank=7), 7, False),
     (EndOfData(generation=0, group=0, clock=7), 2, True),
     (EndOfData(generation=0, group=0, clock=7), 9, False),
-    (DecodeCosts(server=1, codecs=[], elem_s=[]), 1, True),
-    (DecodeCosts(server=1, codecs=[], elem_s=[]), 0, False),
-    (DecodeCosts(server=2, codecs=[], elem_s=[]), 2, False),
+    (ServerFacts(server=1, bytes_per_s=1e9, memory_bytes=5), 1, True),
+    (ServerFacts(server=1, bytes_per_s=1e9, memory_bytes=5), 0, False),
+    (ServerFacts(server=2, bytes_per_s=1e9, memory_bytes=5), 2, False),
     (BarrierLeave(index=1), 0, True),
     (BarrierLeave(index=1), 1, False),
     (MESSAGES[4], 1, False),
