@@ -213,12 +213,13 @@ def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch, missing: 
     """The tests above can fail."""
 
     def leave(self: Any, begin: int, end: int) -> Any:
+        stage = self._stage
         if "copy" in missing:
-            self._stream.wait_stream(self._module.current_stream(self.device))
-        with self._module.stream(self._stream):
-            self._host_grads[begin:end].copy_(self.grads[begin:end], non_blocking=True)
-            event = self._module.Event()
-            event.record(self._stream)
+            stage.stream.wait_stream(stage.module.current_stream(self.device))
+        with stage.module.stream(stage.stream):
+            self.gradient.download(slice(begin, end))
+            event = stage.module.Event()
+            event.record(stage.stream)
         self.is_host_current = True
         return None if "copy" in missing else event.query
 
@@ -355,7 +356,7 @@ def test_the_host_writes_over_what_has_left(monkeypatch: pytest.MonkeyPatch, wha
         bridge.install() if what == "values" else bridge.upload_gradients()
         bridge.wait_uploads()
         given[what].fill_(-1)
-        assert getattr(bridge, what).unique().tolist() == [number]
+        assert (bridge.values if what == "values" else bridge.gradient.local).unique().tolist() == [number]
 
 
 @pytest.mark.parametrize("options", [{}, {"amsgrad": True}, {"foreach": False}], ids=str)

@@ -28,7 +28,7 @@ from hpcps.torch.device import responses as device_replies
 from hpcps.torch.device.devices import accelerator
 from hpcps.torch.device.encoder import DeviceEncoder, DeviceMemory
 from hpcps.torch.device.responses import choose_reply_encoder
-from hpcps.torch.reduce.device_stage import DeviceStage
+from hpcps.torch.reduce.chunk_transfers import ChunkTransfers
 from hpcps.torch.server.on_device import replies_on
 
 made_up = pytest.mark.usefixtures("made_up")
@@ -211,8 +211,8 @@ def test_the_host_takes_over_while_the_device_is_full(codec: str, monkeypatch: p
 
     monkeypatch.setattr(DeviceMemory, "empty", sometimes)
     monkeypatch.setattr(aggregator, "_start_on", partial(watched, aggregator._start_on))
-    decode = DeviceStage.decode
-    monkeypatch.setattr(DeviceStage, "decode", lambda *arguments: watched(decode, *arguments))
+    decode = ChunkTransfers.decode
+    monkeypatch.setattr(ChunkTransfers, "decode", lambda *arguments: watched(decode, *arguments))
     torch.testing.assert_close(run(KIND, config_of(codec)), on_host(config_of(codec)), rtol=0, atol=0)
     assert next(numbers) > 70
 
@@ -261,7 +261,7 @@ def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("late")
 @pytest.mark.parametrize(
-    "missing", ["", "compression.device_replies.is_event_done", "torch.device_stage.DeviceStage.publish_sums"]
+    "missing", ["", "torch.device.responses.is_event_done", "torch.reduce.chunk_transfers.ChunkTransfers.publish_sums"]
 )
 def test_a_missing_wait_of_the_second_hop_shows(monkeypatch: pytest.MonkeyPatch, missing: str) -> None:
     expected = run("cpu", config_of("int8"))

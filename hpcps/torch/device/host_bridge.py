@@ -17,7 +17,8 @@ from typing import Any
 
 import torch
 
-from hpcps.torch.device.devices import accelerator, pin, record_event
+from hpcps.torch.device.devices import pin
+from hpcps.torch.device.stage import DeviceStage, GradientBuffer
 
 __all__ = ["ALIGNMENT_BYTES", "Bridge", "read_together"]
 
@@ -44,25 +45,23 @@ class Bridge:
         self.device = device
         self._begins, self._shifts = _aligned_runs(starts, ALIGNMENT_BYTES // values.itemsize)
         row = _COLUMNS * 8 // values.itemsize
-        sizes = (values.numel() + self._shifts[-1], grads.numel())
-        self._padded = [torch.zeros(-(-size // row) * row, dtype=values.dtype, device=device) for size in sizes]
-        self.values, self.grads = (each[:size] for each, size in zip(self._padded, sizes, strict=True))
+        size = values.numel() + self._shifts[-1]
+        self._padded_values = torch.zeros(-(-size // row) * row, dtype=values.dtype, device=device)
+        self.values = self._padded_values[:size]
+        self.gradient = GradientBuffer(grads, device, multiple=row)
         self._runs = [
             (values[begin:end], self.values[begin + shift : end + shift])
             for begin, end, shift in zip(self._begins, [*self._begins[1:], values.numel()], self._shifts, strict=True)
         ]
         """The values between two gaps, on the host and on the device."""
         self._host_values = values  # pinned as long as this tensor lives
-        self._host_grads = grads
-        self._module: Any = accelerator(device)
-        self._stream = self._module.Stream(device=device)
-        self._uploaded = self._module.Event()
+        self._stage = DeviceStage(device)
+        self._uploaded = self._stage.module.Event()
         """Completes when the last upload has."""
         self.is_host_current = False
         """Whether the host holds the current gradients or their means."""
         self._uploaded_checksums = self._checksums()
-        for flat in (values, grads):
-            pin(flat, device)
+        pin(values, device)
 
     def shift_of(self, offset: int) -> int:
         """By how many elements the value at an offset of the host's buffer lies further back in ``values``."""
@@ -70,15 +69,12 @@ class Bridge:
 
     def start_download(self, begin: int, end: int) -> Callable[[], bool]:
         """Start copying a range of gradients to the host. Returns a function that polls for completion."""
-        self._stream.wait_stream(self._module.current_stream(self.device))
-        with self._module.stream(self._stream):
-            self._host_grads[begin:end].copy_(self.grads[begin:end], non_blocking=True)
         self.is_host_current = True
-        return record_event(self.device, self._stream)
+        return self._stage.start_download(self.gradient, [slice(begin, end)])
 
     def upload_gradients(self) -> None:
         """Upload the mean gradients from the host."""
-        self.grads.copy_(self._host_grads, non_blocking=True)
+        self.gradient.upload()
         self._record_upload()
 
     def install(self) -> None:
@@ -97,18 +93,10 @@ class Bridge:
         for on_host, on_device in self._runs:
             on_host.copy_(on_device)
 
-    def fetch_grads(self) -> None:
-        """Download gradients that the script changed or that were computed without an exchange."""
-        self._host_grads.copy_(self.grads)
-        self.is_host_current = True
-
-    def fetch_ranges(self, ranges: Sequence[tuple[int, int]]) -> None:
-        """Download some ranges of the gradients; the rest of the host's copy stays stale."""
-        self._stream.wait_stream(self._module.current_stream(self.device))
-        with self._module.stream(self._stream):
-            for begin, end in ranges:
-                self._host_grads[begin:end].copy_(self.grads[begin:end], non_blocking=True)
-        self._stream.synchronize()
+    def fetch_gradients(self, parts: Sequence[slice]) -> None:
+        """Download ranges of the gradients that the script changed or that were computed without an exchange."""
+        self._stage.start_download(self.gradient, parts)
+        self._stage.stream.synchronize()
 
     def changed(self) -> torch.Tensor:
         """Whether the values and the gradients changed since the last upload, as two flags on the device."""
@@ -116,10 +104,11 @@ class Bridge:
 
     def _record_upload(self) -> None:
         self._uploaded_checksums = self._checksums()
-        self._uploaded.record(self._module.current_stream(self.device))
+        self._uploaded.record(self._stage.module.current_stream(self.device))
 
     def _checksums(self) -> torch.Tensor:
-        return torch.stack([each.view(torch.int64).view(-1, _COLUMNS).sum(0) for each in self._padded])
+        padded = (self._padded_values, self.gradient.padded)
+        return torch.stack([each.view(torch.int64).view(-1, _COLUMNS).sum(0) for each in padded])
 
 
 def _aligned_runs(starts: Sequence[int], multiple: int) -> tuple[list[int], list[int]]:

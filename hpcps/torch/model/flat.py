@@ -18,6 +18,7 @@ from hpcps.core.plan import Route, Space, TensorSpec
 from hpcps.errors import DataError
 from hpcps.torch.device.arrays import as_array
 from hpcps.torch.device.host_bridge import ALIGNMENT_BYTES, Bridge, read_together
+from hpcps.torch.device.stage import GradientBuffer
 from hpcps.torch.model.aliasing import describe_shared_memory
 from hpcps.worker.client import Array, Bytes
 
@@ -118,7 +119,7 @@ class FlatTensors:
             sizes[spec.space] = sizes.get(spec.space, 0) + spec.numel
         kinds = {name: dtype for dtype, name in _NAMES.items()}
         space_devices, host = self._find_devices(specs), torch.device("cpu")
-        self._grads = {
+        grads = {
             space: torch.from_numpy(allocate(size * kinds[space[0]].itemsize).view(space[0]))
             if allocate
             else torch.zeros(size, dtype=kinds[space[0]], device=space_devices.get(space, host))
@@ -126,15 +127,19 @@ class FlatTensors:
             if size
         }
         self.values = {  # a bridge needs at least one value
-            space: torch.zeros_like(grads if holds_values else grads[:1]) for space, grads in self._grads.items()
+            space: torch.zeros_like(flat if holds_values else flat[:1]) for space, flat in grads.items()
         }
         self._bridges = {
-            space: Bridge(device, self.values[space], self._grads[space], starts=starts[space] if holds_values else ())
+            space: Bridge(device, self.values[space], grads[space], starts=starts[space] if holds_values else ())
             for space, device in space_devices.items()
             if allocate and space in self.values
         }
         local_values = self.values | {space: bridge.values for space, bridge in self._bridges.items()}
-        local_grads = self._grads | {space: bridge.grads for space, bridge in self._bridges.items()}
+        self._gradients = {
+            space: self._bridges[space].gradient if space in self._bridges else GradientBuffer(flat)
+            for space, flat in grads.items()
+        }
+        local_grads = {space: buffer.local for space, buffer in self._gradients.items()}
         begins = dict.fromkeys(sizes, 0)
         self.value_views: list[torch.Tensor] = []
         self.grad_views: list[torch.Tensor] = []
@@ -165,7 +170,7 @@ class FlatTensors:
 
     def shard_grads(self) -> list[Array]:
         """Return the gradients of every shard as array views of the flat buffers."""
-        return self._cut(self._grads)
+        return self._cut({space: buffer.host for space, buffer in self._gradients.items()})
 
     def _find_devices(self, specs: Sequence[TensorSpec]) -> dict[Space, torch.device]:
         """Return the device of each space whose parameters are all on the same accelerator."""
@@ -189,15 +194,11 @@ class FlatTensors:
 
     def clear_gradient(self, key: int) -> None:
         """Zero a shard's gradient."""
-        shard = self._route.shards[key]
-        bridge = self._bridges.get(shard.space)
-        local = bridge.grads if bridge is not None else self._grads[shard.space]
-        local[shard.begin : shard.begin + shard.numel].zero_()
+        self._local_gradient(key).zero_()
 
     def has_finite_gradients(self) -> bool:
         """Whether all gradients are finite, checked on the device that computed them."""
-        local = self._grads | {space: bridge.grads for space, bridge in self._bridges.items()}
-        return all(read_together([flat.isfinite().all() for flat in local.values()]))
+        return all(read_together([buffer.local.isfinite().all() for buffer in self._gradients.values()]))
 
     def upload_gradients(self) -> None:
         """Copy the group's mean gradients back to the device if they were computed on the host."""
@@ -228,9 +229,11 @@ class FlatTensors:
 
     def device_gradient(self, key: int) -> torch.Tensor | None:
         """Return a shard's device gradient, or None if it exists only on the host."""
+        return self._local_gradient(key) if self._route.shards[key].space in self._bridges else None
+
+    def _local_gradient(self, key: int) -> torch.Tensor:
         shard = self._route.shards[key]
-        bridge = self._bridges.get(shard.space)
-        return bridge.grads[shard.begin : shard.begin + shard.numel] if bridge is not None else None
+        return self._gradients[shard.space].local[shard.begin : shard.begin + shard.numel]
 
     def fetch_gradients(self, keys: Collection[int]) -> None:
         """Copy some shards' gradients to the host if the script changed them or they were never exchanged."""
@@ -239,10 +242,9 @@ class FlatTensors:
             wanted = [shard for shard in shards if shard.key in keys]
             if bridge.is_host_current or not wanted:
                 continue
-            if len(wanted) == len(shards):
-                bridge.fetch_grads()
-            else:
-                bridge.fetch_ranges([(shard.begin, shard.begin + shard.numel) for shard in wanted])
+            bridge.is_host_current = len(wanted) == len(shards)
+            parts = [slice(shard.begin, shard.begin + shard.numel) for shard in wanted]
+            bridge.fetch_gradients([slice(None)] if bridge.is_host_current else parts)
 
     # --- values ---------------------------------------------------------------------------------------
 

@@ -19,8 +19,8 @@ from hpcps.torch.device.encoder import choose_encoder, is_encoded
 from hpcps.torch.device.host_bridge import read_together
 from hpcps.torch.device.responses import DeviceReplies, choose_reply_encoder
 from hpcps.torch.model.flat import describe_tensor, shaped
+from hpcps.torch.reduce.chunk_transfers import ChunkTransfers
 from hpcps.torch.reduce.device_collectives import mpi_sums_on
-from hpcps.torch.reduce.device_stage import DeviceStage
 from hpcps.torch.reduce.intra_node_allreduce import IntraNodeAllReduce
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.worker.buckets import Buckets
@@ -77,7 +77,7 @@ class ChunkReducer(Reducer):
         self._segments: list[_Segment] = []
         self._views: list[torch.Tensor] = []
         device = params[0].device if params else torch.device("cpu")
-        self._stage = DeviceStage(device, client.rank) if device.type != "cpu" else None
+        self._transfers = ChunkTransfers(device, client.rank) if device.type != "cpu" else None
         self._intra_node: IntraNodeAllReduce | None = None
         self._replies: DeviceReplies | None = None
         self._is_planned = False
@@ -123,10 +123,10 @@ class ChunkReducer(Reducer):
             self._replan()
 
     def start(self, begin: int, stop: int) -> None:
-        nccl, stage = self._nccl, self._stage
-        batch = Batch(stop=stop) if stage is None else stage.start_transfer(begin, stop, nccl)
+        nccl, transfers = self._nccl, self._transfers
+        batch = Batch(stop=stop) if transfers is None else transfers.start_transfer(begin, stop, nccl)
         if not self._stays_on_devices:
-            target = stage if stage is not None and stage.has_node_sum else None
+            target = transfers if transfers is not None and transfers.has_node_sum else None
             self._exchange.submit(batch, is_node_sum=nccl is not None, target=target)
 
     def clear(self, begin: int) -> None:
@@ -147,8 +147,8 @@ class ChunkReducer(Reducer):
         super().wait([*handles, own] if own is not None else handles)
         if self._intra_node is not None:
             self._intra_node.wait()
-        if self._stage is not None and not self._stays_on_devices:
-            self._stage.publish_sums(range(self._num_planned), self._nccl)
+        if self._transfers is not None and not self._stays_on_devices:
+            self._transfers.publish_sums(range(self._num_planned), self._nccl)
         return True
 
     def note_present(self, present: Sequence[bool]) -> None:
@@ -180,9 +180,9 @@ class ChunkReducer(Reducer):
     # --- residuals -------------------------------------------------------------------------------------
 
     def residual_bytes(self, device: torch.device) -> int:
-        if self._stage is None or device != self._stage.device:
+        if self._transfers is None or device != self._transfers.device:
             return 0
-        return self._stage.residual_bytes + (0 if self._replies is None else self._replies.residual_bytes)
+        return self._transfers.residual_bytes + (0 if self._replies is None else self._replies.residual_bytes)
 
     def residuals(self) -> Residuals:
         """Copy this worker's residuals. The residuals of all workers add up to the total compression error."""
@@ -194,8 +194,8 @@ class ChunkReducer(Reducer):
             shared, own = self._exchange.residual(number), self._exchange.own_residual(number)
             if shared is not None:
                 flat = np.zeros_like(shared) if own is None else own.copy()
-                if self._stage is not None:
-                    self._stage.add_residuals_to(number, flat)
+                if self._transfers is not None:
+                    self._transfers.add_residuals_to(number, flat)
                 push |= segment.split(flat if flat.any() else None)
                 reply |= segment.split(self._exchange.reply_residual(number))
         return Residuals(push, reply)
@@ -207,8 +207,8 @@ class ChunkReducer(Reducer):
     def drop_residuals(self) -> None:
         """Discard this worker's residuals."""
         self._exchange.drop_residuals()
-        if self._stage is not None:
-            self._stage.drop_residuals()
+        if self._transfers is not None:
+            self._transfers.drop_residuals()
 
     def _join(self, parts: Mapping[int, Array]) -> dict[int, Array]:
         """Convert per-parameter arrays to per-segment arrays."""
@@ -233,14 +233,16 @@ class ChunkReducer(Reducer):
         return self._intra_node is not None and self._intra_node.num_members == len(self._client.roles.workers)
 
     def _add_segment(self, rule: SegmentRule, indices: list[int], bounds: list[int]) -> None:
-        number, stage = len(self._segments), self._stage
+        number, transfers = len(self._segments), self._transfers
         flat = torch.from_numpy(self._exchange.segment(number, rule))
-        if stage is not None and all(self.params[index].device == stage.device for index in indices):
-            flat = stage.add(number, flat)
-            if stage.encoder is None and is_encoded(rule.codec) and len(self._exchange.nodes) > 1:
+        if transfers is not None and all(self.params[index].device == transfers.device for index in indices):
+            flat = transfers.add(number, flat)
+            if transfers.encoder is None and is_encoded(rule.codec) and len(self._exchange.nodes) > 1:
                 where = self._client.config.compression.where
-                stage.encoder = choose_encoder(stage.device, where=where, numel=min(rule.numel, _TRIAL_ELEMS))
-                self._replies = None if stage.encoder is None else choose_reply_encoder(stage.device, where=where)
+                transfers.encoder = choose_encoder(transfers.device, where=where, numel=min(rule.numel, _TRIAL_ELEMS))
+                self._replies = (
+                    None if transfers.encoder is None else choose_reply_encoder(transfers.device, where=where)
+                )
                 self._client.channel.exchange.use_device(self._replies)
         self._segments.append(_Segment(rule=rule, indices=indices, bounds=bounds, flat=flat))
         for index, begin, end in zip(indices, bounds, bounds[1:], strict=False):
@@ -285,10 +287,10 @@ class ChunkReducer(Reducer):
 
     def _replan(self) -> None:
         """Make a plan for all segments, in the gradient order of the last backward. Collective over the workers."""
-        exchange, stage = self._exchange, self._stage
-        for number in range(self._num_planned) if stage is not None else ():
-            if stage is not None and (residual := exchange.residual(number)) is not None:
-                stage.move_residuals_to(number, residual)
+        exchange, transfers = self._exchange, self._transfers
+        for number in range(self._num_planned) if transfers is not None else ():
+            if transfers is not None and (residual := exchange.residual(number)) is not None:
+                transfers.move_residuals_to(number, residual)
         if self._has_restored:
             exchange.add_residuals(self._join(self._restored.push), self._join(self._restored.reply))
             self._restored, self._has_restored = Residuals({}, {}), False
@@ -304,9 +306,9 @@ class ChunkReducer(Reducer):
 
         plan = exchange.replan(ready_at, as_one_node=self._stays_on_devices)
         starts: Sequence[int] = range(len(plan.chunks))
-        if stage is not None:
-            stage.is_read_by_mpi = plan.is_collective and mpi_sums_on(self._client, stage.device)
-            starts = stage.adopt(plan, exchange.residual, is_node_sum=self._nccl is not None)
+        if transfers is not None:
+            transfers.is_read_by_mpi = plan.is_collective and mpi_sums_on(self._client, transfers.device)
+            starts = transfers.adopt(plan, exchange.residual, is_node_sum=self._nccl is not None)
         firsts = [len(plan.chunks)] * len(self.params)
         for start, chunk in zip(starts, plan.chunks, strict=True):
             for index in self._segments[chunk.segment].overlapping(chunk.begin, chunk.end):
@@ -314,7 +316,9 @@ class ChunkReducer(Reducer):
         self.buckets, self._is_planned, self._num_planned = Buckets(len(plan.chunks), firsts), True, len(self._segments)
 
     def _choose_nccl(self) -> None:
-        config, mirrors = self._client.config, self._stage.mirrors if self._stage is not None else {}
+        config = self._client.config
+        buffers = self._transfers.buffers if self._transfers is not None else {}
+        mirrors = {number: buffer.local for number, buffer in buffers.items()}
         self.close()
         are_separate = self._exchange.wants_links and len(self._exchange.nodes) == len(self._client.roles.workers)
         if not (config.survive or config.comm.sums == "host" or are_separate or self._exchange.is_collective):

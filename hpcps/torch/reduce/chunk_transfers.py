@@ -21,29 +21,30 @@ from hpcps.core.units import MiB
 from hpcps.exchange.member import Payloads
 from hpcps.exchange.payload import push_format, reply_format
 from hpcps.torch.device.arrays import TensorArray, as_array
-from hpcps.torch.device.devices import accelerator, pin, record_event
+from hpcps.torch.device.devices import record_event
 from hpcps.torch.device.encoder import DeviceEncoder
 from hpcps.torch.device.responses import DeviceDecoder
+from hpcps.torch.device.stage import DeviceStage, GradientBuffer
 from hpcps.torch.reduce.intra_node_allreduce import IntraNodeAllReduce
 from hpcps.worker.client import Array, Bytes
 from hpcps.worker.exchange import Batch, ExchangePlan
 
-__all__ = ["DeviceStage"]
+__all__ = ["ChunkTransfers"]
 
 _NUM_SPANS = 16
 _MAX_SPAN_ELEMS = 8 * MiB
 """Spans are about 1/16 of the gradient and at most this many elements, because each costs several kernel launches."""
 
 
-class DeviceStage:
-    """Stages one worker's gradients between its device and the host. Implements `ReplyTarget`.
+class ChunkTransfers:
+    """Moves the chunks of one worker's gradient between its device and the host. Implements `ReplyTarget`.
 
     Args:
         device: the device of the parameters.
         rank: the worker's world rank.
 
     Attributes:
-        mirrors: the device gradient of each segment.
+        buffers: the gradient of each segment on that device.
         encoder: encodes on the device; if None, the host encodes and decodes.
         has_node_sum: whether the node's sum is on the device, so that replies go there.
         is_read_by_mpi: whether, from the next plan on, MPI sums the chunks in device memory and none is copied.
@@ -51,15 +52,14 @@ class DeviceStage:
 
     def __init__(self, device: torch.device, rank: int) -> None:
         self.device = device
-        self.mirrors: dict[int, torch.Tensor] = {}
+        self.buffers: dict[int, GradientBuffer] = {}
         self.encoder: DeviceEncoder | None = None
         self.has_node_sum = self.is_read_by_mpi = False
         self._decoder: DeviceDecoder | None = None
         self._rank = rank
-        self._module: Any = accelerator(device)
-        self._stream = self._module.Stream(device=device)
+        self._stage = DeviceStage(device)
+        self._module = self._stage.module
         self._reply_stream = self._module.Stream(device=device, priority=-1)
-        self._hosts: dict[int, torch.Tensor] = {}
         self._plan: ExchangePlan | None = None
         self._spans: list[range] = []
         self._copied: set[int] = set()
@@ -75,11 +75,9 @@ class DeviceStage:
         return sum(task.residual.nbytes for task in self._tasks.values() if task.residual is not None)
 
     def add(self, segment: int, host: torch.Tensor) -> torch.Tensor:
-        """Pin a segment's host gradient and return its new mirror on the device."""
-        pin(host, self.device)
-        self._hosts[segment] = host
-        self.mirrors[segment] = torch.zeros_like(host, device=self.device)
-        return self.mirrors[segment]
+        """Return a new mirror on the device of a segment's host gradient."""
+        self.buffers[segment] = GradientBuffer(host, self.device)
+        return self.buffers[segment].local
 
     def adopt(self, plan: ExchangePlan, residual_of: Callable[[int], Array | None], *, is_node_sum: bool) -> list[int]:
         """Switch to a plan, and take over the residuals of the chunks that are encoded on the device.
@@ -90,12 +88,12 @@ class DeviceStage:
         node = plan.node_of(self._rank)
         self.has_node_sum = has_sum = is_node_sum or len(plan.nodes[node]) == 1
         for number, chunk in enumerate(plan.chunks):
-            if chunk.segment not in self.mirrors or (has_sum and plan.delegate(node, number) != self._rank):
+            if chunk.segment not in self.buffers or (has_sum and plan.delegate(node, number) != self._rank):
                 continue
             if self.is_read_by_mpi:
                 continue
             reply = reply_format(plan, chunk)
-            is_narrow = self.mirrors[chunk.segment].dtype == torch.float32 and reply.spec.codec in DEVICE_CODECS
+            is_narrow = self.buffers[chunk.segment].local.dtype == torch.float32 and reply.spec.codec in DEVICE_CODECS
             if has_sum and self.encoder is not None and is_narrow:
                 self._decoder = self._decoder or DeviceDecoder(self.device)
                 self._decoded[number] = reply.codec
@@ -108,7 +106,7 @@ class DeviceStage:
                 on_device = self.encoder.put(residual[chunk.begin : chunk.end])
                 residual[chunk.begin : chunk.end] = 0
             self._tasks[number] = Task(
-                spec, TensorArray(self.mirrors[chunk.segment][chunk.begin : chunk.end]), on_device
+                spec, TensorArray(self.buffers[chunk.segment].local[chunk.begin : chunk.end]), on_device
             )
         self._spans = _spans([chunk.end - chunk.begin for chunk in plan.chunks])
         return [span.start for span in self._spans for _ in span]
@@ -140,25 +138,26 @@ class DeviceStage:
         """Start some complete spans: sum over the node if NCCL is used; copy to the host unless that is the total."""
         plan = self._plan
         assert plan is not None  # `adopt` was called
-        stream = self._stream if nccl is None else nccl.stream
+        stream = self._stage.stream if nccl is None else nccl.stream
         for span in self._spans if nccl is not None else ():
             for segment, part in _merged(plan, span) if begin <= span.start < stop else ():
-                nccl.sum_(self.mirrors[segment][part])  # type: ignore[union-attr]
+                nccl.sum_(self.buffers[segment].local[part])  # type: ignore[union-attr]
         if len(plan.nodes) == 1 and nccl is not None:
             return Batch(stop=stop)
-        stream.wait_stream(self._module.current_stream(self.device))
-        with self._module.stream(stream):
+        with self._stage.after_compute(stream):
             for segment, part in _merged(plan, filter(self._copied.__contains__, range(begin, stop))):
-                self._hosts[segment][part].copy_(self.mirrors[segment][part], non_blocking=True)
+                self.buffers[segment].download(part)
             for segment, part in _merged(plan, self._of_peers(plan, range(begin, stop))) if nccl is not None else ():
-                self.mirrors[segment][part].fill_(-0.0)  # adding -0.0 changes no bit, not even the sign of a zero
+                self.buffers[segment].local[part].fill_(-0.0)  # adding -0.0 changes no bit, not even the sign of a zero
             payloads: dict[int, Any] = {}
             for number in filter(self._tasks.__contains__, range(begin, stop)):
                 payloads |= self._encode(number)
             is_ready = record_event(self.device, stream)
         ranges = {number: self._range_of(number) for number in range(begin, stop) if self.is_read_by_mpi}
         on_device = {
-            n: as_array(self.mirrors[segment][part]) for n, (segment, part) in ranges.items() if segment in self.mirrors
+            n: as_array(self.buffers[segment].local[part])
+            for n, (segment, part) in ranges.items()
+            if segment in self.buffers
         }
         return Batch(stop=stop, is_on_host=is_ready, payloads=payloads, on_device=on_device)
 
@@ -168,25 +167,27 @@ class DeviceStage:
         segment, part = self._range_of(number)
         try:
             with self._module.device(self.device), self._module.stream(self._reply_stream):
-                self._decoder.assign_sum(TensorArray(self.mirrors[segment][part]), [payload], [self._decoded[number]])
+                self._decoder.assign_sum(
+                    TensorArray(self.buffers[segment].local[part]), [payload], [self._decoded[number]]
+                )
         except torch.OutOfMemoryError:  # backward has filled the device; an upload needs no extra memory
             return False
         return True
 
     def upload(self, number: int) -> None:
         segment, part = self._range_of(number)
-        if segment in self.mirrors:
+        if segment in self.buffers:
             with self._module.device(self.device), self._module.stream(self._reply_stream):
-                self.mirrors[segment][part].copy_(self._hosts[segment][part], non_blocking=True)
+                self.buffers[segment].upload(part)
 
     def publish_sums(self, segments: Iterable[int], nccl: IntraNodeAllReduce | None) -> None:
         """Expose the sums to the script after the last reply. Later transfers wait for this work."""
         self._module.current_stream(self.device).wait_stream(self._reply_stream)
-        for segment in sorted(self.mirrors.keys() & segments):
+        for segment in sorted(self.buffers.keys() & segments):
             if nccl is not None:
-                nccl.sum_(self.mirrors[segment])
+                nccl.sum_(self.buffers[segment].local)
             elif not self.has_node_sum:
-                self.mirrors[segment].copy_(self._hosts[segment], non_blocking=True)
+                self.buffers[segment].upload()
         if nccl is not None:
             nccl.wait()
 
@@ -197,7 +198,7 @@ class DeviceStage:
             return self.encoder.start({number: self._tasks[number]})
         except torch.OutOfMemoryError:
             segment, part = self._range_of(number)
-            self._hosts[segment][part].copy_(self.mirrors[segment][part], non_blocking=True)
+            self.buffers[segment].download(part)
             return {}
 
     def _range_of(self, number: int) -> tuple[int, slice]:

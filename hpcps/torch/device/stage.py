@@ -1,0 +1,72 @@
+"""Flat gradients, and their staging between the device that computes them and the host that exchanges them.
+
+Both reducers keep their gradients in `GradientBuffer` objects. On a device a buffer has a mirror there, into which
+backward writes, and its host memory is pinned. Copies run on a side stream, so they overlap with the rest of backward.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+import torch
+
+from hpcps.torch.device.devices import accelerator, pin, record_event
+
+__all__ = ["DeviceStage", "GradientBuffer"]
+
+_ALL = slice(None)
+
+
+class GradientBuffer:
+    """A flat gradient.
+
+    Args:
+        host: the memory that ranks exchange.
+        device: holds a mirror of it; None: backward writes to ``host`` itself.
+        multiple: the mirror's storage, ``padded``, is filled with zeros to a multiple of this many elements.
+
+    Attributes:
+        local: the tensor that backward writes to.
+    """
+
+    def __init__(self, host: torch.Tensor, device: torch.device | None = None, *, multiple: int = 1) -> None:
+        self.host = host
+        self.padded = self.local = host
+        if device is not None:
+            pin(host, device)
+            self.padded = torch.zeros(-(-host.numel() // multiple) * multiple, dtype=host.dtype, device=device)
+            self.local = self.padded[: host.numel()]
+
+    def download(self, part: slice = _ALL) -> None:
+        """Queue a copy to the host on the current stream."""
+        self.host[part].copy_(self.local[part], non_blocking=True)
+
+    def upload(self, part: slice = _ALL) -> None:
+        """Queue a copy to the device on the current stream."""
+        self.local[part].copy_(self.host[part], non_blocking=True)
+
+
+class DeviceStage:
+    """The side stream on which gradients leave a device."""
+
+    def __init__(self, device: torch.device) -> None:
+        self.device = device
+        self.module: Any = accelerator(device)
+        self.stream = self.module.Stream(device=device)
+
+    @contextlib.contextmanager
+    def after_compute(self, stream: Any = None) -> Iterator[None]:
+        """Queue the block's work on the side stream, or on ``stream``, behind all that the script has queued."""
+        stream = self.stream if stream is None else stream
+        stream.wait_stream(self.module.current_stream(self.device))
+        with self.module.stream(stream):
+            yield
+
+    def start_download(self, buffer: GradientBuffer, parts: Iterable[slice]) -> Callable[[], bool]:
+        """Start copying ranges of a gradient to the host. Returns a function that polls for completion."""
+        with self.after_compute():
+            for part in parts:
+                buffer.download(part)
+        return record_event(self.device, self.stream)
