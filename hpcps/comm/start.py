@@ -11,7 +11,7 @@ from hpcps.errors import ChannelError
 from hpcps.transport.backoff import Backoff
 from hpcps.transport.intra_node import find_intra_node, gather_memory_ids
 from hpcps.transport.mpi import MpiTransport
-from hpcps.transport.network import PRECISE_PIECES, measure_links
+from hpcps.transport.network import measure_links
 from hpcps.transport.shared_memory import SharedMemory
 from hpcps.transport.wakeup import PeerWakeups, WakeupPipe
 from hpcps.transport.windows import open_windows
@@ -45,9 +45,7 @@ def open_channel(
     memory, wakeup = SharedMemory(), WakeupPipe()
     local_peers = find_intra_node(world, memory, wakeup.write_fd) if settings.mode != "messages" else {}
     servers = [rank for rank in range(world.size) if rank not in workers]
-    links = measure_links(
-        world, servers[0], shares_memory=bool(local_peers), min_pieces=PRECISE_PIECES if is_probe else 1
-    )
+    links = measure_links(world, servers[0], shares_memory=bool(local_peers), is_precise=is_probe)
     has_wakeups = _has_wakeups(world, local_peers, links)
     if has_wakeups:
         wakeup.add(world.event_loops)

@@ -6,6 +6,7 @@ Servers need nothing else: their progress thread serves requests and sums chunks
 from __future__ import annotations
 
 import itertools
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import TypeAlias
@@ -13,15 +14,17 @@ from typing import TypeAlias
 import msgspec
 import numpy as np
 
+from hpcps.compression import dispatch
+from hpcps.core.units import MiB
 from hpcps.errors import ProtocolError
 from hpcps.exchange.aggregator import Aggregator
 from hpcps.exchange.devices import ReplyEncoder
 from hpcps.exchange.member import Member
 from hpcps.exchange.plan import ExchangePlan
-from hpcps.exchange.probe import LinkProbe, flood, measure_sum_throughput
 from hpcps.exchange.relay import Relay
 from hpcps.exchange.traffic import Traffic
 from hpcps.transport.base import NO_BYTES, Bytes, Message, Transport
+from hpcps.transport.probe import Bandwidth, LinkProbe, flood
 from hpcps.transport.tags import Stream, Tag
 from hpcps.transport.timeline import Timeline
 
@@ -158,8 +161,8 @@ class Endpoint:
                 self._measure(request, respond)
 
     def _measure(self, request: Measure, respond: _Respond) -> None:
-        def done(link_bytes_per_s: float) -> None:
-            respond(np.array([link_bytes_per_s, self._summing_rate()], np.float64).view(np.uint8))
+        def done(link: Bandwidth) -> None:
+            respond(np.array([link.bytes_per_s, self._summing_rate()], np.float64).view(np.uint8))
 
         if stated := self._transport.declared_bytes_per_s(request.senders):
             respond(np.array([stated, np.inf], np.float64).view(np.uint8))
@@ -174,3 +177,14 @@ class Endpoint:
         (num_bytes, seconds), self._summed = self._summed, (self.traffic.summed_bytes, self.traffic.summing_s)
         seconds = self._summed[1] - seconds
         return (self._summed[0] - num_bytes) / seconds if seconds > 0 else measure_sum_throughput()
+
+
+def measure_sum_throughput() -> float:
+    """Return this rank's summation throughput in input bytes per second, the best of a few trials."""
+    parts = [np.ones(MiB // 4, np.float32).view(np.uint8) for _ in range(2)]
+    total, best_s = np.empty(MiB // 4, np.float32), np.inf
+    for _ in range(3):
+        began_s = time.perf_counter()
+        dispatch.decode_accumulate(total, parts, [0, 0], [1.0, 1.0], assign=True)
+        best_s = min(best_s, time.perf_counter() - began_s)
+    return 2 * MiB / max(best_s, 1e-9)

@@ -6,8 +6,7 @@ host sends to the first server, or in a large job to a neighbor, and checks whic
 
 from __future__ import annotations
 
-import statistics
-import time
+import os
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -15,33 +14,37 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcps.core.cluster import HostLink
-from hpcps.core.units import MiB
-from hpcps.transport.tags import Tag
+from hpcps.core.units import KiB, MiB
+from hpcps.transport.probe import PROBE_S, Bandwidth, LinkProbe, flood
+from hpcps.transport.requests import Requests
+from hpcps.transport.streams import Streams
+from hpcps.transport.tags import Stream, Tag
+from hpcps.transport.wakeup import PeerWakeups
 from hpcps.transport.world import World, gather_values
 
-__all__ = ["PROBE_BYTES", "PRECISE_PIECES", "measure_links", "probe_pairs", "receive_probe", "send_probe"]
+__all__ = ["measure_links", "probe_pairs", "receive_probe", "send_probe"]
 
-PROBE_BYTES = MiB
-"""Size of one probe piece."""
-_MIN_PROBE_S = 0.025
-"""Minimum probe duration: far above connection set-up time and the burst that a switch lets through."""
-PRECISE_PIECES = 10
-"""Enough pieces to estimate the variance."""
-_MAX_PIECES = 64
+_PRECISE_S = 0.25
+"""Duration of the probes of ``hpcps probe``."""
+_FIRST_S = 0.01
+_FIRST_PIECE_BYTES = 64 * KiB
+_MIN_PIECE_BYTES = 8 * KiB
+_MAX_PIECE_BYTES = 4 * MiB
+_PIECES_PER_PROBE = 32
 MAX_IN_TURN = 8
 """Hosts that take turns at the first server; an even number."""
-_MIN_CARRIED_FRAC = 0.5
+_MIN_CARRIED_FRAC = 0.25
 """An interface that counted a smaller fraction of the bytes did not carry them."""
 
 
-def measure_links(world: World, server: int, *, shares_memory: bool, min_pieces: int = 1) -> tuple[HostLink, ...]:
+def measure_links(world: World, server: int, *, shares_memory: bool, is_precise: bool = False) -> tuple[HostLink, ...]:
     """Return the link of every host, ordered by the host's first rank. Collective: all ranks.
 
     Args:
         world: the opened world; no other thread may use it.
         server: world rank of the first server.
         shares_memory: the ranks of this host can read each other's memory.
-        min_pieces: minimum number of pieces that each host times.
+        is_precise: measure long enough to estimate the error.
     """
     server_host, leaders = world.ranks[server].host, world.host_leaders
     host, own = world.ranks[world.rank].host, list[HostLink]()
@@ -51,7 +54,8 @@ def measure_links(world: World, server: int, *, shares_memory: bool, min_pieces:
         if world.rank == receiver:
             receive_probe(world, sender)
         elif world.rank == sender:
-            own.append(_link(host, *send_probe(world, receiver, min_pieces=min_pieces)))
+            interface, found = send_probe(world, receiver, seconds=_PRECISE_S if is_precise else PROBE_S)
+            own.append(HostLink(host=host, way="messages", interface=interface, **found._asdict()))
     return tuple(link for links in gather_values(world.control, own, list[HostLink]) for link in links)
 
 
@@ -68,43 +72,56 @@ def probe_pairs(senders: Sequence[int], server: int) -> list[tuple[int, int]]:
     return [*((rank, server) for rank in direct), *neighbors]
 
 
-def _link(host: str, interface: str, seconds: list[float]) -> HostLink:
-    mean_s = statistics.fmean(seconds)
-    error_s = statistics.stdev(seconds) / len(seconds) ** 0.5 if len(seconds) > 1 else 0.0
-    return HostLink(
-        host=host, way="messages", interface=interface, bytes_per_s=PROBE_BYTES / mean_s, error_frac=error_s / mean_s
-    )
+def send_probe(world: World, receiver: int, *, seconds: float = PROBE_S) -> tuple[str, Bandwidth]:
+    """Measure the link to a rank that is in `receive_probe`, on the calling thread.
 
+    A short first probe opens the connection, and sizes the messages of the second.
 
-def send_probe(world: World, receiver: int, *, min_pieces: int = 1) -> tuple[str, list[float]]:
-    """Send acknowledged pieces to a rank in `receive_probe` for the minimum probe duration.
-
-    Returns: the interface that carried them (empty if none of this host's did), and the seconds of each piece except
-        the first, which opens the connection.
+    Returns: the interface that carried the bytes (empty if none of this host's did), and the bandwidth.
     """
-    piece, ack = np.zeros(PROBE_BYTES, np.uint8), np.zeros(1, np.uint8)
-    world.data.Recv([ack, MPI.BYTE], source=receiver, tag=Tag.PROBE)
-    before, seconds = _sent_bytes(), list[float]()
-    while len(seconds) <= _MAX_PIECES and (len(seconds) <= min_pieces or sum(seconds[1:]) < _MIN_PROBE_S):
-        began_s = time.monotonic()
-        world.data.Send([piece, MPI.BYTE], dest=receiver, tag=Tag.PROBE)
-        world.data.Recv([ack, MPI.BYTE], source=receiver, tag=Tag.PROBE)
-        seconds.append(time.monotonic() - began_s)
-    world.data.Send([piece[:0], MPI.BYTE], dest=receiver, tag=Tag.PROBE)
+    world.data.Recv([np.zeros(1), MPI.DOUBLE], source=receiver, tag=Tag.PROBE)
+    before = _sent_bytes()
+    rough = _flood(world, receiver, _FIRST_PIECE_BYTES, _FIRST_S)
+    piece_bytes = np.clip(rough.bytes_per_s * PROBE_S / _PIECES_PER_PROBE, _MIN_PIECE_BYTES, _MAX_PIECE_BYTES)
+    found = _flood(world, receiver, int(piece_bytes), seconds)
     counted = {name: sent - before.get(name, 0) for name, sent in _sent_bytes().items()}
     name = max(counted, key=lambda each: counted[each], default="")
-    carried = counted.get(name, 0) > _MIN_CARRIED_FRAC * len(seconds) * PROBE_BYTES
-    return name if carried else "", seconds[1:]
+    return name if counted.get(name, 0) > _MIN_CARRIED_FRAC * found.bytes_per_s * seconds else "", found
 
 
 def receive_probe(world: World, sender: int) -> None:
-    """Acknowledge the pieces that another rank sends with `send_probe`."""
-    piece, ack, status = np.empty(PROBE_BYTES, np.uint8), np.zeros(1, np.uint8), MPI.Status()
-    while True:
-        world.data.Send([ack, MPI.BYTE], dest=sender, tag=Tag.PROBE)
-        world.data.Recv([piece, MPI.BYTE], source=sender, tag=Tag.PROBE, status=status)
-        if status.Get_count(MPI.BYTE) == 0:
-            return
+    """Time what another rank sends with `send_probe`, and tell it the results."""
+    world.data.Send([np.zeros(1), MPI.DOUBLE], dest=sender, tag=Tag.PROBE)
+    for _ in range(2):
+        asked = np.zeros(2)
+        world.data.Recv([asked, MPI.DOUBLE], source=sender, tag=Tag.PROBE)
+        results: list[Bandwidth] = []
+        requests, streams = _streams(world)
+        LinkProbe(streams, [sender], Stream.PROBE, piece_bytes=int(asked[0]), seconds=asked[1], done=results.append)
+        while not results:
+            _poll(requests)
+        world.data.Send([np.array(results[0]), MPI.DOUBLE], dest=sender, tag=Tag.PROBE)
+
+
+def _flood(world: World, receiver: int, piece_bytes: int, seconds: float) -> Bandwidth:
+    world.data.Send([np.array([piece_bytes, seconds]), MPI.DOUBLE], dest=receiver, tag=Tag.PROBE)
+    requests, streams = _streams(world)
+    flood(streams, receiver, Stream.PROBE, piece_bytes=piece_bytes, seconds=seconds)
+    while streams.has_inflight:
+        _poll(requests)
+    result = np.zeros(2)
+    world.data.Recv([result, MPI.DOUBLE], source=receiver, tag=Tag.PROBE)
+    return Bandwidth(*result.tolist())
+
+
+def _streams(world: World) -> tuple[Requests, Streams]:
+    requests = Requests()
+    return requests, Streams(world.data, requests=requests, local_peers=PeerWakeups({}))
+
+
+def _poll(requests: Requests) -> None:
+    if not requests.poll():
+        os.sched_yield()  # the peer may need this core
 
 
 def _sent_bytes() -> dict[str, int]:

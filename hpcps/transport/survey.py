@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 import numpy as np
 from mpi4py import MPI
 
-from hpcps.transport.network import PROBE_BYTES, receive_probe, send_probe
+from hpcps.transport.network import receive_probe, send_probe
 from hpcps.transport.tags import Tag
 from hpcps.transport.world import World
 
@@ -81,7 +81,7 @@ def _compare_clocks(leaders: MPI.Comm) -> float:
 
 
 def _measure(world: World, leaders: MPI.Comm, hosts: dict[str, int], found: HostSurvey) -> None:
-    """Measure each link by its fastest piece; slower pieces were delayed by CPU scheduling."""
+    """Measure each link by its fastest probe; slower ones were delayed by CPU scheduling."""
     names, began_s, turn = list(hosts), time.monotonic(), 0
     one_by_one = len(names) <= _FEW_HOSTS
     is_over = np.zeros(1, np.int8)
@@ -100,8 +100,8 @@ def _measure(world: World, leaders: MPI.Comm, hosts: dict[str, int], found: Host
 
 def _measure_link(world: World, rank: int, name: str, found: HostSurvey, *, sends: bool) -> None:
     if sends:
-        found.interface, seconds = send_probe(world, rank)
-        found.rates[name] = max(PROBE_BYTES / min(seconds), found.rates.get(name, 0.0))
+        found.interface, link = send_probe(world, rank)
+        found.rates[name] = max(link.bytes_per_s, found.rates.get(name, 0.0))
     else:
         receive_probe(world, rank)
 

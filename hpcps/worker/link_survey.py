@@ -19,12 +19,11 @@ from hpcps.policy.chunk_placement import CHUNK_S, HostRates, chunk_bytes
 from hpcps.policy.racks import RACK_FACTOR, Rack, find_racks
 from hpcps.policy.routing import even_rates
 from hpcps.transport.base import NO_BYTES
+from hpcps.transport.probe import PROBE_S
 from hpcps.worker.control_client import ControlClient
 
 __all__ = ["PROBE_SENDERS", "LinkSurvey"]
 
-_PROBE_S = 0.08
-"""The duration of each host's probe, which gives its bandwidth to about 3 %."""
 PROBE_SENDERS = 4
 _MIN_PIECE_BYTES = 8 * KiB
 _UNKNOWN_BYTES_PER_S = 1e9
@@ -102,7 +101,7 @@ class LinkSurvey:
 
     def receive_rate(self, rank: int, senders: Sequence[int], piece_bytes: int, *, one_sided: bool = False) -> float:
         """Measure the bytes per second that a rank receives from several concurrent senders."""
-        (body,) = self.ask([(rank, Measure(tuple(senders), piece_bytes, _PROBE_S, one_sided), NO_BYTES)])
+        (body,) = self.ask([(rank, Measure(tuple(senders), piece_bytes, PROBE_S, one_sided), NO_BYTES)])
         return float(body.view(np.float64)[0])
 
     def ask(self, requests: Sequence[tuple[int, Request, Bytes]]) -> list[Bytes]:
@@ -163,7 +162,7 @@ class LinkSurvey:
         for turn in range(len(blocks[0])):
             rotations = [block[turn:] + block[:turn] for block in blocks if turn < len(block)]
             asked = [
-                (rank, Measure(tuple(rest[:PROBE_SENDERS]), _piece(slowest), _PROBE_S), NO_BYTES)
+                (rank, Measure(tuple(rest[:PROBE_SENDERS]), _piece(slowest), PROBE_S), NO_BYTES)
                 for rank, *rest in rotations
             ]
             rates |= {

@@ -25,8 +25,8 @@ MAY_IMPORT = {
     "exchange": "kernels policy transport compression",
     "comm": "transport telemetry.event_log protocol exchange",
     "coordinator": "policy telemetry compression.rules protocol comm.channel comm.tracing",
-    "worker": "kernels policy transport.base transport.link telemetry compression protocol exchange comm.channel"
-    " comm.tracing coordinator.costs",
+    "worker": "kernels policy transport.base transport.link transport.probe telemetry compression protocol exchange"
+    " comm.channel comm.tracing coordinator.costs",
     "server": "kernels policy telemetry compression protocol comm.channel comm.tracing coordinator.service"
     " coordinator.progress_meter",
     "torch.intercept": "kernels",

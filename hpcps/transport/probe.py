@@ -1,7 +1,7 @@
 """Measures the bandwidth of one rank's link by having several ranks send to it at once.
 
 A single sender would measure the slower of two links; several can saturate a link that is faster than each of theirs.
-Runs on the progress thread only.
+This is the only probe: a job runs it on its progress thread, and ``network.py`` before that thread exists.
 """
 
 from __future__ import annotations
@@ -9,23 +9,39 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import NamedTuple, Protocol
 
 import numpy as np
 
-from hpcps.compression import dispatch
-from hpcps.core.units import MiB
-from hpcps.transport.base import NO_BYTES, Bytes, Transport
+from hpcps.transport.base import NO_BYTES, Bytes
 from hpcps.transport.tags import Stream
 
-__all__ = ["LinkProbe", "flood", "measure_sum_throughput"]
+__all__ = ["PROBE_S", "Bandwidth", "LinkProbe", "StreamEnd", "flood"]
 
+PROBE_S = 0.08
+"""The duration of a probe, which gives the bandwidth to about 3 %."""
 _IN_FLIGHT = 3
 """Messages in flight per sender."""
 _BURST_FRAC = 0.25
 """Initial fraction of the time that is ignored: connections open and switches absorb a burst."""
 
 
-def flood(transport: Transport, target: int, stream: Stream, *, piece_bytes: int, seconds: float) -> None:
+class StreamEnd(Protocol):
+    """The streams of a `Transport`, which documents the methods."""
+
+    def write(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[], None] | None) -> None: ...
+    def read(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[int], None]) -> None: ...
+    def cancel_reads(self, stream: Stream) -> None: ...
+
+
+class Bandwidth(NamedTuple):
+    """A measured bandwidth and its relative standard error, which is 0 if too few messages arrived."""
+
+    bytes_per_s: float
+    error_frac: float = 0.0
+
+
+def flood(transport: StreamEnd, target: int, stream: Stream, *, piece_bytes: int, seconds: float) -> None:
     """Send messages to a rank for the given time, then an empty one."""
     piece, end_s, num_in_flight = np.zeros(piece_bytes, np.uint8), time.monotonic() + seconds, _IN_FLIGHT
 
@@ -36,7 +52,7 @@ def flood(transport: Transport, target: int, stream: Stream, *, piece_bytes: int
             return
         num_in_flight -= 1
         if num_in_flight == 0:
-            transport.write(target, stream, NO_BYTES)
+            transport.write(target, stream, NO_BYTES, None)
 
     for _ in range(_IN_FLIGHT):
         transport.write(target, stream, piece, on_sent)
@@ -51,18 +67,18 @@ class LinkProbe:
         stream: the stream that they use.
         piece_bytes: their message size.
         seconds: how long they send.
-        done: called with the bytes per second once all have finished.
+        done: called with the result once all have finished.
     """
 
     def __init__(
         self,
-        transport: Transport,
+        transport: StreamEnd,
         senders: Sequence[int],
         stream: Stream,
         *,
         piece_bytes: int,
         seconds: float,
-        done: Callable[[float], None],
+        done: Callable[[Bandwidth], None],
     ) -> None:
         self._transport = transport
         self._stream = stream
@@ -90,22 +106,13 @@ class LinkProbe:
             self._transport.cancel_reads(self._stream)
             self._done(self._rate())
 
-    def _rate(self) -> float:
+    def _rate(self) -> Bandwidth:
         later_s = [each - self._arrivals_s[0] for each in self._arrivals_s]
         later_s = [each for each in later_s if each >= _BURST_FRAC * self._seconds]
         # A slow link carries few messages while the senders send, and then drains their buffers at its rate.
         for steady_s in ([each for each in later_s if each <= self._seconds], later_s):
             if len(steady_s) > 2 * _IN_FLIGHT:  # least squares, because messages of several senders arrive in bursts
-                return self._piece_bytes / max(1e-9, float(np.polyfit(np.arange(len(steady_s)), steady_s, 1)[0]))
-        return self._piece_bytes * len(self._arrivals_s) / (self._arrivals_s[-1] - self._began_s)
-
-
-def measure_sum_throughput() -> float:
-    """Return this rank's summation throughput in input bytes per second, the best of a few trials."""
-    parts = [np.ones(MiB // 4, np.float32).view(np.uint8) for _ in range(2)]
-    total, best_s = np.empty(MiB // 4, np.float32), np.inf
-    for _ in range(3):
-        began_s = time.perf_counter()
-        dispatch.decode_accumulate(total, parts, [0, 0], [1.0, 1.0], assign=True)
-        best_s = min(best_s, time.perf_counter() - began_s)
-    return 2 * MiB / max(best_s, 1e-9)
+                (slope_s, _), covariance = np.polyfit(np.arange(len(steady_s)), steady_s, 1, cov=True)
+                piece_s = max(1e-9, float(slope_s))
+                return Bandwidth(self._piece_bytes / piece_s, float(covariance[0, 0]) ** 0.5 / piece_s)
+        return Bandwidth(self._piece_bytes * len(self._arrivals_s) / (self._arrivals_s[-1] - self._began_s))
