@@ -10,10 +10,9 @@ VENV ?= .venv
 MPI ?= auto
 MPI_DIR ?= .mpi
 PROGRAMS_DIR ?= .programs
-REPORTS ?= build/reports
 SIZES ?= 1 2 4
 FUZZ_SECONDS ?= 10
-# full: every test; quick: those that tests/tiers.py selects. For the verbs test-pure to test-slurm.
+# full: every test; quick, ci, rest: those that tests/tiers.py selects. For the verbs test-pure to test-slurm.
 TIER ?= full
 # no: `make test-full` leaves out `make chaos`
 CHAOS ?= yes
@@ -37,13 +36,15 @@ PURE = $(shell $(PY) tests/arch/layers.py)
 COVERAGE_MIN := 99
 # tests that run whole jobs in one process: tracing would make them, and tests/prop, twice as slow; the others cover the
 # pure modules
-JOBS := $(shell grep -rl --include='test_*.py' run_ranks tests/unit | sort)
+JOBS := $(shell grep -rl --include='test_*.py' -e run_ranks -e ddp_ranks tests/unit | sort)
 # the folders of test-pure beside tests/unit
 WITHOUT_MPI := tests/arch tests/docs tests/prop tests/native tests/gpu $(wildcard tests/release)
-ifeq ($(filter $(TIER),quick full),)
-$(error cannot use TIER=$(TIER): need quick or full)
+ifeq ($(filter $(TIER),quick ci rest full),)
+$(error cannot use TIER=$(TIER): need quick, ci, rest or full)
 endif
-QUICK := $(if $(filter quick,$(TIER)),--quick)
+QUICK := $(if $(filter-out full,$(TIER)),--tier=$(TIER))
+# the rest of a suite has its own reports, from which and the quick ones tests/tiers.py reads the durations
+REPORTS ?= build/reports$(if $(filter rest,$(TIER)),/rest)
 # the checks that need no root and no compiler beyond that of the build
 CHECKS := lint type test-pure test-device test-scripts test-mpi test-launch test-integrations examples
 SUITES := pure device scripts mpi launch integrations package net slurm
@@ -55,7 +56,7 @@ export PYTHON VENV MPI_DIR FUZZ_SECONDS TIER
 # many containers set it: then each of the hundreds of ranks that the checks start compiles the package anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv demo docs test test-full $(SUITES:%=test-%) chaos sanitize asan tsan fuzz bench $(BENCHES:%=bench-%) \
+.PHONY: help venv demo docs test test-rest coverage test-full $(SUITES:%=test-%) chaos sanitize asan tsan fuzz bench $(BENCHES:%=bench-%) \
     test-programs bench-verdicts gpu-compile gpu-check pictures lint format type build native examples clean .mpi/openmpi .mpi/mpich
 
 help: ## list the verbs
@@ -180,21 +181,24 @@ test: ## lint, types and the quick tier of the tests, real MPI included; ONLY=mp
 	$(if $(filter-out $(SUITES),$(PARTS)),$(error cannot run ONLY=$(ONLY): need some of $(SUITES)))
 	@$(MAKE) --no-print-directory TIER=quick $(or $(PARTS:%=test-%),$(CHECKS))
 
+test-rest: ## the coverage gate, and what CI runs of the same suites beyond the quick tier
+	@$(MAKE) --no-print-directory TIER=rest $(filter test-%,$(CHECKS))
+
 test-full: ## every test and case, coverage, sanitizers, as root the labs, and chaos (CHAOS=no leaves that out)
 	@[ "$$(id -u)" = 0 ] || echo "make: test-net and test-slurm are left out: they need root"
 	@$(MAKE) --no-print-directory TIER=full $(CHECKS) $$([ "$$(id -u)" != 0 ] || echo test-net test-slurm) \
 	    test-package sanitize gpu-compile $(if $(filter no,$(CHAOS)),,chaos)
 
-test-pure: build # tests without MPI; in the full tier also the coverage of the pure packages
+test-pure: build $(if $(filter rest full,$(TIER)),coverage) # tests without MPI
 	@mkdir -p $(REPORTS)
-ifeq ($(TIER),quick)
-	$(ONE_THREAD) $(PY) -m pytest --quick $(SIDE_BY_SIDE) tests/unit $(WITHOUT_MPI) --junitxml=$(REPORTS)/pure.xml
-else
+	$(ONE_THREAD) $(PY) -m pytest $(QUICK) $(SIDE_BY_SIDE) $(if $(filter rest full,$(TIER)),$(JOBS),tests/unit) \
+	    $(WITHOUT_MPI) --junitxml=$(REPORTS)/pure.xml
+
+coverage: build ## every unit test that runs no whole job; they must cover 99 % of the pure modules
+	@mkdir -p $(REPORTS)
 	$(ONE_THREAD) COVERAGE_FILE=$(REPORTS)/coverage $(PY) -m pytest $(SIDE_BY_SIDE) tests/unit \
-	    $(JOBS:%=--ignore=%) --cov=hpcps --cov-report= --junitxml=$(REPORTS)/pure.xml
+	    $(JOBS:%=--ignore=%) --cov=hpcps --cov-report= --junitxml=$(REPORTS)/coverage.xml
 	COVERAGE_FILE=$(REPORTS)/coverage $(PY) -m coverage report --include='$(PURE)' --precision=1 --fail-under=$(COVERAGE_MIN)
-	$(ONE_THREAD) $(PY) -m pytest $(SIDE_BY_SIDE) $(JOBS) $(WITHOUT_MPI) --junitxml=$(REPORTS)/jobs.xml
-endif
 
 test-device: build # tests on a GPU or the mock device; in the full tier with three delays of its streams
 	@mkdir -p $(REPORTS)
@@ -218,7 +222,7 @@ test-launch: build # whole jobs by mpirun: good ends, crashes, launch mistakes, 
 test-integrations: build # DDP, accelerate, Trainer and Lightning scripts beside torchrun, and hpcps compare
 	@mkdir -p $(REPORTS)
 	$(PY) -m pytest $(QUICK) tests/integrations --junitxml=$(REPORTS)/integrations.xml
-ifeq ($(TIER),full) # the quick tier has them in test-pure
+ifeq ($(TIER),full) # the other tiers have them in test-pure
 	$(ONE_THREAD) $(PY) -m pytest -q $(SIDE_BY_SIDE) tests/unit/ddp
 endif
 
@@ -254,7 +258,7 @@ sanitize: asan tsan fuzz ## sanitizers and fuzzers on the C++ kernels
 
 asan: build # the tests of the kernels with the address and undefined-behaviour sanitizers
 	tests/sanitize/asan.sh
-ifeq ($(TIER),quick) # the full tier has it in test-pure
+ifneq ($(TIER),full) # the full tier has it in test-pure
 	$(PY) -m pytest -q tests/gpu/test_shim_sanitized.py
 endif
 

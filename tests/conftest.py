@@ -1,4 +1,4 @@
-"""The option ``--quick`` (see ``tiers.py``). This file also puts its folder on the path: tests import ``ranks``."""
+"""The option ``--tier`` (see ``tiers.py``). This file also puts its folder on the path: tests import ``ranks``."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ import gc
 from dataclasses import replace
 
 import pytest
-from tiers import limit_examples, read_limits, select_quick
+from tiers import limit_examples, select_tier
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--quick", action="store_true", help="run only the quick tier, as `make test` does")
+    parser.addoption("--tier", choices=("quick", "ci", "rest"), help="run only that tier; `make test` runs quick")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if not config.getoption("quick"):
+    if not config.getoption("tier"):
         return
-    kept = select_quick(items, read_limits())
+    kept = select_tier(items, config.getoption("tier"))
     config.hook.pytest_deselected(items=[item for item in items if item not in kept])
     items[:] = [item for item in items if item in kept]
     for item in items:

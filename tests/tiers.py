@@ -1,16 +1,22 @@
-"""The quick tier: which tests ``pytest --quick`` keeps. Without that option everything runs.
+"""The tiers of the tests, which ``pytest --tier`` selects. Without that option everything runs.
 
-A test is in the quick tier unless it has the marker ``full`` or ``quick.toml`` limits its number of cases. The
-selection depends only on the collected tests, so MPI ranks and xdist workers agree on it.
+    ci      all tests but those with the marker ``full``, and no more cases than ``ci.toml`` allows
+    quick   of those, no more cases than ``quick.toml`` allows: what `make test` runs
+    rest    the ci tier without the quick one
+
+The selection depends only on the collected tests, so MPI ranks and xdist workers agree on it. A new test is in every
+tier. ``python tests/tiers.py`` rewrites ``quick.toml`` from the durations that ``.ci/run`` left in build/reports.
 """
 
 from __future__ import annotations
 
+import statistics
 import sys
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
+from xml.etree import ElementTree
 
 import pytest
 
@@ -19,21 +25,27 @@ if sys.version_info >= (3, 11):
 else:
     import tomli as tomllib
 
-__all__ = ["case_limit", "limit_examples", "pick_cases", "read_limits", "select_quick"]
+__all__ = ["case_limit", "limit_examples", "pick_cases", "read_limits", "select_tier"]
 
 TESTS = Path(__file__).resolve().parent
 QUICK_EXAMPLES = 15
-"""Most examples of a hypothesis test in the quick tier."""
+"""Most examples of a hypothesis test in any tier."""
+QUICK_BUDGET_S = {"device": 2.5, "mpi_launch": 5.0, "integrations": 12.5, "scripts": 0.7, "mpi": 0.9}
+"""By folder: the time that all cases of one function may take in the quick tier."""
+OTHER_BUDGET_S = 0.7
 
 
-def read_limits() -> dict[str, int]:
-    """The patterns of ``quick.toml`` in file order, each with its number of cases."""
-    return tomllib.loads((TESTS / "quick.toml").read_text())
+def read_limits(tier: str) -> dict[str, int]:
+    """The patterns of a tier's file in order, each with its number of cases."""
+    return tomllib.loads((TESTS / f"{tier}.toml").read_text())
 
 
 def case_limit(name: str, limits: Mapping[str, int]) -> int | None:
     """The limit of the last pattern that matches ``folder/file.py::function``; None where there is none."""
-    return next((limit for pattern, limit in reversed(limits.items()) if fnmatchcase(name, pattern)), None)
+    matches = (
+        limit for key, limit in reversed(limits.items()) if key == name or ("*" in key and fnmatchcase(name, key))
+    )
+    return next(matches, None)
 
 
 def pick_cases(cases: Sequence[Mapping[str, object]], limit: int) -> list[int]:
@@ -58,8 +70,14 @@ def pick_cases(cases: Sequence[Mapping[str, object]], limit: int) -> list[int]:
     return sorted(picked)
 
 
-def select_quick(items: Sequence[pytest.Item], limits: Mapping[str, int]) -> set[pytest.Item]:
-    """The items of the quick tier."""
+def select_tier(items: Sequence[pytest.Item], tier: str) -> set[pytest.Item]:
+    """The items of a tier."""
+    in_ci = _within(items, read_limits("ci"))
+    quick = _within([item for item in items if item in in_ci], read_limits("quick"))
+    return {"ci": in_ci, "quick": quick, "rest": in_ci - quick}[tier]
+
+
+def _within(items: Sequence[pytest.Item], limits: Mapping[str, int]) -> set[pytest.Item]:
     by_function: dict[str, list[pytest.Item]] = defaultdict(list)
     for item in items:
         if item.get_closest_marker("full") is None:
@@ -84,3 +102,28 @@ def limit_examples(item: pytest.Item) -> None:
     settings = getattr(owner, attribute, None)
     if settings is not None and settings.max_examples > QUICK_EXAMPLES:
         setattr(owner, attribute, type(settings)(settings, max_examples=QUICK_EXAMPLES))
+
+
+def quick_limits(reports: Path) -> dict[str, int]:
+    """The number of cases that fit the budget, for each function with more. MPI tests count with their longest run."""
+    durations: dict[str, dict[str, float]] = defaultdict(lambda: defaultdict(float))
+    for report in reports.rglob("*.xml"):
+        for case in ElementTree.parse(report).iter("testcase") if "-net" not in str(report) else ():
+            path = case.attrib["classname"].removeprefix("tests.").replace(".", "/") + ".py"
+            if (TESTS / path).exists() and not path.startswith(("slurm/", "package/")):
+                cases = durations[f"{path}::{case.attrib['name'].partition('[')[0]}"]
+                cases[case.attrib["name"]] = max(cases[case.attrib["name"]], float(case.attrib["time"]))
+    limits = {}
+    for name, cases in sorted(durations.items()):
+        budget_s = QUICK_BUDGET_S.get(name.partition("/")[0], OTHER_BUDGET_S)
+        if sum(cases.values()) > budget_s and not name.startswith(("arch/", "docs/")):
+            limits[name] = int(budget_s / statistics.fmean(cases.values()))
+    return limits
+
+
+if __name__ == "__main__":
+    found = quick_limits(Path(sys.argv[1] if len(sys.argv) > 1 else TESTS.parent / "build" / "reports"))
+    head = (
+        "# Most cases of each slow test function in `make test`; CI runs the others. tests/tiers.py writes this file.\n"
+    )
+    (TESTS / "quick.toml").write_text(head + "".join(f'"{name}" = {limit}\n' for name, limit in found.items()))

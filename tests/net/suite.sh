@@ -5,7 +5,7 @@
 #
 #   tests/net/suite.sh [STACK...]      default: openmpi mpich
 #
-# Environment: TIER  quick: only the quick tier of tests/mpi, the restart on the first stack only, and no job of 32
+# Environment: TIER  ci: only that tier of tests/mpi, the restart on the first stack only, and no job of 32
 #                    ranks (default full)
 #
 # A check that is missing fails. The last line is `net: N passed, N failed`, counted in checks.
@@ -15,7 +15,7 @@ python=${VENV:-.venv}/bin/python
 [ $# -gt 0 ] || set -- openmpi mpich
 passed=0 failed=0
 quick=()
-[ "${TIER:-full}" != quick ] || quick=(-- --quick)
+[ "${TIER:-full}" != ci ] || quick=(-- --tier=ci)
 
 check() { # check NAME COMMAND...
     local name=$1 started=$SECONDS rc=0
@@ -41,13 +41,13 @@ for stack; do
         tests/net/run.sh "$stack" 4 --min-bytes 100000 -- python -m hpcps run --server-num 1 \
         --log-dir "build/reports/$stack-net/digits" examples/digits.py
     check "$stack: a host that is lost" tests/net/lost_host.sh "$stack"
-    if [ "${TIER:-full}" != quick ] || [ "$stack" = "$1" ]; then
+    if [ "${TIER:-full}" != ci ] || [ "$stack" = "$1" ]; then
         check "$stack: restarts on the surviving hosts" \
             tests/net/inside.sh "$stack" 5 "$python" -m pytest -q "${quick[@]:1}" tests/net/test_host_loss.py
         check "$stack: a restart from replicas" tests/net/replicas.sh "$stack"
     fi
 done
-[ "${TIER:-full}" = quick ] || check "32 ranks on 8 nodes" tests/net/many_ranks.sh "${1:-openmpi}"
+[ "${TIER:-full}" = ci ] || check "32 ranks on 8 nodes" tests/net/many_ranks.sh "${1:-openmpi}"
 check "what the doctor finds" tests/net/doctor.sh "${1:-openmpi}"
 check "a firewall between two nodes" tests/net/firewall.sh "${1:-openmpi}"
 echo "net: $passed passed, $failed failed"
