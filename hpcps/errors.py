@@ -47,11 +47,11 @@ class LaunchError(HpcpsError):
 
 
 class PlanError(HpcpsError):
-    """No plan satisfies the constraints, for example with more workers than samples in a batch."""
+    """No batch sizes, groups or shards satisfy the constraints, as with more workers than samples in a batch."""
 
 
 class PlanMismatchError(PlanError):
-    """Ranks that must share a plan computed different ones."""
+    """Ranks that must share a shard layout computed different ones."""
 
 
 class ProtocolError(HpcpsError):

@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from hpcps.coordinator.state_machine import Coordinator, Reply
+from hpcps.coordinator.state_machine import Coordinator, Response
 from hpcps.protocol.batch_messages import AssignmentRequest, BarrierEnter, BarrierLeave, BatchAssignment
 
 __all__ = ["Cluster", "Worker"]
@@ -194,13 +194,13 @@ class Cluster:
         worker.asked += 1
         self.hand_out(self.made.on_request(request))
 
-    def hand_out(self, replies: list[Reply]) -> None:
-        for rank, reply in replies:
+    def hand_out(self, responses: list[Response]) -> None:
+        for rank, response in responses:
             worker = self.workers[rank]
-            if isinstance(reply, BarrierLeave):
+            if isinstance(response, BarrierLeave):
                 worker.state = "begins"
             else:
-                worker.orders[reply.epoch, reply.index] = reply
-                worker.seen.append(reply.generation)
-                if reply.groups:
-                    worker.news.append(reply)
+                worker.orders[response.epoch, response.index] = response
+                worker.seen.append(response.generation)
+                if response.groups:
+                    worker.news.append(response)

@@ -27,7 +27,7 @@ from hpcps.comm.channel import Channel
 from hpcps.core.config import RunConfig
 from hpcps.core.emulation import server_device, worker_device
 from hpcps.core.events import Event
-from hpcps.core.plan import Roles
+from hpcps.core.layout import Roles
 from hpcps.runtime.features import make_features
 from hpcps.runtime.job import Job
 from hpcps.server.loop import ServerLoop
@@ -159,7 +159,7 @@ def run_ranks(
     timeout_s: float = 60.0,
     make_rule: MakeRule = make_torch_rule,
     hosts: Mapping[int, int] | None = None,
-    replies: Callable[[], Any] = lambda: None,
+    responses: Callable[[], Any] = lambda: None,
 ) -> Outcome:
     """Run a worker function on every worker; returns when all ranks have left, or raises the first error.
 
@@ -172,7 +172,7 @@ def run_ranks(
         timeout_s: longest time of the whole job; past it the stacks of all threads are printed.
         make_rule: makes the servers' optimizers.
         hosts: by world rank, a number that the ranks of one host have in common; others have a host each.
-        replies: makes what sums and encodes a server's chunks on a device.
+        responses: makes what sums and encodes a server's chunks on a device.
     """
     config = dataclasses.replace(config or RunConfig(), server_num=num_servers)
     config = dataclasses.replace(config, log=dataclasses.replace(config.log, progress_s=_QUIET_S))
@@ -186,7 +186,7 @@ def run_ranks(
     loops: list[ServerLoop] = []
     for rank, events in zip(roles.servers, server_logs, strict=True):
         channel = network.channels[rank]
-        channel.exchange.use_device(replies())
+        channel.exchange.use_device(responses())
         loops.append(
             ServerLoop(
                 channel,

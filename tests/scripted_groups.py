@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 import pytest
 
-from hpcps.core.plan import Group, Grouping
+from hpcps.core.layout import Group, Grouping
 from hpcps.policy import policies
 from hpcps.policy.grouping import GroupingDecision
 from hpcps.policy.regroup import RegroupFacts

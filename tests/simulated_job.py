@@ -16,7 +16,7 @@ from hpcps.coordinator.progress_meter import ProgressMeter
 from hpcps.coordinator.service import CoordinatorService
 from hpcps.core.config import RunConfig
 from hpcps.core.events import OptimizerEvent, TopologyEvent
-from hpcps.core.plan import Roles, TensorSpec
+from hpcps.core.layout import Roles, TensorSpec
 from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
 from hpcps.protocol.control import DecisionReport, ServerFacts
@@ -48,7 +48,7 @@ class Worker:
 
 class SimulatedJob:
     """All workers make one step at a time. ``busy_s`` counts only the first server's work: decoding a message,
-    deciding, encoding the replies, writing events and showing progress.
+    deciding, encoding the responses, writing events and showing progress.
     """
 
     num_events = 0
@@ -127,9 +127,9 @@ class SimulatedJob:
 
     def request(self, worker: Worker) -> None:
         epoch = worker.epoch
-        if worker.inbox and not epoch.is_planned(epoch.num_assigned):
-            epoch.note_plan(worker.inbox[0])
-        if not epoch.is_planned(index := epoch.request()):
+        if worker.inbox and not epoch.is_leased(epoch.num_assigned):
+            epoch.note_lease(worker.inbox[0])
+        if not epoch.is_leased(index := epoch.request()):
             request = AssignmentRequest(
                 rank=worker.rank, loader=0, epoch=0, index=index, num_epochs=1, done=epoch.num_done, staleness=0,
                 timed=worker.timed, step=worker.step, num_samples=round(sum(worker.timed[::2])), sent_s=worker.now_s,
@@ -140,7 +140,7 @@ class SimulatedJob:
 
     def train(self, worker: Worker) -> None:
         epoch = worker.epoch
-        assignment = epoch.next_planned() or worker.inbox.pop(0)
+        assignment = epoch.next_leased() or worker.inbox.pop(0)
         epoch.on_assignment(assignment, waited_s=0.0)
         epoch.num_done += 1
         worker.last, count = assignment, assignment.count

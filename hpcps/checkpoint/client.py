@@ -19,8 +19,8 @@ from hpcps.checkpoint.data_record import DataRecord
 from hpcps.checkpoint.loader_signals import IgnoreFirstTerm
 from hpcps.checkpoint.location import choose_directory, write_record
 from hpcps.checkpoint.messages import (
-    ResumeReply,
     ResumeRequest,
+    ResumeResponse,
     SaveDecision,
     SaveQuery,
     SaveResult,
@@ -32,7 +32,7 @@ from hpcps.checkpoint.replay import Replay, Script
 from hpcps.checkpoint.signals import interrupts
 from hpcps.checkpoint.staging import ShardStage
 from hpcps.core.config import REQUEUE, CheckpointConfig
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.errors import ConfigError
 from hpcps.protocol.arrays import write_arrays
 from hpcps.protocol.batch_messages import BatchAssignment, LoaderOpen
@@ -97,12 +97,12 @@ class CheckpointClient(LoopHooks):
         """Per checkpoint path, the servers that have taken their snapshot."""
         self._saved: dict[str, SaveResult] = {}
         self._places: list[SaveDecision] = []
-        self._recovered: list[ResumeReply] = []
+        self._recovered: list[ResumeResponse] = []
         control = loop.client.control
         control.register(SnapshotStarted, lambda held: self._held.setdefault(held.location, set()).add(held.server))
         control.register(SaveResult, lambda saved: self._saved.update({saved.location: saved}))
         control.register(SaveDecision, self._places.append)
-        control.register(ResumeReply, self._recovered.append)
+        control.register(ResumeResponse, self._recovered.append)
         loop.hooks.append(self)
         loop.worker.flow.on_no_loader.append(self._on_no_loader)
 

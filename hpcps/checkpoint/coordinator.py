@@ -16,12 +16,12 @@ from hpcps.checkpoint.directory import CheckpointDirectory, encode_index, mark_d
 from hpcps.checkpoint.index import JobDescription
 from hpcps.checkpoint.messages import CommitReplica, FileWritten, LoadResult, ResumeRequest, SaveQuery, StopRequest
 from hpcps.checkpoint.reader import CheckpointReader
-from hpcps.checkpoint.restore import is_damaged, open_for_job, resume_replies
+from hpcps.checkpoint.restore import is_damaged, open_for_job, resume_responses
 from hpcps.checkpoint.state_machine import CheckpointStateMachine, SafePoint
 from hpcps.checkpoint.stop_file import StopFile
 from hpcps.coordinator.position import CheckpointHook, Position
 from hpcps.coordinator.service import CoordinatorService
-from hpcps.core.plan import Route
+from hpcps.core.layout import Route
 from hpcps.errors import ConfigError, HpcpsError, StorageError
 from hpcps.files.hdf5_file import FileInfo
 from hpcps.server.feature import Handlers
@@ -57,7 +57,7 @@ class CheckpointCoordinator(CheckpointHook):
 
     Args:
         service: the job's coordinator.
-        job: the job; replaced once its plan is known.
+        job: the job; replaced once its shard layout is known.
         num_replicas: replica files on other hosts per in-memory checkpoint.
 
     Attributes:
@@ -226,10 +226,10 @@ class CheckpointCoordinator(CheckpointHook):
         reader, self.reader = self.reader, None
         assert reader is not None
         sys.stderr.write(f"hpcps: resuming from {path}, after {reader.metadata['num_batches']} global batches\n")
-        for rank, reply in zip(
-            self._workers, resume_replies(path, reader, num_workers=len(self._workers)), strict=True
+        for rank, response in zip(
+            self._workers, resume_responses(path, reader, num_workers=len(self._workers)), strict=True
         ):
-            self._service.send_to_worker(rank, reply)
+            self._service.send_to_worker(rank, response)
         self._service.state.resume_from(reader.metadata)
 
     def _allocate(self, num_batches: int, *, in_memory: bool) -> list[Action]:

@@ -11,8 +11,8 @@ import numpy as np
 import torch
 
 from hpcps import kernels
+from hpcps.core.layout import Shard
 from hpcps.core.names import plain_name
-from hpcps.core.plan import Shard
 from hpcps.errors import StorageError
 from hpcps.protocol.table_spec import ANY_ID
 from hpcps.torch.state.optimizer_state import OptimizerStates, join_optimizer_state

@@ -15,8 +15,8 @@ from hpcps.checkpoint.hooks import SnapshotHook
 from hpcps.checkpoint.reader import tensor_mismatches
 from hpcps.coordinator.position import Position
 from hpcps.core.config import RunConfig
-from hpcps.core.plan import Route, TensorSpec
-from hpcps.protocol.plan_wire import tensors_from_json, to_json
+from hpcps.core.layout import Route, TensorSpec
+from hpcps.protocol.layout_wire import tensors_from_json, to_json
 from hpcps.protocol.update_rule import RuleSpec
 
 __all__ = ["JobDescription"]

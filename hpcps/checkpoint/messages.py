@@ -18,7 +18,7 @@ __all__ = [
     "WorkerPaused",
     "SaveDecision",
     "ResumeRequest",
-    "ResumeReply",
+    "ResumeResponse",
     "SaveResult",
 ]
 
@@ -43,7 +43,7 @@ class ResumeRequest(ControlMessage):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ResumeReply(ControlMessage):
+class ResumeResponse(ControlMessage):
     """Coordinator to worker: the outcome of the resume. With a path, the servers have loaded that checkpoint.
 
     Args:
@@ -84,7 +84,7 @@ class LoadCheckpoint(ControlMessage):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoadResult(ControlMessage):
-    """Server to coordinator: the reply to `LoadCheckpoint` or `GatherReplicas`.
+    """Server to coordinator: the response to `LoadCheckpoint` or `GatherReplicas`.
 
     Args:
         server: index of the server.
@@ -191,7 +191,7 @@ class SaveResult(ControlMessage):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerPaused(ControlMessage):
-    """Worker to every server: its group has no push in flight, and sends none until the server replies.
+    """Worker to every server: its group has no push in flight, and sends none until the server responses.
 
     The coordinator sends it on behalf of a worker that will not reach the batch at which the others save.
 

@@ -22,8 +22,8 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcps.checkpoint.directory import Checkpoint
+from hpcps.core.layout import Piece, Route, Shard, TensorSpec
 from hpcps.core.names import plain_name
-from hpcps.core.plan import Piece, Route, Shard, TensorSpec
 from hpcps.errors import StorageError
 from hpcps.files.hdf5_file import read_file
 

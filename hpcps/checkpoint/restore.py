@@ -6,13 +6,13 @@ from pathlib import Path
 
 from hpcps.checkpoint.directory import read_checkpoint
 from hpcps.checkpoint.index import JobDescription
-from hpcps.checkpoint.messages import ResumeReply
+from hpcps.checkpoint.messages import ResumeResponse
 from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.errors import ConfigError, StorageError
 from hpcps.files.hdf5_file import read_file
-from hpcps.protocol.plan_wire import route_from_json, tensors_from_json
+from hpcps.protocol.layout_wire import route_from_json, tensors_from_json
 
-__all__ = ["is_damaged", "open_for_job", "open_checkpoint", "resume_replies"]
+__all__ = ["is_damaged", "open_for_job", "open_checkpoint", "resume_responses"]
 
 _MAX_LISTED = 5
 """Mismatches that an error message lists."""
@@ -50,11 +50,11 @@ def open_for_job(path: Path, job: JobDescription) -> CheckpointReader:
     return reader
 
 
-def resume_replies(path: Path, reader: CheckpointReader, *, num_workers: int) -> list[ResumeReply]:
-    """The reply to each worker. If the number of workers has changed, all get the first worker's script state."""
+def resume_responses(path: Path, reader: CheckpointReader, *, num_workers: int) -> list[ResumeResponse]:
+    """The response to each worker. If the number of workers has changed, all get the first worker's script state."""
     about, arrays = reader.metadata, reader.arrays(0)
     return [
-        ResumeReply(
+        ResumeResponse(
             path=str(path),
             refusal="",
             epochs=[loader[0] for loader in about["loaders"]],

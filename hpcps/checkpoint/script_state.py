@@ -21,8 +21,8 @@ from hpcps.checkpoint.replay import RANDOM, Values
 from hpcps.checkpoint.rng_state import RngState
 from hpcps.checkpoint.staging import ShardStage
 from hpcps.checkpoint.update_state import restore_update, save_update, staged_shards
+from hpcps.core.layout import Shard
 from hpcps.core.names import plain_name
-from hpcps.core.plan import Shard
 from hpcps.errors import ConfigError
 from hpcps.torch.device.rng import WorkerRng
 from hpcps.torch.gradient.hooks import StepHooks
@@ -380,7 +380,7 @@ def _describe_late_params(model: TrainedModel) -> dict[int, dict[str, Any]]:
 
     The values of those that belong to the model are saved with its buffers.
     """
-    names, planned = {id(param): name for name, param in model.module.named_parameters()}, set(model.numbers)
+    names, registered = {id(param): name for name, param in model.module.named_parameters()}, set(model.numbers)
     return {
         number: {
             "name": names.get(id(param)),
@@ -388,5 +388,5 @@ def _describe_late_params(model: TrainedModel) -> dict[int, dict[str, Any]]:
             "values": None if id(param) in names else param,
         }
         for number, param in enumerate(model.all_params)
-        if number not in planned
+        if number not in registered
     }

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from hpcps.checkpoint.hooks import SnapshotHook
 from hpcps.checkpoint.reader import copy_shard
 from hpcps.comm.channel import Array
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.server.shard_store import ShardStore
 
 __all__ = ["Snapshot"]

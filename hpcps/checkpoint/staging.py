@@ -18,7 +18,7 @@ import numpy as np
 
 from hpcps.checkpoint.reader import Parts
 from hpcps.checkpoint.writer import NICE
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.core.units import MiB
 from hpcps.protocol.arrays import Array, Bytes, pack_arrays, padded_bytes
 from hpcps.protocol.shard_upload import upload_head

@@ -29,8 +29,8 @@ from hpcps.checkpoint.messages import (
     GatherReplicas,
     LoadCheckpoint,
     LoadResult,
-    ResumeReply,
     ResumeRequest,
+    ResumeResponse,
     SaveDecision,
     SaveResult,
     WorkerPaused,
@@ -229,7 +229,7 @@ class CheckpointStateMachine:
         """The job cannot resume; the workers raise this text."""
         self.phase = Phase.IDLE if self.directory else Phase.OFF
         return self._to_workers(
-            ResumeReply(path="", refusal=refusal, epochs=[], num_repeated=[], first_loader=0, script_state=b"")
+            ResumeResponse(path="", refusal=refusal, epochs=[], num_repeated=[], first_loader=0, script_state=b"")
         )
 
     def _try_candidate(self) -> list[Action]:

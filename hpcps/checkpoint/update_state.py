@@ -14,7 +14,7 @@ from typing import Any
 
 from hpcps.checkpoint.reader import file_layout
 from hpcps.checkpoint.staging import ShardStage
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.protocol.shard_upload import RESIDUAL, VALUES
 from hpcps.torch.reduce.chunk_reducer import Residuals
 from hpcps.torch.server.rules import restore_numbers_
@@ -27,7 +27,7 @@ from hpcps.worker.server_state import download_shard
 
 __all__ = ["restore_update", "save_update", "staged_shards"]
 
-_REPLY = f"{RESIDUAL}reply"
+_RESPONSE = f"{RESIDUAL}reply"
 
 
 def staged_shards(steps: Steps) -> list[Shard]:
@@ -55,7 +55,7 @@ def save_update(steps: Steps, stage: ShardStage) -> dict[str, Any]:
         return {"optimizers": None, "group": group if is_first else None}
     transfer = update.transfer
     residuals = transfer.reducer.residuals() if transfer.reducer is not None else Residuals({}, {})
-    named = {f"{RESIDUAL}{worker.worker_index}": residuals.push, _REPLY: residuals.reply}
+    named = {f"{RESIDUAL}{worker.worker_index}": residuals.push, _RESPONSE: residuals.response}
     remainders = _stage_state(stage, transfer, None if is_local else update.source, with_values=not is_local)
     for shard in worker.client.route.shards:
         for name, by_tensor in named.items():
@@ -138,8 +138,8 @@ def _restore_on_workers(steps: Steps, transfer: StateTransfer, saved: Mapping[st
         return
     late = {key: index for index, key in _late_params(steps, transfer).items()}
     residuals = []
-    for name in (f"{RESIDUAL}{worker.worker_index}", _REPLY):
-        shards = transfer.lossy_shards() if is_first or name != _REPLY else []
+    for name in (f"{RESIDUAL}{worker.worker_index}", _RESPONSE):
+        shards = transfer.lossy_shards() if is_first or name != _RESPONSE else []
         own = transfer.by_tensor({shard.key: download_shard(worker.client, shard, name).get(name) for shard in shards})
         own |= {late[key]: each for key, each in saved["late_residuals"].get(name, {}).items() if key in late}
         residuals.append(own)
@@ -154,5 +154,5 @@ def _late_params(steps: Steps, transfer: StateTransfer) -> dict[int, tuple[int, 
         for index, model in enumerate(steps.models)
         for number, param in enumerate(model.all_params)
     }
-    num_planned = sum(len(model.params) for model in steps.models)
-    return {index: keys[id(params[index])] for index in range(num_planned, len(params))}
+    num_registered = sum(len(model.params) for model in steps.models)
+    return {index: keys[id(params[index])] for index in range(num_registered, len(params))}

@@ -34,7 +34,7 @@ from hpcps.server.parts import ServerParts
 __all__ = ["NICE", "CheckpointWriter"]
 
 _NUM_RECENT = 8
-"""Checkpoints for which a late worker still gets an immediate reply."""
+"""Checkpoints for which a late worker still gets an immediate response."""
 NICE = 10
 """Niceness of the threads that work for a checkpoint, so that training steps take priority."""
 
@@ -112,9 +112,9 @@ class CheckpointWriter:
 
     def on_paused(self, message: WorkerPaused) -> FileWritten | None:
         """Begin the snapshot once all workers have paused. Returns the report of a skipped or failed checkpoint."""
-        reply = encode_control(SnapshotStarted(server=self._server, location=message.location))
+        response = encode_control(SnapshotStarted(server=self._server, location=message.location))
         if message.location in self._recent:
-            self._channel.send(message.rank, reply)
+            self._channel.send(message.rank, response)
             return None
         paused = self._paused.setdefault(message.location, {})
         paused.setdefault(message.rank, message)
@@ -123,7 +123,7 @@ class CheckpointWriter:
         del self._paused[message.location]
         self._recent.append(message.location)
         for rank in self._workers:
-            self._channel.send(rank, reply)
+            self._channel.send(rank, response)
         if any(each.skips for each in paused.values()):
             return self._report(message.location)
         self._preallocates = False

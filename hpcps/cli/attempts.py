@@ -123,7 +123,7 @@ class _Hosts:
             self._monitor = HostMonitor(
                 commands,
                 environ,
-                timeout_s=request.resolved.config.comm.silence_s,
+                timeout_s=request.resolved.config.comm.heartbeat_timeout_s,
                 on_return=lambda host: _say(f"{host} responds again; the next restart may use it"),
             )
 
@@ -173,7 +173,7 @@ class _Hosts:
         num_hosts = len(set(self._first.workers))
         min_hosts = request.min_hosts or int(not saves_itself(request))
         min_hosts = 0 if request.min_hosts >= num_hosts else min_hosts
-        wait_s = 0.0 if request.requeue else _RETURN_TIMEOUTS * request.resolved.config.comm.silence_s
+        wait_s = 0.0 if request.requeue else _RETURN_TIMEOUTS * request.resolved.config.comm.heartbeat_timeout_s
         end_s = time.monotonic() + wait_s
         while (layout := replace_lost(self._first, self._alive, gpus=gpus, min_hosts=min_hosts)) is None:
             if time.monotonic() >= end_s:
@@ -225,7 +225,7 @@ def _run_once(request: Request, environ: Mapping[str, str], hosts: _Hosts) -> Ou
             lost_hosts=hosts.watcher(connection),
         )
     hosts.note_report(connection)
-    may_hide_loss = Path(command.argv[0]).name != "srun" and not config.survive
+    may_hide_loss = Path(command.argv[0]).name != "srun" and not config.fault_tolerant
     if not code and may_hide_loss and connection is not None and _is_cut_short(connection, hosts):
         _say("the launcher has reported success, but the job did not reach its end")
         code = LOST

@@ -39,10 +39,10 @@ def main(arguments: Sequence[str]) -> int:
     Raises:
         HpcpsError: a value is missing or invalid, or the source cannot be read.
     """
-    from hpcps.forecast.advice import as_text, make_plan
+    from hpcps.forecast.advice import as_text, make_forecast
     from hpcps.forecast.inputs import read_scenario
 
     options = make_parser().parse_args(arguments)
-    plan = make_plan(read_scenario(options))
+    plan = make_forecast(read_scenario(options))
     print(json.dumps(plan, indent=2) if options.json else as_text(plan))
     return 0

@@ -70,7 +70,7 @@ def open_channel(
         servers=servers,
         workers=workers,
         deadline_s=settings.deadline_s,
-        max_inflight_pushes=settings.pushes_at_once,
+        max_inflight_pushes=settings.max_inflight_pushes,
     )
     channel.links = links
     channel.why_no_windows = slots if isinstance(slots, str) else ""

@@ -94,7 +94,7 @@ class Accumulator:
         if codec is Codec.NONE and not (payload.size == whole and payload.flags.c_contiguous):
             raise ProtocolError(
                 f"cannot add a payload: {payload.size} bytes, need {whole} for {self._numel} elements of"
-                f" {self._dtype}; run the same plan on every rank",
+                f" {self._dtype}; build the same model on every rank",
                 op="accumulate",
             )
         if not (math.isfinite(weight) and weight >= 0):
@@ -136,7 +136,7 @@ class Accumulator:
         if total.shape != (self._numel,) or total.dtype != self._dtype or self._has_sum or self._payloads:
             raise ProtocolError(
                 f"cannot restore a sum: got {total.shape} {total.dtype}, need {self._numel} elements of {self._dtype}"
-                " and an empty accumulator; run the same plan on every rank",
+                " and an empty accumulator; build the same model on every rank",
                 op="accumulate",
             )
         self._sum, self._has_sum = self._place.empty(self._numel, self._dtype), True

@@ -10,7 +10,7 @@ from hpcps.compression import dispatch
 from hpcps.compression.device import DEVICE_CODECS, Device, Task
 from hpcps.compression.error_feedback import ErrorFeedback
 from hpcps.core.codecs import Codec, CodecSpec
-from hpcps.core.plan import WIRE_DTYPES
+from hpcps.core.layout import WIRE_DTYPES
 from hpcps.errors import ConfigError
 from hpcps.kernels import Bytes, RealArray
 

@@ -1,6 +1,6 @@
 """The model of the two-hop exchange by which a `CodecTuner` chooses its ``auto`` codecs.
 
-All members must apply the same sum, so replies use one codec: the one that the slowest link needs. Nodes with faster
+All members must apply the same sum, so responses use one codec: the one that the slowest link needs. Nodes with faster
 links push with a less lossy codec if that costs no time.
 """
 
@@ -21,10 +21,10 @@ FREE_STEP_FRAC = 0.005
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinkCodecs:
-    """The codec of each node's pushes, and that of the replies."""
+    """The codec of each node's pushes, and that of the responses."""
 
     push: tuple[str, ...]
-    reply: str
+    response: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,31 +53,31 @@ def choose_link_codecs(tuner: CodecTuner, facts: LinkFacts, *, step: int) -> tup
     decision = tuner.decide(
         facts.candidates, lambda each: _seconds(facts, [each] * num_nodes, each), step=step, compute_s=facts.compute_s
     )
-    reply = decision.codec
-    preferred = list(filter(tuner.is_accurate, facts.candidates[: facts.candidates.index(reply)]))
-    limit_s = decision.times[reply.name].wait_s + FREE_STEP_FRAC * facts.compute_s
-    push = _relax(facts, reply, preferred, limit_s=limit_s)
-    return LinkCodecs(push=tuple(each.name for each in push), reply=reply.name), decision.reason
+    response = decision.codec
+    preferred = list(filter(tuner.is_accurate, facts.candidates[: facts.candidates.index(response)]))
+    limit_s = decision.times[response.name].wait_s + FREE_STEP_FRAC * facts.compute_s
+    push = _relax(facts, response, preferred, limit_s=limit_s)
+    return LinkCodecs(push=tuple(each.name for each in push), response=response.name), decision.reason
 
 
-def _relax(facts: LinkFacts, reply: Candidate, preferred: Sequence[Candidate], *, limit_s: float) -> list[Candidate]:
+def _relax(facts: LinkFacts, response: Candidate, preferred: Sequence[Candidate], *, limit_s: float) -> list[Candidate]:
     """Return the push codecs: all but the slowest nodes try a preferred codec, starting with the fastest."""
     rates = [host.link_bytes_per_s for host in facts.hosts[: len(facts.others.push_bytes)]]
-    push = [reply] * len(rates)
+    push = [response] * len(rates)
     for rate in sorted(set(rates), reverse=True)[:-1]:
         for other in preferred:
             tried = [other if own == rate else each for own, each in zip(rates, push, strict=True)]
-            if _seconds(facts, tried, reply).wait_s <= limit_s:
+            if _seconds(facts, tried, response).wait_s <= limit_s:
                 push = tried
                 break
     return push
 
 
-def _seconds(facts: LinkFacts, push: Sequence[Candidate], reply: Candidate) -> ExchangeTime:
+def _seconds(facts: LinkFacts, push: Sequence[Candidate], response: Candidate) -> ExchangeTime:
     volume = Volume(
         raw_bytes=facts.others.raw_bytes,
         push_bytes=tuple(fixed + each.num_bytes for fixed, each in zip(facts.others.push_bytes, push, strict=True)),
-        reply_bytes=facts.others.reply_bytes + reply.num_bytes,
+        response_bytes=facts.others.response_bytes + response.num_bytes,
     )
-    transfer_s = place_in_racks(facts.hosts, volume).seconds + max(each.seconds for each in (*push, reply))
+    transfer_s = place_in_racks(facts.hosts, volume).seconds + max(each.seconds for each in (*push, response))
     return ExchangeTime(transfer_s, max(transfer_s * fraction - left_s for left_s, fraction in facts.backlog))

@@ -8,10 +8,10 @@ from fnmatch import fnmatchcase
 
 from hpcps.core.codecs import CODECS, Codec, CodecSpec
 from hpcps.core.config import CompressionConfig
-from hpcps.core.plan import TensorSpec
+from hpcps.core.layout import TensorSpec
 from hpcps.errors import ConfigError
 
-__all__ = ["AUTO", "CodecRules", "auto_candidates", "codec_of_replies", "codec_of_rows"]
+__all__ = ["AUTO", "CodecRules", "auto_candidates", "codec_of_responses", "codec_of_rows"]
 
 AUTO = "auto"
 """The rule for parameters whose codec is chosen at run time."""
@@ -70,7 +70,7 @@ def auto_candidates(config: CompressionConfig, dtype: str) -> tuple[CodecSpec, .
     return tuple(spec for spec in specs if spec.codec is not Codec.FP32)  # for float32, fp32 duplicates none
 
 
-def codec_of_replies(push: Codec) -> Codec:
+def codec_of_responses(push: Codec) -> Codec:
     """Return the codec for the parameter deltas that a server sends to a group that pushes with ``push``."""
     return Codec(CODECS[push].response_codec)
 

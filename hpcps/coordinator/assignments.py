@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from hpcps.coordinator.batches import Batch
 from hpcps.coordinator.costs import CostTerms
-from hpcps.core.plan import Grouping
+from hpcps.core.layout import Grouping
 from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment
 
 __all__ = ["Assignments"]
@@ -31,9 +31,9 @@ class Assignments:
             part.terms = self._terms.get((loader, group.workers))
 
     def of_batch(
-        self, request: AssignmentRequest, batch: Batch, *, with_groups: bool, plan: Sequence[Batch] = ()
+        self, request: AssignmentRequest, batch: Batch, *, with_groups: bool, lease: Sequence[Batch] = ()
     ) -> BatchAssignment:
-        """The assignment of a worker's part of a batch, and of the following batches of its plan."""
+        """The assignment of a worker's part of a batch, and of the following batches of its lease."""
         rank, grouping = request.rank, batch.grouping
         start, count, group_count, group_start, batch_start, batch_frac = batch.slice_of(rank)
         assignment = BatchAssignment(
@@ -52,7 +52,7 @@ class Assignments:
             period=grouping.period,
             checkpoint_location=batch.checkpoint_dir,
             exits=batch.ends,
-            plan=[each.slice_of(rank) for each in plan],
+            lease=[each.slice_of(rank) for each in lease],
         )
         part = batch.part_of(rank)
         if part.terms is None:

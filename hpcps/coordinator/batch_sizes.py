@@ -18,7 +18,7 @@ from hpcps.coordinator.speeds import Report, Speeds
 from hpcps.coordinator.warmup import Warmup
 from hpcps.core.config import RunConfig
 from hpcps.core.events import SharesEvent
-from hpcps.core.plan import Grouping
+from hpcps.core.layout import Grouping
 from hpcps.errors import PlanError
 from hpcps.policy.capacity import CapacityFit
 from hpcps.policy.partition import BatchSizes, Partition, equal_batch_sizes, even_within, smallest_cap
@@ -105,7 +105,7 @@ class BatchSizer:
         self._partition = partition
         self._progress = progress
         self._report = report
-        self.min_batch_size = config.partition.min_share
+        self.min_batch_size = config.partition.min_batch_size
         self.limits = SizeLimits(config.partition, workers)
         self.warmup = Warmup(config.capacity, workers, limits=self.limits, partition=partition, report=report)
         self._behind = dict.fromkeys(workers, 0)
@@ -166,7 +166,7 @@ class BatchSizer:
             sizes.is_undecided
             and self.warmup.alternates
             and not loader.batch_sizes
-            and capacity.follow
+            and capacity.rebalance
             and step - self._first_step < capacity.history_steps
         ):
             return  # continue the warm-up: equal sizes would never reveal the cost per sample
@@ -254,7 +254,7 @@ class BatchSizer:
                 rank=message.rank,
             )
         own = partition.caps or (0,) * num_workers
-        high = [smallest_cap(partition.max_share, each) or batch for each in own]
+        high = [smallest_cap(partition.max_batch_size, each) or batch for each in own]
         if sum(high) < batch:
             max_size = f"{high[0]}" if len(set(high)) == 1 else ", ".join(map(str, high))
             raise PlanError(

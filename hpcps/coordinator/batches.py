@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from hpcps.coordinator.costs import CostTerms
-from hpcps.core.plan import Grouping
+from hpcps.core.layout import Grouping
 from hpcps.errors import ProtocolError
 from hpcps.protocol.batch_messages import Slice
 
@@ -110,8 +110,8 @@ class Pass:
     """Workers whose script left the pass early, with their batch count at that time. Their later parts are skipped."""
     first_left: dict[int, tuple[int, int]] = field(default_factory=dict)
     """By group index: the lowest such batch count, and the worker that has it."""
-    planned: dict[int, int] = field(default_factory=dict)
-    """For each worker that has followed a plan, the index of the batch after its last plan."""
+    leased: dict[int, int] = field(default_factory=dict)
+    """For each worker that has held a lease, the index of the batch after its last lease."""
 
     @property
     def num_made(self) -> int:

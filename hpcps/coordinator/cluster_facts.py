@@ -6,11 +6,11 @@ import dataclasses
 import math
 from collections.abc import Sequence
 
-from hpcps.compression.rules import AUTO, codec_of_replies
+from hpcps.compression.rules import AUTO, codec_of_responses
 from hpcps.core.codecs import Codec, CodecSpec
 from hpcps.core.config import RunConfig
 from hpcps.core.events import Event, OptimizerEvent, TopologyEvent
-from hpcps.core.plan import Route, Shard
+from hpcps.core.layout import Route, Shard
 from hpcps.policy.chunk_placement import HostRates
 from hpcps.policy.cost_model import ClusterFacts
 
@@ -45,8 +45,8 @@ def with_route(
     """
     used = sorted({shard.server for shard in route.shards})
     pushes = [_expected_codec(shard) for shard in route.shards]
-    replies = [
-        CodecSpec(codec=Codec.NONE if config.compression.replies == "off" else codec_of_replies(each.codec))
+    responses = [
+        CodecSpec(codec=Codec.NONE if config.compression.responses == "off" else codec_of_responses(each.codec))
         for each in pushes
     ]
 
@@ -60,7 +60,7 @@ def with_route(
         server_bytes_per_s=sum(rates[index] for index in used if rates) or math.inf,
         raw_bytes=sum(shard.num_bytes for shard in route.shards),
         push_bytes=wire_bytes(pushes),
-        reply_bytes=wire_bytes(replies),
+        response_bytes=wire_bytes(responses),
     )
 
 

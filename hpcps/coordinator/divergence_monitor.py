@@ -90,7 +90,7 @@ class DivergenceMonitor:
         # Empty batches count too, so an idle worker delays no check.
         self._steps[request.rank] += num_batches if trains else 0
         for name, total, weight in zip(request.logged, request.sums, request.weights, strict=True):
-            if name == self._config.guard.loss_name:
+            if name == self._config.divergence.loss_name:
                 self._loss_sum += total
                 self._loss_weight += weight
         self._num_due += before < self._next_check <= self._steps[request.rank]

@@ -10,7 +10,7 @@ from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from hpcps.core.plan import Group, Grouping
+from hpcps.core.layout import Group, Grouping
 
 __all__ = ["Beside", "LeadTracker"]
 
@@ -42,7 +42,7 @@ class LeadTracker:
         self._credit = dict.fromkeys(workers, 0)
         """Extra batches that count as finished."""
         self._asked: dict[int, tuple[int, int | None]] = dict.fromkeys(workers, (-1, None))
-        """Each worker's latest batch that it asked for and, if a plan came with it, its lag at that time."""
+        """Each worker's latest batch that it asked for and, if a lease came with it, its lag at that time."""
         self._front = -1
         """The highest batch that any worker has asked for."""
         self._inside: dict[int, int] = {}
@@ -60,7 +60,7 @@ class LeadTracker:
         self._place(rank)
 
     def assign(self, rank: int, number: int, *, num_following: int = 0) -> None:
-        """Record that batch ``number`` is assigned to a worker, and the following batches of its plan."""
+        """Record that batch ``number`` is assigned to a worker, and the following batches of its lease."""
         self._given[rank], self._front = number + 1 + num_following, max(self._front, number)
         self._asked[rank] = number, self._front - number if num_following else None
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from hpcps.core.plan import Grouping
+from hpcps.core.layout import Grouping
 from hpcps.policy.local_steps import needs_longer_period
 
 __all__ = ["MergeWaits"]

@@ -21,7 +21,7 @@ class Pauses:
         self._waiting: dict[int, Pause] = {}
 
     def on_pause(self, message: Pause) -> list[tuple[int, PauseEnd]]:
-        """Return the workers that may continue now, each with its reply."""
+        """Return the workers that may continue now, each with its response."""
         point = message.step, message.place
         if message.waits and point <= self._passed:
             return [(message.rank, PauseEnd(merges=False))]

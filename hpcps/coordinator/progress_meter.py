@@ -78,7 +78,7 @@ class ProgressMeter:
         elif request.num_samples or request.step:
             self._counts[rank] = request.sent_s, self._counts[rank][1] + request.num_samples
         if len(request.step) == len(STEP_FIELDS):
-            self._num_unsettled[rank] -= max(1, len(request.timed) // 2)  # after a plan, the last of several steps
+            self._num_unsettled[rank] -= max(1, len(request.timed) // 2)  # after a lease, the last of several steps
             if self._num_unsettled[rank] < 0:
                 self._steps[rank].append(_ROW.pack(*request.step))
 

@@ -20,7 +20,7 @@ from hpcps.coordinator.speeds import Report
 from hpcps.coordinator.stalls import Stalls
 from hpcps.core.config import RunConfig
 from hpcps.core.events import GroupingEvent, GroupingFixedEvent, GroupingKeptEvent, RowsEvent
-from hpcps.core.plan import Group, Grouping
+from hpcps.core.layout import Group, Grouping
 from hpcps.errors import DataError
 from hpcps.policy.cost_model import ClusterFacts, WorkerFacts
 from hpcps.policy.group_count import ChooseGroups, ChooseLocalGroups

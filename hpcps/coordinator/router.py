@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from hpcps.coordinator.speeds import Report
 from hpcps.core.config import RunConfig
 from hpcps.core.events import MovedEvent, RouteEvent
-from hpcps.core.plan import Route
+from hpcps.core.layout import Route
 from hpcps.errors import ProtocolError
 from hpcps.policy.rebalance import (
     Rebalance,
@@ -131,7 +131,7 @@ class Router:
         return self._apply(self._policy.decide(self._facts())) if self.is_idle else []
 
     def on_drain(self, message: DrainTo) -> list[tuple[int, Move]]:
-        """Restrict the shards to the given servers. Migrations that have not started are planned again.
+        """Restrict the shards to the given servers. Migrations that have not started are chosen again.
 
         Raises:
             ProtocolError: no server is given, or one that does not exist.
@@ -153,8 +153,8 @@ class Router:
         Raises:
             ProtocolError: no such migration is in flight.
         """
-        planned, epoch = self._in_flight.get(message.key, (None, 0))
-        if planned is None or (epoch, planned.target) != (message.epoch, message.server):
+        pending, epoch = self._in_flight.get(message.key, (None, 0))
+        if pending is None or (epoch, pending.target) != (message.epoch, message.server):
             raise ProtocolError(
                 f"cannot accept that shard {message.key} moved to server {message.server} in epoch {message.epoch}:"
                 f" in flight are {sorted(self._in_flight)}; run the same hpcps on every rank",
@@ -162,21 +162,21 @@ class Router:
                 op="move",
             )
         del self._in_flight[message.key]
-        self._count_memory(planned)
-        self.route = self.route.with_shard_on(planned.key, server=planned.target, epoch=epoch)
-        self._moved_at[planned.key] = self._num_polls
-        for server in (planned.source, planned.target):
-            self._disturbed[server].add(planned.key)
+        self._count_memory(pending)
+        self.route = self.route.with_shard_on(pending.key, server=pending.target, epoch=epoch)
+        self._moved_at[pending.key] = self._num_polls
+        for server in (pending.source, pending.target):
+            self._disturbed[server].add(pending.key)
         self._report(
             MovedEvent(
                 epoch=epoch,
-                key=planned.key,
-                server=planned.target,
+                key=pending.key,
+                server=pending.target,
                 num_bytes=message.num_bytes,
                 seconds=message.seconds,
             )
         )
-        change = RouteChange(epoch=epoch, keys=[planned.key], servers=[planned.target])
+        change = RouteChange(epoch=epoch, keys=[pending.key], servers=[pending.target])
         if not self.is_idle:
             return [change], self._start_moves()
         # Drained servers may hold shards that were in flight to them.
@@ -279,11 +279,11 @@ class Router:
         """Start queued migrations, up to the in-flight limit."""
         messages = []
         while self._waiting and len(self._in_flight) < MAX_IN_FLIGHT:
-            planned = self._waiting.popleft()
+            pending = self._waiting.popleft()
             self._epoch += 1
-            self._in_flight[planned.key] = (planned, self._epoch)
-            move = Move(key=planned.key, epoch=self._epoch, target=planned.target)
-            messages.append((planned.source, move))
+            self._in_flight[pending.key] = (pending, self._epoch)
+            move = Move(key=pending.key, epoch=self._epoch, target=pending.target)
+            messages.append((pending.source, move))
         return messages
 
 

@@ -1,6 +1,6 @@
 """The coordinator's runtime, on the first server.
 
-Passes messages to the state machines for batches and routing, sends their replies, logs their decisions and displays
+Passes messages to the state machines for batches and routing, sends their responses, logs their decisions and displays
 progress.
 """
 
@@ -17,7 +17,7 @@ from hpcps.coordinator.divergence_monitor import DivergenceMonitor, is_single_gr
 from hpcps.coordinator.pauses import Pauses
 from hpcps.coordinator.progress_meter import ProgressMeter
 from hpcps.coordinator.router import Router
-from hpcps.coordinator.state_machine import Coordinator, Reply
+from hpcps.coordinator.state_machine import Coordinator, Response
 from hpcps.core.config import RunConfig
 from hpcps.core.events import (
     CapacityEvent,
@@ -29,7 +29,7 @@ from hpcps.core.events import (
     SharesEvent,
     TopologyEvent,
 )
-from hpcps.core.plan import Roles, Route
+from hpcps.core.layout import Roles, Route
 from hpcps.errors import ProtocolError
 from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import (
@@ -191,8 +191,8 @@ class CoordinatorService:
         if isinstance(message, AssignmentRequest):  # by far the most frequent
             self._on_batch_message(message)
         elif isinstance(message, Pause):
-            for rank, reply in self._pauses.on_pause(message):
-                self.send_to_worker(rank, reply)
+            for rank, response in self._pauses.on_pause(message):
+                self.send_to_worker(rank, response)
         elif isinstance(message, ServerFacts):
             self._facts[message.server] = message
         elif isinstance(message, ServerLoad | DrainTo) and self.state.checkpoint_hook.saving:
@@ -251,7 +251,7 @@ class CoordinatorService:
 
     def _on_batch_message(self, message: ControlMessage) -> None:
         if isinstance(message, AssignmentRequest):
-            replies = self.state.on_request(message)
+            responses = self.state.on_request(message)
             self._progress.count(message)
             level = self._divergence.on_request(
                 message,
@@ -260,7 +260,7 @@ class CoordinatorService:
                 num_batches=self._num_requested(message),
             )
             if level is not None:
-                replies += self._set_sync_level(level)
+                responses += self._set_sync_level(level)
         elif isinstance(message, LoaderOpen):
             self.state.on_loader(message)
             return
@@ -271,7 +271,7 @@ class CoordinatorService:
             self.state.on_order(message)
             return
         elif isinstance(message, PositionReport):
-            replies = self.state.on_position(message)
+            responses = self.state.on_position(message)
         elif isinstance(message, ControlFlowCheck):
             self.state.on_control_flow(message)
             return
@@ -279,24 +279,24 @@ class CoordinatorService:
             self.state.on_row_migration(message)
             return
         elif isinstance(message, StepDropped):
-            replies = self.state.on_dropped(message)
+            responses = self.state.on_dropped(message)
         elif isinstance(message, BarrierEnter):
-            replies = self.state.on_barrier(message)
+            responses = self.state.on_barrier(message)
         else:
             raise ProtocolError(
                 f"cannot accept {type(message).__name__} on a server; run the same hpcps on every rank",
                 rank=self._channel.rank,
             )
-        for rank, reply in replies:
-            self.send_to_worker(rank, reply)
+        for rank, response in responses:
+            self.send_to_worker(rank, response)
 
     def _num_requested(self, request: AssignmentRequest) -> int:
-        """The batches that a request stands for: itself, and those before it that a plan covered."""
+        """The batches that a request stands for: itself, and those before it that a lease covered."""
         name = request.rank, request.loader
         before, self._indices[name] = self._indices.get(name, -1), request.index
         return max(1, request.index - before)
 
-    def _set_sync_level(self, level: int) -> list[Reply]:
+    def _set_sync_level(self, level: int) -> list[Response]:
         """Apply a new level of the divergence monitor; returns assignments for workers that no longer have to wait."""
         self._own_level = level
         for rank in self.roles.servers[1:]:

@@ -88,7 +88,7 @@ class SizeLimits:
         total, given, reported = loader.global_batch, self.given_caps, self._all()
         if not any(own.max_samples or own.awaits_memory for own in reported):
             return given
-        high = upper_bounds(total, len(given), max_share=self._config.max_share, caps=given)
+        high = upper_bounds(total, len(given), max_batch_size=self._config.max_batch_size, caps=given)
         measured = held = [own.max_samples for own in reported]
         if not loader.costs and any(own.awaits_memory for own in reported):
             room = list(map(smallest_cap, measured, high))
@@ -102,7 +102,7 @@ class SizeLimits:
     def high(self, loader: Loader) -> list[int]:
         """Each worker's maximum local batch size under all limits; without any, the global batch."""
         caps = self.caps(loader)
-        return upper_bounds(loader.global_batch, len(caps), max_share=self._config.max_share, caps=caps)
+        return upper_bounds(loader.global_batch, len(caps), max_batch_size=self._config.max_batch_size, caps=caps)
 
     def memory_bound(self, counts: Sequence[int]) -> tuple[int, ...]:
         """World ranks of the workers whose measured memory cap is below these sizes."""

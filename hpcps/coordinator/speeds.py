@@ -211,7 +211,7 @@ class Speeds:
         self._spare_fits = min(self._max_fits, self._spare_fits + len(steps) * self._max_fits / len(self._workers))
         for step in steps:
             worker.num_steps += 1
-            if worker.num_steps > self._config.drop_steps and (self._config.follow or not worker.measured):
+            if worker.num_steps > self._config.drop_steps and (self._config.rebalance or not worker.measured):
                 moved |= self._step(rank, worker, step)
         if moved:
             worker.reported_level = worker.level.level
@@ -233,7 +233,7 @@ class Speeds:
         """
         self._fits = None
         for rank, worker in self._workers.items():
-            if not self._config.follow and rank not in self._unmeasured:
+            if not self._config.rebalance and rank not in self._unmeasured:
                 continue
             since = list(steps[rank])[-len(worker.history) :] if worker.history else []
             worker.history.replace(since)

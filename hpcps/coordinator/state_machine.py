@@ -2,7 +2,7 @@
 
 Runs on the first server. Every decision is made here once and sent to the workers in batch assignments, so no two ranks
 can decide differently. Reads no clock: the workers report their step times. See `batches`, `batch_sizes`, `regrouping`,
-`lead_tracker`, `backlog`, `plans`, `assignments`, `position` and `consistency` for the parts.
+`lead_tracker`, `backlog`, `leases`, `assignments`, `position` and `consistency` for the parts.
 
 A request costs the same whatever the number of workers. Work over all workers is done only when a batch is created.
 """
@@ -20,14 +20,14 @@ from hpcps.coordinator.batches import Batch, Loader, Pass
 from hpcps.coordinator.consistency import ControlFlow, check_early_exit, check_same_data
 from hpcps.coordinator.costs import Costs, CostTerms
 from hpcps.coordinator.lead_tracker import Beside, LeadTracker
+from hpcps.coordinator.leases import Leases
 from hpcps.coordinator.links import Links
 from hpcps.coordinator.orders import Orders
-from hpcps.coordinator.plans import Plans
 from hpcps.coordinator.position import CheckpointHook, LoaderPositions, Position
 from hpcps.coordinator.regrouping import Regrouping
 from hpcps.coordinator.speeds import Report, Speeds
 from hpcps.core.config import RunConfig
-from hpcps.core.plan import Grouping
+from hpcps.core.layout import Grouping
 from hpcps.errors import ProtocolError
 from hpcps.policy.cost_model import ClusterFacts, WorkerFacts
 from hpcps.policy.partition import smallest_cap
@@ -49,9 +49,9 @@ from hpcps.protocol.batch_messages import (
 )
 from hpcps.protocol.order_messages import OrderDigest, OrderLength
 
-__all__ = ["Coordinator", "Reply"]
+__all__ = ["Coordinator", "Response"]
 
-Reply = tuple[int, BatchAssignment | BarrierLeave | PositionRequest | StepDropped]
+Response = tuple[int, BatchAssignment | BarrierLeave | PositionRequest | StepDropped]
 """The destination's world rank, and the message."""
 
 _MAX_PROBE_WARMUPS = 10
@@ -89,7 +89,7 @@ class Coordinator:
         self._loaders: dict[int, Loader] = {}
         self._costs = Costs(config.capacity, workers, learn=policies.learn, report=report)
         self._assignments = Assignments()
-        self._plans = Plans(config, workers)
+        self._leases = Leases(config, workers)
         self._orders = Orders(len(workers))
         self._barriers: dict[int, set[int]] = {}
         self._control_flow = ControlFlow(len(workers))
@@ -97,7 +97,7 @@ class Coordinator:
         """By a group's first worker: generation, number and position of the last gradient that a member dropped."""
         self._ssp = config.staleness.ssp
         self._backlog = Backlog()
-        self._replies: list[Reply] = []
+        self._responses: list[Response] = []
         self.num_batches = 0
         """Global training batches created so far, including those of earlier attempts."""
         self._positions = LoaderPositions(self._loaders)
@@ -170,7 +170,7 @@ class Coordinator:
         if self.trains(message.loader):
             self.progress.epoch_total = message.num_samples
 
-    def on_request(self, request: AssignmentRequest) -> list[Reply]:
+    def on_request(self, request: AssignmentRequest) -> list[Response]:
         """A worker requests a batch and reports its finished steps, which may also release waiting workers.
 
         Raises:
@@ -200,34 +200,34 @@ class Coordinator:
             self._leads.finish(request.rank, pass_.offset + request.done)
             check_early_exit(request, pass_)
         if request.leaves:
-            self._end_plans(request, pass_)
+            self._end_leases(request, pass_)
             pass_.leave(request.rank, request.done)
         if not (self._backlog.is_empty and self._respond(request)):
             self._backlog.add(request)
         return self._respond_to_all(wake_all=self._leads.slowest != slowest)
 
-    def on_position(self, report: PositionReport) -> list[Reply]:
-        """A worker that follows a plan reports its position, which may release waiting workers."""
+    def on_position(self, report: PositionReport) -> list[Response]:
+        """A worker that holds a lease reports its position, which may release waiting workers."""
         pass_ = self._loaders[report.loader].pass_of(report.epoch)
         check_early_exit(report, pass_)
         self._leads.finish(report.rank, pass_.offset + report.done)
         return self._respond_to_all()
 
-    def _end_plans(self, request: AssignmentRequest, pass_: Pass) -> None:
-        """When the first worker leaves a pass, uncount the batches that only plans had, and ask where the others are.
+    def _end_leases(self, request: AssignmentRequest, pass_: Pass) -> None:
+        """When the first worker leaves a pass, uncount the batches that only leases had, and ask where the others are.
 
         One that continues would otherwise wait for its group without a word.
         """
-        if pass_.planned and not pass_.left:
+        if pass_.leased and not pass_.left:
             self.num_batches -= max(0, pass_.num_made - request.index)
             self._leads.rewind(self.num_batches)
             self._request_positions(request.loader, request.epoch, pass_)
 
     def _request_positions(self, loader: int, epoch: int, pass_: Pass) -> None:
         ask = PositionRequest(loader=loader, epoch=epoch)
-        self._replies += [(rank, ask) for rank in pass_.planned if rank not in pass_.ended]
+        self._responses += [(rank, ask) for rank in pass_.leased if rank not in pass_.ended]
 
-    def _take_back(self, request: AssignmentRequest, loader: Loader) -> list[Reply]:
+    def _take_back(self, request: AssignmentRequest, loader: Loader) -> list[Response]:
         """A worker only peeked at the first batches of an epoch; it gets them again when it trains on them."""
         asked = self._backlog.withdraw(request)
         num_made = loader.undo_peek(request.rank, request.epoch)
@@ -243,7 +243,7 @@ class Coordinator:
         """A worker announces a collective operation; see `ControlFlow.check`."""
         self._control_flow.check(message)
 
-    def on_dropped(self, message: StepDropped) -> list[Reply]:
+    def on_dropped(self, message: StepDropped) -> list[Response]:
         """A worker dropped a step. A group's first such message goes to the other members, which must drop it too."""
         if message.generation != self.grouping.generation:
             return []  # that group is about to be dissolved
@@ -254,7 +254,7 @@ class Coordinator:
         self._dropped[members[0]] = name
         return [(rank, message) for rank in members if rank != message.member]
 
-    def set_ssp(self, steps: int) -> list[Reply]:
+    def set_ssp(self, steps: int) -> list[Response]:
         """Limit how many steps a group may be ahead of the slowest one.
 
         A new or tighter bound counts from now on. Otherwise a group that is far ahead would wait for the slowest one to
@@ -325,25 +325,25 @@ class Coordinator:
         """Merge all workers into one group at the next safe point, or return to the groups of the configured mode."""
         self._regrouping.request_single_group(together)
 
-    def _respond_to_all(self, *, wake_all: bool = True) -> list[Reply]:
+    def _respond_to_all(self, *, wake_all: bool = True) -> list[Response]:
         """Respond to every request that need not wait; one response may release further requests."""
         if not self._backlog.is_empty:
             self._backlog.wake(None if wake_all else ())
             self._backlog.serve(self._respond)
-        replies, self._replies = self._replies, []
-        return replies
+        responses, self._responses = self._responses, []
+        return responses
 
     def _respond(self, request: AssignmentRequest) -> bool:
         """Give a worker its part of a batch; False while it has to wait for slower workers."""
         loader, rank, index = self._loaders[request.loader], request.rank, request.index
         pass_ = loader.pass_of(request.epoch)
         num_made = pass_.num_made
-        if not request.leaves and index < pass_.planned.get(rank, 0):
-            return True  # a plan has answered it
+        if not request.leaves and index < pass_.leased.get(rank, 0):
+            return True  # a lease covers it
         if rank not in pass_.left and pass_.assigned.get(rank, 0) < min(index, num_made):
             return False  # its earlier requests come first
         if rank in pass_.left or (index >= num_made and pass_.exhausted):
-            self._replies.append((rank, self._end(request, pass_)))
+            self._responses.append((rank, self._end(request, pass_)))
             return True
         if index > num_made or (self._ssp and loader.trains and not self._may_take(request, pass_)):
             return False
@@ -351,17 +351,17 @@ class Coordinator:
             if self._awaits_reports(loader, pass_, request):
                 return False
             self._create_batch(loader, pass_, request)
-        batch, plan, with_groups = pass_.assign(rank, index), list[Batch](), False
+        batch, lease, with_groups = pass_.assign(rank, index), list[Batch](), False
         if loader.trains:
             group = batch.grouping.group_of(rank)
             if group.index not in batch.begun:
                 batch.begun.add(group.index)
                 self._backlog.wake(group.workers if len(group.workers) > 1 else ())
-            if self._plans.are_used(loader) and not (self._ssp or loader.costs):
-                plan = self._plan(loader, pass_, request, batch)
-            with_groups = self._regrouping.assign(rank, batch.grouping.generation, num_batches=1 + len(plan))
-            self._leads.assign(rank, pass_.offset + index, num_following=len(plan))
-        self._replies.append((rank, self._assignments.of_batch(request, batch, with_groups=with_groups, plan=plan)))
+            if self._leases.are_used(loader) and not (self._ssp or loader.costs):
+                lease = self._lease(loader, pass_, request, batch)
+            with_groups = self._regrouping.assign(rank, batch.grouping.generation, num_batches=1 + len(lease))
+            self._leads.assign(rank, pass_.offset + index, num_following=len(lease))
+        self._responses.append((rank, self._assignments.of_batch(request, batch, with_groups=with_groups, lease=lease)))
         return True
 
     def _awaits_reports(self, loader: Loader, pass_: Pass, request: AssignmentRequest) -> bool:
@@ -374,12 +374,12 @@ class Coordinator:
             is_prompt = bool(request.step) and request.done == request.index and self._regrouping.may_split_at_uplink
         return is_prompt and bool(pass_.batches)  # some worker has not reported the previous one
 
-    def _plan(self, loader: Loader, pass_: Pass, request: AssignmentRequest, first: Batch) -> list[Batch]:
+    def _lease(self, loader: Loader, pass_: Pass, request: AssignmentRequest, first: Batch) -> list[Batch]:
         """Assign a worker the batches after the requested one, up to a checkpoint or a change of groups."""
         if pass_.left or self._interleaves or first.ends:
             return []
-        plan: list[Batch] = []
-        wanted = self._plans.num_following(request, step=pass_.offset + request.index)
+        lease: list[Batch] = []
+        wanted = self._leases.num_following(request, step=pass_.offset + request.index)
         group, after = first.grouping.group_of(request.rank).index, request.index + 1 - pass_.first
         for at in range(after, after + wanted):
             if at == len(pass_.batches):
@@ -390,10 +390,10 @@ class Coordinator:
             if batch.grouping is not first.grouping or batch.checkpoint_dir or batch.ends:
                 break
             batch.begun.add(group)
-            plan.append(batch)
-        if plan:
-            pass_.assigned[request.rank] = pass_.planned[request.rank] = request.index + 1 + len(plan)
-        return plan
+            lease.append(batch)
+        if lease:
+            pass_.assigned[request.rank] = pass_.leased[request.rank] = request.index + 1 + len(lease)
+        return lease
 
     def _may_take(self, request: AssignmentRequest, pass_: Pass) -> bool:
         """True unless the worker is too far ahead. It always gets a batch that another member of its group has."""
@@ -421,16 +421,16 @@ class Coordinator:
                 self._backlog.wake()
         return self._assignments.of_end(request, grouping, with_groups=with_groups)
 
-    def on_barrier(self, message: BarrierEnter) -> list[Reply]:
+    def on_barrier(self, message: BarrierEnter) -> list[Response]:
         """A worker reached a barrier; the last one releases it. Workers at a barrier hold no other worker back."""
         arrived = self._barriers.setdefault(message.index, set())
         arrived.add(message.rank)
-        replies: list[Reply] = []
+        responses: list[Response] = []
         if len(arrived) == len(self._workers):
             del self._barriers[message.index]
             self._leads.reset_leads()
-            replies += [(rank, BarrierLeave(index=message.index)) for rank in self._workers]
-        return replies + self._respond_to_all()
+            responses += [(rank, BarrierLeave(index=message.index)) for rank in self._workers]
+        return responses + self._respond_to_all()
 
     def _facts(self, loader: Loader) -> dict[int, WorkerFacts]:
         """The facts from which groups are formed; equal for all workers while speeds are unknown."""
@@ -458,7 +458,7 @@ class Coordinator:
             progress.epoch = max(progress.epoch, request.epoch)
         progress.num_epochs = max(progress.num_epochs, request.num_epochs)
         progress.staleness = max(progress.staleness, request.staleness)
-        self._plans.note_memory(request, step=self.num_batches)
+        self._leases.note_memory(request, step=self.num_batches)
         self._links.record(request.rank, request.links)
         steps, renewed = self._costs.record(request)
         self._regrouping.merge_waits.record(request.rank, request.merge_wait_s)
@@ -540,7 +540,7 @@ class Coordinator:
                 loader.costs,
                 list(part.counts.values()),
                 fits=[fits[rank] for rank in part.counts] if fits and len(part.counts) > 1 else (),
-                caps=[smallest_cap(self._config.partition.max_share, caps[rank]) for rank in part.counts],
+                caps=[smallest_cap(self._config.partition.max_batch_size, caps[rank]) for rank in part.counts],
             )
             for part in batch.parts
         ]

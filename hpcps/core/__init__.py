@@ -1,1 +1,1 @@
-"""Settings, cluster description, plans, units and event schemas, shared by all other packages."""
+"""Settings, cluster description, shard layouts, units and event schemas, shared by all other packages."""

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hpcps.core.config import EmulateConfig
-from hpcps.core.plan import Roles
+from hpcps.core.layout import Roles
 from hpcps.errors import ConfigError, LaunchError
 
 __all__ = [

@@ -269,7 +269,7 @@ class StepEvent(Event, frozen=True, kw_only=True):
         wait_s: time spent waiting for other ranks.
         step_s: time since the end of the previous step.
         staleness: versions between the parameters used and those on the servers.
-        push_bytes: gradient bytes sent: pushes, and the replies of the two-hop exchange.
+        push_bytes: gradient bytes sent: pushes, and the responses of the two-hop exchange.
         pull_bytes: the corresponding bytes received.
         raw_bytes: uncompressed size of the pushes.
         num_rows: distinct embedding rows looked up per batch.
@@ -414,7 +414,7 @@ class ExchangeEvent(Event, frozen=True, kw_only=True):
         num_chunks: number of gradient chunks.
         chunk_bytes: uncompressed size of the largest chunk.
         push_codecs: codec by node; several codecs are joined by +.
-        reply_codec: codec of the replies, in the same format.
+        reply_codec: codec of the responses, in the same format.
         predicted_s: busy time per step of the busiest link or CPU.
         reason: why this plan was chosen.
         is_collective: an MPI collective reduces the chunks, and no host is an aggregator.

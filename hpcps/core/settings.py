@@ -3,8 +3,7 @@
 Precedence, lowest first: defaults, the script's ``hpcps.init(...)``, the TOML file, the command line. Within a layer
 the later value wins. An unknown name is an error that suggests the nearest one. No input is evaluated.
 
-A renamed setting has a documented name and an old name. Both are accepted everywhere, and all output uses the
-documented one. The old name is the path of the dataclass field, because events and checkpoints store it.
+A renamed setting has a documented name and an old name. Both are accepted everywhere; see `Alias`.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from types import MappingProxyType
 
 from hpcps.core.config import RunConfig
 from hpcps.core.config.deprecated import DEPRECATED, deprecations, upgrade
-from hpcps.core.config.fields import describe
+from hpcps.core.config.fields import aliases_of, describe
 from hpcps.core.config.values import abbreviate, reader_of
 from hpcps.core.settings_file import MAX_DEPTH, read_toml
 from hpcps.errors import ConfigError
@@ -59,18 +58,15 @@ SLURM = "first component of the Slurm job"
 
 DEFAULT_SOURCE = "default"
 
-_RENAMED = {
-    "survive": "fault_tolerant",
-    "capacity.follow": "capacity.rebalance",
-    "partition.min_share": "partition.min_batch_size",
-    "partition.max_share": "partition.max_batch_size",
-    "routing.move": "routing.migrate",
-    "guard": "divergence",
-    "staleness.patience": "staleness.pull_wait_frac",
-    "staleness.patience_s": "staleness.pull_wait_s",
-    "comm.sums": "comm.intra_node_reduce",
-    "comm.pushes_at_once": "comm.max_inflight_pushes",
-    "comm.silence_s": "comm.heartbeat_timeout_s",
+_SECTIONS: Mapping[str, type] = {
+    field.name: type(field.default)
+    for field in dataclasses.fields(RunConfig)
+    if dataclasses.is_dataclass(field.default)
+}
+_RENAMED = aliases_of(RunConfig) | {
+    f"{section}.{field}": f"{section}.{name}"
+    for section, kind in _SECTIONS.items()
+    for field, name in aliases_of(kind).items()
 }
 """Field path to documented name, for single settings and for whole sections."""
 
@@ -164,11 +160,6 @@ def _settings_of(section: str, owner: type) -> Iterator[_Setting]:
 
 _SETTINGS = tuple(_settings_of("", RunConfig))
 _BY_NAME: Mapping[str, _Setting] = {s.name: s for s in _SETTINGS} | {s.path: s for s in _SETTINGS}
-_SECTIONS: Mapping[str, type] = {
-    field.name: type(field.default)
-    for field in dataclasses.fields(RunConfig)
-    if dataclasses.is_dataclass(field.default)
-}
 
 
 def names() -> tuple[str, ...]:

@@ -1,9 +1,9 @@
-"""The agreement of a DDP script's workers at each backward pass: loss weights, and the next plan.
+"""The agreement of a DDP script's workers at each backward pass: loss weights, and the next partition.
 
 Each worker contributes one row of numbers. Every decision follows from the rows alone, so all workers make it alike.
 
-Several groups must not wait for each other, so they plan only now and then. The rows of the backward passes between two
-plans are *postponed*: sent at once, and checked at the next plan. That needs predicted weights.
+Several groups must not wait for each other, so they rebalance only now and then. The rows of the backward passes
+between two partitions are *postponed*: sent at once, and checked at the next partition. That needs predicted weights.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ import numpy as np
 from torch.utils.hooks import RemovableHandle
 
 from hpcps.ddp.datasets import digest_dataset
-from hpcps.ddp.feed import Feed, Shape
+from hpcps.ddp.feed import AssignmentClient, LoaderSize
 from hpcps.ddp.guards import NUM_SAMPLED, DriftGuard, PassGuard, check_lengths
-from hpcps.ddp.loaders import Loaders, Match, Pass, ScriptLoader, Status
+from hpcps.ddp.loaders import LoaderPass, Loaders, Match, ScriptLoader, Status
 from hpcps.ddp.notices import Notices
 from hpcps.ddp.padding import agree_on_padding
-from hpcps.ddp.vetoes import Veto
+from hpcps.ddp.vetoes import EvenReason
 from hpcps.ddp.weighting import NUM_COLUMNS, LossReading, LossWeighting
 from hpcps.errors import DataError
 from hpcps.worker.client import Array, RequestHandle
@@ -33,8 +33,8 @@ __all__ = ["Balancer"]
 
 _MAX_SHARED = 3
 """Backward passes in a row before which several loaders were read. From then on they count as read together."""
-_PLAN_INTERVAL = 32
-"""Backward passes between two plans of several groups. The first ones come sooner, while the speeds are being found."""
+_REBALANCE_INTERVAL = 32
+"""Backward passes between two rebalancings of several groups. The first come sooner, while speeds are measured."""
 _STATE, _SYNCS, _SIZE, _IS_NEW, _PASS, _DRAWN, _ORDER, _PROPOSAL, _VETO, _SHARE, _LENGTHS, _SAMPLED = range(12)
 _LOSS = _SAMPLED + NUM_SAMPLED
 """Columns of the row."""
@@ -50,7 +50,7 @@ class _State(enum.IntEnum):
     DRAWING = 4
 
 
-_VETOES = (None, *Veto)
+_VETOES = (None, *EvenReason)
 
 
 @dataclass(slots=True)
@@ -68,20 +68,26 @@ class Balancer:
 
     Attributes:
         weighs: a loader has been balanced, so every backward pass needs weights.
-        is_uneven: an uneven plan has been scheduled.
-        feeds: the latest batch was from a balanced loader, and has advanced the `Feed`.
+        is_uneven: an uneven partition has been scheduled.
+        feeds: the latest batch was from a balanced loader, and has advanced the `AssignmentClient`.
         replicas: notices parameters that drift apart.
-        fixed_plan: proportions that replace the coordinator's proposals, for ``hpcps compare``.
+        fixed_partition: proportions that replace the coordinator's proposals, for ``hpcps compare``.
     """
 
     def __init__(
-        self, worker: WorkerContext, loaders: Loaders, *, feed: Feed, notices: Notices, weighting: LossWeighting
+        self,
+        worker: WorkerContext,
+        loaders: Loaders,
+        *,
+        feed: AssignmentClient,
+        notices: Notices,
+        weighting: LossWeighting,
     ) -> None:
         self.weighs = False
         self.is_uneven = False
         self.feeds = False
         self.replicas = DriftGuard()
-        self.fixed_plan: tuple[int, ...] = ()
+        self.fixed_partition: tuple[int, ...] = ()
         self._passes = PassGuard()
         self._worker = worker
         self._loaders = loaders
@@ -118,7 +124,7 @@ class Balancer:
         self._start(agreement)
         if self._is_split and self._weighting.never_predicts:
             self._notices.say_tied("the weights of its loss depend on all workers' batches, as those of tokens do")
-        rows = self._finish(agreement, plans=self._is_plan_due(batch))
+        rows = self._finish(agreement, rebalances=self._is_rebalance_due(batch))
         # A mean over a count is weighted from the first batch on, so that it has one meaning in the whole run.
         is_on_trial = batch.source is not None and _is_undecided(batch) and batch.source.loader.global_batch > 0
         if not (self.weighs or is_on_trial) or _is_unpooled(batch, rows):
@@ -135,8 +141,8 @@ class Balancer:
         agreement, self._deferred = self._deferred, None
         if agreement is None:
             return
-        if self._is_plan_due(agreement.batch):
-            self._verify(agreement, self._finish(agreement, plans=True))
+        if self._is_rebalance_due(agreement.batch):
+            self._verify(agreement, self._finish(agreement, rebalances=True))
             return
         self._postponed.append(agreement)
         try:
@@ -167,11 +173,11 @@ class Balancer:
     def _is_split(self) -> bool:
         return len(self._worker.client.grouping.groups) > 1
 
-    def _is_plan_due(self, batch: Match) -> bool:
+    def _is_rebalance_due(self, batch: Match) -> bool:
         if not self._is_split or _is_undecided(batch):
             return True
         self._num_split += 1
-        return self._num_split % _PLAN_INTERVAL == 0 or self._num_split.bit_count() == 1
+        return self._num_split % _REBALANCE_INTERVAL == 0 or self._num_split.bit_count() == 1
 
     def _check_postponed(self) -> None:
         while self._postponed:
@@ -188,21 +194,21 @@ class Balancer:
         return rows
 
     def _count(self, batch: Match) -> None:
-        """Count a backward pass that keeps the plan."""
+        """Count a backward pass that keeps the partition."""
         self._loaders.num_agreements += 1
         if batch.source is not None:
             loader = batch.source.loader
             batch.source.num_trained += batch.is_new
             self.feeds = loader.status is Status.BALANCED
             if self.feeds and batch.is_new:
-                self._feed.advance(Shape(loader.global_batch, loader.num_batches, True))
+                self._feed.advance(LoaderSize(loader.global_batch, loader.num_batches, True))
 
     def _verify(self, agreement: _Agreement, rows: Array) -> None:
         if self.weighs and not _is_unpooled(agreement.batch, rows):
             self._weighting.verify(agreement.loss, rows[:, _LOSS:], samples=rows[:, _SIZE], shares=rows[:, _SHARE])
 
     def _start(self, agreement: _Agreement) -> None:
-        """Send this worker's row. No batch is drawn from then until `_finish` has scheduled the plan."""
+        """Send this worker's row. No batch is drawn from then until `_finish` has scheduled the partition."""
         loss_columns = self._weighting.columns(agreement.loss)
         is_checked = self.weighs and agreement.syncs
         sampled = self.replicas.sample(is_uneven=self.is_uneven) if is_checked else []
@@ -211,18 +217,18 @@ class Balancer:
         head = self._head(agreement.batch, syncs=agreement.syncs)
         agreement.sent = self._send([*head, agreement.batch.share, agreement.batch.digest, *sampled, *loss_columns])
 
-    def _finish(self, agreement: _Agreement, *, plans: bool) -> Array:
-        """Return the rows of all workers, and schedule the next plan if it ``plans``."""
+    def _finish(self, agreement: _Agreement, *, rebalances: bool) -> Array:
+        """Return the rows of all workers, and schedule the next partition if it ``rebalances``."""
         try:
             self._check_postponed()
             rows = self._checked_rows(agreement)
             source = agreement.batch.source
-            if not plans:
+            if not rebalances:
                 self._count(agreement.batch)
                 return rows
             self._loaders.num_agreements += 1
             if source is not None and not np.ptp(rows[:, _PASS]):
-                self._plan(source, rows, agreement.loss)
+                self._rebalance(source, rows, agreement.loss)
         finally:
             self._loaders.lock.release()
         return rows
@@ -236,20 +242,20 @@ class Balancer:
         if source.loader.status is Status.UNDECIDED:
             self._num_shared = self._num_shared + 1 if len(active) > 1 else 0 if active else self._num_shared
             state = _State.READY if active == {source.loader} else _State.OTHER
-            veto = Veto.LOADERS if self._num_shared >= _MAX_SHARED else veto
+            veto = EvenReason.LOADERS if self._num_shared >= _MAX_SHARED else veto
         elif source.loader.status is Status.BALANCED:
-            state, veto = _State.BALANCED, veto if source.loader.is_faithful else Veto.SAMPLER
+            state, veto = _State.BALANCED, veto if source.loader.is_reproduced else EvenReason.SAMPLER
         position = source.schedule.number, source.schedule.num_drawn, source.order
         return [state, syncs, batch.size, batch.is_new, *position, self._feed.proposal, _VETOES.index(veto)]
 
-    def _plan(self, source: Pass, rows: Array, loss: LossReading) -> None:
+    def _rebalance(self, source: LoaderPass, rows: Array, loss: LossReading) -> None:
         """Decide whether a loader is balanced, and schedule the proposed sizes."""
         loader, start = source.loader, int(rows[:, _DRAWN].max())
         veto = _VETOES[int(rows[:, _VETO].max())]
         if len(set(rows[:, _ORDER]) - {0}) > 1:
-            veto = Veto.ORDER
+            veto = EvenReason.ORDER
         if loader.is_stream and _lacks_rows(rows):
-            veto = Veto.SKIPS
+            veto = EvenReason.SKIPS
         source.num_trained += bool(rows[0, _IS_NEW])
         verdict = self._weighting.verdict(rows[:, _LOSS:])
         reason = verdict.reason if veto is None else veto.value
@@ -266,22 +272,29 @@ class Balancer:
             self._notices.warn_even(text)
         self.feeds = loader.status is Status.BALANCED
         if self.feeds:
-            shape, plan = Shape(loader.global_batch, loader.num_batches, True), tuple(map(int, rows[:, _PROPOSAL]))
-            plan = self.fixed_plan or plan
+            shape, partition = (
+                LoaderSize(loader.global_batch, loader.num_batches, True),
+                tuple(map(int, rows[:, _PROPOSAL])),
+            )
+            partition = self.fixed_partition or partition
             if shape == self._feed.shape:
-                source.use(plan, start=start)
+                source.use(partition, start=start)
                 self.is_uneven |= loader.is_cut
             if rows[0, _IS_NEW] or shape != self._feed.shape:
                 self._feed.advance(shape)
 
-    def _check(self, source: Pass) -> Veto | None:
+    def _check(self, source: LoaderPass) -> EvenReason | None:
         """Check that all workers see the same global batch of the same data. Collective over the workers."""
         assert source.first is not None
         if (row_form := getattr(source.first, "row_form", None)) is not None:
             counts, forms = self._exchange(row_form).T
             source.loader.global_batch = int(counts.sum())
             is_small = counts.max() <= self._loaders.min_batch_size
-            found = {Veto.NO_ROWS: not forms.all(), Veto.SMALL: is_small, Veto.SHAPES: np.ptp(forms) or np.ptp(counts)}
+            found = {
+                EvenReason.NO_ROWS: not forms.all(),
+                EvenReason.SMALL: is_small,
+                EvenReason.SHAPES: np.ptp(forms) or np.ptp(counts),
+            }
             return next((veto for veto, holds in found.items() if holds), None)
         loader, pooled = source.loader, [index for part in source.first.parts or () for index in part]
         if self._digest[0] is not loader.dataset:
@@ -290,20 +303,20 @@ class Balancer:
                 self._digest = loader.dataset, digest
         order = zlib.crc32(repr(pooled).encode())
         size = len(loader.dataset) if hasattr(loader.dataset, "__len__") else 0
-        row = [source.first.is_faithful, order, size, self._digest[1], loader.num_batches]
+        row = [source.first.is_reproduced, order, size, self._digest[1], loader.num_batches]
         faithful, orders, sizes, digests, num_batches = self._exchange(row).T
         loader.global_batch = len(pooled)
         loader.num_batches = int(num_batches.min())
         ignores_rank = len(set(map(repr, source.first.parts or ()))) == 1  # it has chosen its samples in __init__
         vetoes = {
-            Veto.SAMPLER: not faithful.all() or (ignores_rank and np.ptp(orders)),
-            Veto.DATA: np.ptp(sizes) or (digests.all() and np.ptp(digests)),
-            Veto.ORDER: np.ptp(orders),
-            Veto.SMALL: len(pooled) <= self._loaders.min_batch_size * self._worker.num_workers,
+            EvenReason.SAMPLER: not faithful.all() or (ignores_rank and np.ptp(orders)),
+            EvenReason.DATA: np.ptp(sizes) or (digests.all() and np.ptp(digests)),
+            EvenReason.ORDER: np.ptp(orders),
+            EvenReason.SMALL: len(pooled) <= self._loaders.min_batch_size * self._worker.num_workers,
         }
         return next((veto for veto, holds in vetoes.items() if holds), None)
 
-    def _activate(self, source: Pass, loss: LossReading) -> str:
+    def _activate(self, source: LoaderPass, loss: LossReading) -> str:
         """Begin to balance a loader, or return the reason against it. Collective over the workers."""
         assert source.first is not None
         loader = source.loader
@@ -312,7 +325,7 @@ class Balancer:
         loader.is_uniform = padding.is_uniform
         loader.by_length = padding.cut
         if not (padding.is_uniform or padding.cut) and len(set(map(len, source.first.parts or ()))) > 1:
-            return Veto.VARIES.value
+            return EvenReason.VARIES.value
         loader.status, self.weighs = Status.BALANCED, True
         self._notices.say(f"balancing the loader of {_name(loader)}: global batches of {loader.global_batch} samples")
         self._notices.say(f"loss weights: {self._weighting.describe(loss)}")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hpcps.ddp.feed import Feed, Shape
+from hpcps.ddp.feed import AssignmentClient, LoaderSize
 from hpcps.ddp.loaders import ScriptLoader, Status
 from hpcps.ddp.notices import Notices
 from hpcps.worker.context import WorkerContext
@@ -11,14 +11,14 @@ __all__ = ["explain_even", "report_even"]
 
 
 def report_even(
-    worker: WorkerContext, feed: Feed, *, loader: ScriptLoader | None, num_samples: int, num_batches: int
+    worker: WorkerContext, feed: AssignmentClient, *, loader: ScriptLoader | None, num_samples: int, num_batches: int
 ) -> None:
     """Count a step of this many local samples, after ``num_batches`` batches in all. Collective over the workers."""
     shape = feed.shape
     if shape is None:
         num_steps = -(-loader.num_batches // num_batches) if loader is not None else 0
         rows = worker.client.gather([max(1, num_samples), num_steps], "the other workers' batch sizes")
-        shape = Shape(int(rows[:, 0].sum()), int(rows[:, 1].min()))
+        shape = LoaderSize(int(rows[:, 0].sum()), int(rows[:, 1].min()))
     feed.advance(shape)
 
 

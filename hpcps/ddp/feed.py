@@ -11,10 +11,10 @@ from hpcps.protocol.batch_messages import PROMPT_BATCHES, STREAM_SAMPLES
 from hpcps.worker.current_batch import WorkerEpoch
 from hpcps.worker.training_loop import TrainingLoop
 
-__all__ = ["Feed", "Shape"]
+__all__ = ["AssignmentClient", "LoaderSize"]
 
 
-class Shape(NamedTuple):
+class LoaderSize(NamedTuple):
     """The batches of a loader; ``num_batches`` is 0 if unknown."""
 
     global_batch: int
@@ -22,7 +22,7 @@ class Shape(NamedTuple):
     is_balanced: bool = False
 
 
-class Feed:
+class AssignmentClient:
     """One worker's requests. All workers must make the same calls.
 
     Attributes:
@@ -30,18 +30,19 @@ class Feed:
     """
 
     def __init__(self, loop: TrainingLoop) -> None:
-        self.shape: Shape | None = None
+        self.shape: LoaderSize | None = None
         self._size = 0
         self._num_batches = 0
         self._loop = loop
-        self._loaders: dict[Shape, int] = {}
-        self._epochs: dict[Shape, WorkerEpoch] = {}
+        self._loaders: dict[LoaderSize, int] = {}
+        self._epochs: dict[LoaderSize, WorkerEpoch] = {}
 
     @property
     def proposal(self) -> int:
         """The local batch size that the coordinator proposes for `shape`; 0 before the first batch.
 
-        At the start of a job it is the reply to the latest `advance`, so that a straggler is relieved one step sooner.
+        At the start of a job it is the response to the latest `advance`, so that a straggler is relieved one step
+        sooner.
         """
         if self.shape is None or not self.shape.is_balanced or self._num_batches > PROMPT_BATCHES:
             return self._size
@@ -51,7 +52,7 @@ class Feed:
         upcoming = self._loop.preview_assignment(epoch)
         return self._size if upcoming.end else upcoming.count
 
-    def advance(self, shape: Shape) -> None:
+    def advance(self, shape: LoaderSize) -> None:
         """Count a batch, report the measurements, and take the next proposal."""
         loop = self._loop
         if shape != self.shape:
@@ -71,7 +72,7 @@ class Feed:
         for hook in loop.hooks:
             hook.before_batch(assignment)
 
-    def _begin_epoch(self, shape: Shape) -> None:
+    def _begin_epoch(self, shape: LoaderSize) -> None:
         loop = self._loop
         if shape not in self._loaders:
             num_samples = shape.global_batch * shape.num_batches or STREAM_SAMPLES

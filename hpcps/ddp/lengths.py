@@ -30,25 +30,28 @@ class LengthCut:
     known_elems: int
     caps: tuple[int, ...]
 
-    def decide(self, lengths: Sequence[Sequence[int]], plan: Sequence[int], *, least: int) -> list[list[int]] | None:
+    def decide(
+        self, lengths: Sequence[Sequence[int]], partition: Sequence[int], *, least: int
+    ) -> list[list[int]] | None:
         """Return each worker's positions in the pooled batch; None if nothing fits, or equal workers gain nothing.
 
         A worker gets at most the rows that came with its longest one under torchrun, or else ``known_elems``.
-        Both limits grow by the factor by which the plan, which respects its measured memory, exceeds the even size.
+        Both limits grow by the factor by which the partition, which respects its measured memory, exceeds the even
+        size.
 
         Args:
             lengths: of the samples in each of torchrun's batches.
-            plan: local batch sizes in proportion to the workers' speeds.
+            partition: local batch sizes in proportion to the workers' speeds.
             least: rows of every worker.
         """
         padded = [[-(-max(1, each) // self.multiple) * self.multiple for each in part] for part in lengths]
         pooled = [(each, max(len(part), self.known_elems // each)) for part in padded for each in part]
-        if len(pooled) < least * len(plan):
+        if len(pooled) < least * len(partition):
             return None
         order = sorted(range(len(pooled)), key=lambda position: -pooled[position][0])
-        speeds = [max(1, each) for each in plan]
+        speeds = [max(1, each) for each in partition]
         search = _Search([pooled[position] for position in order], speeds, self.caps, least)
-        by_speed = sorted(range(len(plan)), key=lambda worker: -speeds[worker])
+        by_speed = sorted(range(len(partition)), key=lambda worker: -speeds[worker])
         found = [each for each in (search.shortest(by_speed), search.shortest(by_speed[::-1])) if each is not None]
         if not found:
             return None
@@ -56,7 +59,7 @@ class LengthCut:
         even_time = max(len(part) * max(part, default=0) for part in padded) / speeds[0]
         if len(set(speeds)) == 1 and time > (1 - _MIN_GAIN_FRAC) * even_time:
             return None
-        return [sorted(order[runs[worker]]) for worker in range(len(plan))]
+        return [sorted(order[runs[worker]]) for worker in range(len(partition))]
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
-"""Cuts the batches of a DDP script's loaders by the agreed plan, and finds the batch that a forward pass is for.
+"""Cuts the batches of a DDP script's loaders by the agreed partition, and finds the batch that a forward pass is for.
 
-A *plan* is the local batch size of every worker. It starts at a batch number that no worker has prefetched yet, so all
-cut each batch alike without communication. A loader stays even until it is known to feed training.
+A *partition* is the local batch size of every worker. It starts at a batch number that no worker has prefetched yet, so
+all cut each batch alike without communication. A loader stays even until it is known to feed training.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from hpcps.ddp.guards import SkipGuard
 from hpcps.ddp.inspection import node_counts
 from hpcps.ddp.lengths import LengthCut
 from hpcps.ddp.replay import GlobalBatch, RankEpoch
-from hpcps.ddp.vetoes import Veto
+from hpcps.ddp.vetoes import EvenReason
 from hpcps.torch.data.sampler import scaled_part
 from hpcps.torch.trace.padding_trial import ObservedBatch
 
-__all__ = ["Loaders", "Match", "Part", "Pass", "Schedule", "ScriptLoader", "Status", "cut"]
+__all__ = ["Loaders", "Match", "Part", "LoaderPass", "Schedule", "ScriptLoader", "Status", "cut"]
 
 _NUM_PASSES = 4
 """Recent passes among which a forward pass is matched."""
@@ -55,16 +55,16 @@ class Drawn(Protocol):
     @property
     def parts(self) -> list[list[Any]] | None: ...
     @property
-    def is_faithful(self) -> bool: ...
+    def is_reproduced(self) -> bool: ...
 
 
-def cut(plan: Sequence[int], worker: int, *, total: int, least: int) -> slice | None:
-    """Return a worker's part of ``total`` samples in a plan's proportions; None if not all can get ``least``."""
-    spare, num_spare = [max(0, count - least) for count in plan], total - least * len(plan)
+def cut(partition: Sequence[int], worker: int, *, total: int, least: int) -> slice | None:
+    """Return a worker's part of ``total`` samples in a partition's proportions; None if not all can get ``least``."""
+    spare, num_spare = [max(0, count - least) for count in partition], total - least * len(partition)
     if num_spare < 0 or not any(spare):
         return None
     start = sum(spare[:worker])
-    part = scaled_part(start, start + spare[worker], planned=sum(spare), actual=num_spare)
+    part = scaled_part(start, start + spare[worker], nominal=sum(spare), actual=num_spare)
     return slice(part.start + least * worker, part.stop + least * (worker + 1))
 
 
@@ -77,8 +77,8 @@ class ScriptLoader:
         child_context: how a child process that reads the dataset is started.
         num_batches: per epoch; 0 if unknown.
         global_batch: samples of its first global batch, once the workers have compared their loaders; 0 before.
-        plan: for the passes that begin from now on; empty: even.
-        is_faithful: all replays of its sampler have reproduced this worker's own batches.
+        partition: for the passes that begin from now on; empty: even.
+        is_reproduced: all replays of its sampler have reproduced this worker's own batches.
         is_batch_first: the first dimension of the model's input has always been the local batch size.
         has_repeats: two forward passes have followed each other without a draw.
         num_delivered: batches that the script has received and no forward pass has taken; None if unknown.
@@ -97,14 +97,14 @@ class ScriptLoader:
         self.num_batches = num_batches
         self.status = Status.UNDECIDED
         self.global_batch = 0
-        self.plan: tuple[int, ...] = ()
-        self.is_faithful = True
+        self.partition: tuple[int, ...] = ()
+        self.is_reproduced = True
         self.is_batch_first = True
         self.has_repeats = False
         self.num_delivered: int | None = None
         self.observed: list[ObservedBatch] = []
         self.is_uniform = False
-        self.veto: Veto | None = None
+        self.veto: EvenReason | None = None
         self.by_length: LengthCut | None = None
         self.node_counts: deque[int] = deque(maxlen=_NUM_NODE_COUNTS)
         self.loaders = loaders
@@ -112,8 +112,8 @@ class ScriptLoader:
 
     @property
     def is_cut(self) -> bool:
-        """Whether its plan gives other batches than torchrun's."""
-        return len(set(self.plan)) > 1 or (bool(self.plan) and self.by_length is not None)
+        """Whether its partition gives other batches than torchrun's."""
+        return len(set(self.partition)) > 1 or (bool(self.partition) and self.by_length is not None)
 
     def split(self, batches: Iterable[Any]) -> Iterator[list[int]]:
         epoch = iter(batches)
@@ -138,18 +138,18 @@ class ScriptLoader:
             return None
         return self.observed[-1] if self.observed[-1].indices is batch.indices else None
 
-    def begin_pass(self) -> Pass:
+    def begin_pass(self) -> LoaderPass:
         """Return a new pass, which stays even under ``torch.no_grad()``."""
         if not torch.is_grad_enabled():
-            return Pass(self, Schedule(-1, ()))
+            return LoaderPass(self, Schedule(-1, ()))
         self.num_delivered = self.num_delivered or None  # a wrapper of the sampler may hide this pass's deliveries
         if self._schedule.number != self.loaders.num_agreements:
-            self._schedule = Schedule(self.loaders.num_agreements, self.plan)
-        return Pass(self, self._schedule)
+            self._schedule = Schedule(self.loaders.num_agreements, self.partition)
+        return LoaderPass(self, self._schedule)
 
 
 class Schedule:
-    """The plans of the passes over a loader that began between the same two agreements.
+    """The partitions of the passes over a loader that began between the same two agreements.
 
     They share it because one worker may have an extra pass, for example to look at a batch.
 
@@ -158,21 +158,21 @@ class Schedule:
         num_drawn: the most batches that one of them has drawn, including prefetched ones.
     """
 
-    def __init__(self, number: int, plan: tuple[int, ...]) -> None:
+    def __init__(self, number: int, partition: tuple[int, ...]) -> None:
         self.number = number
         self.num_drawn = 0
-        self._starts, self._plans = [0], [plan]
+        self._starts, self._partitions = [0], [partition]
 
-    def add(self, plan: tuple[int, ...], *, start: int) -> None:
-        """Use a plan from batch ``start`` on."""
-        if plan != self._plans[-1]:
+    def add(self, partition: tuple[int, ...], *, start: int) -> None:
+        """Use a partition from batch ``start`` on."""
+        if partition != self._partitions[-1]:
             self._starts.append(start)
-            self._plans.append(plan)
+            self._partitions.append(partition)
 
-    def plan_of(self, index: int) -> tuple[int, ...]:
-        """Return the plan of a batch that is being drawn."""
+    def partition_of(self, index: int) -> tuple[int, ...]:
+        """Return the partition of a batch that is being drawn."""
         self.num_drawn = max(self.num_drawn, index + 1)
-        return self._plans[bisect.bisect_right(self._starts, index) - 1]
+        return self._partitions[bisect.bisect_right(self._starts, index) - 1]
 
 
 class Part(NamedTuple):
@@ -183,7 +183,7 @@ class Part(NamedTuple):
     digest: int = 0
 
 
-class Pass:
+class LoaderPass:
     """One iteration over a loader.
 
     Attributes:
@@ -207,10 +207,10 @@ class Pass:
         self.num_trained = 0
         self.is_closed = False
 
-    def use(self, plan: tuple[int, ...], *, start: int) -> None:
-        """Use a plan from batch ``start`` on, and in the loader's later passes."""
-        self.loader.plan = plan
-        self.schedule.add(plan, start=start)
+    def use(self, partition: tuple[int, ...], *, start: int) -> None:
+        """Use a partition from batch ``start`` on, and in the loader's later passes."""
+        self.loader.partition = partition
+        self.schedule.add(partition, start=start)
 
 
 class Match(NamedTuple):
@@ -221,12 +221,12 @@ class Match(NamedTuple):
         size: the local batch size.
         is_new: False for a further forward pass on the same batch.
         share: the size divided by the mean size of all workers.
-        is_uneven: the batch was cut by a plan. All workers agree on this, also one whose share is 1.
+        is_uneven: the batch was cut by a partition. All workers agree on this, also one whose share is 1.
         indices: of its samples, if it is new and its pass is known.
         digest: of its number, above 32 bits, and of the lengths in its global batch; 0 unless they were read.
     """
 
-    source: Pass | None
+    source: LoaderPass | None
     size: int
     is_new: bool
     share: float = 1.0
@@ -240,7 +240,8 @@ class Loaders:
 
     Attributes:
         worker: its index.
-        lock: hold it from reading `Schedule.num_drawn` until the plan is scheduled; scripts may prefetch in a thread.
+        lock: hold it from reading `Schedule.num_drawn` until the partition is scheduled; scripts may prefetch in a
+            thread.
         skips: notices uneven batches that are never trained on.
         min_batch_size: no worker gets fewer samples.
         num_agreements: of the workers so far (``balancer.py``).
@@ -253,11 +254,11 @@ class Loaders:
         self.min_batch_size = max(1, min_batch_size)
         self.num_draws = self.num_agreements = self._matched_draws = 0
         self.worker = worker
-        self._recent: deque[Pass] = deque(maxlen=_NUM_PASSES)
+        self._recent: deque[LoaderPass] = deque(maxlen=_NUM_PASSES)
         self._active: set[ScriptLoader] = set()
         self._last = Match(None, 0, False)
 
-    def draw(self, source: Pass, batches: Iterator[GlobalBatch]) -> Iterator[list[int]]:
+    def draw(self, source: LoaderPass, batches: Iterator[GlobalBatch]) -> Iterator[list[int]]:
         """Yield this worker's part of each batch of a pass."""
         try:
             yield from self._draw(source, batches)
@@ -265,7 +266,7 @@ class Loaders:
             source.is_closed = True
             raise
 
-    def _draw(self, source: Pass, batches: Iterator[GlobalBatch]) -> Iterator[list[int]]:
+    def _draw(self, source: LoaderPass, batches: Iterator[GlobalBatch]) -> Iterator[list[int]]:
         for index, batch in enumerate(batches):
             with self.lock:
                 source.first = source.first or batch
@@ -274,7 +275,7 @@ class Loaders:
                     self.note_part(source, part)
             yield list(part.indices)
 
-    def note_part(self, source: Pass, part: Part) -> None:
+    def note_part(self, source: LoaderPass, part: Part) -> None:
         """Record a batch that has been drawn with gradients enabled."""
         self.num_draws += 1
         self._active.add(source.loader)
@@ -306,7 +307,7 @@ class Loaders:
         return active
 
     def cuts_active(self) -> bool:
-        """Return whether a loader that `take_active` returns has an uneven plan."""
+        """Return whether a loader that `take_active` returns has an uneven partition."""
         return any(loader.is_cut for loader in self.take_active())
 
     def match(self, leading: int | None) -> Match:
@@ -331,7 +332,7 @@ class Loaders:
             self._recent.clear()
             self._last = Match(None, 0, False)
 
-    def _source(self, leading: int | None) -> Pass | None:
+    def _source(self, leading: int | None) -> LoaderPass | None:
         """Return the pass that was read last, unless the script continues with what it prefetched from another."""
         newest, last = self._recent[-1] if self._recent else None, self._last.source
         if newest is not None and newest.is_closed:  # a look at one batch, if another pass is under way
@@ -346,7 +347,7 @@ class Loaders:
             return last
         return last if last.pending and (last.loader in self._active or leading in last.pending) else newest
 
-    def _take(self, source: Pass, leading: int | None, last: Match) -> Match:
+    def _take(self, source: LoaderPass, leading: int | None, last: Match) -> Match:
         loader = source.loader
         is_undrawn = self.num_draws == self._matched_draws
         loader.has_repeats |= is_undrawn
@@ -365,36 +366,36 @@ class Loaders:
             return self._pop(source)
         return Match(source, last.size, False, last.share if last.is_uneven else _EVEN)
 
-    def _pop(self, source: Pass) -> Match:
+    def _pop(self, source: LoaderPass) -> Match:
         loader = source.loader
         if loader.num_delivered:
             loader.num_delivered -= 1
         part = source.parts.popleft()
         return Match(source, source.pending.popleft(), True, part.share, indices=part.indices, digest=part.digest)
 
-    def _part(self, source: Pass, batch: GlobalBatch, index: int) -> Part:
+    def _part(self, source: LoaderPass, batch: GlobalBatch, index: int) -> Part:
         loader = source.loader
-        plan = source.schedule.plan_of(index)
+        partition = source.schedule.partition_of(index)
         # accelerate drops the duplicates in an epoch's last batch by their place in a gather
-        by_length = loader.by_length if plan and index != loader.num_batches - 1 else None
-        if len(set(plan)) < 2 and by_length is None:
+        by_length = loader.by_length if partition and index != loader.num_batches - 1 else None
+        if len(set(partition)) < 2 and by_length is None:
             return Part(batch.own)
         parts = batch.parts or []
-        loader.is_faithful &= batch.is_faithful
+        loader.is_reproduced &= batch.is_reproduced
         pooled = [each for part in parts for each in part]
         source.order = source.order or zlib.crc32(repr(pooled).encode())
-        least = self.least_size(len(pooled), len(plan))
+        least = self.least_size(len(pooled), len(partition))
         own: list[Any] = []
         digest = 0
         if by_length is not None:
             lengths = [[sample_length(loader.dataset[each]) for each in part] for part in parts]
             digest = (1 + index % _NUM_PENDING) << 32 | zlib.crc32(repr(lengths).encode())
-            if positions := by_length.decide(lengths, plan, least=least):
+            if positions := by_length.decide(lengths, partition, least=least):
                 own = [pooled[each] for each in positions[self.worker]]
         # A sampler that varies the number of samples may do so to fill the memory.
-        if not own and len(set(plan)) > 1 and (loader.is_uniform or len(set(map(len, parts))) == 1):
-            own = pooled[cut(plan, self.worker, total=len(pooled), least=least) or slice(0)]
+        if not own and len(set(partition)) > 1 and (loader.is_uniform or len(set(map(len, parts))) == 1):
+            own = pooled[cut(partition, self.worker, total=len(pooled), least=least) or slice(0)]
         if not (own or (pooled and by_length is not None)):
             return Part(batch.own)
         own = own or batch.own  # it counts as cut like its neighbors, from which `match` may not tell it apart
-        return Part(own, len(own) * len(plan) / len(pooled), digest)
+        return Part(own, len(own) * len(partition) / len(pooled), digest)

@@ -66,7 +66,7 @@ def agree_on_padding(
     if reason:
         return Padding(is_uniform, reason=reason)
     limits = worker.config.partition
-    caps = [min(each or sys.maxsize, limits.max_share or sys.maxsize) for each in limits.caps or [0] * len(rows)]
+    caps = [min(each or sys.maxsize, limits.max_batch_size or sys.maxsize) for each in limits.caps or [0] * len(rows)]
     return Padding(is_uniform, LengthCut(multiple=multiple, known_elems=int(highs[5]), caps=tuple(caps)))
 
 

@@ -28,8 +28,8 @@ _LAST = 1 << 40
 """Behind all counts of calls."""
 _NUM_FRAMES = 24
 """Of the stack that identifies a call."""
-_PATIENCE_S = 60.0
-_PATIENCE_PERIODS = 2
+_MERGE_WAIT_S = 60.0
+_MERGE_WAIT_PERIODS = 2
 """A reader waits for the other workers this long, and so many periods in addition: a slower group may be that far
 behind. After that they are taken to wait for the reader, in a call that is not patched.
 """
@@ -70,8 +70,8 @@ class Pauses:
         self._calls: set[int] = set()
         self._routine: set[int] = set()
         self._listings: set[int] = set()
-        self._replies: list[PauseEnd] = []
-        worker.client.control.register(PauseEnd, self._replies.append)
+        self._responses: list[PauseEnd] = []
+        worker.client.control.register(PauseEnd, self._responses.append)
         worker.client.before_collective = self._on_own_collective
         watch_reads(self.on_read)
         watch_collectives(self._on_collective)
@@ -183,19 +183,19 @@ class Pauses:
     def _pause(self, *, wants_merge: bool) -> bool:
         """Wait for the coordinator's decision, and return whether the groups have merged."""
         control = self._worker.client.control
-        patience_s = _PATIENCE_S + _PATIENCE_PERIODS * self._worker.client.grouping.period * self._step_s
+        limit_s = _MERGE_WAIT_S + _MERGE_WAIT_PERIODS * self._worker.client.grouping.period * self._step_s
         self._send(waits=True, wants_merge=wants_merge)
         with self._worker.metrics.waiting(), self._unwatched():
-            if wants_merge and not control.wait_at_most(patience_s, lambda: bool(self._replies)):
+            if wants_merge and not control.wait_at_most(limit_s, lambda: bool(self._responses)):
                 self._notices.warn(
-                    f"the script reads its model at {call_site()}, but for {patience_s:.0f} s the other workers have"
+                    f"the script reads its model at {call_site()}, but for {limit_s:.0f} s the other workers have"
                     " neither trained nor ended, so it gets the parameters of its own group; call"
                     " torch.distributed.barrier() on all ranks after it",
                     is_local=True,
                 )
                 self._send()
-            control.wait("the other workers to continue or to stop training", until=lambda: bool(self._replies))
-            self._is_merged = self._replies.pop().merges and self._merge()
+            control.wait("the other workers to continue or to stop training", until=lambda: bool(self._responses))
+            self._is_merged = self._responses.pop().merges and self._merge()
         return self._is_merged
 
     @contextlib.contextmanager

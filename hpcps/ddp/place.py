@@ -7,13 +7,13 @@ from typing import Protocol
 
 import torch
 
-from hpcps.ddp.feed import Shape
+from hpcps.ddp.feed import LoaderSize
 from hpcps.worker.stopwatch import Span
 
-__all__ = ["Place"]
+__all__ = ["MicroBatchSlot"]
 
 
-class Place(Protocol):
+class MicroBatchSlot(Protocol):
     """A whole micro-batch in this worker's step. Its loss needs no weight, and the step is timed as one batch.
 
     Attributes:
@@ -30,7 +30,7 @@ class Place(Protocol):
     step_samples: int
     done_samples: int
     is_last: bool
-    shape: Shape | None
+    shape: LoaderSize | None
 
     def begin_forward(self, inputs: object, *, syncs: bool) -> None:
         """Run before a training forward pass, whose backward pass reduces the gradient if it ``syncs``."""

@@ -50,7 +50,7 @@ class Prediction:
             found: the parts with their weights.
             samples: each worker's local batch size.
             shares: what each worker passed to `factor`.
-            is_uneven: the batch was cut by a plan.
+            is_uneven: the batch was cut by a partition.
         """
         by_samples = samples / samples.mean()
         is_informative = bool(np.ptp(samples))

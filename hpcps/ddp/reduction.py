@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from hpcps.core.plan import TensorSpec
+from hpcps.core.layout import TensorSpec
 from hpcps.errors import DataError
 from hpcps.torch.device.devices import accelerator, available_memory, pin
 from hpcps.torch.intercept.autograd import add_weighted_

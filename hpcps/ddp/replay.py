@@ -111,12 +111,12 @@ class GlobalBatch:
 
     Attributes:
         own: the indices that this rank has under torchrun.
-        is_faithful: False once `parts` has shown that a copy of the sampler does not reproduce them.
+        is_reproduced: False once `parts` has shown that a copy of the sampler does not reproduce them.
     """
 
     def __init__(self, own: list[Any], replay: _Replay, index: int) -> None:
         self.own = own
-        self.is_faithful = True
+        self.is_reproduced = True
         self._replay = replay
         self._index = index
 
@@ -124,8 +124,8 @@ class GlobalBatch:
     def parts(self) -> list[list[Any]] | None:
         """The indices of each rank; None if a rank has no such batch. Read the batches of an epoch in order."""
         parts = self._replay.parts_at(self._index)
-        self.is_faithful = self._replay.is_usable and (parts is None or self._is_own(parts[self._replay.rank]))
-        return parts if self.is_faithful else None
+        self.is_reproduced = self._replay.is_usable and (parts is None or self._is_own(parts[self._replay.rank]))
+        return parts if self.is_reproduced else None
 
     def _is_own(self, part: list[Any]) -> bool:
         return repr(part) == repr(self.own)  # an index may be an array, which has no truth value

@@ -1,7 +1,7 @@
 """One worker's view of a DDP script. Patches or adapters report its loaders, models, forward passes and losses.
 
     forward    finds the batch, and takes the reduction over from DDP
-    loss       the workers agree on weights and on the next plan (``balancer.py``)
+    loss       the workers agree on weights and on the next partition (``balancer.py``)
     backward   hooks on the parameters send the gradients; its end closes the step
 
 ``phases.py`` has the phases that these events lead through. The script keeps its optimizer, parameters and checkpoints.
@@ -23,7 +23,7 @@ from torch.utils.hooks import RemovableHandle
 from hpcps.core.events import OptimizerEvent
 from hpcps.ddp.balancer import Balancer
 from hpcps.ddp.even_steps import explain_even, report_even
-from hpcps.ddp.feed import Feed
+from hpcps.ddp.feed import AssignmentClient
 from hpcps.ddp.gathers import gather_parts, uneven_lengths
 from hpcps.ddp.guards import DriftGuard
 from hpcps.ddp.inspection import BatchNorm, is_scaled, leading_length, size_dependent_layers
@@ -33,7 +33,7 @@ from hpcps.ddp.micro.collectives import unintercepted
 from hpcps.ddp.models import Model, Models, ModelState, objection
 from hpcps.ddp.notices import Notices
 from hpcps.ddp.phases import Event, Phase
-from hpcps.ddp.place import Place
+from hpcps.ddp.place import MicroBatchSlot
 from hpcps.ddp.reduction import Reduction, needs_torch
 from hpcps.ddp.shadows import balanced_copy
 from hpcps.ddp.streams import Streams
@@ -68,11 +68,11 @@ class Session(LoopHooks):
         self.notices = Notices(worker)
         self._balances = worker.config.heterogeneous and worker.num_workers > 1
         self._compares = worker.config.capacity.compare_batches > 0
-        self.loaders = Loaders(worker.worker_index, min_batch_size=worker.config.partition.min_share)
+        self.loaders = Loaders(worker.worker_index, min_batch_size=worker.config.partition.min_batch_size)
         self._first_gradient: FirstGradient | None = None
         self._update_guard: UpdateGuard | None = None
         self._timing = Timing(worker)
-        self._feed = Feed(job.loop)
+        self._feed = AssignmentClient(job.loop)
         self._weighting = LossWeighting(worker, notices=self.notices, discount=self._timing.discount)
         self._balancer = Balancer(
             worker, self.loaders, feed=self._feed, notices=self.notices, weighting=self._weighting
@@ -89,7 +89,7 @@ class Session(LoopHooks):
         self._has_model = False
         self._in_backward: list[ModelState] = []
         self._weights: list[RemovableHandle] = []
-        self._place: Place | None = None
+        self._place: MicroBatchSlot | None = None
         self._step: object = None
         """Of the last micro-batch that had a training forward pass."""
         job.loop.hooks.append(self)
@@ -127,9 +127,9 @@ class Session(LoopHooks):
         return [each for each in self._models.states if isinstance(each, DistributedDataParallel)]
 
     @property
-    def fixed_plan(self) -> tuple[int, ...]:
+    def fixed_partition(self) -> tuple[int, ...]:
         """The proportions that ``hpcps compare`` imposes; empty otherwise."""
-        return self._balancer.fixed_plan
+        return self._balancer.fixed_partition
 
     def may_move_batches(self, model: DistributedDataParallel) -> bool:
         """Return whether a step of whole micro-batches may begin for a model (``micro/``)."""
@@ -137,7 +137,7 @@ class Session(LoopHooks):
         is_possible = model in self._models.states and not (model._join_config.enable or self._models.has_sharded)
         return is_wanted and is_possible and self._place is None
 
-    def set_place(self, place: Place | None) -> None:
+    def set_place(self, place: MicroBatchSlot | None) -> None:
         """Announce the whole micro-batch that the script gets next; None when it is done with it."""
         self._place = place
 
@@ -284,7 +284,7 @@ class Session(LoopHooks):
             elif self._compares:
                 self._first_gradient = FirstGradient(self._worker, self.ddp_models)
                 self._first_gradient.before_fetch()
-                self._balancer.fixed_plan = self._first_gradient.plan
+                self._balancer.fixed_partition = self._first_gradient.partition
         if self._balances and (layers := size_dependent_layers(model.module)):
             self.notices.say_differs(layers)
         if self._balances:
@@ -404,5 +404,5 @@ class Session(LoopHooks):
                 explain_even(loader, self.notices)
         if self._first_gradient is not None:
             self._first_gradient.save()
-            self._balancer.fixed_plan = self._first_gradient.plan
+            self._balancer.fixed_partition = self._first_gradient.partition
         self._local.end_step()

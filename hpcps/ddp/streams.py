@@ -1,7 +1,8 @@
 """Cuts the batches of a loader without a sampler, such as that of an iterable dataset, by moving rows.
 
-Every worker draws its batch as under torchrun. Under an uneven plan each draw is then a collective, in which slower
-workers send their last rows to faster ones. Only a stream that all workers read at a model's first step is followed.
+Every worker draws its batch as under torchrun. Under an uneven partition each draw is then a collective, in which
+slower workers send their last rows to faster ones. Only a stream that all workers read at a model's first step is
+followed.
 
 The workers' numbers of draws may differ, as when one skips a bad batch, but their numbers of trained batches do not. So
 one draw is a collective for each batch that has been trained on, and any further draw stays local.
@@ -21,11 +22,11 @@ import numpy as np
 import torch
 
 from hpcps.ddp.inspection import leading_length
-from hpcps.ddp.loaders import Loaders, Match, Part, Pass, Schedule, ScriptLoader, Status, cut
+from hpcps.ddp.loaders import LoaderPass, Loaders, Match, Part, Schedule, ScriptLoader, Status, cut
 from hpcps.ddp.packing import Packer, Unsendable
 from hpcps.ddp.rows import describe_rows, join_rows, surplus_moves, take_rows
 from hpcps.ddp.transfer import transfer
-from hpcps.ddp.vetoes import Veto
+from hpcps.ddp.vetoes import EvenReason
 from hpcps.torch.trace.nested import tensors_in
 from hpcps.torch.trace.op_trace import untraced
 from hpcps.worker.client import Array
@@ -60,9 +61,9 @@ class StreamLoader(ScriptLoader):
         super().__init__(loaders, dataset, num_batches=0)
         self.recent: deque[list[torch.Tensor]] = deque(maxlen=_NUM_RECENT)
 
-    def begin_pass(self) -> Pass:
+    def begin_pass(self) -> LoaderPass:
         """Return a new pass. It is even until the workers agree on a batch of it, because one may read it alone."""
-        return Pass(self, Schedule(self.loaders.num_agreements, ()))
+        return LoaderPass(self, Schedule(self.loaders.num_agreements, ()))
 
     def observe(self, inputs: object, batch: Match) -> None:
         """Check that the model gets the loader's own rows: a pipeline may form new batches from them."""
@@ -71,7 +72,7 @@ class StreamLoader(ScriptLoader):
             with untraced():
                 own = _sample(first)
                 if not any(_is_alike(own, each) for samples in self.recent for each in samples):
-                    self.veto = self.veto or Veto.REBATCHED
+                    self.veto = self.veto or EvenReason.REBATCHED
 
 
 class _FirstBatch(NamedTuple):
@@ -79,7 +80,7 @@ class _FirstBatch(NamedTuple):
 
     row_form: tuple[int, int]
     parts: None = None
-    is_faithful: bool = True
+    is_reproduced: bool = True
 
 
 class Streams:
@@ -155,7 +156,7 @@ class RowPass:
             return
 
     def draw(self, fetch: Callable[[], Any]) -> Any:
-        """Return this worker's rows of the next batch. Collective over the workers under an uneven plan."""
+        """Return this worker's rows of the next batch. Collective over the workers under an uneven partition."""
         streams = self._streams
         if streams.is_drawing or threading.get_ident() != streams.thread:  # a loader inside a loader, or a prefetcher
             return fetch()
@@ -165,7 +166,7 @@ class RowPass:
         try:
             batch = fetch()
         except StopIteration:
-            if self._next_plan():
+            if self._next_partition():
                 self._has_ended = True
                 streams.agree([0, 0])
             raise
@@ -174,21 +175,21 @@ class RowPass:
         with untraced():
             return self._cut(batch)
 
-    def _next_plan(self) -> tuple[int, ...]:
-        """Return the plan of the next batch; empty if it is even."""
+    def _next_partition(self) -> tuple[int, ...]:
+        """Return the partition of the next batch; empty if it is even."""
         self._index += 1
         if self._num_replaced == self._source.num_trained:
             return ()
         self._num_replaced += 1
-        plan = self.loader.plan
-        return plan if len(set(plan)) > 1 and not self._has_ended else ()
+        partition = self.loader.partition
+        return partition if len(set(partition)) > 1 and not self._has_ended else ()
 
     def _cut(self, batch: Any) -> Any:
         streams = self._streams
         num_rows = leading_length(batch) or 0
         part = Part(range(num_rows))
-        if plan := self._next_plan():
-            batch, part = self._move(batch, num_rows, plan)
+        if partition := self._next_partition():
+            batch, part = self._move(batch, num_rows, partition)
         if self.loader.status is Status.UNDECIDED and (self._is_followed or self._index <= _NUM_RECENT):
             self._source.first = self._source.first or _FirstBatch((num_rows, self._form(batch, num_rows)))
             self.loader.recent.append([_sample(each) for each in tensors_in(batch)])
@@ -207,21 +208,21 @@ class RowPass:
         except Unsendable:
             return 0
 
-    def _move(self, batch: Any, num_rows: int, plan: tuple[int, ...]) -> tuple[Any, Part]:
+    def _move(self, batch: Any, num_rows: int, partition: tuple[int, ...]) -> tuple[Any, Part]:
         streams = self._streams
         index = streams.worker.worker_index
         counts, forms = streams.agree([num_rows, self._form(batch, num_rows)]).T
         self._has_ended = not counts.all()
         have = [int(each) for each in counts]
-        least = streams.loaders.least_size(sum(have), len(plan))
-        cuts = [cut(plan, worker, total=sum(have), least=least) or slice(0, 0) for worker in range(len(plan))]
+        least = streams.loaders.least_size(sum(have), len(partition))
+        cuts = [cut(partition, worker, total=sum(have), least=least) or slice(0, 0) for worker in range(len(partition))]
         want = [each.stop - each.start for each in cuts]
         # An epoch's last batches are short, and torchrun's mean of unequal batches is not the pooled one.
         if np.ptp(counts) or np.ptp(forms) or not forms.all() or not all(want):
             return batch, Part(range(num_rows))
         assert streams.route is not None
         began_s = time.monotonic()
-        outgoing: list[list[Any]] = [[] for _ in plan]
+        outgoing: list[list[Any]] = [[] for _ in partition]
         for sender, receiver, rows in surplus_moves(have, want):
             if sender == index:
                 outgoing[receiver].append(self._packer.pack(take_rows(batch, rows, num_rows=num_rows)))
@@ -243,7 +244,7 @@ class RowPass:
             self._net_gains_s.append((began_s - last_s) * (1 / least_share - 1) - (self._moved_s - began_s))
         if len(self._net_gains_s) == _NUM_TIMED:
             if statistics.fmean(self._net_gains_s) < 0:
-                self.loader.veto = Veto.TRANSFER
+                self.loader.veto = EvenReason.TRANSFER
             self._net_gains_s.clear()
 
 

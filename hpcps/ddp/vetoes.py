@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import enum
 
-__all__ = ["Veto"]
+__all__ = ["EvenReason"]
 
 
-class Veto(enum.Enum):
+class EvenReason(enum.Enum):
     """A reason to keep a loader's batches even."""
 
     LOADERS = "the script trains on several loaders at once"

@@ -137,7 +137,7 @@ class LossWeighting:
             with untraced():
                 self._observed.watch(losses)
         reading = LossReading(batch, is_predicted=self._prediction.is_used(is_uneven=batch.is_uneven))
-        # After skipped batches, a worker whose size the plan keeps may take a cut batch for an earlier, even one.
+        # After skipped batches, a worker whose size the partition keeps may take a cut batch for an earlier, even one.
         may_be_cut = batch.is_uneven or (batch.source is not None and batch.source.order != 0)
         if reading.is_predicted and not (may_be_cut or self._trial.is_running):
             return reading  # the gradient is torchrun's as it stands

@@ -60,7 +60,7 @@ class EmbeddingFeature(Feature, SnapshotHook):
 
     @property
     def _opened(self) -> RowServer:
-        assert self._rows is not None  # messages about rows and checkpoints come after the plan
+        assert self._rows is not None  # messages about rows and checkpoints come after the shard layout
         return self._rows
 
     # --- snapshot hook -----------------------------------------------------------------------------

@@ -99,7 +99,7 @@ class PartitionRows:
         """
         newest = samples[-_NUM_SAMPLES:]
         if (
-            not self._config.move
+            not self._config.migrate
             or len(newest) < _NUM_SAMPLES
             or not all(min(sample.num_rows) > 0 for sample in newest)
         ):

@@ -1,6 +1,6 @@
-"""The aggregator of the two-hop exchange, on servers and workers: it sums the nodes' parts of a chunk and replies.
+"""The aggregator of the two-hop exchange, on servers and workers: it sums the nodes' parts of a chunk and responses.
 
-Each sender's parts and all replies follow plan order, so messages need no header. The aggregator does not know where
+Each sender's parts and all responses follow plan order, so messages need no header. The aggregator does not know where
 steps begin: it posts reads for the next gradient while the current one finishes. Runs on the progress thread only.
 """
 
@@ -17,8 +17,8 @@ import numpy as np
 
 from hpcps.compression import dispatch
 from hpcps.compression.device import DEVICE_CODECS
-from hpcps.exchange.devices import PendingReply, ReplyEncoder, ReplyShape
-from hpcps.exchange.payload import AGGREGATOR_HOP, Format, push_format, reply_format
+from hpcps.exchange.devices import PendingResponse, ResponseEncoder, ResponseShape
+from hpcps.exchange.payload import AGGREGATOR_HOP, Format, push_format, response_format
 from hpcps.exchange.plan import Chunk, ExchangePlan
 from hpcps.exchange.traffic import Traffic
 from hpcps.transport.base import NO_BYTES, Array, Bytes, Transport
@@ -43,7 +43,7 @@ class Slot:
     """World ranks that contribute a part, in summation order; may include this rank."""
     formats: list[Format]
     codecs: list[int]
-    reply: Format
+    response: Format
     targets: list[int]
     """The other sources, rotated by chunk number."""
     parts: list[Bytes]
@@ -51,8 +51,8 @@ class Slot:
     borrowed: list[Bytes]
     num_missing: int
     residual: Any = None
-    """A host array, a device array once the device has encoded a reply, or None."""
-    device: ReplyEncoder | None = None
+    """A host array, a device array once the device has encoded a response, or None."""
+    device: ResponseEncoder | None = None
     """Sums and encodes the chunk; None for the host."""
 
     @property
@@ -60,8 +60,8 @@ class Slot:
         return (self.chunk.end - self.chunk.begin) * self.dtype.itemsize
 
     @property
-    def shape(self) -> ReplyShape:
-        return ReplyShape(self.chunk.end - self.chunk.begin, self.codecs, self.reply.spec)
+    def shape(self) -> ResponseShape:
+        return ResponseShape(self.chunk.end - self.chunk.begin, self.codecs, self.response.spec)
 
     def host_residual(self) -> Array:
         """Return the residual on the host, or zeros if there is none."""
@@ -88,7 +88,7 @@ class Aggregator:
         transport: this rank's transport.
         traffic: byte counters.
         timeline: records the summation times.
-        on_reply: receives the number and payload of a chunk's sum if this rank contributes to it.
+        on_response: receives the number and payload of a chunk's sum if this rank contributes to it.
 
     Attributes:
         device: may sum and encode the compressed chunks of later plans.
@@ -97,14 +97,14 @@ class Aggregator:
     hop = AGGREGATOR_HOP
 
     def __init__(
-        self, transport: Transport, *, traffic: Traffic, timeline: Timeline, on_reply: Callable[[int, Bytes], None]
+        self, transport: Transport, *, traffic: Traffic, timeline: Timeline, on_response: Callable[[int, Bytes], None]
     ) -> None:
         self._transport = transport
         self._traffic = traffic
         self._timeline = timeline
-        self._on_reply = on_reply
-        self._replies = InOrder(transport)
-        self.device: ReplyEncoder | None = None
+        self._on_response = on_response
+        self._responses = InOrder(transport)
+        self.device: ResponseEncoder | None = None
         self._slots: dict[int, Slot] = {}
         self._slot_cycle: Iterator[Slot] = iter(())
         self._next: Slot | None = None
@@ -120,13 +120,15 @@ class Aggregator:
         self._plan, self._feedback = plan, plan.error_feedback
         self._slots = {number: self._make_slot(plan, number) for number in self._numbers(plan)}
         slots = list(self._slots.values())
-        encoded = [slot for slot in slots if slot.reply.spec.codec in DEVICE_CODECS and slot.dtype == np.float32]
+        encoded = [slot for slot in slots if slot.response.spec.codec in DEVICE_CODECS and slot.dtype == np.float32]
         if encoded and self.device is not None and self.device.accepts([slot.shape for slot in encoded]):
             for slot in encoded:
                 slot.device = self.device
         self._slot_cycle = itertools.cycle(slots)
         self._next = next(self._slot_cycle, None)
-        self._buffer_bytes = max((each.num_bytes for slot in slots for each in (*slot.formats, slot.reply)), default=0)
+        self._buffer_bytes = max(
+            (each.num_bytes for slot in slots for each in (*slot.formats, slot.response)), default=0
+        )
         self._total = np.empty(max((slot.raw_bytes for slot in slots), default=0), np.uint8)
         self._free = []
         rank, expected = self._transport.rank, dict[tuple[int, int], list[Slot]]()
@@ -140,7 +142,7 @@ class Aggregator:
                 self._post_read(sender)
 
     def add_own(self, number: int, payload: Bytes) -> None:
-        """Add the part of this rank's node. The payload must not change until the reply."""
+        """Add the part of this rank's node. The payload must not change until the response."""
         slot = self._slots[number]
         self._add(slot, slot.sources.index(self._transport.rank), payload)
 
@@ -170,7 +172,7 @@ class Aggregator:
         """Return the format of each part of a chunk, by world rank in summation order."""
         chunk = plan.chunks[number]
         if chunk.relays:
-            return dict.fromkeys(chunk.relays, reply_format(plan, chunk))
+            return dict.fromkeys(chunk.relays, response_format(plan, chunk))
         return {plan.delegate(node, number): push_format(plan, chunk, node) for node in range(len(plan.nodes))}
 
     def _make_slot(self, plan: ExchangePlan, number: int) -> Slot:
@@ -183,7 +185,7 @@ class Aggregator:
             sources=sources,
             formats=list(parts.values()),
             codecs=[each.codec for each in parts.values()],
-            reply=reply_format(plan, chunk),
+            response=response_format(plan, chunk),
             targets=[rank for rank in sources[first:] + sources[:first] if rank != self._transport.rank],
             parts=[NO_BYTES] * len(parts),
             borrowed=[],
@@ -210,11 +212,11 @@ class Aggregator:
         slot.num_missing -= 1
         while self._next is not None and self._next.num_missing == 0:
             complete, self._next = self._next, next(self._slot_cycle)
-            self._reply(complete)
+            self._response(complete)
 
-    def _reply(self, slot: Slot) -> None:
+    def _response(self, slot: Slot) -> None:
         began_s, buffer = time.monotonic(), self._borrow()
-        if slot.residual is None and slot.reply.is_lossy and self._feedback:
+        if slot.residual is None and slot.response.is_lossy and self._feedback:
             slot.residual = slot.host_residual()
         pending = None if slot.device is None else _start_on(slot.device, slot)
         payload = self._sum(slot, buffer) if pending is None else NO_BYTES
@@ -223,17 +225,17 @@ class Aggregator:
         self._traffic.note_sum(len(slot.parts) * slot.raw_bytes, time.monotonic() - began_s)
         self._timeline.add("apply", began_s, what="a sum of gradients")
         if pending is None:
-            self._replies.call(partial(self._on_sum, slot, payload, buffer))
+            self._responses.call(partial(self._on_sum, slot, payload, buffer))
         else:
-            self._replies.call(
-                lambda: self._on_sum(slot, slot.reply.seal(pending.payload(), buffer), buffer), when=pending.is_done
+            self._responses.call(
+                lambda: self._on_sum(slot, slot.response.seal(pending.payload(), buffer), buffer), when=pending.is_done
             )
 
     def _on_sum(self, slot: Slot, payload: Bytes, buffer: Bytes) -> None:
         self._send(slot, payload, buffer)
 
     def _send(self, slot: Slot, payload: Bytes, buffer: Bytes) -> None:
-        """Send the reply to all nodes and free the buffer once they have received it."""
+        """Send the response to all nodes and free the buffer once they have received it."""
         free, num_left = self._free, len(slot.targets)
 
         def on_sent() -> None:
@@ -243,29 +245,29 @@ class Aggregator:
                 free.append(buffer)
 
         for target in slot.targets:
-            self._transport.write(target, self.hop.reply, payload, on_sent)
+            self._transport.write(target, self.hop.response, payload, on_sent)
         self._traffic.note_sent(len(slot.targets) * payload.size, raw_bytes=len(slot.targets) * slot.raw_bytes)
         if len(slot.targets) < len(slot.sources):
-            self._on_reply(slot.number, payload)
+            self._on_response(slot.number, payload)
         if not slot.targets:
             free.append(buffer)
 
     def _sum(self, slot: Slot, out: Bytes) -> Bytes:
-        """Sum the parts and return the reply payload."""
-        in_place = slot.reply.is_plain and slot.residual is None
+        """Sum the parts and return the response payload."""
+        in_place = slot.response.is_plain and slot.residual is None
         total = (out if in_place else self._total)[: slot.raw_bytes]
         weights = [1.0] * len(slot.parts)
         dispatch.decode_accumulate(total.view(slot.dtype), slot.parts, slot.codecs, weights, assign=True)
         if in_place:
             return total
-        payload, _ = slot.reply.encode(total.view(slot.dtype), out, slot.residual)
-        if not slot.reply.is_lossy:
+        payload, _ = slot.response.encode(total.view(slot.dtype), out, slot.residual)
+        if not slot.response.is_lossy:
             slot.residual = None
         return payload
 
 
-def _start_on(device: ReplyEncoder, slot: Slot) -> PendingReply | None:
-    """Return None if the device is out of memory: the host makes this reply, bit-identical, and the next retries."""
+def _start_on(device: ResponseEncoder, slot: Slot) -> PendingResponse | None:
+    """Return None if the device is out of memory: the host makes this response, bit-identical, and the next retries."""
     try:
         if isinstance(slot.residual, np.ndarray):
             slot.residual = device.put(slot.residual)

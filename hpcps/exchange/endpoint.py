@@ -18,7 +18,7 @@ from hpcps.compression import dispatch
 from hpcps.core.units import MiB
 from hpcps.errors import ProtocolError
 from hpcps.exchange.aggregator import Aggregator
-from hpcps.exchange.devices import ReplyEncoder
+from hpcps.exchange.devices import ResponseEncoder
 from hpcps.exchange.member import Member
 from hpcps.exchange.plan import ExchangePlan
 from hpcps.exchange.relay import Relay
@@ -47,7 +47,7 @@ class Measure(msgspec.Struct, frozen=True, tag=True):
 
 
 class GetResiduals(msgspec.Struct, frozen=True, tag=True):
-    """Request the error-feedback residuals of a segment: those of the replies, or those of the rack's sums."""
+    """Request the error-feedback residuals of a segment: those of the responses, or those of the rack's sums."""
 
     segment: int
     of_relay: bool = False
@@ -87,8 +87,8 @@ class Endpoint:
         self._transport = transport
         self.traffic = Traffic()
         self.member: Member = Member(transport, traffic=self.traffic, add_own=self._add_own)
-        self._sums = Aggregator(transport, traffic=self.traffic, timeline=timeline, on_reply=self._on_reply)
-        self._relay = Relay(transport, traffic=self.traffic, timeline=timeline, on_reply=self.member.on_reply)
+        self._sums = Aggregator(transport, traffic=self.traffic, timeline=timeline, on_response=self._on_response)
+        self._relay = Relay(transport, traffic=self.traffic, timeline=timeline, on_response=self.member.on_response)
         self._relay.add_above = self._sums.add_own
         self._has_racks = False
         self._numbers = itertools.count()
@@ -97,7 +97,7 @@ class Endpoint:
         """The summing counters at the last measurement."""
         transport.handlers[Tag.REQUEST] = self._on_incoming
 
-    def use_device(self, device: ReplyEncoder | None) -> None:
+    def use_device(self, device: ResponseEncoder | None) -> None:
         """Offer the device the chunks that this rank sums, starting with the next plan. Thread-safe."""
         self._sums.device = device
 
@@ -113,8 +113,8 @@ class Endpoint:
     def _add_own(self, number: int, payload: Bytes) -> None:
         (self._relay if self._has_racks else self._sums).add_own(number, payload)
 
-    def _on_reply(self, number: int, payload: Bytes) -> None:
-        (self._relay if self._has_racks else self.member).on_reply(number, payload)
+    def _on_response(self, number: int, payload: Bytes) -> None:
+        (self._relay if self._has_racks else self.member).on_response(number, payload)
 
     def _send(self, rank: int, number: int, message: Request | _Flood | _Response, body: Bytes = NO_BYTES) -> None:
         self._transport.send(rank, Tag.REQUEST, msgspec.msgpack.encode((number, message)), body)

@@ -2,7 +2,7 @@
 
     backward    chunks become ready in plan order; each worker sends its ready count to the others on its node
     delegate    sums the node's gradients in shared memory in rank order, encodes, and pushes to the aggregator
-    reply       the delegate decodes it and copies it into every gradient of the node, or passes it to its device
+    response       the delegate decodes it and copies it into every gradient of the node, or passes it to its device
 
 With one node there is only the intra-node sum. In a collective plan MPI sums each chunk in place. Runs on the progress
 thread only.
@@ -21,8 +21,8 @@ from typing import TypeAlias
 import numpy as np
 
 from hpcps.compression import dispatch
-from hpcps.exchange.devices import ReplyTarget
-from hpcps.exchange.payload import AGGREGATOR_HOP, RELAY_HOP, Format, push_format, reply_format
+from hpcps.exchange.devices import ResponseTarget
+from hpcps.exchange.payload import AGGREGATOR_HOP, RELAY_HOP, Format, push_format, response_format
 from hpcps.exchange.plan import ExchangePlan
 from hpcps.exchange.traffic import Traffic
 from hpcps.transport.base import NO_BYTES, Array, Bytes, Message, Transport
@@ -78,7 +78,7 @@ class Round:
 
     finish: Callable[[], None]
     is_node_sum: bool = False
-    target: ReplyTarget | None = None
+    target: ResponseTarget | None = None
     ready: list[tuple[float, int]] = field(default_factory=list)
     ended_s: float = 0.0
     num_not_finite: dict[int, int] = field(default_factory=dict)
@@ -93,13 +93,13 @@ class _Task:
     aggregator: int
     """The relay of this worker's rack, if the plan has racks."""
     push_stream: Stream
-    reply_stream: Stream
+    response_stream: Stream
     gradients: list[Array]
     raw: list[Bytes]
     """Byte views of ``gradients``."""
     residual: Array | None
     push: Format
-    reply: Format
+    response: Format
     outgoing: Bytes
     incoming: Bytes
 
@@ -151,18 +151,18 @@ class Member:
         """Submit chunks that are ready or are being copied from a device."""
         self._batches.call(partial(self._take_batch, batch), when=batch.is_on_host)
 
-    def on_reply(self, number: int, payload: Bytes) -> None:
+    def on_response(self, number: int, payload: Bytes) -> None:
         """Receive the sum of a chunk. The caller may reuse the payload afterwards."""
         task, target = self._tasks[number], self._target
-        payload = task.reply.open(payload, task.aggregator)
+        payload = task.response.open(payload, task.aggregator)
         if target is not None and target.decode(number, payload):
             self._close_task()
         else:
-            dispatch.decode(task.reply.codec, payload, task.gradients[self._holder])
+            dispatch.decode(task.response.codec, payload, task.gradients[self._holder])
             self._distribute(task)
 
     @property
-    def _target(self) -> ReplyTarget | None:
+    def _target(self) -> ResponseTarget | None:
         return None if self._round is None else self._round.target
 
     @property
@@ -213,9 +213,9 @@ class Member:
         if task.aggregator == self._transport.rank:
             self._add_own(task.number, task.push.open(payload, task.aggregator))
             return
-        # The reply cannot arrive before the aggregator has the whole push, so both can use the gradient's memory.
-        into = raw if task.reply.is_plain else task.incoming
-        self._transport.read(task.aggregator, task.reply_stream, into, partial(self._on_received, task))
+        # The response cannot arrive before the aggregator has the whole push, so both can use the gradient's memory.
+        into = raw if task.response.is_plain else task.incoming
+        self._transport.read(task.aggregator, task.response_stream, into, partial(self._on_received, task))
         self._transport.write(task.aggregator, task.push_stream, payload)
         self._traffic.note_sent(payload.size, raw_bytes=raw.size)
 
@@ -246,10 +246,10 @@ class Member:
 
     def _on_received(self, task: _Task, size: int) -> None:
         self._traffic.received_bytes += size
-        if task.reply.is_plain:
+        if task.response.is_plain:
             self._distribute(task)
         else:
-            self.on_reply(task.number, task.incoming[:size])
+            self.on_response(task.number, task.incoming[:size])
 
     def _distribute(self, task: _Task) -> None:
         """Copy the sum of a chunk to all workers of the node."""
@@ -282,7 +282,7 @@ class Member:
 
 def _make_task(plan: ExchangePlan, number: int, node: int, memory: Sequence[NodeMemory]) -> _Task:
     chunk = plan.chunks[number]
-    shared, push, reply = memory[chunk.segment], push_format(plan, chunk, node), reply_format(plan, chunk)
+    shared, push, response = memory[chunk.segment], push_format(plan, chunk, node), response_format(plan, chunk)
     gradients = [gradient[chunk.begin : chunk.end] for gradient in shared.gradients]
     residual = None if shared.residual is None else shared.residual[chunk.begin : chunk.end]
     if residual is not None and not (push.is_lossy or residual.any()):
@@ -294,12 +294,12 @@ def _make_task(plan: ExchangePlan, number: int, node: int, memory: Sequence[Node
         segment=chunk.segment,
         aggregator=target,
         push_stream=hop.push_stream(plan, plan.delegate(node, number), target),
-        reply_stream=hop.reply,
+        response_stream=hop.response,
         gradients=gradients,
         raw=[gradient.view(np.uint8) for gradient in gradients],
         residual=residual,
         push=push,
-        reply=reply,
+        response=response,
         outgoing=NO_BYTES if push.is_plain and residual is None else np.empty(push.num_bytes, np.uint8),
-        incoming=NO_BYTES if reply.is_plain else np.empty(reply.num_bytes, np.uint8),
+        incoming=NO_BYTES if response.is_plain else np.empty(response.num_bytes, np.uint8),
     )

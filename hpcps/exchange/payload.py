@@ -11,31 +11,31 @@ from hpcps import kernels
 from hpcps.compression import dispatch
 from hpcps.compression.encoder import fits
 from hpcps.core.codecs import Codec, CodecSpec
-from hpcps.core.plan import WIRE_DTYPES
+from hpcps.core.layout import WIRE_DTYPES
 from hpcps.errors import ProtocolError
 from hpcps.exchange.plan import Chunk, ExchangePlan
 from hpcps.transport.base import Array, Bytes
 from hpcps.transport.tags import Stream
 
-__all__ = ["AGGREGATOR_HOP", "RELAY_HOP", "Format", "Hop", "push_format", "reply_format"]
+__all__ = ["AGGREGATOR_HOP", "RELAY_HOP", "Format", "Hop", "push_format", "response_format"]
 
 _CHECKSUM_BYTES = 8
 
 
 class Hop(NamedTuple):
-    """The streams to and from a rank that sums chunks: two-sided pushes, one-sided pushes and replies."""
+    """The streams to and from a rank that sums chunks: two-sided pushes, one-sided pushes and responses."""
 
     push: Stream
     put: Stream
-    reply: Stream
+    response: Stream
 
     def push_stream(self, plan: ExchangePlan, source: int, target: int) -> Stream:
         """Return the stream for pushes between two world ranks."""
         return self.put if plan.is_put(source, target) else self.push
 
 
-AGGREGATOR_HOP = Hop(Stream.PUSH, Stream.PUT, Stream.REPLY)
-RELAY_HOP = Hop(Stream.RACK_PUSH, Stream.RACK_PUT, Stream.RACK_REPLY)
+AGGREGATOR_HOP = Hop(Stream.PUSH, Stream.PUT, Stream.RESPONSE)
+RELAY_HOP = Hop(Stream.RACK_PUSH, Stream.RACK_PUT, Stream.RACK_RESPONSE)
 
 
 class Format:
@@ -104,7 +104,7 @@ def push_format(plan: ExchangePlan, chunk: Chunk, node: int) -> Format:
     return _format(segment.push[node], chunk.end - chunk.begin, segment.dtype, plan.checksum)
 
 
-def reply_format(plan: ExchangePlan, chunk: Chunk) -> Format:
+def response_format(plan: ExchangePlan, chunk: Chunk) -> Format:
     """Return the format of a chunk's sum."""
     segment = plan.segments[chunk.segment]
-    return _format(segment.reply, chunk.end - chunk.begin, segment.dtype, plan.checksum)
+    return _format(segment.response, chunk.end - chunk.begin, segment.dtype, plan.checksum)

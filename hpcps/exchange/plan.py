@@ -1,8 +1,8 @@
 """The plan of a two-hop exchange: the gradient's chunks, their send order, their aggregators, and the codecs.
 
 A *node* is a set of workers that share memory. They sum their gradients first, and one of them, the chunk's *delegate*,
-sends the result. The chunk's *aggregator*, a server or a delegate, adds the nodes' parts in node order and replies with
-the sum. The sum therefore depends neither on a chunk's placement nor on the arrival order.
+sends the result. The chunk's *aggregator*, a server or a delegate, adds the nodes' parts in node order and responses
+with the sum. The sum therefore depends neither on a chunk's placement nor on the arrival order.
 
 If nodes share an uplink, a *relay* in each rack sums the rack's parts first, and the aggregator sums those of the
 relays. In a *collective* plan every worker is a node, and MPI sums each chunk.
@@ -27,13 +27,13 @@ class Segment(msgspec.Struct, frozen=True, kw_only=True):
         numel: elements, at least 1.
         dtype: float32 or float64.
         push: by node, the codec of the first hop.
-        reply: the codec of the second hop; all members decode the same payload.
+        response: the codec of the second hop; all members decode the same payload.
     """
 
     numel: int
     dtype: str
     push: tuple[str, ...]
-    reply: str
+    response: str
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True):

@@ -10,7 +10,7 @@ import msgspec
 import numpy as np
 
 from hpcps.core.codecs import CodecSpec
-from hpcps.core.plan import WIRE_DTYPES
+from hpcps.core.layout import WIRE_DTYPES
 from hpcps.core.units import KiB, MiB
 from hpcps.exchange.plan import Chunk, ExchangePlan, Segment, assign_chunks, cut_segment
 from hpcps.policy.chunk_placement import HostRates, Placement, Volume, chunk_bytes, in_flight_bytes
@@ -69,14 +69,14 @@ def payload_bytes(codec: str, numel: int, dtype: str) -> int:
 
 
 def volume_of(segments: Sequence[Segment], num_nodes: int) -> Volume:
-    """Return the raw, push and reply sizes of the segments."""
+    """Return the raw, push and response sizes of the segments."""
     return Volume(
         raw_bytes=sum(each.numel * WIRE_DTYPES[each.dtype] for each in segments),
         push_bytes=tuple(
             sum(payload_bytes(each.push[node], each.numel, each.dtype) for each in segments)
             for node in range(num_nodes)
         ),
-        reply_bytes=sum(payload_bytes(each.reply, each.numel, each.dtype) for each in segments),
+        response_bytes=sum(payload_bytes(each.response, each.numel, each.dtype) for each in segments),
     )
 
 
@@ -190,6 +190,6 @@ def _bottleneck_rate(rates: Sequence[HostRates], host: int, placement: Placement
 def _chunk_elems(segment: Segment, wire_bytes: int, bound_bytes: float) -> int:
     """Return the maximum number of elements in a chunk of the segment."""
     itemsize = WIRE_DTYPES[segment.dtype]
-    largest = max(payload_bytes(codec, segment.numel, segment.dtype) for codec in {*segment.push, segment.reply})
+    largest = max(payload_bytes(codec, segment.numel, segment.dtype) for codec in {*segment.push, segment.response})
     stretch = min(_MAX_STRETCH, segment.numel * itemsize / largest)
     return int(min(bound_bytes, wire_bytes * stretch)) // itemsize

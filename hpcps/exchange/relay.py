@@ -2,8 +2,8 @@
 
     delegates of the rack ──▶ relay ──▶ aggregator, the relay of some rack ──▶ relay ──▶ delegates of the rack
 
-The relay encodes its sum like an aggregator's reply, with its own residual, and forwards the reply unchanged. Runs on
-the progress thread only.
+The relay encodes its sum like an aggregator's response, with its own residual, and forwards the response unchanged.
+Runs on the progress thread only.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ __all__ = ["Relay"]
 
 @dataclass(slots=True, eq=False)
 class _PendingSum:
-    """A rack's sum that was pushed to the aggregator; the reply is received into the same buffer."""
+    """A rack's sum that was pushed to the aggregator; the response is received into the same buffer."""
 
     slot: Slot
     buffer: Bytes
-    reply: Bytes | None = None
+    response: Bytes | None = None
 
 
 class Relay(Aggregator):
@@ -43,11 +43,11 @@ class Relay(Aggregator):
     def configure(self, plan: ExchangePlan) -> None:
         self._pending: deque[_PendingSum] = deque()
         self._own: deque[_PendingSum] = deque()
-        """The subset that goes to the aggregator on this rank, which replies in order."""
+        """The subset that goes to the aggregator on this rank, which responses in order."""
         super().configure(plan)
 
-    def on_reply(self, _: int, payload: Bytes) -> None:
-        """Receive the next reply of the aggregator on this rank. The caller may reuse the payload afterwards."""
+    def on_response(self, _: int, payload: Bytes) -> None:
+        """Receive the next response of the aggregator on this rank. The caller may reuse the payload afterwards."""
         pending = self._own.popleft()
         pending.buffer[: payload.size] = payload
         self._forward(pending, payload.size)
@@ -65,19 +65,19 @@ class Relay(Aggregator):
         self._pending.append(pending)
         if target == rank:
             self._own.append(pending)
-            self.add_above(slot.number, slot.reply.open(payload, rank))
+            self.add_above(slot.number, slot.response.open(payload, rank))
             return
-        self._transport.read(target, AGGREGATOR_HOP.reply, buffer, partial(self._on_reply_received, pending))
+        self._transport.read(target, AGGREGATOR_HOP.response, buffer, partial(self._on_response_received, pending))
         self._transport.write(target, AGGREGATOR_HOP.push_stream(self._plan, rank, target), payload)
         self._traffic.note_sent(payload.size, raw_bytes=slot.raw_bytes)
 
-    def _on_reply_received(self, pending: _PendingSum, size: int) -> None:
+    def _on_response_received(self, pending: _PendingSum, size: int) -> None:
         self._traffic.received_bytes += size
         self._forward(pending, size)
 
     def _forward(self, pending: _PendingSum, size: int) -> None:
-        """Forward replies in plan order, which delegates expect; different aggregators reply in any order."""
-        pending.reply = pending.buffer[:size]
-        while self._pending and (reply := self._pending[0].reply) is not None:
+        """Forward responses in plan order, which delegates expect; different aggregators response in any order."""
+        pending.response = pending.buffer[:size]
+        while self._pending and (response := self._pending[0].response) is not None:
             first = self._pending.popleft()
-            self._send(first.slot, reply, first.buffer)
+            self._send(first.slot, response, first.buffer)

@@ -10,13 +10,13 @@ from hpcps.core.units import format_bytes, format_seconds
 from hpcps.errors import PlanError
 from hpcps.forecast.scenario import Forecast, Scenario, forecast
 
-__all__ = ["as_text", "make_plan"]
+__all__ = ["as_text", "make_forecast"]
 
 WORTH_FRAC = 0.05
 """A change is worth making if it speeds up the way to a loss by more than this."""
 
 
-def make_plan(scenario: Scenario) -> dict[str, Any]:
+def make_forecast(scenario: Scenario) -> dict[str, Any]:
     """Return the forecast, the gain of the slowest hardware, of another server and of int8, and the command."""
     found, batch, cluster = forecast(scenario), scenario.global_batch, scenario.cluster
 
@@ -69,33 +69,34 @@ def _keeping(ranks: Sequence[int], scenario: Scenario, found: Forecast) -> dict[
         return {"workers": ranks, "gain": None, "is_worth_it": True}
 
 
-def as_text(plan: dict[str, Any]) -> str:
-    """Render the result of `make_plan`."""
-    sizes = " to ".join(map(str, sorted({min(plan["batch_sizes"]), max(plan["batch_sizes"])})))
+def as_text(result: dict[str, Any]) -> str:
+    """Render the result of `make_forecast`."""
+    sizes = " to ".join(map(str, sorted({min(result["batch_sizes"]), max(result["batch_sizes"])})))
     lines = [
-        f"workers {plan['num_workers']}, servers {plan['num_servers']}, hosts {plan['num_hosts']},"
-        f" model {format_bytes(plan['model_bytes'])}, global batch {plan['global_batch']} in local batches of {sizes}",
+        f"workers {result['num_workers']}, servers {result['num_servers']}, hosts {result['num_hosts']},"
+        f" model {format_bytes(result['model_bytes'])}, global batch {result['global_batch']}"
+        f" in local batches of {sizes}",
         "",
         f"{'':8}{'step':>10}{'samples/s':>12}{'/ DDP':>8}{'groups':>8}{'steps to a loss':>17}",
     ]
-    for name, row in {"DDP": plan["ddp"], **plan["modes"]}.items():
+    for name, row in {"DDP": result["ddp"], **result["modes"]}.items():
         rate = f"{row['samples_per_s']:,.{0 if row['samples_per_s'] >= 100 else 2}f}"
         cells = f"{format_seconds(row['step_s']):>10}{rate:>12}{row['over_ddp']:>8.2f}{row.get('num_groups', ''):>8}"
         cells += f"{row['step_factor']:>17.2f}" if row.get("step_factor", 1) != 1 else ""
-        lines.append(f"{name:8}{cells}{'  recommended' if name == plan['recommended'] else ''}".rstrip())
-    lines += ["", f"limit: {plan['limit']}; balanced compute takes {format_seconds(plan['compute_s'])}"]
+        lines.append(f"{name:8}{cells}{'  recommended' if name == result['recommended'] else ''}".rstrip())
+    lines += ["", f"limit: {result['limit']}; balanced compute takes {format_seconds(result['compute_s'])}"]
     for key, what in (("slowest_workers", "slowest workers"), ("slowest_links", "workers on the slowest links")):
-        if (advice := plan[key]) is not None:
+        if (advice := result[key]) is not None:
             lines.append(f"{what} ({len(advice['workers'])}): {_verdict(advice, remove='leave them out')}")
-    where = " on a host of its own" if plan["num_hosts"] > 1 else ""
-    lines.append(f"another server{where}: {_verdict(plan['another_server'])}")
-    if plan["int8"] is not None and plan["int8"]["is_worth_it"]:
-        lines.append(f"int8 compression: {_verdict(plan['int8'])}")
-    if period := plan["modes"][plan["recommended"]]["local_steps"]:
+    where = " on a host of its own" if result["num_hosts"] > 1 else ""
+    lines.append(f"another server{where}: {_verdict(result['another_server'])}")
+    if result["int8"] is not None and result["int8"]["is_worth_it"]:
+        lines.append(f"int8 compression: {_verdict(result['int8'])}")
+    if period := result["modes"][result["recommended"]]["local_steps"]:
         lines.append(f"the groups merge every {period} local steps")
-    if plan["recommended"] != "sync":
+    if result["recommended"] != "sync":
         lines.append("the extra steps were measured on small models: compare the time to a loss with sync mode")
-    return "\n".join([*lines, *plan["notes"], "", "the job of the table:", plan["command"]])
+    return "\n".join([*lines, *result["notes"], "", "the job of the table:", result["command"]])
 
 
 def _verdict(advice: dict[str, Any], *, remove: str = "") -> str:

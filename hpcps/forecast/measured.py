@@ -153,7 +153,7 @@ def _exchange_factor(run: RunEvents, network: ClusterFacts) -> float:
     rate = trials[-1].bytes_per_s.get(trials[-1].chosen) if trials else None
     if not (rate and network.rates and network.num_nodes > 1):
         return 1.0
-    one_byte = Volume(raw_bytes=1, push_bytes=(1,) * network.num_nodes, reply_bytes=1)
+    one_byte = Volume(raw_bytes=1, push_bytes=(1,) * network.num_nodes, response_bytes=1)
     return max(1.0, 1 / rate / place_in_racks(network.rates, one_byte).seconds)
 
 

@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
-from hpcps.compression.rules import codec_of_replies
+from hpcps.compression.rules import codec_of_responses
 from hpcps.core.codecs import CodecSpec
 from hpcps.core.config import PartitionConfig, StalenessConfig
 from hpcps.core.units import MiB
@@ -73,11 +73,11 @@ class Scenario:
     def with_codec(self, codec: str) -> Scenario:
         """Return the same job with a fixed codec."""
         spec, raw_bytes = CodecSpec.parse(codec), int(self.cluster.raw_bytes)
-        push_bytes, reply_bytes = (
+        push_bytes, response_bytes = (
             min(raw_bytes, each.wire_bytes(-(-raw_bytes // 4)))
-            for each in (spec, CodecSpec(codec=codec_of_replies(spec.codec)))
+            for each in (spec, CodecSpec(codec=codec_of_responses(spec.codec)))
         )
-        cluster = dataclasses.replace(self.cluster, push_bytes=push_bytes, reply_bytes=reply_bytes)
+        cluster = dataclasses.replace(self.cluster, push_bytes=push_bytes, response_bytes=response_bytes)
         return dataclasses.replace(self, cluster=cluster, codec=codec)
 
     def without(self, ranks: Collection[int]) -> Scenario:

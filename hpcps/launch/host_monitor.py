@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Collection, Mapping
 
 from hpcps.launch.mpirun import Command
-from hpcps.launch.sentinel import ANSWER, BYE
+from hpcps.launch.sentinel import BYE, RESPONSE
 
 __all__ = ["HostMonitor"]
 
@@ -34,22 +34,22 @@ class _Sentinel:
 
     def __init__(self, command: Command, environ: Mapping[str, str]) -> None:
         self.hostname = ""
-        """As the host calls itself; empty until its first answer."""
+        """As the host calls itself; empty until its first response."""
         self.num_missed = 0
-        """Pings since the last answer."""
+        """Pings since the last response."""
         self.has_failed = False
-        """The last start has ended without an answer."""
+        """The last start has ended without an response."""
         self._command = command
         self._environ = command.environment(environ)
         self._process: subprocess.Popen[bytes] | None = None
         self._unread = b""
-        self._has_answered = False
+        self._has_responded = False
         self._num_pings = 0
         """Since the process started or ended."""
         self._retry_pings = 0
 
     def ping(self) -> None:
-        """Read the answers so far, and send the next ping."""
+        """Read the responses so far, and send the next ping."""
         self._num_pings += 1
         self.num_missed += 1
         if self._process is not None:
@@ -80,7 +80,7 @@ class _Sentinel:
 
     def _start(self) -> None:
         self._num_pings = 0
-        self._has_answered = False
+        self._has_responded = False
         try:
             self._process = process = subprocess.Popen(
                 self._command.argv,
@@ -103,15 +103,15 @@ class _Sentinel:
             self._unread += os.read(process.stdout.fileno(), 1 << 16)
         *lines, self._unread = self._unread.split(b"\n")
         for line in lines:
-            if name := line.decode(errors="replace").partition(ANSWER)[2].strip():
+            if name := line.decode(errors="replace").partition(RESPONSE)[2].strip():
                 self.hostname = name
                 self.num_missed = 0
                 self.has_failed = False
-                self._has_answered = True
+                self._has_responded = True
 
     def _note_end(self) -> None:
         self.stop(0.0)
-        self.has_failed = not self._has_answered
+        self.has_failed = not self._has_responded
         backoff = min(_LAST_RETRY_PINGS, max(_FIRST_RETRY_PINGS, 2 * self._retry_pings))
         self._retry_pings = backoff if self.has_failed else 0
         self._num_pings = 0
@@ -146,25 +146,27 @@ class HostMonitor:
 
     @property
     def hostnames(self) -> dict[str, str]:
-        """What each host that has ever answered calls itself."""
+        """What each host that has ever responded calls itself."""
         return {host: each.hostname for host, each in self._sentinels.items() if each.hostname}
 
     def silent(self, hosts: Collection[str]) -> list[str]:
-        """Those that have stopped answering. A sentinel that has never started says nothing about its host."""
+        """Those that have stopped responding. A sentinel that has never started says nothing about its host."""
         watched = ((host, self._sentinels.get(host)) for host in hosts)
         return [host for host, each in watched if each is not None and each.hostname and each.num_missed > self._limit]
 
     def alive(self) -> list[str]:
-        """Wait until every host has answered again or counts as lost, and return the former."""
+        """Wait until every host has responded again or counts as lost, and return the former."""
         with self._pinged:
-            # The first rounds may read answers from before this call.
+            # The first rounds may read responses from before this call.
             began = self._num_rounds + 2
 
-            def has_answered(each: _Sentinel) -> bool:
+            def has_responded(each: _Sentinel) -> bool:
                 return each.num_missed < self._num_rounds - began
 
             sentinels = self._sentinels
-            self._pinged.wait_for(lambda: all(has_answered(each) or self._is_lost(each) for each in sentinels.values()))
+            self._pinged.wait_for(
+                lambda: all(has_responded(each) or self._is_lost(each) for each in sentinels.values())
+            )
             return [host for host, each in sentinels.items() if not self._is_lost(each)]
 
     def close(self) -> None:

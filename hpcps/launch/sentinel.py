@@ -1,4 +1,4 @@
-"""The program that stands for one host while a job with ``--restarts`` runs: it answers each line with the host's name.
+"""The program that stands for a host during a job with ``--restarts``: it responds to each line with its name.
 
 It is a process of its own, because a rank that computes or holds the GIL cannot be told from a frozen one.
 
@@ -20,9 +20,9 @@ import time
 from hpcps.launch.environment import output_of
 from hpcps.launch.slurm import requeue
 
-__all__ = ["ANSWER", "BYE", "main"]
+__all__ = ["RESPONSE", "BYE", "main"]
 
-ANSWER = "hpcps-host "
+RESPONSE = "hpcps-host "
 """What precedes the name; launchers and login scripts print other lines."""
 BYE = b"bye\n"
 
@@ -31,17 +31,17 @@ _SILENCE_S = 5.0
 
 
 def main(launcher_node: str = "") -> None:
-    """Answer until the launcher says goodbye."""
+    """Respond until the launcher says goodbye."""
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)  # Slurm sends the job's signals to all its steps
-    answer = f"{ANSWER}{socket.gethostname()}\n".encode()
+    response = f"{RESPONSE}{socket.gethostname()}\n".encode()
     while True:
         is_readable = bool(select.select([0], [], [], _SILENCE_S)[0])
         lines = os.read(0, 1 << 16) if is_readable else b""
         if BYE in lines or (is_readable and not lines and not launcher_node):
             return
         if lines:
-            os.write(1, answer * lines.count(b"\n"))
+            os.write(1, response * lines.count(b"\n"))
         elif launcher_node and _is_down(launcher_node):
             requeue(os.environ)
             return

@@ -75,7 +75,7 @@ class AssignSamples:
             PlanError: the arguments are inconsistent, or the caps hold fewer samples than the batch has.
         """
         free_slots = _free_slots(costs, fixed_s, unit_s, caps)
-        least = min(self._config.min_share, len(costs) // len(unit_s))
+        least = min(self._config.min_batch_size, len(costs) // len(unit_s))
         order = np.argsort(-costs, kind="stable")
         members = np.empty(len(costs), dtype=np.int64)
         members[order] = _place(costs[order].tolist(), fixed_s, unit_s, free_slots=free_slots, least=least)

@@ -1,8 +1,8 @@
 """Chooses the fraction of the gradient that each host reduces, so that all links and CPUs finish together.
 
-A worker node pushes the part that it does not reduce itself and receives the replies. A host that reduces fraction f
-receives f of every other node's gradient and replies to each. With equal links and k servers, the exchange takes n^2 /
-(n^2 + kn - 2k) of the time of a ring all-reduce over n nodes. This module also chooses chunk sizes.
+A worker node pushes the part that it does not reduce itself and receives the responses. A host that reduces fraction f
+receives f of every other node's gradient and responses to each. With equal links and k servers, the exchange takes n^2
+/ (n^2 + kn - 2k) of the time of a ring all-reduce over n nodes. This module also chooses chunk sizes.
 
 Source: Y. Jiang et al., A Unified Architecture for Accelerating Distributed DNN Training in Heterogeneous GPU/CPU
     Clusters, OSDI 2020, section 4.1; generalized here to arbitrary rates and compressed hops.
@@ -44,11 +44,11 @@ class HostRates:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Volume:
-    """Sizes of one gradient: uncompressed, as pushed by each worker node, and as the reduced reply."""
+    """Sizes of one gradient: uncompressed, as pushed by each worker node, and as the reduced response."""
 
     raw_bytes: float
     push_bytes: tuple[float, ...]
-    reply_bytes: float
+    response_bytes: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,13 +70,13 @@ def place_chunks(hosts: Sequence[HostRates], volume: Volume) -> Placement:
     is_worker = np.arange(len(hosts)) < num_nodes
     link, summing = np.array([(host.link_bytes_per_s, host.sum_bytes_per_s) for host in hosts]).T
     push = np.concatenate([volume.push_bytes, np.zeros(len(hosts) - num_nodes)])
-    reply = is_worker * volume.reply_bytes
+    response = is_worker * volume.response_bytes
     # Each host's time is fixed + slope * fraction; the rows are its outbound link, inbound link and CPU.
-    fixed = np.array([push / link, reply / link, np.zeros(len(hosts))])
+    fixed = np.array([push / link, response / link, np.zeros(len(hosts))])
     slope = np.array(
         [
-            ((num_nodes - is_worker) * volume.reply_bytes - push) / link,
-            (push.sum() - push - reply) / link,
+            ((num_nodes - is_worker) * volume.response_bytes - push) / link,
+            (push.sum() - push - response) / link,
             num_nodes * volume.raw_bytes / summing,
         ]
     )

@@ -1,6 +1,6 @@
 """Predicts the time of a global batch for a grouping, from compute, stalls, links, shared uplinks and servers.
 
-    group step      compute and stall of the slowest member, plus the reduction, push and reply that do not overlap
+    group step      compute and stall of the slowest member, plus the reduction, push and response that do not overlap
     global batch    from the summed throughput of the groups, since batch sizes follow it; but at least the busy time
                     of any link, uplink or server, because every group pushes the whole model once per global batch;
                     and at least the cycle time of groups whose pushes queue at the servers
@@ -37,7 +37,7 @@ LAST_BUCKET_FRAC = 1 / 16
 ASYNC_FACTOR = 1.3
 STALE_FACTOR = 1.5
 """Steps to a loss over those of sync mode: for workers that push gradients independently, and for groups that do not
-wait for the reply to their previous step. ``make bench ONLY=stale`` measures 1.3 to 1.7.
+wait for the response to their previous step. ``make bench ONLY=stale`` measures 1.3 to 1.7.
 """
 MAX_CHANGE_LOAD_FRAC = 0.9
 """The part of a period that changes may keep a link busy; the rest is for control messages and jitter."""
@@ -85,7 +85,7 @@ class ClusterFacts:
         server_bytes_per_s: total throughput of the servers on uncompressed gradients.
         raw_bytes: size of the uncompressed gradient.
         push_bytes: size of the encoded gradient.
-        reply_bytes: size of the reply when the optimizer runs on the servers.
+        response_bytes: size of the response when the optimizer runs on the servers.
         is_on_workers: the optimizer runs on the workers if they form a single group.
         stalls_s: by world rank, the excess time of each recent step; empty: no worker stalls.
         exchange_factor: measured time of the reduction in one group over the time that the links need.
@@ -101,7 +101,7 @@ class ClusterFacts:
     server_bytes_per_s: float = math.inf
     raw_bytes: float = 0.0
     push_bytes: float = 0.0
-    reply_bytes: float = 0.0
+    response_bytes: float = 0.0
     is_on_workers: bool = True
     stalls_s: Mapping[int, Sequence[float]] = field(default_factory=dict)
     exchange_factor: float = 1.0
@@ -138,7 +138,7 @@ class CostModel:
     Args:
         workers: measured step times by world rank.
         cluster: links, servers, gradient sizes and stalls; None: only compute counts.
-        staleness: determines how long a group waits for its replies.
+        staleness: determines how long a group waits for its responses.
     """
 
     def __init__(
@@ -234,7 +234,7 @@ class CostModel:
     def _exchange(
         self, group: Sequence[int], compute_s: float, *, is_alone: bool, period: int
     ) -> tuple[float, float, bool]:
-        """Return a group's wait per step, the busy time of its busiest link, and whether replies arrive late."""
+        """Return a group's wait per step, the busy time of its busiest link, and whether responses arrive late."""
         cluster, hosts = self._cluster, self._hosts(group)
         if not hosts:
             return 0.0, 0.0, False
@@ -242,29 +242,29 @@ class CostModel:
             if cluster.num_nodes == 1:
                 return 0.0, 0.0, False
             pushes = (cluster.push_bytes,) * cluster.num_nodes
-            volume = Volume(raw_bytes=cluster.raw_bytes, push_bytes=pushes, reply_bytes=cluster.push_bytes)
+            volume = Volume(raw_bytes=cluster.raw_bytes, push_bytes=pushes, response_bytes=cluster.push_bytes)
             sum_s = cluster.exchange_factor * _two_hop_seconds(cluster.rates, volume)
             return self._tail_s(group, compute_s, sum_s), sum_s, False
         sum_s = ring_seconds(hosts, cluster.raw_bytes)
         link = min(host.link_bytes_per_s for host in hosts)
         if period:
-            busy_s = sum_s + cluster.reply_bytes / (link * MAX_CHANGE_LOAD_FRAC * period)
+            busy_s = sum_s + cluster.response_bytes / (link * MAX_CHANGE_LOAD_FRAC * period)
             return self._tail_s(group, compute_s, sum_s), busy_s, False
         far = (host.uplink_bytes_per_s for host in hosts if any(each.rack != host.rack for each in self._serving))
         path = min([self._served_bytes_per_s, *far])
-        push_s, reply_s = cluster.push_bytes / min(path, len(hosts) * link), cluster.reply_bytes / min(path, link)
-        trip_s = max(push_s, reply_s, cluster.raw_bytes / cluster.server_bytes_per_s)
-        limit_s = wait_limit_s(self._staleness.patience, self._staleness.wait_bound_s, compute_s)
+        push_s, response_s = cluster.push_bytes / min(path, len(hosts) * link), cluster.response_bytes / min(path, link)
+        trip_s = max(push_s, response_s, cluster.raw_bytes / cluster.server_bytes_per_s)
+        limit_s = wait_limit_s(self._staleness.pull_wait_frac, self._staleness.wait_bound_s, compute_s)
         is_hidden = not is_alone and trip_s > limit_s
         if is_hidden:  # an uncompressed push reads the gradient buffer, which the next backward needs
             forward_s = (1 - BACKWARD_FRAC) * max(map(self._pass_s, group))
             trip_s = max(limit_s, push_s - forward_s if cluster.push_bytes >= cluster.raw_bytes else 0.0)
-        return self._tail_s(group, compute_s, sum_s) + trip_s, sum_s + cluster.reply_bytes / link, is_hidden
+        return self._tail_s(group, compute_s, sum_s) + trip_s, sum_s + cluster.response_bytes / link, is_hidden
 
     def _service_s(self) -> float:
-        """Return the time in which the servers receive, apply and answer one group's pushes."""
+        """Return the time in which the servers receive, apply and respond to one group's pushes."""
         cluster = self._cluster
-        wire_bytes = max(cluster.push_bytes, cluster.reply_bytes)
+        wire_bytes = max(cluster.push_bytes, cluster.response_bytes)
         return max(cluster.raw_bytes / cluster.server_bytes_per_s, wire_bytes / self._served_bytes_per_s)
 
     def _served_s(self, num_groups: int, compute_s: float) -> float:
@@ -278,7 +278,7 @@ class CostModel:
 
     def _uplink_s(self, groups: Ranks) -> float:
         """Return the longest busy time of an uplink per global batch."""
-        cluster, wire_bytes, seconds = self._cluster, max(self._cluster.push_bytes, self._cluster.reply_bytes), 0.0
+        cluster, wire_bytes, seconds = self._cluster, max(self._cluster.push_bytes, self._cluster.response_bytes), 0.0
         uplinks = {host.rack: host.uplink_bytes_per_s for host in cluster.rates}
         visits = Counter(rack for group in groups for rack in {self.rack_of(rank) for rank in group})
         for rack, uplink in uplinks.items() if self._serving else ():

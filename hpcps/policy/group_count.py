@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Iterator, Mapping
 
 from hpcps.core.config import StalenessConfig
-from hpcps.core.plan import Group, Grouping
+from hpcps.core.layout import Group, Grouping
 from hpcps.core.units import format_seconds
 from hpcps.policy.cost_model import ClusterFacts, CostModel, Ranks, WorkerFacts
 from hpcps.policy.grouping import GroupingDecision
@@ -24,7 +24,7 @@ class ChooseGroups:
     """Choose among speed-based groups, one group, one group per rack and, if workers stall, halves of those.
 
     Args:
-        staleness: determines how long a group waits for its replies.
+        staleness: determines how long a group waits for its responses.
         group_size: requested number of workers per group; 0: any.
     """
 

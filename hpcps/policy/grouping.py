@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from hpcps.core.plan import Grouping
+from hpcps.core.layout import Grouping
 from hpcps.errors import ConfigError
 from hpcps.policy.cost_model import CostModel, Ranks, WorkerFacts
 from hpcps.policy.speed_classes import (

@@ -43,7 +43,7 @@ CLEAR_GAIN_FRAC = 0.25
 few samples always has an uncertain cost per sample, and equal sizes would stall the job until that is measured again.
 """
 
-WARMUP_SWING = 4
+WARMUP_SHIFT_DIVISOR = 4
 """A warm-up batch size differs from the equal size by one part in this many: 0.75 and 1.25 times the equal size."""
 
 _UNIFORM = CapacityFit(fixed_s=0.0, per_sample_s=1.0)
@@ -114,7 +114,7 @@ class Partition:
             PlanError: there is no worker, the caps hold too few samples, or ``caps`` or ``current`` do not match.
         """
         _check_request(total, len(fits))
-        high = upper_bounds(total, len(fits), max_share=self._config.max_share, caps=caps)
+        high = upper_bounds(total, len(fits), max_batch_size=self._config.max_batch_size, caps=caps)
         low, note = self._lower_bounds(total, high, least)
 
         def is_legal(counts: Sequence[int]) -> bool:
@@ -158,7 +158,7 @@ class Partition:
 
     def _lower_bounds(self, total: int, high: Sequence[int], least: int) -> tuple[list[int], str]:
         """Return each worker's minimum size, and a note if the minimum had to be lowered."""
-        wanted = max(self._config.min_share, least)
+        wanted = max(self._config.min_batch_size, least)
         low = [min(wanted, most) for most in high]
         if sum(low) <= total:
             return low, ""
@@ -167,7 +167,7 @@ class Partition:
         return [min(possible, most) for most in high], note
 
 
-def upper_bounds(total: int, num_workers: int, *, max_share: int = 0, caps: Sequence[int] = ()) -> list[int]:
+def upper_bounds(total: int, num_workers: int, *, max_batch_size: int = 0, caps: Sequence[int] = ()) -> list[int]:
     """Return each worker's maximum size: the smaller of the global and its own cap, or ``total`` without either.
 
     Raises:
@@ -179,7 +179,7 @@ def upper_bounds(total: int, num_workers: int, *, max_share: int = 0, caps: Sequ
             " each worker in rank order, 0 for no cap"
         )
     own = caps or [0] * num_workers
-    high = [smallest_cap(max_share, each) or total for each in own]
+    high = [smallest_cap(max_batch_size, each) or total for each in own]
     if sum(high) < total:
         listed = ", ".join(str(most) for most in high[:8]) + (", ..." if len(high) > 8 else "")
         raise PlanError(
@@ -220,7 +220,7 @@ def warmup_batch_sizes(
     num_workers: int,
     step: int,
     *,
-    max_share: int = 0,
+    max_batch_size: int = 0,
     caps: Sequence[int] = (),
     multiples: Multiples | None = None,
 ) -> tuple[int, ...]:
@@ -241,7 +241,7 @@ def warmup_batch_sizes(
         total: global batch size, 0 or more.
         num_workers: at least 1.
         step: step number, from 0.
-        max_share: maximum local batch size; 0: no cap.
+        max_batch_size: maximum local batch size; 0: no cap.
         caps: maximum size per worker, 0: none; empty: no caps. The other workers take the excess.
         multiples: neighbors exchange whole multiples where both keep samples; otherwise, if strict, nothing.
 
@@ -249,7 +249,7 @@ def warmup_batch_sizes(
         PlanError: there is no worker, the total is negative, or the caps are too small or not one per worker.
     """
     _check_request(total, num_workers)
-    high = upper_bounds(total, num_workers, max_share=max_share, caps=caps)
+    high = upper_bounds(total, num_workers, max_batch_size=max_batch_size, caps=caps)
     counts = list(even_within(total, high, multiples=multiples))
     if num_workers == 1:
         return tuple(counts)
@@ -261,13 +261,13 @@ def warmup_batch_sizes(
         team = num_workers - first if num_workers - first == 3 else 2
         members = counts[first : first + team]
         up, down = first + step % team, first + (step + 1) % team
-        swing = min(-(-min(members) // WARMUP_SWING), high[up] - counts[up], counts[down])
+        shift = min(-(-min(members) // WARMUP_SHIFT_DIVISOR), high[up] - counts[up], counts[down])
         if multiples is not None:
             unit = math.lcm(multiples.sizes[up], multiples.sizes[down])
-            units = min(-(-swing // unit), min(high[up] - counts[up], counts[down] - 1) // unit)
-            swing = max(0, units) * unit or (0 if multiples.is_strict else swing)
-        counts[up] += swing
-        counts[down] -= swing
+            units = min(-(-shift // unit), min(high[up] - counts[up], counts[down] - 1) // unit)
+            shift = max(0, units) * unit or (0 if multiples.is_strict else shift)
+        counts[up] += shift
+        counts[down] -= shift
         if team == 3:
             break
     return tuple(counts)

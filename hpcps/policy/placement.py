@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from hpcps.core.cluster import Cluster, Host, RankPlace
-from hpcps.core.plan import Roles
+from hpcps.core.layout import Roles
 from hpcps.errors import ConfigError, LaunchError
 
 __all__ = ["PlaceRoles", "RolesDecision", "spread_devices"]

@@ -66,7 +66,7 @@ class Policies:
             local_groups=ChooseLocalGroups(
                 1 if config.sync_mode == "async" else config.sync_group_size, config.fixed_period
             ),
-            divergence=DivergencePolicy(config.guard),
+            divergence=DivergencePolicy(config.divergence),
             window=WindowPolicy(config.window, max_delay_frac=config.merge.max_delay_frac),
             staleness=StalenessPolicy(config.staleness),
             rebalance=Rebalance(config.routing),

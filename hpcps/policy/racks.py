@@ -125,7 +125,7 @@ def place_in_racks(hosts: Sequence[HostRates], volume: Volume) -> Placement:
         return place_in_racks(_in_sections(flat, num_nodes), volume)
     between = place_chunks(
         [HostRates(link_bytes_per_s=hosts[rack[0]].uplink_bytes_per_s) for rack in racks],
-        dataclasses.replace(volume, push_bytes=(volume.reply_bytes,) * len(racks)),
+        dataclasses.replace(volume, push_bytes=(volume.response_bytes,) * len(racks)),
     )
     fractions, seconds = [0.0] * len(hosts), between.seconds
     for rack in racks:

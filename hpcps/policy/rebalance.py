@@ -126,8 +126,8 @@ class RebalanceDecision:
     stuck: tuple[int, ...] = ()
 
 
-class _Plan:
-    """The placement of shards after the moves planned so far."""
+class _Draft:
+    """The placement of shards after the moves drafted so far."""
 
     def __init__(self, facts: RoutingFacts) -> None:
         self.servers = facts.servers
@@ -187,7 +187,7 @@ class _Plan:
         return self.servers[server].seconds(load, more=load > self.first_loads[server])
 
     def move(self, shard: ShardLoad, target: int) -> None:
-        """Plan the move of a shard that has not moved yet."""
+        """Draft the move of a shard that has not moved yet."""
         self.loads[shard.server] -= shard.load
         self.loads[target] += shard.load
         self.memory[target] -= shard.num_bytes * HELD_COPIES
@@ -221,52 +221,52 @@ class Rebalance:
 
     def decide(self, facts: RoutingFacts) -> RebalanceDecision:
         """Choose the moves for one load sample."""
-        if not self._config.move:
+        if not self._config.migrate:
             return RebalanceDecision(moves=(), reason="routing.migrate is off")
-        plan = _Plan(facts)
-        stuck = self._drain(plan, facts)
-        if plan.moves:
-            targets = sorted({move.target for move in plan.moves})
+        draft = _Draft(facts)
+        stuck = self._drain(draft, facts)
+        if draft.moves:
+            targets = sorted({move.target for move in draft.moves})
             return RebalanceDecision(
-                moves=tuple(plan.moves),
-                reason=f"only servers {plan.allowed} may hold shards; moving to {targets}",
+                moves=tuple(draft.moves),
+                reason=f"only servers {draft.allowed} may hold shards; moving to {targets}",
                 stuck=stuck,
             )
         if stuck:
             return RebalanceDecision(
                 moves=(),
-                reason=f"servers {plan.allowed} have no memory for shards {list(stuck)}",
+                reason=f"servers {draft.allowed} have no memory for shards {list(stuck)}",
                 stuck=stuck,
             )
-        why_not = self._why_not(plan, facts)
-        return RebalanceDecision(moves=(), reason=why_not) if why_not else self._rebalance(plan, facts)
+        why_not = self._why_not(draft, facts)
+        return RebalanceDecision(moves=(), reason=why_not) if why_not else self._rebalance(draft, facts)
 
-    def _drain(self, plan: _Plan, facts: RoutingFacts) -> tuple[int, ...]:
-        """Plan the moves that drain disallowed servers, and return the keys of shards that fit nowhere."""
+    def _drain(self, draft: _Draft, facts: RoutingFacts) -> tuple[int, ...]:
+        """Draft the moves that drain disallowed servers, and return the keys of shards that fit nowhere."""
         stuck = []
         leaving = [shard for shard in facts.shards if not facts.servers[shard.server].allowed and not shard.pinned]
         for shard in sorted(leaving, key=lambda shard: (-shard.load, shard.key)):
-            candidates = [server for server in plan.allowed if plan.fits(shard.num_bytes, server)]
+            candidates = [server for server in draft.allowed if draft.fits(shard.num_bytes, server)]
             if candidates:
-                costs = {server: plan.after(shard, server)[1] for server in candidates}
-                plan.move(shard, min(candidates, key=lambda server: (costs[server], server)))
+                costs = {server: draft.after(shard, server)[1] for server in candidates}
+                draft.move(shard, min(candidates, key=lambda server: (costs[server], server)))
             else:
                 stuck.append(shard.key)
         return tuple(sorted(stuck))
 
-    def _why_not(self, plan: _Plan, facts: RoutingFacts) -> str:
+    def _why_not(self, draft: _Draft, facts: RoutingFacts) -> str:
         """Return why no rebalancing is needed; empty: it may be needed."""
         if facts.step_s <= 0:
             return "no step has been timed yet"
-        longest_s = plan.seconds(plan.longest)
+        longest_s = draft.seconds(draft.longest)
         if longest_s < BUSY_FRAC * facts.step_s:
             return f"servers take {longest_s / facts.step_s:.1%} of a step and are not a bottleneck"
         return ""
 
-    def _rebalance(self, plan: _Plan, facts: RoutingFacts) -> RebalanceDecision:
-        before_s = plan.seconds(plan.longest)
-        source = plan.longest
-        gains, costs = self._plan_moves(plan, facts, before_s)
+    def _rebalance(self, draft: _Draft, facts: RoutingFacts) -> RebalanceDecision:
+        before_s = draft.seconds(draft.longest)
+        source = draft.longest
+        gains, costs = self._draft_moves(draft, facts, before_s)
         if not gains:
             return RebalanceDecision(moves=(), reason=f"moving a shard off server {source} would gain nothing")
         horizon = self._config.horizon_steps
@@ -283,12 +283,12 @@ class Rebalance:
             return RebalanceDecision(
                 moves=(), reason=f"{summary} and cost {cost}, more than {horizon} steps would save"
             )
-        moves = tuple(plan.moves[: best + 1])
+        moves = tuple(draft.moves[: best + 1])
         size = format_bytes(sum(facts.shards[move.key].num_bytes for move in moves))
         return RebalanceDecision(moves=moves, reason=f"{summary} and cost {format_seconds(costs[best])} ({size})")
 
-    def _plan_moves(self, plan: _Plan, facts: RoutingFacts, before_s: float) -> tuple[list[float], list[float]]:
-        """Plan moves one by one while they help.
+    def _draft_moves(self, draft: _Draft, facts: RoutingFacts, before_s: float) -> tuple[list[float], list[float]]:
+        """Draft moves one by one while they help.
 
         Returns: after each move, the cumulative time saved per step and the cumulative cost, both in seconds.
         """
@@ -302,29 +302,29 @@ class Rebalance:
         gains: list[float] = []
         costs: list[float] = []
         while True:
-            source = plan.longest
-            found = self._next(plan, movable[source], source)
+            source = draft.longest
+            found = self._next(draft, movable[source], source)
             if found is None:
                 return gains, costs
             shard, target = found
             movable[source].remove(shard)
-            plan.move(shard, target)
+            draft.move(shard, target)
             both_s = facts.servers[source].byte_s + facts.servers[target].byte_s
-            gains.append(before_s - plan.seconds(plan.longest))
+            gains.append(before_s - draft.seconds(draft.longest))
             costs.append((costs[-1] if costs else 0.0) + STATE_COPIES * shard.num_bytes * both_s)
 
-    def _next(self, plan: _Plan, shards: Sequence[ShardLoad], source: int) -> tuple[ShardLoad, int] | None:
+    def _next(self, draft: _Draft, shards: Sequence[ShardLoad], source: int) -> tuple[ShardLoad, int] | None:
         """Return the move off ``source`` that minimizes the longer time of the two servers; None: no move helps."""
         best: tuple[float, float, int, int, ShardLoad] | None = None
-        for target in plan.allowed:
-            if target == source or not plan.is_significantly_slower(source, target):
+        for target in draft.allowed:
+            if target == source or not draft.is_significantly_slower(source, target):
                 continue
-            candidates = plan.those_that_fit(shards, target)
+            candidates = draft.those_that_fit(shards, target)
             # The longer time falls with the moved load until both are equal, and rises after that.
-            above = bisect.bisect_left(candidates, plan.even(source, target), key=lambda shard: shard.load)
+            above = bisect.bisect_left(candidates, draft.even(source, target), key=lambda shard: shard.load)
             for shard in candidates[max(0, above - 1) : above + 1]:
-                this = (*plan.after(shard, target), shard.key, target, shard)
+                this = (*draft.after(shard, target), shard.key, target, shard)
                 best = this if best is None or this[:4] < best[:4] else best
-        if best is None or best[0] >= plan.seconds(source) * (1 - 1e-9):
+        if best is None or best[0] >= draft.seconds(source) * (1 - 1e-9):
             return None
         return best[4], best[3]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from hpcps.core.plan import WIRE_DTYPES, Piece, Route, Shard, Space, TensorSpec
+from hpcps.core.layout import WIRE_DTYPES, Piece, Route, Shard, Space, TensorSpec
 from hpcps.core.units import KiB, MiB, format_bytes
 from hpcps.errors import ConfigError, DataError, PlanError
 

@@ -7,7 +7,7 @@ import math
 import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from hpcps.core.plan import Group, Grouping
+from hpcps.core.layout import Group, Grouping
 from hpcps.errors import PlanError
 from hpcps.policy.cost_model import CostModel, Ranks, WorkerFacts
 

@@ -155,7 +155,7 @@ class BatchAssignment(ControlMessage):
         cost_weights: if costs are learned, the weight of each feature in units of a mean sample; empty: not yet known.
         checkpoint_location: directory to save a checkpoint to before this batch; empty: no checkpoint.
         exits: the job exits after that checkpoint.
-        plan: the worker's slices of the following batches, which need no requests and get no assignments.
+        lease: the worker's slices of the following batches, which need no requests and get no assignments.
         period: of the grouping's local steps; 0: none.
         group_runs: replaces ``groups`` on the wire; see `hpcps.protocol.group_runs`.
     """
@@ -181,14 +181,14 @@ class BatchAssignment(ControlMessage):
     cost_weights: list[float] = field(default_factory=list)
     checkpoint_location: str = ""
     exits: bool = False
-    plan: list[Slice] = field(default_factory=list)
+    lease: list[Slice] = field(default_factory=list)
     period: int = 0
     group_runs: list[list[int]] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PositionRequest(ControlMessage):
-    """Coordinator to the workers that follow a plan: report every batch, for a bound on leads or an early exit."""
+    """Coordinator to the workers that hold a lease: report every batch, for a bound on leads or an early exit."""
 
     sender = Sender.COORDINATOR
 
@@ -198,7 +198,7 @@ class PositionRequest(ControlMessage):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PositionReport(ControlMessage):
-    """Worker to coordinator: the ``done`` of the last `AssignmentRequest` that its plan made unnecessary."""
+    """Worker to coordinator: the ``done`` of the last `AssignmentRequest` that its lease made unnecessary."""
 
     rank: int
     loader: int

@@ -1,4 +1,4 @@
-"""Control messages about the plan, shard routing, optimizer state and tracing. `control_wire` encodes them."""
+"""Control messages about the shard layout, shard routing, optimizer state and tracing. `control_wire` encodes them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = [
     "Moved",
     "OptimizerStateRequest",
     "Register",
-    "RegisterReply",
+    "RegisterResponse",
     "RouteChange",
     "ServerFacts",
     "ServerLoad",
@@ -30,7 +30,7 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Register(ControlMessage):
-    """Worker to every server: the digest of its plan. The first worker also sends the plan.
+    """Worker to every server: the digest of its shard layout. The first worker also sends the shard layout.
 
     Args:
         rank: world rank of the worker.
@@ -56,7 +56,7 @@ class Register(ControlMessage):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RegisterReply(ControlMessage):
+class RegisterResponse(ControlMessage):
     """Server to worker: an empty refusal means that the server accepts pushes."""
 
     refusal: str
@@ -260,7 +260,7 @@ class StartTrace(ControlMessage):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClockSync(ControlMessage):
-    """Worker to every server between two traced steps: the sender's clock. Servers reply to all but the last one."""
+    """Worker to every server between two traced steps: the sender's clock. Servers response to all but the last one."""
 
     rank: int
     trace: str

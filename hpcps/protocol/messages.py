@@ -269,7 +269,7 @@ class FrameShape:
         """
         if len(meta) < self.meta_bytes:
             raise ProtocolError(
-                f"cannot read a frame: got {len(meta)} bytes of options, need {self.meta_bytes}; the sender's plan"
+                f"cannot read a frame: got {len(meta)} bytes of options, need {self.meta_bytes}; the sender's model"
                 " differs"
             )
         options = struct.unpack_from(f"<{self.num_options}d", meta)

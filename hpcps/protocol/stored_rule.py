@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.errors import ProtocolError
 from hpcps.kernels import RealArray
 from hpcps.protocol.update_rule import Rule, RuleSpec, RuleState

@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcps.compression.accumulator import Accumulator
-from hpcps.core.plan import Piece
+from hpcps.core.layout import Piece
 from hpcps.errors import ConfigError, ProtocolError
 from hpcps.kernels import RealArray
 

@@ -25,7 +25,7 @@ from hpcps.coordinator.progress_meter import ProgressMeter
 from hpcps.core.config import RunConfig
 from hpcps.core.emulation import server_device, worker_device
 from hpcps.core.host_memory import free_memory, frozen_heap
-from hpcps.core.plan import Roles
+from hpcps.core.layout import Roles
 from hpcps.launch.layout import Layout
 from hpcps.launch.signal_relay import ADDRESS_VARIABLE, SignalReceiver
 from hpcps.launch.slurm import seconds_left
@@ -76,7 +76,7 @@ def run_server(context: RankContext) -> None:
     """Build this rank's server, and serve until the job ends."""
     from hpcps.runtime.features import make_features
     from hpcps.torch.device.devices import device_name
-    from hpcps.torch.server.on_device import replies_on, rules_on
+    from hpcps.torch.server.on_device import responses_on, rules_on
 
     config, roles = context.config, context.roles
     gpu = _gpu_index(context.world, roles)
@@ -86,7 +86,7 @@ def run_server(context: RankContext) -> None:
             "this server occupies a GPU that no worker uses; hpcps launch starts one worker per GPU and the servers"
             " beside them, or pass --worker-num to keep this GPU for the server"
         )
-    context.channel.exchange.use_device(replies_on(device, config))
+    context.channel.exchange.use_device(responses_on(device, config))
     make_rule = rules_on(device, where=config.compression.where)
     hosts = [context.world.ranks[rank].host for rank in roles.servers]
     if context.world.rank == roles.servers[0]:
@@ -220,17 +220,17 @@ def _join_detector(
 ) -> None:
     """Connect to the failure detector. If that fails, each wait of the channel keeps its own deadline instead."""
     config, channel = context.config, context.channel
-    who = "the job" if config.survive else "the same command"
+    who = "the job" if config.fault_tolerant else "the same command"
     hooks = JobHooks(
         deadline_s=config.comm.deadline_s,
-        heartbeat_timeout_s=config.comm.silence_s,
+        heartbeat_timeout_s=config.comm.heartbeat_timeout_s,
         end=partial(end_job, channel),
-        restart=channel.mark_rank_lost if config.survive else None,
+        restart=channel.mark_rank_lost if config.fault_tolerant else None,
         is_server=context.roles.is_server(channel.rank),
         waits_for=waits_for,
         resume_hint=lambda: resume_hint(checkpoint_dir(), who=who, copied=config.checkpoint.replicas > 0),
     )
-    if not (config.survive or config.checkpoint.is_on):  # such jobs have their own response to signals
+    if not (config.fault_tolerant or config.checkpoint.is_on):  # such jobs have their own response to signals
         shutdown = RankShutdown(channel, context.detector.send, is_server=hooks.is_server, num_steps=num_steps)
         hooks = dataclasses.replace(hooks, shutdown=shutdown, supervisor=_supervisor(context))
     try:

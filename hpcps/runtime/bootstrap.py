@@ -25,7 +25,7 @@ from hpcps.core.cluster import Cluster, Host, RankPlace
 from hpcps.core.config import DEFAULT_DIR, RunConfig
 from hpcps.core.emulation import check_emulation
 from hpcps.core.events import NetworkEvent, RunEvent
-from hpcps.core.plan import Roles
+from hpcps.core.layout import Roles
 from hpcps.core.settings import COMMAND_LINE, SLURM, Resolved, given, nested_layer, resolve
 from hpcps.errors import ConfigError, LaunchError
 from hpcps.launch.descriptors import descriptors_needed, limit_problem, raise_limit
@@ -108,7 +108,7 @@ def start(process: ProcessState, settings: Mapping[str, object], *, version: str
         return _start_single_process(process, config)
     world = _start_mpi(process, hint, resolved, version=version)
     config = dataclasses.replace(config, server_num=_num_servers(config, world, resolved.sources["server_num"]))
-    if config.survive:
+    if config.fault_tolerant:
         config = _fault_tolerant_config(process, config, world.size)
     if world.size == 1:
         process.aborter = None
@@ -237,7 +237,7 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
         roles.workers,
         config.comm,
         link_bytes_per_s=config.emulate.link_bytes_per_s,
-        fault_tolerant=config.survive,
+        fault_tolerant=config.fault_tolerant,
         is_probe=config.capacity.probe,
     )
     process.aborter = Aborter(rank, channel.abort)

@@ -1,9 +1,9 @@
 """Detects dead ranks and hangs: the first server monitors all ranks over TCP connections of its own.
 
 MPI does not report a rank that dies or hangs. The kernel closes the sockets of a dead process, and a lost host stops
-answering TCP keepalives.
+responding to TCP keepalives.
 
-    the first server polls                    ──▶ every rank replies with its position
+    the first server polls                    ──▶ every rank responses with its position
     a rank's connection closes without "bye"  ──▶ the first server names the rank and ends the job
     the first server's connection closes      ──▶ each rank ends itself
 """
@@ -157,15 +157,15 @@ class FailureDetector:
                 self._socket.sendall(line)
 
     def _follow(self, connection: socket.socket, job: JobHooks) -> None:
-        """Answer the monitor's polls until the connection ends, then restart or end this rank."""
+        """Respond to the monitor's polls until the connection ends, then restart or end this rank."""
         line, ends, before, before_s = b"", False, None, 0.0
         with contextlib.suppress(OSError), connection, connection.makefile("rb") as lines:
             while (line := lines.readline()) not in (b"", _LOST):
                 ends |= line == _BYE
                 if line == _WHERE:  # json, not msgspec.json, which rejects file names that are not UTF-8
                     now, now_s = position(job), time.monotonic()
-                    reply, before, before_s = now.after(before, now_s - before_s), now, now_s
-                    self._write(json.dumps(dataclasses.asdict(reply)).encode() + b"\n")
+                    response, before, before_s = now.after(before, now_s - before_s), now, now_s
+                    self._write(json.dumps(dataclasses.asdict(response)).encode() + b"\n")
                 elif job.shutdown is not None and line.startswith(_NOTE):
                     job.shutdown.receive(msgspec.json.decode(line, type=Note))
                 elif job.shutdown is not None and ends:
@@ -201,7 +201,7 @@ class _Monitor:
         address = _Address(hosts=hosts, port=self._socket.getsockname()[1], token=self._token)
         self.address = msgspec.json.encode(address).decode()
         self._positions: dict[int, Position] = {}
-        """The replies to the latest poll, by rank."""
+        """The responses to the latest poll, by rank."""
         self._writers: dict[int, asyncio.StreamWriter] = {}
         self._connections: set[asyncio.StreamWriter] = set()
         """All open connections, including those that have not presented the token."""

@@ -12,7 +12,7 @@ import torch
 
 from hpcps.checkpoint.feature import CheckpointFeature
 from hpcps.checkpoint.script_state import ScriptState
-from hpcps.core.plan import TensorSpec
+from hpcps.core.layout import TensorSpec
 from hpcps.embedding.feature import EmbeddingFeature
 from hpcps.embedding.modules import ServerTable
 from hpcps.embedding.specs import adopt_weights, find_tables

@@ -12,7 +12,7 @@ from typing import Any
 from hpcps.checkpoint.client import CheckpointClient
 from hpcps.core.config import RunConfig
 from hpcps.core.events import SummaryEvent
-from hpcps.core.plan import Roles
+from hpcps.core.layout import Roles
 from hpcps.errors import ConfigError, DataError
 from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.interfaces import Stepper

@@ -52,7 +52,7 @@ def add_model(
         _attach(job, _build_steps(job, (model,)))
         return 0
     for each in previous.models if job.is_first and previous.site.on_servers else ():
-        each.load_state(previous.site.update.state_of(each), exact=True)  # the new plan resets the servers
+        each.load_state(previous.site.update.state_of(each), exact=True)  # the new shard layout resets the servers
     steps = _build_steps(job, (*previous.models, model), previous.models if previous.site.needs_servers else ())
     previous.close()
     _attach(job, steps)
@@ -93,7 +93,7 @@ def _build_steps(job: Job, models: Sequence[TrainedModel], ported: Sequence[Trai
         specs,
         rules=[model.rule for model in models],
         tables=features.table_specs,
-        min_share=2 if any(isinstance(module, torch.nn.modules.batchnorm._BatchNorm) for module in modules) else 0,
+        min_batch_size=2 if any(isinstance(module, torch.nn.modules.batchnorm._BatchNorm) for module in modules) else 0,
         on_workers=not site.needs_servers,
     )
     site.begin()

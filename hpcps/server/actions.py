@@ -7,7 +7,7 @@ from typing import Any, TypeAlias
 
 from hpcps.protocol.messages import Kind
 
-__all__ = ["Accumulate", "Action", "Close", "Load", "Reject", "Reply"]
+__all__ = ["Accumulate", "Action", "Close", "Load", "Reject", "Response"]
 
 Token: TypeAlias = Any
 """The runtime's handle of a frame; opaque to the state machine."""
@@ -55,7 +55,7 @@ class Close:
 
 
 @dataclass(frozen=True, slots=True)
-class Reply:
+class Response:
     """Send the shard's values to the workers that pushed, pulled or loaded them.
 
     ``to`` lists world ranks, each with the clock of the frame that this response acknowledges as applied or rejected.
@@ -81,4 +81,4 @@ class Reject:
     dropped_in_a_row: int = 0
 
 
-Action: TypeAlias = Load | Accumulate | Close | Reply | Reject
+Action: TypeAlias = Load | Accumulate | Close | Response | Reject

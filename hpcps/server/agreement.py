@@ -17,7 +17,7 @@ import numpy as np
 
 from hpcps.compression import dispatch
 from hpcps.core.codecs import Codec
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.kernels import Bytes, RealArray
 from hpcps.protocol.messages import PushHeader
 

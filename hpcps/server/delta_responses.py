@@ -17,11 +17,11 @@ import numpy as np
 from hpcps.comm.channel import Array
 from hpcps.compression import dispatch
 from hpcps.compression.encoder import fits
-from hpcps.compression.rules import codec_of_replies
+from hpcps.compression.rules import codec_of_responses
 from hpcps.core.codecs import Codec, CodecSpec
 from hpcps.protocol.messages import FULL, Kind, PushHeader
 
-__all__ = ["Body", "ReplyStreams"]
+__all__ = ["Body", "ResponseStreams"]
 
 logger = logging.getLogger(__name__)
 
@@ -42,7 +42,7 @@ class _Stream:
     version: int
 
 
-class ReplyStreams:
+class ResponseStreams:
     """The response streams of one server. A group is identified by the rank that pushes the shard for it.
 
     Args:
@@ -68,7 +68,7 @@ class ReplyStreams:
         if header.kind is not Kind.GRADIENT:
             self.reset(header.key)
         elif header.weight > 0:
-            self._codecs.setdefault(header.key, {})[header.sender] = codec_of_replies(header.codec)
+            self._codecs.setdefault(header.key, {})[header.sender] = codec_of_responses(header.codec)
 
     def reset(self, key: int) -> None:
         """Send full values in the next response of this shard to every group."""

@@ -14,7 +14,7 @@ from hpcps.comm.channel import BulkMessage, Channel
 from hpcps.coordinator.service import CoordinatorService
 from hpcps.core.config import RunConfig
 from hpcps.core.emulation import EmulatedDevice
-from hpcps.core.plan import Roles
+from hpcps.core.layout import Roles
 from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.messages import BulkKind
 from hpcps.server.parts import ServerParts
@@ -91,7 +91,7 @@ class Feature:
         return ""
 
     def open(self, parts: ServerParts) -> None:
-        """The plan is known. Called again, before training, for each further optimizer that the script creates."""
+        """The shard layout is known. Called again, before training, for each further optimizer of the script."""
 
     def poll(self) -> None:
         """Advance background work; called at the end of every turn."""

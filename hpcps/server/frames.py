@@ -51,7 +51,7 @@ def parse_frame(
     if header.payload_bytes != payload.size or not fits:
         problem = (
             f"{payload.size} payload bytes of codec {header.codec.name.lower()}, header says {header.payload_bytes},"
-            f" need {'at most ' if encoded else ''}{raw_bytes}; run the same plan on every rank"
+            f" need {'at most ' if encoded else ''}{raw_bytes}; build the same model on every rank"
         )
     elif header.checksum and checksum(payload) != header.checksum:
         problem = "its checksum does not fit its payload; check for faulty memory or network hardware"

@@ -19,7 +19,7 @@ from hpcps.core.config import RunConfig
 from hpcps.core.emulation import EmulatedDevice
 from hpcps.core.events import LoadEvent
 from hpcps.core.host_memory import free_memory
-from hpcps.core.plan import Roles
+from hpcps.core.layout import Roles
 from hpcps.errors import ProtocolError, RankLost
 from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import AssignmentRequest
@@ -31,14 +31,14 @@ from hpcps.protocol.control import (
     OptimizerStateMessage,
     OptimizerStateRequest,
     Register,
-    RegisterReply,
+    RegisterResponse,
     ServerFacts,
     SyncLevel,
 )
 from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
 from hpcps.protocol.messages import HEADER_BYTES, BulkKind, PushHeader
-from hpcps.server.actions import Accumulate, Action, Close, Load, Reply
+from hpcps.server.actions import Accumulate, Action, Close, Load, Response
 from hpcps.server.bulk_messages import unpack_head
 from hpcps.server.feature import Feature, Handlers, ServerContext
 from hpcps.server.load import LoadMeter, measure_throughput
@@ -336,7 +336,7 @@ class ServerLoop:
                 self._channel.send(rank, encode_control(Done(rank=own)))
 
     def _open(self) -> None:
-        """All workers have registered: compare their plans, and prepare for the first pushes.
+        """All workers have registered: compare their shard layouts, and prepare for the first pushes.
 
         A script with several optimizers registers all of them again for each new one, before it trains.
         """
@@ -346,11 +346,11 @@ class ServerLoop:
         for rank, message in sorted(registered.items()):
             if message.digest != first.digest:
                 refusal = (
-                    f"cannot start training: rank {rank} has plan {message.digest}, rank {first.rank} has"
+                    f"cannot start training: rank {rank} has shard layout {message.digest}, rank {first.rank} has"
                     f" {first.digest}; build the same model and optimizer on every worker"
                 )
         for rank in self._roles.workers:
-            self._channel.send(rank, encode_control(RegisterReply(refusal=refusal)))
+            self._channel.send(rank, encode_control(RegisterResponse(refusal=refusal)))
         if refusal:
             return
         parts = self._parts = make_parts(
@@ -390,7 +390,7 @@ class ServerLoop:
         else:
             raise ProtocolError(
                 f"cannot accept a push of shard {key} from rank {header.sender}: rank {self._channel.rank} holds"
-                f" {sorted(parts.store.keys) if parts else []}; run the same plan on every rank",
+                f" {sorted(parts.store.keys) if parts else []}; build the same model on every rank",
                 rank=self._channel.rank,
                 key=key,
                 op="push",
@@ -400,7 +400,7 @@ class ServerLoop:
         kind, head = unpack_head(bulk.head)
         handler = self._handlers.bulk.get(kind)
         if handler is None:
-            lacks = "no plan yet" if self._parts is None else f"no handler for {kind.name}"
+            lacks = "no shard layout yet" if self._parts is None else f"no handler for {kind.name}"
             raise ProtocolError(
                 f"cannot accept a bulk message from rank {bulk.source}: rank {self._channel.rank} has {lacks};"
                 " run the same hpcps on every rank",
@@ -436,8 +436,8 @@ class ServerLoop:
                 parts.store.accumulate(action)
             elif isinstance(action, Close):
                 parts.store.close(action)
-            elif isinstance(action, Reply):
-                parts.store.reply(action)
+            elif isinstance(action, Response):
+                parts.store.respond(action)
             elif isinstance(action, Load):
                 parts.store.load(action)
             else:

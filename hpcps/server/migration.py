@@ -14,7 +14,7 @@ import dataclasses
 from collections.abc import Callable
 
 from hpcps.comm.channel import Bytes, Channel, Message
-from hpcps.core.plan import Route, Shard
+from hpcps.core.layout import Route, Shard
 from hpcps.errors import ProtocolError
 from hpcps.protocol.control import Move, Moved
 from hpcps.protocol.update_rule import Rule
@@ -119,14 +119,14 @@ class Migration:
             The report for the coordinator, and the actions to execute before sending it.
 
         Raises:
-            ProtocolError: the message does not match the plan.
+            ProtocolError: the message does not match the shard layout.
         """
         bulk = unpack_shard(head, body)
         before = self._shards.get(bulk.key)
         if before is None or self._protocol.holds(bulk.key):
             raise ProtocolError(
                 f"cannot take over shard {bulk.key}: the route has {len(self._shards)} shards, and"
-                f" {sorted(self._store.keys)} are here; run the same plan on every rank",
+                f" {sorted(self._store.keys)} are here; build the same model on every rank",
                 rank=self._channel.rank,
                 key=bulk.key,
                 op="move",

@@ -11,7 +11,7 @@ import numpy as np
 
 from hpcps.comm.channel import Array
 from hpcps.core.config import MergeConfig
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 
 __all__ = ["OuterOptimizer"]
 

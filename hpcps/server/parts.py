@@ -1,4 +1,4 @@
-"""The objects of a server's dense path, which are created once the workers have registered their plan."""
+"""The objects of a server's dense path, which are created once the workers have registered their shard layout."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from typing import TypeAlias
 from hpcps.comm.channel import Channel
 from hpcps.core.config import RunConfig
 from hpcps.core.emulation import EmulatedDevice
-from hpcps.core.plan import Roles, Route, Shard, TensorSpec
+from hpcps.core.layout import Roles, Route, Shard, TensorSpec
 from hpcps.policy.policies import Policies
 from hpcps.protocol.control import Register
+from hpcps.protocol.layout_wire import frame_shape, route_from_json, tensors_from_json
 from hpcps.protocol.messages import FrameShape
-from hpcps.protocol.plan_wire import frame_shape, route_from_json, tensors_from_json
 from hpcps.protocol.stored_rule import make_or_store
 from hpcps.protocol.update_rule import Rule, RuleSpec
-from hpcps.server.delta_responses import ReplyStreams
+from hpcps.server.delta_responses import ResponseStreams
 from hpcps.server.load import LoadMeter
 from hpcps.server.migration import Migration
 from hpcps.server.optimizer_state import OptimizerStateService
@@ -33,10 +33,10 @@ MakeRule: TypeAlias = Callable[[Shard, RuleSpec, Sequence[TensorSpec]], Rule]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerParts:
-    """A server's plan and shards.
+    """A server's shard layout and shards.
 
     Args:
-        registration: the first worker's registration, which carries the plan.
+        registration: the first worker's registration, which carries the shard layout.
         route: the initial route.
         tensors: the model.
         shapes: the frame layout of each shard of the route, by key.
@@ -70,7 +70,7 @@ def make_parts(
     memory: Callable[[], int],
     clock: Callable[[], float],
 ) -> ServerParts:
-    """Create the shards that the plan places on this server; `ServerLoop` documents the arguments."""
+    """Create the shards that the shard layout places on this server; `ServerLoop` documents the arguments."""
     index = roles.servers.index(channel.rank)
     route, tensors = route_from_json(registration.route), tensors_from_json(registration.tensors)
     specs = [RuleSpec.from_json(rule) for rule in registration.rules]
@@ -80,14 +80,14 @@ def make_parts(
         return make_or_store(make, shard, specs[shard.part]) if registration.on_workers else make()
 
     has_links = channel.slowest_link_bytes_per_s > 0 or channel.transport.link.emulated_bytes_per_s > 0
-    compresses = {"auto": has_links, "on": True, "off": False}[config.compression.replies]
+    compresses = {"auto": has_links, "on": True, "off": False}[config.compression.responses]
     store = ShardStore(
         channel,
         num_options=[len(spec.option_names) for spec in specs],
         stats=stats,
         meter=meter,
         device=emulated,
-        replies=ReplyStreams(memory) if compresses else None,
+        responses=ResponseStreams(memory) if compresses else None,
         option_names=[spec.option_names for spec in specs] if config.staleness.lookahead else (),
         merge=config.merge,
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.protocol.messages import PushHeader
 from hpcps.server.actions import Token
 from hpcps.server.arrivals import StepTimes

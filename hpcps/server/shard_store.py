@@ -19,14 +19,14 @@ from hpcps.comm.channel import Array, Bytes, Channel, Message, RequestHandle
 from hpcps.compression.accumulator import Accumulator
 from hpcps.core.config import MergeConfig
 from hpcps.core.emulation import EmulatedDevice
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.errors import ProtocolError
 from hpcps.protocol.messages import FrameShape, Kind, PushHeader, ResponseHeader
 from hpcps.protocol.update_rule import Rule
-from hpcps.server.actions import Accumulate, Close, Load, Reject, Reply
+from hpcps.server.actions import Accumulate, Close, Load, Reject, Response
 from hpcps.server.agreement import AgreementMeter
 from hpcps.server.bulk_messages import ShardArrays
-from hpcps.server.delta_responses import Body, ReplyStreams
+from hpcps.server.delta_responses import Body, ResponseStreams
 from hpcps.server.frames import Frame, parse_frame
 from hpcps.server.load import LoadMeter
 from hpcps.server.lookahead import Lookahead, has_momentum
@@ -83,7 +83,7 @@ class ShardStore:
         stats: the server's counters.
         meter: records arrivals and admissions.
         device: the emulated device, if any.
-        replies: compresses pull responses; None sends full values.
+        responses: compresses pull responses; None sends full values.
         option_names: option names of each optimizer, for staleness compensation with momentum; empty disables it.
         merge: configures the outer optimizer; None for the defaults.
     """
@@ -96,12 +96,12 @@ class ShardStore:
         stats: ServerStats,
         meter: LoadMeter,
         device: EmulatedDevice | None = None,
-        replies: ReplyStreams | None = None,
+        responses: ResponseStreams | None = None,
         option_names: Sequence[Sequence[str]] = (),
         merge: MergeConfig | None = None,
     ) -> None:
         self._merge = merge or MergeConfig()
-        self._replies = replies
+        self._responses = responses
         self._option_names = option_names
         self._channel = channel
         self._num_options = num_options
@@ -139,8 +139,8 @@ class ShardStore:
 
     def frame(self, header: PushHeader, head: bytes, message: Message, *, shape: FrameShape) -> Frame:
         """Parse and count a frame of a shard on this server; see `parse_frame`."""
-        if self._replies is not None:
-            self._replies.note_push(header)
+        if self._responses is not None:
+            self._responses.note_push(header)
         if header.kind is Kind.ASK:
             message.release()
             return Frame(header=header, head=head, options=(), presence=b"", message=message)
@@ -217,7 +217,7 @@ class ShardStore:
         self._set_version(state, action.version)
         self._channel.timeline.add("apply", began_s, what=f"shard {action.key}")
 
-    def reply(self, action: Reply) -> None:
+    def respond(self, action: Response) -> None:
         """Send the values to the workers that wait for them."""
         state = self._states[action.key]
         values = state.rule.values[:0] if action.kind is Kind.INIT else state.rule.values
@@ -226,8 +226,8 @@ class ShardStore:
         state.readers = [handle for handle in state.readers if not handle.done]
         for rank, clock in action.to:
             body = Body(values)
-            if self._replies is not None and action.kind is Kind.GRADIENT:
-                body = self._replies.encode(action.key, rank, values, version=action.version, is_new=state.is_new)
+            if self._responses is not None and action.kind is Kind.GRADIENT:
+                body = self._responses.encode(action.key, rank, values, version=action.version, is_new=state.is_new)
             header = ResponseHeader(
                 kind=action.kind,
                 key=action.key,
@@ -312,7 +312,7 @@ class ShardStore:
         self._copy_on_write(state)
         state.rule.load(values)
         state.rule.restore(state.outer.take_state(memory))
-        self._reset_replies(key)
+        self._reset_responses(key)
         self._restored_residuals[key] = {name: residual for name, residual in residuals.items() if residual.any()}
         self._set_version(state, version)
 
@@ -325,7 +325,7 @@ class ShardStore:
     def export_shard(self, key: int) -> ShardArrays:
         """Remove a shard and release its frames. The returned arrays are valid until the store is used again."""
         state = self._states.pop(key)
-        self._reset_replies(key)
+        self._reset_responses(key)
         self._retired.append((state.memory, state.readers))
         self._newest = max((each.version for each in self._states.values()), default=-1)
         self._update_agreement_shards()
@@ -398,9 +398,9 @@ class ShardStore:
         state.rule.step(gradient, present=present, hyper=rows, step_frac=step_frac)
         state.predicted = None if before is None else Lookahead.predict(before, state.rule.values, ahead)
 
-    def _reset_replies(self, key: int) -> None:
-        if self._replies is not None:
-            self._replies.reset(key)
+    def _reset_responses(self, key: int) -> None:
+        if self._responses is not None:
+            self._responses.reset(key)
 
     def _update_agreement_shards(self) -> None:
         self._agreement.select_shard(state.shard for state in self._states.values())

@@ -13,12 +13,12 @@ import statistics
 from collections import Counter, deque
 from collections.abc import Container, Iterable, Sequence
 
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.errors import ProtocolError
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowFacts, WindowPolicy
 from hpcps.protocol.messages import CURRENT, Kind, PushHeader
-from hpcps.server.actions import Accumulate, Action, Close, Load, Reject, Reply, Token
+from hpcps.server.actions import Accumulate, Action, Close, Load, Reject, Response, Token
 from hpcps.server.arrivals import GroupCounts, StepTimes
 from hpcps.server.key_state import KeyState
 from hpcps.server.shard_state import ShardState, Window, restore_shard_state
@@ -95,7 +95,7 @@ class ServerProtocol:
         if state.version < 0:
             return [Reject(key, token, "no initial values yet")]
         if header.kind is Kind.ASK:
-            return [Reply(key, state.version, ((header.sender, header.clock),), Kind.ASK)]
+            return [Response(key, state.version, ((header.sender, header.clock),), Kind.ASK)]
         if not 0 < header.num_groups <= self._num_workers:
             return [Reject(key, token, f"{header.num_groups} groups of {self._num_workers} workers")]
         actions: list[Action] = []
@@ -227,7 +227,7 @@ class ServerProtocol:
         state.version = 0 if is_initial else state.version + 1
         return [
             Load(header.key, token, state.version),
-            Reply(header.key, state.version, ((header.sender, header.clock),), Kind.INIT),
+            Response(header.key, state.version, ((header.sender, header.clock),), Kind.INIT),
         ]
 
     def _regroup(self, header: PushHeader, *, now_s: float) -> list[Action]:
@@ -289,7 +289,7 @@ class ServerProtocol:
         decision = self._staleness_policy.decide(staleness, usual=usual)
         if not decision.accept:
             refusal = Reject(header.key, token, decision.reason, counts.drop())
-            return [refusal, Reply(header.key, state.version, ((header.sender, header.clock),))]
+            return [refusal, Response(header.key, state.version, ((header.sender, header.clock),))]
         window = state.window
         late_since_s, had = state.missed
         if not window.groups:
@@ -350,7 +350,7 @@ class ServerProtocol:
         state.window = Window()
         key = state.shard.key
         closed = Close(key, state.version, total, scale, len(window.groups), state.is_change)
-        return [closed, Reply(key, state.version, tuple(window.groups.values()))]
+        return [closed, Response(key, state.version, tuple(window.groups.values()))]
 
     def _facts(self, state: ShardState, *, now_s: float) -> WindowFacts:
         """The live groups are those that are in the window or still expected to push."""

@@ -328,7 +328,7 @@ class Evidence:
         if not self._config.heterogeneous:
             kind, text = "shares", f"{text}, because all workers have the same batch size"
             remedy = f"--heterogeneous adapts the batch sizes, for up to {s_star:.2f} times the throughput"
-        elif not self._config.capacity.follow:
+        elif not self._config.capacity.rebalance:
             remedy = f"capacity.rebalance=off keeps the sizes of the warm-up; switch it on, or {remedy}"
         brief = f"{lost_frac:.0%} lost to straggler rank {rank}"
         return Finding(kind=kind, lost_frac=lost_frac, brief=brief, text=text, remedy=remedy)

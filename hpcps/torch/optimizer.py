@@ -277,7 +277,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Add a parameter group, which starts with the first worker's values. Collective over the workers.
 
         Raises:
-            ConfigError: the servers run the optimizer, or may do so later; their plan is fixed.
+            ConfigError: the servers run the optimizer, or may do so later; their shard layout is fixed.
         """
         steps, given = self._steps, param_group["params"]
         steps.site.check_can_add("add a parameter group", _ADD_FIRST)

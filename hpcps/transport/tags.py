@@ -43,8 +43,8 @@ NOTICE_TAG = NUM_BODIES
 class Stream(enum.IntEnum):
     """Streams, the most urgent first; they share the bodies' communicator. ``RACK`` is the hop within a rack."""
 
-    RACK_REPLY = NUM_BODIES + 1
-    REPLY = enum.auto()
+    RACK_RESPONSE = NUM_BODIES + 1
+    RESPONSE = enum.auto()
     RACK_PUSH = enum.auto()
     RACK_PUT = enum.auto()
     PUSH = enum.auto()

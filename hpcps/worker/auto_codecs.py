@@ -28,7 +28,7 @@ from hpcps.compression.tuner import Candidate, CodecDecision, CodecTuner, Exchan
 from hpcps.core.codecs import NONE, CodecSpec
 from hpcps.core.config import CompressionConfig
 from hpcps.core.events import CodecEvent
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.policy.link_estimate import LinkFacts
 from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.link_monitor import LinkMonitor

@@ -1,4 +1,4 @@
-"""The worker's parameter-server client: registers the plan, pushes gradients and applies pull responses.
+"""The worker's parameter-server client: registers the shard layout, pushes gradients and applies pull responses.
 
 It connects the worker's state machine to the channel. Only the script's thread uses it.
 """
@@ -19,14 +19,14 @@ from hpcps.compression.encoder import Encoded, plain
 from hpcps.compression.rules import codec_of_rows
 from hpcps.core.codecs import Codec
 from hpcps.core.config import RunConfig
-from hpcps.core.plan import Group, Grouping, Roles, Route, Shard, TensorSpec, digest
+from hpcps.core.layout import Group, Grouping, Roles, Route, Shard, TensorSpec, digest
 from hpcps.errors import PlanMismatchError, ProtocolError
 from hpcps.kernels import checksum
 from hpcps.policy.pull_wait import PullWait
 from hpcps.protocol.batch_messages import BarrierEnter, BatchAssignment, StepDropped
 from hpcps.protocol.control import Done, DrainTo, EndOfData, Register, RouteChange
+from hpcps.protocol.layout_wire import frame_shape, to_json
 from hpcps.protocol.messages import Kind
-from hpcps.protocol.plan_wire import frame_shape, to_json
 from hpcps.protocol.table_spec import TableSpec
 from hpcps.protocol.update_rule import RuleSpec
 from hpcps.telemetry.event_log import EventLog
@@ -75,7 +75,7 @@ class WorkerClient(WorkerCollectives):
         self.free_memory = memory
         self.compression = Compression(channel, config, events=events)
         self.links = LinkSurvey(channel, control, report=self.report)
-        self.min_batch_size = config.partition.min_share
+        self.min_batch_size = config.partition.min_batch_size
         """The smallest local batch size other than 0."""
         self.measures_memory = False
         self.encoded_pushes: list[RequestHandle] = []
@@ -88,7 +88,7 @@ class WorkerClient(WorkerCollectives):
         self.protocol = WorkerProtocol(self.rank, num_keys=0)
         self.responses = PullResponses(self.protocol, num_keys=0)
         self._agreement = StepAgreement(self.rank)
-        self._pull_wait = PullWait(config.staleness.patience, config.staleness.wait_bound_s)
+        self._pull_wait = PullWait(config.staleness.pull_wait_frac, config.staleness.wait_bound_s)
         self._num_barriers = 0
         self._sent_end: dict[int, tuple[int, int]] = {}
         """The generation and clock of the last `EndOfData`, by optimizer index."""
@@ -132,15 +132,15 @@ class WorkerClient(WorkerCollectives):
         *,
         rules: Sequence[RuleSpec],
         tables: Sequence[TableSpec] = (),
-        min_share: int = 0,
+        min_batch_size: int = 0,
         on_workers: bool = False,
     ) -> None:
-        """Agree with all ranks on the plan and on the model's minimum local batch size. Collective.
+        """Agree with all ranks on the shard layout and on the model's minimum local batch size. Collective.
 
         Raises:
-            PlanMismatchError: another worker has a different plan.
+            PlanMismatchError: another worker has a different shard layout.
         """
-        self.min_batch_size = max(self.min_batch_size, min_share)
+        self.min_batch_size = max(self.min_batch_size, min_batch_size)
         rule_texts = [rule.to_json() for rule in rules]
         first = self.rank == self.roles.workers[0]
         unseeded = [dataclasses.replace(table, seed=0) for table in tables]  # the first worker's seed is used
@@ -151,7 +151,7 @@ class WorkerClient(WorkerCollectives):
             tensors=to_json(tensors) if first else "",
             rules=rule_texts if first else [],
             tables=list(tables) if first else [],
-            min_batch_size=min_share,
+            min_batch_size=min_batch_size,
             on_workers=on_workers,
             measures_memory=self.measures_memory,
         )
@@ -160,7 +160,7 @@ class WorkerClient(WorkerCollectives):
         self.protocol = WorkerProtocol(self.rank, num_keys=len(parts), parts=parts, num_parts=len(rules))
         self.responses = PullResponses(self.protocol, num_keys=len(parts))
         self.control.send_to_servers(message)
-        for refusal in self.control.wait_replies():
+        for refusal in self.control.wait_refusals():
             if refusal:
                 raise PlanMismatchError(refusal, rank=self.rank)
         self._route, self._sent_end = route, {}
@@ -201,13 +201,14 @@ class WorkerClient(WorkerCollectives):
         """The current route."""
         if self._route is None:
             raise ProtocolError(
-                "cannot use the servers: no plan is registered; create a DistributedOptimizer first", rank=self.rank
+                "cannot use the servers: no shard layout is registered; create a DistributedOptimizer first",
+                rank=self.rank,
             )
         return self._route
 
     @property
     def registered(self) -> bool:
-        """Whether a plan is registered."""
+        """Whether a shard layout is registered."""
         return self._route is not None
 
     # --- one step --------------------------------------------------------------------------------------

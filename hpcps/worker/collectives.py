@@ -9,7 +9,7 @@ import numpy as np
 from hpcps.comm.channel import Array, Bytes, Channel, RequestHandle
 from hpcps.core.config import RunConfig
 from hpcps.core.events import ExchangeEvent, OptimizerEvent, PathEvent, ScriptEvent, TopologyEvent
-from hpcps.core.plan import Group, Grouping, Roles
+from hpcps.core.layout import Group, Grouping, Roles
 from hpcps.protocol.batch_messages import LocalStepsSupport
 from hpcps.protocol.control import DecisionReport
 from hpcps.worker.control_client import ControlClient

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hpcps.core.config import RunConfig
 from hpcps.core.emulation import EmulatedDevice
-from hpcps.core.plan import Roles
+from hpcps.core.layout import Roles
 from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.control_flow import ControlFlow

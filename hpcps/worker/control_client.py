@@ -1,4 +1,4 @@
-"""A worker's control messages: sends them, dispatches incoming ones to handlers, and stores replies until they are
+"""A worker's control messages: sends them, dispatches incoming ones to handlers, and stores refusals until they are
 read.
 
 Messages are processed only while the worker waits or polls. A feature adds its handlers with `ControlClient.register`.
@@ -14,13 +14,13 @@ from typing import Any, TypeVar
 from hpcps.comm.channel import BulkMessage, Channel, Control, PullResponse, RequestHandle
 from hpcps.comm.tracing import WorkerTraces
 from hpcps.coordinator.costs import CostTermsCache
-from hpcps.core.plan import Roles
+from hpcps.core.layout import Roles
 from hpcps.errors import ProtocolError
 from hpcps.protocol.batch_messages import BarrierLeave, BatchAssignment, StepDropped
 from hpcps.protocol.control import (
     ClockSync,
     OptimizerStateMessage,
-    RegisterReply,
+    RegisterResponse,
     RouteChange,
     ServerFacts,
     StartTrace,
@@ -59,7 +59,7 @@ class ControlClient:
         self._traces = traces
         self._assignments: dict[tuple[int, int, int], BatchAssignment] = {}
         self._terms = CostTermsCache()
-        self._replies: list[str] = []
+        self._refusals: list[str] = []
         self._barriers_left = 0
         self._states: dict[int, bytes] = {}
         """Serialized optimizer state from the servers, by shard key."""
@@ -69,7 +69,7 @@ class ControlClient:
         self._handlers: dict[type, Callable[[Any], object]] = dict.fromkeys((RouteChange, StepDropped), on_news)
         self.register(BatchAssignment, self._on_assignment)
         self.register(BarrierLeave, self._on_barrier)
-        self.register(RegisterReply, lambda reply: self._replies.append(reply.refusal))
+        self.register(RegisterResponse, lambda response: self._refusals.append(response.refusal))
         self.register(OptimizerStateMessage, lambda state: self._states.update({state.key: state.body}))
         self.register(ServerFacts, lambda facts: self.facts.update({facts.server: facts}))
         self.register(StartTrace, lambda request: traces.request(request.trace))
@@ -155,12 +155,12 @@ class ControlClient:
         self.wait("every server's capabilities", until=lambda: len(self.facts) == num_servers)
         return self.facts
 
-    def wait_replies(self) -> list[str]:
-        """Wait for every server's reply to the plan: the reason for a refusal, or an empty string."""
+    def wait_refusals(self) -> list[str]:
+        """Wait for every server's response to the shard layout: the reason for a refusal, or an empty string."""
         num_servers = len(self._roles.servers)
-        self.wait("every server to accept the plan", until=lambda: len(self._replies) == num_servers)
-        replies, self._replies = self._replies, []
-        return replies
+        self.wait("every server to accept the shard layout", until=lambda: len(self._refusals) == num_servers)
+        refusals, self._refusals = self._refusals, []
+        return refusals
 
     def wait_assignment(self, loader: int, epoch: int, index: int) -> BatchAssignment:
         """Wait for the batch assignment that responds to a request."""

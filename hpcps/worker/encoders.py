@@ -16,7 +16,7 @@ from hpcps.compression.rules import AUTO
 from hpcps.core.codecs import NONE, CodecSpec
 from hpcps.core.config import RunConfig
 from hpcps.core.events import NotFiniteEvent
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.auto_codecs import AutoCodecs, ShardState
 

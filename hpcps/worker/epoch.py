@@ -35,9 +35,9 @@ class Epoch(Generic[Work]):
         peeked_before: this epoch is such a repetition.
         regroupings: the assignments that announce new groups.
         waited_s: time spent waiting for assignments.
-        plan: the latest assignment that covers following batches too.
-        unreported_done: ``num_done`` at the latest request, if the plan made that unnecessary.
-        reports_all: the coordinator wants every request, also within the plan.
+        lease: the latest assignment that covers following batches too.
+        unreported_done: ``num_done`` at the latest request, if the lease made that unnecessary.
+        reports_all: the coordinator wants every request, also within the lease.
         leave_index: of the request with which the worker left the epoch.
     """
 
@@ -57,7 +57,7 @@ class Epoch(Generic[Work]):
     peeked_before: bool = False
     regroupings: list[BatchAssignment] = field(default_factory=list)
     waited_s: float = 0.0
-    plan: BatchAssignment | None = None
+    lease: BatchAssignment | None = None
     unreported_done: int | None = None
     reports_all: bool = False
     leave_index: int | None = None
@@ -73,24 +73,24 @@ class Epoch(Generic[Work]):
         self.num_assigned += 1
         if assignment.groups:
             self.regroupings.append(assignment)
-        self.note_plan(assignment)
+        self.note_lease(assignment)
         self.waited_s += waited_s
 
-    def note_plan(self, assignment: BatchAssignment | None) -> None:
+    def note_lease(self, assignment: BatchAssignment | None) -> None:
         """Keep the current or next assignment if it covers following batches."""
-        if assignment is not None and assignment.plan:
-            self.plan = assignment
+        if assignment is not None and assignment.lease:
+            self.lease = assignment
 
-    def is_planned(self, index: int) -> bool:
-        """Whether the plan covers a batch."""
-        return self.plan is not None and self.plan.index < index <= self.plan.index + len(self.plan.plan)
+    def is_leased(self, index: int) -> bool:
+        """Whether the lease covers a batch."""
+        return self.lease is not None and self.lease.index < index <= self.lease.index + len(self.lease.lease)
 
-    def next_planned(self) -> BatchAssignment | None:
-        """Return the next assignment if the plan covers it. A request to leave is always answered."""
-        plan, index = self.plan, self.num_assigned
-        if plan is None or not self.is_planned(index) or index == self.leave_index:
+    def next_leased(self) -> BatchAssignment | None:
+        """Return the next assignment if the lease covers it. A request to leave always gets a response."""
+        lease, index = self.lease, self.num_assigned
+        if lease is None or not self.is_leased(index) or index == self.leave_index:
             return None
-        start, count, group_count, group_start, batch_start, batch_frac = plan.plan[index - plan.index - 1]
+        start, count, group_count, group_start, batch_start, batch_frac = lease.lease[index - lease.index - 1]
         return BatchAssignment(
             loader=self.loader,
             epoch=self.number,
@@ -102,9 +102,9 @@ class Epoch(Generic[Work]):
             group_start=group_start,
             batch_start=batch_start,
             batch_frac=batch_frac,
-            generation=plan.generation,
+            generation=lease.generation,
             groups=[],
-            period=plan.period,
+            period=lease.period,
         )
 
     @property

@@ -17,7 +17,7 @@ import numpy as np
 from hpcps.compression.rules import AUTO
 from hpcps.core.codecs import CodecSpec
 from hpcps.core.events import NotFiniteEvent
-from hpcps.exchange.devices import ReplyTarget
+from hpcps.exchange.devices import ResponseTarget
 from hpcps.exchange.member import Batch, NodeMemory, Round
 from hpcps.exchange.plan import ExchangePlan
 from hpcps.exchange.planner import find_topology
@@ -126,7 +126,7 @@ class GroupExchange:
 
     # --- one gradient ----------------------------------------------------------------------------------
 
-    def submit(self, batch: Batch, *, is_node_sum: bool = False, target: ReplyTarget | None = None) -> None:
+    def submit(self, batch: Batch, *, is_node_sum: bool = False, target: ResponseTarget | None = None) -> None:
         """Submit chunks that are ready. The first batch of a gradient begins its `Round`."""
         if self._round is None:
             num_bytes = sum(each.gradient.nbytes for each in self._segments)
@@ -179,12 +179,12 @@ class GroupExchange:
         """Return the node's residual of a segment if this worker holds it."""
         return self._segments[segment].residual
 
-    def reply_residual(self, segment: int) -> Array | None:
+    def response_residual(self, segment: int) -> Array | None:
         """Return the aggregators' residual of a segment; None if it is zero or this is not the first worker."""
-        return None if self._control is None else self._control.reply_residual(segment)
+        return None if self._control is None else self._control.response_residual(segment)
 
-    def add_residuals(self, own: dict[int, Array], reply: dict[int, Array]) -> None:
-        """Add to the node's residuals and set the reply residuals for the next plan, by segment. Collective."""
+    def add_residuals(self, own: dict[int, Array], response: dict[int, Array]) -> None:
+        """Add to the node's residuals and set the response residuals for the next plan, by segment. Collective."""
         self._attach()
         for turn in range(max(map(len, self._nodes))):
             for segment, values in own.items() if self._node.index(self._client.rank) == turn else ():
@@ -192,10 +192,10 @@ class GroupExchange:
                     residual += values
             self._client.wait_for_workers("the other workers to restore their residuals")
         if self._control is not None:
-            self._control.keep_reply_residuals(reply)
+            self._control.keep_response_residuals(response)
 
     def drop_residuals(self) -> None:
-        """Zero this delegate's residuals and, on the first worker, those of replies. No round may be in flight."""
+        """Zero this delegate's residuals and, on the first worker, those of responses. No round may be in flight."""
         plan = self.plan
         if plan is None or len(plan.nodes) == 1:
             return
@@ -205,7 +205,7 @@ class GroupExchange:
             if residual is not None and plan.delegate(node, number) == self._client.rank:
                 residual[chunk.begin : chunk.end] = 0
         if self._control is not None:
-            self._control.drop_reply_residuals()
+            self._control.drop_response_residuals()
 
     # --- internals -------------------------------------------------------------------------------------
 

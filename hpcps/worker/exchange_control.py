@@ -17,7 +17,7 @@ from hpcps.compression.rules import AUTO, auto_candidates
 from hpcps.compression.tuner import Candidate, CodecTuner
 from hpcps.core.codecs import CodecSpec
 from hpcps.core.events import ExchangeEvent
-from hpcps.core.plan import WIRE_DTYPES
+from hpcps.core.layout import WIRE_DTYPES
 from hpcps.exchange.endpoint import GetResiduals, Install, SetResiduals
 from hpcps.exchange.plan import ExchangePlan, Segment
 from hpcps.exchange.planner import Topology, find_topology, make_collective_plan, make_plan, payload_bytes, volume_of
@@ -74,7 +74,7 @@ class ExchangeControl:
         self._trials: dict[str, tuple[float, float]] = {}
         """For each codec: the time to encode and decode one element, and the relative error."""
         self._pending_residuals: dict[int, Array] = {}
-        """Reply residuals that no aggregator currently holds, by segment."""
+        """Response residuals that no aggregator currently holds, by segment."""
         self._num_rounds = 0
         self._held_until = 0
         """The round before which the push codecs alone do not change again."""
@@ -109,7 +109,7 @@ class ExchangeControl:
     ) -> ExchangePlan:
         """Make a plan, and return it once all aggregators have installed it and hold their chunks' residuals."""
         for segment in range(len(self._rules)):
-            if (residual := self.reply_residual(segment)) is not None:
+            if (residual := self.response_residual(segment)) is not None:
                 self._pending_residuals[segment] = residual
         before, self._rules = self._topology, tuple(rules)
         self._topology = (
@@ -120,7 +120,7 @@ class ExchangeControl:
         self._plan, placement = self._make_plan(ready_at)
         ranks = sorted({rank for host in (*before.hosts, *self._topology.hosts) for rank in host})
         self._ask([(rank, Install(self._plan), NO_BYTES) for rank in ranks])
-        self._give_reply_residuals(self._plan)
+        self._give_response_residuals(self._plan)
         self._remeasure.note_plan()
         self._wants_rates = self.wants_plan = False
         if not self._is_trial:
@@ -146,9 +146,9 @@ class ExchangeControl:
             one_sided=self._client.is_exchange_one_sided,
         )
 
-    # --- residuals of replies --------------------------------------------------------------------------
+    # --- residuals of responses --------------------------------------------------------------------------
 
-    def reply_residual(self, segment: int) -> Array | None:
+    def response_residual(self, segment: int) -> Array | None:
         """Return a copy of the aggregators' residual of a segment; None if it is zero."""
         plan = self._plan
         if segment in self._pending_residuals or plan is None or segment not in self._with_residuals():
@@ -162,31 +162,31 @@ class ExchangeControl:
                 whole[part] += values[at : at + part.stop - part.start]
                 at += part.stop - part.start
         if plan.racks:  # a resumed run has the relays' residuals at the aggregators, so move them there too
-            self._set_reply_residual(plan, segment, whole)
+            self._set_response_residual(plan, segment, whole)
         return whole if whole.any() else None
 
-    def keep_reply_residuals(self, residuals: Mapping[int, Array]) -> None:
-        """Set the reply residuals that the next plan starts with."""
+    def keep_response_residuals(self, residuals: Mapping[int, Array]) -> None:
+        """Set the response residuals that the next plan starts with."""
         self._pending_residuals |= residuals
 
-    def drop_reply_residuals(self) -> None:
-        """Zero all reply residuals."""
+    def drop_response_residuals(self) -> None:
+        """Zero all response residuals."""
         plan, self._pending_residuals = self._plan, {}
         if plan is not None:
             for segment in self._with_residuals():
-                self._set_reply_residual(plan, segment, None)
+                self._set_response_residual(plan, segment, None)
 
     def _with_residuals(self) -> list[int]:
         if not self._config.compression.error_feedback or len(self._topology.nodes) < 2:
             return []
         return [number for number, rule in enumerate(self._rules) if rule.codec != "none"]
 
-    def _give_reply_residuals(self, plan: ExchangePlan) -> None:
+    def _give_response_residuals(self, plan: ExchangePlan) -> None:
         kept, self._pending_residuals = self._pending_residuals, {}
         for segment, whole in kept.items():
-            self._set_reply_residual(plan, segment, whole)
+            self._set_response_residual(plan, segment, whole)
 
-    def _set_reply_residual(self, plan: ExchangePlan, segment: int, whole: Array | None) -> None:
+    def _set_response_residual(self, plan: ExchangePlan, segment: int, whole: Array | None) -> None:
         """Give a segment's residual to its aggregators, and zero that of its relays."""
         requests = []
         for (rank, of_relay), own in _ranges_by_holder(plan, segment).items():
@@ -217,13 +217,15 @@ class ExchangeControl:
         num_nodes, segments = len(self._topology.nodes), []
         for rule in self._rules:
             codec = "none" if rule.codec == AUTO or num_nodes == 1 else rule.codec
-            codecs = auto if auto is not None and _is_auto(rule) else LinkCodecs(push=(codec,) * num_nodes, reply=codec)
+            codecs = (
+                auto if auto is not None and _is_auto(rule) else LinkCodecs(push=(codec,) * num_nodes, response=codec)
+            )
             segments.append(
                 Segment(
                     numel=rule.numel,
                     dtype=rule.dtype,
                     push=tuple(map(self._usable, codecs.push)),
-                    reply=self._usable(codecs.reply),
+                    response=self._usable(codecs.response),
                 )
             )
         return segments
@@ -249,11 +251,11 @@ class ExchangeControl:
         )
         left = [*itertools.accumulate(chunk.end - chunk.begin for chunk in reversed(plan.chunks))][::-1]
         begins = [0, *(stop for _, stop in ready[:-1])]
-        current = self._auto or LinkCodecs(push=("none",) * num_nodes, reply="none")
+        current = self._auto or LinkCodecs(push=("none",) * num_nodes, response="none")
         facts = LinkFacts(
             hosts=self._rates,
             others=Volume(
-                raw_bytes=fixed.raw_bytes + 4 * numel, push_bytes=fixed.push_bytes, reply_bytes=fixed.reply_bytes
+                raw_bytes=fixed.raw_bytes + 4 * numel, push_bytes=fixed.push_bytes, response_bytes=fixed.response_bytes
             ),
             candidates=self._candidates(numel),
             backlog=[
@@ -262,7 +264,7 @@ class ExchangeControl:
             compute_s=max(0.0, usual.step_s - usual.wait_s),
         )
         chosen, reason = choose_link_codecs(self._tuner, facts, step=self._num_rounds)
-        is_held = chosen.reply == current.reply and self._num_rounds < self._held_until
+        is_held = chosen.response == current.response and self._num_rounds < self._held_until
         if chosen != current and not is_held:
             self._auto = chosen
             self._held_until = self._num_rounds + self._config.compression.hold_steps
@@ -298,7 +300,7 @@ class ExchangeControl:
                 push_codecs=tuple(
                     "+".join(sorted({each.push[node] for each in plan.segments})) for node in range(num_nodes)
                 ),
-                reply_codec="+".join(sorted({each.reply for each in plan.segments})),
+                reply_codec="+".join(sorted({each.response for each in plan.segments})),
                 predicted_s=seconds,
                 reason=self._reason,
                 is_collective=plan.is_collective,

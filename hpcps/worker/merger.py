@@ -26,7 +26,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcps.compression.encoder import plain
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.kernels import checksum
 from hpcps.policy.local_steps import LEAST_AUTO_PERIOD
 from hpcps.protocol.control import EndOfData
@@ -95,11 +95,11 @@ class _Schedule:
 class Merger:
     """One worker's part. All members of a group must make the same calls.
 
-    Construction is collective over the workers, whose parameters must be equal, and needs a registered plan.
+    Construction is collective over the workers, whose parameters must be equal, and needs a registered shard layout.
 
     Args:
         client: this worker's client.
-        parameters: those of the plan.
+        parameters: those of the shard layout.
         num_optimizers: each has its own schedule.
     """
 

@@ -95,7 +95,7 @@ def choose_exchange(
         reduction, why_reduction = "servers", "only two hops cross each uplink once"
         torch_trial = None
         transport, why_transport = (transport, why_transport) if transport else _OVER_UPLINK
-    may_use_nccl = len(topology.nodes) < len(roles.workers) and client.config.comm.sums == "auto"
+    may_use_nccl = len(topology.nodes) < len(roles.workers) and client.config.comm.intra_node_reduce == "auto"
     if not reduction and may_use_nccl and client.gather([on_gpu], "the other workers' devices").any():
         reduction, why_reduction = "servers", "the GPUs of a host may sum by NCCL first, which a trial cannot measure"
     paths = [] if reduction == "mpi" else [transport] if transport else ["rma", "p2p"]
@@ -255,7 +255,7 @@ def _trial_bytes(client: WorkerClient, model_bytes: int) -> int:
 def _why_not_mpi(client: WorkerClient, place: str) -> str:
     reasons = {
         "MPI cannot sum compressed gradients": place == "workers" and client.config.compression.may_be_lossy(),
-        "--fault-tolerant cannot abort a large collective that includes a failed rank": client.config.survive,
+        "--fault-tolerant cannot abort a large collective that includes a failed rank": client.config.fault_tolerant,
         "emulated links do not slow MPI's collectives": _is_emulated(client),
     }
     return next((reason for reason, holds in reasons.items() if holds), "")

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from hpcps.compression.rules import CodecRules
 from hpcps.core.config import RoutingConfig, RunConfig
-from hpcps.core.plan import WIRE_DTYPES, Roles, Route, TensorSpec
+from hpcps.core.layout import WIRE_DTYPES, Roles, Route, TensorSpec
 from hpcps.core.units import format_bytes
 from hpcps.errors import ConfigError, PlanError, ProtocolError
 from hpcps.policy.routing import MAX_OWNERS, PlaceShards, shard_size
@@ -108,7 +108,7 @@ def check_servers(servers: Sequence[int], *, route: Route, routing: RoutingConfi
             f"cannot use servers {list(servers)}: need at least one, each once, from 0 to {number - 1}; correct"
             " the list"
         )
-    if not routing.move and {shard.server for shard in route.shards if not shard.pinned} - set(servers):
+    if not routing.migrate and {shard.server for shard in route.shards if not shard.pinned} - set(servers):
         raise ConfigError(
             f"cannot use servers {list(servers)}: routing.migrate is off, so no shard can move; turn it on"
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.core.units import MiB
 from hpcps.protocol.arrays import pack_arrays, packed_bytes, read_arrays, write_arrays
 from hpcps.protocol.control import OptimizerStateMessage, OptimizerStateRequest

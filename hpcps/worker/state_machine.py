@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from hpcps.core.codecs import Codec
-from hpcps.core.plan import Group, Shard
+from hpcps.core.layout import Group, Shard
 from hpcps.errors import ProtocolError
 from hpcps.protocol.messages import CURRENT, Kind, PushHeader, ResponseHeader
 
@@ -51,7 +51,7 @@ class WorkerProtocol:
         """Record the response to a frame of this worker's group."""
         if header.key >= len(self._used):
             raise ProtocolError(
-                f"cannot accept a pull response: key {header.key}, need 0 to {len(self._used) - 1}; run one plan on all"
+                f"cannot accept a pull response: key {header.key}, need 0 to {len(self._used) - 1}; build one model on all"
                 " ranks",
                 rank=self.rank,
                 key=header.key,

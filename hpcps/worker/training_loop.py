@@ -15,7 +15,7 @@ from functools import partial
 
 from hpcps.core.config import RunConfig
 from hpcps.core.emulation import EmulatedDevice
-from hpcps.core.plan import Roles
+from hpcps.core.layout import Roles
 from hpcps.errors import DataError
 from hpcps.protocol.batch_messages import (
     AssignmentRequest,
@@ -164,17 +164,17 @@ class TrainingLoop:
             self.request_assignment(epoch)
 
     def request_assignment(self, epoch: WorkerEpoch, *, leaves_after: int | None = None) -> None:
-        """Request the next batch of an epoch, with the measurements since the last request, unless a plan has it.
+        """Request the next batch of an epoch, with the measurements since the last request, unless a lease has it.
 
         With ``leaves_after``, the worker leaves the epoch after that many batches instead.
         """
         for hook in self.hooks:
             hook.before_request()
         index, epoch.unreported_done = epoch.request(), None
-        epoch.note_plan(self.client.control.peek_assignment(epoch.loader, epoch.number, epoch.num_assigned))
+        epoch.note_lease(self.client.control.peek_assignment(epoch.loader, epoch.number, epoch.num_assigned))
         if leaves_after is not None:
             epoch.leave_index = index
-        elif epoch.is_planned(index) and not (epoch.reports_all or self.metrics.ran_out_of_memory):
+        elif epoch.is_leased(index) and not (epoch.reports_all or self.metrics.ran_out_of_memory):
             epoch.unreported_done = epoch.num_done
             return
         self.client.control.send_to_coordinator(
@@ -194,7 +194,7 @@ class TrainingLoop:
     def take_assignment(self, epoch: WorkerEpoch) -> BatchAssignment:
         """Wait for the next batch assignment of an epoch."""
         began_s = time.monotonic()
-        assignment = epoch.next_planned()
+        assignment = epoch.next_leased()
         if assignment is None:
             with self.metrics.waiting():
                 assignment = self.client.control.wait_assignment(epoch.loader, epoch.number, epoch.num_assigned)
@@ -211,7 +211,7 @@ class TrainingLoop:
         control = self.client.control
         peek = partial(control.peek_assignment, epoch.loader, epoch.number, epoch.num_assigned)
         control.process()
-        while (assignment := epoch.next_planned() or peek()) is None:
+        while (assignment := epoch.next_leased() or peek()) is None:
             with self.metrics.waiting():
                 control.wait(f"batch {epoch.num_assigned} of epoch {epoch.number}", until=lambda: peek() is not None)
         return assignment

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 
 import numpy as np
 
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.kernels import checksum
 from hpcps.worker.client import Array
 

@@ -19,7 +19,7 @@ from pathlib import Path
 import torch
 from runs import ROOT, Figure, launch_words, read_results, run_program
 
-from hpcps.core.plan import Piece, Shard, TensorSpec
+from hpcps.core.layout import Piece, Shard, TensorSpec
 from hpcps.telemetry.reader import read_run
 from hpcps.telemetry.summary import summarize
 from hpcps.torch.device.devices import device_name

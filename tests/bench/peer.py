@@ -24,7 +24,7 @@ from torch import nn
 from torch.distributed import rpc
 
 import hpcps
-from hpcps.core.plan import TensorSpec
+from hpcps.core.layout import TensorSpec
 from hpcps.embedding.client import RowClient
 from hpcps.protocol.table_spec import TableSpec
 from hpcps.protocol.update_rule import RuleSpec

@@ -27,7 +27,7 @@ from race_courses import ALL_COURSES, DRAWN, NUM_LAYERS, Course
 from runs import ROOT, Figure
 
 from hpcps.cli.plan import make_parser
-from hpcps.forecast.advice import make_plan
+from hpcps.forecast.advice import make_forecast
 from hpcps.forecast.inputs import read_scenario
 
 CONTESTANTS = {"ddp": "ddp", "sync": "lossless", "hybrid": "hybrid", "async": "async"}
@@ -49,7 +49,7 @@ def measure(name: str, contestant: str, out: Path, *, reuse: bool) -> float:
 def predict(course: Course, words: list[str]) -> dict[str, Any]:
     words = [*words, "--ddp-bucket=0.5MiB", *([f"--micro-batch={course.micro_batch}"] if course.micro_batch else [])]
     words += [f"--last-tensor={4 * course.width * course.table_rows}B"] if course.table_rows else []
-    return make_plan(read_scenario(make_parser().parse_args(words)))
+    return make_forecast(read_scenario(make_parser().parse_args(words)))
 
 
 def typed_words(course: Course, fixed_s: float) -> list[str]:

@@ -134,9 +134,9 @@ def replay(
     orders: dict[int, deque[BatchAssignment]] = {rank: deque() for rank in ranks}
 
     def ask(rank: int, index: int, timed: list[float]) -> None:
-        for _, reply in coordinator.on_request(_request(rank, index, timed)):
-            assert isinstance(reply, BatchAssignment)
-            orders[rank].append(reply)
+        for _, response in coordinator.on_request(_request(rank, index, timed)):
+            assert isinstance(response, BatchAssignment)
+            orders[rank].append(response)
 
     for rank in ranks:
         for index in range(ahead):

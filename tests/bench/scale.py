@@ -63,7 +63,7 @@ class Result:
 def exchange_messages(job: SimulatedJob) -> Counter[int]:
     """By rank, the chunks of a step when the workers run the optimizer."""
     topology = Topology(nodes=job.hosts[:-NUM_SERVERS], servers=job.hosts[-NUM_SERVERS:])
-    segment = Segment(numel=MODEL_BYTES // 4, dtype="float32", push=("none",) * len(topology.nodes), reply="none")
+    segment = Segment(numel=MODEL_BYTES // 4, dtype="float32", push=("none",) * len(topology.nodes), response="none")
     rates = [HostRates(link_bytes_per_s=LINK_BYTES_PER_S)] * len(job.hosts)
     plan, _ = make_plan(topology, rates, [segment], ready_at=lambda _, begin, __: begin)
     counts = Counter[int]()

@@ -15,7 +15,7 @@ import numpy as np
 from runs import write_result
 
 import hpcps
-from hpcps.core.plan import TensorSpec
+from hpcps.core.layout import TensorSpec
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.protocol.update_rule import RuleSpec
 from hpcps.runtime.job import Job

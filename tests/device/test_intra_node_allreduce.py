@@ -147,7 +147,7 @@ def test_groups_that_change(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogC
         sync_mode="hybrid",
         heterogeneous=True,
         sync_group_size=2,
-        partition=PartitionConfig(min_share=3, max_share=3),
+        partition=PartitionConfig(min_batch_size=3, max_batch_size=3),
         window=WindowConfig(quorum_frac=0.5, deadline="fixed", fixed_s=0.001),
         staleness=StalenessConfig(decay="none"),
         comm=CommConfig(shard_bytes=1024),

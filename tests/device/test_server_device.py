@@ -12,7 +12,7 @@ from ranks import run_ranks
 from test_training import CHANGES, KIND, ROUNDING, SMALL, train
 
 from hpcps.core.config import CheckpointConfig, CommConfig, CompressionConfig, RunConfig
-from hpcps.core.plan import Piece, Shard, TensorSpec
+from hpcps.core.layout import Piece, Shard, TensorSpec
 from hpcps.errors import ConfigError, NotBuiltError
 from hpcps.runtime.job import Job
 from hpcps.torch.device import encoder as encoding

@@ -22,20 +22,20 @@ from hpcps.core.codecs import Codec, CodecSpec
 from hpcps.core.config import CheckpointConfig, CompressionConfig, RunConfig
 from hpcps.errors import ConfigError, NotBuiltError
 from hpcps.exchange import aggregator
-from hpcps.exchange.devices import ReplyShape
+from hpcps.exchange.devices import ResponseShape
 from hpcps.policy.remeasure import RemeasureLinks
-from hpcps.torch.device import responses as device_replies
+from hpcps.torch.device import responses as device_responses
 from hpcps.torch.device.devices import accelerator
 from hpcps.torch.device.encoder import DeviceEncoder, DeviceMemory
-from hpcps.torch.device.responses import choose_reply_encoder
+from hpcps.torch.device.responses import choose_response_encoder
 from hpcps.torch.reduce.chunk_transfers import ChunkTransfers
-from hpcps.torch.server.on_device import replies_on
+from hpcps.torch.server.on_device import responses_on
 
 made_up = pytest.mark.usefixtures("made_up")
 
 SPARE = f"{KIND}:{min(1, accelerator().device_count() - 1)}"
 TWO_NODES = {1: 1, 2: 1, 3: 3}
-SHAPE = ReplyShape(1000, [Codec.INT8] * 2, CodecSpec.parse("int8"))
+SHAPE = ResponseShape(1000, [Codec.INT8] * 2, CodecSpec.parse("int8"))
 
 
 def config_of(codec: str, **settings: Any) -> RunConfig:
@@ -102,7 +102,7 @@ def test_residuals_on_devices_are_in_a_checkpoint(tmp_path: Path) -> None:
 @made_up
 @pytest.mark.parametrize(("codec", "frac"), [("none", 1.0), ("int8", 0.252)])
 def test_only_payloads_cross_and_no_parameters(codec: str, frac: float, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("hpcps.torch.reduce.chunk_reducer.choose_reply_encoder", lambda *_, **__: None)
+    monkeypatch.setattr("hpcps.torch.reduce.chunk_reducer.choose_response_encoder", lambda *_, **__: None)
     num_elems, (bytes_in, bytes_out, num_waits) = crossed(
         config_of(codec, comm=RunConfig().comm), width=100, num_workers=2, num_steps=5
     )
@@ -113,7 +113,7 @@ def test_only_payloads_cross_and_no_parameters(codec: str, frac: float, monkeypa
 
 @made_up
 def test_workers_sum_and_encode_their_chunks_on_their_devices() -> None:
-    """The server is beside a worker and sums nothing: two more parts go in, and one reply comes out."""
+    """The server is beside a worker and sums nothing: two more parts go in, and one response comes out."""
     num_elems, (bytes_in, bytes_out, num_waits) = crossed(
         config_of("int8", comm=RunConfig().comm), width=100, num_workers=2, num_steps=5, hosts={0: 1, 1: 1, 2: 2}
     )
@@ -159,55 +159,55 @@ def activity() -> int:
 
 @pytest.mark.parametrize("codec", ["fp16", "int8", "onebit", "topk:0.1"])
 @pytest.mark.parametrize("checksum", [False, True])
-def test_a_server_replies_from_its_device(codec: str, checksum: bool) -> None:
+def test_a_server_responses_from_its_device(codec: str, checksum: bool) -> None:
     config = config_of(codec, comm=dataclasses.replace(SMALL.comm, checksum=checksum))
     before = activity()
-    got = run("cpu", config, replies=lambda: replies_on(SPARE, config))
+    got = run("cpu", config, responses=lambda: responses_on(SPARE, config))
     assert activity() > before
     torch.testing.assert_close(got, run("cpu", config), rtol=0, atol=0)
 
 
-def test_a_server_needs_no_device_without_compressed_replies() -> None:
+def test_a_server_needs_no_device_without_compressed_responses() -> None:
     for config in (RunConfig(), config_of("int8", sync_mode="async"), config_of("int8", optimizer_on="servers")):
-        assert replies_on(SPARE, config) is None
+        assert responses_on(SPARE, config) is None
 
 
 @made_up
 @pytest.mark.parametrize(("host_s", "device_s"), [(1, 2), (2, 1)])
 def test_auto_takes_the_quicker_one(monkeypatch: pytest.MonkeyPatch, host_s: int, device_s: int) -> None:
     clock = itertools.accumulate(itertools.cycle([0, host_s, device_s]))
-    monkeypatch.setattr(device_replies, "time", SimpleNamespace(perf_counter=clock.__next__))
-    replies = choose_reply_encoder(torch.device(KIND, 0), where="auto")
-    assert replies.accepts([SHAPE]) == (device_s < host_s)
-    assert not replies.accepts([SHAPE] * 200_000), "their residuals would take most of the device's memory"
+    monkeypatch.setattr(device_responses, "time", SimpleNamespace(perf_counter=clock.__next__))
+    encoder = choose_response_encoder(torch.device(KIND, 0), where="auto")
+    assert encoder.accepts([SHAPE]) == (device_s < host_s)
+    assert not encoder.accepts([SHAPE] * 200_000), "their residuals would take most of the device's memory"
 
 
 def test_auto_refuses_a_device_with_other_payloads(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     clock = itertools.accumulate(itertools.cycle([0, 2, 1]))
-    monkeypatch.setattr(device_replies, "time", SimpleNamespace(perf_counter=clock.__next__))
-    monkeypatch.setattr(device_replies.DeviceDecoder, "assign_sum", lambda _, total, *__: total.fill(0))
-    assert not choose_reply_encoder(torch.device(KIND, 0), where="auto").accepts([SHAPE])
+    monkeypatch.setattr(device_responses, "time", SimpleNamespace(perf_counter=clock.__next__))
+    monkeypatch.setattr(device_responses.DeviceDecoder, "assign_sum", lambda _, total, *__: total.fill(0))
+    assert not choose_response_encoder(torch.device(KIND, 0), where="auto").accepts([SHAPE])
     assert f"payloads of {KIND}:0 differ" in caplog.text
 
 
 @pytest.mark.parametrize("codec", ["int8", "topk:0.1"])
 def test_the_host_takes_over_while_the_device_is_full(codec: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every seventh allocation for a reply fails, so each place is hit; no bit changes."""
-    numbers, empty, is_in_reply = itertools.count(1), DeviceMemory.empty, threading.local()
+    """Every seventh allocation for a response fails, so each place is hit; no bit changes."""
+    numbers, empty, is_in_response = itertools.count(1), DeviceMemory.empty, threading.local()
 
     def sometimes(self: DeviceMemory, shape: int, dtype: Any) -> Any:
-        if getattr(is_in_reply, "now", False) and next(numbers) % 7 == 0:
+        if getattr(is_in_response, "now", False) and next(numbers) % 7 == 0:
             raise torch.OutOfMemoryError("full")
         return empty(self, shape, dtype)
 
     def watched(method: Any, *arguments: Any) -> Any:
-        is_in_reply.now = True
+        is_in_response.now = True
         try:
             return method(*arguments)
         finally:
-            is_in_reply.now = False
+            is_in_response.now = False
 
     monkeypatch.setattr(DeviceMemory, "empty", sometimes)
     monkeypatch.setattr(aggregator, "_start_on", partial(watched, aggregator._start_on))
@@ -242,9 +242,9 @@ def test_a_device_without_kernels(monkeypatch: pytest.MonkeyPatch, place: str) -
         raise NotBuiltError("no kernels")
 
     monkeypatch.setattr(place, refuse)
-    assert choose_reply_encoder(torch.device(KIND, 0), where="auto") is None
+    assert choose_response_encoder(torch.device(KIND, 0), where="auto") is None
     with pytest.raises(ConfigError, match="no kernels; or set compression.where auto"):
-        choose_reply_encoder(torch.device(KIND, 0), where="device")
+        choose_response_encoder(torch.device(KIND, 0), where="device")
 
 
 @pytest.mark.usefixtures("nccl")

@@ -1,4 +1,4 @@
-// The sizes, and the format of top-k, written a second time from their definition (hpcps/core/plan.py,
+// The sizes, and the format of top-k, written a second time from their definition (hpcps/core/layout.py,
 // cuda_src/elements.h): the targets compare ext/ with this. Slow and plain.
 #pragma once
 #include <algorithm>

@@ -20,7 +20,7 @@ from mpi4py import MPI
 from hpcps.comm.channel import Channel, Event, RequestHandle
 from hpcps.comm.start import open_channel
 from hpcps.core.config import CommConfig
-from hpcps.core.plan import Roles
+from hpcps.core.layout import Roles
 from hpcps.transport.world import World, open_world
 
 T = TypeVar("T")

@@ -8,7 +8,7 @@ from mpi_ranks import Ranks
 
 from hpcps.comm.channel import Channel
 from hpcps.core.config import CommConfig, CompressionConfig, RunConfig
-from hpcps.core.plan import Piece, Route, Shard
+from hpcps.core.layout import Piece, Route, Shard
 from hpcps.exchange.member import Batch
 from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.client import WorkerClient
@@ -49,7 +49,7 @@ def test_sums_and_residuals_make_up_the_gradients(ranks: Ranks, mode: str, hosts
             client.control.wait("the sum", handles=[exchange.handle])
             exchange.end_round(np.zeros((len(roles.workers), 3)))
             total += gradient
-        residuals = (exchange.own_residual(0), exchange.reply_residual(0))
+        residuals = (exchange.own_residual(0), exchange.response_residual(0))
         return total, sum((each for each in residuals if each is not None), np.zeros(NUMEL))
 
     found = ranks.gather(ranks.play(mode, 1, body, hosts=hosts))[1:]

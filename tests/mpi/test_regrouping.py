@@ -51,7 +51,7 @@ def train(num_workers: int, folder: Path, **settings: object) -> tuple[list[list
             local_steps="off",
             heterogeneous=True,
             sync_group_size=2,
-            partition={"min_share": SHARE, "max_share": SHARE},
+            partition={"min_batch_size": SHARE, "max_batch_size": SHARE},
             **settings,
         ) as job:
             torch.manual_seed(job.worker_index)
@@ -127,7 +127,7 @@ def test_groups_change_again_and_again(
         tmp_path,
         server_num=num_servers,
         overlap=overlap,
-        compression={"rules": rules, "replies": "on" if mode == "rma" else "auto"},
+        compression={"rules": rules, "responses": "on" if mode == "rma" else "auto"},
         staleness={"ssp": 8},
         comm={
             "mode": mode,

@@ -94,7 +94,8 @@ def test_models_that_differ_are_refused_by_rank(run_mpi: RunMpi) -> None:
     job = run_mpi.launch(4, SCRIPT, "other_model", "3")
     assert job.rc != 0 and job.wait_until_gone(GONE_S) == []
     assert re.search(
-        r"PlanMismatchError: cannot start training: rank 3 has plan \S+, rank 1 has \S+; build the same model and"
+        r"PlanMismatchError: cannot start training: rank 3 has shard layout \S+, rank 1 has \S+;"
+        r" build the same model and"
         r" optimizer on every worker",
         job.output,
     ), job.output

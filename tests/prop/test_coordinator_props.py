@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, GroupingConfig, PartitionConfig, RunConfig, StalenessConfig
-from hpcps.core.plan import Group, Grouping
+from hpcps.core.layout import Group, Grouping
 from hpcps.policy.grouping import GroupingDecision
 from hpcps.policy.policies import Policies
 from hpcps.policy.regroup import RegroupFacts
@@ -51,7 +51,7 @@ def job(
     ssp: int,
     heterogeneous: bool = True,
     with_prior: bool = False,
-    min_share: int = 1,
+    min_batch_size: int = 1,
     group_size: int = 0,
 ) -> tuple[Coordinator, list[Worker]]:
     speeds = [float(rng.choice([1, 1.1, 2, 4, 5])) for _ in range(num_workers)]
@@ -60,7 +60,7 @@ def job(
         sync_group_size=group_size,
         heterogeneous=heterogeneous,
         capacity=CapacityConfig(prior=tuple(speeds) if with_prior else (), interval_steps=10),
-        partition=PartitionConfig(min_share=min_share),
+        partition=PartitionConfig(min_batch_size=min_batch_size),
         grouping=GroupingConfig(hold_steps=1),
         staleness=StalenessConfig(ssp=ssp),
     )
@@ -88,7 +88,7 @@ def check(cluster: Cluster, num_samples: int) -> None:
     mode=st.sampled_from(["sync", "async", "hybrid"]),
     heterogeneous=st.booleans(),
     with_prior=st.booleans(),
-    min_share=st.integers(0, 2),
+    min_batch_size=st.integers(0, 2),
     group_size=st.integers(0, 3),
     ahead=st.integers(1, 4),
     ssp=st.sampled_from([0, 0, 1, 3]),
@@ -102,7 +102,7 @@ def test_every_sample_of_an_epoch_is_handed_out_once(
     mode: str,
     heterogeneous: bool,
     with_prior: bool,
-    min_share: int,
+    min_batch_size: int,
     group_size: int,
     ahead: int,
     ssp: int,
@@ -118,7 +118,7 @@ def test_every_sample_of_an_epoch_is_handed_out_once(
         ssp=ssp,
         heterogeneous=heterogeneous,
         with_prior=with_prior,
-        min_share=min_share,
+        min_batch_size=min_batch_size,
         group_size=group_size,
     )
     cluster = Cluster(made, workers, ahead=ahead, num_epochs=2, rng=rng, barrier=barrier)

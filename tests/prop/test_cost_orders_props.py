@@ -24,7 +24,7 @@ class Member:
         self.rank, self.index, self.ended = rank, 0, False
         self.used: list[int] = []
         self._terms = CostTermsCache()
-        self._costs, self._policy = costs, AssignSamples(PartitionConfig(min_share=least))
+        self._costs, self._policy = costs, AssignSamples(PartitionConfig(min_batch_size=least))
 
     def step(self, made: Coordinator) -> None:
         request = AssignmentRequest(
@@ -39,9 +39,9 @@ class Member:
             weights=[],
             staleness=0,
         )
-        [(rank, reply)] = made.on_request(request)
+        [(rank, response)] = made.on_request(request)
         assert rank == self.rank
-        order = decode_control(encode_control(reply))  # what it says after the wire
+        order = decode_control(encode_control(response))  # what it says after the wire
         assert isinstance(order, BatchAssignment)
         order = self._terms.fill(order)
         self.index += 1
@@ -80,7 +80,7 @@ def test_every_sample_is_used_once(
         sync_mode=mode,
         heterogeneous=heterogeneous,
         capacity=CapacityConfig(prior=speeds),
-        partition=PartitionConfig(min_share=least, max_share=cap),
+        partition=PartitionConfig(min_batch_size=least, max_batch_size=cap),
     )
     costs = np.array([rng.choice([1.0, rng.lognormvariate(0, 1)]) for _ in range(num_samples)])
     ranks = range(1, num_workers + 1)

@@ -15,12 +15,12 @@ from hypothesis import strategies as st
 
 from hpcps.coordinator.divergence_monitor import ssp_bound
 from hpcps.core.config import GuardConfig, StalenessConfig, WindowConfig
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.policy.divergence import DivergenceFacts, DivergencePolicy, DivergenceState
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy
 from hpcps.protocol.messages import Kind, PushHeader
-from hpcps.server.actions import Accumulate, Action, Reply
+from hpcps.server.actions import Accumulate, Action, Response
 from hpcps.server.state_machine import ServerProtocol
 
 # --- loss and agreement -----------------------------------------------------------------------------------
@@ -195,7 +195,7 @@ class Run:
             if isinstance(action, Accumulate):
                 name = (key, action.token.group, action.token.clock)
                 self.added[name] = self.added.get(name, 0) + 1
-            elif isinstance(action, Reply):
+            elif isinstance(action, Response):
                 self.sent(lambda action=action: self.hear(key, action))  # type: ignore[misc]
         deadline_s = self.servers[key].next_deadline_s
         if deadline_s is not None:
@@ -206,7 +206,7 @@ class Run:
         if deadline_s is not None and deadline_s <= self.now_s:
             self.take(key, self.servers[key].on_timer(now_s=self.now_s))
 
-    def hear(self, key: int, answer: Reply) -> None:
+    def hear(self, key: int, answer: Response) -> None:
         for rank, clock in answer.to:
             group = self.groups[rank - 1]
             group.answered[key] = max(group.answered[key], clock)

@@ -18,11 +18,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hpcps.core.config import StalenessConfig, WindowConfig
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy
 from hpcps.protocol.messages import Kind, PushHeader
-from hpcps.server.actions import Accumulate, Action, Close, Load, Reject, Reply
+from hpcps.server.actions import Accumulate, Action, Close, Load, Reject, Response
 from hpcps.server.key_state import KeyState
 from hpcps.server.state_machine import ServerProtocol
 
@@ -56,7 +56,7 @@ class Account:
                 self.version[action.key] += 1
                 weights = self.open.pop(action.key)
                 assert (action.num_pushes, action.total_weight) == (len(weights), sum(weights))
-            elif isinstance(action, Reply):
+            elif isinstance(action, Response):
                 assert action.version == self.version[action.key]
                 if action.kind is Kind.GRADIENT:
                     names = {(action.key, rank - 1, clock) for rank, clock in action.to}

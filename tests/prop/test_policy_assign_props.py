@@ -37,7 +37,7 @@ def test_bounds_hold(costs: list[float], members: list[tuple[float, float]], lea
     caps = caps[: len(members)]
     if 0 not in caps and sum(caps) < len(costs):
         caps[0] = 0
-    got = AssignSamples(PartitionConfig(min_share=least)).decide(np.array(costs), fixed_s, unit_s, caps=caps)
+    got = AssignSamples(PartitionConfig(min_batch_size=least)).decide(np.array(costs), fixed_s, unit_s, caps=caps)
     assert len(got.members) == len(costs), "each sample has a place, and so has one only"
     assert sum(got.counts) == len(costs)
     floor = min(least, len(costs) // len(members))
@@ -53,7 +53,7 @@ def test_within_the_bound_of_the_best_assignment(costs: list[float], unit_s: lis
     num_members = len(unit_s)
     nothing = [0.0] * num_members
     array = np.array(costs)
-    got = AssignSamples(PartitionConfig(min_share=0)).decide(array, nothing, unit_s)
+    got = AssignSamples(PartitionConfig(min_batch_size=0)).decide(array, nothing, unit_s)
     ways = itertools.product(range(num_members), repeat=len(costs))
     best_s = min(finish_s(array, list(way), nothing, unit_s) for way in ways)
     assert got.finish_s <= (2 - 2 / (num_members + 1)) * best_s * (1 + 1e-12)
@@ -66,7 +66,7 @@ def test_never_worse_than_by_count_by_more_than_a_sample(
 ) -> None:
     """The best counts, then samples as they come: how a loader without costs does it."""
     fixed_s, unit_s = [list(each) for each in zip(*members, strict=True)]
-    config, array = PartitionConfig(min_share=least), np.array(costs)
+    config, array = PartitionConfig(min_batch_size=least), np.array(costs)
     got = AssignSamples(config).decide(array, fixed_s, unit_s)
     fits = [CapacityFit(fixed_s=a, per_sample_s=b) for a, b in members]
     counts = Partition(config).decide(fits, len(costs)).counts

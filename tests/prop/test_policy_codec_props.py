@@ -12,7 +12,7 @@ from ranks import EventList
 from hpcps.compression.costs import Trial
 from hpcps.core.codecs import CodecSpec
 from hpcps.core.config import CompressionConfig
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.transport.link import LinkUse
 from hpcps.worker import auto_codecs
 from hpcps.worker.auto_codecs import AutoCodecs, ShardState

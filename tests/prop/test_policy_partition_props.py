@@ -34,21 +34,21 @@ def brute_force_s(fits: list[CapacityFit], total: int, *, low: list[int], high: 
 @given(
     fits=st.lists(workers, min_size=1, max_size=4),
     total=st.integers(0, 12),
-    min_share=st.integers(0, 3),
-    max_share=st.sampled_from([0, 3, 5, 8]),
+    min_batch_size=st.integers(0, 3),
+    max_batch_size=st.sampled_from([0, 3, 5, 8]),
     own_caps=st.one_of(st.just([]), st.lists(st.integers(0, 8), min_size=4, max_size=4)),
 )
 def test_shares_equal_the_best_of_all_splits(
-    fits: list[CapacityFit], total: int, min_share: int, max_share: int, own_caps: list[int]
+    fits: list[CapacityFit], total: int, min_batch_size: int, max_batch_size: int, own_caps: list[int]
 ) -> None:
-    policy = Partition(PartitionConfig(min_share=min_share, max_share=max_share))
+    policy = Partition(PartitionConfig(min_batch_size=min_batch_size, max_batch_size=max_batch_size))
     caps = own_caps[: len(fits)]
-    high = [min(cap or total, max_share or total) for cap in caps or [0] * len(fits)]
+    high = [min(cap or total, max_batch_size or total) for cap in caps or [0] * len(fits)]
     if sum(high) < total:
         with pytest.raises(PlanError, match="cannot place"):
             policy.decide(fits, total, caps=caps)
         return
-    low = [min(min_share, most) for most in high]
+    low = [min(min_batch_size, most) for most in high]
     if sum(low) > total:
         low = [min(total // len(fits), most) for most in high]
     shares = policy.decide(fits, total, caps=caps)
@@ -62,12 +62,12 @@ def test_shares_equal_the_best_of_all_splits(
     fits=st.lists(workers, min_size=1, max_size=40),
     total=st.integers(0, 5000),
     seed=st.integers(0, 1000),
-    min_share=st.integers(0, 4),
+    min_batch_size=st.integers(0, 4),
 )
 def test_shares_do_not_depend_on_the_order_of_workers(
-    fits: list[CapacityFit], total: int, seed: int, min_share: int
+    fits: list[CapacityFit], total: int, seed: int, min_batch_size: int
 ) -> None:
-    policy = Partition(PartitionConfig(min_share=min_share))
+    policy = Partition(PartitionConfig(min_batch_size=min_batch_size))
     order = list(range(len(fits)))
     random.Random(seed).shuffle(order)
     straight = policy.decide(fits, total)
@@ -102,8 +102,8 @@ def test_the_dead_band_never_costs_more_than_it_says(fits: list[CapacityFit], to
     current = [0] * len(fits)
     for _ in range(total):
         current[rng.randrange(len(fits))] += 1
-    best = Partition(PartitionConfig(min_share=0)).decide(fits, total)
-    kept = Partition(PartitionConfig(min_share=0)).decide(fits, total, current=current, dead_band_frac=0.1)
+    best = Partition(PartitionConfig(min_batch_size=0)).decide(fits, total)
+    kept = Partition(PartitionConfig(min_batch_size=0)).decide(fits, total, current=current, dead_band_frac=0.1)
     assert kept.counts in (best.counts, tuple(current), equal_batch_sizes(total, len(fits)))
     assert best.finish_s >= 0.9 * kept.finish_s * (1 - 1e-12)
 
@@ -138,14 +138,14 @@ def test_warm_up_shows_every_worker_two_sizes(num_workers: int, per_worker: int,
     caps=st.lists(st.integers(0, 30), min_size=1, max_size=12),
     total=st.integers(0, 200),
     step=st.integers(0, 50),
-    max_share=st.sampled_from([0, 20]),
+    max_batch_size=st.sampled_from([0, 20]),
 )
-def test_warm_up_shares_keep_every_cap(caps: list[int], total: int, step: int, max_share: int) -> None:
-    high = [min(cap or total, max_share or total) for cap in caps]
+def test_warm_up_shares_keep_every_cap(caps: list[int], total: int, step: int, max_batch_size: int) -> None:
+    high = [min(cap or total, max_batch_size or total) for cap in caps]
     if sum(high) < total:
         with pytest.raises(PlanError, match="cannot place"):
-            warmup_batch_sizes(total, len(caps), step, max_share=max_share, caps=caps)
+            warmup_batch_sizes(total, len(caps), step, max_batch_size=max_batch_size, caps=caps)
         return
-    counts = warmup_batch_sizes(total, len(caps), step, max_share=max_share, caps=caps)
+    counts = warmup_batch_sizes(total, len(caps), step, max_batch_size=max_batch_size, caps=caps)
     assert sum(counts) == total
     assert all(0 <= count <= most for count, most in zip(counts, high, strict=True))

@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hpcps.core.cluster import Cluster, Host, RankPlace
-from hpcps.core.plan import TensorSpec, digest
+from hpcps.core.layout import TensorSpec, digest
 from hpcps.core.units import GiB
 from hpcps.policy.grouping import GroupWorkers
 from hpcps.policy.placement import PlaceRoles

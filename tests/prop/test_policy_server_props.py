@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from hpcps.core.config import StalenessConfig, WindowConfig
 from hpcps.core.decay import DECAY_RULES
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowFacts, WindowPolicy
 from hpcps.protocol.messages import Kind, PushHeader

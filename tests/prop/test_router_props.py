@@ -10,7 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from hpcps.coordinator.router import MAX_IN_FLIGHT, Router
 from hpcps.core.config import RoutingConfig, RunConfig
-from hpcps.core.plan import Route, TensorSpec
+from hpcps.core.layout import Route, TensorSpec
 from hpcps.policy.rebalance import Rebalance
 from hpcps.policy.routing import HELD_COPIES, PlaceShards
 from hpcps.protocol.control import DrainTo, Move, Moved, RouteChange, ServerFacts, ServerLoad

@@ -13,11 +13,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hpcps.core.config import StalenessConfig, WindowConfig
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy
 from hpcps.protocol.messages import Kind, PushHeader
-from hpcps.server.actions import Accumulate, Action, Close, Load, Reject, Reply
+from hpcps.server.actions import Accumulate, Action, Close, Load, Reject, Response
 from hpcps.server.state_machine import ServerProtocol
 
 
@@ -108,7 +108,7 @@ class Account:
                 assert action.total_weight == self.open[action.key]
                 assert action.step_frac > 0
                 self.open[action.key], self.num_open[action.key] = 0.0, 0
-            elif isinstance(action, Reply):
+            elif isinstance(action, Response):
                 assert action.version == self.version[action.key]
                 if action.kind is Kind.GRADIENT:
                     self.answered += [(action.key, rank - 1, clock) for rank, clock in action.to]

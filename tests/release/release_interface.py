@@ -19,10 +19,12 @@ from hpcps.errors import ConfigError
 
 if Path(hpcps.__file__).with_name("core").is_dir():
     from hpcps.core.config import RunConfig
-    from hpcps.worker.job import Job
-else:  # their paths in eb7048c
+else:  # its path in eb7048c
     from hpcps.config import RunConfig
+if Path(hpcps.__file__).with_name("runtime").joinpath("job.py").exists():
     from hpcps.runtime.job import Job
+else:  # its path in 8d0fb8c and 7f8bbc2
+    from hpcps.worker.job import Job
 
 EXAMPLES = (
     "--server-num 2 --worker-num 3 --seed 7",

@@ -20,7 +20,7 @@ from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
 from hpcps.cli.main import main
-from hpcps.core.plan import Group, Grouping
+from hpcps.core.layout import Group, Grouping
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.errors import ConfigError
 from hpcps.policy.group_count import ChooseLocalGroups
@@ -332,7 +332,7 @@ def test_every_change_is_applied_once_across_migration_and_lost_messages(codec, 
         if job.is_first and number % 10 == 0:
             job.use_servers([number // 10 % 2])
 
-    compression = {"rules": [f"*={codec}"], "replies": "on"}
+    compression = {"rules": [f"*={codec}"], "responses": "on"}
     config = settings(compression=compression, window=window, staleness={"decay": "none"})
     outcome = run_ranks(
         partial(count_steps, at_step=migrate), num_workers=4, num_servers=2, config=config, faults=FAULTS
@@ -430,7 +430,7 @@ def test_a_resume_counts_its_checkpoint_once_if_a_peek_at_a_batch_has_formed_the
 
 
 def test_the_final_model_is_exact_although_all_groups_hold_the_same_compressed_response(folder):
-    compression = {"rules": ["*=int8"], "replies": "on"}
+    compression = {"rules": ["*=int8"], "responses": "on"}
     config = settings(compression=compression, merge=AT_ONCE, staleness={"decay": "none"})
     outcome = run_ranks(partial(count_steps, folder=folder), num_workers=4, config=config)
     assert_all(outcome, torch.full((600,), 60.0), 1e-3)

@@ -47,7 +47,7 @@ def test_a_worker_may_hear_of_the_plan_last(monkeypatch: pytest.MonkeyPatch) -> 
     send = Channel.send
 
     def late(self: Channel, rank: int, data: bytes) -> None:
-        if self.rank == 1 and rank == 3 and b"RegisterReply" in data:
+        if self.rank == 1 and rank == 3 and b"RegisterResponse" in data:
             threading.Timer(0.3, lambda: send(self, rank, data)).start()
         else:
             send(self, rank, data)

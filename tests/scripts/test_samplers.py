@@ -143,7 +143,7 @@ def test_several_groups_train_on_the_same_samples(kind: str, mode: str) -> None:
 
 
 def test_a_scaled_part_has_the_minimum_size_or_no_samples() -> None:
-    config = RunConfig(partition=PartitionConfig(min_share=2), **UNEVEN)
+    config = RunConfig(partition=PartitionConfig(min_batch_size=2), **UNEVEN)
     outcome = run_ranks(lambda job: train(job, make_loader(OPTIONS["buckets"](), job)), num_workers=3, config=config)
     assert_like_one_process(outcome.results, "buckets")
     whole = pooled(outcome.results)

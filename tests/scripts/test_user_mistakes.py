@@ -509,7 +509,7 @@ def test_a_batch_over_all_caps_is_refused_at_once() -> None:
             pass
 
     with pytest.raises(PlanError, match="4 workers of at most 8 samples hold 32, the global batch is 64"):
-        run_ranks(worker, num_workers=4, config=RunConfig(partition=PartitionConfig(max_share=8)))
+        run_ranks(worker, num_workers=4, config=RunConfig(partition=PartitionConfig(max_batch_size=8)))
 
 
 def test_one_process_shows_its_progress(capsys: pytest.CaptureFixture[str]) -> None:

@@ -14,8 +14,8 @@ from hpcps.core.config.policies import (
     WindowConfig,
 )
 from hpcps.core.config.run import (
+    MAX_LEASE_STEPS,
     MAX_PERIOD,
-    MAX_PLAN_STEPS,
     CommConfig,
     DataConfig,
     EmulateConfig,
@@ -38,7 +38,7 @@ __all__ = [
     "LAUNCH_VARIABLE",
     "LogConfig",
     "MAX_PERIOD",
-    "MAX_PLAN_STEPS",
+    "MAX_LEASE_STEPS",
     "MergeConfig",
     "NUM_COMPARED_STEPS",
     "PartitionConfig",

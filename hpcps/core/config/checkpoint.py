@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from hpcps.core.config.fields import require, setting
+from hpcps.core.config.fields import Count, Natural, require, setting, validated
 from hpcps.core.units import parse_seconds
 from hpcps.errors import ConfigError
 
 __all__ = ["LAUNCH_VARIABLE", "REQUEUE", "CheckpointConfig"]
 
 
+@validated("checkpoint")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckpointConfig:
     """Where and how often a job saves checkpoints."""
@@ -18,8 +19,10 @@ class CheckpointConfig:
     dir: str = setting("", "checkpoint directory: the job resumes from the newest and saves new ones; empty: none")
     default_dir: str = setting("", "checkpoint directory if neither checkpoint.dir nor job.checkpoint names one")
     every: str = setting("10min", "interval: a time such as 90s, 10min or 2h, or global batches such as 500")
-    keep: int = setting(3, "number of checkpoints to keep, at least 1")
-    replicas: int = setting(0, "other hosts that hold each server's in-memory checkpoint; a resume uses the newest")
+    keep: Count = setting(3, "number of checkpoints to keep")
+    replicas: Natural = setting(
+        0, "other hosts that hold each server's in-memory checkpoint; a resume uses the newest", example="1"
+    )
     time_limit: str = setting(
         "", "run time by which the job saves and exits, such as 2h, 1:30:00 or 90 (minutes); empty: Slurm's time limit"
     )
@@ -27,8 +30,6 @@ class CheckpointConfig:
     def __post_init__(self) -> None:
         known = not self.time_limit or self.time_limit_s > 0
         require(known, "checkpoint.time_limit", self.time_limit, "a time such as 55min", "try 2h")
-        require(self.keep >= 1, "checkpoint.keep", self.keep, "at least 1", "try 3")
-        require(self.replicas >= 0, "checkpoint.replicas", self.replicas, "0 or more", "try 1")
         fits = self.every_steps > 0 or self.every_s > 0
         require(fits, "checkpoint.every", self.every, "a time such as 10min, or a number of batches", "try 10min")
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 import contextlib
 import difflib
 from dataclasses import dataclass
+from typing import Literal
 
 from hpcps.core.codecs import CodecSpec, codec_names
 from hpcps.core.config.deprecated import accepts_deprecated
-from hpcps.core.config.fields import require, setting
+from hpcps.core.config.fields import Alias, Count, Fraction, NonNegative, require, setting, validated
 from hpcps.errors import ConfigError
 
 __all__ = ["CompressionConfig"]
@@ -36,6 +37,7 @@ def _codec_text(key: str, text: str, *, auto: bool) -> str:
 
 
 @accepts_deprecated("compression")
+@validated("compression")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CompressionConfig:
     """Compression of the gradients and parameter updates that are sent between hosts."""
@@ -47,12 +49,12 @@ class CompressionConfig:
         f" CODEC is auto or one of {', '.join(codec_names())}; topk:0.01 sends the largest 1 %",
     )
     error_feedback: bool = setting(True, "add the compression error of each step to the next step's gradient")
-    where: str = setting(
+    where: Literal["auto", "device", "host"] = setting(
         "auto",
         "where GPU gradients are encoded: device, host, or auto (whichever is faster at startup); also applies to"
-        " replies, and to the sums and optimizer steps of a server with a dedicated GPU",
+        " responses, and to the sums and optimizer steps of a server with a dedicated GPU",
     )
-    replies: str = setting(
+    replies: Literal["auto", "on", "off"] = setting(
         "auto",
         "with the optimizer on the servers, respond to a compressed push with a compressed parameter delta: on, off,"
         " or auto (on if the job spans several hosts)",
@@ -60,25 +62,25 @@ class CompressionConfig:
     auto_codecs: tuple[str, ...] = setting(
         ("none", "fp16", "int8", "topk:0.01"), "candidates of the auto codec, in order of preference; must include none"
     )
-    max_error: float = setting(
-        0.0, "maximum relative L2 error of a codec that auto may choose without error feedback, 0 or more; 0: no limit"
+    max_error: NonNegative = setting(
+        0.0,
+        "maximum relative L2 error of a codec that auto may choose without error feedback; 0: no limit",
+        example="0.01",
     )
-    min_gain_frac: float = setting(
-        0.1, "fraction of the exchange time that a codec must save before auto starts to compress, 0 to below 1"
+    min_gain_frac: Fraction = setting(
+        0.1, "fraction of the exchange time that a codec must save before auto starts to compress"
     )
-    switch_gain_frac: float = setting(
-        0.05, "fraction of the exchange time that a codec must save before auto switches from another, 0 to below 1"
+    switch_gain_frac: Fraction = setting(
+        0.05, "fraction of the exchange time that a codec must save before auto switches from another"
     )
-    hold_steps: int = setting(
-        20, "minimum steps between two codec switches of auto, at least 1; it can return to none at any time"
+    hold_steps: Count = setting(
+        20, "minimum steps between two codec switches of auto; it can return to none at any time"
     )
+
+    responses = Alias[str]("replies")
 
     def __post_init__(self) -> None:
         self.parsed_rules()
-        places = ("auto", "device", "host")
-        require(self.where in places, "compression.where", self.where, " or ".join(places), "choose one")
-        ways = ("auto", "on", "off")
-        require(self.replies in ways, "compression.replies", self.replies, " or ".join(ways), "choose one")
         key = "compression.auto_codecs"
         codecs = [_codec_text(key, text, auto=False) for text in self.auto_codecs]
         require("none" in codecs, key, self.auto_codecs, "none among them", "add none")
@@ -92,11 +94,6 @@ class CompressionConfig:
             "above 0 for auto without error feedback, or a codec might lose most of each gradient",
             "try 0.01, or leave compression.error_feedback on",
         )
-        for name in ("min_gain_frac", "switch_gain_frac"):
-            value = getattr(self, name)
-            require(0 <= value < 1, f"compression.{name}", value, "0 to below 1", "try 0.05")
-        require(self.max_error >= 0, "compression.max_error", self.max_error, "0 or more", "try 0.01")
-        require(self.hold_steps >= 1, "compression.hold_steps", self.hold_steps, "at least 1", "raise it")
 
     def may_be_lossy(self) -> bool:
         """Whether any rule names a lossy codec or ``auto``."""

@@ -115,6 +115,6 @@ def accepts_deprecated(section: str) -> Callable[[_Section], _Section]:
 def _former_value(config: Any, *, name: str) -> object:
     old = DEPRECATED[name]
     warnings.warn(f"{name} is deprecated: {old.advice}", DeprecationWarning, stacklevel=2)
-    if name == "routing.spare_frac" and not config.move:
+    if name == "routing.spare_frac" and not config.migrate:
         return 0.0
     return getattr(config, old.field.partition(".")[2]) if old.field else old.default

@@ -1,31 +1,150 @@
-"""Declares and validates the fields of settings sections."""
+"""Declares the fields of settings sections. A field's type holds its range, which msgspec checks.
+
+A renamed setting keeps its old name as the dataclass field, because events store the fields and scripts may read them
+with ``dataclasses.asdict``. An `Alias` gives it the documented name, which all code and all messages use.
+"""
 
 from __future__ import annotations
 
 import dataclasses
-from typing import Any, TypeVar
+import functools
+import numbers
+import typing
+from collections.abc import Callable, Iterable, Mapping
+from typing import Annotated, Any, Generic, TypeAlias, TypeVar
+
+import msgspec
+from msgspec import Meta
+from msgspec.inspect import FloatType, IntType, LiteralType, Type, VarTupleType, type_info
 
 from hpcps.core.config.values import abbreviate
 from hpcps.errors import ConfigError
 
-__all__ = ["describe", "require", "setting"]
+__all__ = [
+    "Alias",
+    "Count",
+    "Fraction",
+    "Natural",
+    "NonNegative",
+    "Positive",
+    "aliases_of",
+    "describe",
+    "require",
+    "setting",
+    "types_of",
+    "validated",
+]
 
 T = TypeVar("T")
+_Section = TypeVar("_Section", bound=type)
+
+Count: TypeAlias = Annotated[int, Meta(ge=1)]
+Natural: TypeAlias = Annotated[int, Meta(ge=0)]
+Positive: TypeAlias = Annotated[float, Meta(gt=0)]
+NonNegative: TypeAlias = Annotated[float, Meta(ge=0)]
+Fraction: TypeAlias = Annotated[float, Meta(ge=0, lt=1)]
 
 
-def setting(default: T, doc: str) -> T:
-    """A dataclass field with one line of documentation."""
-    value: T = dataclasses.field(default=default, metadata={"doc": doc})
+class Alias(Generic[T]):
+    """The documented name of a field, as a read-only attribute and as an argument of the constructor."""
+
+    def __init__(self, field: str) -> None:
+        self.field = field
+
+    def __get__(self, section: object, owner: type | None = None) -> T:
+        return typing.cast("T", self if section is None else getattr(section, self.field))
+
+
+def setting(default: T, doc: str, *, example: str = "") -> T:
+    """A dataclass field with one line of documentation, and a valid value for messages if the default is none."""
+    value: T = dataclasses.field(default=default, metadata={"doc": doc, "example": example})
     return value
 
 
+def aliases_of(section: type) -> dict[str, str]:
+    """The documented names of a section's renamed fields, by field."""
+    return {value.field: name for name, value in vars(section).items() if isinstance(value, Alias)}
+
+
+@functools.cache
+def types_of(section: type) -> Mapping[str, Any]:
+    """The type of each field, with its constraints."""
+    return typing.get_type_hints(section, include_extras=True)
+
+
 def describe(section: Any, name: str) -> str:
-    """The documentation of one field."""
-    fields = {field.name: field for field in dataclasses.fields(section)}
-    return str(fields[name].metadata.get("doc", ""))
+    """The documentation of one field, with the range of a number."""
+    (field,) = (each for each in dataclasses.fields(section) if each.name == name)
+    doc = str(field.metadata.get("doc", ""))
+    kind = types_of(section)[name]
+    return f"{doc} ({_need(type_info(kind))})" if typing.get_origin(kind) is Annotated else doc
+
+
+def validated(name: str) -> Callable[[_Section], _Section]:
+    """Make the dataclass of a section check its ranges, before its ``__post_init__``, and accept its aliases.
+
+    Args:
+        name: the section's documented name; empty for the top level.
+    """
+
+    def decorate(section: Any) -> Any:
+        init = section.__init__
+        aliases = aliases_of(section)
+        fields = {field.name: field for field in dataclasses.fields(section)}
+
+        @functools.wraps(init)
+        def checked_init(self: object, **arguments: object) -> None:
+            arguments |= {field: arguments.pop(alias) for field, alias in aliases.items() if alias in arguments}
+            for field in fields.keys() & arguments.keys():
+                if not dataclasses.is_dataclass(kind := types_of(section)[field]):
+                    _check(f"{name}.{aliases.get(field, field)}".lstrip("."), arguments[field], kind, fields[field])
+            init(self, **arguments)
+
+        section.__init__ = checked_init
+        return section
+
+    return decorate
 
 
 def require(ok: bool, key: str, got: object, need: str, remedy: str) -> None:
     """Raise a ConfigError that names the setting, the value, the limit and the remedy unless ``ok``."""
     if not ok:
         raise ConfigError(f"cannot accept {key}: got {abbreviate(got)}, need {need}; {remedy}")
+
+
+def _check(key: str, value: object, kind: Any, field: dataclasses.Field[Any]) -> None:
+    if not (need := _need_of(kind)):
+        return
+    try:
+        msgspec.convert(_builtin(value), kind, strict=False)
+    except msgspec.ValidationError:
+        is_choice = typing.get_origin(kind) is typing.Literal
+        require(
+            False, key, value, need, "choose one" if is_choice else f"try {field.metadata['example'] or field.default}"
+        )
+
+
+def _builtin(value: object) -> object:
+    """Replace bools and NumPy's numbers and arrays, which msgspec rejects."""
+    if isinstance(value, numbers.Real):
+        return int(value) if isinstance(value, numbers.Integral) else float(value)
+    return [_builtin(each) for each in value] if isinstance(value, Iterable) and not isinstance(value, str) else value
+
+
+@functools.cache
+def _need_of(kind: Any) -> str:
+    return _need(type_info(kind))
+
+
+def _need(info: Type) -> str:
+    """A type's constraints in words; empty if it has none."""
+    if isinstance(info, VarTupleType):
+        return f"{need} each" if (need := _need(info.item_type)) else ""
+    if isinstance(info, LiteralType):
+        return " or ".join(map(str, info.values))
+    if not isinstance(info, IntType | FloatType) or (info.ge is None and info.gt is None):
+        return ""
+    low = f"above {info.gt:g}" if info.ge is None else f"{info.ge:g}"
+    if info.le is not None or info.lt is not None:
+        return f"{low} to {info.le:g}" if info.lt is None else f"{low} to below {info.lt:g}"
+    return low if info.ge is None else f"at least {low}" if info.ge else "0 or more"

@@ -1,18 +1,20 @@
 """The settings of a run, as frozen dataclasses that validate themselves. Reads no file and no environment.
 
-Each field has a one-line ``doc`` with unit and range, which ``--help`` and the reference print. Field names are stored
-in events; ``core/settings.py`` maps some of them to the names that users see.
+Each field has a one-line ``doc`` with its unit, which ``--help`` and the reference print with its range.
 """
 
 from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from typing import Annotated, Literal
+
+from msgspec import Meta
 
 from hpcps.core.config.checkpoint import CheckpointConfig
 from hpcps.core.config.compression import CompressionConfig
 from hpcps.core.config.deprecated import accepts_deprecated
-from hpcps.core.config.fields import require, setting
+from hpcps.core.config.fields import Alias, Count, Natural, NonNegative, Positive, require, setting, validated
 from hpcps.core.config.log import LogConfig
 from hpcps.core.config.policies import (
     CapacityConfig,
@@ -29,72 +31,66 @@ from hpcps.core.config.tables import TablesConfig
 __all__ = ["CommConfig", "DataConfig", "EmulateConfig", "RunConfig", "SpeedChange"]
 
 MAX_PERIOD = 100_000
-_REDUCTIONS = ("auto", "mpi", "servers", "torch")
 
 
 @accepts_deprecated("comm")
+@validated("comm")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommConfig:
     """Transport and gradient reduction."""
 
-    mode: str = setting(
+    mode: Literal["auto", "rma", "p2p", "messages"] = setting(
         "auto",
         "how pushes reach the servers; rma: MPI_Put into server windows; p2p: messages between hosts, shared memory"
         " within a host; messages: messages everywhere; auto: rma between hosts unless p2p measures over 5 % faster",
     )
-    reduce: str = setting(
+    reduce: Literal["auto", "mpi", "servers", "torch"] = setting(
         "auto",
         "how a group reduces gradients; mpi: MPI collectives; servers: in two hops, or over a ring if the servers run"
         " the optimizer; torch: a DDP script's own process group; auto: torch, else mpi between hosts, unless the"
         " alternative measures over 5 % faster",
     )
-    sums: str = setting(
+    sums: Literal["auto", "host"] = setting(
         "auto", "where gradients are reduced within a host; auto: on the GPUs with NCCL if possible; host: on the CPU"
     )
-    pushes_at_once: int = setting(2, "pushes per worker that a server receives concurrently, at least 2")
+    pushes_at_once: Annotated[int, Meta(ge=2)] = setting(2, "pushes per worker that a server receives concurrently")
     shard_bytes: int = setting(0, "largest shard or chunk in bytes, at least 1024; 0: chosen from model and links")
-    poll_max_s: float = setting(0.001, "longest sleep of the progress thread in seconds, 20 us to 2 ms")
-    deadline_s: float = setting(1800.0, "seconds that a rank may wait while no rank makes progress, above 0")
-    silence_s: float = setting(6.0, "seconds after which an unresponsive host counts as lost, above 0")
+    poll_max_s: Annotated[float, Meta(ge=20e-6, le=2e-3)] = setting(
+        0.001, "longest sleep of the progress thread in seconds"
+    )
+    deadline_s: Positive = setting(1800.0, "seconds that a rank may wait while no rank makes progress")
+    silence_s: Positive = setting(6.0, "seconds after which an unresponsive host counts as lost")
     checksum: bool = setting(False, "add a checksum to gradient payloads and verify it on receipt")
     gpu_aware: bool = setting(True, "send directly from GPU memory if MPI supports it; off: stage through the host")
 
+    intra_node_reduce = Alias[str]("sums")
+    max_inflight_pushes = Alias[int]("pushes_at_once")
+    heartbeat_timeout_s = Alias[float]("silence_s")
+
     def __post_init__(self) -> None:
-        for name, known in (("mode", ("auto", "rma", "p2p", "messages")), ("reduce", _REDUCTIONS)):
-            require(getattr(self, name) in known, f"comm.{name}", getattr(self, name), " or ".join(known), "choose one")
-        require(self.sums in ("auto", "host"), "comm.intra_node_reduce", self.sums, "auto or host", "choose one")
-        require(self.pushes_at_once >= 2, "comm.max_inflight_pushes", self.pushes_at_once, "at least 2", "raise it")
         fits = self.shard_bytes == 0 or self.shard_bytes >= 1024
         require(fits, "comm.shard_bytes", self.shard_bytes, "0 or at least 1024", "raise it")
-        require(20e-6 <= self.poll_max_s <= 2e-3, "comm.poll_max_s", self.poll_max_s, "20 us to 2 ms", "try 0.001")
-        require(self.deadline_s > 0, "comm.deadline_s", self.deadline_s, "above 0", "try 1800")
-        require(self.silence_s > 0, "comm.heartbeat_timeout_s", self.silence_s, "above 0", "try 6")
 
 
-MAX_PLAN_STEPS = 32
-"""Half of the batches that a worker draws ahead from a script's sampler, so a plan never passes an unknown end."""
+MAX_LEASE_STEPS = 32
+"""Half of the batches that a worker draws ahead from a script's sampler, so a lease never passes an unknown end."""
 
 
+@validated("data")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataConfig:
     """Batch prefetching and model buffers."""
 
-    prefetch_steps: int = setting(2, "batch assignments that a worker requests in advance, at least 1")
-    plan_steps: int = setting(
+    prefetch_steps: Count = setting(2, "batch assignments that a worker requests in advance")
+    plan_steps: Annotated[int, Meta(ge=0, le=MAX_LEASE_STEPS)] = setting(
         0,
-        "most batches that one assignment covers, up to 32; 0: one for every 16 workers;"
-        " 1: workers request every batch",
+        "most batches that one assignment covers; 0: one for every 16 workers; 1: workers request every batch",
     )
-    buffers: str = setting(
+    buffers: Literal["mean", "first", "none"] = setting(
         "mean", "final model buffers; mean: weighted by samples; first: the first worker's; none: not merged"
     )
 
-    def __post_init__(self) -> None:
-        require(self.prefetch_steps >= 1, "data.prefetch_steps", self.prefetch_steps, "at least 1", "raise it")
-        require(0 <= self.plan_steps <= MAX_PLAN_STEPS, "data.plan_steps", self.plan_steps, "0 to 32", "change it")
-        require(
-            self.buffers in ("mean", "first", "none"), "data.buffers", self.buffers, "mean, first or none", "choose"
-        )
+    lease_steps = Alias[int]("plan_steps")
 
 
 _CHANGE = re.compile(r"(\d+):(s?)(\d+)=(\d*\.?\d+(?:[eE][+-]?\d+)?)", re.ASCII)
@@ -118,15 +114,22 @@ class SpeedChange:
     speed: float
 
 
+@validated("emulate")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EmulateConfig:
     """Emulated device speeds, for trying hpcps on one machine."""
 
-    speeds: tuple[float, ...] = setting((), "emulated relative speed of each worker, in rank order; empty: real speeds")
-    sample_s: float = setting(0.001, "seconds per sample on an emulated device of speed 1, above 0")
-    link_bytes_per_s: float = setting(0.0, "emulated push and pull bandwidth of each worker; 0: the real bandwidth")
-    server_bytes_per_s: tuple[float, ...] = setting(
-        (), "emulated gradient bytes per second of each server, in rank order; 0 or empty: the real rate"
+    speeds: tuple[Positive, ...] = setting(
+        (), "emulated relative speed of each worker, in rank order; empty: real speeds", example="3:2:1:1"
+    )
+    sample_s: Positive = setting(0.001, "seconds per sample on an emulated device of speed 1")
+    link_bytes_per_s: NonNegative = setting(
+        0.0, "emulated push and pull bandwidth of each worker; 0: the real bandwidth", example="125e6"
+    )
+    server_bytes_per_s: tuple[NonNegative, ...] = setting(
+        (),
+        "emulated gradient bytes per second of each server, in rank order; 0 or empty: the real rate",
+        example="1e8:25e6",
     )
     script: tuple[str, ...] = setting(
         (),
@@ -140,13 +143,6 @@ class EmulateConfig:
     )
 
     def __post_init__(self) -> None:
-        require(all(v > 0 for v in self.speeds), "emulate.speeds", self.speeds, "positive speeds", "write 3:2:1:1")
-        require(self.sample_s > 0, "emulate.sample_s", self.sample_s, "above 0", "try 0.001")
-        require(self.link_bytes_per_s >= 0, "emulate.link_bytes_per_s", self.link_bytes_per_s, "0 or more", "try 125e6")
-        rates = self.server_bytes_per_s
-        require(
-            all(rate >= 0 for rate in rates), "emulate.server_bytes_per_s", rates, "0 or more each", "write 1e8:25e6"
-        )
         changes = self.parsed_script()
         devices = [(change.step, change.is_server, change.index) for change in changes]
         twice = len(set(devices)) < len(devices)
@@ -169,37 +165,40 @@ class EmulateConfig:
         return tuple(sorted(changes, key=lambda change: change.step))
 
 
+@validated("")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunConfig:
     """All settings of a run."""
 
-    server_num: int = setting(1, "number of server ranks, at least 1; a single process is both server and worker")
-    worker_num: int = setting(0, "number of worker ranks; 0: all ranks that are not servers")
+    server_num: Count = setting(1, "number of server ranks; a single process is both server and worker")
+    worker_num: Natural = setting(0, "number of worker ranks; 0: all ranks that are not servers")
     heterogeneous: bool = setting(
         False, "size local batches by measured throughput; off: equal sizes; on by default except in sync mode"
     )
-    sync_mode: str = setting(
+    sync_mode: Literal["sync", "async", "hybrid"] = setting(
         "sync", "sync (default): all workers in one group; async: one group per worker; hybrid: as many as pay off"
     )
-    sync_group_size: int = setting(0, "workers per group in hybrid mode; 0: chosen from the measured speeds")
+    sync_group_size: Natural = setting(0, "workers per group in hybrid mode; 0: chosen from the measured speeds")
     local_steps: str = setting(
         "off",
         "steps that each of several groups makes with its own optimizer between two merges; auto, the default in hybrid"
         " mode: chosen from the links; off or 0: groups push every gradient to an optimizer on the servers",
     )
-    overlap: int = setting(0, "1: overlap the next forward pass with push and pull; 0: wait for the pull")
-    optimizer_on: str = setting(
+    overlap: Literal[0, 1] = setting(0, "1: overlap the next forward pass with push and pull; 0: wait for the pull")
+    optimizer_on: Literal["auto", "workers", "servers"] = setting(
         "auto", "where the optimizer runs: workers, servers, or auto (on the workers while they form one group)"
     )
     ddp: bool = setting(False, "run a script that was written for torchrun, unchanged; implies heterogeneous")
-    loss: str = setting(
+    loss: Literal["auto", "mean", "sum"] = setting(
         "auto",
         "how the loss is weighted over uneven batches; auto: as its autograd graph shows; mean: it is a mean over the"
         " local samples; sum: it is a sum, or is already normalized over all workers",
     )
-    seed: int = setting(0, "seed of the sample order, 0 or more")
-    precision: tuple[str, ...] = setting(
-        (), "fp32, bf16 or fp16 for job.autocast(), one for all workers or one each in rank order; empty: by device"
+    seed: Natural = setting(0, "seed of the sample order")
+    precision: tuple[Literal["fp32", "bf16", "fp16"], ...] = setting(
+        (),
+        "fp32, bf16 or fp16 for job.autocast(), one for all workers or one each in rank order; empty: by device",
+        example="bf16, or bf16,fp16,fp32 for three workers",
     )
     survive: bool = setting(
         False, "if a rank dies, the others resume from the newest checkpoint without it; needs Open MPI 5"
@@ -222,31 +221,24 @@ class RunConfig:
     log: LogConfig = setting(LogConfig(), "logging and monitoring")
     checkpoint: CheckpointConfig = setting(CheckpointConfig(), "checkpoints")
 
+    fault_tolerant = Alias[bool]("survive")
+    divergence = Alias[GuardConfig]("guard")
+
     def __post_init__(self) -> None:
-        require(self.server_num >= 1, "server_num", self.server_num, "at least 1", "pass --server-num 1")
-        require(self.worker_num >= 0, "worker_num", self.worker_num, "0 or more", "pass --worker-num")
-        modes = ("sync", "async", "hybrid")
-        require(self.sync_mode in modes, "sync_mode", self.sync_mode, " or ".join(modes), "choose one")
-        require(self.sync_group_size >= 0, "sync_group_size", self.sync_group_size, "0 or more", "raise it")
         is_valid = self.local_steps in ("off", "auto") or 0 < self.fixed_period <= MAX_PERIOD
         require(is_valid, "local_steps", self.local_steps, f"auto, off or 1 to {MAX_PERIOD}", "try auto")
         has_groups = self.sync_mode != "sync" or not self.fixed_period
         require(has_groups, "local_steps", self.local_steps, "off in sync mode", "add --sync-mode hybrid")
-        require(self.overlap in (0, 1), "overlap", self.overlap, "0 or 1", "choose one")
-        places = ("auto", "workers", "servers")
-        require(self.optimizer_on in places, "optimizer_on", self.optimizer_on, " or ".join(places), "choose one")
         remedy = "leave out --fault-tolerant, or write --comm-mode auto"
         need = "another mode with --fault-tolerant, because an RMA flush to a dead server never returns"
-        require(not (self.survive and self.comm.mode == "rma"), "comm.mode", self.comm.mode, need, remedy)
+        require(not (self.fault_tolerant and self.comm.mode == "rma"), "comm.mode", self.comm.mode, need, remedy)
         need = "another method with --fault-tolerant, because a large collective cannot be interrupted when a rank dies"
         require(
-            not (self.survive and self.comm.reduce == "mpi"), "comm.reduce", self.comm.reduce, need, "leave it at auto"
-        )
-        require(self.loss in ("auto", "mean", "sum"), "loss", self.loss, "auto, mean or sum", "choose one")
-        require(self.seed >= 0, "seed", self.seed, "0 or more", "raise it")
-        known = all(name in ("fp32", "bf16", "fp16") for name in self.precision)
-        require(
-            known, "precision", self.precision, "fp32, bf16 or fp16", "write bf16, or bf16,fp16,fp32 for three workers"
+            not (self.fault_tolerant and self.comm.reduce == "mpi"),
+            "comm.reduce",
+            self.comm.reduce,
+            need,
+            "leave it at auto",
         )
         if self.ddp:
             self._check_ddp()
@@ -279,7 +271,7 @@ class RunConfig:
         for name, value, fixed in (
             ("overlap", self.overlap, 0),
             ("optimizer_on", self.optimizer_on, "workers" if self.optimizer_on != "auto" else "auto"),
-            ("fault_tolerant", self.survive, False),
+            ("fault_tolerant", self.fault_tolerant, False),
             ("checkpoint.dir", self.checkpoint.dir, ""),
         ):
             require(value == fixed, name, value, f"{fixed or 'the default'} {need}", remedy)

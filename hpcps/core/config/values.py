@@ -1,4 +1,4 @@
-"""Converts the value of a setting, given as text or as a TOML or Python value, to the type of that setting."""
+"""Reads the spellings of a setting's value, in text, TOML or Python: units, on and off, and lists in one string."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import os
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import Literal, TypeVar, get_origin
 
 from hpcps.core.hostlist import expand_hosts
 from hpcps.core.units import parse_bytes, parse_seconds
@@ -189,26 +189,15 @@ _BY_UNIT: Mapping[tuple[str, object], Reader] = {
 }
 """By the end of the field path, and the type; the first match wins."""
 _BY_PATH: Mapping[str, Reader] = {
-    "sync_mode": _KEYWORD,
     "local_steps": Reader(_period, "auto, off or an integer", "auto"),
     "overlap": Reader(_int_or_bool, "0 or 1", "1"),
-    "optimizer_on": _KEYWORD,
-    "loss": _KEYWORD,
     "precision": Reader(_list_of(_keyword, _split_names), _NAMES, "bf16"),
     "routing.servers": Reader(_list_of(_int, split_numbers), "integers", "0:1"),
-    "window.deadline": _KEYWORD,
     "staleness.decay": _KEYWORD,
-    "staleness.over_cap": _KEYWORD,
-    "comm.mode": _KEYWORD,
-    "comm.reduce": _KEYWORD,
-    "comm.sums": _KEYWORD,
     "compression.rules": Reader(_list_of(_text, _split_names), "rules separated by commas", "*=fp16"),
-    "compression.where": _KEYWORD,
     "compression.replies": Reader(_keyword_or_bool, "auto, on or off"),
-    "data.buffers": _KEYWORD,
     "emulate.script": Reader(_list_of(_text, _split_names), "changes separated by commas", "300:0=1"),
     "emulate.trace": Reader(_free_text, "a path", "speeds.txt"),
-    "log.level": _KEYWORD,
     "log.trace_at": Reader(_list_of(_int, split_numbers), "integers", "100"),
     "log.tensorboard": Reader(_free_text, "a path", "runs/scalars"),
     "log.prometheus": Reader(_free_text, "PORT or HOST:PORT", "9400"),
@@ -217,6 +206,6 @@ _BY_PATH: Mapping[str, Reader] = {
 
 
 def reader_of(path: str, kind: object) -> Reader:
-    """The reader of the setting with this field path and type."""
+    """The reader of the setting with this field path and type, without its constraints."""
     by_unit = (reader for (end, of), reader in _BY_UNIT.items() if path.endswith(end) and of == kind)
-    return _BY_PATH.get(path) or next(by_unit, None) or _BY_TYPE[kind]
+    return _BY_PATH.get(path) or next(by_unit, None) or (_KEYWORD if get_origin(kind) is Literal else _BY_TYPE[kind])

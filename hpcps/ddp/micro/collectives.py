@@ -1,6 +1,6 @@
-"""Intercepts the collectives that a thread calls outside of backward, and can answer them without the other ranks.
+"""Intercepts the collectives that a thread calls outside of backward, and can complete them without the other ranks.
 
-A local answer is what the collective would give if every rank had this rank's tensor, so means and ratios stay
+A local result is what the collective would give if every rank had this rank's tensor, so means and ratios stay
 meaningful.
 """
 
@@ -51,13 +51,13 @@ class Collective(NamedTuple):
         return list(tensors_in(self.args[:1]))
 
     @property
-    def has_local_answer(self) -> bool:
-        """Whether `answer_locally` can stand in for it."""
+    def has_local_result(self) -> bool:
+        """Whether `run_locally` can stand in for it."""
         if self.name in _REDUCTIONS:
             return any(self._operator == each for each in (dist.ReduceOp.SUM, *_IDEMPOTENT))
         return self.name in _GATHERS and len(self.args) > 1
 
-    def answer_locally(self) -> Any:
+    def run_locally(self) -> Any:
         """Write its outputs, and return a handle that is done."""
         with torch.no_grad():
             for output in self.outputs:

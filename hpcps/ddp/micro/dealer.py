@@ -105,7 +105,7 @@ class Dealer:
         """Record the micro-batches that this worker has run in a step. A time of 0 does not show the speed."""
         capacity = self._worker.config.capacity
         self._num_steps += 1
-        if capacity.follow or self._num_steps <= capacity.settle_steps:
+        if capacity.rebalance or self._num_steps <= capacity.settle_steps:
             self._fit.add_step(features[seconds > 0], seconds[seconds > 0])
         largest = features.max(axis=0)
         self._limits = np.minimum(np.maximum(self._limits, largest * activation_headroom(device)), _UNLIMITED)
@@ -186,7 +186,9 @@ class Dealer:
         is_own = offers.owners == np.arange(len(heads))[:, None]
         seconds = np.where(is_own, seconds, np.where(fits, seconds + transfer_s, np.inf))
         caps = np.array(config.partition.caps or [0] * len(heads), np.int64)
-        caps = np.minimum(*(np.where(each, each, offers.num_samples) for each in (caps, config.partition.max_share)))
+        caps = np.minimum(
+            *(np.where(each, each, offers.num_samples) for each in (caps, config.partition.max_batch_size))
+        )
         return deal(seconds, offers.owners, max_counts=caps * len(features) // offers.num_samples)
 
     def _transfer(self, offers: Offers, runners: Ints, model: DistributedDataParallel) -> Sequence[torch.Tensor]:

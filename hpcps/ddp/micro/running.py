@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from hpcps.ddp.feed import Shape
+from hpcps.ddp.feed import LoaderSize
 from hpcps.ddp.micro.collectives import Collective, intercept, num_collectives
 from hpcps.ddp.micro.flow import BatchFlow
 from hpcps.ddp.micro.trial import Objection, Trial, late_objection
@@ -28,7 +28,7 @@ class Step:
         num_samples: of those that it runs.
         shape: of the step of all workers, or None in the first trial.
         trial: collects evidence, if the step is part of one.
-        sites: None if the workers run in lockstep; else where collectives are known to allow a local answer.
+        sites: None if the workers run in lockstep; else where collectives are known to allow a local result.
         batches: those that have begun.
         has_synced: the gradient has been reduced.
     """
@@ -36,7 +36,7 @@ class Step:
     group: Any
     num_drawn: int
     num_samples: int
-    shape: Shape | None = None
+    shape: LoaderSize | None = None
     trial: Trial | None = None
     sites: set[str] | None = None
     batches: list[MicroBatch] = field(default_factory=list)
@@ -44,7 +44,7 @@ class Step:
 
 
 class MicroBatch:
-    """The `Place` of a micro-batch, and the context in which it runs.
+    """The `MicroBatchSlot` of a micro-batch, and the context in which it runs.
 
     Attributes:
         work: up to the end of each of its backward passes.
@@ -132,20 +132,20 @@ class MicroBatch:
             return call.run()
         if step.sites is None:
             return self._watch(call)
-        if not call.has_local_answer or (call.site not in step.sites and (self.work or not self._has_forward)):
+        if not call.has_local_result or (call.site not in step.sites and (self.work or not self._has_forward)):
             raise _too_late(f"the script calls {call.name} at {call.site} between the micro-batches of a step")
         if call.site not in step.sites and self._flow is None:
             self._new_site = call.site
             self._flow = BatchFlow(is_late=True)
             self._flow.begin(())
-        handle = call.answer_locally()
+        handle = call.run_locally()
         if self._flow is not None:
             self._flow.note_collective(call.outputs)
         return handle
 
     def _watch(self, call: Collective) -> Any:
         self.calls[bool(self.work)].append(call.site)
-        if not call.has_local_answer:
+        if not call.has_local_result:
             self._object(Objection.IRREGULAR)
         before = num_collectives(self._step.group)
         handle = call.run()

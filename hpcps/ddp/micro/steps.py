@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from hpcps.ddp.feed import Shape
+from hpcps.ddp.feed import LoaderSize
 from hpcps.ddp.guards import NUM_SAMPLED, DriftGuard
 from hpcps.ddp.inspection import leading_length
 from hpcps.ddp.micro.dealer import Dealer, Hand, Offers, features_of
@@ -80,7 +80,7 @@ class WholeSteps:
         self._replicas = DriftGuard()
         self._trial: Trial | None = Trial(self._worker.num_workers)
         self._has_begun = False
-        self._shape: Shape | None = None
+        self._shape: LoaderSize | None = None
         """Known once it is decided that the batches stay whole."""
         self._sites: set[str] = set()
         self._num_dealt = 0
@@ -148,7 +148,7 @@ class WholeSteps:
         step = Step(group=model.process_group, num_drawn=len(batches), num_samples=0, trial=self._trial)
         if self._trial is None and self._may_move:
             self._num_dealt += 1
-            hand = self._dealer.hand(offers, model, speeds=self._session.fixed_plan)
+            hand = self._dealer.hand(offers, model, speeds=self._session.fixed_partition)
             self._explain(hand)
             self.is_uneven = self.has_moved
             step.sites = self._sites if self.is_uneven else None
@@ -189,11 +189,11 @@ class WholeSteps:
             late = "; the gradients of earlier steps may differ from torchrun's" if self.has_moved else ""
             self._may_move = False
             if self._shape is None and not self._may_cut:
-                self._shape = Shape(offers.num_samples, self._num_steps)
+                self._shape = LoaderSize(offers.num_samples, self._num_steps)
             self.is_active = self._shape is not None
             notices.say_unmoved(f"{objection.value}{detail}{late}", may_cut=not self.is_active)
         elif self._shape is None:
-            self._shape = Shape(offers.num_samples, self._num_steps, True)
+            self._shape = LoaderSize(offers.num_samples, self._num_steps, True)
             notices.say(
                 f"balancing whole micro-batches: {len(offers.owners)} per step; a faster worker runs more micro-batches"
                 " per step, and their losses need no weights"
@@ -208,7 +208,7 @@ class WholeSteps:
             self._session.notices.warn(f"a micro-batch stays on its worker{self._unsendable()}", is_local=True)
         if self.has_moved and self._sites:
             self._session.notices.say(
-                "collectives inside a micro-batch do not feed the gradient, and are answered locally: the metrics that"
+                "collectives inside a micro-batch do not feed the gradient, and are completed locally: the metrics that"
                 " they log cover this worker's micro-batches, and a sum over the ranks, such as num_tokens, is this"
                 " worker's times their number, so it is too high on a fast worker"
             )

@@ -37,7 +37,7 @@ class EpochRunner:
     Args:
         loop: this worker's training loop.
         loader: the index that ``loop.open_loader`` returned.
-        global_batch: its planned size.
+        global_batch: its nominal size.
         train: False for evaluation.
     """
 

@@ -72,15 +72,15 @@ class OrderSource:
 
     Args:
         batches: yields an epoch's global batches.
-        size: the planned size of a batch; None: that of a ``BatchSampler``, else of the largest batch.
-        min_size: a lower bound on the planned size, if the sizes may vary.
+        size: the nominal size of a batch; None: that of a ``BatchSampler``, else of the largest batch.
+        min_size: a lower bound on the nominal size, if the sizes may vary.
         entropy: the job's seed and the loader's index.
         seed: of the script's ``generator``, if it passed one. It does not change the default order.
         reshuffles: the default order changes with the epoch.
         is_restored: tells whether a resumed job restores the state of a sampler or generator.
 
     Attributes:
-        size: the planned size of a batch.
+        size: the nominal size of a batch.
         varies: False for a ``BatchSampler``, all of whose batches but the last have that size.
         length: positions in an epoch, as far as known now; ``STREAM_SAMPLES``: unknown.
     """

@@ -1,7 +1,7 @@
 """The order of samples in one epoch: maps the positions that the coordinator assigns to sample indices.
 
-The coordinator plans batches of one size. If the sizes of the script's batches vary, each takes the positions of one
-planned batch, and the workers scale their parts to it.
+The coordinator assigns batches of one size. If the sizes of the script's batches vary, each takes the positions of one
+nominal batch, and the workers scale their parts to it.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ CHUNK_BATCHES = 1024
 """Batches that are drawn at a time from a sampler without a length, which may be infinite."""
 
 
-def scaled_part(start: int, stop: int, *, planned: int, actual: int) -> slice:
-    """Scale a part of a batch of ``planned`` samples to a batch of ``actual``. Adjacent parts stay adjacent."""
-    return slice(start * actual // planned, stop * actual // planned)
+def scaled_part(start: int, stop: int, *, nominal: int, actual: int) -> slice:
+    """Scale a part of a batch of ``nominal`` samples to a batch of ``actual``. Adjacent parts stay adjacent."""
+    return slice(start * actual // nominal, stop * actual // nominal)
 
 
 class Order(Protocol):
@@ -78,7 +78,7 @@ class DrawnOrder:
 
     Args:
         batches: the global batches.
-        size: the planned size of a batch.
+        size: the nominal size of a batch.
         varies: False if all batches but the last have that size.
         first_chunk: batches to draw at once.
         drawing: returns the context in which the sampler runs.
@@ -161,7 +161,7 @@ class DrawnOrder:
 
         def scale(position: int, count: int) -> tuple[int, int]:
             start = position - assignment.batch_start
-            part = scaled_part(start, start + count, planned=self._size, actual=num_units)
+            part = scaled_part(start, start + count, nominal=self._size, actual=num_units)
             first, end = (len(batch) if each == num_units else each * unit for each in (part.start, part.stop))
             return first, end - first
 

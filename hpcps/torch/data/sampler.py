@@ -39,7 +39,7 @@ class BalancedBatchSampler(Sampler[list[int]]):
     Args:
         batches: yields the global batches of an epoch as lists of indices, the same on every worker. Sizes may vary.
         job: the result of ``hpcps.init()``, or the splitter of an integration.
-        global_batch: the size for which local batch sizes are planned; by default that of the largest batch.
+        global_batch: the size for which local batch sizes are chosen; by default that of the largest batch.
         train: set it to False for evaluation: local batch sizes are then equal, and no step is expected.
 
     Attributes:

@@ -59,7 +59,7 @@ class JobSplitter:
     Args:
         batches: yields an epoch's global batches.
         job: the job.
-        global_batch: the size that local batch sizes are planned for; None: that of the largest batch.
+        global_batch: the size that local batch sizes are chosen for; None: that of the largest batch.
         train: False for evaluation.
         seed: of the script's ``generator``, if it passed one.
         costs: of the dataset's samples, if they differ.
@@ -92,7 +92,7 @@ class JobSplitter:
             batches,
             global_batch,
             # With less, the coordinator might merge the last two batches.
-            min_size=max(NUM_FILLERS, loop.config.partition.min_share) * job.num_workers,
+            min_size=max(NUM_FILLERS, loop.config.partition.min_batch_size) * job.num_workers,
             entropy=(loop.config.seed, loop.num_loaders),
             seed=seed,
             reshuffles=train,
@@ -202,10 +202,10 @@ class JobSplitter:
                 )
             loop.request_ahead(epoch)
 
-    def _local_indices(self, reading: _Reading, planned: BatchAssignment) -> SampleIndices:
+    def _local_indices(self, reading: _Reading, nominal: BatchAssignment) -> SampleIndices:
         """Queue a batch in its epoch, and return the indices of this worker's samples."""
         min_size = self._loop.client.min_batch_size if self._train else 1
-        assignment, group = reading.order.locate(planned, min_size=min_size)
+        assignment, group = reading.order.locate(nominal, min_size=min_size)
         first = assignment.start - assignment.group_start
         work, own = None, group[first : first + assignment.count]
         if self._costs is not None and assignment.fixed_s:
@@ -214,7 +214,7 @@ class JobSplitter:
             own = group[mine]
             work = BatchWork(own=float(costs[mine].sum()), group=float(costs.sum()), features=self._costs.sums(own))
         reading.epoch.add(assignment, work)
-        return reading.order.fillers(planned) if self._train and not own.size else own
+        return reading.order.fillers(nominal) if self._train and not own.size else own
 
     def _draw_ahead(self, reading: _Reading, position: int) -> None:
         """Draw the batches after a position, so that the coordinator knows the end before it assigns beyond it."""

@@ -43,10 +43,10 @@ class Stream:
         """Yield this worker's batches, until fewer than ``min_size`` samples are left for a global batch."""
         loop.request_ahead(epoch)
         while True:
-            planned = loop.take_assignment(epoch)
+            nominal = loop.take_assignment(epoch)
             began_s = time.monotonic()
-            min_length = planned.batch_start + min_size
-            assignment, samples = self.take(planned, through=min_length)
+            min_length = nominal.batch_start + min_size
+            assignment, samples = self.take(nominal, through=min_length)
             if self.ends_before(min_length - 1):
                 loop.request_assignment(epoch, leaves_after=epoch.num_yielded + 1)
                 return

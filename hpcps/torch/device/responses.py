@@ -1,6 +1,6 @@
 """The second hop of the exchange on a GPU: an aggregator sums and encodes there, and a worker decodes there.
 
-    parts ──pinned memory──▶ decode and add ──▶ encode with the residual ──pinned memory──▶ reply
+    parts ──pinned memory──▶ decode and add ──▶ encode with the residual ──pinned memory──▶ response
 
 Work is queued on a dedicated stream and the progress thread polls for completion. Only top-k payloads block it.
 """
@@ -21,21 +21,21 @@ from hpcps.compression import dispatch
 from hpcps.compression.device import Task
 from hpcps.core.codecs import Codec, CodecSpec
 from hpcps.errors import ConfigError
-from hpcps.exchange.devices import PendingReply, ReplyShape
+from hpcps.exchange.devices import PendingResponse, ResponseShape
 from hpcps.kernels import Bytes, RealArray
 from hpcps.kernels.gpu import DeviceCodecs
 from hpcps.torch.device.arrays import AS_TORCH, TensorArray
 from hpcps.torch.device.devices import accelerator, available_memory, is_event_done
 from hpcps.torch.device.encoder import DeviceEncoder, DeviceMemory, kernels_of
 
-__all__ = ["DeviceDecoder", "DeviceReplies", "choose_reply_encoder"]
+__all__ = ["DeviceDecoder", "DeviceResponses", "choose_response_encoder"]
 
 logger = logging.getLogger(__name__)
 
 _TRIAL_ROUNDS = 3
-_FIRST_SHAPE = ReplyShape(256, [Codec.NONE], CodecSpec(codec=Codec.INT8))
+_FIRST_SHAPE = ResponseShape(256, [Codec.NONE], CodecSpec(codec=Codec.INT8))
 _MAX_FREE_FRAC = 0.5
-"""Fraction of the memory that is free at peak usage that reply residuals may occupy."""
+"""Fraction of the memory that is free at peak usage that response residuals may occupy."""
 
 
 class _StagedMemory(DeviceMemory):
@@ -66,8 +66,8 @@ class DeviceDecoder:
         self._codecs.decode_accumulate(total, uploaded, codecs, [1.0] * len(uploaded), assign=True)
 
 
-class DeviceReplies:
-    """Implements `ReplyEncoder` on a torch device.
+class DeviceResponses:
+    """Implements `ResponseEncoder` on a torch device.
 
     Args:
         device: the device.
@@ -93,7 +93,7 @@ class DeviceReplies:
         self.start(-1, _FIRST_SHAPE, [np.zeros(4 * _FIRST_SHAPE.numel, np.uint8)], None)  # triggers CuPy's compilation
         self._stream.synchronize()
 
-    def accepts(self, shapes: Sequence[ReplyShape]) -> bool:
+    def accepts(self, shapes: Sequence[ResponseShape]) -> bool:
         num_bytes = 4 * sum(shape.numel for shape in shapes)
         accepts = self._is_forced or self._is_worthwhile(shapes, num_bytes)
         self.residual_bytes = num_bytes * accepts
@@ -107,14 +107,14 @@ class DeviceReplies:
         with self._on_stream():
             return residual.get()
 
-    def start(self, number: int, shape: ReplyShape, parts: Sequence[Bytes], residual: Any) -> PendingReply:
+    def start(self, number: int, shape: ResponseShape, parts: Sequence[Bytes], residual: Any) -> PendingResponse:
         with self._on_stream():
             total = self._decoder.memory.empty(shape.numel, np.float32)
             self._decoder.assign_sum(total, parts, shape.codecs)
-            read = self._encoder.start({number: Task(shape.reply, total, residual)})[number]
+            read = self._encoder.start({number: Task(shape.response, total, residual)})[number]
             event = self._module.Event()
             event.record(self._stream)
-        return PendingReply(is_done=partial(is_event_done, event, self._device), payload=lambda: read()[0])
+        return PendingResponse(is_done=partial(is_event_done, event, self._device), payload=lambda: read()[0])
 
     @contextmanager
     def _on_stream(self) -> Iterator[None]:
@@ -124,23 +124,23 @@ class DeviceReplies:
         except torch.OutOfMemoryError as error:
             raise MemoryError(str(error)) from error
 
-    def _is_worthwhile(self, shapes: Sequence[ReplyShape], num_bytes: int) -> bool:
+    def _is_worthwhile(self, shapes: Sequence[ResponseShape], num_bytes: int) -> bool:
         with self._module.device(self._device):
             spare_bytes = available_memory(self._device, lambda: 0, at_peak=True)
         if spare_bytes is not None and num_bytes > _MAX_FREE_FRAC * spare_bytes:
             return False
         largest = max(shapes, key=lambda shape: shape.numel)
-        kind = largest.numel.bit_length(), len(largest.codecs), str(largest.reply)
+        kind = largest.numel.bit_length(), len(largest.codecs), str(largest.response)
         if kind not in self._is_faster:
             try:
                 self._is_faster[kind] = self._compare(largest)
             except Exception as error:  # the driver and CuPy raise arbitrary types
-                logger.info("the host encodes replies: %s", error)
+                logger.info("the host encodes responses: %s", error)
         return self._is_faster.get(kind, False)
 
-    def _compare(self, shape: ReplyShape) -> bool:
-        """Return whether the device produces the same reply as the host for this shape, and faster."""
-        spec, keep = shape.reply, shape.reply.keep(shape.numel)
+    def _compare(self, shape: ResponseShape) -> bool:
+        """Return whether the device produces the same response as the host for this shape, and faster."""
+        spec, keep = shape.response, shape.response.keep(shape.numel)
         total = np.random.default_rng(0).standard_normal(shape.numel, np.float32)
         part, out = (np.empty(spec.wire_bytes(shape.numel), np.uint8) for _ in range(2))
         parts = [part[: dispatch.encode(spec.codec, total, part, keep=keep)[0]]] * len(shape.codecs)
@@ -158,11 +158,11 @@ class DeviceReplies:
             is_same &= np.array_equal(pending.payload(), out[:num_bytes])
         host_s, device_s = np.min(times_s, axis=0).tolist()
         if not is_same:
-            logger.warning("the host encodes replies: the %s payloads of %s differ from its own", spec, self._device)
+            logger.warning("the host encodes responses: the %s payloads of %s differ from its own", spec, self._device)
             return False
         who = self._device if device_s < host_s else "the host"
         logger.info(
-            "%s encodes replies: a chunk takes %.2g ms on the GPU, %.2g ms on the host",
+            "%s encodes responses: a chunk takes %.2g ms on the GPU, %.2g ms on the host",
             who,
             1e3 * device_s,
             1e3 * host_s,
@@ -170,7 +170,7 @@ class DeviceReplies:
         return bool(device_s < host_s)
 
 
-def choose_reply_encoder(device: torch.device, *, where: str) -> DeviceReplies | None:
+def choose_response_encoder(device: torch.device, *, where: str) -> DeviceResponses | None:
     """Return the encoder that may sum and encode a rank's chunks on its device, or None to use the host.
 
     Args:
@@ -183,9 +183,9 @@ def choose_reply_encoder(device: torch.device, *, where: str) -> DeviceReplies |
     if where == "host" or device.type == "cpu":
         return None
     try:
-        return DeviceReplies(device, is_forced=where == "device")
+        return DeviceResponses(device, is_forced=where == "device")
     except Exception as error:  # the driver, the compiler and CuPy raise arbitrary types
         if where == "device":
-            raise ConfigError(f"cannot encode replies on {device}: {error}; or set compression.where auto") from error
-        logger.info("the host encodes replies: %s", error)
+            raise ConfigError(f"cannot encode responses on {device}: {error}; or set compression.where auto") from error
+        logger.info("the host encodes responses: %s", error)
         return None

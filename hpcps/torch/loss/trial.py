@@ -78,7 +78,7 @@ _BY_CAUSE = {
 
 
 class TriedBatch(Protocol):
-    """The local batch of a forward pass. It is not new in a further pass, and uneven if a plan has cut it."""
+    """The local batch of a forward pass. It is not new in a further pass, and uneven if a partition has cut it."""
 
     @property
     def size(self) -> int: ...

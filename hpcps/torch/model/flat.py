@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 import torch
 from torch.utils import dlpack
 
-from hpcps.core.plan import Route, Space, TensorSpec
+from hpcps.core.layout import Route, Space, TensorSpec
 from hpcps.errors import DataError
 from hpcps.torch.device.arrays import as_array
 from hpcps.torch.device.host_bridge import ALIGNMENT_BYTES, Bridge, read_together

@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from hpcps.core.plan import Piece, Shard, TensorSpec
+from hpcps.core.layout import Piece, Shard, TensorSpec
 from hpcps.errors import ConfigError
 from hpcps.protocol.update_rule import RuleSpec
 from hpcps.torch.device.devices import cpu_default_device

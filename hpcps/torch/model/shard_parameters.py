@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 import torch
 
-from hpcps.core.plan import Piece, Shard
+from hpcps.core.layout import Piece, Shard
 from hpcps.torch.model.flat import wire_dtype
 from hpcps.torch.state.parameter_copies import ParameterCopies
 from hpcps.worker.client import Array

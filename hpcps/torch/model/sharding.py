@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
-from hpcps.core.plan import TensorSpec
+from hpcps.core.layout import TensorSpec
 from hpcps.errors import ConfigError
 
 __all__ = ["Sharding", "choose_servers", "spread"]

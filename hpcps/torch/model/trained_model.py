@@ -1,4 +1,4 @@
-"""A model with its optimizer, and their description for the plan."""
+"""A model with its optimizer, and their description for the shard layout."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 
 import torch
 
-from hpcps.core.plan import TensorSpec
+from hpcps.core.layout import TensorSpec
 from hpcps.errors import ConfigError
 from hpcps.protocol.stored_rule import stored_spec
 from hpcps.protocol.update_rule import RuleSpec

@@ -17,7 +17,7 @@ from hpcps.compression.limits import LARGE_GRADIENT
 from hpcps.errors import DataError
 from hpcps.torch.device.encoder import choose_encoder, is_encoded
 from hpcps.torch.device.host_bridge import read_together
-from hpcps.torch.device.responses import DeviceReplies, choose_reply_encoder
+from hpcps.torch.device.responses import DeviceResponses, choose_response_encoder
 from hpcps.torch.model.flat import describe_tensor, shaped
 from hpcps.torch.reduce.chunk_transfers import ChunkTransfers
 from hpcps.torch.reduce.device_collectives import mpi_sums_on
@@ -36,10 +36,10 @@ _TRIAL_ELEMS = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class Residuals:
-    """Flat error-feedback residuals by parameter index: of a worker's pushes and, on the first worker, of replies."""
+    """Flat error-feedback residuals by parameter index: of a worker's pushes and, on the first worker, of responses."""
 
     push: Mapping[int, Array]
-    reply: Mapping[int, Array]
+    response: Mapping[int, Array]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,7 +79,7 @@ class ChunkReducer(Reducer):
         device = params[0].device if params else torch.device("cpu")
         self._transfers = ChunkTransfers(device, client.rank) if device.type != "cpu" else None
         self._intra_node: IntraNodeAllReduce | None = None
-        self._replies: DeviceReplies | None = None
+        self._responses: DeviceResponses | None = None
         self._is_planned = False
         self._arrivals: Sequence[int] = ()
         self._present: Sequence[bool] = ()
@@ -182,14 +182,14 @@ class ChunkReducer(Reducer):
     def residual_bytes(self, device: torch.device) -> int:
         if self._transfers is None or device != self._transfers.device:
             return 0
-        return self._transfers.residual_bytes + (0 if self._replies is None else self._replies.residual_bytes)
+        return self._transfers.residual_bytes + (0 if self._responses is None else self._responses.residual_bytes)
 
     def residuals(self) -> Residuals:
         """Copy this worker's residuals. The residuals of all workers add up to the total compression error."""
         if not self._is_planned:
             return self._restored
         push: dict[int, Array] = {}
-        reply: dict[int, Array] = {}
+        response: dict[int, Array] = {}
         for number, segment in enumerate(self._segments[: self._num_planned]):
             shared, own = self._exchange.residual(number), self._exchange.own_residual(number)
             if shared is not None:
@@ -197,8 +197,8 @@ class ChunkReducer(Reducer):
                 if self._transfers is not None:
                     self._transfers.add_residuals_to(number, flat)
                 push |= segment.split(flat if flat.any() else None)
-                reply |= segment.split(self._exchange.reply_residual(number))
-        return Residuals(push, reply)
+                response |= segment.split(self._exchange.response_residual(number))
+        return Residuals(push, response)
 
     def restore_residuals(self, residuals: Residuals) -> None:
         """Set the initial residuals. Call it on all workers, before the first gradient."""
@@ -240,10 +240,10 @@ class ChunkReducer(Reducer):
             if transfers.encoder is None and is_encoded(rule.codec) and len(self._exchange.nodes) > 1:
                 where = self._client.config.compression.where
                 transfers.encoder = choose_encoder(transfers.device, where=where, numel=min(rule.numel, _TRIAL_ELEMS))
-                self._replies = (
-                    None if transfers.encoder is None else choose_reply_encoder(transfers.device, where=where)
+                self._responses = (
+                    None if transfers.encoder is None else choose_response_encoder(transfers.device, where=where)
                 )
-                self._client.channel.exchange.use_device(self._replies)
+                self._client.channel.exchange.use_device(self._responses)
         self._segments.append(_Segment(rule=rule, indices=indices, bounds=bounds, flat=flat))
         for index, begin, end in zip(indices, bounds, bounds[1:], strict=False):
             self._views[index] = shaped(flat, begin, end, self.params[index])
@@ -292,7 +292,7 @@ class ChunkReducer(Reducer):
             if transfers is not None and (residual := exchange.residual(number)) is not None:
                 transfers.move_residuals_to(number, residual)
         if self._has_restored:
-            exchange.add_residuals(self._join(self._restored.push), self._join(self._restored.reply))
+            exchange.add_residuals(self._join(self._restored.push), self._join(self._restored.response))
             self._restored, self._has_restored = Residuals({}, {}), False
         if not self._is_planned or self._num_planned < len(self._segments):
             self._choose_nccl()
@@ -321,7 +321,12 @@ class ChunkReducer(Reducer):
         mirrors = {number: buffer.local for number, buffer in buffers.items()}
         self.close()
         are_separate = self._exchange.wants_links and len(self._exchange.nodes) == len(self._client.roles.workers)
-        if not (config.survive or config.comm.sums == "host" or are_separate or self._exchange.is_collective):
+        if not (
+            config.fault_tolerant
+            or config.comm.intra_node_reduce == "host"
+            or are_separate
+            or self._exchange.is_collective
+        ):
             self._intra_node = IntraNodeAllReduce(
                 self._client, [mirrors.get(number) for number in range(len(self._segments))]
             )

@@ -1,8 +1,8 @@
 """The device side of the two-hop gradient exchange.
 
     a span of chunks is ready ──▶ intra-node NCCL ──▶ encode ──▶ pinned host memory      overlaps with backward
-    a chunk's sum             ◀── decode ◀── pinned host memory                          as replies arrive
-    the group's sum           ◀── intra-node NCCL                                        after the last reply
+    a chunk's sum             ◀── decode ◀── pinned host memory                          as responses arrive
+    the group's sum           ◀── intra-node NCCL                                        after the last response
 
 This applies when the node's sum is on the device, because the worker is alone on its node or NCCL computed it. The
 worker then copies only the chunks that it is the delegate of, encoded where a codec applies, and their residuals stay
@@ -19,7 +19,7 @@ import torch
 from hpcps.compression.device import DEVICE_CODECS, Task
 from hpcps.core.units import MiB
 from hpcps.exchange.member import Payloads
-from hpcps.exchange.payload import push_format, reply_format
+from hpcps.exchange.payload import push_format, response_format
 from hpcps.torch.device.arrays import TensorArray, as_array
 from hpcps.torch.device.devices import record_event
 from hpcps.torch.device.encoder import DeviceEncoder
@@ -37,7 +37,7 @@ _MAX_SPAN_ELEMS = 8 * MiB
 
 
 class ChunkTransfers:
-    """Moves the chunks of one worker's gradient between its device and the host. Implements `ReplyTarget`.
+    """Moves the chunks of one worker's gradient between its device and the host. Implements `ResponseTarget`.
 
     Args:
         device: the device of the parameters.
@@ -46,7 +46,7 @@ class ChunkTransfers:
     Attributes:
         buffers: the gradient of each segment on that device.
         encoder: encodes on the device; if None, the host encodes and decodes.
-        has_node_sum: whether the node's sum is on the device, so that replies go there.
+        has_node_sum: whether the node's sum is on the device, so that responses go there.
         is_read_by_mpi: whether, from the next plan on, MPI sums the chunks in device memory and none is copied.
     """
 
@@ -59,7 +59,7 @@ class ChunkTransfers:
         self._rank = rank
         self._stage = DeviceStage(device)
         self._module = self._stage.module
-        self._reply_stream = self._module.Stream(device=device, priority=-1)
+        self._response_stream = self._module.Stream(device=device, priority=-1)
         self._plan: ExchangePlan | None = None
         self._spans: list[range] = []
         self._copied: set[int] = set()
@@ -67,7 +67,7 @@ class ChunkTransfers:
         self._tasks: dict[int, Task] = {}
         """The task of each chunk that is encoded on the device."""
         self._decoded: dict[int, int] = {}
-        """The codec of each chunk whose reply is decoded on the device."""
+        """The codec of each chunk whose response is decoded on the device."""
 
     @property
     def residual_bytes(self) -> int:
@@ -92,11 +92,13 @@ class ChunkTransfers:
                 continue
             if self.is_read_by_mpi:
                 continue
-            reply = reply_format(plan, chunk)
-            is_narrow = self.buffers[chunk.segment].local.dtype == torch.float32 and reply.spec.codec in DEVICE_CODECS
+            response = response_format(plan, chunk)
+            is_narrow = (
+                self.buffers[chunk.segment].local.dtype == torch.float32 and response.spec.codec in DEVICE_CODECS
+            )
             if has_sum and self.encoder is not None and is_narrow:
                 self._decoder = self._decoder or DeviceDecoder(self.device)
-                self._decoded[number] = reply.codec
+                self._decoded[number] = response.codec
             spec, residual = push_format(plan, chunk, node).spec, residual_of(chunk.segment)
             if not has_sum or self.encoder is None or spec.codec not in DEVICE_CODECS:
                 self._copied.add(number)
@@ -166,7 +168,7 @@ class ChunkTransfers:
             return False
         segment, part = self._range_of(number)
         try:
-            with self._module.device(self.device), self._module.stream(self._reply_stream):
+            with self._module.device(self.device), self._module.stream(self._response_stream):
                 self._decoder.assign_sum(
                     TensorArray(self.buffers[segment].local[part]), [payload], [self._decoded[number]]
                 )
@@ -177,12 +179,12 @@ class ChunkTransfers:
     def upload(self, number: int) -> None:
         segment, part = self._range_of(number)
         if segment in self.buffers:
-            with self._module.device(self.device), self._module.stream(self._reply_stream):
+            with self._module.device(self.device), self._module.stream(self._response_stream):
                 self.buffers[segment].upload(part)
 
     def publish_sums(self, segments: Iterable[int], nccl: IntraNodeAllReduce | None) -> None:
-        """Expose the sums to the script after the last reply. Later transfers wait for this work."""
-        self._module.current_stream(self.device).wait_stream(self._reply_stream)
+        """Expose the sums to the script after the last response. Later transfers wait for this work."""
+        self._module.current_stream(self.device).wait_stream(self._response_stream)
         for segment in sorted(self.buffers.keys() & segments):
             if nccl is not None:
                 nccl.sum_(self.buffers[segment].local)

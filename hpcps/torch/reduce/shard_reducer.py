@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from hpcps.core.plan import TensorSpec
+from hpcps.core.layout import TensorSpec
 from hpcps.torch.device.arrays import as_array
 from hpcps.torch.device.devices import record_event
 from hpcps.torch.model.flat import FlatTensors
@@ -56,7 +56,7 @@ class ShardReducer(Reducer):
         self.buckets = Buckets(len(self.shards), [self._last - max(keys, default=-1) for keys in flat.keys_of])
         self.decisions: ShardedDecisions = ShardedDecisions(worker.client, flat, self.shards)
         config, keys = worker.config, range(len(self.shards))
-        on_hosts = owned or config.survive or config.comm.sums == "host" or worker.num_workers == 1
+        on_hosts = owned or config.fault_tolerant or config.comm.intra_node_reduce == "host" or worker.num_workers == 1
         self._on_device = [] if on_hosts else [flat.device_gradient(key) for key in keys]
         self._intra_node = IntraNodeAllReduce(worker.client, [] if config.comm.reduce == "mpi" else self._on_device)
 

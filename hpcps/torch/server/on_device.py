@@ -18,7 +18,7 @@ import torch
 
 from hpcps.compression.accumulator import Accumulator
 from hpcps.core.config import RunConfig
-from hpcps.core.plan import Shard, TensorSpec
+from hpcps.core.layout import Shard, TensorSpec
 from hpcps.errors import ConfigError
 from hpcps.kernels import Bytes, RealArray
 from hpcps.kernels.gpu import DeviceCodecs
@@ -26,11 +26,11 @@ from hpcps.protocol.update_rule import Rule, RuleSpec
 from hpcps.torch.device.arrays import TensorArray
 from hpcps.torch.device.devices import accelerator
 from hpcps.torch.device.encoder import DeviceMemory, is_encoded, kernels_of
-from hpcps.torch.device.responses import DeviceReplies, choose_reply_encoder
+from hpcps.torch.device.responses import DeviceResponses, choose_response_encoder
 from hpcps.torch.server import rules as server_optim
 from hpcps.torch.server.rules import TorchRule
 
-__all__ = ["DeviceRule", "ServerDevice", "replies_on", "rules_on", "step_s"]
+__all__ = ["DeviceRule", "ServerDevice", "responses_on", "rules_on", "step_s"]
 
 logger = logging.getLogger(__name__)
 
@@ -142,7 +142,7 @@ def rules_on(device: str, *, where: str) -> MakeRule:
     return make
 
 
-def replies_on(device: str, config: RunConfig) -> DeviceReplies | None:
+def responses_on(device: str, config: RunConfig) -> DeviceResponses | None:
     """Return the device that sums and encodes a server's chunks of the two-hop exchange, or None for the host.
 
     Raises:
@@ -151,7 +151,7 @@ def replies_on(device: str, config: RunConfig) -> DeviceReplies | None:
     exchanges = config.sync_mode != "async" and config.optimizer_on != "servers"
     if not (exchanges and any(is_encoded(codec) for _, codec in config.compression.parsed_rules())):
         return None
-    return choose_reply_encoder(torch.device(device), where=config.compression.where)
+    return choose_response_encoder(torch.device(device), where=config.compression.where)
 
 
 def _choose(

@@ -18,7 +18,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from hpcps.core.plan import Shard, TensorSpec
+from hpcps.core.layout import Shard, TensorSpec
 from hpcps.errors import ConfigError, ProtocolError
 from hpcps.kernels import RealArray
 from hpcps.protocol.update_rule import Flag, Rule, RuleSpec, RuleState, split_state
@@ -305,7 +305,7 @@ class TorchRule(Rule):
         if len(present) != len(self._params) or gradient.shape != self.values.shape:
             raise ProtocolError(
                 f"cannot step: got {len(present)} pieces and shape {gradient.shape}, need {len(self._params)} and"
-                f" {self.values.shape}; run the same plan on every rank"
+                f" {self.values.shape}; build the same model on every rank"
             )
         if not all(math.isfinite(number) for row in hyper for number in row):
             raise ProtocolError(f"cannot step: an option of {hyper} is not finite; check the scheduler")

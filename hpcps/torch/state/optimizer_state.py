@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 import numpy as np
 import torch
 
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.errors import ConfigError
 from hpcps.torch.device.arrays import AS_TORCH
 from hpcps.worker.client import Array

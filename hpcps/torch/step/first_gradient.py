@@ -69,7 +69,7 @@ class FirstGradient(StepHooks):
         self._is_finished = False
 
     @property
-    def plan(self) -> tuple[int, ...]:
+    def partition(self) -> tuple[int, ...]:
         """The proportions in which a DDP script's batches must be cut; empty once the coordinator may choose."""
         config = self._worker.config
         if self._is_finished or not config.heterogeneous:

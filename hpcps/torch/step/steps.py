@@ -177,10 +177,10 @@ class Steps:
         known = set(map(id, self.gradients.reducer.params))
         others = [param for model in self.models for param in model.all_params if id(param) not in known]
         new = [param for param in others if param.requires_grad]
-        if new and self.site.has_fixed_plan:
+        if new and self.site.has_fixed_layout:
             return  # _check_step raises once a step would omit them
         self._num_listed, self._frozen = num_listed, [param for param in others if not param.requires_grad]
-        if not self.site.has_fixed_plan:
+        if not self.site.has_fixed_layout:
             self.gradients.hook_frozen(self._frozen)
         if new:
             specs = tuple(describe_tensor(param, self.name_of(param)) for param in new)
@@ -381,7 +381,7 @@ class Steps:
         )
 
     def _check_step(self, index: int) -> None:
-        if self.site.has_fixed_plan:
+        if self.site.has_fixed_layout:
             num_trained = sum(param.requires_grad for each in self.models for param in each.all_params)
             if num_trained > sum(param.requires_grad for param in self.gradients.reducer.params):
                 raise DataError(

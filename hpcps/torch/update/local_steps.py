@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from hpcps.core.plan import TensorSpec
+from hpcps.core.layout import TensorSpec
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.model.shard_parameters import ShardParameters
 from hpcps.torch.model.trained_model import State, TrainedModel

@@ -16,7 +16,7 @@ import numpy as np
 import torch
 
 from hpcps.compression.encoder import Encoded
-from hpcps.core.plan import TensorSpec
+from hpcps.core.layout import TensorSpec
 from hpcps.errors import DataError
 from hpcps.torch.device.arrays import TensorArray
 from hpcps.torch.device.encoder import choose_encoder, is_encoded
@@ -43,7 +43,7 @@ logger = logging.getLogger(__name__)
 
 
 class ServerUpdate:
-    """The `Update` that runs on the servers. Construction is collective over the workers, and needs a registered plan.
+    """The `Update` that runs on the servers. Construction is collective over the workers, after registration.
 
     Args:
         worker: this worker.
@@ -64,7 +64,7 @@ class ServerUpdate:
         self._models = models
         self._hooks = hooks
         self._sharded = models[0].sharded
-        self._overlap = 0 if worker.roles.is_single_process else worker.config.overlap
+        self._overlap: int = 0 if worker.roles.is_single_process else worker.config.overlap
         self._params = [param for model in models for param in model.params]
         in_place = worker.roles.is_single_process and not self._sharded
         self._flat = FlatTensors(

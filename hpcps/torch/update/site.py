@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from hpcps.core.events import OptimizerEvent
-from hpcps.core.plan import TensorSpec
+from hpcps.core.layout import TensorSpec
 from hpcps.errors import ConfigError
 from hpcps.policy.optimizer_place import OptimizerFacts, place_optimizer
 from hpcps.torch.device.devices import available_memory
@@ -107,7 +107,7 @@ class UpdateSite:
         return self._place.needs_servers
 
     @property
-    def has_fixed_plan(self) -> bool:
+    def has_fixed_layout(self) -> bool:
         """True if the servers may have to update every trained parameter, so that none can be added."""
         return self._place.needs_servers or self._place.steps_locally
 
@@ -123,11 +123,11 @@ class UpdateSite:
 
     @property
     def server_reason(self) -> str:
-        """Why the job `has_fixed_plan`, for errors."""
+        """Why the job `has_fixed_layout`, for errors."""
         return self._place.reason if self._place.on_servers else "hybrid mode may form several groups"
 
     def begin(self) -> None:
-        """Start from the first worker's parameters and optimizer state, once the plan is registered."""
+        """Start from the first worker's parameters and optimizer state, once the shard layout is registered."""
         if self._worker.config.sync_mode == "hybrid" or self._place.steps_locally:
             survey_links(self._client)
         if self._may_lack_memory() and not self._all(self._state_fits(beside_batch=False)) and self._can_move():
@@ -170,7 +170,7 @@ class UpdateSite:
 
     def check_can_add(self, what: str, remedy: str) -> None:
         """Raise `ConfigError` unless parameters can be added."""
-        if self.has_fixed_plan:
+        if self.has_fixed_layout:
             raise ConfigError(
                 f"cannot {what}: the servers hold the tensors that the optimizer was made with ({self.server_reason});"
                 f" {remedy}"
@@ -189,8 +189,8 @@ class UpdateSite:
         if self._num_unchecked or self.on_servers:
             return
         self._worker.metrics.reset_memory_peaks()
-        is_planned = len(gradients.reducer.params) == len(self._specs)
-        if self._may_lack_memory() and is_planned and not self._all(self._fits) and self._can_move():
+        is_registered = len(gradients.reducer.params) == len(self._specs)
+        if self._may_lack_memory() and is_registered and not self._all(self._fits) and self._can_move():
             self._note_low_memory()
             self._move_to_servers(gradients, self._place.reason)
             self._client.wait_for_workers("the servers to take the optimizer state")
@@ -322,7 +322,7 @@ class UpdateSite:
         return is_free and may_work and any(model.num_moments for model in self._models)
 
     def _can_move(self) -> bool:
-        """Return True if the servers can train the models with the plan that they have."""
+        """Return True if the servers can train the models with the shard layout that they have."""
         ported = [for_servers(model, self._models, self._client) for model in self._models]
         return all(
             new.refusal is None and new.rule.numbers == old.rule.numbers

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.protocol.shard_upload import VALUES
 from hpcps.torch.model.shard_parameters import ShardParameters
 from hpcps.torch.model.trained_model import TrainedModel
@@ -59,7 +59,7 @@ class StateTransfer:
         residuals, compression = self.reducer.residuals(), self._client.compression
         compression.batch_frac = 1.0
         for shard in self.lossy_shards():
-            total = shard_range(shard, residuals.push) + shard_range(shard, residuals.reply)
+            total = shard_range(shard, residuals.push) + shard_range(shard, residuals.response)
             self._client.control.wait(
                 "the other workers' residuals", handles=(self._client.allreduce(total, everyone=True),)
             )

@@ -11,7 +11,7 @@ import pytest
 
 from hpcps.checkpoint.directory import CheckpointDirectory, read_checkpoint
 from hpcps.checkpoint.reader import copy_shard, tensor_mismatches
-from hpcps.core.plan import Piece, Route, Shard, TensorSpec
+from hpcps.core.layout import Piece, Route, Shard, TensorSpec
 from hpcps.errors import StorageError
 from hpcps.files.hdf5_file import read_file, write_file
 

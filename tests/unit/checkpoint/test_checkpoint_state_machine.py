@@ -85,9 +85,9 @@ def test_a_damaged_checkpoint_is_set_aside_and_an_unreadable_one_is_refused() ->
     assert loaded(machine, "torn") == [do.Verify(NEW, "torn")]
     assert machine.on_verified("torn", is_damaged=True)[1:] == [do.MarkDamaged(NEW), do.Inspect(OLD)]
     assert machine.on_unreadable("stale") == [do.Verify(OLD, "stale")]
-    replies = machine.on_verified("stale", is_damaged=False)
-    assert [reply.rank for reply in replies] == [2, 3]
-    assert replies[0].message.refusal.startswith(f"cannot resume from {OLD}: stale;")
+    responses = machine.on_verified("stale", is_damaged=False)
+    assert [response.rank for response in responses] == [2, 3]
+    assert responses[0].message.refusal.startswith(f"cannot resume from {OLD}: stale;")
 
 
 def test_in_memory_checkpoints_are_gathered_before_one_is_chosen() -> None:
@@ -95,9 +95,9 @@ def test_in_memory_checkpoints_are_gathered_before_one_is_chosen() -> None:
     gather = GatherReplicas(memory_dir="shm", directory="/run")
     assert machine.on_opened("/run", memory_dir="shm", now_s=0.0) == [do.SendToServers(gather)]
     assert loaded(machine) == [do.ListCheckpoints(adopt_replicas=True)]
-    start, *replies = machine.on_listed([])
+    start, *responses = machine.on_listed([])
     assert start == do.SendToServers(LoadCheckpoint(path=""))
-    assert [(reply.message.path, reply.message.refusal) for reply in replies] == [("", "")] * 2
+    assert [(response.message.path, response.message.refusal) for response in responses] == [("", "")] * 2
 
 
 def test_a_job_without_the_lock_never_saves() -> None:

@@ -7,7 +7,7 @@ import pytest
 from hpcps.compression.rules import CodecRules, auto_candidates, codec_of_rows
 from hpcps.core.codecs import Codec
 from hpcps.core.config import CompressionConfig
-from hpcps.core.plan import TensorSpec
+from hpcps.core.layout import TensorSpec
 from hpcps.errors import ConfigError
 
 NAMES = ("embedding.weight", "layers.0.weight", "layers.0.bias", "head.weight", "head.bias")

@@ -18,7 +18,7 @@ from ranks import run_ranks
 
 import hpcps.torch as ht
 from hpcps.compression import dispatch
-from hpcps.compression.rules import codec_of_replies, codec_of_rows
+from hpcps.compression.rules import codec_of_responses, codec_of_rows
 from hpcps.core.codecs import CODECS, Codec, CodecSpec, codec_names, register
 from hpcps.core.config import CheckpointConfig, CommConfig, CompressionConfig, RunConfig, StalenessConfig
 from hpcps.errors import ConfigError
@@ -53,7 +53,7 @@ def test_reading_the_registry_loads_neither_numpy_nor_torch() -> None:
 def test_the_settings_know_a_registered_codec(codec: Codec) -> None:
     assert CompressionConfig(rules=("*=Nibbles",)).parsed_rules() == (("*", "nibbles"),)
     assert CodecSpec.parse("nibbles").codec == pickle.loads(pickle.dumps(codec)) == ENTRY.number
-    assert codec_of_replies(codec) is codec_of_rows("nibbles", CompressionConfig(), link_bytes_per_s=0) is Codec.INT8
+    assert codec_of_responses(codec) is codec_of_rows("nibbles", CompressionConfig(), link_bytes_per_s=0) is Codec.INT8
     with pytest.raises(ConfigError, match="nearest is 'nibbles'"):
         CompressionConfig(rules=("*=nibles",))
 
@@ -134,9 +134,9 @@ def train(job: Job) -> tuple[torch.Tensor, int]:
     return model[0].detach(), num_steps
 
 
-def config_of(*, replies: str = "off", feedback: bool = True, **settings: Any) -> RunConfig:
+def config_of(*, responses: str = "off", feedback: bool = True, **settings: Any) -> RunConfig:
     return RunConfig(
-        compression=CompressionConfig(rules=("*=nibbles",), replies=replies, error_feedback=feedback),
+        compression=CompressionConfig(rules=("*=nibbles",), responses=responses, error_feedback=feedback),
         comm=CommConfig(shard_bytes=2048, checksum=True),
         staleness=StalenessConfig(decay="none"),
         **settings,
@@ -162,8 +162,8 @@ def test_a_job_trains_with_error_feedback(mode: str, place: str) -> None:
 def test_responses_are_compressed(response: str) -> None:
     with registered(response_codec=codec_names().get(response, ENTRY.number)):
         full, compressed = (
-            run_ranks(train, num_workers=2, config=config_of(replies=replies, optimizer_on="servers"))
-            for replies in ("off", "on")
+            run_ranks(train, num_workers=2, config=config_of(responses=responses, optimizer_on="servers"))
+            for responses in ("off", "on")
         )
     assert torch.equal(compressed.results[0][0], full.results[0][0])
     pulled = [sum(step["pull_bytes"] for step in outcome.of_event("step")) for outcome in (compressed, full)]

@@ -175,7 +175,7 @@ REFUSED = [
 @pytest.mark.parametrize(("caps", "most", "complaint"), REFUSED)
 def test_caps_that_cannot_hold_are_refused(caps: tuple[int, ...], most: int, complaint: str) -> None:
     with pytest.raises(PlanError, match=f"cannot split the batches of loader 0: {complaint}"):
-        Job(config(partition=PartitionConfig(max_share=most, caps=caps)))
+        Job(config(partition=PartitionConfig(max_batch_size=most, caps=caps)))
 
 
 def test_equal_shares_above_a_cap_are_refused() -> None:

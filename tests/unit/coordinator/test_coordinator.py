@@ -138,7 +138,7 @@ def test_an_order_says_what_the_group_has() -> None:
 def test_a_tail_too_small_for_the_least_share_joins_the_batch_before() -> None:
     """Seventeen samples in batches of eight for two workers of at least two: a last batch of one would be no use."""
     for least, expected in ((1, [(4, 4), (4, 4), (1, 0)]), (2, [(4, 4), (5, 4)])):
-        config = RunConfig(partition=PartitionConfig(min_share=least))
+        config = RunConfig(partition=PartitionConfig(min_batch_size=least))
         made = Coordinator(config, (1, 2), Policies.of(config), report=lambda event: None)
         for rank in (1, 2):
             made.on_loader(LoaderOpen(rank=rank, loader=0, num_samples=17, global_batch=8, trains=True))

@@ -142,7 +142,7 @@ def test_an_order_names_the_group_and_its_speeds() -> None:
     config = RunConfig(
         heterogeneous=True,
         capacity=CapacityConfig(prior=(3.0, 1.0)),
-        partition=PartitionConfig(max_share=7, caps=(0, 5)),
+        partition=PartitionConfig(max_batch_size=7, caps=(0, 5)),
     )
     made = Coordinator(config, (1, 2), Policies.of(config), report=lambda event: None)
     for rank in (1, 2):

@@ -8,7 +8,7 @@ import pytest
 
 from hpcps.coordinator.service import CoordinatorService
 from hpcps.core.config import RunConfig
-from hpcps.core.plan import Roles, Route, Shard
+from hpcps.core.layout import Roles, Route, Shard
 from hpcps.errors import ProtocolError
 from hpcps.policy.policies import Policies
 from hpcps.protocol.control import Done, DrainTo, Move, Moved, Register, RouteChange, ServerFacts

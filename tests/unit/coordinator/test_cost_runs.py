@@ -25,7 +25,7 @@ from hpcps.core.config import (
     StalenessConfig,
     WindowConfig,
 )
-from hpcps.core.plan import Piece, Shard
+from hpcps.core.layout import Piece, Shard
 from hpcps.errors import DataError
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy
@@ -177,7 +177,7 @@ def test_members_end_together_by_cost_not_by_count() -> None:
 def test_a_member_without_samples_takes_part_in_the_step() -> None:
     """One worker is so fast that, without a minimum batch size, the others get no samples except in a tail."""
     costs = [1.0 + number % 2 for number in range(NUM_SAMPLES)]
-    config = config_of(4, partition=PartitionConfig(min_share=0))
+    config = config_of(4, partition=PartitionConfig(min_batch_size=0))
     config = dataclasses.replace(config, capacity=dataclasses.replace(config.capacity, prior=(50.0, 1.0, 1.0, 1.0)))
     outcome = run_ranks(trains(costs), num_workers=4, config=config)
     check_used(outcome.results)

@@ -10,7 +10,7 @@ from ranks import as_read
 from hpcps.coordinator.divergence_monitor import CHECK_STEPS, DivergenceMonitor, is_single_group, ssp_bound
 from hpcps.core.config import GuardConfig, RunConfig, StalenessConfig, WindowConfig
 from hpcps.core.events import Event, GuardEvent, StaleEvent
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.policy.divergence import DivergencePolicy
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy

@@ -28,7 +28,7 @@ from hpcps.core.config import (
     StalenessConfig,
     WindowConfig,
 )
-from hpcps.core.plan import Roles
+from hpcps.core.layout import Roles
 from hpcps.policy.divergence import DivergenceDecision, DivergenceFacts, DivergencePolicy, DivergenceState
 from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen

@@ -8,15 +8,15 @@ import pytest
 from ranks import run_ranks
 
 from hpcps.core.config import RunConfig
-from hpcps.ddp.feed import Feed, Shape
+from hpcps.ddp.feed import AssignmentClient, LoaderSize
 from hpcps.runtime.job import Job
 
 
-def proposals(shapes: Sequence[Shape]) -> list[tuple[int, ...]]:
+def proposals(shapes: Sequence[LoaderSize]) -> list[tuple[int, ...]]:
     """Return what workers of speeds 3:1 propose in each step, for the next one."""
 
     def worker(job: Job) -> list[int]:
-        feed = Feed(job.loop)
+        feed = AssignmentClient(job.loop)
         take = job.loop.metrics.take
         finished: list[list[float]] = []
         job.loop.metrics.take = lambda: take() | {"timed": finished.pop() if finished else []}
@@ -33,11 +33,11 @@ def proposals(shapes: Sequence[Shape]) -> list[tuple[int, ...]]:
 
 @pytest.mark.parametrize("num_batches", [0, 7, 21])
 def test_the_fifth_step_is_balanced(num_batches: int) -> None:
-    assert proposals([Shape(64, num_batches, True)] * 45) == [(32, 32)] * 3 + [(48, 16)] * 42
+    assert proposals([LoaderSize(64, num_batches, True)] * 45) == [(32, 32)] * 3 + [(48, 16)] * 42
 
 
 @pytest.mark.parametrize("num_steps", [1, 2, 5, 11])
 def test_a_script_may_change_loaders_at_any_step(num_steps: int) -> None:
-    shapes = [Shape(64, 100, True), Shape(64, 100), Shape(64, 1, True)]
+    shapes = [LoaderSize(64, 100, True), LoaderSize(64, 100), LoaderSize(64, 1, True)]
     found = proposals([shapes[step // num_steps % 3] for step in range(70)])
     assert set(found) == {(32, 32), (48, 16)}

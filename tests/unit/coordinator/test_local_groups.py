@@ -21,7 +21,7 @@ SITES = ClusterFacts(
     servers=(0,),
     raw_bytes=1e6,
     push_bytes=1e6,
-    reply_bytes=1e6,
+    response_bytes=1e6,
 )
 
 
@@ -51,7 +51,7 @@ class Job:
     def run(self, num_steps, **fields):
         for _ in range(num_steps):
             for rank in WORKERS:
-                self.periods |= {reply.period for _, reply in self.request(rank, **fields)}
+                self.periods |= {response.period for _, response in self.request(rank, **fields)}
             self.index += 1
         return self.groups
 
@@ -73,9 +73,9 @@ STEPPED = [1.0]
 def test_across_an_uplink_the_second_batch_waits_for_all_reports_and_has_the_groups():
     job = Job()
     job.run(1)
-    replies = [job.request(rank, step=STEPPED) for rank in WORKERS]
-    assert [len(each) for each in replies] == [0, 0, 0, 4]
-    assert all(sorted(map(tuple, reply.groups)) == RACKS for _, reply in replies[-1])
+    responses = [job.request(rank, step=STEPPED) for rank in WORKERS]
+    assert [len(each) for each in responses] == [0, 0, 0, 4]
+    assert all(sorted(map(tuple, response.groups)) == RACKS for _, response in responses[-1])
 
 
 @pytest.mark.parametrize(("cluster", "step"), [(ClusterFacts(), STEPPED), (SITES, [])], ids=["no uplink", "no step"])
@@ -161,22 +161,22 @@ def test_a_resumed_job_starts_with_its_groups_unless_the_settings_differ():
         assert Job(position=position, **settings).groups == ONE
 
 
-def replies(*messages):
+def responses(*messages):
     """Each message is a rank, a step, an index, and whether it passes, waits or reads."""
     pauses = Pauses(2)
     sent = [
         Pause(rank=rank, step=step, place=[index], waits=what != "passes", wants_merge=what == "reads")
         for rank, step, index, what in messages
     ]
-    return [[(rank, reply.merges) for rank, reply in pauses.on_pause(each)] for each in sent]
+    return [[(rank, response.merges) for rank, response in pauses.on_pause(each)] for each in sent]
 
 
 def test_workers_merge_only_if_all_stand_at_one_step_and_one_reads():
-    assert replies((1, 5, 0, "reads"), (2, 5, 0, "waits")) == [[], [(1, True), (2, True)]]
-    assert replies((1, 5, 0, "waits"), (2, 5, 0, "waits")) == [[], [(1, False), (2, False)]]
-    assert replies((1, 5, 0, "reads"), (2, 6, 0, "waits")) == [[], [(1, False), (2, False)]]
+    assert responses((1, 5, 0, "reads"), (2, 5, 0, "waits")) == [[], [(1, True), (2, True)]]
+    assert responses((1, 5, 0, "waits"), (2, 5, 0, "waits")) == [[], [(1, False), (2, False)]]
+    assert responses((1, 5, 0, "reads"), (2, 6, 0, "waits")) == [[], [(1, False), (2, False)]]
 
 
 def test_nobody_waits_at_a_point_that_a_worker_has_passed():
-    assert replies((1, 5, 1, "reads"), (2, 5, 0, "passes"), (2, 5, 1, "passes")) == [[], [], [(1, False)]]
-    assert replies((2, 7, 0, "passes"), (1, 5, 0, "passes"), (1, 6, 0, "reads")) == [[], [], [(1, False)]]
+    assert responses((1, 5, 1, "reads"), (2, 5, 0, "passes"), (2, 5, 1, "passes")) == [[], [], [(1, False)]]
+    assert responses((2, 7, 0, "passes"), (1, 5, 0, "passes"), (1, 6, 0, "reads")) == [[], [], [(1, False)]]

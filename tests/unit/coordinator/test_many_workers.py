@@ -1,4 +1,4 @@
-"""The coordinator with simulated workers that follow plans."""
+"""The coordinator with simulated workers that hold leases."""
 
 from __future__ import annotations
 
@@ -42,8 +42,10 @@ def test_many_workers_that_wait_for_the_slowest_are_released() -> None:
     assert all(len(worker.inbox) == 1 for worker in fast)
 
 
-def test_a_plan_answers_the_requests_that_waited_for_a_bound_on_leads() -> None:
-    job = SimulatedJob(RunConfig(sync_mode="async", data=DataConfig(plan_steps=8)), [1.0] * 3, events=EventList(rank=0))
+def test_a_lease_answers_the_requests_that_waited_for_a_bound_on_leads() -> None:
+    job = SimulatedJob(
+        RunConfig(sync_mode="async", data=DataConfig(lease_steps=8)), [1.0] * 3, events=EventList(rank=0)
+    )
     job.service.state.set_ssp(2)
     for _ in range(20):
         job.step()
@@ -53,10 +55,10 @@ def test_a_plan_answers_the_requests_that_waited_for_a_bound_on_leads() -> None:
         job.train(fast)
         job.request(fast)
     ((rank, assignment),) = job.service.state.set_ssp(0)
-    assert (rank, assignment.index) == (2, fast.epoch.num_assigned) and assignment.plan
+    assert (rank, assignment.index) == (2, fast.epoch.num_assigned) and assignment.lease
 
 
-def test_a_validation_counts_only_for_a_few_steps_of_a_plan_before_the_time_limit() -> None:
+def test_a_validation_counts_only_for_a_few_steps_of_a_lease_before_the_time_limit() -> None:
     schedule = Schedule(time_limit_s=7200, replicates=False, now_s=0)
     for now_s in (*range(1000), 1300):
         schedule.note_safe_point(now_s)

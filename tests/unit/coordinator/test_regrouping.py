@@ -11,10 +11,10 @@ from cluster import Cluster, Worker
 from ranks import as_read
 
 from hpcps.coordinator.speeds import Speeds
-from hpcps.coordinator.state_machine import Coordinator, Reply
+from hpcps.coordinator.state_machine import Coordinator, Response
 from hpcps.core.config import CapacityConfig, GroupingConfig, PartitionConfig, RunConfig, StalenessConfig
 from hpcps.core.events import Event, GroupingEvent
-from hpcps.core.plan import Group, Grouping
+from hpcps.core.layout import Group, Grouping
 from hpcps.errors import DataError
 from hpcps.policy.grouping import GroupingDecision
 from hpcps.policy.policies import Policies
@@ -69,7 +69,7 @@ def coordinator(
         heterogeneous=True,
         capacity=CapacityConfig(prior=prior, interval_steps=20),
         grouping=GroupingConfig(hold_steps=20, regroup=regroup),
-        partition=PartitionConfig(min_share=bounds[0], max_share=bounds[1]),
+        partition=PartitionConfig(min_batch_size=bounds[0], max_batch_size=bounds[1]),
         staleness=StalenessConfig(ssp=ssp),
     )
     log: Events = [] if events is None else events
@@ -113,9 +113,9 @@ def request(
     )
 
 
-def told(replies: list[Reply]) -> list[tuple[int, int]]:
+def told(responses: list[Response]) -> list[tuple[int, int]]:
     """Who got an order, and of which batch."""
-    return sorted((rank, reply.index) for rank, reply in replies if isinstance(reply, BatchAssignment))
+    return sorted((rank, response.index) for rank, response in responses if isinstance(response, BatchAssignment))
 
 
 def measured(made: Coordinator, num_workers: int, seconds: Callable[[int], float] = lambda rank: 0.01) -> int:
@@ -204,7 +204,7 @@ def test_groups_stay_as_first_found_where_the_run_says_so() -> None:
 
 def test_a_worker_alone_in_its_class_steps_alone_where_its_share_is_bound() -> None:
     units = {1: 0.001, 2: 0.001, 3: 0.003}
-    bound = PartitionConfig(min_share=16, max_share=16)
+    bound = PartitionConfig(min_batch_size=16, max_batch_size=16)
     assert [groups for _, groups in simulate(units, {}, num_steps=60, partition=bound)[1]] == [[[1, 2], [3]]]
     assert [groups for _, groups in simulate(units, {}, num_steps=60)[1]] == []
 
@@ -224,9 +224,11 @@ def test_the_event_says_what_is_gained() -> None:
 def test_one_class_of_workers_stays_one_group() -> None:
     made = coordinator(3)
     index = measured(made, 3)
-    replies = [made.on_request(request(rank, index)) for rank in (1, 2, 3)]
+    responses = [made.on_request(request(rank, index)) for rank in (1, 2, 3)]
     assert made.grouping.generation == 0
-    assert all(reply.generation == 0 for each in replies for _, reply in each if isinstance(reply, BatchAssignment))
+    assert all(
+        response.generation == 0 for each in responses for _, response in each if isinstance(response, BatchAssignment)
+    )
 
 
 def test_the_same_groups_begin_anew_for_rows_that_move() -> None:
@@ -236,7 +238,7 @@ def test_the_same_groups_begin_anew_for_rows_that_move() -> None:
         made.on_request(request(rank, 0))
     made.on_row_migration(RowMigrationRequest(rank=1, generation=7, reason="of other groups"))
     made.on_row_migration(RowMigrationRequest(rank=1, generation=0, reason="one server is slow"))
-    orders = [reply for rank in (1, 2) for _, reply in made.on_request(request(rank, 1, done=1))]
+    orders = [response for rank in (1, 2) for _, response in made.on_request(request(rank, 1, done=1))]
     assert [
         (order.index, order.generation, order.groups) for order in orders if isinstance(order, BatchAssignment)
     ] == [(1, 1, [[1, 2]])] * 2

@@ -46,7 +46,7 @@ def config(**changes: object) -> RunConfig:
         "sync_mode": "hybrid",
         "heterogeneous": True,
         "sync_group_size": 2,
-        "partition": PartitionConfig(min_share=BATCH // NUM_WORKERS, max_share=BATCH // NUM_WORKERS),
+        "partition": PartitionConfig(min_batch_size=BATCH // NUM_WORKERS, max_batch_size=BATCH // NUM_WORKERS),
         "window": WEAK,
         "staleness": StalenessConfig(decay="none"),
         "comm": CommConfig(shard_bytes=1024),
@@ -145,7 +145,7 @@ def test_any_groups_lose_and_repeat_nothing(script: Script, seed: int, quorum: f
         config=config(
             overlap=rng.choice([0, 1]),
             sync_group_size=0,
-            partition=PartitionConfig(min_share=rng.choice([0, 1])),
+            partition=PartitionConfig(min_batch_size=rng.choice([0, 1])),
             window=WindowConfig(quorum_frac=quorum, deadline="fixed", fixed_s=0.002),
             staleness=StalenessConfig(ssp=rng.choice([0, 1, 3]), bound=rng.choice([0, 2])),
         ),

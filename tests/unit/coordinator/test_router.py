@@ -11,7 +11,7 @@ from ranks import as_read
 
 from hpcps.coordinator.router import Router
 from hpcps.core.config import RoutingConfig, RunConfig
-from hpcps.core.plan import Route, TensorSpec
+from hpcps.core.layout import Route, TensorSpec
 from hpcps.errors import ProtocolError
 from hpcps.policy.rebalance import Rebalance
 from hpcps.policy.routing import HELD_COPIES, PlaceShards

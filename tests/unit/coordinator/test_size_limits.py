@@ -97,7 +97,7 @@ class Job:
                         rank=rank, loader=0, epoch=0, index=index, num_epochs=1, logged=[], sums=[], weights=[],
                         staleness=0, done=len(device.sizes), **device.report(),
                     )  # fmt: skip
-                    self.assigned[rank] += [reply.count for _, reply in self.coordinator.on_request(request)]
+                    self.assigned[rank] += [response.count for _, response in self.coordinator.on_request(request)]
             for device, assigned, speed in zip(self.devices, self.assigned, speeds, strict=True):
                 size = assigned[len(device.sizes)]
                 device.run(size, (size + fixed) * sample_s / speed * math.exp(self.rng.gauss(0, noise)))
@@ -129,7 +129,7 @@ def test_a_cpu_that_asks_first_does_not_enlarge_the_batch_of_a_gpu() -> None:
 
 
 def test_a_merged_last_batch_goes_where_there_is_room() -> None:
-    job = Job([Device(limit=12), Device(limit=24)], 24, num_samples=24 * 40 + 3, min_share=2)
+    job = Job([Device(limit=12), Device(limit=24)], 24, num_samples=24 * 40 + 3, min_batch_size=2)
     assert job.run((3, 1), 40) == [12, 15]
 
 

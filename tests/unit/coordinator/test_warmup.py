@@ -52,8 +52,8 @@ def run(
         for rank, speed in enumerate(speeds):
             size = sizes[index - 2][rank]
             seconds = size * sample_s / speed * math.exp(rng.gauss(0, noise)) + extra_s(rank, index - 2)
-            for to, reply in ask(job, rank, index, timed=[size, seconds] if size else []):
-                sizes[index][to] = reply.count
+            for to, response in ask(job, rank, index, timed=[size, seconds] if size else []):
+                sizes[index][to] = response.count
     return sizes
 
 
@@ -130,8 +130,8 @@ def test_a_script_with_short_steps_asks_less_often_after_the_warm_up(step_s: flo
     job = open_job(2, 64, is_script=True)
     asked = [0]
     while (index := asked[-1]) < 48:
-        first, second = (reply for rank in (0, 1) for _, reply in ask(job, rank, index, sent_s=index * step_s))
-        assert len(first.plan) == len(second.plan)
-        asked.append(index + 1 + len(first.plan))
+        first, second = (response for rank in (0, 1) for _, response in ask(job, rank, index, sent_s=index * step_s))
+        assert len(first.lease) == len(second.lease)
+        asked.append(index + 1 + len(first.lease))
     assert asked[:30] == list(range(30))
     assert asked[-1] - asked[-2] == length

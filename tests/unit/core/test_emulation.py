@@ -18,7 +18,7 @@ from hpcps.core.emulation import (
     server_device,
     worker_device,
 )
-from hpcps.core.plan import Roles
+from hpcps.core.layout import Roles
 from hpcps.errors import ConfigError, LaunchError
 from hpcps.runtime.job import Job
 
@@ -59,7 +59,7 @@ def test_a_change_that_does_not_fit_is_refused(text: str) -> None:
         ),
         (
             {"server_bytes_per_s": (1.0, -1.0)},
-            "cannot accept emulate.server_bytes_per_s: got (1.0, -1.0), need 0 or more each; write 1e8:25e6",
+            "cannot accept emulate.server_bytes_per_s: got (1.0, -1.0), need 0 or more each; try 1e8:25e6",
         ),
         (
             {"trace": "t.txt", "speeds": (1.0,)},

@@ -167,7 +167,7 @@ UNKNOWN = [
     ("quorum_frac", "unknown, nearest is 'window.quorum_frac' in section 'window'; write window.quorum_frac"),
     ("quorum_fraction", "unknown, nearest is 'window.quorum_frac' in section 'window'; write window.quorum_frac"),
     ("comm.seed", "unknown, nearest is 'seed' in the top level; write seed"),
-    ("data", "it is a section, need one setting; set one of data.prefetch_steps, data.plan_steps, data.buffers"),
+    ("data", "it is a section, need one setting; set one of data.prefetch_steps, data.lease_steps, data.buffers"),
     ("xyzzy", "unknown, and no similar name exists; list all with hpcps run --show-config"),
 ]
 
@@ -205,6 +205,8 @@ RENAMED = [
     ("comm.intra_node_reduce", "comm.sums", "host"),
     ("comm.max_inflight_pushes", "comm.pushes_at_once", 5),
     ("comm.heartbeat_timeout_s", "comm.silence_s", 9.0),
+    ("compression.responses", "compression.replies", "on"),
+    ("data.lease_steps", "data.plan_steps", 4),
 ]
 
 
@@ -227,6 +229,7 @@ def test_both_names_set_the_same_field_and_output_uses_the_new_one(
         script = nested_layer("script", {section: {leaf: value}} if section else {leaf: value})
         for source in (script, *file_layers(None, {"HPCPS_CONFIG": str(path)})):
             resolved = resolve([source])
+            assert value_of(resolved.config, new) == value
             assert value_of(resolved.config, old) == value
             assert layered.given(resolved) == {new: f"{literal} ({source.source})"}
             assert f"\n{new} = {literal} " in show(resolved)
@@ -344,7 +347,7 @@ def test_an_assignment_needs_a_name_and_an_equals_sign(text: str) -> None:
 
 def test_every_setting_has_a_line_of_documentation() -> None:
     assert [name for name in names() if not document(name)] == []
-    assert document("comm.pushes_at_once") == "pushes per worker that a server receives concurrently, at least 2"
+    assert document("comm.pushes_at_once") == "pushes per worker that a server receives concurrently (at least 2)"
 
 
 def test_show_prints_value_and_source_of_each_setting() -> None:

@@ -26,7 +26,7 @@ def links(*rates: float) -> list[HostRates]:
 
 
 def plain(num_nodes: int, num_bytes: float = 1.0) -> Volume:
-    return Volume(raw_bytes=num_bytes, push_bytes=(num_bytes,) * num_nodes, reply_bytes=num_bytes)
+    return Volume(raw_bytes=num_bytes, push_bytes=(num_bytes,) * num_nodes, response_bytes=num_bytes)
 
 
 @pytest.mark.parametrize(("n", "k"), [(3, 0), (4, 1), (6, 2), (8, 1), (4, 4)])
@@ -87,7 +87,7 @@ def test_servers_beside_workers_sum_nothing() -> None:
 
 
 def test_chunks_leave_in_the_order_of_backward_and_nodes_sum_at_their_delegates() -> None:
-    segment = Segment(numel=4096, dtype="float32", push=("none", "none"), reply="none")
+    segment = Segment(numel=4096, dtype="float32", push=("none", "none"), response="none")
     topology = Topology(nodes=((1, 2), (3,)), servers=((0,),))
     plan, _ = make_plan(
         topology, links(1e9, 1e9, 1e9), [segment], ready_at=lambda _, begin, end: begin % 2048, most_bytes=4096
@@ -102,7 +102,7 @@ def choose(*mbit: float) -> LinkCodecs:
     sizes = {"none": 5e6, "fp16": 2.5e6, "int8": 1.25e6, "topk:0.01": 4e4}
     facts = LinkFacts(
         hosts=links(*(each * 1e6 / 8 for each in mbit)),
-        others=Volume(raw_bytes=5e6, push_bytes=(0.0,) * (len(mbit) - 1), reply_bytes=0.0),
+        others=Volume(raw_bytes=5e6, push_bytes=(0.0,) * (len(mbit) - 1), response_bytes=0.0),
         candidates=[
             Candidate(name=name, num_bytes=size, seconds=0.002 * (name != "none")) for name, size in sizes.items()
         ],
@@ -114,11 +114,11 @@ def choose(*mbit: float) -> LinkCodecs:
 
 @pytest.mark.parametrize(("mbit", "codec"), [(2000, "none"), (200, "fp16"), (110, "int8"), (10, "topk:0.01")])
 def test_auto_takes_the_least_lossy_codec_that_hides_behind_backward(mbit: float, codec: str) -> None:
-    assert choose(*[mbit] * 5) == LinkCodecs(push=(codec,) * 4, reply=codec)
+    assert choose(*[mbit] * 5) == LinkCodecs(push=(codec,) * 4, response=codec)
 
 
 def test_auto_compresses_only_the_push_of_the_slow_link() -> None:
-    assert choose(2000, 2000, 2000, 80, 2000) == LinkCodecs(push=("none", "none", "none", "int8"), reply="int8")
+    assert choose(2000, 2000, 2000, 80, 2000) == LinkCodecs(push=("none", "none", "none", "int8"), response="int8")
 
 
 def asks(watch: RemeasureLinks, transfer_s: float, wait_s: float, *, now_s: float) -> bool:

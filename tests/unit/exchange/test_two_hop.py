@@ -75,7 +75,7 @@ def exchange(
 def left_out(results: list[Any]) -> torch.Tensor:
     total = np.zeros((3, NUMEL // 3))
     for _, residuals in results:
-        for index, values in (*residuals.push.items(), *residuals.reply.items()):
+        for index, values in (*residuals.push.items(), *residuals.response.items()):
             total[index] += values
     return torch.from_numpy(total.reshape(-1))
 
@@ -132,7 +132,7 @@ def test_what_was_applied_and_the_residuals_make_up_the_gradients(codec: str, ho
     results = run_ranks(exchange, num_workers=4, config=config_of(codec), hosts=HOSTS[hosts]).results
     applied = results[0][0].double().sum(0)
     assert all(torch.equal(seen, results[0][0]) for seen, _ in results)
-    assert results[0][1].push and results[0][1].reply, "both hops are compressed"
+    assert results[0][1].push and results[0][1].response, "both hops are compressed"
     assert (applied - true_means().sum(0)).abs().max() > 1e-3
     torch.testing.assert_close(applied + left_out(results), true_means().sum(0), rtol=0, atol=1e-5)
 
@@ -254,7 +254,7 @@ def linear(job: Job, epochs: int = 2) -> tuple[torch.Tensor, Any]:
         residual = [client.compression.take_residual(shard) for shard in client.route.shards]
         return model.weight.detach()[0], np.concatenate(residual)
     residuals = steps.gradients.reducer.residuals()
-    return model.weight.detach()[0], residuals.push.get(0, 0) + residuals.reply.get(0, 0)
+    return model.weight.detach()[0], residuals.push.get(0, 0) + residuals.response.get(0, 0)
 
 
 def check_conserved(results: list[Any], epochs: int = 2) -> None:
@@ -292,7 +292,7 @@ def test_residuals_and_the_optimizer_follow_the_groups(monkeypatch: pytest.Monke
         "topk:0.05",
         sync_mode="hybrid",
         heterogeneous=True,
-        partition=PartitionConfig(min_share=3, max_share=3),
+        partition=PartitionConfig(min_batch_size=3, max_batch_size=3),
         staleness=StalenessConfig(decay="none"),
     )
     outcome = run_ranks(lambda job: linear(job, 12), num_workers=4, config=config)

@@ -37,7 +37,7 @@ def test_table(
     least: int,
     members: tuple[int, ...],
 ) -> None:
-    policy = AssignSamples(PartitionConfig(min_share=least))
+    policy = AssignSamples(PartitionConfig(min_batch_size=least))
     got = policy.decide(np.array(costs, dtype=np.float64), fixed_s, unit_s, caps=caps)
     assert tuple(got.members.tolist()) == members, name
     assert got.counts == tuple(members.count(each) for each in range(len(unit_s)))

@@ -15,7 +15,7 @@ from hpcps.coordinator.regrouping import Regrouping
 from hpcps.coordinator.stalls import Stalls
 from hpcps.core.config import CommConfig, CompressionConfig, RunConfig, StalenessConfig
 from hpcps.core.events import Event, GroupingEvent, GroupingKeptEvent, OptimizerEvent, TopologyEvent
-from hpcps.core.plan import Group, Grouping, Piece, Route, Shard
+from hpcps.core.layout import Group, Grouping, Piece, Route, Shard
 from hpcps.errors import ConfigError
 from hpcps.policy.capacity import TimedStep
 from hpcps.policy.cost_model import ClusterFacts, CostModel, WorkerFacts
@@ -35,7 +35,7 @@ def workers_of(speeds: Sequence[int]) -> dict[int, WorkerFacts]:
     return {rank: WorkerFacts(speed=s, num_samples=16 * s, step_s=STEP_S) for rank, s in enumerate(speeds, 1)}
 
 
-def cluster_of(mbit: float, *, far: Sequence[int] = (), codec: str = "none", replies: str = "auto") -> ClusterFacts:
+def cluster_of(mbit: float, *, far: Sequence[int] = (), codec: str = "none", responses: str = "auto") -> ClusterFacts:
     """Six workers and the server, rank 0, on a host each; some behind an uplink of 100 Mb/s."""
     ranks, numel = (1, 2, 3, 4, 5, 6, 0), MODEL_BYTES // 4
     topology = TopologyEvent(
@@ -50,7 +50,7 @@ def cluster_of(mbit: float, *, far: Sequence[int] = (), codec: str = "none", rep
     facts = ClusterFacts(is_on_workers=False)
     for event in (topology, OptimizerEvent(on="workers", reason=""), OptimizerEvent(on="servers", reason="")):
         facts = with_event(facts, event)
-    config = RunConfig(compression=CompressionConfig(replies=replies))
+    config = RunConfig(compression=CompressionConfig(responses=responses))
     return with_route(facts, Route(epoch=0, num_servers=1, shards=(shard,)), config, servers=(0,), rates=(2e9,))
 
 
@@ -80,7 +80,7 @@ def chosen(speeds: Sequence[int], cluster: ClusterFacts, *, size: int = 0, prese
         ((1,) * 6, cluster_of(1000, far=(4, 5, 6)), ALL),
         (SIX, cluster_of(1000, far=(2, 4, 6)), ALL),
         (SIX, cluster_of(1000, far=(4, 5, 6), codec="int8"), ALL),
-        (SIX, cluster_of(1000, far=(4, 5, 6), codec="auto", replies="off"), ALL),
+        (SIX, cluster_of(1000, far=(4, 5, 6), codec="auto", responses="off"), ALL),
         (SIX, stalling(cluster_of(1000)), SINGLES),
         (SIX, stalling(cluster_of(1000), together=True), ALL),
         (SIX, stalling(cluster_of(100)), ALL),
@@ -248,7 +248,7 @@ def test_the_first_path_is_preferred_within_five_percent(own: float, blocked_fra
 @pytest.mark.parametrize(
     ("most_s", "step_s", "limit_s"), [(0.01, 0.004, 0.002), (0.01, 0.1, 0.01), (0.01, 2, 0.1), (0, 2, 1)]
 )
-def test_a_reply_is_waited_for_only_while_that_is_cheap(most_s: float, step_s: float, limit_s: float) -> None:
+def test_a_response_is_waited_for_only_while_that_is_cheap(most_s: float, step_s: float, limit_s: float) -> None:
     assert math.isclose(wait_limit_s(0.5, most_s, step_s), limit_s)
 
 

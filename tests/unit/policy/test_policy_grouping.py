@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from hpcps.core.plan import Group, Grouping
+from hpcps.core.layout import Group, Grouping
 from hpcps.errors import ConfigError, PlanError
 from hpcps.policy.grouping import GroupWorkers
 

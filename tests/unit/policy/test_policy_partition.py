@@ -17,8 +17,10 @@ def fits_of(*speeds: float, fixed_s: float = 0.0) -> list[CapacityFit]:
     return [CapacityFit(fixed_s=fixed_s, per_sample_s=1.0 / speed) for speed in speeds]
 
 
-def partition(*, min_share: int = 1, max_share: int = 0, dead_band_frac: float = 0.05) -> Callable[..., BatchSizes]:
-    config = PartitionConfig(min_share=min_share, max_share=max_share)
+def partition(
+    *, min_batch_size: int = 1, max_batch_size: int = 0, dead_band_frac: float = 0.05
+) -> Callable[..., BatchSizes]:
+    config = PartitionConfig(min_batch_size=min_batch_size, max_batch_size=max_batch_size)
     return partial(Partition(config).decide, dead_band_frac=dead_band_frac)
 
 
@@ -52,26 +54,26 @@ def test_fixed_cost_moves_samples_to_the_worker_without_it() -> None:
 
 def test_a_minimum_of_zero_lets_a_slow_worker_rest() -> None:
     fits = [CapacityFit(fixed_s=100.0, per_sample_s=1.0), CapacityFit(fixed_s=0.0, per_sample_s=1.0)]
-    assert partition(min_share=0)(fits, 10).counts == (0, 10)
-    assert partition(min_share=1)(fits, 10).counts == (1, 9)
+    assert partition(min_batch_size=0)(fits, 10).counts == (0, 10)
+    assert partition(min_batch_size=1)(fits, 10).counts == (1, 9)
 
 
 def test_caps_hold_and_the_rest_goes_elsewhere() -> None:
-    assert partition(max_share=4)(fits_of(10, 1, 1), 9).counts == (4, 3, 2)
+    assert partition(max_batch_size=4)(fits_of(10, 1, 1), 9).counts == (4, 3, 2)
 
 
 def test_caps_that_hold_too_little_are_refused_with_caps_and_need() -> None:
     with pytest.raises(
         PlanError, match=r"cannot place 13 samples on 3 workers: caps of 4 samples hold 12, need 13; raise partition"
     ):
-        partition(max_share=4)(fits_of(1, 1, 1), 13)
+        partition(max_batch_size=4)(fits_of(1, 1, 1), 13)
 
 
 def test_minimum_falls_where_the_batch_is_too_small() -> None:
-    shares = partition(min_share=1)(fits_of(1, 3, 2, 1), 2)
+    shares = partition(min_batch_size=1)(fits_of(1, 3, 2, 1), 2)
     assert shares.counts == (0, 1, 1, 0)
     assert "minimum lowered from 1 to 0: 2 samples, 4 workers" in shares.reason
-    shares = partition(min_share=4)(fits_of(100, 1, 1), 7)
+    shares = partition(min_batch_size=4)(fits_of(100, 1, 1), 7)
     assert shares.counts == (3, 2, 2)
     assert "minimum lowered from 4 to 2" in shares.reason
 
@@ -129,7 +131,7 @@ def test_large_gains_change_the_shares() -> None:
 
 
 def test_present_shares_outside_the_bounds_are_not_kept() -> None:
-    shares = partition(max_share=149)(fits_of(3, 1), 200, current=(151, 49))
+    shares = partition(max_batch_size=149)(fits_of(3, 1), 200, current=(151, 49))
     assert shares.counts == (149, 51)
     assert "are out of bounds" in shares.reason
 
@@ -188,15 +190,15 @@ def test_warm_up_table(total: int, num_workers: int, expected: list[tuple[int, .
 
 
 def test_warm_up_keeps_the_cap() -> None:
-    assert warmup_batch_sizes(128, 4, 0, max_share=34) == (34, 30, 34, 30)
-    assert warmup_batch_sizes(128, 4, 0, max_share=32) == (32, 32, 32, 32)
+    assert warmup_batch_sizes(128, 4, 0, max_batch_size=34) == (34, 30, 34, 30)
+    assert warmup_batch_sizes(128, 4, 0, max_batch_size=32) == (32, 32, 32, 32)
 
 
 def test_ideal_speed_up_is_mean_over_least_speed() -> None:
     assert partition()(fits_of(3, 2, 1, 1), 28).speedup == pytest.approx(1.75)
     assert partition()(fits_of(2, 2, 2, 1, 1, 1), 18).speedup == pytest.approx(1.5)
     assert partition()(fits_of(1, 1), 10).speedup == pytest.approx(1.0)
-    capped = partition(max_share=5, dead_band_frac=0.0)
+    capped = partition(max_batch_size=5, dead_band_frac=0.0)
     assert capped(fits_of(3, 1), 8).speedup == pytest.approx(4 / 3)
 
 
@@ -210,16 +212,16 @@ CAPPED = [
 ]
 
 
-@pytest.mark.parametrize(("speeds", "total", "max_share", "caps", "counts"), CAPPED)
+@pytest.mark.parametrize(("speeds", "total", "max_batch_size", "caps", "counts"), CAPPED)
 def test_caps_of_each_worker(
-    speeds: tuple[float, ...], total: int, max_share: int, caps: tuple[int, ...], counts: tuple[int, ...]
+    speeds: tuple[float, ...], total: int, max_batch_size: int, caps: tuple[int, ...], counts: tuple[int, ...]
 ) -> None:
-    assert partition(max_share=max_share)(fits_of(*speeds), total, caps=caps).counts == counts
+    assert partition(max_batch_size=max_batch_size)(fits_of(*speeds), total, caps=caps).counts == counts
 
 
 def test_a_cap_below_the_minimum_wins() -> None:
-    assert partition(min_share=4)(fits_of(1, 1, 1), 12, caps=(2, 0, 0)).counts == (2, 5, 5)
-    shares = partition(min_share=4)(fits_of(1, 1, 1), 8, caps=(2, 0, 0))
+    assert partition(min_batch_size=4)(fits_of(1, 1, 1), 12, caps=(2, 0, 0)).counts == (2, 5, 5)
+    shares = partition(min_batch_size=4)(fits_of(1, 1, 1), 8, caps=(2, 0, 0))
     assert shares.counts == (2, 3, 3)
     assert "minimum lowered from 4 to 2: 8 samples, 3 workers" in shares.reason
 
@@ -230,7 +232,7 @@ def test_caps_of_each_that_hold_too_little_are_refused_with_caps_and_need() -> N
         match=r"cannot place 13 samples on 3 workers: caps of 4, 6, 2 samples hold 12, need 13; raise"
         r" partition.max_batch_size or partition.caps or lower the global batch",
     ):
-        partition(max_share=6)(fits_of(1, 1, 1), 13, caps=(4, 0, 2))
+        partition(max_batch_size=6)(fits_of(1, 1, 1), 13, caps=(4, 0, 2))
     with pytest.raises(PlanError, match=r"caps of 1, 1, 1, 1, 1, 1, 1, 1, \.\.\. samples hold 11, need 99"):
         partition()(fits_of(*[1] * 10), 99, caps=(*[1] * 9, 2))
     with pytest.raises(PlanError, match=r"cannot use batch size caps: got 2, need 3 \(one per worker\)"):

@@ -52,14 +52,14 @@ def test_a_limit_for_each_flow_is_no_rack_and_costs_few_measurements() -> None:
 
 def test_each_rack_sums_first_and_one_gradient_crosses_each_way() -> None:
     hosts = [HostRates(link_bytes_per_s=100, rack=rack, uplink_bytes_per_s=10) for rack in (0, 0, 1, 1, 1, 0)]
-    placement = place_in_racks(hosts, Volume(raw_bytes=50, push_bytes=(50,) * 5, reply_bytes=50))
+    placement = place_in_racks(hosts, Volume(raw_bytes=50, push_bytes=(50,) * 5, response_bytes=50))
     assert isinstance(placement, RackPlacement)
     assert placement.racks == ((0, 1, 5), (2, 3, 4))
     assert placement.seconds == pytest.approx(50 / 10)
 
 
 def test_servers_behind_an_uplink_add_no_more_than_it_carries() -> None:
-    volume = Volume(raw_bytes=50, push_bytes=(50,) * 4, reply_bytes=50)
+    volume = Volume(raw_bytes=50, push_bytes=(50,) * 4, response_bytes=50)
     hosts = [HostRates(link_bytes_per_s=100, rack=rack, uplink_bytes_per_s=10) for rack in (0, 0, 0, 0, 1, 1)]
     assert place_in_racks(hosts, volume) == place_chunks(
         [HostRates(link_bytes_per_s=r) for r in [100] * 4 + [5] * 2], volume
@@ -75,7 +75,7 @@ def test_racks_among_many_hosts_take_few_measurements() -> None:
 
 @pytest.mark.parametrize("num_nodes", [33, 1000, 4000])
 def test_many_hosts_reduce_in_sections_of_bounded_size(num_nodes: int) -> None:
-    volume = Volume(raw_bytes=50, push_bytes=(50,) * num_nodes, reply_bytes=50)
+    volume = Volume(raw_bytes=50, push_bytes=(50,) * num_nodes, response_bytes=50)
     placement = place_in_racks([HostRates(link_bytes_per_s=100)] * (num_nodes + 2), volume)
     assert isinstance(placement, RackPlacement)
     assert sorted(host for rack in placement.racks for host in rack) == list(range(num_nodes + 2))

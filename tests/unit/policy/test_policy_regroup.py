@@ -8,7 +8,7 @@ import math
 import pytest
 
 from hpcps.core.config import GroupingConfig
-from hpcps.core.plan import Group, Grouping
+from hpcps.core.layout import Group, Grouping
 from hpcps.errors import PlanError
 from hpcps.policy.capacity import CapacityFit
 from hpcps.policy.cost_model import WorkerFacts

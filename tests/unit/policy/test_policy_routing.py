@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from hpcps.core.plan import Piece, Route, Shard, TensorSpec
+from hpcps.core.layout import Piece, Route, Shard, TensorSpec
 from hpcps.core.units import GiB, KiB, MiB
 from hpcps.errors import ConfigError, DataError, PlanError
 from hpcps.policy.routing import HELD_COPIES, PlaceShards, even_rates, shard_size

@@ -12,13 +12,22 @@ from hypothesis import strategies as st
 
 from hpcps.errors import ProtocolError
 from hpcps.protocol.batch_messages import AssignmentRequest, BarrierEnter, BarrierLeave, BatchAssignment, LoaderOpen
-from hpcps.protocol.control import Done, EndOfData, Move, Register, RegisterReply, RouteChange, ServerFacts, SyncLevel
+from hpcps.protocol.control import (
+    Done,
+    EndOfData,
+    Move,
+    Register,
+    RegisterResponse,
+    RouteChange,
+    ServerFacts,
+    SyncLevel,
+)
 from hpcps.protocol.control_base import MESSAGE_TYPES, ControlMessage, Sender
 from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
 
 MESSAGES: list[ControlMessage] = [
     Register(rank=1, digest="ab-cd", route="{}", tensors="[]", rules=['"ü\\"']),
-    RegisterReply(refusal=""),
+    RegisterResponse(refusal=""),
     LoaderOpen(rank=1, loader=0, num_samples=10, global_batch=4, trains=True),
     AssignmentRequest(
         rank=1,
@@ -83,7 +92,7 @@ def test_other_bytes_are_refused(data: bytes) -> None:
         ["Done", {"rank": 1.0}],
         ["Done", {"rank": "1"}],
         ["Done", ["rank"]],
-        ["RegisterReply", {"refusal": None}],
+        ["RegisterResponse", {"refusal": None}],
     ],
 )
 def test_other_values_are_refused(value: object) -> None:

@@ -20,7 +20,7 @@ from hpcps.worker.state_machine import WorkerProtocol
 @pytest.mark.parametrize(
     ("staleness", "num_groups", "updates"), [([4, 4, 40], 4, 4), ([100] * 3, 4, 12), ([0] * 3, 4, 0), ([1] * 3, 1, 0)]
 )
-def test_a_reply_is_ahead_by_the_usual_staleness(staleness: list[int], num_groups: int, updates: float) -> None:
+def test_a_response_is_ahead_by_the_usual_staleness(staleness: list[int], num_groups: int, updates: float) -> None:
     lookahead = Lookahead()
     for each in staleness:
         lookahead.note_push(each, num_groups=num_groups)

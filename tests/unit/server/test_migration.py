@@ -27,7 +27,7 @@ from hpcps.core.config import (
     StalenessConfig,
     WindowConfig,
 )
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.errors import ConfigError
 from hpcps.runtime.job import Job
 from hpcps.server.actions import Action
@@ -184,7 +184,7 @@ def test_groups_and_shards_change_at_once(wandering: None, monkeypatch: pytest.M
         sync_mode="hybrid",
         sync_group_size=2,
         heterogeneous=True,
-        partition=PartitionConfig(min_share=2, max_share=2),
+        partition=PartitionConfig(min_batch_size=2, max_batch_size=2),
         window=WindowConfig(quorum_frac=0.5, deadline="fixed", fixed_s=0.001),
         staleness=StalenessConfig(decay="none"),
     )

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from hpcps.compression.accumulator import Accumulator
-from hpcps.core.plan import Piece, Shard, TensorSpec
+from hpcps.core.layout import Piece, Shard, TensorSpec
 from hpcps.errors import ProtocolError
 from hpcps.protocol.update_rule import Rule, RuleSpec
 from hpcps.torch.server.rules import ELEMENTWISE, describe_optimizer, make_rule

@@ -13,14 +13,14 @@ from hpcps import kernels
 from hpcps.comm.channel import Push, RequestHandle
 from hpcps.core.codecs import Codec, CodecSpec
 from hpcps.core.config import StalenessConfig, WindowConfig
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.kernels import RealArray
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy
 from hpcps.protocol.messages import FrameShape, Kind, PushHeader
 from hpcps.protocol.update_rule import Rule
 from hpcps.server import agreement
-from hpcps.server.actions import Accumulate, Close, Load, Reply
+from hpcps.server.actions import Accumulate, Close, Load, Response
 from hpcps.server.agreement import AgreementMeter
 from hpcps.server.load import LoadMeter
 from hpcps.server.shard_store import ShardStore
@@ -280,8 +280,8 @@ def served(num_windows: int) -> tuple[list[RealArray], LoadMeter]:
                 store.close(action)
             elif isinstance(action, Load):
                 store.load(action)
-            elif isinstance(action, Reply):
-                store.reply(action)
+            elif isinstance(action, Response):
+                store.respond(action)
 
     push(header(0, clock=0), as_bytes(np.zeros(NUMEL)))
     assert meter.report(0, [0]) is None

@@ -7,12 +7,12 @@ import dataclasses
 import pytest
 
 from hpcps.core.config import StalenessConfig, WindowConfig
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.errors import ProtocolError
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy
 from hpcps.protocol.messages import Kind, PushHeader
-from hpcps.server.actions import Accumulate, Action, Close, Load, Reject, Reply
+from hpcps.server.actions import Accumulate, Action, Close, Load, Reject, Response
 from hpcps.server.state_machine import ServerProtocol
 
 WINDOW = WindowConfig(quorum_frac=0.5, deadline="fixed", fixed_s=1.0)
@@ -43,7 +43,7 @@ def server(
         init = dataclasses.replace(push("-", 0, 0), kind=Kind.INIT, key=key, weight=0.0)
         assert protocol.on_push(init, f"init{key}", now_s=0.0) == [
             Load(key, f"init{key}", 0),
-            Reply(key, 0, ((1, 0),), Kind.INIT),
+            Response(key, 0, ((1, 0),), Kind.INIT),
         ]
     return protocol
 
@@ -85,7 +85,7 @@ def push(
 def short(actions: list[Action]) -> list[tuple[object, ...]]:
     """Actions as tuples one can read: add token weight, close version total scale pushes, tell clocks, no token.
 
-    The sender of group 0 is rank 1, and so on: replies are told by group.
+    The sender of group 0 is rank 1, and so on: responses are told by group.
     """
     lines: list[tuple[object, ...]] = []
     for action in actions:
@@ -93,7 +93,7 @@ def short(actions: list[Action]) -> list[tuple[object, ...]]:
             lines.append(("add", action.token, action.weight))
         elif isinstance(action, Close):
             lines.append(("close", action.version, action.total_weight, action.step_frac, action.num_pushes))
-        elif isinstance(action, Reply):
+        elif isinstance(action, Response):
             lines.append(("tell", action.version, tuple(sorted((rank - 1, clock) for rank, clock in action.to))))
         elif isinstance(action, Reject):
             lines.append(("no", action.token, action.reason))
@@ -347,7 +347,7 @@ def test_who_asks_is_answered_at_once_and_changes_nothing() -> None:
     protocol.on_push(push("a", 0, 1), "a1", now_s=0.0)
     question = dataclasses.replace(push("b", 1, 7, groups=5), kind=Kind.ASK, weight=0.0, payload_bytes=0)
     for _ in range(2):
-        assert protocol.on_push(question, "q", now_s=0.0) == [Reply(0, 0, ((2, 7),), Kind.ASK)]
+        assert protocol.on_push(question, "q", now_s=0.0) == [Response(0, 0, ((2, 7),), Kind.ASK)]
     assert short(protocol.on_push(push("b", 1, 1), "b1", now_s=0.0))[-1] == ("tell", 1, ((0, 1), (1, 1)))
 
 

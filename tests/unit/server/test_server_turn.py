@@ -9,7 +9,7 @@ import pytest
 
 from hpcps.comm.channel import BulkMessage, Control, Event, Push
 from hpcps.core.config import RunConfig
-from hpcps.core.plan import Roles
+from hpcps.core.layout import Roles
 from hpcps.errors import ProtocolError
 from hpcps.protocol.control import EndOfData
 from hpcps.protocol.control_wire import encode_control
@@ -56,6 +56,6 @@ def test_frames_of_the_same_turn_are_queued_from_its_start(events: list[Event], 
 def test_a_shard_before_there_is_a_plan_is_refused() -> None:
     loop = loop_of([BulkMessage(0, b"\x01{}", NOTHING)])
     with pytest.raises(
-        ProtocolError, match="cannot accept a bulk message from rank 0: rank 1 has no plan yet; run the same"
+        ProtocolError, match="cannot accept a bulk message from rank 0: rank 1 has no shard layout yet; run the same"
     ):
         loop.turn()

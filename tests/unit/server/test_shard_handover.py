@@ -9,12 +9,12 @@ import msgspec
 import pytest
 
 from hpcps.core.config import StalenessConfig, WindowConfig
-from hpcps.core.plan import Shard
+from hpcps.core.layout import Shard
 from hpcps.errors import ProtocolError
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy
 from hpcps.protocol.messages import Kind, PushHeader
-from hpcps.server.actions import Accumulate, Action, Close, Load, Reject, Reply
+from hpcps.server.actions import Accumulate, Action, Close, Load, Reject, Response
 from hpcps.server.key_state import KeyState
 from hpcps.server.state_machine import ServerProtocol
 
@@ -67,7 +67,7 @@ def short(actions: list[Action]) -> list[tuple[object, ...]]:
             lines.append(("add", action.token))
         elif isinstance(action, Close):
             lines.append(("close", action.key, action.version, action.total_weight, action.num_pushes))
-        elif isinstance(action, Reply):  # the sender of group 0 is rank 1, and so on
+        elif isinstance(action, Response):  # the sender of group 0 is rank 1, and so on
             to = tuple(sorted((rank - 1, clock) for rank, clock in action.to))
             lines.append(("tell", action.key, action.version, to))
         elif isinstance(action, Load):

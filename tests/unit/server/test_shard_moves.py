@@ -12,7 +12,7 @@ import pytest
 
 from hpcps.comm.channel import Bytes, Message, Push, RequestHandle
 from hpcps.core.config import StalenessConfig, WindowConfig
-from hpcps.core.plan import Piece, Route, Shard, TensorSpec
+from hpcps.core.layout import Piece, Route, Shard, TensorSpec
 from hpcps.errors import ProtocolError
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy
@@ -20,7 +20,7 @@ from hpcps.protocol.control import Move
 from hpcps.protocol.messages import HEADER_BYTES, FrameShape, PushHeader, ResponseHeader
 from hpcps.protocol.messages import Kind as FrameKind
 from hpcps.protocol.update_rule import Rule, RuleSpec
-from hpcps.server.actions import Accumulate, Action, Close, Load, Reply
+from hpcps.server.actions import Accumulate, Action, Close, Load, Response
 from hpcps.server.bulk_messages import BulkKind, ShardArrays, unpack_head, unpack_shard
 from hpcps.server.load import LoadMeter
 from hpcps.server.migration import Migration
@@ -144,8 +144,8 @@ class Server:
                 self.store.accumulate(action)
             elif isinstance(action, Close):
                 self.store.close(action)
-            elif isinstance(action, Reply):
-                self.store.reply(action)
+            elif isinstance(action, Response):
+                self.store.respond(action)
             else:
                 self.store.reject(action)
 

@@ -721,7 +721,7 @@ def test_workers_with_different_models_or_rates_are_refused() -> None:
         model = mlp()
         ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1 * job.rank), model, job)
 
-    with pytest.raises(PlanMismatchError, match="cannot start training: rank 2 has plan .*, rank 1 has"):
+    with pytest.raises(PlanMismatchError, match="cannot start training: rank 2 has shard layout .*, rank 1 has"):
         run_ranks(worker, num_workers=2)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from hpcps.core.plan import Piece, Shard
+from hpcps.core.layout import Piece, Shard
 from hpcps.torch.model.shard_parameters import ShardParameters
 from hpcps.torch.state.parameter_copies import ParameterCopies
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from hpcps.core.plan import Piece, Shard, TensorSpec
+from hpcps.core.layout import Piece, Shard, TensorSpec
 from hpcps.errors import ConfigError, ProtocolError
 from hpcps.protocol.update_rule import RuleSpec
 from hpcps.torch.server.rules import ELEMENTWISE, TorchRule, describe_optimizer, make_rule, num_moments, option_row

@@ -9,7 +9,7 @@ import torch
 from ranks import run_ranks
 
 import hpcps.torch as ht
-from hpcps.core.plan import TensorSpec
+from hpcps.core.layout import TensorSpec
 from hpcps.errors import ConfigError, PlanMismatchError
 from hpcps.runtime.job import Job
 from hpcps.torch.model.sharding import Sharding, choose_servers

@@ -13,7 +13,7 @@ from hpcps.comm.channel import Counters
 from hpcps.compression.costs import Trial
 from hpcps.core.codecs import Codec, CodecSpec
 from hpcps.core.config import CompressionConfig, RunConfig
-from hpcps.core.plan import Piece, Shard
+from hpcps.core.layout import Piece, Shard
 from hpcps.transport.link import LinkUse
 from hpcps.worker import auto_codecs
 from hpcps.worker.encoders import Compression

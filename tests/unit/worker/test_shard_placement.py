@@ -7,7 +7,7 @@ import dataclasses
 import pytest
 
 from hpcps.core.config import CommConfig, CompressionConfig, RoutingConfig, RunConfig
-from hpcps.core.plan import Roles, TensorSpec
+from hpcps.core.layout import Roles, TensorSpec
 from hpcps.errors import ConfigError, PlanError, ProtocolError
 from hpcps.protocol.control import RouteChange, ServerFacts
 from hpcps.worker.placement import check_memory, check_servers, place_shards, rerouted, with_rules

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from hpcps.core.plan import Group, Shard
+from hpcps.core.layout import Group, Shard
 from hpcps.errors import ProtocolError
 from hpcps.protocol.messages import Kind, PushHeader, ResponseHeader
 from hpcps.worker.state_machine import WorkerProtocol, owner_of

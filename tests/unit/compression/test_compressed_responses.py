@@ -21,7 +21,7 @@ from hpcps.core.codecs import Codec
 from hpcps.core.config import CheckpointConfig, CommConfig, CompressionConfig, RoutingConfig, RunConfig, StalenessConfig
 from hpcps.protocol.messages import FULL, Kind, PushHeader, ResponseHeader
 from hpcps.runtime.job import Job
-from hpcps.server.delta_responses import ReplyStreams
+from hpcps.server.delta_responses import ResponseStreams
 from hpcps.worker.pull_responses import PullResponses
 from hpcps.worker.state_machine import WorkerProtocol
 
@@ -34,13 +34,13 @@ MASTERS = np.random.default_rng(0).standard_normal((200, NUMEL), np.float32).cum
 """By version."""
 
 
-def server_of(codec: Codec = Codec.INT8, memory: int = 0) -> ReplyStreams:
-    streams = ReplyStreams(lambda: memory)
+def server_of(codec: Codec = Codec.INT8, memory: int = 0) -> ResponseStreams:
+    streams = ResponseStreams(lambda: memory)
     streams.note_push(dataclasses.replace(PUSH, codec=codec))
     return streams
 
 
-def reply(streams: ReplyStreams, version: int, *, clock: int = 0) -> tuple[bytes, np.ndarray]:
+def respond(streams: ResponseStreams, version: int, *, clock: int = 0) -> tuple[bytes, np.ndarray]:
     """With a clock: to a refused push, of a version that was sent before."""
     body = streams.encode(0, 1, MASTERS[version], version=version, is_new=not clock)
     header = ResponseHeader(
@@ -54,16 +54,14 @@ def reply(streams: ReplyStreams, version: int, *, clock: int = 0) -> tuple[bytes
     return header.pack(), body.data.view(np.uint8)
 
 
-def held_after(replies: Any, *, takes_each: bool = True) -> np.ndarray:
+def held_after(sent: Any, *, takes_each: bool = True) -> np.ndarray:
     responses, out, released = PullResponses(WorkerProtocol(1, num_keys=1), num_keys=1), np.zeros(NUMEL, np.float32), []
-    for head, body in replies:
+    for head, body in sent:
         responses.add(PullResponse(0, head, body, lambda: released.append(1)))
         if takes_each:
             responses.take_newest(0, out, kind=Kind.GRADIENT, clock=0)
-    assert responses.take_newest(
-        0, out, kind=Kind.GRADIENT, clock=max(ResponseHeader.unpack(h).clock for h, _ in replies)
-    )
-    assert len(released) == len(replies)
+    assert responses.take_newest(0, out, kind=Kind.GRADIENT, clock=max(ResponseHeader.unpack(h).clock for h, _ in sent))
+    assert len(released) == len(sent)
     return out
 
 
@@ -71,26 +69,26 @@ def held_after(replies: Any, *, takes_each: bool = True) -> np.ndarray:
     ("codec", "frac"),
     [(Codec.INT8, 0.251), (Codec.TOPK, 0.251), (Codec.ONEBIT, 0.251), (Codec.FP16, 0.5), (Codec.NONE, 1)],
 )
-def test_the_error_stays_that_of_one_reply(codec: Codec, frac: float) -> None:
+def test_the_error_stays_that_of_one_response(codec: Codec, frac: float) -> None:
     streams = server_of(codec)
-    replies = [reply(streams, version) for version in range(1, 200)]
-    assert [body.size / (4 * NUMEL) for _, body in replies] == pytest.approx([1] + [frac] * 198, abs=1e-3)
-    assert np.abs(held_after(replies) - MASTERS[199]).max() <= (frac < 1) * 2**-5
+    sent = [respond(streams, version) for version in range(1, 200)]
+    assert [body.size / (4 * NUMEL) for _, body in sent] == pytest.approx([1] + [frac] * 198, abs=1e-3)
+    assert np.abs(held_after(sent) - MASTERS[199]).max() <= (frac < 1) * 2**-5
 
 
 @pytest.mark.parametrize("takes_each", [False, True])
 def test_any_order_of_arrival_gives_the_same_values_also_across_a_migration(takes_each: bool) -> None:
     first, second = server_of(), server_of()
-    replies = [
-        reply(first, 1),
-        reply(first, 2),
-        reply(first, 4),
-        reply(second, 4, clock=5),
-        reply(second, 6),
-        reply(second, 7),
+    sent = [
+        respond(first, 1),
+        respond(first, 2),
+        respond(first, 4),
+        respond(second, 4, clock=5),
+        respond(second, 6),
+        respond(second, 7),
     ]
-    expected = held_after(replies[3:])
-    for order in itertools.permutations(replies):
+    expected = held_after(sent[3:])
+    for order in itertools.permutations(sent):
         assert np.array_equal(held_after(order, takes_each=takes_each), expected)
 
 
@@ -100,8 +98,8 @@ def test_a_difference_that_overtook_its_base_is_no_answer_yet() -> None:
         PullResponses(WorkerProtocol(1, num_keys=1), num_keys=1),
         np.zeros(NUMEL, np.float32),
     )
-    reply(streams, 1)
-    responses.add(PullResponse(0, *reply(streams, 2)))
+    respond(streams, 1)
+    responses.add(PullResponse(0, *respond(streams, 2)))
     assert not responses.take_newest(0, out, kind=Kind.GRADIENT, clock=2)
     assert not responses.take(0, out, clock=2)
     assert not out.any()
@@ -110,18 +108,18 @@ def test_a_difference_that_overtook_its_base_is_no_answer_yet() -> None:
 @pytest.mark.parametrize("change", [{"kind": Kind.ASK}, {"kind": Kind.INIT}, {"generation": 1}, {"codec": Codec.NONE}])
 def test_full_values_follow_whatever_breaks_a_stream(change: dict[str, Any]) -> None:
     streams = server_of()
-    replies = [reply(streams, 1), reply(streams, 2)]
+    sent = [respond(streams, 1), respond(streams, 2)]
     streams.note_push(dataclasses.replace(PUSH, **change))
-    assert np.array_equal(held_after([*replies, reply(streams, 3)]), MASTERS[3])
+    assert np.array_equal(held_after([*sent, respond(streams, 3)]), MASTERS[3])
 
 
 def test_values_that_are_not_finite_and_a_server_without_memory_send_full_values() -> None:
     streams = server_of()
-    reply(streams, 1)
+    respond(streams, 1)
     assert streams.encode(0, 1, np.full(NUMEL, np.inf, np.float32), version=2, is_new=True).base_version == FULL
-    assert np.array_equal(held_after([reply(streams, 3)]), MASTERS[3])
+    assert np.array_equal(held_after([respond(streams, 3)]), MASTERS[3])
     small = server_of(memory=4 * NUMEL)
-    assert [reply(small, version)[1].size for version in (1, 2)] == [4 * NUMEL] * 2
+    assert [respond(small, version)[1].size for version in (1, 2)] == [4 * NUMEL] * 2
 
 
 # --- whole jobs --------------------------------------------------------------------------------------------
@@ -148,14 +146,14 @@ def train(job: Job) -> tuple[torch.Tensor, torch.Tensor, np.ndarray]:
     )
 
 
-def config_of(replies: str, **settings: Any) -> RunConfig:
-    compression = CompressionConfig(rules=("*=int8",), replies=replies)
+def config_of(setting: str, **settings: Any) -> RunConfig:
+    compression = CompressionConfig(rules=("*=int8",), responses=setting)
     return RunConfig(compression=compression, comm=CommConfig(shard_bytes=2048), optimizer_on="servers", **settings)
 
 
 @pytest.mark.parametrize("overlap", [0, 1])
 @pytest.mark.parametrize("moves", [False, True])
-def test_master_weights_are_those_of_full_replies(overlap: int, moves: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_master_weights_are_those_of_full_responses(overlap: int, moves: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(WHERE, Wander)
     settings = {"overlap": overlap, "routing": RoutingConfig(move=moves, interval_steps=5)}
     options = {
@@ -163,7 +161,7 @@ def test_master_weights_are_those_of_full_replies(overlap: int, moves: bool, mon
         "num_servers": 2,
         "faults": Faults(seed=1, delay_s=0.001, drop_frac=0.2, repeat_frac=0.2),
     }
-    full, got = (run_ranks(train, config=config_of(replies, **settings), **options) for replies in ("off", "on"))
+    full, got = (run_ranks(train, config=config_of(setting, **settings), **options) for setting in ("off", "on"))
     for seen, final, _ in got.results:
         assert torch.equal(final, full.results[0][1])
         assert torch.equal(seen, got.results[0][0]), "members compute on the same values"

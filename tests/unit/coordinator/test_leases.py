@@ -1,4 +1,4 @@
-"""Workers that follow a plan train on the same batches as workers that request each one."""
+"""Workers that hold a lease train on the same batches as workers that request each one."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from hpcps.runtime.job import Job
 NUM_SAMPLES, BATCH = 12 * 40 + 5, 12
 
 
-def config_of(plan_steps: int = 8, **settings: Any) -> RunConfig:
-    return RunConfig(data=DataConfig(plan_steps=plan_steps), **settings)
+def config_of(lease_steps: int = 8, **settings: Any) -> RunConfig:
+    return RunConfig(data=DataConfig(lease_steps=lease_steps), **settings)
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def train(job: Job, *, stop: int | None = None, **loading: Any) -> tuple[torch.T
 
 @pytest.mark.parametrize("stop", [None, 19, 26])
 @pytest.mark.parametrize("prefetch_steps", [1, 2, 5])
-def test_a_plan_changes_only_the_number_of_requests(
+def test_a_lease_changes_only_the_number_of_requests(
     stop: int | None, prefetch_steps: int, requests: list[AssignmentRequest], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     counts, on_done = [], CoordinatorService.on_done
@@ -58,9 +58,9 @@ def test_a_plan_changes_only_the_number_of_requests(
         CoordinatorService, "on_done", lambda self, done: counts.append(self.state.num_batches) or on_done(self, done)
     )
     found = []
-    for plan_steps in (1, 16):
+    for lease_steps in (1, 16):
         requests.clear()
-        config = RunConfig(data=DataConfig(plan_steps=plan_steps, prefetch_steps=prefetch_steps))
+        config = RunConfig(data=DataConfig(lease_steps=lease_steps, prefetch_steps=prefetch_steps))
         results = run_ranks(lambda job: train(job, stop=stop), num_workers=3, config=config).results
         found.append(([batches for _, batches in results], counts[-1], len(requests)))
     assert found[0][:2] == found[1][:2]
@@ -89,7 +89,7 @@ def test_a_worker_that_leaves_alone_is_named_although_the_others_do_not_ask() ->
         run_ranks(lambda job: train(job, stop=20 if job.is_first else None), num_workers=3, config=config_of(32))
 
 
-def test_a_checkpoint_ends_a_plan_and_resumes(tmp_path: Path) -> None:
+def test_a_checkpoint_ends_a_lease_and_resumes(tmp_path: Path) -> None:
     config = config_of(32, checkpoint=CheckpointConfig(dir=str(tmp_path), every="27", keep=9))
     whole = run_ranks(train, num_workers=3, config=config).results
     first, *later = sorted(tmp_path.glob("step-*"))
@@ -101,7 +101,7 @@ def test_a_checkpoint_ends_a_plan_and_resumes(tmp_path: Path) -> None:
     assert resumed[0][0].tolist() == [-2.0] * NUM_SAMPLES
 
 
-def test_a_bound_on_leads_that_begins_during_a_plan_holds_nobody_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_bound_on_leads_that_begins_during_a_lease_holds_nobody_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     def level(_: object, request: AssignmentRequest, **__: object) -> int | None:
         return 2 if request.index > 12 else None
 
@@ -110,7 +110,7 @@ def test_a_bound_on_leads_that_begins_during_a_plan_holds_nobody_for_ever(monkey
     assert [len(batches) for _, batches in results] == [82] * 4
 
 
-def test_a_worker_that_runs_out_of_memory_loses_at_most_one_plan() -> None:
+def test_a_worker_that_runs_out_of_memory_loses_at_most_one_lease() -> None:
     def lose(job: Job) -> int:
         model, num_failed = torch.nn.ParameterList([torch.zeros(60 * 200)]), 0
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1.0), model, job, loss="sum")

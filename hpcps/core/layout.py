@@ -1,4 +1,4 @@
-"""Plans as frozen values with a digest: roles, shards, routes and groups. The policies create them.
+"""The layout of a job as frozen values with a digest: roles, shards, routes and groups. The policies create them.
 
 A flat space is the concatenation, in registration order, of the trainable tensors that have the same wire dtype, codec
 rule, pinned server (usually none) and optimizer. A shard is one range of a flat space. It is the unit of all-reduce,
@@ -206,9 +206,9 @@ class Grouping:
         return {rank: group for group in self.groups for rank in group.workers}
 
 
-def digest(plan: object) -> str:
-    """Hash a plan (any dataclass of this module) so that ranks can compare it."""
-    if not dataclasses.is_dataclass(plan) or isinstance(plan, type):
-        raise PlanError(f"cannot hash {type(plan).__name__}: need a plan value; pass a dataclass of hpcps.core.plan")
-    text = json.dumps(dataclasses.asdict(plan), sort_keys=True, separators=(",", ":"))
+def digest(value: object) -> str:
+    """Hash any dataclass of this module so that ranks can compare it."""
+    if not dataclasses.is_dataclass(value) or isinstance(value, type):
+        raise PlanError(f"cannot hash {type(value).__name__}: need a dataclass of hpcps.core.layout")
+    text = json.dumps(dataclasses.asdict(value), sort_keys=True, separators=(",", ":"))
     return hashlib.sha256(text.encode()).hexdigest()[:16]

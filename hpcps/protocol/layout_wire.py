@@ -1,4 +1,4 @@
-"""The JSON form of the plan, used on the wire and in checkpoints, and the frame sizes that follow from the plan."""
+"""The JSON form of the shard layout, used on the wire and in checkpoints, and the frame sizes that it implies."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TypeVar
 
 import msgspec
 
-from hpcps.core.plan import Route, Shard, TensorSpec
+from hpcps.core.layout import Route, Shard, TensorSpec
 from hpcps.errors import ProtocolError
 from hpcps.protocol.messages import FrameShape
 from hpcps.protocol.update_rule import RuleSpec

@@ -6,10 +6,10 @@ import json
 
 import pytest
 
-from hpcps.core.plan import Piece, Route, Shard, TensorSpec
+from hpcps.core.layout import Piece, Route, Shard, TensorSpec
 from hpcps.errors import ProtocolError
+from hpcps.protocol.layout_wire import frame_shape, route_from_json, tensors_from_json, to_json
 from hpcps.protocol.messages import FrameShape
-from hpcps.protocol.plan_wire import frame_shape, route_from_json, tensors_from_json, to_json
 from hpcps.protocol.update_rule import RuleSpec
 
 TENSORS = (

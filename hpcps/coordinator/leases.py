@@ -1,10 +1,10 @@
 """Decides how many batches one assignment covers, so that the workers of a large job need not ask for each.
 
-A plan fixes the next batches. That delays the reaction to a change of speed or to a signal, so it lasts at most
-`MAX_PLAN_S`. The workers' plans end at different batches, which spreads their requests evenly over the steps.
-At the start of an epoch all ask together, so the first plans are short.
+A lease fixes the next batches. That delays the reaction to a change of speed or to a signal, so it lasts at most
+`MAX_LEASE_S`. The workers' leases end at different batches, which spreads their requests evenly over the steps.
+At the start of an epoch all ask together, so the first leases are short.
 
-A small DDP job gets plans too if its steps are short, because a request then costs a noticeable part of a step.
+A small DDP job gets leases too if its steps are short, because a request then costs a noticeable part of a step.
 """
 
 from __future__ import annotations
@@ -13,37 +13,37 @@ import math
 from collections.abc import Sequence
 
 from hpcps.coordinator.batches import Loader
-from hpcps.core.config import MAX_PLAN_STEPS, RunConfig
+from hpcps.core.config import MAX_LEASE_STEPS, RunConfig
 from hpcps.protocol.batch_messages import AssignmentRequest
 
-__all__ = ["Plans"]
+__all__ = ["Leases"]
 
-MAX_PLAN_S = 8.0
+MAX_LEASE_S = 8.0
 """Well within the 30 s that Slurm leaves between its signal and the kill."""
 WORKERS_PER_STEP = 16
-"""By default, plans are so long that about this many end in each step."""
+"""By default, leases are so long that about this many end in each step."""
 _PAUSE_STEPS = 8
-SHORT_PLAN_S = 0.4
-SHORT_PLAN_STEPS = 8
-"""Bounds on the plans of a small DDP job."""
+SHORT_LEASE_S = 0.4
+SHORT_LEASE_STEPS = 8
+"""Bounds on the leases of a small DDP job."""
 
 
-class Plans:
-    """The plan lengths of a job.
+class Leases:
+    """The lease lengths of a job.
 
     Args:
         config: the run's settings.
         workers: world ranks of the workers.
 
     Attributes:
-        max_steps: the longest plan in batches; below 2, only DDP scripts get plans.
+        max_steps: the longest lease in batches; below 2, only DDP scripts get leases.
     """
 
     def __init__(self, config: RunConfig, workers: Sequence[int]) -> None:
-        wanted = config.data.plan_steps or min(MAX_PLAN_STEPS, len(workers) // WORKERS_PER_STEP)
+        wanted = config.data.lease_steps or min(MAX_LEASE_STEPS, len(workers) // WORKERS_PER_STEP)
         self.max_steps = 0 if config.capacity.probe else wanted
-        self._has_short_plans = not (config.capacity.probe or config.data.plan_steps)
-        self._first_short_step = config.capacity.settle_steps + SHORT_PLAN_STEPS
+        self._has_short_leases = not (config.capacity.probe or config.data.lease_steps)
+        self._first_short_step = config.capacity.settle_steps + SHORT_LEASE_STEPS
         self._phases = {rank: index for index, rank in enumerate(workers)}
         self._previous: dict[int, tuple[int, int, int, float]] = {}
         """Of each worker's previous request: the loader, the epoch, the finished batches, and the time."""
@@ -52,10 +52,10 @@ class Plans:
 
     def are_used(self, loader: Loader) -> bool:
         """Whether a loader's assignments may cover several batches."""
-        return self.max_steps > 1 or (loader.is_script and self._has_short_plans)
+        return self.max_steps > 1 or (loader.is_script and self._has_short_leases)
 
     def note_memory(self, request: AssignmentRequest, *, step: int) -> None:
-        """After a worker's memory cap has fallen, grant no plans for a while: it may have to fall again."""
+        """After a worker's memory cap has fallen, grant no leases for a while: it may have to fall again."""
         if request.max_samples:
             before, self._caps[request.rank] = self._caps.get(request.rank, math.inf), request.max_samples
             if request.max_samples < before:
@@ -70,7 +70,7 @@ class Plans:
         step_s = max((request.sent_s - sent_s) / (request.done - done), 1e-9)
         if self.max_steps < 2:
             # Powers of two end together, so the diagnosis gets the same steps from all workers.
-            length = 1 << int(math.log2(max(1.0, min(SHORT_PLAN_STEPS, SHORT_PLAN_S / step_s))))
+            length = 1 << int(math.log2(max(1.0, min(SHORT_LEASE_STEPS, SHORT_LEASE_S / step_s))))
             return -(request.index + 1) % length if step >= self._first_short_step else 0
-        length = int(min(self.max_steps, 2 * request.done, MAX_PLAN_S / step_s))
+        length = int(min(self.max_steps, 2 * request.done, MAX_LEASE_S / step_s))
         return -(request.index + 1 + self._phases[request.rank]) % length if length > 1 else 0
