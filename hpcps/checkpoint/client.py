@@ -110,7 +110,8 @@ class CheckpointClient(LoopHooks):
 
     def configure(self, directory: str, *, every: str, keep: int, objects: dict[str, Any]) -> None:
         """Apply the arguments of ``job.checkpoint`` where the run's settings have their defaults."""
-        given, default = self.config, CheckpointConfig()
+        given = self.config
+        default = CheckpointConfig()
         directory = choose_directory(given, directory, is_open=self._started, warns=self._is_first)
         self.config = dataclasses.replace(
             given,
@@ -129,7 +130,8 @@ class CheckpointClient(LoopHooks):
             ConfigError: the checkpoint belongs to another model, or an object cannot be saved.
             DataError: it lies in the middle of an epoch of other data.
         """
-        config, control = self.config, self._client.control
+        config = self.config
+        control = self._client.control
         if self._started or not config.dir or self.state is None:
             return False
         self.state.start()
@@ -155,7 +157,9 @@ class CheckpointClient(LoopHooks):
             self.state.check_savable()
             self._data.start({}, ())
             return False
-        self._first_epochs, self._skips, self._first_loader = found.epochs, found.num_repeated, found.first_loader
+        self._first_epochs = found.epochs
+        self._skips = found.num_repeated
+        self._first_loader = found.first_loader
         self._cursors = found.cursors
         saved = self.state.restore(found.script_state)
         self._data.start(saved.get("data", {}), found.cursors)
@@ -298,7 +302,8 @@ class CheckpointClient(LoopHooks):
 
     def _query(self, *, final: bool) -> SaveDecision:
         """Ask the coordinator whether, and where, to save between two epochs or at the end of training."""
-        control, num_steps = self._client.control, self._loop.metrics.num_steps
+        control = self._client.control
+        num_steps = self._loop.metrics.num_steps
         control.send_to_coordinator(
             SaveQuery(rank=self._client.rank, index=self._num_queries, num_steps=num_steps, is_final=final)
         )
@@ -335,7 +340,8 @@ class CheckpointClient(LoopHooks):
 
         No push may be outstanding. ``data`` is None to cancel the checkpoint, as in the middle of a step.
         """
-        client, compression = self._client, self._client.compression
+        client = self._client
+        compression = self._client.compression
         bodies: list[dict[str, Array]] = [{} for _ in client.roles.servers]
         for shard in client.route.shards:
             residual = (

@@ -90,7 +90,8 @@ class CheckpointCoordinator(CheckpointHook):
 
     def register(self, handlers: Handlers) -> None:
         """Register the handlers of checkpoint messages to the coordinator."""
-        machine, run = self._machine, self._run
+        machine = self._machine
+        run = self._run
         handlers.on_control(ResumeRequest, lambda message: run(machine.on_resume_request(message)))
         handlers.on_control(LoadResult, lambda message: run(machine.on_load_result(message, now_s=time.monotonic())))
         handlers.on_control(FileWritten, lambda message: run(machine.on_file_written(message, now_s=time.monotonic())))
@@ -126,12 +127,15 @@ class CheckpointCoordinator(CheckpointHook):
         """Report a finished commit, and begin the final checkpoint once it is due."""
         machine = self._machine
         if self._commit is not None and self._commit.done():
-            commit, self._commit = self._commit, None
+            commit = self._commit
+            self._commit = None
             try:
-                path, problem = str(commit.result()), ""
+                path = str(commit.result())
+                problem = ""
                 logger.info("checkpoint: %s", path)
             except (OSError, StorageError) as error:
-                path, problem = "", str(error)
+                path = ""
+                problem = str(error)
             self._run(machine.on_committed(path, problem=problem, now_s=time.monotonic()))
         self._run(machine.on_poll())
         if machine.final_save_is_due and not self._service.migrating:
@@ -209,7 +213,8 @@ class CheckpointCoordinator(CheckpointHook):
             )
         if memory_dir:
             directory.remove_partial()
-        self._directory, self._stop_file = directory, StopFile(directory.path)
+        self._directory = directory
+        self._stop_file = StopFile(directory.path)
         self._stop_file.poll()  # an existing stop file was meant for an earlier attempt
         return self._machine.on_opened(str(directory.path), memory_dir=memory_dir, now_s=time.monotonic())
 
@@ -223,7 +228,8 @@ class CheckpointCoordinator(CheckpointHook):
         return self._machine.on_inspected(self.reader.metadata["num_batches"])
 
     def _resume(self, path: Path) -> None:
-        reader, self.reader = self.reader, None
+        reader = self.reader
+        self.reader = None
         assert reader is not None
         sys.stderr.write(f"hpcps: resuming from {path}, after {reader.metadata['num_batches']} global batches\n")
         for rank, response in zip(

@@ -35,7 +35,8 @@ class DataRecord:
         Raises:
             DataError: the job resumes in the middle of an epoch of a loader whose samples have changed.
         """
-        self._saved, self._cursors = saved, cursors
+        self._saved = saved
+        self._cursors = cursors
         for index in self._loaders:
             self._compare(index, is_redrawn=False)
 
@@ -62,7 +63,8 @@ class DataRecord:
         """Record the order of a pass. If it ``resumes`` in the middle, compare that with the saved one."""
         if (source := self._sources.get(index)) is None:
             return
-        new, old = self._loaders[index], (self._saved or {}).get(index, {})
+        new = self._loaders[index]
+        old = (self._saved or {}).get(index, {})
         new["order"] = source.digest_order() + source.digest_data()
         is_reported = any(old.get(name) != new.get(name) for name in ("global_batch", "samples"))
         if resumes and not is_reported and old.get("order", new["order"]) != new["order"]:
@@ -72,7 +74,9 @@ class DataRecord:
             )
 
     def _compare(self, index: int, *, is_redrawn: bool) -> None:
-        new, old, source = self._loaders[index], (self._saved or {}).get(index), self._sources.get(index)
+        new = self._loaders[index]
+        old = (self._saved or {}).get(index)
+        source = self._sources.get(index)
         new["samples"] = source.digest_data() if source is not None else ""
         if old is None:
             return

@@ -60,7 +60,8 @@ def join_states(
         model.update(extra)
     moments = join_optimizer_state(states_by_key, tensors, dict(enumerate(shapes)))
     optimizers: States = []
-    first, rests = 0, found.get("on_workers", {}).get("optimizers")
+    first = 0
+    rests = found.get("on_workers", {}).get("optimizers")
     for numbers, groups in zip(found["numbers"], found["groups"], strict=True):
         state = {number: moments[tensor] for tensor, number in enumerate(numbers, first) if tensor in moments}
         rest = rests[len(optimizers)] if rests else {}

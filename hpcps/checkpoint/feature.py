@@ -43,7 +43,9 @@ class CheckpointFeature(Feature):
     def __init__(self, context: ServerContext, hooks: Sequence[SnapshotHook]) -> None:
         self._context = context
         self._hooks = hooks
-        config, hosts, handlers = context.config, context.hosts, context.handlers
+        config = context.config
+        hosts = context.hosts
+        handlers = context.handlers
         holders = [find_holders(server, hosts, config.checkpoint.replicas) for server in range(len(hosts))]
         self._replicas = ReplicaStore(context.channel, server=context.index, holders=holders[context.index])
         self._writer: CheckpointWriter | None = None
@@ -95,7 +97,8 @@ class CheckpointFeature(Feature):
     def before_sleep(self) -> float:
         """Forward a signal to the coordinator; a server that is saving sleeps little or not at all."""
         if interrupts.name:
-            rank, interrupts.name = self._context.channel.rank, ""
+            rank = self._context.channel.rank
+            interrupts.name = ""
             self._context.send_to_coordinator(StopRequest(rank=rank, reason=f"a signal at rank {rank}"))
         if not self.busy:
             return math.inf

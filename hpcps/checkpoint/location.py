@@ -58,7 +58,8 @@ def write_record(config: CheckpointConfig, *, resumed: bool) -> None:
     """Record the directory that a job has opened, and warn if a requeued job has left its checkpoints behind."""
     if not config.default_dir:
         return
-    before, attempt = read_record(config), os.environ.get("SLURM_RESTART_COUNT", "0")
+    before = read_record(config)
+    attempt = os.environ.get("SLURM_RESTART_COUNT", "0")
     if config.dir == config.default_dir and not before.directory:
         return
     started_over = not resumed and before.directory not in ("", config.dir) and before.attempt != attempt

@@ -151,7 +151,8 @@ class DirectoryLock:
         before: _Lease | None = None
         is_announced = False
         while not self._create():
-            now_s, lease = time.monotonic(), self._read_other()
+            now_s = time.monotonic()
+            lease = self._read_other()
             is_own = bool(lease.mpi_job) and lease.mpi_job == self._lease.mpi_job and lease.host != self._lease.host
             if not is_own and lease.flock_scope and lease.flock_scope == _flock_scope(self._folder):
                 is_alive = not self._lock_directory()
@@ -213,7 +214,8 @@ class DirectoryLock:
         with self._mutex:
             if self._released.is_set() or self._lost_to:
                 return
-            before_s, self._renewed_s = self._renewed_s, time.monotonic()
+            before_s = self._renewed_s
+            self._renewed_s = time.monotonic()
             try:
                 with open(self._path, "r+b", buffering=0) as file:
                     found = _Lease.decode(file.read())
@@ -243,7 +245,8 @@ class DirectoryLock:
 
     def _unlock_directory(self) -> None:
         if self._directory is not None:
-            directory, self._directory = self._directory, None
+            directory = self._directory
+            self._directory = None
             os.close(directory)
 
 

@@ -36,7 +36,8 @@ class ModelState:
 
     def save(self) -> dict[str, Any]:
         """Return the fields for a checkpoint."""
-        buffers, flags = self._buffers.persistent, self._initial_flags
+        buffers = self._buffers.persistent
+        flags = self._initial_flags
         return {
             "buffers": list(buffers.values()),
             "buffer_names": list(buffers),
@@ -74,7 +75,8 @@ class ModelState:
         if "buffer_names" in saved:
             return dict(zip(saved["buffer_names"], saved["buffers"], strict=True))
         # Without names, a checkpoint has the non-persistent buffers too.
-        names, persistent = list(self._buffers.tensors), self._buffers.persistent
+        names = list(self._buffers.tensors)
+        persistent = self._buffers.persistent
         if len(names) != len(saved["buffers"]):
             return {str(index): each for index, each in enumerate(saved["buffers"])}
         return {name: each for name, each in zip(names, saved["buffers"], strict=True) if name in persistent}

@@ -122,7 +122,8 @@ class CheckpointReader:
         for index, piece in enumerate(shard.pieces):
             spec = tensors[piece.tensor]
             for old, old_index, old_piece in self._pieces.get(_key(spec), ()):
-                begin, end = max(piece.start, old_piece.start), min(piece.stop, old_piece.stop)
+                begin = max(piece.start, old_piece.start)
+                end = min(piece.stop, old_piece.stop)
                 if begin < end or piece.numel == 0:
                     target = slice(piece.offset + begin - piece.start, piece.offset + end - piece.start)
                     source = slice(old_piece.offset + begin - old_piece.start, old_piece.offset + end - old_piece.start)

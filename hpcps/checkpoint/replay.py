@@ -97,7 +97,8 @@ class Replay:
         """Begin the replay. ``saved`` is None for a checkpoint without a record."""
         place = "batch" if is_mid_epoch else "epoch"
         target = self._target = saved or {"place": place, "in_epoch": False, "uses_epochs": False, "sections": {}}
-        self._saved_steps, self.is_waiting = self._script().num_steps, target["uses_epochs"]
+        self._saved_steps = self._script().num_steps
+        self.is_waiting = target["uses_epochs"]
         self._saved_counts = self._loop.metrics.num_steps, self._loop.metrics.num_samples
         if target["place"] == "end" and target["in_epoch"]:
             self._warn(
@@ -114,7 +115,8 @@ class Replay:
         self._check_steps()
         if self._target is not None and self._script_epoch >= 0:  # the saved epoch had no training pass this time
             self._end()
-        self._script_epoch, self.is_waiting = number, False
+        self._script_epoch = number
+        self.is_waiting = False
         if self._target is not None and self._target["place"] != "batch":
             self._arrive()
             self._end()
@@ -123,7 +125,8 @@ class Replay:
     def before_finish(self) -> None:
         """A loop over ``job.epochs`` ends, which an earlier attempt may have completed, or the script calls finish."""
         self._check_steps()
-        target, loop = self._target, self._loop
+        target = self._target
+        loop = self._loop
         if target is None or not self.is_waiting:
             return
         is_last = loop.num_epochs >= loop.metrics.epoch and not target["in_epoch"]
@@ -183,7 +186,8 @@ class Replay:
         self._index, self._start = index, self._script().read_values()
 
     def _close_section(self) -> None:
-        start, now = self._start, self._script().read_values()
+        start = self._start
+        now = self._script().read_values()
         changed = {key: start.get(key) for key in start | now if key == RANDOM or start.get(key) != now.get(key)}
         self._sections[self._index] = {"values": changed if start else {}}
         if self._index > _MAX_SECTIONS:
@@ -198,7 +202,9 @@ class Replay:
         self._script().apply_random()
 
     def _end(self) -> None:
-        self._target, self._put_back, self.is_waiting = None, None, False
+        self._target = None
+        self._put_back = None
+        self.is_waiting = False
 
     def _check_steps(self) -> None:
         """Give up if the script has trained before the place of the checkpoint: steps cannot be undone."""

@@ -52,7 +52,8 @@ def shortfall(server_hosts: Sequence[str], hosts: Sequence[str], replicas: int) 
         hosts: host of each rank.
         replicas: the desired number of replicas.
     """
-    used, available = list(dict.fromkeys(server_hosts)), list(dict.fromkeys([*server_hosts, *hosts]))
+    used = list(dict.fromkeys(server_hosts))
+    available = list(dict.fromkeys([*server_hosts, *hosts]))
     num_needed = replicas + 1
     if len(used) >= num_needed:
         return ""

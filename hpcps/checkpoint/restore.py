@@ -52,7 +52,8 @@ def open_for_job(path: Path, job: JobDescription) -> CheckpointReader:
 
 def resume_responses(path: Path, reader: CheckpointReader, *, num_workers: int) -> list[ResumeResponse]:
     """The response to each worker. If the number of workers has changed, all get the first worker's script state."""
-    about, arrays = reader.metadata, reader.arrays(0)
+    about = reader.metadata
+    arrays = reader.arrays(0)
     return [
         ResumeResponse(
             path=str(path),

@@ -30,18 +30,22 @@ class Schedule:
     def __init__(self, *, time_limit_s: float, replicates: bool, now_s: float) -> None:
         margin_s = min(_MARGIN_S, _MARGIN_FRAC * time_limit_s)
         self._deadline_s = now_s + time_limit_s - margin_s if time_limit_s else math.inf
-        self._every_steps, self._every_s = 0, 0.0
-        self._due_batches, self._due_s = 0, 0.0
+        self._every_steps = 0
+        self._every_s = 0.0
+        self._due_batches = 0
+        self._due_s = 0.0
         self._replica_due_s = now_s + _REPLICA_INTERVAL_S if replicates else math.inf
         self._longest_save_s = 0.0
         self._last_point_s, self._longest_gap_s = math.inf, 0.0
         """Time of the last safe point, and the longest time between two."""
-        self._first_point_s, self._num_points = math.inf, 0
+        self._first_point_s = math.inf
+        self._num_points = 0
         self._polled_s = 0.0
 
     def set_interval(self, *, every_steps: int, every_s: float) -> None:
         """Save every ``every_steps`` global batches or, if that is 0, every ``every_s``."""
-        self._every_steps, self._every_s = every_steps, every_s
+        self._every_steps = every_steps
+        self._every_s = every_s
 
     def restart(self, num_batches: int, now_s: float, *, retry: bool = False) -> None:
         """Start the interval to the next checkpoint on disk; for a retry, a shorter one."""
@@ -67,7 +71,8 @@ class Schedule:
 
     def note_safe_point(self, now_s: float) -> None:
         """Record the time of a safe point, to estimate the duration of a step."""
-        self._longest_gap_s, self._last_point_s = max(self._longest_gap_s, now_s - self._last_point_s), now_s
+        self._longest_gap_s = max(self._longest_gap_s, now_s - self._last_point_s)
+        self._last_point_s = now_s
         self._first_point_s, self._num_points = min(self._first_point_s, now_s), self._num_points + 1
 
     def stop_check_is_due(self, now_s: float) -> bool:
@@ -80,7 +85,8 @@ class Schedule:
 
     def take_deadline(self, steps_ahead: int, now_s: float) -> bool:
         """True, once, if the time left barely fits ``steps_ahead`` + 1 steps and two checkpoints."""
-        num_long, num_gaps = min(_LONG_STEPS, 1 + steps_ahead), self._num_points - 1
+        num_long = min(_LONG_STEPS, 1 + steps_ahead)
+        num_gaps = self._num_points - 1
         mean_gap_s = (self._last_point_s - self._first_point_s) / num_gaps if num_gaps > 0 else 0.0
         steps_s = num_long * self._longest_gap_s + (1 + steps_ahead - num_long) * mean_gap_s
         if now_s < self._deadline_s - 2 * self._longest_save_s - steps_s:

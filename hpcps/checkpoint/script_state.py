@@ -140,7 +140,9 @@ class ScriptState(StepHooks):
         Raises:
             ConfigError: the checkpoint does not fit the script, its model or the mode.
         """
-        saved, steps, client = unpack_tree(data), self._steps, self._worker.client
+        saved = unpack_tree(data)
+        steps = self._steps
+        client = self._worker.client
         self._check(saved)
         if saved.get("num_workers") == self._worker.num_workers:
             restore_reductions(client, saved.get("reductions", {}))
@@ -186,7 +188,8 @@ class ScriptState(StepHooks):
 
     def write_values(self, values: Values) -> None:
         """Set some of the values from `read_values`."""
-        groups, objects = self._groups, self._checkpoints.objects
+        groups = self._groups
+        objects = self._checkpoints.objects
         for place, data in values.items():
             if _TOO_LARGE in (data, values.get(place[:2])):
                 continue
@@ -209,15 +212,18 @@ class ScriptState(StepHooks):
 
     def hold(self) -> Callable[[], None]:
         """Return a function that puts models, optimizers and the script's objects back to their current state."""
-        site, on_servers = self._steps.site, self._steps.site.on_servers
+        site = self._steps.site
+        on_servers = self._steps.site.on_servers
         objects = {name: each for name, each in self._checkpoints.objects.items() if not self._is_covered(each)}
         dicts = [hold_dict(objects.pop(name)) for name in list(objects) if isinstance(objects[name], dict)]
         with self._without_features():
-            put_models_back, states = self._model_state.hold(), {name: read_state(objects[name]) for name in objects}
+            put_models_back = self._model_state.hold()
+            states = {name: read_state(objects[name]) for name in objects}
         groups = [dict(group) for group in self._groups]
         undo = Undo([states, [{**group, "params": None} for group in groups], self._params_outside()])
         moments = [dict(model.optimizer.state) for model in self._models]
-        undo_moments, self._held_steps = Undo(moments), self.num_steps
+        undo_moments = Undo(moments)
+        self._held_steps = self.num_steps
 
         def put_back() -> None:
             undo()
@@ -246,7 +252,8 @@ class ScriptState(StepHooks):
         self._rng.streams = rng
 
     def check_load(self, module: torch.nn.Module, state: Mapping[torch.Tensor, Mapping[str, Any]]) -> None:
-        held, site = self._server_states, self._steps.site
+        held = self._server_states
+        site = self._steps.site
         if site.on_servers and self.num_steps == self._held_steps:
             for model in (each for each in self._models if each.module is module and each not in held):
                 held[model] = site.update.state_of(model)
@@ -264,8 +271,12 @@ class ScriptState(StepHooks):
     # --- fields ----------------------------------------------------------------------------------------
 
     def _pack(self, *, between_epochs: bool, on_workers: dict[str, Any], loop: dict[str, Any]) -> bytes:
-        steps, models, metrics, client = self._steps, self._models, self._worker.metrics, self._worker.client
-        params, objects = [param for model in models for param in model.params], self._checkpoints.objects
+        steps = self._steps
+        models = self._models
+        metrics = self._worker.metrics
+        client = self._worker.client
+        params = [param for model in models for param in model.params]
+        objects = self._checkpoints.objects
         with self._without_features():
             state = self._model_state.save()
             tensors = [*params, *state["buffers"]]
@@ -324,7 +335,8 @@ class ScriptState(StepHooks):
 
     def _restore_script(self, saved: dict[str, Any]) -> None:
         self._warn_of_scheduler()
-        steps, metrics = self._steps, self._worker.metrics
+        steps = self._steps
+        metrics = self._worker.metrics
         metrics.epoch, metrics.num_steps, metrics.num_samples, steps.num_steps = saved["counts"]
         self._warn_of_changes(saved)
         self._model_state.restore(saved)
@@ -341,7 +353,8 @@ class ScriptState(StepHooks):
 
     def _warn_of_changes(self, saved: dict[str, Any]) -> None:
         groups = [group for groups in saved["groups"] for group in groups]
-        script, self._initial = self._initial, saved.get("initial") or list_hyperparameters(groups, {})
+        script = self._initial
+        self._initial = saved.get("initial") or list_hyperparameters(groups, {})
         changes = describe_changes(script, initial=self._initial, saved=list_hyperparameters(groups, saved["kept"]))
         for text in changes if self._worker.worker_index == 0 else ():
             logger.warning("%s", text)
@@ -380,7 +393,8 @@ def _describe_late_params(model: TrainedModel) -> dict[int, dict[str, Any]]:
 
     The values of those that belong to the model are saved with its buffers.
     """
-    names, registered = {id(param): name for name, param in model.module.named_parameters()}, set(model.numbers)
+    names = {id(param): name for name, param in model.module.named_parameters()}
+    registered = set(model.numbers)
     return {
         number: {
             "name": names.get(id(param)),

@@ -38,7 +38,8 @@ class Interrupts:
 
     def discard(self) -> None:
         """Discard signals from now on: the job is ending for another reason, and its launcher will send some."""
-        self.name, self._records = "", False
+        self.name = ""
+        self._records = False
 
     def restore(self) -> None:
         """Restore the previous handlers and re-raise a pending signal, because no further step will act on it."""
@@ -46,7 +47,8 @@ class Interrupts:
             for number, handler in self._previous.items():
                 signal.signal(number, handler)
             self._previous.clear()
-            name, self.name = self.name, ""
+            name = self.name
+            self.name = ""
             if name:
                 os.kill(os.getpid(), signal.Signals[name])
 

@@ -185,7 +185,8 @@ class CheckpointStateMachine:
 
     def on_inspected(self, num_batches: int) -> list[Action]:
         """The candidate fits the job, and was saved after this many global batches."""
-        self.phase, self._candidate_batches = Phase.LOADING, num_batches
+        self.phase = Phase.LOADING
+        self._candidate_batches = num_batches
         return [do.SendToServers(LoadCheckpoint(path=str(self._candidates[0])))]
 
     def on_load_result(self, message: LoadResult, *, now_s: float) -> list[Action]:
@@ -206,7 +207,8 @@ class CheckpointStateMachine:
             self.phase = Phase.APPLYING
             return [do.SendToServers(LoadCheckpoint(path=str(path), apply=True))]
         self.phase = Phase.IDLE
-        self._newest_batches, self._newest_path = self._candidate_batches, str(path)
+        self._newest_batches = self._candidate_batches
+        self._newest_path = str(path)
         self._schedule.restart(self._newest_batches, now_s)
         return [do.Resume(path)]
 
@@ -265,7 +267,8 @@ class CheckpointStateMachine:
             self._finished.clear()
         if migrating or self.phase is not Phase.IDLE:
             return []
-        number, awaited = point.num_batches, point.is_final or self._stopping
+        number = point.num_batches
+        awaited = point.is_final or self._stopping
         if number == self._newest_batches:
             if not self._stopping:
                 return []
@@ -274,7 +277,8 @@ class CheckpointStateMachine:
         on_disk = awaited or self._schedule.disk_is_due(number, now_s)
         if not on_disk and (number == self._replica_batches or not self._schedule.replica_is_due(now_s)):
             return []
-        self.phase, self._save = Phase.ALLOCATING, _Save(point=point, in_memory=not on_disk, awaited=awaited)
+        self.phase = Phase.ALLOCATING
+        self._save = _Save(point=point, in_memory=not on_disk, awaited=awaited)
         return [do.Allocate(number, in_memory=not on_disk)]
 
     def on_allocated(self, location: str, *, problem: str = "", now_s: float) -> list[Action]:
@@ -283,12 +287,16 @@ class CheckpointStateMachine:
         assert save is not None
         stops = self._stopping and not save.point.is_final
         if problem:
-            self.phase, self._save = Phase.IDLE, None
+            self.phase = Phase.IDLE
+            self._save = None
             return [self._fail(problem), *(self._stop_without_save("") if stops else [])]
         if not save.in_memory:
             self._schedule.restart(save.point.num_batches, now_s)
-        save.location, save.began_s = location, now_s
-        self.phase, self._problem, self.decision = Phase.WRITING, "", SaveDecision(path=location, exits=stops)
+        save.location = location
+        save.began_s = now_s
+        self.phase = Phase.WRITING
+        self._problem = ""
+        self.decision = SaveDecision(path=location, exits=stops)
         self._saved_pass = save.point.in_pass or self._saved_pass
         return []
 
@@ -354,12 +362,14 @@ class CheckpointStateMachine:
         if not path:
             return [self._fail(problem), *self._end(save, "", now_s)]
         self._schedule.note_save(now_s - save.began_s)
-        self._newest_batches, self._newest_path = save.point.num_batches, path
+        self._newest_batches = save.point.num_batches
+        self._newest_path = path
         return [*([_DROP_REPLICAS] if self._num_replicas is not None else []), *self._end(save, path, now_s)]
 
     def on_poll(self) -> list[Action]:
         """The server has handled its queued messages: send the result that the workers wait for, if there is one."""
-        result, self._result = self._result, None
+        result = self._result
+        self._result = None
         return self._to_workers(result) if result is not None else []
 
     def _stop_without_save(self, path: str) -> list[Action]:
@@ -368,7 +378,8 @@ class CheckpointStateMachine:
 
     def _end(self, save: _Save, path: str, now_s: float) -> list[Action]:
         """Return to IDLE; an empty path means that the checkpoint was skipped or failed."""
-        self.phase, self._save = Phase.IDLE, None
+        self.phase = Phase.IDLE
+        self._save = None
         if save.awaited:
             self._result = SaveResult(location=save.location, path=path, problem=self._problem)
             self._stopping = self._stopping and not path

@@ -32,7 +32,8 @@ _RESPONSE = f"{RESIDUAL}reply"
 
 def staged_shards(steps: Steps) -> list[Shard]:
     """Return the shard of each array of values or per-element optimizer state that `save_update` would stage."""
-    update, worker = steps.site.update, steps.worker
+    update = steps.site.update
+    worker = steps.worker
     if not isinstance(update, WorkerUpdate) or worker.roles.workers[0] not in worker.client.group.workers:
         return []
     num_values = 0 if isinstance(update, LocalUpdate) else 1
@@ -42,7 +43,8 @@ def staged_shards(steps: Steps) -> list[Shard]:
 
 def save_update(steps: Steps, stage: ShardStage) -> dict[str, Any]:
     """Stage all that the servers save by shard and do not hold, and return the rest. Not collective."""
-    update, worker = steps.site.update, steps.worker
+    update = steps.site.update
+    worker = steps.worker
     if not isinstance(update, WorkerUpdate):
         update.settle()
         numbers = [list(map(list, model.rule.numbers)) for model in steps.models]
@@ -79,7 +81,8 @@ def restore_update(steps: Steps, saved: Mapping[str, Any]) -> None:
         steps: this worker's.
         saved: what `save_update` returned, for either kind of update.
     """
-    update, client = steps.site.update, steps.worker.client
+    update = steps.site.update
+    client = steps.worker.client
     if isinstance(update, WorkerUpdate):
         _restore_on_workers(steps, update.transfer, saved)
         for model, numbers in zip(steps.models, saved.get("numbers", ()), strict=False):
@@ -128,7 +131,8 @@ def _restore_on_workers(steps: Steps, transfer: StateTransfer, saved: Mapping[st
 
     If the number of workers has changed, or the servers ran the optimizer, the first worker takes the residuals' sum.
     """
-    worker, reducer = steps.worker, transfer.reducer
+    worker = steps.worker
+    reducer = transfer.reducer
     is_first = worker.worker_index == 0
     total = transfer.download(saved.get("optimizers"), wants=VALUES) if is_first else {}
     if reducer is None:

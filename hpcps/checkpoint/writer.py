@@ -171,7 +171,8 @@ class CheckpointWriter:
                 self._writing = location, self._executor.submit(_write, path, arrays)
         if self._writing is None or not self._writing[1].done():
             return None
-        (location, future), self._writing = self._writing, None
+        (location, future) = self._writing
+        self._writing = None
         problem = write_problem(future)
         self.failed = bool(problem)
         if problem:
@@ -186,7 +187,8 @@ class CheckpointWriter:
             saved = saved or open_checkpoint(path)
             for hook in self._hooks:
                 hook.read_checkpoint(saved)
-            store, tensors = self._store, self._parts.tensors
+            store = self._store
+            tensors = self._parts.tensors
             self._loaded = {key: saved.shard(store.shard(key), tensors) for key in sorted(store.keys)}
             return ""
         except StorageError as error:
@@ -196,9 +198,11 @@ class CheckpointWriter:
         """Replace this server's state by what `read` has read."""
         for hook in self._hooks:
             hook.apply_checkpoint()
-        loaded, self._loaded = self._loaded, {}
+        loaded = self._loaded
+        self._loaded = {}
         for key, shard in loaded.items():
-            residuals, version = {"owed": shard.residual_sum, **shard.residuals}, self._parts.protocol.renew(key)
+            residuals = {"owed": shard.residual_sum, **shard.residuals}
+            version = self._parts.protocol.renew(key)
             self._store.resume_from(key, shard.values, shard.optimizer_state, residuals=residuals, version=version)
 
     def _report(self, location: str, facts: FileInfo | None = None, *, problem: str = "") -> FileWritten:

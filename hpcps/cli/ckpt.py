@@ -123,8 +123,10 @@ def _export(options: argparse.Namespace) -> int:
         values=[state.values for state in states],
         states_by_key={tensor.key: state.optimizer_state for tensor, state in zip(tensors, states, strict=True)},
     )
-    sizes, whole = saved.metadata.get("tables", []), not options.trained_rows
-    num_bytes, free_bytes = sum(4 * num_rows * dim for _, num_rows, dim in sizes if num_rows < ANY_ID), free_memory()
+    sizes = saved.metadata.get("tables", [])
+    whole = not options.trained_rows
+    num_bytes = sum(4 * num_rows * dim for _, num_rows, dim in sizes if num_rows < ANY_ID)
+    free_bytes = free_memory()
     if whole and 0 < free_bytes < num_bytes:
         raise StorageError(
             f"cannot export {path}: its embedding tables take {format_bytes(num_bytes)}, this host has"

@@ -93,10 +93,12 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
                 f"cannot compare under {hint.launcher}: it starts two jobs itself; leave the launcher out"
             )
         request = read_request(make_parser(), arguments, environ)
-    options, kind = make_parser().parse_args(request.flags), kind_of(request.program)
+    options = make_parser().parse_args(request.flags)
+    kind = kind_of(request.program)
     if not (options.batches.isdecimal() and int(options.batches) >= 12):
         raise ConfigError(f"cannot compare {options.batches!r} batches: need an integer of at least 12; write 60")
-    config, directory = request.resolved.config, options.out.absolute()
+    config = request.resolved.config
+    directory = options.out.absolute()
     is_given = request.resolved.sources["ddp"] != DEFAULT_SOURCE
     is_patched = config.ddp if is_given else kind not in (Kind.NATIVE, Kind.ADAPTED)
     is_ddp = is_patched or kind is Kind.ADAPTED

@@ -86,7 +86,8 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     from hpcps.launch.environment import launcher_hint
 
     options = make_parser().parse_args(arguments)
-    directory, hint = options.out.absolute(), launcher_hint(environ)
+    directory = options.out.absolute()
+    hint = launcher_hint(environ)
     if hint is None or hint.size == 1:
         _make_directory(directory)
         speeds = options.emulate_speeds or _SPEEDS
@@ -174,7 +175,8 @@ def _write_report(directory: Path) -> str:
     from hpcps.telemetry.report import make_page
     from hpcps.telemetry.summary import diagnose
 
-    run, path = read_run(directory / "sync"), directory / "report.html"
+    run = read_run(directory / "sync")
+    path = directory / "report.html"
     try:
         write_private(path, make_page([DiagnosedRun(name="sync", run=run, diagnosis=diagnose(run))]))
     except HpcpsError as error:

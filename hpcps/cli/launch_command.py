@@ -193,7 +193,8 @@ def _endpoints(config: RunConfig, num_ranks: int) -> tuple[str, ...]:
     Raises:
         ConfigError: only one role has endpoints, or a role has more endpoints than ranks.
     """
-    servers, workers = config.server_endpoints, config.worker_endpoints
+    servers = config.server_endpoints
+    workers = config.worker_endpoints
     if not servers and not workers:
         return ()
     num_servers = min(config.server_num, num_ranks)

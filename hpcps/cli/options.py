@@ -219,7 +219,8 @@ def split_arguments(parser: argparse.ArgumentParser, arguments: Sequence[str]) -
         elif not takes_value[flag] and equals:
             raise ConfigError(f"cannot accept flag {word!r}: got {value!r}, it takes no value; write {flag}")
         if flag == "--no-heterogeneous":
-            flag, value = "--heterogeneous", "off"
+            flag = "--heterogeneous"
+            value = "off"
         flags.append(f"{flag}={value}" if takes_value[flag] else flag)
     return flags, rest
 
@@ -227,7 +228,8 @@ def split_arguments(parser: argparse.ArgumentParser, arguments: Sequence[str]) -
 def _canonical(word: str) -> str:
     """A flag in its documented long form with hyphens; its value is unchanged."""
     if not word.startswith("--"):
-        short, value = word[:2], word[2:]
+        short = word[:2]
+        value = word[2:]
         return _SHORT.get(short, word[:1]) + (f"={value.removeprefix('=')}" if value else "")
     flag, equals, value = word.partition("=")
     flag = flag.replace("_", "-")

@@ -30,7 +30,8 @@ def try_paths(world: World, config: RunConfig) -> list[PathEvent]:
     from hpcps.worker.client import WorkerClient
     from hpcps.worker.path_trials import choose_exchange, choose_push_transport, choose_shard_sums
 
-    roles, events = place_roles(world, config).roles, []
+    roles = place_roles(world, config).roles
+    events = []
     channel = open_channel(world, roles.workers, config.comm, fault_tolerant=config.fault_tolerant)
     if world.rank in roles.workers:
         client = WorkerClient(channel, config, roles=roles, events=EventLog(None, rank=world.rank))

@@ -77,7 +77,8 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     )
     if not is_rank and (request.num_ranks > 1 or (wants_ranks and not request.num_ranks)):
         return start_ranks("probe", request, environ)
-    began_s, is_first = time.time(), not (is_rank and hint is not None and hint.rank)
+    began_s = time.time()
+    is_first = not (is_rank and hint is not None and hint.rank)
     if is_first:
         print(f"hpcps probe: {_NOTICE}", file=sys.stderr, flush=True)
     try:
@@ -99,7 +100,8 @@ def _print_profile(directory: Path, *, began_s: float) -> None:
         raise DataError(
             "cannot probe the script: it started no job, need one that trains; write with hpcps.init() as job:"
         )
-    profile, path = make_profile(events), directory / "profile.json"
+    profile = make_profile(events)
+    path = directory / "profile.json"
     print(profile)
     write_private(path, profile.as_json(), replaces=_HEAD)
     print(f"\nprofile: {path}; pass it as --capacity-prior to start the same ranks balanced")

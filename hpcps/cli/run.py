@@ -73,7 +73,9 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
         return 0
     from hpcps.runtime.process import PROCESS
 
-    PROCESS.cli_layers, PROCESS.default_layers, PROCESS.start_dir = request.layers, (defaults,), os.getcwd()
+    PROCESS.cli_layers = request.layers
+    PROCESS.default_layers = (defaults,)
+    PROCESS.start_dir = os.getcwd()
     if request.resolved.config.checkpoint.is_on:
         from hpcps.checkpoint.signals import interrupts
 

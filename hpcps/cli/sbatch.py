@@ -175,12 +175,14 @@ def _split(arguments: Sequence[str]) -> tuple[list[tuple[str, ...]], list[str], 
     """Split a command line into the directives of each component, the other flags, and the program."""
     from hpcps.launch.sbatch_flags import read_flag
 
-    parser, rest = make_parser(), list(arguments)
+    parser = make_parser()
+    rest = list(arguments)
     components: list[tuple[str, ...]] = [()]
     flags: list[str] = []
     while rest and rest[0] not in ("-m", "--") and (rest[0] == ":" or rest[0].startswith("-")):
         if rest[0] == ":":
-            components, rest = [*components, ()], rest[1:]
+            components = [*components, ()]
+            rest = rest[1:]
             continue
         flag, rest = read_flag(rest)
         is_slurm = bool(flag)
@@ -229,7 +231,8 @@ def _for_directory(directory: str, flags: list[str], program: list[str]) -> tupl
     from hpcps.launch.programs import is_console_script
 
     def locate(path: str) -> str:
-        here, there = absolute_path(path), absolute_path(path, directory)
+        here = absolute_path(path)
+        there = absolute_path(path, directory)
         return there if os.path.exists(there) and not os.path.exists(here) else here
 
     pairs = (flag.partition("=") for flag in flags)

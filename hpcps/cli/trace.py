@@ -61,7 +61,8 @@ def main(arguments: Sequence[str]) -> int:
     name = options.name or names[-1]
     if name not in names:
         raise DataError(f"cannot show trace {name!r}: there is none, need one of {', '.join(names)}; correct --name")
-    trace, path = make_trace(run, name), options.out or options.run / "trace.json"
+    trace = make_trace(run, name)
+    path = options.out or options.run / "trace.json"
     text = json.dumps({"traceEvents": trace.events, "displayTimeUnit": "ms"})
     write_private(path, text, replaces=b"" if options.out else _HEAD)
     error = format_seconds(max(clock.error_s for clock in trace.clocks.values()))
@@ -80,7 +81,9 @@ def _request_trace(reader: RunReader, run: RunEvents) -> RunEvents:
     from hpcps.core.events import TRACE_REQUEST
     from hpcps.telemetry.reader import SILENT_S
 
-    request, began_s, before = run.folder / TRACE_REQUEST, run.runs[0].began_s, {part.trace for part in run.traces}
+    request = run.folder / TRACE_REQUEST
+    began_s = run.runs[0].began_s
+    before = {part.trace for part in run.traces}
     try:
         request.touch(0o600)
     except OSError as error:

@@ -42,7 +42,8 @@ def open_channel(
     Raises:
         ChannelError: one-sided pushes are requested, but RMA windows are unavailable.
     """
-    memory, wakeup = SharedMemory(), WakeupPipe()
+    memory = SharedMemory()
+    wakeup = WakeupPipe()
     local_peers = find_intra_node(world, memory, wakeup.write_fd) if settings.mode != "messages" else {}
     servers = [rank for rank in range(world.size) if rank not in workers]
     links = measure_links(world, servers[0], shares_memory=bool(local_peers), is_precise=is_probe)

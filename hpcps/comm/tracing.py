@@ -96,7 +96,8 @@ class _Traces:
     def on_tick(self, tick: ClockSync, arrived_s: float) -> None:
         """Record the lag of a received tick."""
         if tick.trace in self._open:
-            lags_s, lag_s = self._open[tick.trace].lags_s, arrived_s - tick.sent_s
+            lags_s = self._open[tick.trace].lags_s
+            lag_s = arrived_s - tick.sent_s
             lags_s[tick.rank] = min(lag_s, lags_s.get(tick.rank, lag_s))
 
     def close(self) -> None:
@@ -116,7 +117,8 @@ class _Traces:
         trace = self._open.pop(name)
         spans = tuple(self._timeline.spans[trace.first :])
         if not self._open:
-            self._timeline.is_on, self._timeline.spans = False, []
+            self._timeline.is_on = False
+            self._timeline.spans = []
         self._events.write(TraceEvent(trace=name, spans=spans, lags_s=trace.lags_s))
 
 

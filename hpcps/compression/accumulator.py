@@ -124,7 +124,8 @@ class Accumulator:
         """
         self.flush()
         total = np.asarray(self._sum) if self._has_sum else None
-        self._sum, self._has_sum = None, False
+        self._sum = None
+        self._has_sum = False
         return total
 
     def put_sum(self, total: RealArray) -> None:
@@ -139,7 +140,8 @@ class Accumulator:
                 " and an empty accumulator; build the same model on every rank",
                 op="accumulate",
             )
-        self._sum, self._has_sum = self._place.empty(self._numel, self._dtype), True
+        self._sum = self._place.empty(self._numel, self._dtype)
+        self._has_sum = True
         self._sum[:] = total
 
     def _add_pending(self, weights: list[float]) -> None:
@@ -197,4 +199,6 @@ class Accumulator:
         return address_of(payload) % self._dtype.itemsize == 0
 
     def _clear_pending(self) -> None:
-        self._payloads, self._codecs, self._weights = [], [], []
+        self._payloads = []
+        self._codecs = []
+        self._weights = []

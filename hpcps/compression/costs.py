@@ -45,7 +45,8 @@ def try_codec(
     """
     keep = spec.keep(gradient.size)
     out = np.empty(spec.wire_bytes(gradient.size, gradient.itemsize), np.uint8)
-    residual, decoded = np.zeros_like(gradient), np.empty_like(gradient)
+    residual = np.zeros_like(gradient)
+    decoded = np.empty_like(gradient)
     encode_s = decode_s = float("inf")
     for _ in range(_ROUNDS):
         residual[:] = 0
@@ -53,7 +54,8 @@ def try_codec(
         num_bytes, _ = dispatch.encode(spec.codec, gradient, out, residual=residual, keep=keep)
         encoded_s = clock()
         dispatch.decode_accumulate(decoded, [out[:num_bytes]], [spec.codec], [1.0], assign=True)
-        encode_s, decode_s = min(encode_s, encoded_s - began_s), min(decode_s, clock() - encoded_s)
+        encode_s = min(encode_s, encoded_s - began_s)
+        decode_s = min(decode_s, clock() - encoded_s)
     if device is not None and spec.codec in DEVICE_CODECS:
         encode_s = _time_on_device(device, Task(spec, device.put(gradient), device.put(np.zeros_like(gradient))), clock)
     size = float(np.linalg.norm(gradient))

@@ -20,7 +20,8 @@ from hpcps.kernels import Bytes, RealArray
 __all__ = ["decode", "decode_accumulate", "encode", "to_builtin"]
 
 _NUM_BUILTIN = len(Codec)
-_FINITE, _NOT_FINITE = 0, 1
+_FINITE = 0
+_NOT_FINITE = 1
 
 
 def encode(
@@ -48,7 +49,8 @@ def encode(
                 f"cannot encode x: codec {entry.name} returned {payload.size} elements of {payload.dtype}, need at most"
                 f" {max_bytes} of uint8; fix its encode or wire_bytes"
             )
-        out[: payload.size], out[payload.size] = payload, _FINITE
+        out[: payload.size] = payload
+        out[payload.size] = _FINITE
         if residual is not None:
             error = values - _decode_numpy(codec, out[: payload.size + 1], x.size)
             np.copyto(residual, error, where=np.isfinite(error))

@@ -41,13 +41,15 @@ class ErrorFeedback:
         """Return the residual on a device; it stays there until the host needs it."""
         if self._on_device is None:
             residual = np.zeros(self._numel, self._dtype) if self._residual is None else self._residual
-            self._on_device, self._residual = (device, device.put(residual)), None
+            self._on_device = (device, device.put(residual))
+            self._residual = None
         return self._on_device[1]
 
     def _fetch(self) -> None:
         if self._on_device is not None:
             device, residual = self._on_device
-            self._residual, self._on_device = device.fetch(residual), None
+            self._residual = device.fetch(residual)
+            self._on_device = None
 
     def encode(self, spec: CodecSpec, gradient: RealArray, out: Bytes) -> tuple[int, int]:
         """Encode gradient plus residual and update the residual.
@@ -71,9 +73,11 @@ class ErrorFeedback:
     def take(self) -> RealArray | None:
         """Remove and return the residual."""
         self._fetch()
-        residual, self._residual = self._residual, None
+        residual = self._residual
+        self._residual = None
         return residual
 
     def put(self, residual: RealArray) -> None:
         """Replace the residual, taking ownership of the array."""
-        self._residual, self._on_device = residual if residual.any() else None, None
+        self._residual = residual if residual.any() else None
+        self._on_device = None

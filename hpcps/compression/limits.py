@@ -30,7 +30,8 @@ class CodecLimits:
 
     def note_scaled(self) -> bool:
         """Record that gradients are multiplied by a loss scale or by the script's own weights."""
-        before, self._is_scaled = self._is_scaled, True
+        before = self._is_scaled
+        self._is_scaled = True
         return not before
 
     def note_discard(self, number: int) -> bool:

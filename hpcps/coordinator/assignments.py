@@ -34,7 +34,8 @@ class Assignments:
         self, request: AssignmentRequest, batch: Batch, *, with_groups: bool, lease: Sequence[Batch] = ()
     ) -> BatchAssignment:
         """The assignment of a worker's part of a batch, and of the following batches of its lease."""
-        rank, grouping = request.rank, batch.grouping
+        rank = request.rank
+        grouping = batch.grouping
         start, count, group_count, group_start, batch_start, batch_frac = batch.slice_of(rank)
         assignment = BatchAssignment(
             loader=request.loader,
@@ -58,7 +59,8 @@ class Assignments:
         if part.terms is None:
             return assignment
         name = request.loader, rank
-        known, self._sent_terms[name] = self._sent_terms.get(name), part.terms
+        known = self._sent_terms.get(name)
+        self._sent_terms[name] = part.terms
         member = bisect_left(grouping.group_of(rank).workers, rank)
         return part.terms.attach(assignment, start=group_start, member=member, again=part.terms is known)
 

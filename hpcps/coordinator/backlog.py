@@ -31,7 +31,8 @@ class Backlog:
 
     def withdraw(self, request: AssignmentRequest) -> list[AssignmentRequest]:
         """Remove and return the waiting requests of the same worker, loader and epoch."""
-        own, name = self._requests.pop(request.rank, []), (request.loader, request.epoch)
+        own = self._requests.pop(request.rank, [])
+        name = (request.loader, request.epoch)
         if kept := [each for each in own if (each.loader, each.epoch) != name]:
             self._requests[request.rank] = kept
         return [each for each in own if (each.loader, each.epoch) == name]
@@ -45,14 +46,16 @@ class Backlog:
         """Offer the requests of the woken workers to ``respond``, which returns False to keep one and may wake more."""
         self._wake_few()
         while self._woken:
-            woken, self._woken = self._woken, {}
+            woken = self._woken
+            self._woken = {}
             for rank in woken:
                 own = self._requests.get(rank, [])
                 kept = [request for request in own if not respond(request)]
                 if not kept:
                     self._requests.pop(rank, None)
                 elif len(kept) < len(own):
-                    self._requests[rank], self._woken[rank] = kept, None
+                    self._requests[rank] = kept
+                    self._woken[rank] = None
                 if len(kept) < len(own):
                     self._wake_few()
 

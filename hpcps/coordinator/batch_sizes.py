@@ -127,7 +127,8 @@ class BatchSizer:
         """True if the caller should `rebalance` before it creates the global batch ``step``."""
         if self._wanted_gap < 0 or self._reviewed <= step < self._reviewed + self._wanted_gap:
             return False
-        self._wanted_gap, self._reviewed = -math.inf, step
+        self._wanted_gap = -math.inf
+        self._reviewed = step
         self._speeds.note_balanced()
         return True
 
@@ -145,9 +146,11 @@ class BatchSizer:
         """
         if not loader.trains or loader.is_even or not self._speeds.known:
             return
-        batch, progress = loader.global_batch, self._progress
+        batch = loader.global_batch
+        progress = self._progress
         groups = [group.workers for group in grouping.groups] if not (self._config.overlap or grouping.period) else []
-        fits, caps = self._speeds.fits_in(groups), self.limits.caps(loader)
+        fits = self._speeds.fits_in(groups)
+        caps = self.limits.caps(loader)
         decide = partial(
             self._partition.decide,
             total=batch,
@@ -181,7 +184,8 @@ class BatchSizer:
         changed = sizes.counts != loader.batch_sizes
         ratios = progress.s_star / self._reported_s_star, memory_gain / self._reported_memory_gain
         if changed or any(abs(ratio - 1) >= _S_STAR_CHANGE_FRAC for ratio in ratios):
-            self._reported_s_star, self._reported_memory_gain = progress.s_star, memory_gain
+            self._reported_s_star = progress.s_star
+            self._reported_memory_gain = memory_gain
             self._report(
                 self._speeds.to_event(
                     caps=tuple(caps), s_star=progress.s_star, memory_bound=bound, memory_gain=memory_gain
@@ -245,8 +249,10 @@ class BatchSizer:
 
     def check(self, message: LoaderOpen) -> None:
         """Raise `PlanError` if the configured caps cannot hold a loader's global batch."""
-        partition, num_workers = self._config.partition, len(self._workers)
-        name, batch = f"cannot split the batches of loader {message.loader}", message.global_batch
+        partition = self._config.partition
+        num_workers = len(self._workers)
+        name = f"cannot split the batches of loader {message.loader}"
+        batch = message.global_batch
         if partition.caps and len(partition.caps) != num_workers:
             raise PlanError(
                 f"{name}: got {len(partition.caps)} values in partition.caps, need {num_workers} (one per worker); list"
@@ -297,7 +303,8 @@ class BatchSizer:
             waited_steps=step - since,
         )
         if choice.wait_steps:
-            loader.wanted_since, loader.review_step = since, since + choice.wait_steps
+            loader.wanted_since = since
+            loader.review_step = since + choice.wait_steps
         return dataclasses.replace(sizes, counts=choice.counts, reason=choice.reason or sizes.reason)
 
     def _memory_bound(

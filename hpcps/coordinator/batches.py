@@ -75,8 +75,10 @@ class Batch:
     def slice_of(self, rank: int) -> Slice:
         """A worker's samples."""
         group = self.grouping.group_of(rank)
-        part, shift = self.parts[group.index], self.shift
-        start, group_start = part.starts[rank] + shift, part.starts[group.workers[0]] + shift
+        part = self.parts[group.index]
+        shift = self.shift
+        start = part.starts[rank] + shift
+        group_start = part.starts[group.workers[0]] + shift
         return start, part.counts[rank], part.num_samples, group_start, self.start, part.share_frac
 
     def part_of(self, rank: int) -> Part:
@@ -221,7 +223,8 @@ class Loader:
 
     def open(self) -> None:
         """Record the start of an epoch of the script, which may span several epochs of the loader."""
-        self.opened, self.num_repeated = self.next_epoch - self.num_repeated, 0
+        self.opened = self.next_epoch - self.num_repeated
+        self.num_repeated = 0
 
     def epochs_to_repeat(self, epoch: int) -> int:
         """Training epochs of the loader before ``epoch`` that the script would repeat if it restarted its own epoch."""
@@ -258,7 +261,8 @@ class Loader:
             caps: each worker's maximum size, 0: none. Such a tail goes to the workers that have room for it.
         """
         left = pass_.num_samples - pass_.cursor
-        sizes, total = list(wanted.values()), sum(wanted.values())
+        sizes = list(wanted.values())
+        total = sum(wanted.values())
         start = pass_.cursor
         is_tail = total > left or (least > 1 and 0 < left - total < least * len(wanted))
         if is_tail:
@@ -267,7 +271,8 @@ class Loader:
             self.last_sizes = tuple(sizes)
             if len(self.used_sizes) < MAX_USED_SIZES:
                 self.used_sizes.add(self.last_sizes)
-        num_waiting, template = len(wanted) - len(pass_.left), self.templates.get(self.last_sizes)
+        num_waiting = len(wanted) - len(pass_.left)
+        template = self.templates.get(self.last_sizes)
         if template is not None and template.grouping is grouping and not (is_tail or self.costs):
             batch = Batch(grouping, start, template.parts, num_waiting, shift=start - template.start)
         else:
@@ -285,9 +290,12 @@ class Loader:
 
 def _cut(grouping: Grouping, counts: Mapping[int, int], *, wanted: Mapping[int, int], start: int) -> list[Part]:
     """Lay out the groups' parts from sample ``start`` on; ``wanted`` has the sizes of a full batch."""
-    parts, weights = [], []
+    parts = []
+    weights = []
     for group in grouping.groups:
-        starts, own, weight = {}, {}, 0
+        starts = {}
+        own = {}
+        weight = 0
         for rank in group.workers:
             starts[rank], own[rank] = start, counts[rank]
             start += counts[rank]

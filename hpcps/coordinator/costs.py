@@ -196,7 +196,8 @@ class Costs:
         self._due = self._config.interval_steps * len(self._rows)
         if not found.changed:
             return False
-        self._weights, self._known = found.weights, True
+        self._weights = found.weights
+        self._known = True
         self._report(CostsEvent(weights=found.weights, error_frac=found.error_frac, reason=found.reason))
         return True
 

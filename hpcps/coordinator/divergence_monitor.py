@@ -136,7 +136,8 @@ class DivergenceMonitor:
 
     def _facts(self, step: int, num_groups: int) -> DivergenceFacts:
         """Summarize and reset the data collected since the last check."""
-        loads, self._loads = list(self._loads.values()), {}
+        loads = list(self._loads.values())
+        self._loads = {}
         loss = self._loss_sum / self._loss_weight if self._loss_weight > 0 else None
         self._loss_sum = self._loss_weight = 0.0
         num_pushes = max(1, sum(load.num_pushes for load in loads))

@@ -57,7 +57,8 @@ class Leases:
     def note_memory(self, request: AssignmentRequest, *, step: int) -> None:
         """After a worker's memory cap has fallen, grant no leases for a while: it may have to fall again."""
         if request.max_samples:
-            before, self._caps[request.rank] = self._caps.get(request.rank, math.inf), request.max_samples
+            before = self._caps.get(request.rank, math.inf)
+            self._caps[request.rank] = request.max_samples
             if request.max_samples < before:
                 self._paused_until = step + _PAUSE_STEPS
 

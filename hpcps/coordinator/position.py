@@ -74,7 +74,8 @@ class LoaderPositions:
 
     def before_batch(self, index: int, epoch: int, pass_: Pass) -> list[list[int]]:
         """The positions of all loaders before the next batch of one loader's epoch."""
-        positions, loader = self.between_epochs(), self._loaders[index]
+        positions = self.between_epochs()
+        loader = self._loaders[index]
         positions[index] = [epoch, pass_.cursor, loader.num_samples, loader.epochs_to_repeat(epoch)]
         return positions
 
@@ -87,7 +88,8 @@ class LoaderPositions:
 
     def resume(self, position: Mapping[str, Any]) -> None:
         """Move the open loaders, and those opened later, to a saved position."""
-        self._resumed, self.first_loader = position["loaders"], position["first_loader"]
+        self._resumed = position["loaders"]
+        self.first_loader = position["first_loader"]
         for index, loader in self._loaders.items():
             self.seek(index, loader)
 

@@ -95,7 +95,8 @@ class ProgressMeter:
         self._num_shown = progress.num_samples
         # skip the slow first interval
         mean_rate = sum(_rate(marks[1 if len(marks) > 2 else 0], marks[-1]) for marks in moved)
-        total, diagnosis = progress.num_epochs * progress.epoch_total, self._diagnose(is_last=is_last)
+        total = progress.num_epochs * progress.epoch_total
+        diagnosis = self._diagnose(is_last=is_last)
         event = ProgressEvent(
             num_samples=progress.num_samples,
             samples_per_s=sum(_rate(marks[-2], marks[-1]) for marks in moved),
@@ -122,7 +123,8 @@ class ProgressMeter:
 
     def close(self) -> None:
         """Close the displays."""
-        displays, self._displays = self._displays, []
+        displays = self._displays
+        self._displays = []
         for display in displays:
             display.close()
 

@@ -194,7 +194,8 @@ class Regrouping:
 
     def announce(self, rank: int, generation: int) -> bool:
         """Record that a generation is announced to a worker; True if the worker does not know its groups yet."""
-        known, self._known_generation[rank] = self._known_generation[rank], generation
+        known = self._known_generation[rank]
+        self._known_generation[rank] = generation
         return known != generation
 
     def reannounce(self, rank: int) -> None:
@@ -235,7 +236,8 @@ class Regrouping:
             index: index of the batch in its pass.
             early: returns facts from the first few steps, once there are enough.
         """
-        num_steps, before = min(self._given.values()), self.grouping
+        num_steps = min(self._given.values())
+        before = self.grouping
         if self._fixed or num_steps == 0 or index % self._batches_per_step:
             return False
         if self._local is not None and not self._want_together:
@@ -357,7 +359,8 @@ class Regrouping:
             self._decision = dataclasses.replace(decision, grouping=grouping)
             return
         self._has_reported = self._by_speed is not None
-        self._decision, self._next_check = decision, 0
+        self._decision = decision
+        self._next_check = 0
         self._given = dict.fromkeys(self._given, 0)
         self._report(
             GroupingEvent(

@@ -72,7 +72,8 @@ class Router:
         self.route = route
         self._report = report
         self._policy = rebalance
-        self._estimate, self._with_more = EstimateRate(), RateAtHigherLoad()
+        self._estimate = EstimateRate()
+        self._with_more = RateAtHigherLoad()
         by_server = sorted(facts, key=lambda fact: fact.server)
         numbers = list(range(route.num_servers))
         is_valid = all(0 < fact.bytes_per_s < math.inf for fact in by_server)
@@ -205,7 +206,8 @@ class Router:
         """
         server = load.server
         self._memory[server] = load.memory_bytes or self._memory[server]
-        disturbed, self._disturbed[server] = self._disturbed[server], set()
+        disturbed = self._disturbed[server]
+        self._disturbed[server] = set()
         num_steps = max(load.pushes, default=0)
         if sum(load.pushes) < _MIN_PUSHES or load.raw_bytes <= 0 or load.busy_s <= 0:
             return

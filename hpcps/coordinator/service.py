@@ -153,17 +153,20 @@ class CoordinatorService:
 
     def take_own_moves(self) -> list[Move]:
         """Take the migrations whose source is this server."""
-        moves, self._own_moves = self._own_moves, []
+        moves = self._own_moves
+        self._own_moves = []
         return moves
 
     def take_own_messages(self) -> list[ControlMessage]:
         """Take this server's copies of the messages that were sent to all servers."""
-        own, self._own_messages = self._own_messages, []
+        own = self._own_messages
+        self._own_messages = []
         return own
 
     def take_own_level(self) -> int | None:
         """Take the new sync level for this server; None: it is unchanged."""
-        level, self._own_level = self._own_level, None
+        level = self._own_level
+        self._own_level = None
         return level
 
     def on_done(self, message: Done) -> None:
@@ -293,7 +296,8 @@ class CoordinatorService:
     def _num_requested(self, request: AssignmentRequest) -> int:
         """The batches that a request stands for: itself, and those before it that a lease covered."""
         name = request.rank, request.loader
-        before, self._indices[name] = self._indices.get(name, -1), request.index
+        before = self._indices.get(name, -1)
+        self._indices[name] = request.index
         return max(1, request.index - before)
 
     def _set_sync_level(self, level: int) -> list[Response]:
@@ -308,7 +312,8 @@ class CoordinatorService:
         """Poll checkpoints and trace requests, and show progress if due. Returns the seconds to the next display."""
         self.state.checkpoint_hook.poll()
         if self._deferred and not self.state.checkpoint_hook.saving:
-            deferred, self._deferred = self._deferred, []
+            deferred = self._deferred
+            self._deferred = []
             for message in deferred:
                 self.on_message(message)
         now_s = time.monotonic()
@@ -319,7 +324,8 @@ class CoordinatorService:
         return max(0.0, self._progress.due_s - now_s)
 
     def _show_progress(self, *, is_last: bool = False) -> None:
-        progress, is_async = self.state.progress, len(self.state.grouping.groups) > 1
+        progress = self.state.progress
+        is_async = len(self.state.grouping.groups) > 1
         self._progress.show(progress, is_async=is_async, guard_level=self._divergence.level, is_last=is_last)
 
     def _report(self, event: Event) -> None:

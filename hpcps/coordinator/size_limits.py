@@ -52,7 +52,8 @@ class SizeLimits:
         fields = request.max_samples, request.awaits_memory, request.micro_batch, request.shape_cost_s
         if fields == self._fields.get(request.rank):
             return False
-        before, self._fields[request.rank] = self._reported.get(request.rank), fields
+        before = self._reported.get(request.rank)
+        self._fields[request.rank] = fields
         shape_cost_s = request.shape_cost_s if self._config.multiple != 1 else 0.0
         if request.micro_batch:  # neither memory nor shapes depend on the number of whole micro-batches
             now = _Reported(micro_batch=request.micro_batch, needs_whole=shape_cost_s > 0)
@@ -85,7 +86,9 @@ class SizeLimits:
         A worker whose memory is not measured yet gets at most its part of the most even split. A memory estimate must
         not end a healthy run: if the caps do not hold the batch, all rise by the same factor.
         """
-        total, given, reported = loader.global_batch, self.given_caps, self._all()
+        total = loader.global_batch
+        given = self.given_caps
+        reported = self._all()
         if not any(own.max_samples or own.awaits_memory for own in reported):
             return given
         high = upper_bounds(total, len(given), max_batch_size=self._config.max_batch_size, caps=given)
@@ -111,7 +114,8 @@ class SizeLimits:
 
     def multiples(self, loader: Loader) -> Multiples | None:
         """The multiples for a loader's sizes; None if any size will do. A micro-batch size replaces the setting."""
-        given, reported = self._config.multiple, self._all()
+        given = self._config.multiple
+        reported = self._all()
         default = default_multiple(loader.global_batch // len(reported)) if self.has_costly_shapes(loader) else 1
         has_pairs = loader.is_script and loader.global_batch % (2 * len(reported)) == 0
         default = max(default, 2) if has_pairs else default

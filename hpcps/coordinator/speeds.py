@@ -132,7 +132,8 @@ class Speeds:
             groups: world ranks of the members of each group. With fewer than two groups, or while any link is
                 unknown, the fits cover compute only.
         """
-        links, fits = self.link_s, self.fits
+        links = self.link_s
+        fits = self.fits
         if len(groups) < 2 or len(links) < len(self._workers):
             return fits
         slowest = [max(links[rank] for rank in group) for group in groups]
@@ -144,7 +145,8 @@ class Speeds:
         self, *, caps: tuple[int, ...], s_star: float, memory_bound: tuple[int, ...] = (), memory_gain: float = 1.0
     ) -> CapacityEvent:
         """The event that reports the compute fits, their uncertainty and the link times."""
-        fits, links = self.fits, self.link_s
+        fits = self.fits
+        links = self.link_s
         return CapacityEvent(
             workers=tuple(self._workers),
             fixed_s=tuple(fit.fixed_s for fit in fits),
@@ -203,7 +205,8 @@ class Speeds:
             the level drifted by more than half the dead band and more than its noise explains, or if a level whose
             noise could hide gains has become more precise.
         """
-        worker, self._fits = self._workers[rank], None
+        worker = self._workers[rank]
+        self._fits = None
         worker.link_s.extend(link_s)
         worker.may_end_early = micro_batch > 0 and not self._config.probe
         moved = max_samples not in (0, worker.max_samples)
@@ -359,7 +362,9 @@ class Speeds:
     def _adopt(self, worker: _Worker, fit: CapacityFit, *, due: int) -> None:
         if not worker.measured:
             sizes = worker.history.works
-            worker.min_work, worker.max_work, worker.last_work = min(sizes), max(sizes), statistics.fmean(sizes)
+            worker.min_work = min(sizes)
+            worker.max_work = max(sizes)
+            worker.last_work = statistics.fmean(sizes)
         worker.fit = fit
         worker.since_fit = 0
         worker.due = min(due, self._config.interval_steps)

@@ -309,7 +309,8 @@ class Coordinator:
 
     def _is_safe_point(self, loader: Loader, pass_: Pass, request: AssignmentRequest) -> bool:
         """True if all workers reach the next batch of a pass between two steps, with no other loader in use."""
-        rank, others = request.rank, (each for each in self._loaders.values() if each is not loader and each.trains)
+        rank = request.rank
+        others = (each for each in self._loaders.values() if each is not loader and each.trains)
         passes = (each for other in others for each in other.passes.values())
         self._interleaves |= any(each.assigned.get(rank, 0) > 1 and rank not in each.ended for each in passes)
         # Never before the first batch: a worker that only peeks would wait alone, and interleaving shows only later.
@@ -330,12 +331,15 @@ class Coordinator:
         if not self._backlog.is_empty:
             self._backlog.wake(None if wake_all else ())
             self._backlog.serve(self._respond)
-        responses, self._responses = self._responses, []
+        responses = self._responses
+        self._responses = []
         return responses
 
     def _respond(self, request: AssignmentRequest) -> bool:
         """Give a worker its part of a batch; False while it has to wait for slower workers."""
-        loader, rank, index = self._loaders[request.loader], request.rank, request.index
+        loader = self._loaders[request.loader]
+        rank = request.rank
+        index = request.index
         pass_ = loader.pass_of(request.epoch)
         num_made = pass_.num_made
         if not request.leaves and index < pass_.leased.get(rank, 0):
@@ -351,7 +355,9 @@ class Coordinator:
             if self._awaits_reports(loader, pass_, request):
                 return False
             self._create_batch(loader, pass_, request)
-        batch, lease, with_groups = pass_.assign(rank, index), list[Batch](), False
+        batch = pass_.assign(rank, index)
+        lease = list[Batch]()
+        with_groups = False
         if loader.trains:
             group = batch.grouping.group_of(rank)
             if group.index not in batch.begun:
@@ -380,7 +386,8 @@ class Coordinator:
             return []
         lease: list[Batch] = []
         wanted = self._leases.num_following(request, step=pass_.offset + request.index)
-        group, after = first.grouping.group_of(request.rank).index, request.index + 1 - pass_.first
+        group = first.grouping.group_of(request.rank).index
+        after = request.index + 1 - pass_.first
         for at in range(after, after + wanted):
             if at == len(pass_.batches):
                 if pass_.exhausted or self.checkpoint_hook.saving:  # the next checkpoint would be skipped
@@ -409,11 +416,13 @@ class Coordinator:
 
     def _end(self, request: AssignmentRequest, pass_: Pass) -> BatchAssignment:
         """End a pass for a worker."""
-        rank, grouping = request.rank, self._single_group
+        rank = request.rank
+        grouping = self._single_group
         pass_.ended.add(rank)
         with_groups = False
         if self._loaders[request.loader].trains:
-            grouping, slowest = pass_.grouping or self.grouping, self._leads.slowest
+            grouping = pass_.grouping or self.grouping
+            slowest = self._leads.slowest
             with_groups = self._regrouping.announce(rank, grouping.generation)
             self._regrouping.leave(rank, request.loader, request.epoch)
             self._leads.leave(rank)
@@ -503,7 +512,9 @@ class Coordinator:
 
     def _create_batch(self, loader: Loader, pass_: Pass, request: AssignmentRequest) -> None:
         """Create the next batch of a pass, for the first worker that requests it."""
-        grouping, least, beside = self._single_group, 0, False
+        grouping = self._single_group
+        least = 0
+        beside = False
         if loader.trains:
             self._review_speeds()
             least = self._sizer.min_batch_size
@@ -517,7 +528,8 @@ class Coordinator:
                 self._resize_batches([loader])
             grouping = self.grouping
         sizes, caps = self._sizer.next_batch(loader, grouping, pass_, step=self.num_batches)
-        save, ends = "", False
+        save = ""
+        ends = False
         if loader.trains and not (beside or self._is_split()) and self._is_safe_point(loader, pass_, request):
             position = self.position(self._positions.before_batch(request.loader, request.epoch, pass_))
             in_pass = request.loader, request.epoch
@@ -525,7 +537,8 @@ class Coordinator:
         if self._config.capacity.probe and loader.trains and not beside and self._is_probed(loader):
             ends = loader.is_even or pass_.num_made % self._regrouping.batches_per_step == 0
         batch = loader.make(pass_, grouping, dict(zip(self._workers, sizes, strict=True)), least=least, caps=caps)
-        batch.checkpoint_dir, batch.ends = save, ends
+        batch.checkpoint_dir = save
+        batch.ends = ends
         self.num_batches += loader.trains
         if loader.costs:
             self._assignments.set_terms(request.loader, batch, self._terms_of(loader, batch))

@@ -42,7 +42,8 @@ class Codec(enum.IntEnum):
         if not isinstance(value, int) or value not in CODECS:
             return None
         codec = int.__new__(cls, value)  # a pseudo-member, as in enum.IntFlag
-        codec._name_, codec._value_ = CODECS[value].name.upper(), value
+        codec._name_ = CODECS[value].name.upper()
+        codec._value_ = value
         return codec
 
     def __reduce_ex__(self, _: object) -> tuple[type[Codec], tuple[int]]:

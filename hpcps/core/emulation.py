@@ -180,7 +180,8 @@ def check_emulation(config: EmulateConfig, roles: Roles) -> None:
         ConfigError: the trace cannot be read.
         LaunchError: a list does not have one number per rank, or the script names a rank that does not exist.
     """
-    num_workers, num_servers = len(roles.workers), len(roles.servers)
+    num_workers = len(roles.workers)
+    num_servers = len(roles.servers)
     _check_count("speeds", config.speeds, num_workers, "per worker", "--emulate-speeds")
     _check_count("server rates", config.server_bytes_per_s, num_servers, "per server", "--emulate-server-bytes-per-s")
     for change in config.parsed_script():

@@ -58,7 +58,8 @@ def _left_in_cgroups(root: Path) -> Iterator[int]:
     for line in _read(root / "proc" / "self" / "cgroup").splitlines():
         controllers, _, path = line.partition(":")[2].partition(":")
         if controllers == "":
-            directory, names = mounted, ("memory.max", "memory.current", "inactive_file")
+            directory = mounted
+            names = ("memory.max", "memory.current", "inactive_file")
         elif "memory" in controllers.split(","):
             directory = mounted / "memory"
             names = ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file")

@@ -242,7 +242,8 @@ def resolve(layers: Sequence[Layer]) -> Resolved:
             sources[setting.path] = layer.source
             for implied in upgrade({setting.path: values[setting.path]}):
                 sources[implied] = layer.source if sources[implied] == DEFAULT_SOURCE else sources[implied]
-    values, sources = upgrade(values), {setting.path: sources[setting.path] for setting in _SETTINGS}
+    values = upgrade(values)
+    sources = {setting.path: sources[setting.path] for setting in _SETTINGS}
     values.setdefault("heterogeneous", values.get("ddp", False) or values.get("sync_mode", "sync") != "sync")
     if values.get("sync_mode") == "hybrid" and (values.get("ddp") or _GRADIENT_SETTINGS.isdisjoint(values)):
         values.setdefault("local_steps", "auto")

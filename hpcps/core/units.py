@@ -64,9 +64,11 @@ def parse_seconds(text: str) -> float:
         numbers = list(map(int, slurm[2].split(":")))
         units_s = (3600, 60, 1) if slurm[1] or len(numbers) == 3 else (60, 1)
         return 86400.0 * int(slurm[1] or 0) + sum(count * unit for count, unit in zip(numbers, units_s, strict=False))
-    total_s, at = 0.0, 0
+    total_s = 0.0
+    at = 0
     while (term := _TERM.match(rest, at)) and term[2] in _UNITS_S:
-        total_s, at = total_s + float(term[1]) * _UNITS_S[term[2]], term.end()
+        total_s = total_s + float(term[1]) * _UNITS_S[term[2]]
+        at = term.end()
     if not rest or at < len(rest):
         raise ConfigError(
             f"cannot read time {text!r}: need numbers with units, or [DAYS-]HOURS:MINUTES:SECONDS; write for example"

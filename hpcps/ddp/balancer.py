@@ -138,7 +138,8 @@ class Balancer:
 
     def finish_deferred(self) -> None:
         """Complete it."""
-        agreement, self._deferred = self._deferred, None
+        agreement = self._deferred
+        self._deferred = None
         if agreement is None:
             return
         if self._is_rebalance_due(agreement.batch):
@@ -235,7 +236,9 @@ class Balancer:
 
     def _head(self, batch: Match, *, syncs: bool) -> list[float]:
         """Return the columns before the share."""
-        source, active, state = batch.source, self._loaders.take_active(), _State.OTHER
+        source = batch.source
+        active = self._loaders.take_active()
+        state = _State.OTHER
         if source is None:
             return [state, syncs, batch.size, batch.is_new, -1, 0, 0, 0, 0]
         veto = source.loader.veto
@@ -244,13 +247,15 @@ class Balancer:
             state = _State.READY if active == {source.loader} else _State.OTHER
             veto = EvenReason.LOADERS if self._num_shared >= _MAX_SHARED else veto
         elif source.loader.status is Status.BALANCED:
-            state, veto = _State.BALANCED, veto if source.loader.is_reproduced else EvenReason.SAMPLER
+            state = _State.BALANCED
+            veto = veto if source.loader.is_reproduced else EvenReason.SAMPLER
         position = source.schedule.number, source.schedule.num_drawn, source.order
         return [state, syncs, batch.size, batch.is_new, *position, self._feed.proposal, _VETOES.index(veto)]
 
     def _rebalance(self, source: LoaderPass, rows: Array, loss: LossReading) -> None:
         """Decide whether a loader is balanced, and schedule the proposed sizes."""
-        loader, start = source.loader, int(rows[:, _DRAWN].max())
+        loader = source.loader
+        start = int(rows[:, _DRAWN].max())
         veto = _VETOES[int(rows[:, _VETO].max())]
         if len(set(rows[:, _ORDER]) - {0}) > 1:
             veto = EvenReason.ORDER
@@ -272,10 +277,8 @@ class Balancer:
             self._notices.warn_even(text)
         self.feeds = loader.status is Status.BALANCED
         if self.feeds:
-            shape, partition = (
-                LoaderSize(loader.global_batch, loader.num_batches, True),
-                tuple(map(int, rows[:, _PROPOSAL])),
-            )
+            shape = LoaderSize(loader.global_batch, loader.num_batches, True)
+            partition = tuple(map(int, rows[:, _PROPOSAL]))
             partition = self.fixed_partition or partition
             if shape == self._feed.shape:
                 source.use(partition, start=start)
@@ -296,7 +299,8 @@ class Balancer:
                 EvenReason.SHAPES: np.ptp(forms) or np.ptp(counts),
             }
             return next((veto for veto, holds in found.items() if holds), None)
-        loader, pooled = source.loader, [index for part in source.first.parts or () for index in part]
+        loader = source.loader
+        pooled = [index for part in source.first.parts or () for index in part]
         if self._digest[0] is not loader.dataset:
             with self._worker.metrics.waiting():
                 digest = digest_dataset(loader.dataset, pooled, loader.child_context) if pooled else 0
@@ -326,7 +330,8 @@ class Balancer:
         loader.by_length = padding.cut
         if not (padding.is_uniform or padding.cut) and len(set(map(len, source.first.parts or ()))) > 1:
             return EvenReason.VARIES.value
-        loader.status, self.weighs = Status.BALANCED, True
+        loader.status = Status.BALANCED
+        self.weighs = True
         self._notices.say(f"balancing the loader of {_name(loader)}: global batches of {loader.global_batch} samples")
         self._notices.say(f"loss weights: {self._weighting.describe(loss)}")
         if padding.cut is not None:
@@ -344,7 +349,8 @@ class Balancer:
     def _receive(self, rows: Array, handle: RequestHandle) -> Array:
         with self._worker.metrics.waiting():
             self._worker.client.control.wait("the other workers to reach backward", handles=(handle,))
-        ended, index = rows[:, _STATE] == _State.ENDED, self._worker.worker_index
+        ended = rows[:, _STATE] == _State.ENDED
+        index = self._worker.worker_index
         if ended.any() and not ended[index]:
             raise DataError(
                 f"cannot continue training on worker {index}: the script of worker {ended.argmax()} has ended; make"

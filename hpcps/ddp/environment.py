@@ -34,7 +34,8 @@ def torchrun_environment(
         gpus: the index of this worker's GPU, and how many it sees; None without one.
         address: the user's address of the first worker's host; empty: its name.
     """
-    nodes, host = list(dict.fromkeys(hosts)), hosts[worker]
+    nodes = list(dict.fromkeys(hosts))
+    host = hosts[worker]
     local_rank = hosts[:worker].count(host)
     if gpus is not None and gpus[1] < hosts.count(host):  # scripts use LOCAL_RANK as the index of their GPU
         local_rank = gpus[0]

@@ -80,5 +80,6 @@ class AssignmentClient:
                 num_samples, shape.global_batch, trains=True, is_even=not shape.is_balanced, is_script=True
             )
         epoch = loop.begin_epoch(self._loaders[shape], self._epochs.get(shape), trains=True, lookahead=0)
-        self._epochs[shape], loop.metrics.epoch = epoch, epoch.number
+        self._epochs[shape] = epoch
+        loop.metrics.epoch = epoch.number
         loop.request_assignment(epoch)

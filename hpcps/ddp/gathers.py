@@ -56,7 +56,8 @@ def fill_output(output: torch.Tensor | list[torch.Tensor], parts: Sequence[torch
         if output.dim() not in (1, parts[0].dim()):
             raise refusal(name, "its output stacks them")
         whole = torch.cat(list(parts))
-        parts, output = [whole.flatten() if output.dim() == 1 else whole], [output]
+        parts = [whole.flatten() if output.dim() == 1 else whole]
+        output = [output]
     with torch.no_grad():
         for target, part in zip(output, parts, strict=True):
             if target.shape != part.shape and (target._base is not None or target.requires_grad):

@@ -33,7 +33,8 @@ def join(process: ProcessState) -> Session:
         from hpcps.torch.device.devices import gpu_identities
 
         job = hpcps.init(ddp=True)
-        client, index = job.loop.client, job.worker_index
+        client = job.loop.client
+        index = job.worker_index
         hosts = [process.hosts[rank] for rank in client.roles.workers]
         given = os.environ.get("MASTER_ADDR", "")
         is_usable = index == 0 and _is_own_address(given, is_for_others=len(set(hosts)) > 1)

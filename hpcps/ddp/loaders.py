@@ -60,7 +60,8 @@ class Drawn(Protocol):
 
 def cut(partition: Sequence[int], worker: int, *, total: int, least: int) -> slice | None:
     """Return a worker's part of ``total`` samples in a partition's proportions; None if not all can get ``least``."""
-    spare, num_spare = [max(0, count - least) for count in partition], total - least * len(partition)
+    spare = [max(0, count - least) for count in partition]
+    num_spare = total - least * len(partition)
     if num_spare < 0 or not any(spare):
         return None
     start = sum(spare[:worker])
@@ -161,7 +162,8 @@ class Schedule:
     def __init__(self, number: int, partition: tuple[int, ...]) -> None:
         self.number = number
         self.num_drawn = 0
-        self._starts, self._partitions = [0], [partition]
+        self._starts = [0]
+        self._partitions = [partition]
 
     def add(self, partition: tuple[int, ...], *, start: int) -> None:
         """Use a partition from batch ``start`` on."""
@@ -303,7 +305,8 @@ class Loaders:
     def take_active(self) -> set[ScriptLoader]:
         """Return the loaders that have been read with gradients enabled since the last call."""
         with self.lock:
-            active, self._active = self._active, set()
+            active = self._active
+            self._active = set()
         return active
 
     def cuts_active(self) -> bool:
@@ -316,7 +319,8 @@ class Loaders:
         It is the oldest pending one of that size: the script may prefetch batches, and skip some.
         """
         with self.lock:
-            source, last = self._source(leading), self._last
+            source = self._source(leading)
+            last = self._last
             self._last = Match(None, leading or 1, True) if source is None else self._take(source, leading, last)
             if self._last.share != _EVEN:
                 self._last = self._last._replace(is_uneven=source is not None)
@@ -334,7 +338,8 @@ class Loaders:
 
     def _source(self, leading: int | None) -> LoaderPass | None:
         """Return the pass that was read last, unless the script continues with what it prefetched from another."""
-        newest, last = self._recent[-1] if self._recent else None, self._last.source
+        newest = self._recent[-1] if self._recent else None
+        last = self._last.source
         if newest is not None and newest.is_closed:  # a look at one batch, if another pass is under way
             others = (each for each in reversed(self._recent) if each.loader is self._recent[-1].loader)
             newest = next((each for each in others if each.pending and not each.is_closed), newest)

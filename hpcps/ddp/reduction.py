@@ -166,12 +166,15 @@ class Reduction:
 
         Returns: a row for each member, which begins with both.
         """
-        reducer, client, workers = self._reducer, self._client, self._client.group.workers
+        reducer = self._reducer
+        client = self._client
+        workers = self._client.group.workers
         self._take_rest()
         self._readiness.end_backward()
         reducer.prepare(self._readiness.arrivals)
         self._start(reducer.buckets.count)
-        present, facts = [param.grad is not None for param in reducer.params], [batch_frac, *facts, *reducer.facts()]
+        present = [param.grad is not None for param in reducer.params]
+        facts = [batch_frac, *facts, *reducer.facts()]
         summary = np.zeros(len(present) + len(workers) * len(facts))
         summary[: len(present)], rows = present, summary[len(present) :].reshape(len(workers), -1)
         rows[workers.index(client.rank)] = facts
@@ -216,7 +219,8 @@ class Reduction:
                 torch._foreach_mul_(views, self._scale)
 
     def _take(self, index: int) -> None:
-        gradient, view = self._reducer.params[index].grad, self._reducer.view(index)
+        gradient = self._reducer.params[index].grad
+        view = self._reducer.view(index)
         self._taken.add(index)
         if gradient is not None and gradient.is_sparse:
             raise DataError(

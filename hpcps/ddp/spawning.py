@@ -95,7 +95,8 @@ class _Watcher:
             return original(*args, **kwargs)
         call = inspect.signature(original).bind(*args, **kwargs)
         call.apply_defaults()
-        given, takeover = call.arguments, self._takeover
+        given = call.arguments
+        takeover = self._takeover
 
         def make_task() -> Task:
             if not given["nprocs"] == takeover.num_workers == takeover.num_local:
@@ -218,7 +219,8 @@ class _Watcher:
         return " ".join(filter(None, [*words, "hpcps launch --ddp", count, launcher.rest]))
 
     def _check_counts(self, config: Any) -> None:
-        takeover, per_host = self._takeover, config.nproc_per_node
+        takeover = self._takeover
+        per_host = config.nproc_per_node
         is_one_host = config.max_nodes == 1 and per_host == takeover.num_local  # hpcps may span more hosts
         if not (is_one_host or config.min_nodes * per_host <= takeover.num_workers <= config.max_nodes * per_host):
             count = config.min_nodes * per_host

@@ -164,7 +164,8 @@ class Takeover:
     def _gather(self, result: object) -> dict[int, Any]:
         if self.num_workers == 1:
             return {0: result}
-        data, broadcast = pickle.dumps(result), self._job.loop.client.broadcast_bytes
+        data = pickle.dumps(result)
+        broadcast = self._job.loop.client.broadcast_bytes
         return {worker: pickle.loads(broadcast(data, source=worker)) for worker in range(self.num_workers)}
 
 
@@ -185,8 +186,11 @@ def _selects_gpus(name: str) -> bool:
 @contextlib.contextmanager
 def _like_a_child(variables: Mapping[str, str], folder: str) -> Iterator[None]:
     """Give a task its environment, and restore what a child process could not have changed in its parent."""
-    environ, directory = dict(os.environ), os.getcwd()
-    argv, path, main = sys.argv, list(sys.path), sys.modules["__main__"]
+    environ = dict(os.environ)
+    directory = os.getcwd()
+    argv = sys.argv
+    path = list(sys.path)
+    main = sys.modules["__main__"]
     os.environ.update(variables)
     sys.path[1:1] = filter(None, variables.get("PYTHONPATH", "").split(os.pathsep))
     os.chdir(folder)

@@ -34,7 +34,8 @@ def _gather(session: Session, name: str, output: Any, tensor: torch.Tensor, grou
     """Gather tensors of different lengths; return False if torch can run the collective."""
     if is_hidden():
         return False
-    is_differentiable, name = name == patches.DIFFERENTIABLE_GATHER, f"torch.distributed.{name}"
+    is_differentiable = name == patches.DIFFERENTIABLE_GATHER
+    name = f"torch.distributed.{name}"
     parts = session.gather(tensor, name=name) if dist.get_world_size(group) == session.job.num_workers else None
     if parts is not None and is_differentiable:
         raise refusal(name, "its backward pass and Lightning's all_gather need equal sizes")

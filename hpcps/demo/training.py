@@ -92,7 +92,9 @@ def train_ddp(job: Job, num_epochs: int, *, sample_s: float, directory: Path, li
     sampler: DistributedSampler[int] = DistributedSampler(train)
     loader = DataLoader(train, max(1, GLOBAL_BATCH // job.num_workers), sampler=sampler)
     if sample_s:  # as in hpcps, the emulated time covers forward and backward; the first layer's gradient comes last
-        pace, began_s, size = EmulatedPacer(), 0.0, 0
+        pace = EmulatedPacer()
+        began_s = 0.0
+        size = 0
         next(model.parameters()).register_hook(  # type: ignore[no-untyped-call]
             lambda _: pace.sleep_until_done(began_s, size * sample_s)
         )
@@ -101,7 +103,8 @@ def train_ddp(job: Job, num_epochs: int, *, sample_s: float, directory: Path, li
         meter.begin_epoch(epoch)
         sampler.set_epoch(epoch)
         for images, labels in loader:
-            began_s, size = time.monotonic(), len(labels)
+            began_s = time.monotonic()
+            size = len(labels)
             optimizer.zero_grad()
             loss = nn.functional.cross_entropy(ddp(images.to(job.device)), labels.to(job.device))
             loss.backward()  # type: ignore[no-untyped-call]
@@ -128,7 +131,8 @@ class _Meter:
             self.sizes.clear()
 
     def finish(self, model: nn.Module, test: TensorDataset) -> Result:
-        job, end_s = self._job, self._synchronize()
+        job = self._job
+        end_s = self._synchronize()
         median = round(statistics.median(self.sizes or [0]))
         return Result(
             samples_per_s=job.sum(sum(self.sizes)) / (end_s - self._warm_s),

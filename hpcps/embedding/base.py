@@ -82,9 +82,12 @@ class ServerTable(torch.nn.Module):
             )
         if padding_idx is not None and not -num_embeddings <= padding_idx < num_embeddings:
             raise ConfigError(f"cannot use padding_idx={padding_idx}: the table has {num_embeddings} rows; correct it")
-        self.num_embeddings, self.embedding_dim = num_embeddings, embedding_dim
+        self.num_embeddings = num_embeddings
+        self.embedding_dim = embedding_dim
         self.padding_idx = None if padding_idx is None else padding_idx % num_embeddings
-        self.std, self.admit_after, self.expire_after = std, admit_after, expire_after
+        self.std = std
+        self.admit_after = admit_after
+        self.expire_after = expire_after
         self.seed = int(torch.randint(2**62, ())) if seed is None else seed
         self.first_values: Any = None
         """The initial rows, as any matrix that supports slicing; None: random initialization."""
@@ -95,7 +98,8 @@ class ServerTable(torch.nn.Module):
         self.rule = "sgd"
         """The key of the row optimizer that trains the table; set when a job finds the table."""
         self._source: RowSource | None = None
-        self._number, self._name = 0, ""
+        self._number = 0
+        self._name = ""
         self._has_moved = False
         """True if the rows on the servers may differ from their initial values."""
         self._guard()
@@ -165,7 +169,9 @@ class ServerTable(torch.nn.Module):
 
         :meta private:
         """
-        self._source, self._number, self._name = source, number, name
+        self._source = source
+        self._number = number
+        self._name = name
         self._has_moved |= self.weight.requires_grad
         self._guard(is_live=True)
 
@@ -231,7 +237,8 @@ class ServerTable(torch.nn.Module):
 
     def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *others: Any) -> None:
         """Load the rows; an empty weight in the state dict leaves them unchanged."""
-        key, hooks = f"{prefix}weight", self._load_state_dict_pre_hooks
+        key = f"{prefix}weight"
+        hooks = self._load_state_dict_pre_hooks
         for hook in hooks.values():  # they may rename or resize the matrix
             hook(state_dict, prefix, *others)
         is_changed = self._is_changed
@@ -253,7 +260,8 @@ class ServerTable(torch.nn.Module):
             self._source.write_all(self._number, self, matrix)
             self._has_moved |= matrix.numel() > 0
         elif matrix.numel():
-            self._source, self._has_moved = None, False
+            self._source = None
+            self._has_moved = False
             self._guard()
             self.initialize_from(matrix)
 

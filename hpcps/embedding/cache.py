@@ -61,7 +61,8 @@ class HotRows:
     def keep(self, ids: Ids, rows: Array, step: int) -> None:
         """Offer rows that were fetched from the servers at ``step``."""
         indices, known = self._indices(ids)
-        self._rows[indices[known]], self._steps[indices[known]] = rows[known], step
+        self._rows[indices[known]] = rows[known]
+        self._steps[indices[known]] = step
         better = np.flatnonzero(~known & (self._counts[ids % self._counts.size] > self._min_count))
         self._candidates.append((ids[better], rows[better], np.full(better.size, step)))
         if 8 * sum(some.size for some, _, _ in self._candidates) >= self._capacity:
@@ -80,8 +81,12 @@ class HotRows:
         counts = self._counts[ids % self._counts.size]
         if ids.size > self._capacity:
             best = np.sort(np.argpartition(-counts, self._capacity)[: self._capacity])
-            ids, first, self._min_count = ids[best], first[best], float(counts[best].min())
-        self._ids, self._rows, self._steps = ids, rows[first], steps[first]
+            ids = ids[best]
+            first = first[best]
+            self._min_count = float(counts[best].min())
+        self._ids = ids
+        self._rows = rows[first]
+        self._steps = steps[first]
 
     def _indices(self, ids: Ids) -> tuple[npt.NDArray[np.intp], npt.NDArray[np.bool_]]:
         """The index at which each id would be cached, and whether it is."""
@@ -143,7 +148,8 @@ class CachedRows(RowClient):
 
     def take_hits(self) -> int:
         """The number of cache hits since the last call."""
-        hits, self._num_hits = self._num_hits, 0
+        hits = self._num_hits
+        self._num_hits = 0
         return hits
 
     @property

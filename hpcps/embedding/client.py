@@ -129,7 +129,8 @@ class RowClient:
         """Wait for a request. Returns its rows by table, in the order of its ids, after all steps of this worker."""
         if number in self._prefetched:
             self._refresh(number)
-        ids, clock = self._prefetched.pop(number, {}), self._refreshed.pop(number, self._clock)
+        ids = self._prefetched.pop(number, {})
+        clock = self._refreshed.pop(number, self._clock)
         found = self._wait(number)
         self._generation()
         return found if clock == self._clock else self.look_up(ids)
@@ -206,7 +207,8 @@ class RowClient:
         rounds = scheduled or PushRounds(1, {}, self._prefetched.keys() if renews else ())
         for round_index in range(rounds.num_priority + (scheduled is not None)):
             indices = self._split_by_server(ids, {table: own == round_index for table, own in rounds.of_ids.items()})
-            before, self._clock = self._clock, (self._clock[0], self._clock[1] + 1)
+            before = self._clock
+            self._clock = (self._clock[0], self._clock[1] + 1)
             for rank, per_table in zip(self._servers, indices, strict=True):
                 header = RowGradients(
                     generation=self._clock[0],
@@ -243,7 +245,8 @@ class RowClient:
         self._client.broadcast(ends)
         if self._proposed is not None and self._monitor is not None:
             self._monitor.reset()
-        self._partition, self._proposed = RowPartition(ends.astype(int).tolist()), None
+        self._partition = RowPartition(ends.astype(int).tolist())
+        self._proposed = None
 
     def load(self, table: int, ids: Ids, values: Array) -> None:
         """Overwrite rows while no worker looks any up; `settle` waits until that is done."""
@@ -272,7 +275,8 @@ class RowClient:
         self, ids: Mapping[int, Ids], only: Mapping[int, npt.NDArray[np.bool_]] | None = None
     ) -> _Indices:
         """Split ids by owning server; ``only`` is an optional mask per table."""
-        none, num_servers = np.empty(0, np.intp), len(self._servers)
+        none = np.empty(0, np.intp)
+        num_servers = len(self._servers)
         found = [[none] * len(self._tables) for _ in self._servers]
         for table, wanted in ids.items():
             owners = self._partition.owners(wanted) if num_servers > 1 else np.zeros(wanted.size, np.uint8)
@@ -301,7 +305,9 @@ class RowClient:
         if ids:
             np.concatenate(ids, out=body[:offset])
         for table, size in sorted(sizes.items()):
-            rows, own, dim = given[table][1], indices[table], self._tables[table].dim
+            rows = given[table][1]
+            own = indices[table]
+            dim = self._tables[table].dim
             part = body[offset : offset + size]
             if codecs[table] is Codec.NONE and own.size < len(rows):  # without "clip", numpy buffers the output
                 rows.take(own, axis=0, out=part.view(np.float32).reshape(-1, dim), mode="clip")
@@ -313,13 +319,16 @@ class RowClient:
     def _on_bulk(self, bulk: BulkMessage) -> None:
         """Handle a server's response. A refresh always arrives after the first response to its request."""
         response: RowResponse = unpack_rows(bulk.head)
-        pending, server = self._pending[response.number], self._servers.index(bulk.source)
+        pending = self._pending[response.number]
+        server = self._servers.index(bulk.source)
         offset = 4 * sum(response.changed)
         changed = bulk.body[:offset].view(np.uint32)
         for table in sorted(pending.rows):
-            spec, own = self._tables[table], pending.indices[server][table]
+            spec = self._tables[table]
+            own = pending.indices[server][table]
             if response.changed:
-                own, changed = own.take(changed[: response.changed[table]]), changed[response.changed[table] :]
+                own = own.take(changed[: response.changed[table]])
+                changed = changed[response.changed[table] :]
             codec = Codec.NONE if pending.exact else spec.codec
             end = offset + rows_bytes(codec, own.size, spec.dim)
             _scatter(pending.rows[table], own, decode_rows(codec, bulk.body[offset:end], own.size, spec.dim))

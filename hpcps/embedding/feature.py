@@ -37,7 +37,8 @@ class EmbeddingFeature(Feature, SnapshotHook):
 
     def open(self, parts: ServerParts) -> None:
         """Create the tables that the workers registered."""
-        context, tables = self._context, parts.registration.tables
+        context = self._context
+        tables = parts.registration.tables
         limits = context.config.tables
         spill_dir = (limits.dir or tempfile.gettempdir()) if tables and limits.memory_bytes else ""
         memory = kernels.RowMemory(spill_dir, limits.memory_bytes) if spill_dir else None
@@ -92,7 +93,8 @@ class EmbeddingFeature(Feature, SnapshotHook):
 
     def take_snapshot(self) -> dict[str, Array]:
         """Hand over the copied rows."""
-        snapshot, self._snapshot = self._snapshot, None
+        snapshot = self._snapshot
+        self._snapshot = None
         return snapshot.arrays() if snapshot is not None else {}
 
     def read_checkpoint(self, checkpoint: CheckpointReader) -> None:

@@ -57,7 +57,8 @@ class RowGradients(GradientHooks):
         return carried + [(each.table, each.ids, each.values * factor if factor != 1 else each.values) for each in rows]
 
     def start_step(self, *, kept: bool, carries: bool) -> None:
-        self._carried, self._rows = self.take(None) if carries else [], []
+        self._carried = self.take(None) if carries else []
+        self._rows = []
         if not kept:
             self.incomplete = set()
 

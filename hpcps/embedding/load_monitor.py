@@ -50,7 +50,8 @@ class RowLoadMonitor:
         self._num_steps += 1
         if self._num_steps < self._interval_steps:
             return None, ""
-        pairs, steps = list(zip(self._before, self._responses, strict=True)), self._num_steps
+        pairs = list(zip(self._before, self._responses, strict=True))
+        steps = self._num_steps
         self._samples.append(
             RowLoadSample(
                 step_s=(self._clock() - self._began_s) / steps,

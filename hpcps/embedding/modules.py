@@ -132,7 +132,8 @@ class ServerEmbeddingBag(ServerTable):
         super().__init__(num_embeddings, embedding_dim, **options)
         if mode not in ("sum", "mean", "max"):
             raise ConfigError(f"cannot pool with mode {mode!r}; need sum, mean or max")
-        self.mode, self.include_last_offset = mode, include_last_offset
+        self.mode = mode
+        self.include_last_offset = include_last_offset
 
     @uncompiled
     def forward(

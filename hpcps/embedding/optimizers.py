@@ -87,7 +87,10 @@ def state_dim(spec: TableSpec) -> int:
 def make_table(spec: TableSpec, memory: kernels.RowMemory | None) -> kernels.RowTable:
     """Allocate a server's store for the rows of a table and their optimizer state."""
     optimizer = ROW_OPTIMIZERS[spec.rule]
-    num_rows, dim, seed, scale = spec.num_rows, spec.dim, spec.seed, spec.scale
+    num_rows = spec.num_rows
+    dim = spec.dim
+    seed = spec.seed
+    scale = spec.scale
     if optimizer.step is None:
         return kernels.RowTable(num_rows, dim, seed=seed, scale=scale, rule=spec.rule, memory=memory)
     num_slots = len(optimizer.state)  # the sgd rule has none of its own
@@ -116,9 +119,11 @@ def update_rows(
         step: number of this step of the table, from 1.
     """
     optimizer = ROW_OPTIMIZERS[spec.rule]
-    used, factor = {name: options[name] for name in optimizer.options}, batch_frac
+    used = {name: options[name] for name in optimizer.options}
+    factor = batch_frac
     if optimizer.is_adaptive:
-        used["lr"], factor = batch_frac * used["lr"], 1.0
+        used["lr"] = batch_frac * used["lr"]
+        factor = 1.0
     if optimizer.step is None:
         table.step(ids, gradients, factor, used | {"step": step} if optimizer.state else used)
         return

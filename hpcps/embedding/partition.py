@@ -21,7 +21,8 @@ from hpcps.core.units import format_seconds
 __all__ = ["PartitionRows", "RowPartition", "RowLoadSample", "initial_partition"]
 
 _HASH_SIZE = 1 << 16
-_HASH_MULTIPLIER, _SHIFT = np.uint64(0x9E3779B97F4A7C15), np.uint64(48)
+_HASH_MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
+_SHIFT = np.uint64(48)
 _SIMILAR_RATIO = 1.25
 """Servers whose rates differ by less than this ratio get equal ranges: one short measurement is no more precise."""
 _NUM_SAMPLES = 3

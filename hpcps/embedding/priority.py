@@ -34,7 +34,8 @@ _NEEDED_FRAC = 0.4
 """The approximate fraction of a member's rows that the next batch needs, for Zipf-distributed ids."""
 _BITMAP_FRAC = 1 / 8
 """A bitmap larger than this fraction of a member's gradient bytes, as in a large group, does not pay off."""
-_HASH_MULTIPLIER, _HALF = np.uint64(0xD6E8FEB86659FD93), np.uint64(32)
+_HASH_MULTIPLIER = np.uint64(0xD6E8FEB86659FD93)
+_HALF = np.uint64(32)
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,14 +80,17 @@ class PushScheduler:
         if not self._is_enabled or len(members) == 1:
             return []
         bitmap_bytes = self._bitmap_bytes() if self._generation == self._client.grouping.generation else 0
-        sizes, is_needed = np.zeros((len(members), 2), np.int64), np.zeros(8 * bitmap_bytes, np.bool_)
+        sizes = np.zeros((len(members), 2), np.int64)
+        is_needed = np.zeros(8 * bitmap_bytes, np.bool_)
         for table, ids in (pair for request in prefetches.values() for pair in request.items()):
             sizes[members.index(self._client.rank)] += ids.size, self._bytes(table, ids.size)
             if bitmap_bytes:
                 is_needed[_hash(table, ids, is_needed.size)] = True
         buffer = np.concatenate([sizes.reshape(-1).view(np.uint8), np.packbits(is_needed)])
-        self._sizes, self._bitmap = buffer[: sizes.nbytes].view(np.int64).reshape(-1, 2), buffer[sizes.nbytes :]
-        self._generation, self._marked = self._client.grouping.generation, set(prefetches)
+        self._sizes = buffer[: sizes.nbytes].view(np.int64).reshape(-1, 2)
+        self._bitmap = buffer[sizes.nbytes :]
+        self._generation = self._client.grouping.generation
+        self._marked = set(prefetches)
         return [self._client.allreduce(buffer)]
 
     def schedule(self, ids: Mapping[int, Ids], prefetches: _Prefetches) -> PushRounds | None:
@@ -100,7 +104,8 @@ class PushScheduler:
         return self._rounds(ids, is_needed, _NEEDED_FRAC * self._sizes[:, 1].max(), self._marked)
 
     def _schedule_alone(self, ids: Mapping[int, Ids], prefetches: _Prefetches) -> PushRounds:
-        is_needed, num_bytes = {}, 0
+        is_needed = {}
+        num_bytes = 0
         for table, table_ids in ids.items():
             is_needed[table], indices = np.zeros(table_ids.size, np.bool_), np.empty_like(table_ids)
             for request in prefetches.values():
@@ -124,7 +129,8 @@ class PushScheduler:
 
     def _bitmap_bytes(self) -> int:
         """Two bytes per id needed in the previous step, which all members know; 0 if a bitmap does not pay off."""
-        size, num_bytes = 2 * int(self._sizes[:, 0].sum()), self._sizes[:, 1].max()
+        size = 2 * int(self._sizes[:, 0].sum())
+        num_bytes = self._sizes[:, 1].max()
         return size if num_bytes >= self._round_bytes and size <= _BITMAP_FRAC * num_bytes else 0
 
     def _bytes(self, table: int, num_rows: int) -> int:

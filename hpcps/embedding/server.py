@@ -110,7 +110,8 @@ class RowServer:
         tracked = tables if any(spec.tracks_accesses for spec in tables) else ()
         self._specs = [*tables, *map(access_spec, tracked)]
         """The job's tables, followed by an access table for each if any of them uses admission or expiry."""
-        self._memory, self._directory = memory, folder
+        self._memory = memory
+        self._directory = folder
         self._tables = [make_table(spec, memory) for spec in self._specs]
         self._num_steps = [0] * len(self._specs)
         self._protocol = RowProtocol()
@@ -124,11 +125,13 @@ class RowServer:
         """Servers whose rows for the newest partition have arrived."""
         self._device = device
         self._clock = clock
-        self._busy_s, self._num_rows = 0.0, 0
+        self._busy_s = 0.0
+        self._num_rows = 0
 
     def on_bulk(self, bulk: BulkMessage) -> None:
         """Handle a row message: a lookup, gradients, initial values, a repartition, or another server's rows."""
-        began_s, num_bytes = self._clock(), bulk.body.size
+        began_s = self._clock()
+        num_bytes = bulk.body.size
         header = unpack_rows(bulk.head)
         if isinstance(header, Repartition):
             self._repartition = bulk.source, header.number
@@ -137,7 +140,9 @@ class RowServer:
         else:
             self._dispatch(header, bulk)
         if self._repartition is not None and self._num_senders == len(self._channel.servers) - 1:
-            (worker, number), self._repartition, self._num_senders = self._repartition, None, 0
+            (worker, number) = self._repartition
+            self._repartition = None
+            self._num_senders = 0
             self._send(worker, RowResponse(number=number, changed=[]), [])
         if self._device is not None:
             self._device.pace(max(self._num_steps), num_bytes, began_s=began_s)
@@ -178,7 +183,8 @@ class RowServer:
         header: RowGradients = max((part.header for part in parts), key=lambda header: header.num_steps)
         touched = [list(part.ids) for part in parts]
         for index, has_gradients in enumerate(zip(*(part.header.touched for part in parts), strict=True)):
-            table, spec = self._tables[index], self._specs[index]
+            table = self._tables[index]
+            spec = self._specs[index]
             if not any(has_gradients):
                 continue
             self._num_steps[index] += not header.is_continuation
@@ -261,7 +267,8 @@ class RowServer:
 
     def apply_checkpoint(self) -> None:
         """Restore this server's rows from the checkpoint passed to `read`."""
-        per_server, self._saved = self._saved, []
+        per_server = self._saved
+        self._saved = []
         for index, spec in enumerate(self._specs if per_server else ()):
             if f"{index}/seed" not in per_server[0]:
                 break  # the checkpoint has no access tables
@@ -279,7 +286,8 @@ class RowServer:
 
     def _respond(self, request: _Parsed) -> None:
         header: RowRequest = request.header
-        ids, indices = request.ids, [np.empty(0, np.int64)]
+        ids = request.ids
+        indices = [np.empty(0, np.int64)]
         if header.refresh:
             prefetch = self._prefetches.pop((request.bulk.source, header.number))
             indices = prefetch.indices()

@@ -64,7 +64,8 @@ class RowSnapshot:
     def copy_chunk(self) -> None:
         """Copy the next chunk."""
         each = next(each for each in self._tables if each.num_copied < each.arrays[0].size)
-        begin, end = each.num_copied, each.num_copied + _CHUNK_BYTES // (4 * sum(each.widths))
+        begin = each.num_copied
+        end = each.num_copied + _CHUNK_BYTES // (4 * sum(each.widths))
         widths = zip(each.arrays, each.widths, strict=True)
         each.num_copied += each.table.copy(*(array[begin * width : end * width] for array, width in widths))
         for file in self._files:

@@ -31,8 +31,10 @@ class RowGradient:
     """
 
     def __init__(self, table: int, ids: Ids, fetch: Callable[[], Array], scale: float) -> None:
-        self.table, self.ids = table, ids
-        self._fetch, self._scale = fetch, np.float32(scale)
+        self.table = table
+        self.ids = ids
+        self._fetch = fetch
+        self._scale = np.float32(scale)
 
     @cached_property
     def values(self) -> Array:
@@ -47,7 +49,8 @@ class _HostCopy:
     """A gradient in transfer to the host. Calling it waits for the copy and returns the result."""
 
     def __init__(self, staged: torch.Tensor, event: Any) -> None:
-        self._staged, self._event = staged, event
+        self._staged = staged
+        self._event = event
 
     def __call__(self) -> Array:
         self._event.synchronize()
@@ -104,7 +107,8 @@ class RowStaging:
         self._stream.wait_stream(self._module.current_stream(self._device))
         with self._module.stream(self._stream):
             staged.copy_(gradient, non_blocking=True)
-        slot.event, slot.source = self._record_event(self._stream), gradient
+        slot.event = self._record_event(self._stream)
+        slot.source = gradient
         host_copy = _HostCopy(staged, slot.event)
         slot.user = weakref.ref(host_copy)
         return host_copy

@@ -95,7 +95,8 @@ class Tables(StepHooks):
         if is_first:
             self._rows.send_partition()
         for number, table in enumerate(self._tables if is_first else ()):
-            given, padding = table.module.first_values, table.module.padding_idx
+            given = table.module.first_values
+            padding = table.module.padding_idx
             if given is not None:
                 self._write(number, given)
             elif padding is not None:
@@ -164,7 +165,8 @@ class Tables(StepHooks):
     def _why_no_matrix(self, spec: TableSpec) -> str:
         if self.is_over:
             return "the job is over, and its servers have shut down; call state_dict() inside 'with hpcps.init()'"
-        num_bytes, max_bytes = 4 * spec.num_rows * spec.dim, self._loop.config.tables.state_dict_bytes
+        num_bytes = 4 * spec.num_rows * spec.dim
+        max_bytes = self._loop.config.tables.state_dict_bytes
         remedy = "save the job with --checkpoint-dir, and get the rows from hpcps ckpt export"
         if spec.num_rows == ANY_ID:
             return f"it takes any id; {remedy}"
@@ -220,7 +222,8 @@ class Tables(StepHooks):
         self._metrics.resume()
         self._waited_s += time.monotonic() - began_s
         self._num_rows += wanted.size
-        rows, staging = self.bring(torch.from_numpy(found), device), self._staging(device)
+        rows = self.bring(torch.from_numpy(found), device)
+        staging = self._staging(device)
         if torch.is_grad_enabled() and self._is_trained(table):
             rows.requires_grad_()
             take = partial(self._on_gradient, table, wanted, staging)
@@ -287,7 +290,8 @@ class Tables(StepHooks):
                 )
 
     def check_step(self, optimizer_index: int) -> None:
-        incomplete, steps = self.gradients.incomplete, self._steps
+        incomplete = self.gradients.incomplete
+        steps = self._steps
         if incomplete and not incomplete.isdisjoint(steps.indices_of(steps.models[optimizer_index])):
             raise DataError(
                 f"cannot make this step at rank {steps.worker.rank}: its gradient was added to that of the last step,"
@@ -325,10 +329,12 @@ class Tables(StepHooks):
         )
 
     def end_step(self, fields: dict[str, float]) -> float:
-        num_hits, waited_s = self._rows.take_hits(), self._waited_s
+        num_hits = self._rows.take_hits()
+        waited_s = self._waited_s
         if self._num_rows:
             fields.update(num_rows=self._num_rows, num_kept_rows=num_hits, rows_wait_s=waited_s)
-        self._num_rows, self._waited_s = 0, 0.0
+        self._num_rows = 0
+        self._waited_s = 0.0
         return waited_s
 
     def settle(self) -> None:
@@ -352,14 +358,16 @@ class Tables(StepHooks):
 
     @uncompiled
     def _on_gradient(self, table: int, ids: Ids, staging: RowStaging | None, rows: torch.Tensor) -> None:
-        gradient, rows.grad = rows.grad, None
+        gradient = rows.grad
+        rows.grad = None
         assert gradient is not None  # it was just accumulated
         self.gradients.add(table, ids, staging.to_host(gradient) if staging is not None else gradient.numpy)
 
 
 def _unique(ids: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """Compute ``torch.unique`` with the inverse, but without sorting all ids when few are distinct."""
-    unique, inverse = np.empty(ids.numel(), np.int64), np.empty(ids.numel(), np.int64)
+    unique = np.empty(ids.numel(), np.int64)
+    inverse = np.empty(ids.numel(), np.int64)
     num_unique = kernels.unique_ids(ids.numpy().ravel(), unique, inverse)
     return torch.from_numpy(unique[:num_unique]), torch.from_numpy(inverse).view(ids.shape)
 

@@ -136,7 +136,8 @@ class TableWeight(_Guarded, torch.nn.Parameter):
     requires_grad, grad, dtype, device, _version = map(
         _unchecked_property, ("requires_grad", "grad", "dtype", "device", "_version")
     )
-    numel, data_ptr = _unchecked(torch.Tensor.numel), _unchecked(torch.Tensor.data_ptr)
+    numel = _unchecked(torch.Tensor.numel)
+    data_ptr = _unchecked(torch.Tensor.data_ptr)
 
     @property
     def data(self) -> torch.Tensor:
@@ -200,7 +201,8 @@ def _checked(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], calle
     name = function.__self__.__name__ if name in ("__get__", "__set__") else name
     if not guarded or name in ("grad", "_grad") or name.startswith("new") or name.endswith("_like"):
         return function(*args, **kwargs)
-    first, facts = guarded[0], guarded[0].facts
+    first = guarded[0]
+    facts = guarded[0].facts
     assert facts is not None
     if _INIT in (caller, getattr(function, "__module__", "")):
         return _initialize(first, facts, function, args, kwargs)

@@ -117,7 +117,8 @@ class Aggregator:
         """Switch to a new plan and reset the residuals. No gradient may be in flight."""
         for stream in (self.hop.push, self.hop.put):
             self._transport.cancel_reads(stream)
-        self._plan, self._feedback = plan, plan.error_feedback
+        self._plan = plan
+        self._feedback = plan.error_feedback
         self._slots = {number: self._make_slot(plan, number) for number in self._numbers(plan)}
         slots = list(self._slots.values())
         encoded = [slot for slot in slots if slot.response.spec.codec in DEVICE_CODECS and slot.dtype == np.float32]
@@ -131,7 +132,8 @@ class Aggregator:
         )
         self._total = np.empty(max((slot.raw_bytes for slot in slots), default=0), np.uint8)
         self._free = []
-        rank, expected = self._transport.rank, dict[tuple[int, int], list[Slot]]()
+        rank = self._transport.rank
+        expected = dict[tuple[int, int], list[Slot]]()
         for slot in slots:
             for position, source in enumerate(slot.sources):
                 if source != rank:
@@ -176,8 +178,10 @@ class Aggregator:
         return {plan.delegate(node, number): push_format(plan, chunk, node) for node in range(len(plan.nodes))}
 
     def _make_slot(self, plan: ExchangePlan, number: int) -> Slot:
-        chunk, parts = plan.chunks[number], self._parts(plan, number)
-        sources, first = list(parts), number % len(parts)
+        chunk = plan.chunks[number]
+        parts = self._parts(plan, number)
+        sources = list(parts)
+        first = number % len(parts)
         return Slot(
             number=number,
             chunk=chunk,
@@ -211,11 +215,13 @@ class Aggregator:
         slot.parts[position] = payload
         slot.num_missing -= 1
         while self._next is not None and self._next.num_missing == 0:
-            complete, self._next = self._next, next(self._slot_cycle)
+            complete = self._next
+            self._next = next(self._slot_cycle)
             self._response(complete)
 
     def _response(self, slot: Slot) -> None:
-        began_s, buffer = time.monotonic(), self._borrow()
+        began_s = time.monotonic()
+        buffer = self._borrow()
         if slot.residual is None and slot.response.is_lossy and self._feedback:
             slot.residual = slot.host_residual()
         pending = None if slot.device is None else _start_on(slot.device, slot)
@@ -236,7 +242,8 @@ class Aggregator:
 
     def _send(self, slot: Slot, payload: Bytes, buffer: Bytes) -> None:
         """Send the response to all nodes and free the buffer once they have received it."""
-        free, num_left = self._free, len(slot.targets)
+        free = self._free
+        num_left = len(slot.targets)
 
         def on_sent() -> None:
             nonlocal num_left

@@ -167,14 +167,16 @@ class Endpoint:
         if stated := self._transport.declared_bytes_per_s(request.senders):
             respond(np.array([stated, np.inf], np.float64).view(np.uint8))
             return
-        stream, size = Stream.PROBE_PUT if request.one_sided else Stream.PROBE, request.piece_bytes
+        stream = Stream.PROBE_PUT if request.one_sided else Stream.PROBE
+        size = request.piece_bytes
         LinkProbe(self._transport, request.senders, stream, piece_bytes=size, seconds=request.seconds, done=done)
         for sender in request.senders:
             self._send(sender, 0, _Flood(size, request.seconds, stream))
 
     def _summing_rate(self) -> float:
         """Return the throughput of real sums since the last call, which reflects CPU contention; else benchmark it."""
-        (num_bytes, seconds), self._summed = self._summed, (self.traffic.summed_bytes, self.traffic.summing_s)
+        (num_bytes, seconds) = self._summed
+        self._summed = (self.traffic.summed_bytes, self.traffic.summing_s)
         seconds = self._summed[1] - seconds
         return (self._summed[0] - num_bytes) / seconds if seconds > 0 else measure_sum_throughput()
 
@@ -182,7 +184,8 @@ class Endpoint:
 def measure_sum_throughput() -> float:
     """Return this rank's summation throughput in input bytes per second, the best of a few trials."""
     parts = [np.ones(MiB // 4, np.float32).view(np.uint8) for _ in range(2)]
-    total, best_s = np.empty(MiB // 4, np.float32), np.inf
+    total = np.empty(MiB // 4, np.float32)
+    best_s = np.inf
     for _ in range(3):
         began_s = time.perf_counter()
         dispatch.decode_accumulate(total, parts, [0, 0], [1.0, 1.0], assign=True)

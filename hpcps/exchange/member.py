@@ -136,8 +136,10 @@ class Member:
         """Switch to a new plan. No worker on the node may have a gradient in flight."""
         rank = self._transport.rank
         node = plan.node_of(rank)
-        self._local_index, self._is_only_node = plan.nodes[node].index(rank), len(plan.nodes) == 1
-        self._num_chunks, self._collective_size = len(plan.chunks), len(plan.nodes) * plan.is_collective
+        self._local_index = plan.nodes[node].index(rank)
+        self._is_only_node = len(plan.nodes) == 1
+        self._num_chunks = len(plan.chunks)
+        self._collective_size = len(plan.nodes) * plan.is_collective
         self._peers = {peer: (0, 0) for peer in plan.nodes[node] if peer != rank}
         self._num_ready = self._num_finished = self._num_rounds = 0
         numbers = [number for number in range(self._num_chunks) if plan.delegate(node, number) == rank]
@@ -153,7 +155,8 @@ class Member:
 
     def on_response(self, number: int, payload: Bytes) -> None:
         """Receive the sum of a chunk. The caller may reuse the payload afterwards."""
-        task, target = self._tasks[number], self._target
+        task = self._tasks[number]
+        target = self._target
         payload = task.response.open(payload, task.aggregator)
         if target is not None and target.decode(number, payload):
             self._close_task()
@@ -209,7 +212,8 @@ class Member:
         if self._is_only_node:
             self._distribute(task)
             return
-        payload, raw = self._encode(task, round_), task.raw[self._holder]
+        payload = self._encode(task, round_)
+        raw = task.raw[self._holder]
         if task.aggregator == self._transport.rank:
             self._add_own(task.number, task.push.open(payload, task.aggregator))
             return
@@ -268,21 +272,26 @@ class Member:
             self._end_if_complete()
 
     def _end_if_complete(self) -> None:
-        round_, following = self._round, self._num_rounds + 1
+        round_ = self._round
+        following = self._num_rounds + 1
         if round_ is None or self._num_open or self._num_ready < following * self._num_chunks:
             return
         if self._num_finished < following:
             self._num_finished = following
             self._send_progress()
         if all(finished >= following for _, finished in self._peers.values()):
-            self._round, self._num_rounds, round_.ended_s = None, following, time.monotonic()
+            self._round = None
+            self._num_rounds = following
+            round_.ended_s = time.monotonic()
             round_.target = None  # the round is kept for its timings and must not keep device buffers alive
             round_.finish()
 
 
 def _make_task(plan: ExchangePlan, number: int, node: int, memory: Sequence[NodeMemory]) -> _Task:
     chunk = plan.chunks[number]
-    shared, push, response = memory[chunk.segment], push_format(plan, chunk, node), response_format(plan, chunk)
+    shared = memory[chunk.segment]
+    push = push_format(plan, chunk, node)
+    response = response_format(plan, chunk)
     gradients = [gradient[chunk.begin : chunk.end] for gradient in shared.gradients]
     residual = None if shared.residual is None else shared.residual[chunk.begin : chunk.end]
     if residual is not None and not (push.is_lossy or residual.any()):

@@ -103,10 +103,12 @@ def make_plan(
         checksum: see `ExchangePlan`.
         one_sided: see `ExchangePlan`.
     """
-    hosts, volume = topology.hosts, volume_of(segments, len(topology.nodes))
+    hosts = topology.hosts
+    volume = volume_of(segments, len(topology.nodes))
     is_local = len(topology.nodes) == 1
     if is_local or not segments:
-        placement, wire_bytes = Placement(fractions=(1.0, *[0.0] * (len(hosts) - 1)), seconds=0.0), _LOCAL_BYTES
+        placement = Placement(fractions=(1.0, *[0.0] * (len(hosts) - 1)), seconds=0.0)
+        wire_bytes = _LOCAL_BYTES
     else:
         placement = place_in_racks(rates, volume)
         wire_bytes = chunk_bytes(min(_bottleneck_rate(rates, host, placement) for host in range(len(topology.nodes))))
@@ -118,7 +120,8 @@ def make_plan(
     sizes = [end - begin for _, begin, end in ranges]
     racks: tuple[tuple[int, ...], ...] = ()
     if isinstance(placement, RackPlacement):
-        racks, weights = placement.racks, np.array(placement.fractions) * len(placement.racks)
+        racks = placement.racks
+        weights = np.array(placement.fractions) * len(placement.racks)
         by_rack = [_assign_ranks(sizes, [hosts[host] for host in rack], weights[list(rack)].tolist()) for rack in racks]
         assigned = zip(ranges, zip(*by_rack, strict=True), assign_chunks(sizes, placement.rack_fractions), strict=True)
         chunks = [Chunk(*each, relays[rack], relays) for each, relays, rack in assigned]

@@ -61,7 +61,9 @@ class Relay(Aggregator):
         return {plan.delegate(node, number): push_format(plan, chunk, node) for node in nodes}
 
     def _on_sum(self, slot: Slot, payload: Bytes, buffer: Bytes) -> None:
-        pending, rank, target = _PendingSum(slot, buffer), self._transport.rank, slot.chunk.aggregator
+        pending = _PendingSum(slot, buffer)
+        rank = self._transport.rank
+        target = slot.chunk.aggregator
         self._pending.append(pending)
         if target == rank:
             self._own.append(pending)

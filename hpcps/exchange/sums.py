@@ -63,7 +63,8 @@ class Sums:
 
     def join(self, ring: Ring) -> None:
         """Switch to another group. No sum may be in progress in either group."""
-        self._ring, self.num_begun = ring, 0
+        self._ring = ring
+        self.num_begun = 0
 
     def queue(
         self,
@@ -132,7 +133,9 @@ class Sums:
             elif sum_.all_members:
                 self._send(number, sum_, Tag.TOTAL, ring.next_ranks(self._rank, sum_.root))
         if sum_.total is not None and sum_.num_sending == 0:
-            message, sum_.total, sum_.has_total = sum_.total, None, True
+            message = sum_.total
+            sum_.total = None
+            sum_.has_total = True
             np.copyto(sum_.buffer, message.body.view(sum_.buffer.dtype))
             message.release()
             self._send(number, sum_, Tag.TOTAL, ring.next_ranks(self._rank, sum_.root))

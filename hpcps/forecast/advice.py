@@ -18,7 +18,9 @@ WORTH_FRAC = 0.05
 
 def make_forecast(scenario: Scenario) -> dict[str, Any]:
     """Return the forecast, the gain of the slowest hardware, of another server and of int8, and the command."""
-    found, batch, cluster = forecast(scenario), scenario.global_batch, scenario.cluster
+    found = forecast(scenario)
+    batch = scenario.global_batch
+    cluster = scenario.cluster
 
     def row(seconds: float, **more: float) -> dict[str, float]:
         return {"step_s": seconds, "samples_per_s": batch / seconds, "over_ddp": found.ddp_s / seconds, **more}
@@ -27,7 +29,8 @@ def make_forecast(scenario: Scenario) -> dict[str, Any]:
     words += ["--ddp" if scenario.is_ddp else "--heterogeneous"]
     words += [] if scenario.is_ddp and found.best_mode == "sync" else ["--sync-mode", found.best_mode]
     words += ["--compression", f"*={scenario.codec}"] if scenario.codec != "none" else []
-    slow, far = scenario.slowest_workers(), scenario.workers_on_slow_links()
+    slow = scenario.slowest_workers()
+    far = scenario.workers_on_slow_links()
     has_network = len(cluster.hosts) > 1
     return {
         "num_workers": len(scenario.fits),

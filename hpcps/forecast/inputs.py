@@ -31,7 +31,8 @@ def read_scenario(options: argparse.Namespace) -> Scenario:
         HpcpsError: a value is missing or invalid, or the source cannot be read.
     """
     source: Path | None = options.source
-    typed, measured = Typed(vars(options)), read_measured(source) if source is not None else None
+    typed = Typed(vars(options))
+    measured = read_measured(source) if source is not None else None
     if measured is None:
         typed.require("--speeds", "--sample-time", "--global-batch", "--model-size")
     fits = _fits(typed, measured)
@@ -40,7 +41,8 @@ def read_scenario(options: argparse.Namespace) -> Scenario:
     if num_samples < len(fits):
         raise refusal("--global-batch", f"got {num_samples}", f"a sample for each of {len(fits)} workers")
     model_bytes = typed.get("--model-size", measured.model_bytes if measured else None)
-    micro_batch, last_bytes = typed.get("--micro-batch", 0), typed.get("--last-tensor", 0)
+    micro_batch = typed.get("--micro-batch", 0)
+    last_bytes = typed.get("--last-tensor", 0)
     if last_bytes > model_bytes:
         raise refusal(
             "--last-tensor", f"got {format_bytes(last_bytes)}", f"at most the model's {format_bytes(model_bytes)}"
@@ -93,7 +95,8 @@ def _network(typed: Typed, measured: Measured | None, *, num_workers: int) -> Cl
         raise refusal("--workers-per-host", f"got {sum(sizes)} workers in all", f"{num_workers}, as there are speeds")
     num_servers = typed.get("--server-num", measured.num_servers if measured else 1)
     servers = tuple(range(num_workers, num_workers + num_servers))
-    node_rates, server_rates = network.rates[: network.num_nodes], network.rates[network.num_nodes :]
+    node_rates = network.rates[: network.num_nodes]
+    server_rates = network.rates[network.num_nodes :]
     if len(sizes) == 1 and not node_rates and typed.values.keys().isdisjoint(("--links", "--server-links")):
         return ClusterFacts(servers=servers)
     nodes = _rates(typed, "--links", node_rates, len(sizes))

@@ -101,7 +101,8 @@ def _of_profile(profile: Profile, path: Path) -> Measured:
 def _of_run(run: RunEvents) -> Measured:
     steps = {rank: own[own.num_samples > 0] for rank, own in run.by_rank().items()}
     workers = sorted(each.rank for each in run.runs if each.role == "worker")
-    world_size, config = run.runs[0].world_size, run.runs[0].config
+    world_size = run.runs[0].world_size
+    config = run.runs[0].config
     drop_steps = config.capacity.drop_steps
     num_steps = min((len(steps.get(rank, ())) for rank in workers), default=0) - drop_steps
     if len(run.runs) < world_size or num_steps < 1:
@@ -115,7 +116,8 @@ def _of_run(run: RunEvents) -> Measured:
         hosts = {each.rank: each.host for each in run.runs}
         network = _by_links(hosts, workers, run.networks[0].links if run.networks else ())
     ranks = [rank for host in network.hosts[: network.num_nodes] for rank in host]
-    shapes, caps = {}, {}
+    shapes = {}
+    caps = {}
     for fitted in run.capacities[-1:]:
         shapes = dict(zip(fitted.workers, zip(fitted.fixed_s, fitted.per_sample_s, strict=True), strict=True))
         caps = dict(zip(fitted.workers, fitted.caps, strict=True))

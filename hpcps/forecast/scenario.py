@@ -72,7 +72,8 @@ class Scenario:
 
     def with_codec(self, codec: str) -> Scenario:
         """Return the same job with a fixed codec."""
-        spec, raw_bytes = CodecSpec.parse(codec), int(self.cluster.raw_bytes)
+        spec = CodecSpec.parse(codec)
+        raw_bytes = int(self.cluster.raw_bytes)
         push_bytes, response_bytes = (
             min(raw_bytes, each.wire_bytes(-(-raw_bytes // 4)))
             for each in (spec, CodecSpec(codec=codec_of_responses(spec.codec)))
@@ -82,7 +83,8 @@ class Scenario:
 
     def without(self, ranks: Collection[int]) -> Scenario:
         """Return the same job without some workers, and without the hosts that this leaves empty."""
-        cluster, gone = self.cluster, set(ranks)
+        cluster = self.cluster
+        gone = set(ranks)
         hosts = [tuple(rank for rank in host if rank not in gone) for host in cluster.hosts]
         cluster = dataclasses.replace(
             cluster,
@@ -96,7 +98,8 @@ class Scenario:
     def with_another_server(self) -> Scenario:
         """Return the same job with one more server, on a host like the last one."""
         cluster = self.cluster
-        rank, num_servers = 1 + max(*self.fits, *cluster.servers), len(cluster.servers)
+        rank = 1 + max(*self.fits, *cluster.servers)
+        num_servers = len(cluster.servers)
         like: tuple[HostRates, ...] = cluster.rates[-1:]
         cluster = dataclasses.replace(
             cluster,
@@ -176,7 +179,9 @@ def forecast(scenario: Scenario) -> Forecast:
     Raises:
         PlanError: the caps do not hold the global batch.
     """
-    ranks, cluster, staleness = sorted(scenario.fits), scenario.cluster, StalenessConfig()
+    ranks = sorted(scenario.fits)
+    cluster = scenario.cluster
+    staleness = StalenessConfig()
     fits = [scenario.fits[rank] for rank in ranks]
 
     def facts(sizes: tuple[int, ...]) -> dict[int, WorkerFacts]:
@@ -188,8 +193,10 @@ def forecast(scenario: Scenario) -> Forecast:
         caps=[scenario.caps.get(rank, 0) for rank in ranks],
         multiples=Multiples(sizes=(cluster.micro_batch,) * len(ranks)) if cluster.micro_batch else None,
     )
-    workers, modes = facts(sizes.counts), {}
-    model, speeds = CostModel(workers, cluster, staleness), {rank: each.speed for rank, each in workers.items()}
+    workers = facts(sizes.counts)
+    modes = {}
+    model = CostModel(workers, cluster, staleness)
+    speeds = {rank: each.speed for rank, each in workers.items()}
     least_s = max(sizes.best_s, COORDINATOR_S * len(ranks))  # the cost model lets groups share fractions of a sample
     together = GroupWorkers("sync", 0).decide(speeds, generation=0).grouping
     for mode in MODES[: 2 if scenario.is_ddp else None]:

@@ -22,7 +22,8 @@ __all__ = ["Accelerator"]
 
 def check_data_parallel(accelerator: Any) -> None:
     """Raise `ConfigError` unless an accelerator runs plain data parallelism over all workers."""
-    kind, session = accelerator.distributed_type.value, ddp.SESSION
+    kind = accelerator.distributed_type.value
+    session = ddp.SESSION
     if session is None or session.job.num_workers == 1:
         return
     if not kind.startswith("MULTI_") or accelerator.num_processes != session.job.num_workers:

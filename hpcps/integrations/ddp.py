@@ -163,4 +163,5 @@ def _after_forward(model: Any, _: object, outputs: object) -> None:
 
 
 if SESSION is not None:
-    _begin, _end = uncompiled(SESSION.begin_forward), uncompiled(SESSION.end_forward)
+    _begin = uncompiled(SESSION.begin_forward)
+    _end = uncompiled(SESSION.end_forward)

@@ -25,7 +25,8 @@ def _weighted(compute_loss: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(compute_loss)
     def wrapper(trainer: Trainer, *args: Any, **kwargs: Any) -> Any:
-        weighs, trainer._weighs = trainer._weighs, False
+        weighs = trainer._weighs
+        trainer._weighs = False
         loss = compute_loss(trainer, *args, **kwargs)
         return ddp.weighted(loss) if weighs else loss
 

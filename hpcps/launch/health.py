@@ -198,7 +198,8 @@ def _cores(hosts: _Hosts) -> Iterator[Finding]:
     for host, ranks in hosts.items():
         cores = {core for rank in ranks for core in rank.cores}
         cpus = {cpu for rank in ranks for cpu in rank.cpus}
-        num_cores, threads = max(rank.num_cores for rank in ranks), num_threads(ranks)
+        num_cores = max(rank.num_cores for rank in ranks)
+        threads = num_threads(ranks)
         who = f"{len(ranks)} ranks" if len(ranks) > 1 else "1 rank"
         if len(cores) < num_cores and (len(cores) < len(ranks) or 2 * len(cores) <= num_cores):
             yield Finding(
@@ -227,7 +228,8 @@ def _by_launcher(rank: RankHealth, *, srun: str, mpirun: str) -> str:
 
 def _memory(hosts: _Hosts) -> Iterator[Finding]:
     for host, ranks in hosts.items():
-        free_bytes, need_bytes = min(rank.memory_bytes for rank in ranks), _BYTES_PER_RANK * len(ranks)
+        free_bytes = min(rank.memory_bytes for rank in ranks)
+        need_bytes = _BYTES_PER_RANK * len(ranks)
         if 0 < free_bytes < need_bytes:
             yield Finding(
                 host=host,
@@ -242,7 +244,8 @@ def _memory(hosts: _Hosts) -> Iterator[Finding]:
 
 def _shared_memory(hosts: _Hosts) -> Iterator[Finding]:
     for host, ranks in hosts.items():
-        free_bytes, total_bytes = ranks[0].shared_bytes, ranks[0].shared_total_bytes
+        free_bytes = ranks[0].shared_bytes
+        total_bytes = ranks[0].shared_total_bytes
         need_bytes = max(_SHARED_BYTES, _SHARED_BYTES_PER_RANK * len(ranks))
         if free_bytes < need_bytes:
             enough = total_bytes >= need_bytes
@@ -331,13 +334,16 @@ def _folders(hosts: _Hosts) -> Iterator[Finding]:
         for folder in ranks[0].folders:
             flag = folder.flag.partition(",")[0]
             if not folder.is_shared:
-                got, need = f"{folder.path} is not the directory that rank 0 sees", "need a shared directory"
+                got = f"{folder.path} is not the directory that rank 0 sees"
+                need = "need a shared directory"
                 remedy = f"{flag}=DIR on a file system that all hosts share"
             elif folder.fault:
-                got, need = f"cannot write to {folder.path}: {folder.fault}", "need a writable directory"
+                got = f"cannot write to {folder.path}: {folder.fault}"
+                need = "need a writable directory"
                 remedy = f"{flag}=DIR elsewhere, or chmod u+w {shlex.quote(folder.path)}"
             elif folder.lock_fault:
-                got, need = f"cannot lock files in {folder.path}: {folder.lock_fault}", "need locks for HDF5"
+                got = f"cannot lock files in {folder.path}: {folder.lock_fault}"
+                need = "need locks for HDF5"
                 remedy = "export HDF5_USE_FILE_LOCKING=FALSE"
             else:
                 continue
@@ -352,13 +358,16 @@ def _gpus(hosts: _Hosts, num_servers: int) -> Iterator[Finding]:
     if num_without <= min(num_servers, sum(map(len, hosts.values())) - 1):
         return
     for host, ranks in hosts.items():
-        blind, seen = blind_on[host], seen_on[host]
+        blind = blind_on[host]
+        seen = seen_on[host]
         num_gpus = max(len(seen), *(rank.num_gpus for rank in ranks))
         num_extra = len(ranks) - blind - len(seen)
         if blind and num_gpus:
-            got, need = f"{blind} of {len(ranks)} ranks see none of {num_gpus} GPUs", "need one per rank"
+            got = f"{blind} of {len(ranks)} ranks see none of {num_gpus} GPUs"
+            need = "need one per rank"
         elif num_extra > num_servers or (num_extra > 0 and len(seen) < num_gpus):
-            got, need = f"{len(ranks)} ranks share {len(seen)} of {num_gpus} GPUs", "need one per worker"
+            got = f"{len(ranks)} ranks share {len(seen)} of {num_gpus} GPUs"
+            need = "need one per worker"
         else:
             continue
         knows_gpus = all(rank.versions.get("CUDA") or rank.versions.get("ROCm") for rank in ranks)

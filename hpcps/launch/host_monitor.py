@@ -68,7 +68,8 @@ class _Sentinel:
 
     def stop(self, end_s: float) -> None:
         """End the launcher, if it has not ended by this monotonic time."""
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         if process is None:
             return
         with process:

@@ -37,7 +37,8 @@ def cpu_layout(environ: Mapping[str, str]) -> tuple[list[int], list[int], int]:
         os.sched_setaffinity(0, range(os.cpu_count() or 1))  # the kernel omits the CPUs of other jobs
         everywhere = os.sched_getaffinity(0)
         os.sched_setaffinity(0, cpus)
-    num_cores, given = len(cores_of(everywhere)), environ.get("SLURM_CPUS_ON_NODE", "")
+    num_cores = len(cores_of(everywhere))
+    given = environ.get("SLURM_CPUS_ON_NODE", "")
     if given.isdigit():  # Slurm counts hardware threads
         num_cores = min(num_cores, -(-int(given) * num_cores // len(everywhere)))
     return sorted(cpus), sorted(cores_of(cpus)), num_cores
@@ -45,7 +46,8 @@ def cpu_layout(environ: Mapping[str, str]) -> tuple[list[int], list[int], int]:
 
 def interfaces(sys_root: Path = Path("/sys")) -> tuple[dict[str, int], list[str]]:
     """The Mbit/s of each interface that is up (0: unknown), and the physical ports that are not in a bond or bridge."""
-    speeds, ports = {}, []
+    speeds = {}
+    ports = []
     for directory in sorted((sys_root / "class" / "net").glob("*")):
         if directory.name == "lo" or _read(directory / "operstate") not in ("up", "unknown"):
             continue

@@ -104,7 +104,8 @@ def _in_shell_text(text: str) -> LauncherCall | None:
     found = _LAUNCHER.search(text)
     if found is None:
         return None
-    before, rest = text[: found.start("launcher")], text[found.start("launcher") :]
+    before = text[: found.start("launcher")]
+    rest = text[found.start("launcher") :]
     if not _SHELL_SYNTAX.search(text.strip()):
         try:
             pairs = [word.partition("=")[::2] for word in shlex.split(found["variables"])]

@@ -55,13 +55,17 @@ def read_flag(words: Sequence[str]) -> tuple[str, list[str]]:
         name = name.replace("_", "-")
     else:
         name = f"--{_SHORT.get(word[1:2], '')}" if word.startswith("-") else ""
-        equals, value = "=" if word[2:] else "", word[2:].removeprefix("=")
+        equals = "=" if word[2:] else ""
+        value = word[2:].removeprefix("=")
         if name in SWITCHES and word[2:3] not in ("", "="):  # several in one word, as in -HQ
-            equals, value, rest = "", "", [f"-{word[2:]}", *rest]
+            equals = ""
+            value = ""
+            rest = [f"-{word[2:]}", *rest]
     if name not in (*WITH_VALUE, *SWITCHES):
         return "", list(words)
     if name in WITH_VALUE and not equals:
         if not rest:
             raise ConfigError(f"cannot accept flag {word!r}: no value, need one; write {name}=VALUE")
-        equals, value = "=", rest.pop(0)
+        equals = "="
+        value = rest.pop(0)
     return name + equals + (os.path.expanduser(value) if name in _PATHS else value), rest

@@ -82,7 +82,8 @@ class AssignSamples:
         work = np.bincount(members, weights=costs, minlength=len(unit_s))
         counts = np.bincount(members, minlength=len(unit_s))
         times = [a + b * w if n else 0.0 for a, b, w, n in zip(fixed_s, unit_s, work, counts, strict=True)]
-        finish_s, mean_s = max(times), math.fsum(times) / len(times)
+        finish_s = max(times)
+        mean_s = math.fsum(times) / len(times)
         return Assignment(
             members=members,
             counts=tuple(counts.tolist()),
@@ -100,10 +101,12 @@ def _place(
 
     A linear scan takes 1.4 us per sample for up to 256 members; heaps were no faster from 16 members on.
     """
-    ends_s, units_s = np.array(fixed_s, dtype=np.float64), np.array(unit_s, dtype=np.float64)
+    ends_s = np.array(fixed_s, dtype=np.float64)
+    units_s = np.array(unit_s, dtype=np.float64)
     finish_times_s = np.empty_like(ends_s)
     missing = [min(least, slots) for slots in free_slots]
-    num_missing, num_left = sum(missing), len(costs)
+    num_missing = sum(missing)
+    num_left = len(costs)
     ends_s[[slots == 0 for slots in free_slots]] = math.inf
     chosen: list[int] = []
     for cost in costs:

@@ -228,8 +228,10 @@ class FitCapacity:
         sizes = sorted((known.work, new.work))
         if sizes[1] - sizes[0] < RESHAPE_GAP_FRAC * sizes[1]:
             return None
-        grows, stays = known.seconds * new.work / known.work, known.seconds
-        least, most = min(grows, stays), max(grows, stays)
+        grows = known.seconds * new.work / known.work
+        stays = known.seconds
+        least = min(grows, stays)
+        most = max(grows, stays)
         if not least * (1 - tolerance_frac) <= new.seconds <= most * (1 + tolerance_frac):
             return None
         slope = (new.seconds - known.seconds) / (new.work - known.work)
@@ -253,7 +255,8 @@ def _inside_cone(steps: Pairs) -> Pairs:
     Time grows with size, so the median time belongs to the median size as long as most steps are inliers.
     """
     works, times_s = zip(*steps, strict=True)
-    usual, usual_s = statistics.median(works), statistics.median(times_s)
+    usual = statistics.median(works)
+    usual_s = statistics.median(times_s)
     bounds = {work: (min(1.0, work / usual), CONE_FACTOR * max(1.0, work / usual)) for work in set(works)}
     return [
         (work, s)

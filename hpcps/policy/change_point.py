@@ -191,12 +191,15 @@ class DetectChange:
         sigma = state.sigma
         z_score = (value - state.level) / sigma
         z_score = CLIP if z_score > CLIP else -CLIP if z_score < -CLIP else z_score
-        up, down = state.up + z_score - ALLOWANCE, state.down - z_score - ALLOWANCE
-        up, down = up if up > 0 else 0.0, down if down > 0 else 0.0
+        up = state.up + z_score - ALLOWANCE
+        down = state.down - z_score - ALLOWANCE
+        up = up if up > 0 else 0.0
+        down = down if down > 0 else 0.0
         slower = (*state.slower, value)[-LONGEST_RUN:] if up else ()
         faster = (*state.faster, value)[-LONGEST_RUN:] if down else ()
         noise, count = _noise(state, value)
-        waiting, num_waiting = state.waiting + z_score * sigma, state.num_waiting + 1
+        waiting = state.waiting + z_score * sigma
+        num_waiting = state.num_waiting + 1
         for total, run in ((up, slower), (down, faster)) if up or down else ():
             min_steps = min(math.ceil(MIN_DURATION_S / seconds), LONGEST_RUN)
             three = _three_agree(run, state.level, sigma)
@@ -204,14 +207,18 @@ class DetectChange:
                 fresh = LevelState(noise_frac=noise, num_differences=count, last=value)
                 return self._changed(state, fresh, run[-max(3, min_steps) :] if three else run)
             if total >= THRESHOLD:  # a shift that is too short must not enter the level either
-                waiting, num_waiting = 0.0, 0
-        level, num_steps = state.level, state.num_steps
+                waiting = 0.0
+                num_waiting = 0
+        level = state.level
+        num_steps = state.num_steps
         if up or down:
-            up, down = min(up, THRESHOLD), min(down, THRESHOLD)
+            up = min(up, THRESHOLD)
+            down = min(down, THRESHOLD)
         else:
             num_steps = num_steps + num_waiting if num_steps + num_waiting < LEVEL_STEPS else LEVEL_STEPS
             level += waiting / (num_steps or 1)
-            waiting, num_waiting = 0.0, 0
+            waiting = 0.0
+            num_waiting = 0
         after = LevelState(
             level=level,
             num_steps=num_steps,
@@ -245,8 +252,10 @@ def _noise(state: LevelState, value: float) -> tuple[float, int]:
     """Update the noise estimate. Differences of consecutive steps ignore slow drift; stalls are clipped."""
     count = state.num_differences + 1
     mean_gap = state.noise_frac / SIGMA_OF_DIFFERENCE
-    gap, max_gap = abs(value - state.last), STALL * (mean_gap if mean_gap > NOISE_FLOOR / 2 else NOISE_FLOOR / 2)
-    gap, window = gap if gap < max_gap else max_gap, count if count < NOISE_STEPS else NOISE_STEPS
+    gap = abs(value - state.last)
+    max_gap = STALL * (mean_gap if mean_gap > NOISE_FLOOR / 2 else NOISE_FLOOR / 2)
+    gap = gap if gap < max_gap else max_gap
+    window = count if count < NOISE_STEPS else NOISE_STEPS
     return SIGMA_OF_DIFFERENCE * (mean_gap + (gap - mean_gap) / window), count
 
 
@@ -254,6 +263,7 @@ def _three_agree(run: tuple[float, ...], level: float, sigma: float) -> bool:
     """Whether the last three steps of a run lie far from the level and close together."""
     if len(run) < 3:
         return False
-    low, high = min(run[-3:]), max(run[-3:])
+    low = min(run[-3:])
+    high = max(run[-3:])
     far = low - level >= CLIP * sigma or level - high >= CLIP * sigma
     return far and high - low <= AGREE * sigma

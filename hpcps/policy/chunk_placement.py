@@ -85,7 +85,8 @@ def place_chunks(hosts: Sequence[HostRates], volume: Volume) -> Placement:
         most = np.where(slope > 0, (seconds - fixed) / np.where(slope > 0, slope, 1), seconds >= fixed + slope)
         return np.asarray(most.min(axis=0).clip(0, 1))
 
-    low_s, high_s = 0.0, 2 * float(np.maximum(fixed, fixed + slope).max())
+    low_s = 0.0
+    high_s = 2 * float(np.maximum(fixed, fixed + slope).max())
     for _ in range(_HALVINGS):
         middle_s = (low_s + high_s) / 2
         low_s, high_s = (low_s, middle_s) if most_within(middle_s).sum() >= 1 else (middle_s, high_s)

@@ -171,14 +171,17 @@ class CostModel:
         """Predict a global batch for these groups of world ranks; with a ``period``, several make local steps."""
         period = period if len(groups) > 1 else 0
         rate = lost = least_s = 0.0
-        is_stale, num_samples = False, sum(worker.num_samples for worker in self._workers.values())
+        is_stale = False
+        num_samples = sum(worker.num_samples for worker in self._workers.values())
         for group in groups:
             members = [self._workers[rank] for rank in group]
             compute_s = max(member.step_s for member in members)
             waits_s, busy_s, is_hidden = self._exchange(group, compute_s, is_alone=len(groups) == 1, period=period)
             own_rate = sum(member.num_samples for member in members) / compute_s if compute_s > 0 else 0.0
-            rate, lost = rate + own_rate, lost + own_rate * (waits_s + self._delay_s(group, compute_s))
-            least_s, is_stale = max(least_s, busy_s), is_stale or is_hidden
+            rate = rate + own_rate
+            lost = lost + own_rate * (waits_s + self._delay_s(group, compute_s))
+            least_s = max(least_s, busy_s)
+            is_stale = is_stale or is_hidden
         factor = STALE_FACTOR if is_stale else 1.0
         seconds = (num_samples + lost) / rate if rate else 0.0
         if period:
@@ -198,8 +201,10 @@ class CostModel:
 
     def predict_ddp(self, bucket_bytes: float) -> float:
         """Predict the time of a global batch under DDP: one ring over all workers, of uncompressed buckets."""
-        ranks, raw_bytes = list(self._workers), self._cluster.raw_bytes
-        hosts, compute_s = self._hosts(ranks), max(worker.step_s for worker in self._workers.values())
+        ranks = list(self._workers)
+        raw_bytes = self._cluster.raw_bytes
+        hosts = self._hosts(ranks)
+        compute_s = max(worker.step_s for worker in self._workers.values())
         sum_s = 0.0
         if len(hosts) > 1:  # every link carries what a ring of all ranks puts on one
             sum_s = ring_seconds(hosts, raw_bytes) / (1 - 1 / len(hosts)) * (1 - 1 / len(ranks))
@@ -217,7 +222,8 @@ class CostModel:
 
     def _pass_s(self, rank: int) -> float:
         """Return the time of one forward and backward pass of a worker."""
-        worker, micro_batch = self._workers[rank], self._cluster.micro_batch
+        worker = self._workers[rank]
+        micro_batch = self._cluster.micro_batch
         return worker.step_s * (micro_batch / worker.num_samples if 0 < micro_batch < worker.num_samples else 1.0)
 
     def _tail_s(self, group: Sequence[int], compute_s: float, sum_s: float, bucket_bytes: float = 0.0) -> float:
@@ -235,7 +241,8 @@ class CostModel:
         self, group: Sequence[int], compute_s: float, *, is_alone: bool, period: int
     ) -> tuple[float, float, bool]:
         """Return a group's wait per step, the busy time of its busiest link, and whether responses arrive late."""
-        cluster, hosts = self._cluster, self._hosts(group)
+        cluster = self._cluster
+        hosts = self._hosts(group)
         if not hosts:
             return 0.0, 0.0, False
         if is_alone and cluster.is_on_workers:
@@ -252,7 +259,8 @@ class CostModel:
             return self._tail_s(group, compute_s, sum_s), busy_s, False
         far = (host.uplink_bytes_per_s for host in hosts if any(each.rack != host.rack for each in self._serving))
         path = min([self._served_bytes_per_s, *far])
-        push_s, response_s = cluster.push_bytes / min(path, len(hosts) * link), cluster.response_bytes / min(path, link)
+        push_s = cluster.push_bytes / min(path, len(hosts) * link)
+        response_s = cluster.response_bytes / min(path, link)
         trip_s = max(push_s, response_s, cluster.raw_bytes / cluster.server_bytes_per_s)
         limit_s = wait_limit_s(self._staleness.pull_wait_frac, self._staleness.wait_bound_s, compute_s)
         is_hidden = not is_alone and trip_s > limit_s
@@ -278,7 +286,9 @@ class CostModel:
 
     def _uplink_s(self, groups: Ranks) -> float:
         """Return the longest busy time of an uplink per global batch."""
-        cluster, wire_bytes, seconds = self._cluster, max(self._cluster.push_bytes, self._cluster.response_bytes), 0.0
+        cluster = self._cluster
+        wire_bytes = max(self._cluster.push_bytes, self._cluster.response_bytes)
+        seconds = 0.0
         uplinks = {host.rack: host.uplink_bytes_per_s for host in cluster.rates}
         visits = Counter(rack for group in groups for rack in {self.rack_of(rank) for rank in group})
         for rack, uplink in uplinks.items() if self._serving else ():

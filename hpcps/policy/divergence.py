@@ -201,7 +201,8 @@ class DivergencePolicy:
 
     def _with_loss(self, loss: float, state: DivergenceState) -> DivergenceState:
         """Compare a loss with the previous minimum, then update the minimum and the noise."""
-        losses, num_polls = (*state.losses, loss)[-SMOOTH_POLLS:], state.num_polls + 1
+        losses = (*state.losses, loss)[-SMOOTH_POLLS:]
+        num_polls = state.num_polls + 1
         smooth = statistics.median(losses)
         bound, explosion = state.bounds(self._config)
         over = num_polls >= SMOOTH_POLLS and smooth - state.best > bound

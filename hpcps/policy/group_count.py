@@ -123,7 +123,8 @@ class ChooseLocalGroups:
         good = [choice for choice, each in found.items() if each.cost_s <= (1 + GAIN_FRAC) * best_s]
         groups, period = min(good, key=lambda choice: (len(choice[0]), found[choice].cost_s))
         if (held, present.period) in good:
-            groups, period = held, present.period
+            groups = held
+            period = present.period
         chosen = found[groups, period]
         whole = model.predict(together)
         how = f"{period} local steps" if period else "one group"

@@ -166,7 +166,8 @@ def _scales(predicted: Floats, seconds: Floats, worker: npt.NDArray[np.int64]) -
 def _non_negative(matrix: Floats, target: Floats) -> Floats:
     """Minimize |matrix x - target| over x >= 0, exactly, with an active-set method."""
     num = matrix.shape[1]
-    gram, moments = matrix.T @ matrix, matrix.T @ target
+    gram = matrix.T @ matrix
+    moments = matrix.T @ target
     tolerance = 1e-10 * float(np.abs(moments).max())
     x = np.zeros(num)
     free: list[int] = []

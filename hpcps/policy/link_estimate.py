@@ -128,7 +128,8 @@ class LinkEstimate:
         if shifted:
             self._transfers = deque(shifted, maxlen=MAX_TRANSFERS)
             self._num_changes += 1
-            self._latency_s, self._latency_bytes = 0.0, 0
+            self._latency_s = 0.0
+            self._latency_bytes = 0
             return
         sizes = [each.num_bytes for each in transfers]
         if max(sizes) >= SPREAD * min(sizes):
@@ -159,7 +160,8 @@ class LinkEstimate:
 def _line(transfers: Sequence[_Transfer], known_s: float = 0.0) -> tuple[float, float]:
     """Return latency and bandwidth; ``known_s`` is the latency to use if the sizes are too similar to fit one."""
     sizes = [each.num_bytes for each in transfers]
-    smallest, largest = min(sizes), max(sizes)
+    smallest = min(sizes)
+    largest = max(sizes)
     if largest < SPREAD * smallest:
         middle_s = statistics.median(each.seconds for each in transfers)
         latency_s = known_s if known_s <= MAX_LATENCY_FRAC * middle_s else 0.0
@@ -186,10 +188,12 @@ def _shifted(transfers: Sequence[_Transfer]) -> list[_Transfer]:
     Transfers are compared with earlier ones of the same size. Against the fitted line, the first frames of a new codec
     would look like a change, because the line was never validated at their size.
     """
-    before, last = transfers[:-CHANGE_TRANSFERS], transfers[-CHANGE_TRANSFERS:]
+    before = transfers[:-CHANGE_TRANSFERS]
+    last = transfers[-CHANGE_TRANSFERS:]
     ratios: list[float] = []
     for each in last:
-        low, high = each.num_bytes / SAME_SIZE, each.num_bytes * SAME_SIZE
+        low = each.num_bytes / SAME_SIZE
+        high = each.num_bytes * SAME_SIZE
         costs_s = [other.seconds / other.num_bytes for other in before if low <= other.num_bytes <= high]
         if len(costs_s) < MIN_TRANSFERS:
             return []

@@ -58,9 +58,12 @@ class FitMemory:
             peak_by_size[num_samples] = max(peak_bytes, peak_by_size.get(num_samples, 0))
         if not any(peak_by_size.values()):
             return None
-        smallest, largest, highest = min(peak_by_size), max(peak_by_size), max(peak_by_size.values())
+        smallest = min(peak_by_size)
+        largest = max(peak_by_size)
+        highest = max(peak_by_size.values())
         usable = (1 - RESERVE_FRAC) * total_bytes
-        fits, how = largest * usable / highest, f"{format_bytes(highest)} for {largest} samples"
+        fits = largest * usable / highest
+        how = f"{format_bytes(highest)} for {largest} samples"
         growth = peak_by_size[largest] - peak_by_size[smallest]
         if largest - smallest >= MIN_GAP_FRAC * largest and growth > 0:
             slope = growth / (largest - smallest)

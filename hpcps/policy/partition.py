@@ -260,7 +260,8 @@ def warmup_batch_sizes(
     for first in range(0, num_workers - 1, 2):
         team = num_workers - first if num_workers - first == 3 else 2
         members = counts[first : first + team]
-        up, down = first + step % team, first + (step + 1) % team
+        up = first + step % team
+        down = first + (step + 1) % team
         shift = min(-(-min(members) // WARMUP_SHIFT_DIVISOR), high[up] - counts[up], counts[down])
         if multiples is not None:
             unit = math.lcm(multiples.sizes[up], multiples.sizes[down])
@@ -298,8 +299,10 @@ def _min_max(fits: Sequence[CapacityFit], total: int, *, low: Sequence[int], hig
     """
     fixed = np.array([fit.fixed_s for fit in fits], dtype=np.float64)
     per = np.array([fit.per_sample_s for fit in fits], dtype=np.float64)
-    least, most = np.array(low, dtype=np.int64), np.array(high, dtype=np.int64)
-    low_s, high_s = 0.0, float(np.max(fixed + per * most))
+    least = np.array(low, dtype=np.int64)
+    most = np.array(high, dtype=np.int64)
+    low_s = 0.0
+    high_s = float(np.max(fixed + per * most))
     counts = least
     for _ in range(MAX_HALVINGS):
         middle_s = low_s + (high_s - low_s) / 2
@@ -307,7 +310,8 @@ def _min_max(fits: Sequence[CapacityFit], total: int, *, low: Sequence[int], hig
             break
         tried = _counts_within(middle_s, fixed, per, low=least, high=most)
         if int(tried.sum()) <= total:
-            low_s, counts = middle_s, tried
+            low_s = middle_s
+            counts = tried
         else:
             high_s = middle_s
     return _assign_greedily(fits, counts.tolist(), total, high=high)
@@ -334,7 +338,8 @@ def _assign_greedily(
     """
 
     def entry(worker: int) -> tuple[float, float, float, int, int, int]:
-        fit, count = fits[worker], counts[worker]
+        fit = fits[worker]
+        count = counts[worker]
         return fit.seconds(count + 1), fit.per_sample_s, fit.fixed_s, count, -high[worker], worker
 
     heap = [entry(worker) for worker in range(len(fits)) if counts[worker] < high[worker]]

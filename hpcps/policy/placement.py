@@ -85,7 +85,8 @@ class PlaceRoles:
         self._check_sum(cluster.world_size)
         worker_hosts = {_find_host(endpoint, cluster, "worker") for endpoint in self._worker_endpoints}
         if self._server_endpoints:
-            servers, how = self._by_endpoints(cluster), "hosts given by server_endpoints"
+            servers = self._by_endpoints(cluster)
+            how = "hosts given by server_endpoints"
         else:
             order = _by_preference(cluster, worker_hosts, replicas=self._replicas, holders=holders)
             servers = [place.rank for place in order[: self._server_num]]
@@ -223,10 +224,12 @@ def _spare_ranks(cluster: Cluster) -> set[int]:
 def _memory_tiers(hosts: tuple[Host, ...]) -> dict[str, int]:
     """Return each host's memory tier, 0 for the largest. A tier ends below 0.9 of its largest host's memory."""
     tiers: dict[str, int] = {}
-    tier, first_bytes = -1, 0
+    tier = -1
+    first_bytes = 0
     for host in sorted(hosts, key=lambda host: (-host.memory_bytes, host.name)):
         if tier < 0 or host.memory_bytes < SIMILAR_MEMORY_FRAC * first_bytes:
-            tier, first_bytes = tier + 1, host.memory_bytes
+            tier = tier + 1
+            first_bytes = host.memory_bytes
         tiers[host.name] = tier
     return tiers
 

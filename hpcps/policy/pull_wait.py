@@ -33,7 +33,8 @@ class PullWait:
     """
 
     def __init__(self, wait_frac: float, max_wait_s: float = 0.0) -> None:
-        self._wait_frac, self._max_wait_s = wait_frac, max_wait_s
+        self._wait_frac = wait_frac
+        self._max_wait_s = max_wait_s
         self._steps_s: deque[float] = deque(maxlen=_STEPS)
         self._before_s: float | None = None
         self._skip = self._left = 0

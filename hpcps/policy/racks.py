@@ -44,7 +44,8 @@ def find_racks(links: Sequence[float], measure: Callable[[int, Sequence[int]], f
         measure: returns the combined bandwidth to a receiver from the given senders.
     """
     anchor, *others = sorted(range(len(links)), key=lambda host: (-links[host], host))
-    to_anchor, left = _sweep(anchor, others, links, measure), set(others)
+    to_anchor = _sweep(anchor, others, links, measure)
+    left = set(others)
     racks: list[Rack] = []
     num_failed = 0
     for lead in (host for host in others if links[host] >= RACK_FACTOR * to_anchor[host]):
@@ -127,7 +128,8 @@ def place_in_racks(hosts: Sequence[HostRates], volume: Volume) -> Placement:
         [HostRates(link_bytes_per_s=hosts[rack[0]].uplink_bytes_per_s) for rack in racks],
         dataclasses.replace(volume, push_bytes=(volume.response_bytes,) * len(racks)),
     )
-    fractions, seconds = [0.0] * len(hosts), between.seconds
+    fractions = [0.0] * len(hosts)
+    seconds = between.seconds
     for rack in racks:
         pushes = tuple(volume.push_bytes[number] for number in rack if number < num_nodes)
         within = Placement(fractions=(1.0,), seconds=0.0)

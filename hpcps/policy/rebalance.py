@@ -164,7 +164,8 @@ class _Draft:
         """True if the source is significantly slower than the target under the current placement."""
         if self.first_loads[target] == 0:
             return self.first_loads[source] > 0
-        slow, fast = self.servers[source], self.servers[target]
+        slow = self.servers[source]
+        fast = self.servers[target]
         more = self.first_loads[source] / self.first_loads[target]
         ratio = more * slow.byte_s / fast.byte_s
         sigmas = REPEAT_SIGMAS if (source, target) in self._unequal else SIGMAS
@@ -179,7 +180,8 @@ class _Draft:
 
     def even(self, source: int, target: int) -> float:
         """Return the bytes per step to move from source to target for both to take the same time."""
-        slow, fast = self.servers[source], self.servers[target]
+        slow = self.servers[source]
+        fast = self.servers[target]
         there_s = fast.seconds(self.loads[target], more=True)
         return (self.seconds(source) - there_s) / (slow.byte_s + fast.seconds(1.0, more=True))
 

@@ -186,7 +186,8 @@ class Regroup:
             center = statistics.median_high(worker.speed for worker in members.values())
             level = before if before < center <= before * (1 + self._margin(members.values())) else center
             for rank, worker in members.items():
-                off, slack = worker.speed / center, 1 + self._margin([worker])
+                off = worker.speed / center
+                slack = 1 + self._margin([worker])
                 place[rank] = group.index
                 near[rank] = level * (off / slack if off > slack else off * slack if off * slack < 1 else 1.0)
             before = level

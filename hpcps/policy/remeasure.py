@@ -54,7 +54,8 @@ class RemeasureLinks:
 
     def note_measured(self, *, now_s: float, cost_s: float, changed: bool) -> None:
         """Record a link measurement and whether any rate changed."""
-        self._measured_s, self._cost_s = now_s, cost_s
+        self._measured_s = now_s
+        self._cost_s = cost_s
         self._interval = FIRST_INTERVAL if changed else min(LONGEST_INTERVAL, 2 * self._interval)
         self.note_plan()
 
@@ -66,7 +67,8 @@ class RemeasureLinks:
     def decide(self, times: RoundTimes, *, now_s: float) -> bool:
         """Record a round and return True if the links should be remeasured."""
         self._rounds.append(times)
-        now, before = self.median_times, self._before
+        now = self.median_times
+        before = self._before
         if now is None:
             return False
         before = self._before = before or now

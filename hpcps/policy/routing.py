@@ -182,11 +182,13 @@ class PlaceShards:
 
     def _bounds(self, specs: Sequence[TensorSpec], space: Space) -> list[int]:
         """Return the shard boundaries of a space; they fall between tensors if those must not be split."""
-        numel, itemsize = sum(spec.numel for spec in specs), WIRE_DTYPES[space[0]]
+        numel = sum(spec.numel for spec in specs)
+        itemsize = WIRE_DTYPES[space[0]]
         if not any(spec.shape for spec in specs):
             num_shards = self._num_shards(numel, itemsize, chosen=space[2] >= 0)
             return [numel * shard // num_shards for shard in range(num_shards + 1)] if num_shards else [0]
-        bounds, position = [0], 0
+        bounds = [0]
+        position = 0
         for spec in specs:
             if bounds[-1] < position and position + spec.numel - bounds[-1] > self._shard_bytes // itemsize:
                 bounds.append(position)
@@ -197,7 +199,8 @@ class PlaceShards:
         """Return the first element and the pieces of each shard of one space."""
         bounds = self._bounds([spec for spec in tensors if spec.space == space], space)
         cut: list[list[Piece]] = [[] for _ in bounds[1:]]
-        position, shard = 0, 0
+        position = 0
+        shard = 0
         for index, spec in enumerate(tensors):
             start = 0
             while spec.space == space and start < spec.numel:
@@ -216,7 +219,8 @@ class PlaceShards:
             chosen: the pinned server of each shard, or -1.
             names: the first tensor of each shard, for error messages.
         """
-        loads, held = [0] * self._num_servers, [0] * self._num_servers
+        loads = [0] * self._num_servers
+        held = [0] * self._num_servers
         servers = [0] * len(sizes)
 
         def fits(server: int, need: int) -> bool:

@@ -94,7 +94,8 @@ class EstimateRate:
         """
         logs = [math.log(sample) for sample in samples]
         noise = _noise(logs)
-        newest, consistent = logs[-_RATE_SAMPLES:], [logs[-1]]
+        newest = logs[-_RATE_SAMPLES:]
+        consistent = [logs[-1]]
         for value in reversed(newest[:-1]):
             if abs(value - statistics.median(consistent)) > _CUT * noise * math.sqrt(1 + 1 / len(consistent)):
                 break

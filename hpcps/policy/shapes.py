@@ -152,8 +152,10 @@ class FewShapes:
         known = _fastest(fits, options, current or wanted) if costly else None
         if known is None:
             return ShapeChoice(counts=tuple(wanted))
-        known_s, num_shapes = finish_s(fits, known), max(len(own.sizes) for own in costly)
-        gain_s, cost_s = known_s - finish_s(fits, wanted), max(own.cost_s for own in costly)
+        known_s = finish_s(fits, known)
+        num_shapes = max(len(own.sizes) for own in costly)
+        gain_s = known_s - finish_s(fits, wanted)
+        cost_s = max(own.cost_s for own in costly)
         reason = f"new sizes would save {max(0.0, gain_s / known_s):.1%}, but need a compilation or autotuning"
         if gain_s < GAIN_FRAC * min(num_shapes, 3) * known_s or gain_s * max(step, LONG_WAIT_STEPS) < cost_s:
             return ShapeChoice(counts=known, reason=reason)

@@ -148,7 +148,8 @@ class WindowPolicy:
         stuck_s = facts.opened_s + _stuck_s(facts) if facts.lapped or facts.is_change else math.inf
         state = f"{arrived} of {live} groups, quorum {quorum}"
         if facts.now_s >= stuck_s:
-            close, reason = True, f"{state}, a group is blocked after {facts.now_s - facts.opened_s:.3g} s"
+            close = True
+            reason = f"{state}, a group is blocked after {facts.now_s - facts.opened_s:.3g} s"
         else:
             close = facts.now_s >= due_s and arrived >= quorum
             reason = f"{state}, {how}{' not reached' if facts.now_s < due_s < math.inf else ''}"
@@ -177,7 +178,8 @@ class WindowPolicy:
 
     def _wait(self, facts: WindowFacts) -> tuple[float, str]:
         """Return the time from opening to the deadline, and the rule that gave it."""
-        config, offsets_s = self._config, facts.offsets_s
+        config = self._config
+        offsets_s = facts.offsets_s
         if config.deadline == "fixed" or len(offsets_s) < config.min_history:
             return config.fixed_s, "fixed"
         median_s = statistics.median(offsets_s)

@@ -20,7 +20,8 @@ from hpcps.protocol.messages import BulkKind
 
 __all__ = ["RESIDUAL", "VALUES", "Upload", "unpack_upload", "upload_head"]
 
-VALUES, RESIDUAL = "values", "residual/"
+VALUES = "values"
+RESIDUAL = "residual/"
 _DECODER = msgspec.msgpack.Decoder(tuple[int, int, str, list[str], list[str], list[list[int]]])
 
 

@@ -115,7 +115,8 @@ class RuleSpec:
     is_adaptive: bool = False
 
     def __post_init__(self) -> None:
-        num_names, num_groups = len(self.option_names), len(self.options)
+        num_names = len(self.option_names)
+        num_groups = len(self.options)
         _need(bool(self.kind), "its kind is empty", "name the rule")
         _need(len(set(self.option_names)) == num_names, f"options {self.option_names} repeat", "name each once")
         _need(

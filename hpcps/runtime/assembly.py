@@ -67,7 +67,8 @@ class RankContext:
 
     def memory(self) -> int:
         """Free bytes of this host, divided by its number of ranks with the same role."""
-        rank, ranks = self.world.rank, self.world.ranks
+        rank = self.world.rank
+        ranks = self.world.ranks
         peers = self.roles.servers if self.roles.is_server(rank) else self.roles.workers
         return free_memory(parts=sum(ranks[each].host == ranks[rank].host for each in peers))
 
@@ -78,7 +79,8 @@ def run_server(context: RankContext) -> None:
     from hpcps.torch.device.devices import device_name
     from hpcps.torch.server.on_device import responses_on, rules_on
 
-    config, roles = context.config, context.roles
+    config = context.config
+    roles = context.roles
     gpu = _gpu_index(context.world, roles)
     device = "cpu" if gpu is None else device_name(gpu)
     if gpu is not None and not config.worker_num:
@@ -119,7 +121,10 @@ def build_worker(context: RankContext) -> Job:
     """Build this rank's worker, and return the job for the script."""
     from hpcps.torch.device.devices import device_name
 
-    process, channel, events, roles = context.process, context.channel, context.events, context.roles
+    process = context.process
+    channel = context.channel
+    events = context.events
+    roles = context.roles
     device = device_name(_gpu_index(context.world, roles) or 0, is_deferred=context.config.ddp)
     client = WorkerClient(channel, context.config, roles=roles, events=events, memory=context.memory)
     emulated = worker_device(context.config.emulate, roles.workers.index(channel.rank))
@@ -192,7 +197,8 @@ def _register(process: ProcessState, job: Job) -> Job:
     from hpcps.torch.device.devices import memory_meter, oom_counter
     from hpcps.torch.intercept.compiler import count_graphs
 
-    process.job, process.has_joined = job, True
+    process.job = job
+    process.has_joined = True
     if job.loop.config.ddp:  # the script chooses its device later, and a measurement would initialize CUDA
         job.loop.client.measures_memory = job.device != "cpu"
     else:
@@ -219,7 +225,8 @@ def _join_detector(
     num_steps: Callable[[], int] = lambda: 0,
 ) -> None:
     """Connect to the failure detector. If that fails, each wait of the channel keeps its own deadline instead."""
-    config, channel = context.config, context.channel
+    config = context.config
+    channel = context.channel
     who = "the job" if config.fault_tolerant else "the same command"
     hooks = JobHooks(
         deadline_s=config.comm.deadline_s,
@@ -238,7 +245,8 @@ def _join_detector(
     except OSError as error:
         logger.warning("the first server is unreachable over TCP (%s), so dead ranks and hangs are found late", error)
         return
-    context.process.detector, channel.deadline_s = context.detector, math.inf
+    context.process.detector = context.detector
+    channel.deadline_s = math.inf
     if hooks.shutdown is not None:
         _watch_signals(context, hooks.shutdown)
     if context.world.rank == context.roles.servers[0]:

@@ -94,7 +94,8 @@ def start(process: ProcessState, settings: Mapping[str, object], *, version: str
         )
     from_slurm = nested_layer(SLURM, settings_of(os.environ))
     resolved = resolve([from_slurm, *process.default_layers, nested_layer(SCRIPT, settings), *process.overrides()])
-    config, hint = with_absolute_paths(resolved, process.start_dir), launcher_hint(os.environ)
+    config = with_absolute_paths(resolved, process.start_dir)
+    hint = launcher_hint(os.environ)
     if config.comm.reduce == "torch" and not config.ddp:
         raise ConfigError(
             "cannot use comm.reduce=torch: the script has no process group of its own; use it with --ddp or"
@@ -194,7 +195,8 @@ def _start_mpi(process: ProcessState, hint: LauncherHint, resolved: Resolved, *,
 
     python = ".".join(platform.python_version_tuple()[:2])
     torch = importlib.metadata.version("torch").partition("+")[0]  # CPU and GPU hosts may have different builds
-    versions, gpus = f"hpcps {version}, Python {python}, torch {torch}", gpu_identities()
+    versions = f"hpcps {version}, Python {python}, torch {torch}"
+    gpus = gpu_identities()
     settings = {name: value for name, value in given(resolved).items() if not name.startswith("log.")}  # may differ
     conflict = installed_wheels_conflict()
     if conflict is not None:
@@ -218,12 +220,15 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
     from hpcps.transport.world import gather_texts
 
     decision = place_roles(world, config, holders=_replica_holders(world) if config.checkpoint.replicas else ())
-    roles, rank, hosts = decision.roles, world.rank, tuple(each.host for each in world.ranks)
+    roles = decision.roles
+    rank = world.rank
+    hosts = tuple(each.host for each in world.ranks)
     if FIRST_LAYOUT_VARIABLE in os.environ:
         first_layout = Layout.decode(os.environ[FIRST_LAYOUT_VARIABLE])
         config = follow_hosts(config, first=first_layout, now=layout_of(world, roles))
     check_emulation(config.emulate, roles)
-    role, first = "server" if roles.is_server(rank) else "worker", roles.servers[0]
+    role = "server" if roles.is_server(rank) else "worker"
+    first = roles.servers[0]
     _check_descriptors(world, first_server=first)
     directory = run_dir(config.log.dir, world_size=world.size)
     archive_previous_run(directory, rank=rank, world_size=world.size)
@@ -231,7 +236,8 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
     displays = open_displays(config.log, is_alone=False, restarts=_is_restart(process)) if rank == first else []
     detector = FailureDetector(rank, _rank_names(hosts, roles), hosts=hosts, first=first)
     address = gather_texts(world.control, detector.address)[first]
-    process.has_joined, process.hosts = True, hosts
+    process.has_joined = True
+    process.hosts = hosts
     process.channel = channel = open_channel(
         world,
         roles.workers,
@@ -308,7 +314,9 @@ def _is_restart(process: ProcessState) -> bool:
 def _open_events(
     directory: Path | None, config: RunConfig, *, rank: int, role: str, hosts: Sequence[str], began_s: float
 ) -> EventLog:
-    events, host, ports = EventLog(directory, rank=rank), hosts[rank], port_rates()
+    events = EventLog(directory, rank=rank)
+    host = hosts[rank]
+    ports = port_rates()
     events.write(
         RunEvent(began_s=began_s, role=role, host=host, world_size=len(hosts), config=config, ports_bytes_per_s=ports)
     )

@@ -158,13 +158,19 @@ class FailureDetector:
 
     def _follow(self, connection: socket.socket, job: JobHooks) -> None:
         """Respond to the monitor's polls until the connection ends, then restart or end this rank."""
-        line, ends, before, before_s = b"", False, None, 0.0
+        line = b""
+        ends = False
+        before = None
+        before_s = 0.0
         with contextlib.suppress(OSError), connection, connection.makefile("rb") as lines:
             while (line := lines.readline()) not in (b"", _LOST):
                 ends |= line == _BYE
                 if line == _WHERE:  # json, not msgspec.json, which rejects file names that are not UTF-8
-                    now, now_s = position(job), time.monotonic()
-                    response, before, before_s = now.after(before, now_s - before_s), now, now_s
+                    now = position(job)
+                    now_s = time.monotonic()
+                    response = now.after(before, now_s - before_s)
+                    before = now
+                    before_s = now_s
                     self._write(json.dumps(dataclasses.asdict(response)).encode() + b"\n")
                 elif job.shutdown is not None and line.startswith(_NOTE):
                     job.shutdown.receive(msgspec.json.decode(line, type=Note))
@@ -272,7 +278,8 @@ class _Monitor:
             return  # the rank timed out waiting for the greeting
         self._writers[rank] = writer
         writer.write(self._notes)
-        line, launcher_s = b"", _LAUNCHER_S
+        line = b""
+        launcher_s = _LAUNCHER_S
         try:
             while (line := await reader.readline()) not in (b"", _BYE, _LOST):
                 if line.startswith(_NOTE):

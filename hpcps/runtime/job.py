@@ -135,7 +135,8 @@ class Job:
         metrics = self.loop.metrics
         self.checkpoints.resume()
         self.loop.uses_epochs |= count > 0
-        first, self.loop.num_epochs = self.loop.num_epochs, self.loop.num_epochs + count
+        first = self.loop.num_epochs
+        self.loop.num_epochs = self.loop.num_epochs + count
         if metrics.num_steps and metrics.epoch >= self.loop.num_epochs and first == 0 and count and self.is_first:
             text = f"all {count} epochs are already complete; increase the count, or use another checkpoint directory"
             sys.stderr.write(f"hpcps: {text}\n")
@@ -277,7 +278,8 @@ class Job:
 
 def _number(value: object) -> float:
     """Convert a number or a one-element tensor to a float."""
-    detach, numel = getattr(value, "detach", None), getattr(value, "numel", None)
+    detach = getattr(value, "detach", None)
+    numel = getattr(value, "numel", None)
     if numel is not None and numel() != 1:
         raise DataError(f"cannot take a tensor of {numel()} elements: need one number; give each by itself")
     return float(detach() if detach is not None else value)  # type: ignore[arg-type]

@@ -62,7 +62,8 @@ def add_model(
 
 def _build_steps(job: Job, models: Sequence[TrainedModel], ported: Sequence[TrainedModel] = ()) -> Steps:
     """Build the `Steps` of some models, of which ``ported`` are already prepared for the servers."""
-    worker, client = job.loop.worker, job.loop.client
+    worker = job.loop.worker
+    client = job.loop.client
     _check_compatible(models)
     params = [param for model in models for param in model.params]
     modules = [module for model in models for module in model.module.modules()]

@@ -53,7 +53,8 @@ class AgreementMeter:
         enough = [shard for shard in held if shard.numel >= _MIN_ELEMS]
         chosen = next(iter(enough or held[-1:]), None)
         if chosen != self._shard:
-            self._shard, self._decoded = chosen, None
+            self._shard = chosen
+            self._decoded = None
             self._sum = np.zeros(min(chosen.numel, _MAX_ELEMS) if chosen else 0)
             self._num_windows = self._tries_left = self._num_summed = 0
 
@@ -78,7 +79,8 @@ class AgreementMeter:
         if self._shard is None or key != self._shard.key:
             return None
         self._num_windows += 1
-        num, self._num_summed = self._num_summed, 0
+        num = self._num_summed
+        self._num_summed = 0
         self._tries_left = max(0, self._tries_left - 1)
         if num > 1:
             self._tries_left = 0

@@ -62,7 +62,8 @@ class ResponseStreams:
     def note_push(self, header: PushHeader) -> None:
         """Record a push: the codec of a rank's responses depends on the codec of its gradients."""
         if header.generation > self._generation:
-            self._generation, self._codecs = header.generation, {}
+            self._generation = header.generation
+            self._codecs = {}
             for key in list(self._streams):
                 self.reset(key)
         if header.kind is not Kind.GRADIENT:
@@ -81,7 +82,8 @@ class ResponseStreams:
         Only a version that no earlier response carried (``is_new``) opens a stream. A base version therefore identifies
         one set of values, even after the shard has migrated.
         """
-        codec, stream = self._codecs.get(key, {}).get(rank, Codec.NONE), self._streams.get(key, {}).get(rank)
+        codec = self._codecs.get(key, {}).get(rank, Codec.NONE)
+        stream = self._streams.get(key, {}).get(rank)
         spec = CodecSpec(codec=codec)
         if codec is Codec.NONE or not fits(spec, numel=values.size, dtype=values.dtype.name):
             self._close(key, rank)
@@ -92,7 +94,8 @@ class ResponseStreams:
                 num_bytes, num_not_finite = dispatch.encode(codec, values - stream.values, payload)
             if not num_not_finite:
                 dispatch.decode_accumulate(stream.values, [payload[:num_bytes]], [codec], [1.0])
-                base, stream.version = stream.version, version
+                base = stream.version
+                stream.version = version
                 return Body(payload[:num_bytes], codec, base)
         self._close(key, rank)
         return Body(values, codec) if is_new and self._open(key, rank, values, version) else Body(values)

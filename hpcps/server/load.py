@@ -92,7 +92,8 @@ class LoadMeter:
         self._pushes: dict[int, int] = {}
         self._num_pushes = self._num_late = self._staleness_sum = 0
         self._offsets_s: list[float] = []
-        self._agreement_sum, self._num_compared = 0.0, 0
+        self._agreement_sum = 0.0
+        self._num_compared = 0
 
     # --- called by the server loop ---------------------------------------------------------------------
 

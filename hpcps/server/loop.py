@@ -207,7 +207,8 @@ class ServerLoop:
                 self._on_bulk(event)
             elif isinstance(event, Control):
                 self._on_control(event)
-        parts, due = self._parts, False
+        parts = self._parts
+        due = False
         if parts is not None:
             deadline_s = parts.protocol.next_deadline_s
             due = deadline_s is not None and deadline_s <= self._clock()
@@ -340,7 +341,8 @@ class ServerLoop:
 
         A script with several optimizers registers all of them again for each new one, before it trains.
         """
-        registered, self._registered = self._registered, {}
+        registered = self._registered
+        self._registered = {}
         first = registered[self._roles.workers[0]]
         refusal = ""
         for rank, message in sorted(registered.items()):
@@ -381,7 +383,8 @@ class ServerLoop:
 
     def _on_frame(self, head: bytes, message: Message) -> None:
         header = PushHeader.unpack(head[:HEADER_BYTES])
-        parts, key = self._parts, header.key
+        parts = self._parts
+        key = header.key
         if parts is not None and parts.protocol.holds(key):
             frame = parts.store.frame(header, head, message, shape=parts.shapes[key])
             self._execute(parts.protocol.on_push(header, frame, now_s=self._clock()))
@@ -424,7 +427,8 @@ class ServerLoop:
         """
         if self._coordinator is not None:
             self._moves += [(move, self._clock()) for move in self._coordinator.take_own_moves()]
-        moves, self._moves = self._moves, []
+        moves = self._moves
+        self._moves = []
         for move, began_s in moves:
             parts.migration.send_shard(move, began_s=began_s)
 

@@ -79,7 +79,8 @@ class Migration:
         Raises:
             ProtocolError: the shard is not here, or the target is not another server.
         """
-        key, target = move.key, move.target
+        key = move.key
+        target = move.target
         if not self._protocol.holds(key) or target == self._server or not 0 <= target < self._num_servers:
             raise ProtocolError(
                 f"cannot migrate shard {key} to server {target}: server {self._server} of {self._num_servers} holds"

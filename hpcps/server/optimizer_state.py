@@ -50,13 +50,16 @@ class OptimizerStateService:
 
     def serve(self) -> None:
         """Serve or forward the queued messages that are ready."""
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for message in waiting:
             if not (self._serve_upload(message) if isinstance(message, BulkMessage) else self._serve_request(message)):
                 self._waiting.append(message)
 
     def _serve_request(self, message: OptimizerStateRequest | OptimizerStateMessage) -> bool:
-        key, store, target = message.key, self._store, self._target(message.key)
+        key = message.key
+        store = self._store
+        target = self._target(message.key)
         if key not in store.keys:
             if target is not None:
                 self._channel.send(self._servers[target], encode_control(message))

@@ -72,7 +72,8 @@ def make_parts(
 ) -> ServerParts:
     """Create the shards that the shard layout places on this server; `ServerLoop` documents the arguments."""
     index = roles.servers.index(channel.rank)
-    route, tensors = route_from_json(registration.route), tensors_from_json(registration.tensors)
+    route = route_from_json(registration.route)
+    tensors = tensors_from_json(registration.tensors)
     specs = [RuleSpec.from_json(rule) for rule in registration.rules]
 
     def make_rule(shard: Shard) -> Rule:

@@ -159,7 +159,8 @@ class ShardStore:
     def load(self, action: Load) -> None:
         """Load a shard's values from a worker's frame."""
         self.before_change(action.key)
-        state, frame = self._states[action.key], action.token
+        state = self._states[action.key]
+        frame = action.token
         values = frame.payload.view(state.shard.dtype)
         if self._channel.shares_memory:
             state.rule.adopt(values)
@@ -171,13 +172,15 @@ class ShardStore:
 
     def accumulate(self, action: Accumulate) -> None:
         """Add a payload to the open window."""
-        state, frame = self._states[action.key], action.token
+        state = self._states[action.key]
+        frame = action.token
         header = frame.header
         self._stats.count_applied(header, staleness=action.staleness, weight=action.weight)
         self._meter.admitted(staleness=action.staleness, offset_s=action.offset_s, late=action.late)
         state.lookahead.note_push(action.staleness, num_groups=header.num_groups)
         if header.clock > state.options_clock:
-            state.options, state.options_clock = frame.options, header.clock
+            state.options = frame.options
+            state.options_clock = header.clock
         if action.weight == 0:
             frame.message.release()
             return
@@ -212,7 +215,8 @@ class ShardStore:
         if self._device is not None:
             self._device.pace(action.version, state.window_bytes, began_s=began_s)
         self._free_pending(state)
-        state.window_bytes, state.is_new = 0, True
+        state.window_bytes = 0
+        state.is_new = True
         state.presence = bytearray(len(state.shard.pieces))
         self._set_version(state, action.version)
         self._channel.timeline.add("apply", began_s, what=f"shard {action.key}")
@@ -221,7 +225,8 @@ class ShardStore:
         """Send the values to the workers that wait for them."""
         state = self._states[action.key]
         values = state.rule.values[:0] if action.kind is Kind.INIT else state.rule.values
-        predicted, state.predicted = state.predicted, None
+        predicted = state.predicted
+        state.predicted = None
         values = values if predicted is None else predicted
         state.readers = [handle for handle in state.readers if not handle.done]
         for rank, clock in action.to:
@@ -356,7 +361,8 @@ class ShardStore:
             ProtocolError: an array is missing, unknown or does not match; nothing was changed.
         """
         arrays = dict(given.arrays)
-        values, total = arrays.pop(_VALUES, None), arrays.pop(_SUM, None)
+        values = arrays.pop(_VALUES, None)
+        total = arrays.pop(_SUM, None)
         stray = [name for name in arrays if not name.startswith(_RULE)]
         fits = values is not None and (values.shape, values.dtype) == (rule.values.shape, rule.values.dtype)
         if values is None or not fits or stray or len(given.presence) != len(shard.pieces):
@@ -376,7 +382,8 @@ class ShardStore:
         if not self._channel.shares_memory:
             self._allocate_values(state)
         state.presence = bytearray(bool(mark) for mark in given.presence)
-        state.options, state.options_clock = tuple(given.options), given.options_clock
+        state.options = tuple(given.options)
+        state.options_clock = given.options_clock
         state.window_bytes = given.window_bytes
         self._states[shard.key] = state
         self._update_agreement_shards()

@@ -88,7 +88,8 @@ class ServerProtocol:
         if state is None:
             return [Reject(key, token, f"wrong route: shard {key} is not here")]
         if header.route_epoch > state.shard.epoch or header.numel != state.shard.numel:
-            got, have = f"{header.route_epoch}, {header.numel}", f"{state.shard.epoch} and {state.shard.numel}"
+            got = f"{header.route_epoch}, {header.numel}"
+            have = f"{state.shard.epoch} and {state.shard.numel}"
             return [Reject(key, token, f"wrong route: epoch {got} elements, have epoch {have} elements")]
         if header.kind is Kind.INIT:
             return self._load(state, header, token)
@@ -161,7 +162,8 @@ class ServerProtocol:
             The state for the new server, and the shard's waiting frames, which must be forwarded to it.
         """
         state = self._keys.pop(key)
-        window, num_held = state.window, Counter(header.group for header, _ in state.held)
+        window = state.window
+        num_held = Counter(header.group for header, _ in state.held)
         missed_since_s, missed = state.missed
         ends = {(self.generation, *name): clock for name, clock in self._ended.items()} | self._ended_ahead
         own = state.shard.part, ~key
@@ -239,8 +241,12 @@ class ServerProtocol:
 
         Workers regroup together between two steps, so the first push of every group in a generation has the same clock.
         """
-        self.generation, self._num_groups, self._since_clock = generation, num_groups, since_clock
-        known, self._ended, self._ended_ahead = self._ended_ahead, {}, {}
+        self.generation = generation
+        self._num_groups = num_groups
+        self._since_clock = since_clock
+        known = self._ended_ahead
+        self._ended = {}
+        self._ended_ahead = {}
         for name, clock in known.items():
             self._note_end(*name, clock)
         return [action for state in self._keys.values() for action in self._restart(state, now_s=now_s)]
@@ -331,7 +337,8 @@ class ServerProtocol:
     def _drain(self, state: ShardState, *, now_s: float) -> list[Action]:
         """Admit held pushes to the new window in arrival order, one per group."""
         actions: list[Action] = []
-        waiting, state.held = state.held, deque()
+        waiting = state.held
+        state.held = deque()
         for header, token in waiting:
             if header.group in state.window.groups:
                 state.held.append((header, token))
@@ -342,9 +349,11 @@ class ServerProtocol:
     def _close(self, state: ShardState) -> list[Action]:
         window = state.window
         fraction = 1.0 if abs(window.share_frac - 1) < 1e-9 else window.share_frac
-        total, scale = window.weight, fraction
+        total = window.weight
+        scale = fraction
         if state.shard.part in self._adaptive and window.weight > 0 and not state.is_change:
-            total, scale = window.decayed, fraction * window.decayed / window.weight
+            total = window.decayed
+            scale = fraction * window.decayed / window.weight
         state.version += 1
         state.missed = (window.opened_s, frozenset(window.groups))
         state.window = Window()

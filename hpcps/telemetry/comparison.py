@@ -21,8 +21,10 @@ def compare_throughput(baseline: RunEvents, ours: RunEvents, *, name: str) -> st
     Raises:
         DataError: a run has too few steps.
     """
-    (before, equal), (after, sizes) = _measure(baseline), _measure(ours)
-    diagnosis, width = diagnose(ours), len(name)
+    (before, equal) = _measure(baseline)
+    (after, sizes) = _measure(ours)
+    diagnosis = diagnose(ours)
+    width = len(name)
     lines = [
         f"{'':<{width}}  {'samples/s':>10}  samples per step of each worker",
         f"{name}  {before:>10,.1f}  {equal}",

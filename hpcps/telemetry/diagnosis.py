@@ -216,7 +216,8 @@ class Evidence:
         """Record any event. Events must arrive in time order."""
         match event:
             case RunEvent():
-                self._began_s, self._ports[event.host] = event.began_s, event.ports_bytes_per_s
+                self._began_s = event.began_s
+                self._ports[event.host] = event.ports_bytes_per_s
             case NetworkEvent():
                 self._network = event
             case OptimizerEvent():
@@ -255,7 +256,8 @@ class Evidence:
         if not workers:
             return None
         speeds = [worker.speed for worker in workers]
-        possible, rate = sum(speeds), sum(worker.num_samples / worker.step_s for worker in workers)
+        possible = sum(speeds)
+        rate = sum(worker.num_samples / worker.step_s for worker in workers)
         s_star = (self._capacity and self._capacity.s_star) or statistics.fmean(speeds) / min(speeds)
         members = [(group, each) for group in groups for each in group.workers]
         uneven = sum(each.speed * (group.compute_s - each.compute_s) / each.step_s for group, each in members)
@@ -271,7 +273,8 @@ class Evidence:
         is_held_back = waiting.kind in ("even", "shares", "memory") or (waiting.kind == "slowest" and _is_even(workers))
         if all(each.lost_frac < BALANCED_FRAC for each in findings) and not (is_held_back and waiting in findings):
             part = f"balanced: {min(1.0, rate / possible):.0%} of"
-            brief, text = f"{part} ideal throughput", f"{part} this cluster's ideal throughput"
+            brief = f"{part} ideal throughput"
+            text = f"{part} this cluster's ideal throughput"
             findings.insert(0, Finding(kind="balanced", lost_frac=0.0, brief=brief, text=text))
         if (paused := statistics.fmean(group.pause_frac for group in groups)) >= REPORTED_FRAC:
             brief = f"pauses take {paused:.0%}"
@@ -313,7 +316,8 @@ class Evidence:
         """Describe the throughput lost to waiting for the slowest member of a group."""
         widest = max(groups, key=lambda group: group.compute_s - min(each.compute_s for each in group.workers))
         slowest = max(widest.workers, key=lambda each: each.compute_s)
-        rank, mean_s = slowest.rank, statistics.fmean(each.compute_s for each in widest.workers)
+        rank = slowest.rank
+        mean_s = statistics.fmean(each.compute_s for each in widest.workers)
         if widest.compute_s - slowest.compute_s > slowest.compute_s - mean_s:
             return Finding(
                 kind="varies",
@@ -326,7 +330,8 @@ class Evidence:
         kind = "slowest"
         remedy = "check its data loading, its memory, other processes on its host and partition.min_batch_size"
         if not self._config.heterogeneous:
-            kind, text = "shares", f"{text}, because all workers have the same batch size"
+            kind = "shares"
+            text = f"{text}, because all workers have the same batch size"
             remedy = f"--heterogeneous adapts the batch sizes, for up to {s_star:.2f} times the throughput"
         elif not self._config.capacity.rebalance:
             remedy = f"capacity.rebalance=off keeps the sizes of the warm-up; switch it on, or {remedy}"
@@ -340,7 +345,8 @@ class Evidence:
         changes = [(worker, ratio / common, since_s) for worker, ratio, since_s in changes]
         before = sum(worker.speed * max(1.0, ratio) for worker, ratio, _ in changes)
         for worker, ratio, since_s in (each for each in changes if each[1] > 1):
-            lost_frac, since = worker.speed * (ratio - 1.0) / before, format_seconds(since_s - self._began_s)
+            lost_frac = worker.speed * (ratio - 1.0) / before
+            since = format_seconds(since_s - self._began_s)
             yield Finding(
                 kind="throttled",
                 lost_frac=lost_frac,
@@ -360,25 +366,33 @@ class Evidence:
             cause = self._two_hops(worst)
         else:
             cause = self._server(worst, len(groups)) or self._link(worst, len(groups))
-        brief, waits = f"{lost_frac:.0%} lost to", f"{lost_frac:.0%} of the throughput is lost waiting for"
+        brief = f"{lost_frac:.0%} lost to"
+        waits = f"{lost_frac:.0%} of the throughput is lost waiting for"
         if cause is not None:
-            brief, text = f"{brief} {cause.what}", f"{waits} {cause.what}{cause.evidence}"
+            brief = f"{brief} {cause.what}"
+            text = f"{waits} {cause.what}{cause.evidence}"
             is_link = cause.kind in ("link", "links", "groups")
             remedy = cause.remedy + (self._local_steps(len(groups)) if is_link else "")
             return Finding(kind=cause.kind, lost_frac=lost_frac, brief=brief, text=text, remedy=remedy)
-        compute, exchange = format_seconds(worst.compute_s), format_seconds(worst.exchange_s)
+        compute = format_seconds(worst.compute_s)
+        exchange = format_seconds(worst.exchange_s)
         took = f"a step computes for {compute} and communicates for {exchange}"
-        kind, text = "exchange", f"{waits} communication"
+        kind = "exchange"
+        text = f"{waits} communication"
         remedy = "raise the global batch" + ("" if self._config.overlap or self._config.ddp else ", or try --overlap 1")
         if worst.exchange_s >= worst.compute_s:
             if sum(len(group.workers) for group in groups) == 1:
-                kind, text, remedy = "model", "steps are too short", "use a larger global batch"
+                kind = "model"
+                text = "steps are too short"
+                remedy = "use a larger global batch"
             elif self._busy or self._on_workers:  # otherwise the cause may be a server that has not reported yet
-                kind, text = "model", "the model is too small to gain from more workers"
+                kind = "model"
+                text = "the model is too small to gain from more workers"
                 remedy = "use fewer workers or a larger global batch"
         if len(set(self._network.hosts)) > 1:  # a DDP script's own all-reduce has no plan that names a link
             remedy += self._local_steps(len(groups))
-        brief, text = f"{brief} communication", f"{text}: {took}"
+        brief = f"{brief} communication"
+        text = f"{text}: {took}"
         return Finding(kind=kind, lost_frac=lost_frac, brief=brief, text=text, remedy=remedy)
 
     def _local_steps(self, num_groups: int) -> str:
@@ -393,7 +407,8 @@ class Evidence:
         server = max(busy, key=lambda each: busy[each], default=-1)
         if not busy or busy[server] * (group.exchange_s + group.compute_s) < BUSY_FRAC * group.exchange_s:
             return None
-        what, evidence = f"server {server}", f", which is busy {busy[server]:.0%} of the time"
+        what = f"server {server}"
+        evidence = f", which is busy {busy[server]:.0%} of the time"
         if num_groups > 2:
             return _too_many(what, evidence, num_groups)
         return _Cause(kind="server", what=what, evidence=evidence, remedy="add a server with --server-num")
@@ -432,7 +447,8 @@ class Evidence:
         if not known:
             return None
         worker = min(known, key=lambda each: rates[each.rank])
-        rate, num_hosts = rates[worker.rank], len({hosts.get(each.rank) for each in group.workers})
+        rate = rates[worker.rank]
+        num_hosts = len({hosts.get(each.rank) for each in group.workers})
         summed_bytes = 2 * (1 - 1 / num_hosts) * worker.pull_bytes  # ring all-reduce over the hosts
         seconds = (worker.push_bytes + worker.pull_bytes + summed_bytes) / rate
         best = max(rates.values())
@@ -446,8 +462,10 @@ class Evidence:
 
     def _name_link(self, rates: Mapping[int, float], rank: int, seconds: float, advice: str) -> _Cause:
         """Describe the slowest link, that of ``rank``: as an outlier, as typical, or as the wrong interface."""
-        hosts, links = dict(enumerate(self._network.hosts)), {link.host: link for link in self._network.links}
-        host, rate = hosts.get(rank, ""), rates[rank]
+        hosts = dict(enumerate(self._network.hosts))
+        links = {link.host: link for link in self._network.links}
+        host = hosts.get(rank, "")
+        rate = rates[rank]
         others = [each for other, each in rates.items() if other != rank and hosts.get(other) != host]
         is_alone = bool(others) and statistics.median(others) >= OUTLIER_FACTOR * rate
         what = f"rank {rank}'s link" if is_alone else ALL_LINKS
@@ -479,7 +497,8 @@ def _memory(capacity: CapacityEvent | None, lost_frac: float) -> Finding | None:
     """Attribute the wait for stragglers to memory, if the caps explain at least half of it."""
     if capacity is None or not capacity.memory_bound or 1 - 1 / capacity.memory_gain < lost_frac / 2:
         return None
-    rank, num_ranks = capacity.memory_bound[0], len(capacity.memory_bound)
+    rank = capacity.memory_bound[0]
+    num_ranks = len(capacity.memory_bound)
     cap = capacity.caps[capacity.workers.index(rank)]
     others = f" ({num_ranks} ranks are limited)" if num_ranks > 1 else ""
     return Finding(

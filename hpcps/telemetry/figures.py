@@ -82,7 +82,8 @@ def draw(drawing: Drawing, runs: Sequence[DiagnosedRun]) -> str:
         drawn = [drawing.panel(axes, judged) for axes, judged in zip(panels, runs, strict=True)]
         if not any(drawn):
             return ""
-        low, high = min(axes.dataLim.y0 for axes in panels), max(axes.dataLim.y1 for axes in panels)
+        low = min(axes.dataLim.y0 for axes in panels)
+        high = max(axes.dataLim.y1 for axes in panels)
         for axes, judged, has_data in zip(panels, runs, drawn, strict=True):
             axes.spines[["top", "right"]].set_visible(False)
             has_bars = bool(axes.containers)
@@ -110,8 +111,10 @@ def _lines(axes: Axes, judged: DiagnosedRun, lines: Mapping[str, Line], *, label
     lines = {name: _binned(*line) for name, line in lines.items() if len(line[0])}
     if not lines:
         return False
-    began_s, seconds = judged.began_s, judged.run.last_s - judged.began_s
-    first_s, last_s = min(line[0][0] for line in lines.values()), max(line[0][-1] for line in lines.values())
+    began_s = judged.began_s
+    seconds = judged.run.last_s - judged.began_s
+    first_s = min(line[0][0] for line in lines.values())
+    last_s = max(line[0][-1] for line in lines.values())
     units = ((3600.0, "hours"), (60.0, "minutes"), (1.0, "seconds"))
     unit_s, unit = next((each for each in units if seconds > 3 * each[0]), units[-1])
     if len(lines) <= MAX_LINES:

@@ -94,7 +94,8 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _row(rank: RankProfile) -> tuple[str, ...]:
-    speed, cells = rank.speed, ("server", "", "", "")
+    speed = rank.speed
+    cells = ("server", "", "", "")
     if speed is not None:
         sample = f"({1e3 * speed.per_sample_s:.3g} ± {1e3 * speed.per_sample_error_s:.1g})"
         cells = (
@@ -119,7 +120,8 @@ def make_profile(run: RunEvents) -> Profile:
     Raises:
         DataError: the run ended before speeds were measured, or the files of some ranks are missing.
     """
-    first, ends = run.runs[0], {end.rank: end for end in run.ends}
+    first = run.runs[0]
+    ends = {end.rank: end for end in run.ends}
     if len(ends) < first.world_size:
         raise DataError(
             f"cannot make a profile of {str(run.folder)!r}: got complete events of {len(ends)} ranks, need"
@@ -131,7 +133,8 @@ def make_profile(run: RunEvents) -> Profile:
             f" {first.config.capacity.settle_steps} batches with samples for every worker; give the script more"
             " epochs, or a larger global batch"
         )
-    found, speeds = run.capacities[-1], {}
+    found = run.capacities[-1]
+    speeds = {}
     for at, (rank, share) in enumerate(zip(found.workers, run.shares[-1].counts, strict=True)):
         size = max(1, share)
         seconds = found.fixed_s[at] + found.per_sample_s[at] * size
@@ -178,7 +181,8 @@ def read_profile(path: Path) -> Profile:
     Raises:
         ConfigError: the file is unreadable or is not a profile of this version.
     """
-    what, need = f"cannot read profile {str(path)!r}", "need one that hpcps probe saved; run hpcps probe on the script"
+    what = f"cannot read profile {str(path)!r}"
+    need = "need one that hpcps probe saved; run hpcps probe on the script"
     try:
         profile = msgspec.json.decode(user_path(path).read_bytes(), type=Profile)
     except (OSError, msgspec.MsgspecError) as error:

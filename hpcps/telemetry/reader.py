@@ -202,7 +202,8 @@ class RunReader:
                 " run's --log-dir. A single process writes events only if it is started with --log-dir"
             )
         newest = max((file.run for file in files), key=lambda run: run.began_s)
-        files, began_s = [file for file in files if _is_same_run(file.run, newest)], newest.began_s
+        files = [file for file in files if _is_same_run(file.run, newest)]
+        began_s = newest.began_s
         found: dict[str, Any] = {name: [] for name in _FIELDS.values()}
         for event in sorted((event for file in files for event in file.events), key=lambda event: event.t_s):
             found[_FIELDS[type(event)]].append(event)

@@ -59,7 +59,8 @@ def _balances(judged: DiagnosedRun) -> bool:
 
 
 def _numbers(judged: DiagnosedRun) -> dict[str, str]:
-    diagnosis, run = judged.diagnosis, judged.run
+    diagnosis = judged.diagnosis
+    run = judged.run
     steps = [own[-max(1, len(own) - 1) :] for own in run.by_rank().values()]  # the first step includes startup
 
     def per_s(name: str) -> float:

@@ -50,7 +50,9 @@ class StepTables:
     """
 
     def __init__(self, folder: Path, *, rank: int, began_s: float) -> None:
-        self._folder, self._rank, self._began_s = folder, rank, began_s
+        self._folder = folder
+        self._rank = rank
+        self._began_s = began_s
         self._file: int | None = None
         self._num_files = 0
         self._offsets: Iterator[int] = iter(())
@@ -71,7 +73,8 @@ class StepTables:
     def close(self) -> None:
         """Close the file. Idempotent."""
         if self._file is not None:
-            file, self._file = self._file, None
+            file = self._file
+            self._file = None
             os.close(file)
 
     def _open_next(self) -> tuple[int, Iterator[int]]:
@@ -79,7 +82,8 @@ class StepTables:
         import h5py
 
         path = self._folder / f"steps-r{self._rank:03d}-{self._num_files:02d}.h5"
-        new, num_rows = path.with_suffix(".new"), FIRST_ROWS << self._num_files
+        new = path.with_suffix(".new")
+        num_rows = FIRST_ROWS << self._num_files
         new.unlink(missing_ok=True)
         new.touch(0o600, exist_ok=False)
         with as_os_error(), h5py.File(new, "w", locking=False) as file:

@@ -98,7 +98,8 @@ def diagnose(run: RunEvents) -> Diagnosis:
         DataError: no step has samples.
     """
     changes = (*run.changes, *run.groupings, *run.codecs, *run.moves, *run.exchanges[1:])
-    since_s, steps = max([_settled_s(run), *(change.t_s for change in changes)]), {}
+    since_s = max([_settled_s(run), *(change.t_s for change in changes)])
+    steps = {}
     for rank, own in run.by_rank().items():
         late = _steady(own, since_s)
         some = late if len(late) >= MIN_STEPS else own[-min(MIN_STEPS, max(1, len(own) - 1)) :]

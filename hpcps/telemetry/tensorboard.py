@@ -44,7 +44,8 @@ class TensorBoard:
             return
         try:
             for gauge in gauges(progress, diagnosis):
-                values, all_ = gauge.values, gauge.values.values()
+                values = gauge.values
+                all_ = gauge.values.values()
                 if gauge.label == "rank" and len(values) > MAX_RANKS:
                     values = {"least": min(all_), "median": statistics.median(all_), "most": max(all_)}
                 for key, value in values.items():

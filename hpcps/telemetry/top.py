@@ -85,7 +85,8 @@ def read_view(reader: RunReader) -> View:
     Raises:
         DataError: the run cannot be read.
     """
-    run, now_s = reader.read(most_steps=STRETCH_STEPS), time.time()
+    run = reader.read(most_steps=STRETCH_STEPS)
+    now_s = time.time()
     first = run.runs[0]
     state = f"running for {format_seconds(max(0.0, now_s - first.began_s))}"
     if run.is_finished:
@@ -142,7 +143,8 @@ class Top(App[None]):
     def __init__(self, reader: RunReader, view: View) -> None:
         super().__init__(ansi_color=True)
         self.animation_level = "none"  # animation frames are slow over ssh
-        self._reader, self._view = reader, view
+        self._reader = reader
+        self._view = view
         self._orders = list(_ORDERS)
 
     def compose(self) -> ComposeResult:
@@ -172,7 +174,8 @@ class Top(App[None]):
             self._draw()
 
     def _draw(self) -> None:
-        view, order = self._view, self._orders[0]
+        view = self._view
+        order = self._orders[0]
         is_full = len(view.workers) + 2 * len(view.lines) > self.size.height - 6
         lines = (Text(line, no_wrap=is_full, overflow="ellipsis") for line in view.lines)
         self.query_one("#run", Static).update(Group(Text(view.title), Text(view.diagnosis, "bold"), *lines))

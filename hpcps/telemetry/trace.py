@@ -60,7 +60,8 @@ def align(lags_s: Mapping[int, Mapping[int, float]]) -> dict[int, Clock]:
         own = clocks[rank]
         for peer, lag_s in sorted(lags_s[rank].items()):
             if peer not in clocks and rank in lags_s.get(peer, {}):
-                least_s, most_s = own.ahead_s - lag_s, own.ahead_s + lags_s[peer][rank]
+                least_s = own.ahead_s - lag_s
+                most_s = own.ahead_s + lags_s[peer][rank]
                 fitting = (each.ahead_s for each in clocks.values() if least_s <= each.ahead_s <= most_s)
                 ahead_s = next(fitting, (least_s + most_s) / 2)
                 clocks[peer] = Clock(ahead_s=ahead_s, error_s=own.error_s + max(ahead_s - least_s, most_s - ahead_s))
@@ -76,7 +77,8 @@ def make_trace(run: RunEvents, name: str) -> Trace:
     times = [
         t_s - clocks[rank].ahead_s for rank in spans for span in spans[rank] for t_s in (span.began_s, span.ended_s)
     ]
-    first_s, places = min(times, default=0.0), {each.rank: each for each in run.runs}
+    first_s = min(times, default=0.0)
+    places = {each.rank: each for each in run.runs}
     events: list[dict[str, object]] = []
     for rank, own in spans.items():
         process = {"pid": rank + 1}  # pid 0 is reserved for the kernel
@@ -111,7 +113,8 @@ def _slice(spans: list[Span], *, zero_s: float) -> dict[str, object]:
     began_us, ended_us = (
         round(1e6 * (t_s - zero_s)) for t_s in (spans[0].began_s, max(each.ended_s for each in spans))
     )
-    kind, what = spans[0].kind, ", ".join(sorted({span.what for span in spans}))
+    kind = spans[0].kind
+    what = ", ".join(sorted({span.what for span in spans}))
     facts = {"what": what, "count": len(spans), "bytes": sum(span.num_bytes for span in spans)}
     name = f"step {what}" if kind == "step" else _LABELS.get(kind, kind)
     return {"ph": "X", "name": name, "cat": kind, "ts": began_us, "dur": ended_us - began_us, "args": facts}

@@ -177,7 +177,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
     @uncompiled
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Step with the group's gradient. If servers run the optimizer, push it and pull as the sync mode requires."""
-        steps, model = self._steps, self._model
+        steps = self._steps
+        model = self._model
         if steps.site.on_servers:
             return self._step_on_servers() if closure is None else self._step_on_servers(closure)
         if closure is None or model.refusal is None:
@@ -212,7 +213,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         Raises:
             ConfigError: the state belongs to another model or to other optimizer settings; nothing was changed.
         """
-        steps, model = self._steps, self._model
+        steps = self._steps
+        model = self._model
         steps.check_state_available()
         if _customizes_load(self._wrapped):  # only the optimizer knows what this state means
             flags = [dict(group) for group in self.param_groups]
@@ -279,7 +281,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         Raises:
             ConfigError: the servers run the optimizer, or may do so later; their shard layout is fixed.
         """
-        steps, given = self._steps, param_group["params"]
+        steps = self._steps
+        given = param_group["params"]
         steps.site.check_can_add("add a parameter group", _ADD_FIRST)
         if not isinstance(given, set):  # torch rejects a set
             given = param_group["params"] = [given] if isinstance(given, torch.Tensor) else list(given)

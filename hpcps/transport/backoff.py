@@ -41,7 +41,8 @@ class Backoff:
 
     def reset(self) -> None:
         """Record a poll that made progress."""
-        self._polls, self._sleep_s = 0, _FIRST_S
+        self._polls = 0
+        self._sleep_s = _FIRST_S
 
     def on_wakeup(self) -> None:
         """Record a wakeup."""

@@ -52,7 +52,8 @@ class Collectives:
         collectives varies.
         """
         self.leave()
-        self._comm, self._members = group.Dup(), members
+        self._comm = group.Dup()
+        self._members = members
 
     def leave(self) -> None:
         """Free the communicator."""
@@ -80,7 +81,8 @@ class Collectives:
             self._start(*self._waiting.popleft())
 
     def _start(self, part: Array, root: int | None, done: Callable[[], None]) -> None:
-        own, scratch = [part, _DATATYPES[part.dtype.itemsize]], None
+        own = [part, _DATATYPES[part.dtype.itemsize]]
+        scratch = None
         root_index = None if root is None else self._members.index(root)
         source: object = MPI.IN_PLACE
         if root_index in (None, self._comm.rank) and _AVOID_IN_PLACE:

@@ -64,7 +64,8 @@ def send_to_self() -> None:
     """Run the test; this is the entry point of the subprocess."""
     enter = pickle.load(sys.stdin.buffer)
     given = np.arange(MiB).astype(np.uint8)
-    sent, got = enter(given), enter(np.zeros_like(given))
+    sent = enter(given)
+    got = enter(np.zeros_like(given))
     MPI.COMM_SELF.Sendrecv([sent, MPI.BYTE], dest=0, recvbuf=[got, MPI.BYTE], source=0)
     if not np.array_equal(got, given):
         raise ValueError("the received bytes differ from the sent bytes")

@@ -51,7 +51,10 @@ class _Receives:
     """Receives for one source. MPI matches them in the order of posting, but they may complete in another."""
 
     def __init__(self, comm: MPI.Intracomm, requests: Requests, then: OnEnvelope, *, source: int, number: int) -> None:
-        self._comm, self._requests, self._then, self._source = comm, requests, then, source
+        self._comm = comm
+        self._requests = requests
+        self._then = then
+        self._source = source
         self._posted: deque[_Posted] = deque()
         for _ in range(number):
             self._post(np.empty(ENVELOPE_BYTES, np.uint8))

@@ -181,7 +181,8 @@ class LoopbackTransport(Transport):
             self.fabric.call(sent)
 
     def write(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[], None] | None = None) -> None:
-        end, route = self.fabric.ends[rank], (self.rank, stream)
+        end = self.fabric.ends[rank]
+        route = (self.rank, stream)
 
         def arrive() -> None:
             end._writes[route].append((buffer, done))
@@ -251,9 +252,11 @@ class LoopbackTransport(Transport):
             self.fabric.call(finish)
 
     def _match(self, route: tuple[int, Stream]) -> None:
-        reads, writes = self._reads[route], self._writes[route]
+        reads = self._reads[route]
+        writes = self._writes[route]
         while reads and writes:
-            (into, on_read), (buffer, on_written) = reads.popleft(), writes.popleft()
+            (into, on_read) = reads.popleft()
+            (buffer, on_written) = writes.popleft()
             into[: buffer.size] = buffer
             self.fabric.call(partial(on_read, buffer.size))
             if on_written is not None:

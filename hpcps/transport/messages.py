@@ -38,7 +38,9 @@ __all__ = ["Done", "Messenger"]
 _LAYOUT = struct.Struct("<qqqqqq")
 """Sequence number, header size, body size, and the body's `Place`, whose process may be one of the three codes below.
 """
-_INLINE, _FOLLOWS, _PUT = -1, -2, -3
+_INLINE = -1
+_FOLLOWS = -2
+_PUT = -3
 _INLINE_BYTES = ENVELOPE_BYTES - _LAYOUT.size
 _MAX_RELEASES = _INLINE_BYTES // 8
 _ALIGN_BYTES = 64
@@ -262,7 +264,8 @@ class Messenger:
             copy = buffer[: message.body.size]
             np.copyto(copy, message.body)
             self._finish_soon(message)
-            message.body, message.done = copy, lambda began_s: self.buffers.give(buffer)
+            message.body = copy
+            message.done = lambda began_s: self.buffers.give(buffer)
             place = self._memory.place_of(copy)
         self._send_envelope(message, _INLINE, place)
         self._shared[self._number] = message

@@ -46,8 +46,10 @@ def measure_links(world: World, server: int, *, shares_memory: bool, is_precise:
         shares_memory: the ranks of this host can read each other's memory.
         is_precise: measure long enough to estimate the error.
     """
-    server_host, leaders = world.ranks[server].host, world.host_leaders
-    host, own = world.ranks[world.rank].host, list[HostLink]()
+    server_host = world.ranks[server].host
+    leaders = world.host_leaders
+    host = world.ranks[world.rank].host
+    own = list[HostLink]()
     if host == server_host and world.rank == leaders[host]:
         own.append(HostLink(host=host, way="shared memory" if shares_memory else "messages"))
     for sender, receiver in probe_pairs([rank for name, rank in leaders.items() if name != server_host], server):

@@ -43,7 +43,9 @@ class Bandwidth(NamedTuple):
 
 def flood(transport: StreamEnd, target: int, stream: Stream, *, piece_bytes: int, seconds: float) -> None:
     """Send messages to a rank for the given time, then an empty one."""
-    piece, end_s, num_in_flight = np.zeros(piece_bytes, np.uint8), time.monotonic() + seconds, _IN_FLIGHT
+    piece = np.zeros(piece_bytes, np.uint8)
+    end_s = time.monotonic() + seconds
+    num_in_flight = _IN_FLIGHT
 
     def on_sent() -> None:
         nonlocal num_in_flight

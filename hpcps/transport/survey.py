@@ -64,7 +64,8 @@ def partner(index: int, turn: int, number: int) -> int | None:
 def _compare_clocks(leaders: MPI.Comm) -> float:
     """Return how many seconds this host's clock is ahead of the first host's, from the fastest round trip."""
     clock = np.zeros(1)
-    fastest_s, ahead_s = math.inf, 0.0
+    fastest_s = math.inf
+    ahead_s = 0.0
     for other in range(1, leaders.size):
         for _ in range(_NUM_PINGS):
             if leaders.rank == 0:
@@ -72,17 +73,21 @@ def _compare_clocks(leaders: MPI.Comm) -> float:
                 clock[0] = time.time()
                 leaders.Send([clock, MPI.DOUBLE], dest=other, tag=Tag.PROBE)
             elif leaders.rank == other:
-                sent_s, began_s = time.time(), time.monotonic()
+                sent_s = time.time()
+                began_s = time.monotonic()
                 leaders.Sendrecv([np.zeros(1), MPI.DOUBLE], 0, Tag.PROBE, [clock, MPI.DOUBLE], 0, Tag.PROBE)
                 took_s = time.monotonic() - began_s
                 if took_s < fastest_s:
-                    fastest_s, ahead_s = took_s, sent_s + took_s / 2 - float(clock[0])
+                    fastest_s = took_s
+                    ahead_s = sent_s + took_s / 2 - float(clock[0])
     return ahead_s
 
 
 def _measure(world: World, leaders: MPI.Comm, hosts: dict[str, int], found: HostSurvey) -> None:
     """Measure each link by its fastest probe; slower ones were delayed by CPU scheduling."""
-    names, began_s, turn = list(hosts), time.monotonic(), 0
+    names = list(hosts)
+    began_s = time.monotonic()
+    turn = 0
     one_by_one = len(names) <= _FEW_HOSTS
     is_over = np.zeros(1, np.int8)
     while not is_over[0]:

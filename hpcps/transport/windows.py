@@ -34,7 +34,8 @@ NUM_SLOTS = 8
 """Slots per worker on each server."""
 _SERVER_BYTES = 64 * MiB
 """Total size of a server's slots, unless that would make a slot smaller than the minimum below."""
-_MIN_SLOT_BYTES, _MAX_SLOT_BYTES = 64 * KiB, 2 * MiB
+_MIN_SLOT_BYTES = 64 * KiB
+_MAX_SLOT_BYTES = 2 * MiB
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,7 +85,8 @@ def _first_problem(world: World, own: str) -> str:
 
 def _shared_memory_problem(world: World, servers: Sequence[int], server_bytes: int) -> str:
     """Check the free space in /dev/shm, which backs intra-node windows. MPICH dies with a bus error if it is full."""
-    host, local = world.ranks[world.rank].host, world.local_ranks
+    host = world.ranks[world.rank].host
+    local = world.local_ranks
     needed = server_bytes * len(set(local) & set(servers))
     try:
         free = shutil.disk_usage("/dev/shm").free
@@ -152,7 +154,8 @@ class Windows:
         call: Callable[[Callable[[], None]], None],
     ) -> None:
         self._call = call
-        self.put_bytes, self.flush_s = 0, 0.0
+        self.put_bytes = 0
+        self.flush_s = 0.0
         self._slots = slots
         self._comm = comm
         self._requests = requests
@@ -222,7 +225,8 @@ class Windows:
     def _start(self, server: int) -> None:
         peer = self._out[server]
         while peer.waiting and peer.num_started < max(0, peer.num_matched - 1) + NUM_SLOTS:
-            piece, window = peer.waiting.popleft(), self._slots.windows[peer.num_started % NUM_SLOTS]
+            piece = peer.waiting.popleft()
+            window = self._slots.windows[peer.num_started % NUM_SLOTS]
             peer.num_started += 1
             peer.inflight.append(piece)
             self.put_bytes += piece.data.size
@@ -231,9 +235,11 @@ class Windows:
 
     def _on_put(self, server: int, piece: _Piece, _: MPI.Status) -> None:
         """Flush and announce pieces in order; Rput completion is only local, and may be out of order."""
-        peer, piece.is_put = self._out[server], True
+        peer = self._out[server]
+        piece.is_put = True
         while peer.inflight and peer.inflight[0].is_put:
-            first, began_s = peer.inflight.popleft(), time.monotonic()
+            first = peer.inflight.popleft()
+            began_s = time.monotonic()
             self._slots.windows[peer.num_announced % NUM_SLOTS].Flush(server)
             self.flush_s += time.monotonic() - began_s
             peer.num_announced += 1
@@ -268,12 +274,14 @@ class Windows:
         is_unwanted = self._is_closing and stream != Stream.BODY_PUT  # a body's envelope may still be in flight
         if not peer.has_notice or not (peer.reads[stream] or is_unwanted):
             return
-        reads, slot = peer.reads[stream], peer.num_copied % NUM_SLOTS
+        reads = peer.reads[stream]
+        slot = peer.num_copied % NUM_SLOTS
         filled = peer.filled_bytes + size
         if reads:
             self._slots.windows[slot].Sync()
             reads[0][0][peer.filled_bytes : filled] = peer.slots[slot][:size]
-        peer.has_notice, peer.filled_bytes = False, 0 if is_last else filled
+        peer.has_notice = False
+        peer.filled_bytes = 0 if is_last else filled
         peer.num_copied += 1
         self._post_receive(worker)
         if reads and is_last:

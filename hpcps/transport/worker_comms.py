@@ -29,7 +29,8 @@ class WorkerComms:
 
     def regroup(self, color: int) -> None:
         """Form a group with the workers that pass the same ``color``. Collective over the workers."""
-        old, self.group = self.group, self._all.Split(color, self._rank)
+        old = self.group
+        self.group = self._all.Split(color, self._rank)
         old.Free()
 
     def allreduce(self, buffer: Array, *, everyone: bool) -> MPI.Request:

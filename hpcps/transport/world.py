@@ -147,7 +147,8 @@ def open_world(
     if _survivors is None:
         _wait_for_all()
     everyone = _survivors or MPI.COMM_WORLD
-    control, data = everyone.Dup(), everyone.Dup()
+    control = everyone.Dup()
+    data = everyone.Dup()
     host = control.Split_type(MPI.COMM_TYPE_SHARED, key=control.rank)
     facts = RankFacts(
         host=socket.gethostname(),

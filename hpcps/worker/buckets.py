@@ -56,7 +56,8 @@ class Readiness:
 
     def note(self, index: int) -> int:
         """Count a gradient of a parameter. Returns the number of complete buckets."""
-        got, buckets = self._got, self._buckets
+        got = self._got
+        buckets = self._buckets
         got[index] = got.get(index, 0) + 1
         self.arrivals.append(index)
         if not self._expected:

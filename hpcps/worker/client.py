@@ -163,7 +163,8 @@ class WorkerClient(WorkerCollectives):
         for refusal in self.control.wait_refusals():
             if refusal:
                 raise PlanMismatchError(refusal, rank=self.rank)
-        self._route, self._sent_end = route, {}
+        self._route = route
+        self._sent_end = {}
         self._shapes = [frame_shape(shard, rules[shard.part]) for shard in route.shards]
         if self.grouping.generation > 0:
             self.channel.regroup([list(group.workers) for group in self.grouping.groups])
@@ -257,7 +258,8 @@ class WorkerClient(WorkerCollectives):
         self.commit_step(number)
         self.protocol.advance(part)
         self.compression.batch_frac = contribution.share_frac
-        handles, self.encoded_pushes = [], [each for each in self.encoded_pushes if not each.done]
+        handles = []
+        self.encoded_pushes = [each for each in self.encoded_pushes if not each.done]
         for shard in reversed(self.route.shards):
             if shard.part == part and self.owns(shard.key):
                 wait(shard.key)
@@ -447,7 +449,8 @@ class WorkerClient(WorkerCollectives):
         """
         if not self.registered or self.rank != self.group.workers[0] or self.protocol.pushes_changes:
             return
-        generation, group = self.grouping.generation, self.group.index
+        generation = self.grouping.generation
+        group = self.group.index
         for part, clock in enumerate(self.protocol.clocks):
             if self._sent_end.get(part) != (generation, clock):
                 self._sent_end[part] = generation, clock

@@ -159,7 +159,8 @@ class ControlClient:
         """Wait for every server's response to the shard layout: the reason for a refusal, or an empty string."""
         num_servers = len(self._roles.servers)
         self.wait("every server to accept the shard layout", until=lambda: len(self._refusals) == num_servers)
-        refusals, self._refusals = self._refusals, []
+        refusals = self._refusals
+        self._refusals = []
         return refusals
 
     def wait_assignment(self, loader: int, epoch: int, index: int) -> BatchAssignment:
@@ -175,7 +176,8 @@ class ControlClient:
     def wait_optimizer_state(self, keys: Collection[int]) -> dict[int, bytes]:
         """Wait until the servers have sent, or acknowledged, the optimizer state of some shards."""
         self.wait("the servers' optimizer state", until=lambda: self._states.keys() >= set(keys))
-        states, self._states = self._states, {}
+        states = self._states
+        self._states = {}
         return states
 
     def wait_barrier(self, index: int) -> None:

@@ -56,7 +56,8 @@ class ControlFlow:
         Raises:
             DataError: the groups have changed since the script got the batch, or a probe run has no loader.
         """
-        assignment, rank = self._batch.assignment, self._client.rank
+        assignment = self._batch.assignment
+        rank = self._client.rank
         if assignment is None:
             self._check_without_loader(num_steps)
         elif assignment.generation > self._client.grouping.generation:
@@ -71,7 +72,8 @@ class ControlFlow:
             self.send_waypoint(what, num_steps, options())
 
     def _check_without_loader(self, num_steps: int) -> None:
-        config, workers = self._client.config, self._client.roles.workers
+        config = self._client.config
+        workers = self._client.roles.workers
         if config.capacity.probe and num_steps >= config.capacity.settle_steps and not self._metrics.num_samples:
             raise DataError(
                 f"cannot probe the script: it made {num_steps} steps without a DistributedLoader, need one to time the"

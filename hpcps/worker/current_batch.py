@@ -58,7 +58,9 @@ class CurrentBatch:
     def set(self, assignment: BatchAssignment, work: BatchWork | None, *, nested: bool) -> None:
         """Make a batch current. ``nested`` means that the script still holds a batch of an outer loop."""
         self._outer = (self.assignment, self.work, self.weight, self.micro) if nested else None
-        self.assignment, self.work, self.has_untracked = assignment, work, False
+        self.assignment = assignment
+        self.work = work
+        self.has_untracked = False
         self.set_micro(None)
 
     def set_micro(self, micro: MicroBatch | None) -> None:
@@ -73,4 +75,7 @@ class CurrentBatch:
 
     def clear(self) -> None:
         """Record that the script trains on data that no loader yielded."""
-        self.assignment, self.work, self.weight, self.micro = None, None, 1.0, None
+        self.assignment = None
+        self.work = None
+        self.weight = 1.0
+        self.micro = None

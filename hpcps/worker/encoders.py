@@ -149,7 +149,8 @@ class Compression:
 
         A push that is still queued counts in the step in which it is sent.
         """
-        counters, traffic = self._channel.counters, self._channel.exchange.traffic
+        counters = self._channel.counters
+        traffic = self._channel.exchange.traffic
         total = {
             "push_bytes": counters.pushed_bytes + traffic.sent_bytes,
             "pull_bytes": counters.response_bytes + traffic.received_bytes,

@@ -87,7 +87,8 @@ class Epoch(Generic[Work]):
 
     def next_leased(self) -> BatchAssignment | None:
         """Return the next assignment if the lease covers it. A request to leave always gets a response."""
-        lease, index = self.lease, self.num_assigned
+        lease = self.lease
+        index = self.num_assigned
         if lease is None or not self.is_leased(index) or index == self.leave_index:
             return None
         start, count, group_count, group_start, batch_start, batch_frac = lease.lease[index - lease.index - 1]

@@ -65,7 +65,8 @@ class GroupExchange:
         self._channel = client.channel
         self._transport = transport = client.channel.transport
         self._member = client.channel.exchange.member
-        config, workers = client.config, client.roles.workers
+        config = client.config
+        workers = client.roles.workers
         codecs = {codec for _, codec in config.compression.parsed_rules()} - {AUTO}
         is_lossy = not all(CodecSpec.parse(each).lossless for each in codecs)
         self.wants_links = transport.link.emulated_bytes_per_s > 0 or is_lossy or config.comm.mode == "rma"
@@ -146,8 +147,11 @@ class GroupExchange:
 
     def end_round(self, facts: Array) -> bool:
         """End the round, given every member's `facts`. Returns whether all workers must call `replan` now."""
-        before, ended = self._last, self._round
-        self._last, self._round, self.handle = ended, None, None
+        before = self._last
+        ended = self._round
+        self._last = ended
+        self._round = None
+        self.handle = None
         self._num_rounds += 1
         if ended is None:
             return False
@@ -227,7 +231,8 @@ class GroupExchange:
                 each.gradient if rank == self._client.rank else self._map(each, Place(*published[number][0]))
                 for rank, published in zip(self._node, local, strict=True)
             ]
-            residual, place = each.residual, Place(*local[0][number][1])
+            residual = each.residual
+            place = Place(*local[0][number][1])
             if residual is None and place != _NOWHERE:
                 residual = self._map(each, place)
             each.memory = NodeMemory(gradients=gradients, residual=residual)

@@ -90,7 +90,8 @@ class ExchangeControl:
             self._wants_rates = self.wants_plan = True
             self._reason = "the links were measured again"
         elif self._num_rounds % KEPT_ROUNDS == 0 and self._find_topology() != self._topology:
-            self.wants_plan, self._reason = True, "other servers are in use"
+            self.wants_plan = True
+            self._reason = "other servers are in use"
         elif self._num_rounds % KEPT_ROUNDS == 0 and (usual := self._remeasure.median_times) is not None:
             self._choose_codecs(usual, ready)
 
@@ -111,7 +112,8 @@ class ExchangeControl:
         for segment in range(len(self._rules)):
             if (residual := self.response_residual(segment)) is not None:
                 self._pending_residuals[segment] = residual
-        before, self._rules = self._topology, tuple(rules)
+        before = self._topology
+        self._rules = tuple(rules)
         self._topology = (
             Topology(nodes=(self._client.roles.workers,), servers=()) if as_one_node else self._find_topology()
         )
@@ -128,7 +130,9 @@ class ExchangeControl:
         return self._plan
 
     def _make_plan(self, ready_at: Callable[[int, int, int], int]) -> tuple[ExchangePlan, Placement]:
-        segments, comm, num_nodes = self._segments(self._auto), self._config.comm, len(self._topology.nodes)
+        segments = self._segments(self._auto)
+        comm = self._config.comm
+        num_nodes = len(self._topology.nodes)
         if self._client.sums_by_mpi("workers"):
             plan = make_collective_plan(
                 self._client.roles.workers, segments, ready_at=ready_at, most_bytes=comm.shard_bytes
@@ -157,7 +161,8 @@ class ExchangeControl:
         ranges = _ranges_by_holder(plan, segment)
         found = self._ask([(rank, GetResiduals(segment, of_relay), NO_BYTES) for rank, of_relay in ranges])
         for own, body in zip(ranges.values(), found, strict=True):
-            values, at = body.view(whole.dtype), 0
+            values = body.view(whole.dtype)
+            at = 0
             for part in own if body.size else ():
                 whole[part] += values[at : at + part.stop - part.start]
                 at += part.stop - part.start
@@ -171,7 +176,8 @@ class ExchangeControl:
 
     def drop_response_residuals(self) -> None:
         """Zero all response residuals."""
-        plan, self._pending_residuals = self._plan, {}
+        plan = self._plan
+        self._pending_residuals = {}
         if plan is not None:
             for segment in self._with_residuals():
                 self._set_response_residual(plan, segment, None)
@@ -182,7 +188,8 @@ class ExchangeControl:
         return [number for number, rule in enumerate(self._rules) if rule.codec != "none"]
 
     def _give_response_residuals(self, plan: ExchangePlan) -> None:
-        kept, self._pending_residuals = self._pending_residuals, {}
+        kept = self._pending_residuals
+        self._pending_residuals = {}
         for segment, whole in kept.items():
             self._set_response_residual(plan, segment, whole)
 
@@ -198,13 +205,15 @@ class ExchangeControl:
 
     def _find_topology(self) -> Topology:
         """Only servers that hold shards aggregate, so that ``job.use_servers`` frees the others."""
-        roles, servers = self._client.roles, set(self._client.roles.servers)
+        roles = self._client.roles
+        servers = set(self._client.roles.servers)
         if self._client.registered:
             servers = {roles.servers[shard.server] for shard in self._client.route.shards}
         return find_topology(roles.workers, servers, self._memory_of)
 
     def _measure(self, *, is_new: bool) -> None:
-        links, known = self._client.links, [] if is_new else [each.link_bytes_per_s for each in self._rates]
+        links = self._client.links
+        known = [] if is_new else [each.link_bytes_per_s for each in self._rates]
         self._has_links, self._rates = links.has_links(self._topology), links.rates(self._topology, again=not is_new)
         if self._has_links:
             pairs = zip(known, (each.link_bytes_per_s for each in self._rates), strict=False)
@@ -214,7 +223,8 @@ class ExchangeControl:
     # --- codecs ----------------------------------------------------------------------------------------
 
     def _segments(self, auto: LinkCodecs | None) -> list[Segment]:
-        num_nodes, segments = len(self._topology.nodes), []
+        num_nodes = len(self._topology.nodes)
+        segments = []
         for rule in self._rules:
             codec = "none" if rule.codec == AUTO or num_nodes == 1 else rule.codec
             codecs = (
@@ -239,10 +249,12 @@ class ExchangeControl:
 
     def _apply_limits(self) -> None:
         if self._plan is not None and self._segments(self._auto) != list(self._plan.segments):
-            self.wants_plan, self._reason = True, "a codec does not suit the script"
+            self.wants_plan = True
+            self._reason = "a codec does not suit the script"
 
     def _choose_codecs(self, usual: RoundTimes, ready: Sequence[tuple[float, int]]) -> None:
-        plan, numel = self._plan, sum(rule.numel for rule in self._rules if _is_auto(rule))
+        plan = self._plan
+        numel = sum(rule.numel for rule in self._rules if _is_auto(rule))
         if plan is None or not numel:
             return
         num_nodes = len(plan.nodes)
@@ -273,7 +285,8 @@ class ExchangeControl:
 
     def _candidates(self, numel: int) -> list[Candidate]:
         """Return the codecs that ``auto`` may choose, with their cost on this host."""
-        config, found = self._config.compression, []
+        config = self._config.compression
+        found = []
         for name in dict.fromkeys(self._limits.decide(str(each))[0] for each in auto_candidates(config, "float32")):
             spec = CodecSpec.parse(name)
             if name not in self._trials:

@@ -23,7 +23,8 @@ class LinkMonitor:
             number: an increasing poll number, by which the estimate ages its samples.
             counts: False to ignore the traffic since the last poll.
         """
-        frames, busy_s = use.num_frames - self._seen.num_frames, use.busy_s - self._seen.busy_s
+        frames = use.num_frames - self._seen.num_frames
+        busy_s = use.busy_s - self._seen.busy_s
         if frames > 0 and busy_s > 0 and counts:
             num_bytes = use.num_bytes - self._seen.num_bytes
             self.estimate.add(max(1, num_bytes // frames), busy_s / frames, step=number)

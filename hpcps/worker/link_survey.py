@@ -106,7 +106,8 @@ class LinkSurvey:
 
     def ask(self, requests: Sequence[tuple[int, Request, Bytes]]) -> list[Bytes]:
         """Send requests to the exchange endpoints of some ranks, and return the response bodies."""
-        handles, bodies = [RequestHandle() for _ in requests], [NO_BYTES] * len(requests)
+        handles = [RequestHandle() for _ in requests]
+        bodies = [NO_BYTES] * len(requests)
 
         def respond(number: int, body: Bytes) -> None:
             bodies[number] = body
@@ -118,7 +119,8 @@ class LinkSurvey:
         return bodies
 
     def _measure(self, topology: Topology) -> list[HostRates]:
-        hosts, is_stated = [host[0] for host in topology.hosts], bool(self._channel.transport.declared_bytes_per_s())
+        hosts = [host[0] for host in topology.hosts]
+        is_stated = bool(self._channel.transport.declared_bytes_per_s())
         known = [min(each.link_bytes_per_s, each.uplink_bytes_per_s) for each in self._known.get(topology, ())]
         slowest = min(known, default=self._emulated or self._channel.slowest_link_bytes_per_s or _UNKNOWN_BYTES_PER_S)
         found = self._probe(hosts, slowest)
@@ -137,7 +139,8 @@ class LinkSurvey:
         return rates
 
     def _find_racks(self, topology: Topology, links: Sequence[float], piece_bytes: int) -> list[Rack]:
-        hosts, name = [host[0] for host in topology.hosts], self._name(topology)
+        hosts = [host[0] for host in topology.hosts]
+        name = self._name(topology)
 
         def measure(host: int, senders: Sequence[int]) -> float:
             return self.receive_rate(hosts[host], [hosts[each] for each in senders][:PROBE_SENDERS], piece_bytes)

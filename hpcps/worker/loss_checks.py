@@ -102,14 +102,17 @@ class LossChecks:
             found &= ~Finding.TIMES_SAMPLES
         misfits = [each.misfit for each in reports if math.isfinite(each.misfit)]
         if len({each.kind for each in reports}) > 1 and any(each.is_weighted for each in reports):
-            found, self.is_trusted = Finding.DISAGREEMENT, False
+            found = Finding.DISAGREEMENT
+            self.is_trusted = False
         elif self._is_count_global(reports):
-            found, self.is_trusted = Finding.GLOBAL_COUNT, False
+            found = Finding.GLOBAL_COUNT
+            self.is_trusted = False
         elif misfits and max(misfits) - min(misfits) > MISFIT_FRAC:
             found |= Finding.MISFIT
         if (found | self._found) & (Finding.UNKNOWN | Finding.TIMES_SAMPLES):  # their warnings have the same remedy
             found &= ~Finding.MISFIT
-        new, self._found = found & ~self._found, found | self._found
+        new = found & ~self._found
+        self._found = found | self._found
         return [each for each in Finding if each in new]
 
     def _is_count_global(self, reports: Sequence[LossReport]) -> bool:

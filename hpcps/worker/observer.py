@@ -95,12 +95,15 @@ class Observer:
             meter: measures the memory.
             num_failures: returns the number of out-of-memory errors so far.
         """
-        self._meter, self._num_failures = meter, num_failures
+        self._meter = meter
+        self._num_failures = num_failures
         self._expects_peaks = None
 
     def reset_peaks(self) -> None:
         """Measure the peak of each batch size again."""
-        self._peaks, self._provisional, self._max_samples = {}, set(), 0
+        self._peaks = {}
+        self._provisional = set()
+        self._max_samples = 0
         self._padded_peaks.clear()
 
     @property
@@ -110,7 +113,8 @@ class Observer:
 
     def miss_batch(self, num_samples: int) -> None:
         """Record a batch without a gradient. If it ran out of memory, lower the cap on the local batch size."""
-        before, self._failures = self._failures, self._num_failures()
+        before = self._failures
+        self._failures = self._num_failures()
         if self._failures > before and num_samples > 1:
             self._below_failure = int(FITS_FRAC * num_samples)
             logger.warning("%d samples do not fit in memory: at most %d from now on", num_samples, self._below_failure)
@@ -170,7 +174,8 @@ class Observer:
         observation = Observation(
             link_s=self._link_s, links=self._links, max_samples=cap, awaits_memory=self._expects_peaks and not cap
         )
-        self._link_s, self._links = [], []
+        self._link_s = []
+        self._links = []
         return observation
 
     def _fit_padded(self, total_bytes: int) -> None:
@@ -217,7 +222,8 @@ class Observer:
         return is_new and (len(self._peaks) < NUM_SIZES or num_samples > max(self._peaks))
 
     def _poll_links(self, uses: Sequence[LinkUse]) -> None:
-        number, self._links = self._num_steps // LINK_STEPS, []
+        number = self._num_steps // LINK_STEPS
+        self._links = []
         for server, (pushes, pulls) in enumerate(zip(self._pushes, self._pulls, strict=True)):
             pushes.poll(uses[server], number=number)
             pulls.poll(self._channel.response_use(server), number=number)

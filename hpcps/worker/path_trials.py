@@ -85,19 +85,23 @@ def choose_exchange(
         client.reductions["workers"] = "torch"
         return [_report(client, PathEvent(what="reduction", chosen="torch", reason="comm.reduce=torch"), "workers")]
     _warn_of_fast_links(client)
-    roles, memory_of = client.roles, client.channel.transport.memory_of
+    roles = client.roles
+    memory_of = client.channel.transport.memory_of
     transport, why_transport = _given_transport(client)
     topology = find_topology(roles.workers, roles.servers, memory_of)
     if not topology.servers and (not transport or (transport == "rma" and len(topology.nodes) > 1)):
-        transport, why_transport = "p2p", "no server sums gradients, so nothing is pushed into a window"
+        transport = "p2p"
+        why_transport = "no server sums gradients, so nothing is pushed into a window"
     reduction, why_reduction = _given_reduction(client, "workers")
     if client.has_racks and not reduction:  # a trial would take seconds over a slow uplink
-        reduction, why_reduction = "servers", "only two hops cross each uplink once"
+        reduction = "servers"
+        why_reduction = "only two hops cross each uplink once"
         torch_trial = None
         transport, why_transport = (transport, why_transport) if transport else _OVER_UPLINK
     may_use_nccl = len(topology.nodes) < len(roles.workers) and client.config.comm.intra_node_reduce == "auto"
     if not reduction and may_use_nccl and client.gather([on_gpu], "the other workers' devices").any():
-        reduction, why_reduction = "servers", "the GPUs of a host may sum by NCCL first, which a trial cannot measure"
+        reduction = "servers"
+        why_reduction = "the GPUs of a host may sum by NCCL first, which a trial cannot measure"
     paths = [] if reduction == "mpi" else [transport] if transport else ["rma", "p2p"]
     paths += [] if reduction == "servers" else ["mpi"]
     rates, blocked_frac = _time_exchanges(client, _trial_bytes(client, model_bytes), paths) if paths[1:] else ({}, 0.0)
@@ -121,7 +125,8 @@ def choose_exchange(
         compared = {**compared, "torch": pair[0], reduction: own_rate}
         reduction, why_reduction = choose_path({"torch": pair[0], reduction: own_rate})
         if lacks_memory:
-            reduction, why_reduction = "torch", "a GPU has no room for the exchange's copy of the gradient"
+            reduction = "torch"
+            why_reduction = "a GPU has no room for the exchange's copy of the gradient"
         events = [] if reduction == "torch" else events
     events.append(PathEvent(what="reduction", chosen=reduction, bytes_per_s=compared, reason=why_reduction))
     if reduction == "mpi" and client.config.compression.may_be_lossy() and client.rank == roles.workers[0]:
@@ -129,7 +134,8 @@ def choose_exchange(
             "gradients are sent uncompressed while the workers run the optimizer, because MPI cannot sum encoded"
             " payloads; comm.reduce=auto would compress them"
         )
-    client.reductions["workers"], client.is_exchange_one_sided = reduction, transport == "rma"
+    client.reductions["workers"] = reduction
+    client.is_exchange_one_sided = transport == "rma"
     return [_report(client, event, "workers") for event in events]
 
 
@@ -140,7 +146,8 @@ def choose_push_transport(client: WorkerClient) -> PathEvent:
     chosen, reason = _given_transport(client)
     rates: dict[str, float] = {}
     if not chosen:
-        memory_of, workers = client.channel.transport.memory_of, client.roles.workers
+        memory_of = client.channel.transport.memory_of
+        workers = client.roles.workers
         remote = {
             rank: [each for each in workers if memory_of(each) != memory_of(rank)] for rank in client.roles.servers
         }
@@ -163,7 +170,8 @@ def choose_shard_sums(client: WorkerClient, model_bytes: int, *, all_members: bo
         model_bytes: the size of the gradient.
         all_members: whether every member needs the sums, not only each shard's owner.
     """
-    (chosen, reason), rates = _given_reduction(client, "servers"), dict[str, float]()
+    (chosen, reason) = _given_reduction(client, "servers")
+    rates = dict[str, float]()
     if not chosen:
         rates = _time_shard_sums(client, _trial_bytes(client, model_bytes), all_members=all_members)
         chosen, reason = choose_path(rates)
@@ -181,21 +189,24 @@ def restore_reductions(client: WorkerClient, saved: Mapping[str, str]) -> None:
         if chosen == "mpi" and _why_not_mpi(client, place):
             continue
         client.restored_reductions.add(place)
-        before, client.reductions[place] = client.reductions.get(place), chosen
+        before = client.reductions.get(place)
+        client.reductions[place] = chosen
         if chosen != before:
             _report(client, PathEvent(what="reduction", chosen=chosen, reason=_KEPT), place)
 
 
 def spans_hosts(client: WorkerClient) -> bool:
     """Whether any group sums over a real network. Not collective."""
-    channel, groups = client.channel, client.grouping.groups
+    channel = client.channel
+    groups = client.grouping.groups
     is_real = channel.slowest_link_bytes_per_s > 0 and not channel.transport.declared_bytes_per_s()
     return is_real and any(client.spans_hosts(each.workers) for each in groups)
 
 
 def survey_links(client: WorkerClient) -> None:
     """Measure the network for the coordinator, which forms groups from it."""
-    roles, memory_of = client.roles, client.channel.transport.memory_of
+    roles = client.roles
+    memory_of = client.channel.transport.memory_of
     topology = find_topology(roles.workers, roles.servers, memory_of, is_for_sums=False)
     if len(topology.hosts) > 1 and len(roles.workers) > 1:
         rates = client.links.rates(topology) if client.rank == client.roles.workers[0] else []
@@ -205,7 +216,8 @@ def survey_links(client: WorkerClient) -> None:
 
 def _warn_of_fast_links(client: WorkerClient) -> None:
     """Warn a job that forces a lossy codec where it loses. A worker that measures its memory has a GPU to encode on."""
-    config, rate = client.config, client.channel.slowest_link_bytes_per_s
+    config = client.config
+    rate = client.channel.slowest_link_bytes_per_s
     is_on_host = config.compression.where == "host" or not client.measures_memory
     is_fast = rate > _BREAK_EVEN_BYTES_PER_S and not _is_emulated(client)
     if is_fast and is_on_host and config.compression.forces_lossy() and client.rank == client.roles.workers[0]:
@@ -225,7 +237,8 @@ def _report(client: WorkerClient, event: PathEvent, place: str) -> PathEvent:
 
 def _given_transport(client: WorkerClient) -> tuple[str, str]:
     """Return the transport and the reason if no trial is needed; otherwise empty strings."""
-    channel, mode = client.channel, client.config.comm.mode
+    channel = client.channel
+    mode = client.config.comm.mode
     if mode != "auto":
         return mode, f"comm.mode={mode}"
     if not client.spans_hosts((*client.roles.workers, *client.roles.servers)):
@@ -288,7 +301,9 @@ def _one_host_trial_bytes(model_bytes: int) -> int:
 
 def _time_pushes(client: WorkerClient, server: int, senders: list[int]) -> tuple[dict[str, float], float]:
     """Measure a server's receive rate per transport, and the fraction of time that Flush blocked a sender."""
-    rates, put_s, before_s = {"rma": 0.0, "p2p": 0.0}, 0.0, client.channel.transport.flush_s
+    rates = {"rma": 0.0, "p2p": 0.0}
+    put_s = 0.0
+    before_s = client.channel.transport.flush_s
     piece_bytes = chunk_bytes(client.channel.slowest_link_bytes_per_s)
     client.wait_for_workers("the other workers to start")
     for name in [*rates] * _NUM_TRIALS if client.rank == client.roles.workers[0] else ():
@@ -303,7 +318,9 @@ def _time_pushes(client: WorkerClient, server: int, senders: list[int]) -> tuple
 
 def _time_exchanges(client: WorkerClient, num_bytes: int, paths: Sequence[str]) -> tuple[dict[str, float], float]:
     """Measure gradient bytes per second for ``mpi`` or each two-hop transport, and the fraction blocked in Flush."""
-    exchange, rates, blocked_frac = GroupExchange(client, is_trial=True), {}, 0.0
+    exchange = GroupExchange(client, is_trial=True)
+    rates = {}
+    blocked_frac = 0.0
     exchange.segment(0, SegmentRule(numel=num_bytes // 4, dtype="float32", codec="none"))
 
     def run(num_chunks: int) -> None:
@@ -312,12 +329,11 @@ def _time_exchanges(client: WorkerClient, num_bytes: int, paths: Sequence[str]) 
         exchange.end_round(np.zeros((1, NUM_FACTS)))
 
     for path in paths:
-        client.reductions["workers"], client.is_exchange_one_sided = (
-            "mpi" if path == "mpi" else "servers",
-            path == "rma",
-        )
+        client.reductions["workers"] = "mpi" if path == "mpi" else "servers"
+        client.is_exchange_one_sided = path == "rma"
         plan = exchange.replan(lambda _, begin, __: begin)
-        began_s, before_s = time.monotonic(), client.channel.transport.flush_s
+        began_s = time.monotonic()
+        before_s = client.channel.transport.flush_s
         rates[path] = num_bytes / _best_s(client, partial(run, len(plan.chunks)))
         blocked_frac = max(blocked_frac, (client.channel.transport.flush_s - before_s) / (time.monotonic() - began_s))
     client.compression.volume()  # reset the counter, so the trial does not count towards the first step
@@ -326,7 +342,8 @@ def _time_exchanges(client: WorkerClient, num_bytes: int, paths: Sequence[str]) 
 
 def _time_shard_sums(client: WorkerClient, num_bytes: int, *, all_members: bool) -> dict[str, float]:
     """Measure gradient bytes per second for MPI and for the ring, on all groups at once, in shard-sized buckets."""
-    workers, whole = client.group.workers, client.allocate(num_bytes).view(np.float32)
+    workers = client.group.workers
+    whole = client.allocate(num_bytes).view(np.float32)
     shard_bytes = max((shard.num_bytes for shard in client.route.shards), default=0) if client.registered else 0
     num_buckets = max(min(len(workers), MAX_OWNERS), num_bytes // (shard_bytes or num_bytes))
     buckets = np.array_split(whole, min(whole.size, num_buckets))

@@ -86,7 +86,9 @@ class PullResponses:
         selected = [pair for pair in self._queued[key] if among(pair[0])]
         selected.sort(key=lambda pair: (pair[0].version, pair[0].base_version == FULL, not pair[0].is_predicted))
         self._queued[key] = [pair for pair in self._queued[key] if not among(pair[0])]
-        version, values, waiting = self._protocol.used(key), None, []
+        version = self._protocol.used(key)
+        values = None
+        waiting = []
         for header, response in selected:
             is_full = header.base_version == FULL
             if header.version < version or (header.version == version and not is_full):
@@ -94,9 +96,11 @@ class PullResponses:
             if is_full:
                 has_exact_copy = header.version == version and values is None and key not in self._inexact
                 full = self._apply_full(header, response.body.view(out.dtype))
-                version, values = header.version, None if has_exact_copy else full
+                version = header.version
+                values = None if has_exact_copy else full
             elif key in self._bases and header.base_version == self._bases[key][0]:
-                version, values = header.version, self._apply_delta(header, response)
+                version = header.version
+                values = self._apply_delta(header, response)
             else:
                 waiting.append((header, response))
         if values is not None:

@@ -59,7 +59,9 @@ def download_shard(client: WorkerClient, shard: Shard, wants: str = "") -> dict[
 
 def upload_shards(client: WorkerClient, states: Iterable[tuple[Shard, Mapping[str, Array]]]) -> None:
     """Send the arrays of some shards to their servers, a few at a time, and wait until all have arrived."""
-    channel, keys, num_bytes = client.channel, [], 0
+    channel = client.channel
+    keys = []
+    num_bytes = 0
     for shard, arrays in states:
         rank = client.roles.servers[shard.server]
         body, then = channel.borrow(rank, packed_bytes(arrays))
@@ -69,5 +71,6 @@ def upload_shards(client: WorkerClient, states: Iterable[tuple[Shard, Mapping[st
         num_bytes += body.size
         if num_bytes >= _MAX_INFLIGHT_BYTES:
             client.control.wait_optimizer_state(keys)
-            keys, num_bytes = [], 0
+            keys = []
+            num_bytes = 0
     client.control.wait_optimizer_state(keys)

@@ -48,7 +48,9 @@ class ShapeCost:
         if size and size not in self._first_s:
             return self._record_first(size, seconds, has_compiled=has_compiled)
         if size and not has_compiled:
-            first_s, self._first_s[size], self._normal = self._first_s[size], 0.0, (size, seconds)
+            first_s = self._first_s[size]
+            self._first_s[size] = 0.0
+            self._normal = (size, seconds)
             if first_s:
                 self._num_slow = self._num_slow + 1 if _is_slow(first_s, seconds) else 0
                 self.cost_s = first_s - seconds if self._num_slow >= NUM_SLOW_SIZES else 0.0

@@ -51,7 +51,7 @@ class WorkerProtocol:
         """Record the response to a frame of this worker's group."""
         if header.key >= len(self._used):
             raise ProtocolError(
-                f"cannot accept a pull response: key {header.key}, need 0 to {len(self._used) - 1}; build one model on all"
+                f"cannot accept a pull response: key {header.key}, need 0 to {len(self._used) - 1}; use one model on all"
                 " ranks",
                 rank=self.rank,
                 key=header.key,
@@ -88,7 +88,8 @@ class WorkerProtocol:
 
         Staleness is the number of other updates between computing a gradient and applying it.
         """
-        staleness, self._staleness = self._staleness, 0
+        staleness = self._staleness
+        self._staleness = 0
         return staleness
 
     def on_regroup(self, clock: int) -> None:

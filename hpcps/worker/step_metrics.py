@@ -136,12 +136,14 @@ class StepMetrics:
             num_elems: of the model's inputs, padding included; 0: unknown.
             even_size: with ``num_elems``, the size that the batch would have without balancing.
         """
-        assignment, work = self._batch.assignment, self._batch.work
+        assignment = self._batch.assignment
+        work = self._batch.work
         assert assignment is not None
         overhead = self._busy.take()
         if not self._has_new_graphs() and self._last_count and not self._is_first_batch:
             self._timed.before = self._last_count, overhead
-        self._is_first_batch, self._last_count = False, assignment.count
+        self._is_first_batch = False
+        self._last_count = assignment.count
         self.loader_use.begin_batch(len(self._client.group.workers))
         self._busy.resume(fetch_s)
         if work is not None:
@@ -300,7 +302,9 @@ class StepMetrics:
         self._waits.clear()
         self.resume()
         self._batches_per_step = max(self._batches_per_step, self._step_batches)
-        self._step_samples, self._step_batches, self._step_compute_s = 0, 0, 0.0
+        self._step_samples = 0
+        self._step_batches = 0
+        self._step_compute_s = 0.0
         self._group_work = self._group_samples = 0.0
         if len(self._stepped) == num_optimizers:
             self.close_step()
@@ -317,7 +321,8 @@ class StepMetrics:
             self._timeline.add("step", self._step_closed_s, what=str(self.num_steps))
             self._step_closed_s = time.monotonic()
             self._client.traces.after_step(self.num_steps)
-        self._stepped, self._num_batches = set(), 0
+        self._stepped = set()
+        self._num_batches = 0
 
     def record_batch(self) -> None:
         """Add the current batch's samples and time to the step, when the batch ends or an optimizer steps.
@@ -360,7 +365,8 @@ class StepMetrics:
     def take(self) -> dict[str, Any]:
         """Return the measurements since the last call, as fields of an ``AssignmentRequest``."""
         self.loader_use.check()
-        names, observed = list(self._sums), self._observer.take(has_stepped=self.num_steps > 0)
+        names = list(self._sums)
+        observed = self._observer.take(has_stepped=self.num_steps > 0)
         if self._count_graphs() is not None:
             self._times.shape_cost.expect_compilation()
         timed, features = self._times.take()
@@ -383,7 +389,10 @@ class StepMetrics:
             "shape_cost_s": self._times.shape_cost.cost_s,
             "micro_batch": self.micro_batch,
         }
-        self._sums, self._weights, self._num_unreported, self._staleness = {}, {}, 0, 0
+        self._sums = {}
+        self._weights = {}
+        self._num_unreported = 0
+        self._staleness = 0
         self._last_step = []
         self._client.merge_wait_s = 0.0
         return report
@@ -397,5 +406,6 @@ class StepMetrics:
             self._step_compute_s += self._times.read(on_device=self._busy.clock is not None)
 
     def _has_new_graphs(self) -> bool:
-        before, self._num_graphs = self._num_graphs, self._count_graphs()
+        before = self._num_graphs
+        self._num_graphs = self._count_graphs()
         return (self._num_graphs or 0) > (before or 0)

@@ -250,7 +250,8 @@ class StepState:
 
     def reset(self, *, is_lost: bool = False) -> None:
         """Begin the next step."""
-        self.phase, self.is_lost = Phase.EMPTY, is_lost
+        self.phase = Phase.EMPTY
+        self.is_lost = is_lost
         self.gradient = _Gradient([False] * len(self.gradient.present))
 
     def leave_group(self) -> None:
@@ -267,22 +268,27 @@ class StepState:
             is_discarded: it adds to a gradient that has overflowed.
         """
         assert self.phase in (Phase.EMPTY, Phase.LOCAL)
-        gradient, custom = self.gradient, self.custom_weight if batch.samples else None
-        micro, earlier = batch.micro, gradient.micro
+        gradient = self.gradient
+        custom = self.custom_weight if batch.samples else None
+        micro = batch.micro
+        earlier = gradient.micro
         is_same_loop = micro is not None and micro.shares_loop(earlier)
         if is_same_loop and gradient.is_custom != (self.custom_weight is not None):
             raise DataError(
                 f"cannot weigh this step at rank {self._rank}: set_batch_weight was called for some of its"
                 " micro-batches only; call it inside the loop over them, before every backward"
             )
-        self.phase, self._aborted_syncs = Phase.LOCAL, None
+        self.phase = Phase.LOCAL
+        self._aborted_syncs = None
         if not is_same_loop:  # a loop counts as one batch
             self.num_gradients += 1
             gradient.group_weight += batch.group_samples
         if micro is None or micro != earlier or custom is not None:  # the losses of a micro-batch add up
             gradient.weight += batch.samples * batch.density if custom is None else custom
         self.owes_reduction = micro is not None and self.syncs
-        gradient.computed, gradient.micro, gradient.is_custom = True, micro, self.custom_weight is not None
+        gradient.computed = True
+        gradient.micro = micro
+        gradient.is_custom = self.custom_weight is not None
         gradient.first_batch_id = gradient.first_batch_id or batch.batch_id
         gradient.scale = self.scale_of(batch)
         gradient.is_sum |= batch.is_sum
@@ -312,7 +318,8 @@ class StepState:
     def abort_backward(self, *, syncs: bool, num_started: int) -> None:
         """Record that the backward pass raised after ``num_started`` buckets were sent. With 0, `reset` must follow."""
         self.num_gradients -= 1
-        self.gradient.computed, self._aborted_syncs = False, syncs
+        self.gradient.computed = False
+        self._aborted_syncs = syncs
         self.phase = Phase.FAILED if num_started else Phase.LOCAL
         self.gradient.lost_from = num_started or -1
 
@@ -341,7 +348,8 @@ class StepState:
             num_members: of the group.
             num_shared: how many leading parameters all members are known to train.
         """
-        gradient, has_weight = self.gradient, self.gradient.weight > 0
+        gradient = self.gradient
+        has_weight = self.gradient.weight > 0
         self.num_reduced += 1
         own = [gradient.computed, gradient.group_weight, batch_id, gradient.lost_from, gradient.weight, *row]
         is_custom = self.custom_weight is not None or (gradient.micro is not None and gradient.is_custom)
@@ -381,7 +389,9 @@ class StepState:
             accumulates=num_accumulating > 0,
             is_sum=is_sum,
         )
-        self.phase, self.custom_weight, self.owes_reduction = Phase.REDUCED, None, False
+        self.phase = Phase.REDUCED
+        self.custom_weight = None
+        self.owes_reduction = False
         return self.last
 
     def apply(self, optimizer_index: int) -> None:

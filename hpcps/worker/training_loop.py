@@ -65,8 +65,11 @@ class TrainingLoop:
         emulated: EmulatedDevice | None = None,
     ) -> None:
         self.worker = worker = WorkerContext(client, config, roles=roles, events=events, emulated=emulated)
-        self.client, self.config, self.roles = client, config, roles
-        self.batch, self.metrics = worker.batch, worker.metrics
+        self.client = client
+        self.config = config
+        self.roles = roles
+        self.batch = worker.batch
+        self.metrics = worker.metrics
         self.stepper: Stepper | None = None
         self.hooks: list[LoopHooks] = []
         self.num_epochs = self.num_loaders = 0
@@ -170,7 +173,8 @@ class TrainingLoop:
         """
         for hook in self.hooks:
             hook.before_request()
-        index, epoch.unreported_done = epoch.request(), None
+        index = epoch.request()
+        epoch.unreported_done = None
         epoch.note_lease(self.client.control.peek_assignment(epoch.loader, epoch.number, epoch.num_assigned))
         if leaves_after is not None:
             epoch.leave_index = index

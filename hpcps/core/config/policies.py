@@ -151,7 +151,8 @@ class GuardConfig:
 
 
 _QUORUM_FRAC = 0.5
-_PULL_WAIT_FRAC, _PULL_WAIT_S = 0.5, 0.01
+_PULL_WAIT_FRAC = 0.5
+_PULL_WAIT_S = 0.01
 
 
 @accepts_deprecated("window")

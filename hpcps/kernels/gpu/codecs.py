@@ -21,7 +21,8 @@ __all__ = ["DeviceCodecs", "Encoding"]
 
 _NAMES = ("none", "fp32", "fp16", "bf16", "int8", "onebit", "topk")
 """Indexed by wire number (`hpcps.core.codecs.Codec`)."""
-_FP32, _TOPK = 1, 6
+_FP32 = 1
+_TOPK = 6
 _BLOCK = 256
 _STATE_WORDS = 11
 _TOPK_MAX_ELEMS = 0xFFFFFFFF

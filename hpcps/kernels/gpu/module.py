@@ -108,7 +108,8 @@ class CupyModule:
     def __init__(self, device: int, stream: Callable[[], int]) -> None:
         self._module = load_module()
         self._cuda = importlib.import_module("cupy").cuda
-        self._device, self._stream = device, stream
+        self._device = device
+        self._stream = stream
 
     def get_function(self, name: str) -> Kernel:
         """Look up a kernel by name."""
@@ -158,7 +159,8 @@ class BuiltModule:
     def get_function(self, name: str) -> Kernel:
         """Look up a kernel by name; raises KeyError if there is none."""
         kinds: str = self._native.cuda_arguments(name)
-        launch, stream = self._native.cuda_launch, self._stream
+        launch = self._native.cuda_launch
+        stream = self._stream
 
         def call(grid: tuple[int, ...], block: tuple[int, ...], args: tuple[Any, ...], /) -> None:
             if len(args) != len(kinds):

@@ -66,7 +66,8 @@ class Communicator:
             array: float32 or float64, the same length in all processes.
             stream: CUDA handle of a stream of the device.
         """
-        address, kind = address_of(array), getattr(self._nccl, f"NCCL_{array.dtype.name.upper()}")
+        address = address_of(array)
+        kind = getattr(self._nccl, f"NCCL_{array.dtype.name.upper()}")
         self._communicator.allReduce(address, address, array.size, kind, self._nccl.NCCL_SUM, stream)
 
     def abort(self) -> None:

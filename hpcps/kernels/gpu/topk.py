@@ -15,14 +15,17 @@ from hpcps.kernels.gpu.module import Launcher, num_tiles
 
 __all__ = ["DeviceTopk", "PayloadScan"]
 
-_BINS, _NUM_LEVELS = 2048, 3
+_BINS = 2048
+_NUM_LEVELS = 3
 _HEADER_BYTES = 16
 _HISTOGRAM_BLOCKS = 512
 """Maximum histogram blocks, about 4 per multiprocessor of a large GPU; each merges 2048 bins when it ends."""
-_STATE_SCANNED, _STATE_GAP_BYTES = 9, 10
+_STATE_SCANNED = 9
+_STATE_GAP_BYTES = 10
 _READ_SOUND, _READ_COUNT, _READ_SPAN, _READ_WORDS = 4, 6, 7, 8
 """Word indices in the kernel states; see ``cuda_src``."""
-_SMALLEST_EXPONENT, _LARGEST_EXPONENT = -126, 112
+_SMALLEST_EXPONENT = -126
+_LARGEST_EXPONENT = 112
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,8 +91,11 @@ class DeviceTopk:
             keep: elements to send, 1 to x.size; 0 if x is empty.
             state: zeroed words that the kernels fill in.
         """
-        xp, kernels, numel = self._xp, self._kernels, np.int64(x.size)
-        tiles, sent_tiles = num_tiles(x.size), num_tiles(keep)
+        xp = self._xp
+        kernels = self._kernels
+        numel = np.int64(x.size)
+        tiles = num_tiles(x.size)
+        sent_tiles = num_tiles(keep)
         bins = xp.zeros(_NUM_LEVELS * _BINS, np.uint32)
         for level in range(_NUM_LEVELS):
             own = bins[level * _BINS : (level + 1) * _BINS]
@@ -99,7 +105,8 @@ class DeviceTopk:
         tile_counts = xp.empty(tiles, np.uint64)
         kernels.launch("topk_count", tiles, x, residual, numel, state, tile_counts)
         kernels.scan(tile_counts, state[_STATE_SCANNED : _STATE_SCANNED + 1])
-        indices, halves = xp.empty(keep, np.uint32), xp.empty(keep, np.uint16)
+        indices = xp.empty(keep, np.uint32)
+        halves = xp.empty(keep, np.uint16)
         tile_bytes = xp.empty(sent_tiles, np.uint64)  # allocate everything before the residual changes
         found = (tile_counts, np.int64(keep), indices, halves)
         kernels.launch("topk_compact", tiles, x, residual, numel, state, *found)
@@ -110,7 +117,8 @@ class DeviceTopk:
     def scan(self, payload: DeviceArray, numel: int) -> PayloadScan:
         """Queue the validation of an untrusted uint8 payload that should encode ``numel`` elements."""
         tiles = num_tiles(payload.size - _HEADER_BYTES)
-        counts, spans = self._xp.empty(tiles, np.uint64), self._xp.empty(tiles, np.uint64)
+        counts = self._xp.empty(tiles, np.uint64)
+        spans = self._xp.empty(tiles, np.uint64)
         state = self._xp.zeros(_READ_WORDS, np.uint64)
         if payload.size >= _HEADER_BYTES:
             sizes = (payload, np.int64(payload.size), np.int64(numel))

@@ -18,12 +18,16 @@ _CHUNK_ELEMS = 1 << 14
 
 # The same constants as in ext/checksum.cpp, which specifies the algorithm.
 _START = 0xC0AC29B7C97C50DD
-_EVEN_START, _EVEN_STEP = 0x243F6A8885A308D3, 0x13198A2E03707345
-_ODD_START, _ODD_STEP = 0xA4093822299F31D1, 0x082EFA98EC4E6C89
-_MIX_LENGTH, _MIX_LAST = 0x452821E638D01377, 0xBE5466CF34E90C6D
+_EVEN_START = 0x243F6A8885A308D3
+_EVEN_STEP = 0x13198A2E03707345
+_ODD_START = 0xA4093822299F31D1
+_ODD_STEP = 0x082EFA98EC4E6C89
+_MIX_LENGTH = 0x452821E638D01377
+_MIX_LAST = 0xBE5466CF34E90C6D
 _MASK_64 = (1 << 64) - 1
 BLOCK_BYTES = 16
-_LOW_HALF, _HALF_BITS = np.uint64(0xFFFFFFFF), np.uint64(32)
+_LOW_HALF = np.uint64(0xFFFFFFFF)
+_HALF_BITS = np.uint64(32)
 
 
 def checksum(data: npt.NDArray[np.uint8]) -> int:
@@ -62,8 +66,10 @@ def _keys(index: Words, first_block: int, start: int, step: int) -> Words:
 
 def _high_product(a: Words, b: Words) -> Words:
     """Upper 64 bits of the 128-bit products, from products of 32-bit halves that cannot overflow."""
-    a_low, a_high = a & _LOW_HALF, a >> _HALF_BITS
-    b_low, b_high = b & _LOW_HALF, b >> _HALF_BITS
+    a_low = a & _LOW_HALF
+    a_high = a >> _HALF_BITS
+    b_low = b & _LOW_HALF
+    b_high = b >> _HALF_BITS
     middle = a_high * b_low + ((a_low * b_low) >> _HALF_BITS)
     other = a_low * b_high + (middle & _LOW_HALF)
     high: Words = a_high * b_high + (middle >> _HALF_BITS) + (other >> _HALF_BITS)

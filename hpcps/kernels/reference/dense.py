@@ -227,7 +227,8 @@ def read_term(codec: int, payload: Bytes, begin: int, stop: int, numel: int, wei
 
 def read_int8(payload: Bytes, begin: int, stop: int, numel: int) -> tuple[Bytes, npt.NDArray[np.int32]]:
     """Return a chunk's scale bytes and its elements, one block per row, padded with zeros."""
-    first, last = begin // BLOCK, num_blocks(stop)
+    first = begin // BLOCK
+    last = num_blocks(stop)
     elements = np.zeros((last - first) * BLOCK, dtype=np.int32)
     elements[: stop - begin] = _get(payload, num_blocks(numel) + begin, stop - begin, "i1")
     return payload[first:last], elements.reshape(-1, BLOCK)

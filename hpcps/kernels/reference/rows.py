@@ -80,9 +80,12 @@ class RowTable:
             )
         if not 0 <= extra_slots <= _MAX_EXTRA_SLOTS:
             raise ValueError(f"cannot make a RowTable: extra_slots {extra_slots}, need 0 to {_MAX_EXTRA_SLOTS}")
-        self._num_rows, self._dim, self._rule = num_rows, dim, rule
+        self._num_rows = num_rows
+        self._dim = dim
+        self._rule = rule
         self._state_dim = dim * (list(_OPTIONS_OF).index(rule) + extra_slots)
-        self._seed, self._unit = np.uint64(seed % 2**64), np.float32(scale / math.sqrt((65536.0 * 65536.0 - 1) / 3))
+        self._seed = np.uint64(seed % 2**64)
+        self._unit = np.float32(scale / math.sqrt((65536.0 * 65536.0 - 1) / 3))
         self._rows: dict[int, Floats] = {}
         self._snapshot: list[tuple[int, Floats]] = []
 
@@ -189,7 +192,8 @@ class RowTable:
         check_typed(ids, "copy ids", np.int64)
         self._check_rows(values, "copy values", ids, self._dim)
         self._check_rows(state, "copy state", ids, self._state_dim)
-        next_rows, self._snapshot = self._snapshot[: ids.size], self._snapshot[ids.size :]
+        next_rows = self._snapshot[: ids.size]
+        self._snapshot = self._snapshot[ids.size :]
         for at, (each, row) in enumerate(next_rows):
             ids[at] = each
             values[at * self._dim : (at + 1) * self._dim] = row[: self._dim]
@@ -210,14 +214,17 @@ class RowTable:
         start = _mix(self._seed + _mix(ids.astype(np.uint64)))
         bits = _mix(start[:, None] + np.arange(1, self._dim // 2 + 2, dtype=np.uint64) * np.uint64(_STEP))
         piece = [(bits >> np.uint64(shift) & np.uint64(0xFFFF)).astype(np.int32) for shift in (0, 16, 32, 48)]
-        x, y = piece[0] + piece[1], piece[2] + piece[3]
+        x = piece[0] + piece[1]
+        y = piece[2] + piece[3]
         values = np.empty((ids.size, 2 * bits.shape[1]), np.float32)
-        values[:, 0::2], values[:, 1::2] = x + y - 2 * 65535, x - y
+        values[:, 0::2] = x + y - 2 * 65535
+        values[:, 1::2] = x - y
         return values[:, : self._dim] * self._unit
 
     def _apply(self, rows: Floats, grads: Floats, numbers: dict[str, float]) -> None:
         values, first, second = (rows[:, at * self._dim : (at + 1) * self._dim] for at in range(3))
-        lr, eps = numbers["lr"], np.float32(numbers.get("eps", 0))
+        lr = numbers["lr"]
+        eps = np.float32(numbers.get("eps", 0))
         if self._rule == "sgd":
             values -= np.float32(lr) * grads
         elif self._rule == "adagrad":
@@ -225,7 +232,9 @@ class RowTable:
             step_size = lr / (1 + (numbers["step"] - 1) * numbers["lr_decay"])
             values -= np.float32(step_size) * (grads / (np.sqrt(first) + eps))
         else:
-            beta1, beta2, step = numbers["beta1"], numbers["beta2"], numbers["step"]
+            beta1 = numbers["beta1"]
+            beta2 = numbers["beta2"]
+            step = numbers["step"]
             first += (grads - first) * np.float32(1 - beta1)
             second += (grads * grads - second) * np.float32(1 - beta2)
             step_size = lr * math.sqrt(1 - beta2**step) / (1 - beta1**step)
@@ -313,7 +322,8 @@ def sum_rows(places: Ids, gradients: Floats, out: Floats, dim: int) -> None:
 
 
 def _part_of(ids: Ids) -> npt.NDArray[np.uint64]:
-    given, mask = ids.astype(np.uint64), np.uint64((1 << 40) - 1)
+    given = ids.astype(np.uint64)
+    mask = np.uint64((1 << 40) - 1)
     key = (given ^ given >> np.uint64(40) << np.uint64(13)) * np.uint64(_STEP) & mask
     part: npt.NDArray[np.uint64] = ((key ^ key >> np.uint64(20)) * np.uint64(_STEP) & mask) >> np.uint64(32)
     return part

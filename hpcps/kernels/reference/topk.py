@@ -21,9 +21,13 @@ Indices: TypeAlias = npt.NDArray[np.int64]
 
 _HEADER_BYTES = 16
 _GAP_BYTES = 5
-_DIGIT_BITS, _DIGIT, _MORE = 7, 0x7F, 0x80
-_SMALLEST_EXPONENT, _LARGEST_EXPONENT = -126, 112
-_SIZE_BITS, _INFINITY_BITS = np.uint32(0x7FFFFFFF), np.uint32(0x7F800000)
+_DIGIT_BITS = 7
+_DIGIT = 0x7F
+_MORE = 0x80
+_SMALLEST_EXPONENT = -126
+_LARGEST_EXPONENT = 112
+_SIZE_BITS = np.uint32(0x7FFFFFFF)
+_INFINITY_BITS = np.uint32(0x7F800000)
 _CHUNK_ELEMS = 1 << 14
 _SAMPLE_ELEMS = 1 << 15
 """Sample size for the threshold estimate; it affects only the speed, not the result."""
@@ -85,7 +89,9 @@ def _add_residual(x: Floats, residual: Floats | None, threshold: int) -> tuple[I
 
     Returns: the indices whose magnitude reaches the threshold, the non-finite indices, and the old residuals at those.
     """
-    reached, not_finite, old = [np.empty(0, np.int64)], [np.empty(0, np.int64)], [np.empty(0, np.float32)]
+    reached = [np.empty(0, np.int64)]
+    not_finite = [np.empty(0, np.int64)]
+    old = [np.empty(0, np.float32)]
     for begin in range(0, x.size, _CHUNK_ELEMS):
         v = x[begin : begin + _CHUNK_ELEMS]
         if residual is not None:

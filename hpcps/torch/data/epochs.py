@@ -80,7 +80,8 @@ class EpochRunner:
         """Yield each batch after announcing the next one to the features."""
         following = next(batches, None)
         while following is not None:
-            batch, following = following, next(batches, None)
+            batch = following
+            following = next(batches, None)
             if following is not None and (hooks := self._hooks()):
                 keys = rows(following[0])
                 for hook in hooks:
@@ -91,7 +92,8 @@ class EpochRunner:
         self, epoch: WorkerEpoch, batches: Iterator[Batch], restart: Callable[[], Iterator[Any]]
     ) -> Iterator[Any]:
         """Yield the training batches, with this worker's own random streams."""
-        worker, hooks = self._loop.worker, self._hooks()
+        worker = self._loop.worker
+        hooks = self._hooks()
         rng = WorkerRng(worker.worker_index) if worker.num_workers > 1 else None
         for hook in hooks:
             hook.begin_epoch(rng)
@@ -114,7 +116,8 @@ class EpochRunner:
             stepper = self._loop.stepper
             for hook in self._hooks():
                 hook.before_fetch()
-            began_s, waited_s = time.monotonic(), epoch.waited_s
+            began_s = time.monotonic()
+            waited_s = epoch.waited_s
             batch = next(batches, None)
             if batch is None:
                 return
@@ -155,4 +158,5 @@ class EpochRunner:
                 epoch.num_done += 1
             epoch.skip_empty()
         finally:
-            current.weight, self._loop.location = weight, ""
+            current.weight = weight
+            self._loop.location = ""

@@ -149,7 +149,8 @@ class DistributedLoader(DataLoader[Any]):
         self.worker_init_fn = worker_init_fn
         self._rows = rows if rows is None or micro_batch is None else partial(rows_of_parts, rows)
         self._micro = None if micro_batch is None else MicroBatcher(job, micro_batch, train=train)
-        self._loop, self._train = job.loop, train
+        self._loop = job.loop
+        self._train = train
         self._splitter: JobSplitter | None = None
         has_sampler = sampler is not None or batch_sampler is not None
         if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__getitem__"):
@@ -275,7 +276,8 @@ def _fetch(dataset: Dataset[Any], indices: SampleIndices, collate_fn: Callable[[
     if reads_like(dataset, TensorDataset) and collate_fn is None and indices[indices.argmin()] >= 0:
         chosen = torch.from_numpy(indices)
         return [tensor.index_select(0, chosen.to(tensor.device)) for tensor in dataset.tensors]
-    get_many, wanted = getattr(dataset, "__getitems__", None), indices.tolist()
+    get_many = getattr(dataset, "__getitems__", None)
+    wanted = indices.tolist()
     return _Collate(collate_fn)(get_many(wanted) if get_many is not None else [dataset[index] for index in wanted])
 
 
@@ -307,9 +309,11 @@ def _check_options(options: Collection[str]) -> None:
 def _check_exclusive(sampler: object, batch_sampler: object, *, shuffle: bool, drop_last: bool) -> None:
     given = {"sampler": sampler is not None, "shuffle=True": shuffle, "drop_last=True": drop_last}
     if batch_sampler is not None:
-        first, others = "batch_sampler", [name for name, is_given in given.items() if is_given]
+        first = "batch_sampler"
+        others = [name for name, is_given in given.items() if is_given]
     else:
-        first, others = "sampler", ["shuffle=True"] if sampler is not None and shuffle else []
+        first = "sampler"
+        others = ["shuffle=True"] if sampler is not None and shuffle else []
     if others:
         raise ValueError(
             f"cannot make a DistributedLoader with {first} and {others[0]}: they are mutually exclusive; leave out"

@@ -77,7 +77,8 @@ class Cutter:
 
     def resize(self, size: int, *, min_size: int) -> None:
         """Set the arguments of `cut_micro_batches` for the batches that are read from now on."""
-        self._sizes[0], self._sizes[1] = size, min_size
+        self._sizes[0] = size
+        self._sizes[1] = min_size
 
     def cut(self, count: int) -> list[slice]:
         """Return the micro-batches of ``count`` samples."""
@@ -108,7 +109,8 @@ class MicroBatcher:
 
     def __init__(self, job: Job, size: int | Literal["auto"], *, train: bool) -> None:
         self.cutter = Cutter(is_shared=size == "auto")
-        self._job, self._loop = job, job.loop
+        self._job = job
+        self._loop = job.loop
         self._train = train
         self._size = size if size == "auto" else int(size)
         self._search = MicroBatchSearch()
@@ -144,11 +146,13 @@ class MicroBatcher:
             self._loop.metrics.micro_batch = 0 if self._size == _UNCUT else self._current_size
 
     def _train_on(self, parts: Parts, assignment: BatchAssignment | None) -> Iterator[Any]:
-        batch, steps = self._loop.batch, self._loop.stepper
+        batch = self._loop.batch
+        steps = self._loop.stepper
         if assignment is None or batch.assignment is not assignment or batch.is_stale or not isinstance(steps, Steps):
             yield from self._untracked(parts)
             return
-        loop, num_gradients = steps.micro_loops.begin(), steps.num_gradients
+        loop = steps.micro_loops.begin()
+        num_gradients = steps.num_gradients
         # The first step allocates the optimizer's state.
         with self._measuring(parts) if steps.num_steps else nullcontext():
             try:
@@ -165,7 +169,8 @@ class MicroBatcher:
     def _untracked(self, parts: Parts) -> Iterator[Any]:
         """Yield micro-batches that the script has kept beyond their step, or got before it had an optimizer."""
         batch = self._loop.batch
-        before, batch.has_untracked = batch.has_untracked, True
+        before = batch.has_untracked
+        batch.has_untracked = True
         try:
             yield from (samples for _, samples in parts)
         finally:
@@ -196,7 +201,8 @@ class MicroBatcher:
         peak = self._meter()
         if resident is None or peak is None or (self._train and steps and steps.num_gradients == num_gradients):
             return
-        sizes, before = [size for size, _ in parts], self._current_size
+        sizes = [size for size, _ in parts]
+        before = self._current_size
         self._search.decide(
             ran=max(sizes), local_batch=sum(sizes), resident_bytes=resident[0], peak_bytes=peak[0], total_bytes=peak[1]
         )

@@ -98,7 +98,9 @@ class OrderSource:
     ) -> None:
         _refuse_replicas(batches)
         self._batches: Any = batches
-        self._entropy, self._seed, self._reshuffles = entropy, seed, reshuffles
+        self._entropy = entropy
+        self._seed = seed
+        self._reshuffles = reshuffles
         self._is_restored = is_restored
         self._latest: tuple[int, DrawnOrder | None] = -1, None
         self.varies = type(batches) is not BatchSampler

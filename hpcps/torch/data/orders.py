@@ -102,7 +102,9 @@ class DrawnOrder:
         self.length = STREAM_SAMPLES
         self.num_samples = 0
         self.digests: list[tuple[int, str]] = []
-        self._size, self._varies, self._drawing = size, varies, drawing
+        self._size = size
+        self._varies = varies
+        self._drawing = drawing
         self._batches: dict[int, SampleIndices] = {}
         self._num_drawn = 0
         with drawing():
@@ -128,7 +130,8 @@ class DrawnOrder:
             self._draw(CHUNK_BATCHES)
 
     def locate(self, assignment: BatchAssignment, *, min_size: int) -> tuple[BatchAssignment, SampleIndices]:
-        start, stop = assignment.group_start, assignment.group_start + assignment.group_count
+        start = assignment.group_start
+        stop = assignment.group_start + assignment.group_count
         if stop > self.length or assignment.batch_start >= self.length:
             raise DataError(
                 f"cannot split the batches of loader {assignment.loader}: in epoch {assignment.epoch + 1} this worker's"

@@ -84,10 +84,13 @@ class JobSplitter:
         if global_batch is not None and global_batch < 1:
             raise DataError(f"cannot use a global batch of {global_batch}; need at least 1")
         self._loop = loop = job.loop
-        self._batches, self._train, self._costs = batches, train, costs
+        self._batches = batches
+        self._train = train
+        self._costs = costs
         self._selector = SampleSelector(loop.config.partition)
         self._unclaimed: _Reading | None = None
-        self._digest_samples, self._order_digest = digest_samples, ""
+        self._digest_samples = digest_samples
+        self._order_digest = ""
         self.source = OrderSource(
             batches,
             global_batch,
@@ -140,7 +143,8 @@ class JobSplitter:
 
     def arrays(self) -> Iterator[SampleIndices]:
         """Like `split`, without the cost of making lists."""
-        reading, self._unclaimed = self._unclaimed, None
+        reading = self._unclaimed
+        self._unclaimed = None
         if reading is None:
             raise DataError(
                 "cannot iterate over a BalancedBatchSampler directly: the job would not know which batch the script"
@@ -164,7 +168,8 @@ class JobSplitter:
 
     def _read(self, read: Reader, reading: _Reading) -> Iterator[Batch]:
         """Yield the loader's batches, and check that it makes exactly one of each list of indices."""
-        self._unclaimed, epoch = reading, reading.epoch
+        self._unclaimed = reading
+        epoch = reading.epoch
         for batch in read(epoch):
             reading.num_loaded += 1
             if reading.num_loaded > reading.num_sampled:
@@ -189,7 +194,8 @@ class JobSplitter:
 
     def _assignments(self, reading: _Reading) -> Iterator[BatchAssignment]:
         """Yield the assignments of an epoch, requesting them ahead of their use."""
-        loop, epoch = self._loop, reading.epoch
+        loop = self._loop
+        epoch = reading.epoch
         loop.request_ahead(epoch)
         while not (assignment := loop.take_assignment(epoch)).end:
             self._draw_ahead(reading, assignment.batch_start)
@@ -207,7 +213,8 @@ class JobSplitter:
         min_size = self._loop.client.min_batch_size if self._train else 1
         assignment, group = reading.order.locate(nominal, min_size=min_size)
         first = assignment.start - assignment.group_start
-        work, own = None, group[first : first + assignment.count]
+        work = None
+        own = group[first : first + assignment.count]
         if self._costs is not None and assignment.fixed_s:
             costs = self._costs.of(group, assignment.cost_weights)
             assignment, mine = self._selector.select(assignment, costs)
@@ -218,7 +225,9 @@ class JobSplitter:
 
     def _draw_ahead(self, reading: _Reading, position: int) -> None:
         """Draw the batches after a position, so that the coordinator knows the end before it assigns beyond it."""
-        order, epoch, client = reading.order, reading.epoch, self._loop.client
+        order = reading.order
+        epoch = reading.epoch
+        client = self._loop.client
         if not isinstance(order, DrawnOrder):
             return
         order.draw_ahead(position, self._loop.max_prefetch_steps + _MARGIN_BATCHES)
@@ -236,7 +245,9 @@ class JobSplitter:
             )
 
     def _report_digests(self, reading: _Reading) -> None:
-        order, epoch, client = reading.order, reading.epoch, self._loop.client
+        order = reading.order
+        epoch = reading.epoch
+        client = self._loop.client
         while isinstance(order, DrawnOrder) and order.digests:
             first, digest = order.digests.pop(0)
             client.control.send_to_coordinator(

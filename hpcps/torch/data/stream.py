@@ -62,7 +62,8 @@ class Stream:
             assignment: the batch.
             through: read at least this many samples in total, to find out whether they exist.
         """
-        own, end = [], max(through, assignment.group_start + assignment.group_count)
+        own = []
+        end = max(through, assignment.group_start + assignment.group_count)
         with self._rng:
             while self._position < end and not self._ended:
                 try:

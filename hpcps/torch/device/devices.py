@@ -108,7 +108,8 @@ def pin(flat: torch.Tensor, device: torch.device) -> None:
     if not hasattr(module, "cudart") or not flat.numel():
         return
     with module.device(device):
-        runtime, start = module.cudart(), flat.data_ptr()
+        runtime = module.cudart()
+        start = flat.data_ptr()
         if int(runtime.cudaHostRegister(start, flat.nbytes, 0)) == 0:
             weakref.finalize(flat, runtime.cudaHostUnregister, start).atexit = False
         else:  # pinning failed, so copies will block; clear the error, which the next kernel would raise

@@ -32,7 +32,8 @@ logger = logging.getLogger(__name__)
 
 _HEAD_BYTES = 16
 """Size of the header before each payload: the payload size and the non-finite count."""
-_TRIAL_ELEMS, _TRIAL_ROUNDS = 1 << 20, 3
+_TRIAL_ELEMS = 1 << 20
+_TRIAL_ROUNDS = 3
 _TRIAL_KEEP_FRAC = 0.01
 """The top-k fraction in the startup benchmark."""
 
@@ -112,7 +113,8 @@ class DeviceEncoder:
 
     def _begin(self, task: Task) -> torch.Tensor:
         """Queue the encoding into a new buffer with space for the header and the largest payload."""
-        spec, numel = task.spec, task.gradient.size
+        spec = task.spec
+        numel = task.gradient.size
         whole = self._memory.empty(_HEAD_BYTES + spec.wire_bytes(numel), np.uint8)
         encoding = self._codecs.begin(
             spec.codec, task.gradient, whole[_HEAD_BYTES:], residual=task.residual, keep=spec.keep(numel)
@@ -188,11 +190,15 @@ def _benchmark(encoder: DeviceEncoder, device: torch.device, numel: int) -> tupl
         RuntimeError: the payloads differ.
     """
     values = np.random.default_rng(0).standard_normal(numel, np.float32)
-    gradient, host_s, device_s = TensorArray(torch.from_numpy(values).to(device)), 0.0, 0.0
+    gradient = TensorArray(torch.from_numpy(values).to(device))
+    host_s = 0.0
+    device_s = 0.0
     for codec in sorted(DEVICE_CODECS):
         spec = CodecSpec(codec=codec, keep_frac=_TRIAL_KEEP_FRAC if codec is Codec.TOPK else 0.0)
-        out, residual = np.empty(spec.wire_bytes(numel), np.uint8), np.zeros_like(values)
-        task, times_s = Task(spec, gradient, encoder.put(residual)), []
+        out = np.empty(spec.wire_bytes(numel), np.uint8)
+        residual = np.zeros_like(values)
+        task = Task(spec, gradient, encoder.put(residual))
+        times_s = []
         for _ in range(_TRIAL_ROUNDS):
             began_s = time.perf_counter()
             num_bytes, _ = dispatch.encode(codec, values, out, residual=residual, keep=spec.keep(numel))

@@ -116,7 +116,8 @@ def _aligned_runs(starts: Sequence[int], multiple: int) -> tuple[list[int], list
 
     Returns: the offset at which each run begins, and its shift.
     """
-    begins, shifts = [0], [0]
+    begins = [0]
+    shifts = [0]
     for start in starts:
         if gap := -(start + shifts[-1]) % multiple:
             begins.append(start)

@@ -28,7 +28,8 @@ def torch_versions() -> dict[str, str]:
 
 def gpus() -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the host-wide identifiers of the visible GPUs, and the name and preferred precision of each."""
-    identities, module = gpu_identities(), accelerator()
+    identities = gpu_identities()
+    module = accelerator()
     kinds = []
     for number in range(len(identities)):
         device = torch.device(module.__name__.rpartition(".")[2], number)

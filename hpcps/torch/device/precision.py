@@ -62,18 +62,21 @@ class Precision:
     def resume_from(self, saved: Sequence[float]) -> None:
         """Restore the state that `save` returned."""
         if saved and self.scales:
-            self.scale, self._num_good = saved[0], int(saved[1])
+            self.scale = saved[0]
+            self._num_good = int(saved[1])
 
     def update_scale(self, *, is_finite: bool) -> bool:
         """Update the loss scale. Returns whether to discard the gradient; at scale 1, overflow is the script's own."""
         if is_finite:
             self._num_good += 1
             if self._num_good == _GROWTH_STEPS:
-                self.scale, self._num_good = 2 * self.scale, 0
+                self.scale = 2 * self.scale
+                self._num_good = 0
             return False
         if self.scale <= 1:
             return False
-        self.scale, self._num_good = self.scale / 2, 0
+        self.scale = self.scale / 2
+        self._num_good = 0
         logger.info(
             "a float16 gradient overflowed: this worker's contribution to the step is discarded; the loss scale is"
             " now %g",

@@ -140,13 +140,16 @@ class DeviceResponses:
 
     def _compare(self, shape: ResponseShape) -> bool:
         """Return whether the device produces the same response as the host for this shape, and faster."""
-        spec, keep = shape.response, shape.response.keep(shape.numel)
+        spec = shape.response
+        keep = shape.response.keep(shape.numel)
         total = np.random.default_rng(0).standard_normal(shape.numel, np.float32)
         part, out = (np.empty(spec.wire_bytes(shape.numel), np.uint8) for _ in range(2))
         parts = [part[: dispatch.encode(spec.codec, total, part, keep=keep)[0]]] * len(shape.codecs)
         shape = shape._replace(codecs=[int(spec.codec)] * len(parts))
         residual = np.zeros_like(total)
-        on_device, times_s, is_same = self.put(residual), [], True
+        on_device = self.put(residual)
+        times_s = []
+        is_same = True
         for _ in range(_TRIAL_ROUNDS):
             began_s = time.perf_counter()
             dispatch.decode_accumulate(total, parts, shape.codecs, [1.0] * len(parts), assign=True)

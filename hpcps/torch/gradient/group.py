@@ -201,7 +201,8 @@ class GroupGradients:
 
     def release_cleared(self) -> None:
         """Release the references to gradients that the script has cleared."""
-        params, exposed = self.reducer.params, self._exposed.tensors
+        params = self.reducer.params
+        exposed = self._exposed.tensors
         self._exposed.tensors = {index: grad for index, grad in exposed.items() if params[index].grad is grad}
 
     def discard_reduced(self) -> None:
@@ -267,7 +268,8 @@ class GroupGradients:
         return self.losses.scale, self._precision.scale if self._by_job else 1.0
 
     def _hook_new(self) -> None:
-        first, params = len(self._handles), self.reducer.params
+        first = len(self._handles)
+        params = self.reducer.params
         self.state.add_parameters(len(params) - first)
         for index, param in enumerate(params[first:], first):
             hook = partial(self._on_gradient, index)
@@ -289,7 +291,9 @@ class GroupGradients:
                 " its gradient was reduced; continue with the next batch"
             )
         self._trainer.find_parameters()
-        state, batch, params = self.state, self.losses.local_batch(), self.reducer.params
+        state = self.state
+        batch = self.losses.local_batch()
+        params = self.reducer.params
         # The script has either cleared the last gradient, or left it in p.grad to add to.
         kept = {index for index, exposed in self._exposed.tensors.items() if params[index].grad is exposed}
         was_applied = state.phase is Phase.APPLIED
@@ -303,8 +307,10 @@ class GroupGradients:
                 hook.add_to_applied(kept)
         elif state.is_reduced:
             self._add_to_reduced(bool(kept))
-        self._exposed.kept, self._exposed.closed = kept, kept if closes else set()
-        self._syncs, self.is_assigned = state.syncs and (batch.micro is None or batch.micro.is_last), False
+        self._exposed.kept = kept
+        self._exposed.closed = kept if closes else set()
+        self._syncs = state.syncs and (batch.micro is None or batch.micro.is_last)
+        self.is_assigned = False
         if state.custom_weight is None and not state.sums_loss:
             self._worker.metrics.loader_use.check_samples_known()
         self.losses.begin_gradient(is_scaled=self._by_job and self._precision.scales, is_discarded=is_discarded)
@@ -348,7 +354,8 @@ class GroupGradients:
                     f"cannot reduce gradients at rank {self._worker.rank}: {self._trainer.name_of(param)} got one more"
                     " gradient than in earlier steps; use torch.utils.checkpoint with use_reentrant=False"
                 )
-            gradient, given = self.state.gradient, param.grad
+            gradient = self.state.gradient
+            given = param.grad
             self._take(index, param, gradient.scale)
             if self._syncs and not gradient.is_plain:
                 stop = self._readiness.note(index)
@@ -363,7 +370,8 @@ class GroupGradients:
 
     def _take(self, index: int, param: torch.nn.Parameter, scale: float) -> None:
         """Move ``p.grad``, times ``scale``, into the reducer's buffer."""
-        given, gradient = param.grad, self.state.gradient
+        given = param.grad
+        gradient = self.state.gradient
         assert given is not None
         # An exposed p.grad holds the whole gradient so far, and the script may have changed it.
         is_first = self._exposed.tensors.pop(index, None) is not None or not gradient.present[index]
@@ -399,8 +407,12 @@ class GroupGradients:
 
     def _reduce(self) -> None:
         """All-reduce the gradients and the summary over the group."""
-        began_s, metrics, client, reducer = time.monotonic(), self._worker.metrics, self._worker.client, self.reducer
-        members, state = client.group.workers, self.state
+        began_s = time.monotonic()
+        metrics = self._worker.metrics
+        client = self._worker.client
+        reducer = self.reducer
+        members = client.group.workers
+        state = self.state
         for hook in self.hooks:
             hook.before_reduce()
         self._complete()
@@ -410,9 +422,12 @@ class GroupGradients:
         reducer.prepare(self._readiness.arrivals)
         if len(members) > 1 or not state.gradient.is_plain or self._sharded:
             self._start(reducer.buckets.count)
-        own, losses = self._trainer.begin_reduce(), self.losses.facts()
-        row, num_shared = [*own, self.sparse.has_any, *losses, *reducer.facts()], reducer.num_shared
-        sparse_column, member = len(own), members.index(client.rank)
+        own = self._trainer.begin_reduce()
+        losses = self.losses.facts()
+        row = [*own, self.sparse.has_any, *losses, *reducer.facts()]
+        num_shared = reducer.num_shared
+        sparse_column = len(own)
+        member = members.index(client.rank)
         summary = state.summary(row, batch_id=batch_id, member=member, num_members=len(members), num_shared=num_shared)
         handles = [client.allreduce(summary)]
         for hook in self.hooks:
@@ -433,7 +448,8 @@ class GroupGradients:
 
     def _complete(self) -> None:
         """Fill in the parameters that got no gradient from a hook, and discard all if a scaled loss overflowed."""
-        gradient, reducer = self.state.gradient, self.reducer
+        gradient = self.state.gradient
+        reducer = self.reducer
         for index, param in enumerate(reducer.params):
             is_unweighted = reducer.keeps_autograd_gradient and not gradient.is_plain and index in self._exposed.tensors
             if gradient.present[index] and not is_unweighted:

@@ -26,7 +26,8 @@ class InflightGradient(torch.Tensor):
         made: InflightGradient = torch.Tensor._make_wrapper_subclass(
             cls, held.shape, strides=held.stride(), dtype=held.dtype, device=held.device
         )
-        made.held, made.wait = held, wait
+        made.held = held
+        made.wait = wait
         return made
 
     @classmethod

@@ -40,7 +40,9 @@ class ShardedGradient(torch.Tensor):
         made: ShardedGradient = torch.Tensor._make_wrapper_subclass(
             cls, param.shape, strides=param.stride(), dtype=param.dtype, device=param.device
         )
-        made.number, made.unscale, made.owner = number, unscale, weakref.ref(param)
+        made.number = number
+        made.unscale = unscale
+        made.owner = weakref.ref(param)
         return made
 
     @classmethod

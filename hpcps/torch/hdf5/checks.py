@@ -235,7 +235,8 @@ class _VirtualDataset:
         """Check one mapping. Returns the other files that it needs."""
         if _expand(mapping.file_name, 0) != _expand(mapping.file_name, 1):
             return self._check_numbered(mapping)
-        name, key = _expand(mapping.file_name, 0), _expand(mapping.dset_name, 0)
+        name = _expand(mapping.file_name, 0)
+        key = _expand(mapping.dset_name, 0)
         path = self._locate(name)
         if path is None and name != ".":
             raise StorageError(

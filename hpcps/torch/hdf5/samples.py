@@ -93,14 +93,16 @@ class SampleFile:
 
     def _split(self, rows: Sequence[int]) -> Iterator[tuple[list[int], set[Path]]]:
         """Split sorted rows into parts whose source files can be open at the same time."""
-        (first_rows, last_rows), limit = self._source_rows, max_open_files()
+        (first_rows, last_rows) = self._source_rows
+        limit = max_open_files()
         part: list[int] = []
         sources: set[Path] = set()
         for row in rows:
             needed = set(self._sources[(first_rows <= row) & (row <= last_rows)])
             if part and len(sources) + len(needed - sources) >= limit:
                 yield part, sources
-                part, sources = [], set()
+                part = []
+                sources = set()
             part.append(row)
             sources |= needed
         yield part, sources
@@ -142,7 +144,8 @@ def _read(dataset: h5py.Dataset, rows: Sequence[int]) -> Array:
     for place, row in enumerate(rows):
         wanted.setdefault(row // span, []).append((row, place))
     for chunk in sorted(wanted.values()):
-        first, last = min(chunk)[0], max(chunk)[0]
+        first = min(chunk)[0]
+        last = max(chunk)[0]
         block = dataset[first : last + 1]
         for row, place in chunk:
             found[place] = block[row - first]

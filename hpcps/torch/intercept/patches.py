@@ -166,8 +166,10 @@ def watch_ddp(
     after_forward: Callable[[DistributedDataParallel, object], None],
 ) -> None:
     """Report each new DDP model, and each of its forward passes with the inputs and the outputs."""
-    original_init, original_forward = DistributedDataParallel.__init__, DistributedDataParallel.forward
-    before_forward, after_forward = uncompiled(before_forward), uncompiled(after_forward)
+    original_init = DistributedDataParallel.__init__
+    original_forward = DistributedDataParallel.forward
+    before_forward = uncompiled(before_forward)
+    after_forward = uncompiled(after_forward)
 
     @functools.wraps(original_init)
     def init(model: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:

@@ -121,7 +121,8 @@ def as_multiplier(gradient: torch.Tensor) -> torch.Tensor:
 
 def _as_mean(term: LossTerm, samples: int | None, factors: Sequence[float]) -> BatchTerm | None:
     """Describe a term as a mean, or return None if it may not be one. ``factors`` multiply the whole loss."""
-    counts, divisors = _tensors(term.divisors), _numbers(term.divisors)
+    counts = _tensors(term.divisors)
+    divisors = _numbers(term.divisors)
     if term.kind is TermKind.UNKNOWN or not all(divisors):
         return None
     divisor = math.prod(divisors) / (math.prod(factors) or 1.0)

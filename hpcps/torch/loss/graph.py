@@ -166,7 +166,9 @@ def _walk(root: LossTerm, *, stops: set[_Edge]) -> tuple[list[LossTerm], set[_Ed
 
 def _linear_inputs(path: LossTerm) -> list[LossTerm] | None:
     """Extend a path to each input of its node, or return None unless the node is linear in scalar inputs."""
-    node, name, edges = path.node, path.name, list(_edges(path.node))
+    node = path.node
+    name = path.name
+    edges = list(_edges(path.node))
     if name == "_DDPSink":  # with find_unused_parameters, DDP passes all outputs through it, after one other argument
         edges = edges[sum(node.needs_input_grad[: 1 + path.output]) :][: node.needs_input_grad[1 + path.output]]
     elif name in ("Mean", "Sum"):
@@ -185,11 +187,13 @@ def _linear_inputs(path: LossTerm) -> list[LossTerm] | None:
 
 
 def _classify(path: LossTerm) -> LossTerm:
-    node, name = path.node, path.name
+    node = path.node
+    name = path.name
     if _is_of_parameters(node):
         return dataclasses.replace(path, kind=TermKind.PARAMETERS)
     if hasattr(node, "_saved_reduction"):
-        shape, is_mean = _shape(next(_edges(node))[1]), node._saved_reduction == _MEAN
+        shape = _shape(next(_edges(node))[1])
+        is_mean = node._saved_reduction == _MEAN
         num_classes = shape[min(1, len(shape) - 1)] if name in _BY_ROW else 1
         return dataclasses.replace(
             path,
@@ -203,21 +207,26 @@ def _classify(path: LossTerm) -> LossTerm:
     if name not in ("Mean", "Sum"):
         return path
     # In x.mean(0).sum() the inner reduction is the one over the batch.
-    num_elems, num_outputs, is_mean = 1, 1, False
+    num_elems = 1
+    num_outputs = 1
+    is_mean = False
     while True:
         edge = next(_edges(node))[1]
         shape = _shape(edge)
         path = dataclasses.replace(path, sequence_numbers=(*path.sequence_numbers, node._sequence_nr()))
         if _operation(node) == "Mean":
-            num_elems, is_mean = num_elems * math.prod(shape) // max(1, num_outputs), True
-        node, num_outputs = edge[0], math.prod(shape)
+            num_elems = num_elems * math.prod(shape) // max(1, num_outputs)
+            is_mean = True
+        node = edge[0]
+        num_outputs = math.prod(shape)
         if _operation(node) not in ("Mean", "Sum") or 0 not in (getattr(node, "_saved_dim", None) or ()):
             break
     path = dataclasses.replace(path, kind=TermKind.REDUCTION, shape=shape, is_mean=is_mean, num_elems=num_elems)
     while (constant := _constant_of(node)) is not None:  # (x / n).sum() is x.sum() / n
         if torch.is_tensor(constant) and constant.dim():
             break
-        path, node = _with_constant(path, node, constant), next(_edges(node))[1][0]
+        path = _with_constant(path, node, constant)
+        node = next(_edges(node))[1][0]
     return path
 
 
@@ -240,7 +249,8 @@ def _with_constant(path: LossTerm, node: _Node, constant: Constant) -> LossTerm:
 def _is_of_parameters(node: _Node) -> bool:
     """Whether a small subgraph only has scalars and tensors that are shaped like the parameters at its leaves."""
     leaf_shapes: set[tuple[int, ...]] = {()}
-    shapes, stack = set(), [(node, 0)]
+    shapes = set()
+    stack = [(node, 0)]
     for _ in range(_MAX_PARAMETER_NODES):
         edge = stack.pop()
         name = _operation(edge[0])

@@ -101,7 +101,8 @@ class LossWeights:
 
         A single worker passes ``only_micro``: only its micro-batches need weights.
         """
-        self._is_started, self._only_micro = True, only_micro
+        self._is_started = True
+        self._only_micro = only_micro
         watch_backward(self.inspect)
 
     def close(self) -> None:
@@ -132,7 +133,8 @@ class LossWeights:
 
     def local_batch(self) -> LocalBatch:
         """Return this worker's part of the current batch, weighted by its samples."""
-        batch, num_members = self._worker.batch, len(self._worker.client.group.workers)
+        batch = self._worker.batch
+        num_members = len(self._worker.client.group.workers)
         if batch.assignment is None or batch.is_stale:
             return LocalBatch(samples=1.0, group_samples=float(num_members), num_members=num_members)
         return LocalBatch(
@@ -152,7 +154,8 @@ class LossWeights:
 
     def _weighted_batch(self) -> LocalBatch:
         """Return this worker's part of the current batch, with the weight of the backward pass that has started."""
-        batch, reading = self.local_batch(), self._next
+        batch = self.local_batch()
+        reading = self._next
         if reading is None or reading.batch_id != batch.batch_id:
             return batch
         return dataclasses.replace(
@@ -170,7 +173,8 @@ class LossWeights:
         self._audit.pause()
         while self._handles:
             self._handles.pop().remove()
-        batch, self._next = self.local_batch(), None
+        batch = self.local_batch()
+        self._next = None
         if not self._inspects(batch):
             return
         try:
@@ -193,9 +197,12 @@ class LossWeights:
 
     def begin_gradient(self, *, is_scaled: bool, is_discarded: bool) -> None:
         """Call `StepState.begin_gradient` with the weight of the running backward pass."""
-        batch, reading, self._next = self._weighted_batch(), self._next, None
+        batch = self._weighted_batch()
+        reading = self._next
+        self._next = None
         if self._gradient is not self._state.gradient:
-            self._gradient, self._last = self._state.gradient, None
+            self._gradient = self._state.gradient
+            self._last = None
         if self._inspects(batch):
             if reading is None or reading.batch_id != batch.batch_id:  # e.g. the script has assigned p.grad
                 report = LossReport(kind=LossKind.UNKNOWN, findings=Finding.UNKNOWN)
@@ -271,9 +278,11 @@ class LossWeights:
         """Weight any other loss. ``earlier`` is the previous backward pass of the same gradient."""
         counts, is_late = self._counts.read(form.terms)
         if not all(0 <= count < math.inf for count in counts):
-            form, counts = LossForm(kind=LossKind.UNKNOWN), []
+            form = LossForm(kind=LossKind.UNKNOWN)
+            counts = []
         counts = [0.0 if _is_clamped(term, count) else count for term, count in zip(form.terms, counts, strict=True)]
-        findings, density = Finding.LATE if is_late else Finding(0), 1.0
+        findings = Finding.LATE if is_late else Finding(0)
+        density = 1.0
         is_same_loss = earlier is not None and earlier.signature == form.signature
         if earlier is not None and (not is_same_loss or earlier.batch_id == batch.batch_id != 0):
             density = _inherited(earlier)  # the losses of a step add up, so they must keep their proportions

@@ -45,7 +45,8 @@ def _overlap(first: torch.Tensor, second: torch.Tensor) -> bool:
     """Whether two tensors with overlapping spans share an element; columns of one matrix do not."""
     if first.data_ptr() == second.data_ptr() or first.itemsize != second.itemsize:
         return True
-    end, begin = max(_span(first)[1], _span(second)[1]), first.data_ptr()
+    end = max(_span(first)[1], _span(second)[1])
+    begin = first.data_ptr()
     marks = torch.zeros((end - begin) // first.itemsize, dtype=torch.bool, device="cpu")
     marks.as_strided(first.shape, first.stride()).fill_(True)
     return bool(marks.as_strided(second.shape, second.stride(), (second.data_ptr() - begin) // first.itemsize).any())

@@ -52,7 +52,8 @@ class BufferSync:
 
     def load(self, saved: Mapping[str, torch.Tensor]) -> None:
         """Set tensors by name. Training may have resized or created a buffer."""
-        tensors, modules = self.tensors, {plain_name(name): each for name, each in self._model.named_modules()}
+        tensors = self.tensors
+        modules = {plain_name(name): each for name, each in self._model.named_modules()}
         for name, values in saved.items():
             owner, _, attribute = name.rpartition(".")
             if name in tensors:
@@ -89,7 +90,8 @@ class BufferSync:
         """Select the tensors that all workers have with the same shape and dtype. Collective over the workers."""
         if self._worker.num_workers == 1:
             return tensors
-        client, what = self._worker.client, "the buffers of the other workers"
+        client = self._worker.client
+        what = "the buffers of the other workers"
         own = {name: f"{tuple(tensor.data.shape)} {tensor.dtype}" for name, tensor in tensors.items()}
         if not np.ptp(client.gather([zlib.crc32(repr(list(own.values())).encode())], what)):
             return tensors

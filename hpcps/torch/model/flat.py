@@ -118,7 +118,8 @@ class FlatTensors:
             starts.setdefault(spec.space, []).append(sizes.get(spec.space, 0))
             sizes[spec.space] = sizes.get(spec.space, 0) + spec.numel
         kinds = {name: dtype for dtype, name in _NAMES.items()}
-        space_devices, host = self._find_devices(specs), torch.device("cpu")
+        space_devices = self._find_devices(specs)
+        host = torch.device("cpu")
         grads = {
             space: torch.from_numpy(allocate(size * kinds[space[0]].itemsize).view(space[0]))
             if allocate
@@ -145,7 +146,8 @@ class FlatTensors:
         self.grad_views: list[torch.Tensor] = []
         for param, spec in zip(self.params, specs, strict=True):
             space = spec.space
-            begin, end = begins[space], begins[space] + spec.numel
+            begin = begins[space]
+            end = begins[space] + spec.numel
             begins[space] = end
             self.grad_views.append(shaped(local_grads.get(space), begin, end, param))
             if holds_values:

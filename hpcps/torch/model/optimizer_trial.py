@@ -55,7 +55,8 @@ class _Trial:
         torch.optim.Optimizer.__init__(self.optimizer, [{"params": [torch.zeros(1)]}], dict(optimizer.defaults))
         own = {name: each for name, each in vars(optimizer).items() if name not in (*vars(self.optimizer), "step")}
         vars(self.optimizer).update({name: copy.copy(each) for name, each in own.items()})
-        self.optimizer.param_groups, self.optimizer.state = groups, defaultdict(dict)
+        self.optimizer.param_groups = groups
+        self.optimizer.state = defaultdict(dict)
         self.params: list[torch.Tensor] = [param for group in groups for param in group["params"]]
         originals = [param for group in optimizer.param_groups for param in group["params"] if param.requires_grad]
         self.first_states = [_small_state(optimizer.state.get(param, {})) for param in originals]
@@ -89,13 +90,15 @@ def try_on_servers(optimizer: torch.optim.Optimizer) -> RuleSpec:
     Raises:
         ConfigError: they do not; says why.
     """
-    described, name = describe_class(optimizer), type(optimizer).__name__
+    described = describe_class(optimizer)
+    name = type(optimizer).__name__
     optimizer = _with_full_rates(optimizer)
     spec = describe_class(optimizer)
     try:
         with cpu_default_device():
             trial = _Trial(optimizer)
-            why, changed = _why_not_stored(trial.optimizer), _changed_option(trial.optimizer, optimizer)
+            why = _why_not_stored(trial.optimizer)
+            changed = _changed_option(trial.optimizer, optimizer)
             if changed and not _extends_torch(optimizer):
                 why = f"its step changes {changed!r} in a parameter group; {_REMEDY}"
             spec = dataclasses.replace(spec, numbers=_numbers(trial.optimizer))

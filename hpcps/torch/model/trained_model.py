@@ -89,7 +89,8 @@ class TrainedModel:
 
     def load(self, state_dict: Mapping[str, Any]) -> None:
         """Call the optimizer's ``load_state_dict``, but keep the group objects, which the script may hold."""
-        optimizer, groups = self.optimizer, self.param_groups
+        optimizer = self.optimizer
+        groups = self.param_groups
         optimizer.load_state_dict(dict(state_dict))
         for group, loaded in zip(groups, optimizer.param_groups, strict=True):
             group.update(loaded)
@@ -137,8 +138,10 @@ def describe_model(
         rule = describe_optimizer(optimizer)
     except ConfigError as error:
         kind = f"{type(optimizer).__module__}:{type(optimizer).__qualname__}"
-        rule, refusal = stored_spec(kind, len(optimizer.param_groups)), error
-    whole, num_servers = needs_unsplit(optimizer), len(client.roles.servers)
+        rule = stored_spec(kind, len(optimizer.param_groups))
+        refusal = error
+    whole = needs_unsplit(optimizer)
+    num_servers = len(client.roles.servers)
     params, specs = describe_parameters(optimizer.param_groups, names, whole=whole)
     specs = client.with_rules(specs, [name for name, _ in module.named_parameters()])
     if not client.roles.is_single_process:

@@ -98,7 +98,8 @@ class ChunkReducer(Reducer):
         return self._views[index]
 
     def add(self, params: Sequence[torch.nn.Parameter], codecs: Sequence[str]) -> None:
-        first, specs = len(self.params), [describe_tensor(param, "") for param in params]
+        first = len(self.params)
+        specs = [describe_tensor(param, "") for param in params]
         codecs = ["none"] * len(codecs) if self._exchange.is_collective else codecs
         self.params += params
         self._views += [shaped(None, 0, 0, param) if not param.numel() else param for param in params]
@@ -123,7 +124,8 @@ class ChunkReducer(Reducer):
             self._replan()
 
     def start(self, begin: int, stop: int) -> None:
-        nccl, transfers = self._nccl, self._transfers
+        nccl = self._nccl
+        transfers = self._transfers
         batch = Batch(stop=stop) if transfers is None else transfers.start_transfer(begin, stop, nccl)
         if not self._stays_on_devices:
             target = transfers if transfers is not None and transfers.has_node_sum else None
@@ -191,7 +193,8 @@ class ChunkReducer(Reducer):
         push: dict[int, Array] = {}
         response: dict[int, Array] = {}
         for number, segment in enumerate(self._segments[: self._num_planned]):
-            shared, own = self._exchange.residual(number), self._exchange.own_residual(number)
+            shared = self._exchange.residual(number)
+            own = self._exchange.own_residual(number)
             if shared is not None:
                 flat = np.zeros_like(shared) if own is None else own.copy()
                 if self._transfers is not None:
@@ -202,7 +205,8 @@ class ChunkReducer(Reducer):
 
     def restore_residuals(self, residuals: Residuals) -> None:
         """Set the initial residuals. Call it on all workers, before the first gradient."""
-        self._restored, self._has_restored = residuals, True
+        self._restored = residuals
+        self._has_restored = True
 
     def drop_residuals(self) -> None:
         """Discard this worker's residuals."""
@@ -233,7 +237,8 @@ class ChunkReducer(Reducer):
         return self._intra_node is not None and self._intra_node.num_members == len(self._client.roles.workers)
 
     def _add_segment(self, rule: SegmentRule, indices: list[int], bounds: list[int]) -> None:
-        number, transfers = len(self._segments), self._transfers
+        number = len(self._segments)
+        transfers = self._transfers
         flat = torch.from_numpy(self._exchange.segment(number, rule))
         if transfers is not None and all(self.params[index].device == transfers.device for index in indices):
             flat = transfers.add(number, flat)
@@ -278,7 +283,8 @@ class ChunkReducer(Reducer):
         return [bool(each) for each in present]
 
     def _divide(self, summed: GroupSum) -> None:
-        plan, (_, last) = self._exchange.plan, summed.bucket_divisors[-1]
+        plan = self._exchange.plan
+        (_, last) = summed.bucket_divisors[-1]
         has_failed = len(summed.bucket_divisors) > 1 and plan is not None
         for segment in self._segments[self._num_planned if has_failed else 0 :] if last != 1.0 else ():
             segment.flat.div_(last)
@@ -287,13 +293,15 @@ class ChunkReducer(Reducer):
 
     def _replan(self) -> None:
         """Make a plan for all segments, in the gradient order of the last backward. Collective over the workers."""
-        exchange, transfers = self._exchange, self._transfers
+        exchange = self._exchange
+        transfers = self._transfers
         for number in range(self._num_planned) if transfers is not None else ():
             if transfers is not None and (residual := exchange.residual(number)) is not None:
                 transfers.move_residuals_to(number, residual)
         if self._has_restored:
             exchange.add_residuals(self._join(self._restored.push), self._join(self._restored.response))
-            self._restored, self._has_restored = Residuals({}, {}), False
+            self._restored = Residuals({}, {})
+            self._has_restored = False
         if not self._is_planned or self._num_planned < len(self._segments):
             self._choose_nccl()
         arrival_order = {index: place for place, index in enumerate(self._arrivals)}

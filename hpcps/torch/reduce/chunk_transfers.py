@@ -84,7 +84,10 @@ class ChunkTransfers:
 
         Returns: for each chunk, the first chunk of its span.
         """
-        self._plan, self._tasks, self._copied, self._decoded = plan, {}, set(), {}
+        self._plan = plan
+        self._tasks = {}
+        self._copied = set()
+        self._decoded = {}
         node = plan.node_of(self._rank)
         self.has_node_sum = has_sum = is_node_sum or len(plan.nodes[node]) == 1
         for number, chunk in enumerate(plan.chunks):
@@ -99,7 +102,8 @@ class ChunkTransfers:
             if has_sum and self.encoder is not None and is_narrow:
                 self._decoder = self._decoder or DeviceDecoder(self.device)
                 self._decoded[number] = response.codec
-            spec, residual = push_format(plan, chunk, node).spec, residual_of(chunk.segment)
+            spec = push_format(plan, chunk, node).spec
+            residual = residual_of(chunk.segment)
             if not has_sum or self.encoder is None or spec.codec not in DEVICE_CODECS:
                 self._copied.add(number)
                 continue
@@ -215,12 +219,16 @@ class ChunkTransfers:
 
 
 def _spans(sizes: Sequence[int]) -> list[range]:
-    most, spans, begin, size = min(_MAX_SPAN_ELEMS, sum(sizes) // _NUM_SPANS), [], 0, 0
+    most = min(_MAX_SPAN_ELEMS, sum(sizes) // _NUM_SPANS)
+    spans = []
+    begin = 0
+    size = 0
     for number, more in enumerate(sizes):
         size += more
         if size >= most or number == len(sizes) - 1:
             spans.append(range(begin, number + 1))
-            begin, size = number + 1, 0
+            begin = number + 1
+            size = 0
     return spans
 
 

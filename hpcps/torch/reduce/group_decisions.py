@@ -42,7 +42,8 @@ class Decisions:
 
     def begin(self, *, num_computing: int, computes: bool) -> None:
         """Start a step in which ``num_computing`` members had samples; ``computes`` says whether this one did."""
-        self._num_computing, self._computes = num_computing, computes
+        self._num_computing = num_computing
+        self._computes = computes
         self.is_open = num_computing < len(self._client.group.workers)
 
     def clip(self, max_norm: float) -> torch.Tensor:
@@ -72,10 +73,12 @@ class Decisions:
 
     def _decide(self, action: _Action | None, value: float = 0.0, indices: Sequence[int] = ()) -> tuple[_Action, float]:
         """Agree on one action and apply it. Returns the action and the gradient norm. Collective over the group."""
-        num_params, num_actions = self._num_params, len(_Action)
+        num_params = self._num_params
+        num_actions = len(_Action)
         votes = np.zeros(num_actions + 1 + 2 * num_params)
         if action is not None:
-            votes[action], votes[num_actions] = 1.0, value / self._num_computing
+            votes[action] = 1.0
+            votes[num_actions] = value / self._num_computing
             votes[num_actions + 1 :][list(indices)] = 1.0
         if action is None or action in (_Action.CLIP, _Action.UNSCALE):
             votes[num_actions + 1 + num_params :] = self._squares()
@@ -88,7 +91,8 @@ class Decisions:
                 f" workers want to {agreed.name.lower()}, others something else; clip, unscale and step on all of them"
             )
         value = votes[num_actions]
-        chosen, squares = votes[num_actions + 1 :][:num_params] > 0, votes[num_actions + 1 + num_params :]
+        chosen = votes[num_actions + 1 :][:num_params] > 0
+        squares = votes[num_actions + 1 + num_params :]
         if agreed is _Action.CLIP:
             norm = math.sqrt(squares.sum())
             factor = torch.tensor(value / (norm + 1e-6), device="cpu").clamp(max=1.0).item()
@@ -128,7 +132,8 @@ class ShardedDecisions(Decisions):
 
     def expect(self, sums: dict[int, RequestHandle], divisors: Sequence[float]) -> None:
         """Register the sums in flight and the divisors that turn them into means, both by shard key."""
-        self._sums, self._divisors = dict(sums), divisors
+        self._sums = dict(sums)
+        self._divisors = divisors
 
     def wait(self, key: int) -> None:
         """Wait for the sum of a shard that this member pushes."""

@@ -132,7 +132,8 @@ class IntraNodeAllReduce:
         Raises:
             DeadlineError: ``comm.deadline_s`` has passed.
         """
-        channel, limit_s = self._client.channel, self._client.config.comm.deadline_s
+        channel = self._client.channel
+        limit_s = self._client.config.comm.deadline_s
         began_s = time.monotonic()
         channel.waits_for = "NCCL to sum gradients"
         waited_s = 0.0
@@ -192,7 +193,8 @@ class IntraNodeAllReduce:
     def _try(self, name: bytes, problems: list[str]) -> Communicator | None:
         """Return a communicator that passed a test sum, or None. Uses a thread, because NCCL may block forever."""
         members = self._members
-        size, index = len(members), members.index(self._client.rank)
+        size = len(members)
+        index = members.index(self._client.rank)
         most = max(each.numel() for each in self.gradients if each is not None)  # NCCL treats small sums differently
         most = min(most, _MAX_TRIAL_ELEMS)
         made: list[Communicator] = []

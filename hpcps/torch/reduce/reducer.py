@@ -48,7 +48,8 @@ class Reducer(abc.ABC):
 
     def visible_gradient(self, index: int) -> torch.Tensor:
         """Return the tensor for ``p.grad``: the view, or a copy with the parameter's dtype, device and strides."""
-        param, view = self.params[index], self.view(index)
+        param = self.params[index]
+        view = self.view(index)
         if param.dtype == view.dtype and param.device == view.device and param.stride() == view.stride():
             return view
         return torch.empty_like(param, requires_grad=False).copy_(view)

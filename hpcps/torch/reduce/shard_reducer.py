@@ -55,7 +55,8 @@ class ShardReducer(Reducer):
         self._last = len(self.shards) - 1
         self.buckets = Buckets(len(self.shards), [self._last - max(keys, default=-1) for keys in flat.keys_of])
         self.decisions: ShardedDecisions = ShardedDecisions(worker.client, flat, self.shards)
-        config, keys = worker.config, range(len(self.shards))
+        config = worker.config
+        keys = range(len(self.shards))
         on_hosts = owned or config.fault_tolerant or config.comm.intra_node_reduce == "host" or worker.num_workers == 1
         self._on_device = [] if on_hosts else [flat.device_gradient(key) for key in keys]
         self._intra_node = IntraNodeAllReduce(worker.client, [] if config.comm.reduce == "mpi" else self._on_device)
@@ -81,7 +82,8 @@ class ShardReducer(Reducer):
     def prepare(self, arrivals: Sequence[int]) -> None:
         if not self._intra_node.has_chosen:
             self._intra_node.choose()
-            devices, client = {each if each is None else each.device for each in self._on_device}, self._client
+            devices = {each if each is None else each.device for each in self._on_device}
+            client = self._client
             device = devices.pop() if len(devices) == 1 and len(client.group.workers) > 1 else None
             by_mpi = not self._intra_node.is_used and client.sums_by_mpi("servers")
             self._is_read_by_mpi = by_mpi and device is not None and mpi_sums_on(client, device)
@@ -139,7 +141,8 @@ class ShardReducer(Reducer):
 
     def take_push_wait_s(self) -> float:
         """Return the time spent waiting for pushes since the last call."""
-        seconds, self._push_wait_s = self._push_wait_s, 0.0
+        seconds = self._push_wait_s
+        self._push_wait_s = 0.0
         return seconds
 
     def reset(self, *, discarded: bool) -> None:

@@ -132,7 +132,8 @@ def rules_on(device: str, *, where: str) -> MakeRule:
     def make(shard: Shard, spec: RuleSpec, tensors: Sequence[TensorSpec]) -> Rule:
         nonlocal place, is_chosen
         if not is_chosen:
-            place, is_chosen = _choose(device, where, shard, spec, tensors), True
+            place = _choose(device, where, shard, spec, tensors)
+            is_chosen = True
         if place is not None and place.claim(shard):
             rule = DeviceRule(shard, spec, tensors=tensors, place=place)
             weakref.finalize(rule, place.release, shard)
@@ -174,7 +175,8 @@ def _choose(
 
 def step_s(rule: Rule, shard: Shard, spec: RuleSpec) -> float:
     """Measure the time from two gradients on the host to updated values on the host."""
-    total, taken_s = rule.accumulator(), []
+    total = rule.accumulator()
+    taken_s = []
     gradient = np.ones_like(rule.values)
     for _ in range(_ROUNDS):
         began_s = time.perf_counter()

@@ -90,7 +90,8 @@ def describe_optimizer(optimizer: torch.optim.Optimizer) -> RuleSpec:
     Raises:
         ConfigError: the servers do not support this optimizer or one of its options.
     """
-    own, base = type(optimizer), _base(type(optimizer))
+    own = type(optimizer)
+    base = _base(type(optimizer))
     if base is torch.optim.SparseAdam and any(param.numel() for param in _params(optimizer)):
         raise ConfigError(f"cannot run {own.__name__} on servers with dense gradients; use ServerEmbedding")
     if base is None:
@@ -107,7 +108,8 @@ def describe_class(optimizer: torch.optim.Optimizer) -> RuleSpec:
     Raises:
         ConfigError: the servers cannot rebuild it from those.
     """
-    own, base = type(optimizer), _base(type(optimizer))
+    own = type(optimizer)
+    base = _base(type(optimizer))
     kind = own.__name__ if own is base else f"{own.__module__}:{own.__qualname__}"
     known = ("defaults", "param_groups", "state", "step")
     attributes = [name for name in vars(optimizer) if not name.startswith("_") and name not in known]
@@ -160,7 +162,8 @@ def num_moments(optimizer: torch.optim.Optimizer) -> int:
 
 def needs_unsplit(optimizer: torch.optim.Optimizer) -> bool:
     """Whether an optimizer of `describe_optimizer` needs unsplit tensors. A subclass may look at their shapes."""
-    kind, params = _base(type(optimizer)), _params(optimizer)
+    kind = _base(type(optimizer))
+    params = _params(optimizer)
     if kind is None or kind is torch.optim.SparseAdam or any(param.is_complex() for param in params):
         return False
     return kind.__name__ in UNSPLIT or kind is not type(optimizer)

@@ -21,7 +21,8 @@ def read_extra_state(model: torch.nn.Module) -> dict[str, Any]:
     """Return the extra entries by their plain names."""
     model = _uncompiled(model)
     tensors = [*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)]
-    names, addresses = {name for name, _ in tensors}, {_address(tensor) for _, tensor in tensors} - {0}
+    names = {name for name, _ in tensors}
+    addresses = {_address(tensor) for _, tensor in tensors} - {0}
     entries = model.state_dict().items()
     return {plain_name(key): value for key, value in entries if key not in names and _address(value) not in addresses}
 

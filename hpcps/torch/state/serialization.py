@@ -101,7 +101,8 @@ def _read(value: Any, arrays: dict[str, Array]) -> Any:
         return torch.empty(shape, dtype=getattr(torch, dtype.removeprefix("torch.")), device="meta")
     if kind == "$tensor":
         name, dtype, shape = inner
-        data, kind = torch.from_numpy(arrays[name]), getattr(torch, dtype.removeprefix("torch."))
+        data = torch.from_numpy(arrays[name])
+        kind = getattr(torch, dtype.removeprefix("torch."))
         return data.view(kind).view(shape) if data.numel() else torch.zeros(shape, dtype=kind, device="cpu")
     if kind == "$bytes":
         return arrays[inner].tobytes()

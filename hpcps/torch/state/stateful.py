@@ -95,7 +95,8 @@ def hold_dict(target: dict[Any, Any]) -> Callable[[], None]:
 
     The script may still refer to it, as after ``losses = state["losses"] = []``.
     """
-    undo, held = Undo(target), {id(each): each for each in walk(target) if isinstance(each, list | dict)}
+    undo = Undo(target)
+    held = {id(each): each for each in walk(target) if isinstance(each, list | dict)}
 
     def put_back() -> None:
         new = {key: each for key, each in target.items() if isinstance(each, list | dict) and id(each) not in held}

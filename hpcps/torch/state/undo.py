@@ -25,7 +25,8 @@ class Undo:
 
 def walk(value: object) -> Iterator[Any]:
     """Yield a value and everything in its dicts, lists and tuples, each object once."""
-    seen, stack = set(), [value]
+    seen = set()
+    stack = [value]
     while stack:
         each = stack.pop()
         if id(each) not in seen:

@@ -32,7 +32,8 @@ class AssignedGradients:
 
     def take(self, model: TrainedModel) -> None:
         """Begin a gradient from ``p.grad`` if a model's optimizer needs one that no backward pass has provided."""
-        gradients, state = self._gradients, self._gradients.state
+        gradients = self._gradients
+        state = self._gradients.state
         if state.phase is Phase.REDUCED or state.can_apply(self._models.index(model)):
             added = self._added_to_reduced(model)
             is_assigned = bool(added)
@@ -53,7 +54,8 @@ class AssignedGradients:
 
     def before_clip(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
         """Return the tensors that torch is about to clip, with the group's gradient in place of each assigned one."""
-        gradients, state = self._gradients, self._gradients.state
+        gradients = self._gradients
+        state = self._gradients.state
         if not state.syncs or (state.phase is Phase.REDUCED and self._is_complete()) or state.phase is Phase.BACKWARD:
             return tensors
         params = gradients.reducer.params
@@ -83,10 +85,12 @@ class AssignedGradients:
 
     def _added_to_reduced(self, model: TrainedModel) -> list[torch.Tensor]:
         """Return each ``p.grad`` that the script has set and cannot have derived from the reduced gradient."""
-        gradients, state = self._gradients, self._gradients.state
+        gradients = self._gradients
+        state = self._gradients.state
         if self._is_complete() or state.last.is_partial:  # members without samples wait for the step
             return []
-        own, may_be_stale = set(map(id, model.all_params)), gradients.is_assigned and not state.sums_loss
+        own = set(map(id, model.all_params))
+        may_be_stale = gradients.is_assigned and not state.sums_loss
         return [
             param.grad
             for index, (param, present) in enumerate(zip(gradients.reducer.params, gradients.present, strict=False))

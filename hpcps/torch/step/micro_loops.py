@@ -42,7 +42,8 @@ class MicroLoops:
 
     def end(self) -> None:
         """Reduce the gradient if the script has skipped the last micro-batch."""
-        gradients, metrics = self._gradients, self._worker.metrics
+        gradients = self._gradients
+        metrics = self._worker.metrics
         if gradients.abort_failed_backward():
             return
         micro = gradients.state.gradient.micro
@@ -59,7 +60,8 @@ class MicroLoops:
     def zero_grad(self, model: TrainedModel) -> None:
         """Run when the script clears the gradients of a model."""
         self._gradients.abort_failed_backward()
-        current, state = self._worker.batch.micro, self._gradients.state
+        current = self._worker.batch.micro
+        state = self._gradients.state
         if current and current.shares_loop(state.gradient.micro):
             raise DataError(
                 f"cannot clear the gradients at rank {self._worker.rank} inside the loop over micro-batches: workers"
@@ -70,7 +72,9 @@ class MicroLoops:
 
     def check_complete(self, model: TrainedModel) -> None:
         """Raise `DataError` unless a step or clipping would use the gradient of the whole global batch."""
-        current, state, rank = self._worker.batch.micro, self._gradients.state, self._worker.rank
+        current = self._worker.batch.micro
+        state = self._gradients.state
+        rank = self._worker.rank
         if current and not current.is_last:
             raise DataError(
                 f"cannot use the gradient at rank {rank} inside the loop over micro-batches: workers differ in their"

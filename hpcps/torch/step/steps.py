@@ -68,7 +68,9 @@ class Steps:
         self.hooks = hooks
         self.num_steps = 0
         self.is_closed = False
-        self._rank, self._client, self._metrics = worker.rank, worker.client, worker.metrics
+        self._rank = worker.rank
+        self._client = worker.client
+        self._metrics = worker.metrics
         self._warned_unused = False
         self._frozen: list[torch.nn.Parameter] = []
         self._num_listed = -1
@@ -114,7 +116,8 @@ class Steps:
     def step(self, model: TrainedModel, run: Callable[[], object], *, max_grad_norm: float | None) -> None:
         """Step a model with the group's gradient; ``run`` is the local step, used if workers run the optimizer."""
         self._check_not_lost()
-        gradients, index = self.gradients, self.models.index(model)
+        gradients = self.gradients
+        index = self.models.index(model)
         is_reduced = self._take_gradient(model)
         self._metrics.begin_update()
         if is_reduced or self._finish_gradient():
@@ -128,7 +131,8 @@ class Steps:
 
     def evaluate(self, model: TrainedModel, closure: Callable[[], Any], *, max_grad_norm: float | None) -> Any:
         """Run a closure for an optimizer such as LBFGS, and reduce both its gradient and its loss over the group."""
-        loss, gradients = closure(), self.gradients
+        loss = closure()
+        gradients = self.gradients
         self._take_gradient(model)
         gradients.finish_backward()
         if gradients.state.last.is_partial:
@@ -140,7 +144,8 @@ class Steps:
             self._clip(model, max_grad_norm)
         if loss is None or self.worker.num_workers == 1:
             return loss
-        weight, local = gradients.state.gradient.weight, float(loss.detach() if torch.is_tensor(loss) else loss)
+        weight = gradients.state.gradient.weight
+        local = float(loss.detach() if torch.is_tensor(loss) else loss)
         factor = 1.0 if gradients.state.last.is_sum else weight / (gradients.state.last.total_weight or 1.0)
         counts = weight > 0 and factor > math.sqrt(EMPTY_DENSITY)  # a mean over no targets is NaN
         rows = self._client.gather([local * factor if counts else 0.0], "the other workers' losses", everyone=False)
@@ -179,7 +184,8 @@ class Steps:
         new = [param for param in others if param.requires_grad]
         if new and self.site.has_fixed_layout:
             return  # _check_step raises once a step would omit them
-        self._num_listed, self._frozen = num_listed, [param for param in others if not param.requires_grad]
+        self._num_listed = num_listed
+        self._frozen = [param for param in others if not param.requires_grad]
         if not self.site.has_fixed_layout:
             self.gradients.hook_frozen(self._frozen)
         if new:
@@ -311,7 +317,8 @@ class Steps:
 
     def _idle_step(self) -> None:
         """Take part in the group's step without samples."""
-        gradients, kept = self.gradients, {}
+        gradients = self.gradients
+        kept = {}
         if not gradients.abort_failed_backward():
             if not gradients.state.awaits_sum:
                 self._client.skip_batch(gradients.state.num_reduced, self.worker.batch.global_id)
@@ -354,7 +361,8 @@ class Steps:
 
     def _apply(self, index: int, run: Callable[[], object] | None) -> None:
         """Step an optimizer with the reduced gradient; ``run`` is None if this worker's script skipped the batch."""
-        gradients, began_s = self.gradients, time.monotonic()
+        gradients = self.gradients
+        began_s = time.monotonic()
         self._check_step(index)
         self.site.before_step()
         is_first = gradients.state.phase is Phase.REDUCED

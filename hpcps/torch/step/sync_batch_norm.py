@@ -111,7 +111,8 @@ class SyncBatchNorms(GradientHooks, StepHooks):
         momentum: float,
         eps: float,
     ) -> torch.Tensor:
-        assignment, width = self._loop.batch.assignment, x.shape[1]
+        assignment = self._loop.batch.assignment
+        width = x.shape[1]
         is_filler = self._in_batch and assignment is not None and not assignment.count
         own = 0 if is_filler else x.numel() // width
         sums = np.zeros(1 + 2 * width)
@@ -167,7 +168,8 @@ class SyncBatchNorms(GradientHooks, StepHooks):
         Raises:
             DataError: another member is doing something else.
         """
-        loop, client = self._loop, self._loop.client
+        loop = self._loop
+        client = self._loop.client
         members = client.group.workers
         if operation is _Operation.FORWARD and not self._in_batch and len(client.grouping.groups) == 1:
             loop.worker.flow.send_waypoint("runs SyncBatchNorm in training mode")  # the others may be anywhere
@@ -255,7 +257,8 @@ class _Normalize(torch.autograd.Function):
     def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
         x, stats, gain = ctx.saved_tensors
         normalized = (x - _per_channel(stats[0], x)).mul_(_per_channel(stats[1], x))
-        gradient, dims = _widened(gradient), _other_dims(x)
+        gradient = _widened(gradient)
+        dims = _other_dims(x)
         sums = torch.stack([gradient.sum(dims), (gradient * normalized).sum(dims)])
         for_x, for_weight, for_bias = ctx.needs_input_grad[:3]
         if for_x:

@@ -371,7 +371,8 @@ def _is_of_samples(label: Label) -> bool:
 
 def _may_route(operand: Operand) -> bool:
     """Whether an operand inside a model may be a mask, a table of positions or a route of tokens."""
-    view, label = operand.view, operand.label
+    view = operand.view
+    label = operand.label
     is_total = label.kind is not Kind.MIXED and _is_of_samples(label) and view.dtype.is_floating_point
     return not (view.requires_grad or label.is_certain or label.kind is Kind.ROWS or is_total)
 

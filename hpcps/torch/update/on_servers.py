@@ -75,7 +75,8 @@ class ServerUpdate:
                 module.flatten_parameters()
         self._values = self._flat.shard_values()
         encoded = [shard.numel for shard in client.route.shards if is_encoded(shard.codec)]
-        devices, where = self._flat.devices, worker.config.compression.where
+        devices = self._flat.devices
+        where = worker.config.compression.where
         is_encodable = encoded and len(devices) == 1
         client.compression.use_device(
             choose_encoder(devices.pop(), where=where, numel=max(encoded)) if is_encodable else None
@@ -110,7 +111,9 @@ class ServerUpdate:
     def apply(
         self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
     ) -> float:
-        began_s, reducer, metrics = time.monotonic(), self.reducer, self._worker.metrics
+        began_s = time.monotonic()
+        reducer = self.reducer
+        metrics = self._worker.metrics
         summed = self._last = gradients.state.last
         changed = self._find_edits(before_push=True)
         self._has_pushed = True
@@ -125,7 +128,8 @@ class ServerUpdate:
         computed = gradients.state.gradient.computed
         present = self._gather(summed.present, computed=computed)
         self._client.control.wait("the last payloads to leave", handles=self._client.encoded_pushes)
-        encoded, assignment = self._encode(optimizer_index), self._worker.batch.assignment
+        encoded = self._encode(optimizer_index)
+        assignment = self._worker.batch.assignment
         contribution = Contribution(
             weight=summed.total_weight,
             share_frac=assignment.batch_frac if assignment is not None else 1.0,
@@ -135,7 +139,8 @@ class ServerUpdate:
         )
         reducer.decisions.end(commits=True)
         self._send_to_idle(computed=computed)
-        number, wait = gradients.state.num_reduced, reducer.decisions.wait
+        number = gradients.state.num_reduced
+        wait = reducer.decisions.wait
         pushes = self._client.push(
             reducer.shards, contribution, part=optimizer_index, number=number, encoded=encoded, wait=wait
         )
@@ -150,7 +155,8 @@ class ServerUpdate:
         return time.monotonic() - began_s + reducer.take_push_wait_s()
 
     def state_of(self, model: TrainedModel) -> State:
-        first, numbers = self._first_tensor(model), model.numbers
+        first = self._first_tensor(model)
+        numbers = model.numbers
         found = join_optimizer_state(
             request_optimizer_state(self._client, self._models.index(model)),
             self._client.route.shards,
@@ -220,7 +226,8 @@ class ServerUpdate:
 
     def _encode(self, optimizer_index: int) -> Mapping[int, Encoded]:
         """Return the payloads that the device encodes, by shard key, and copy the other own shards to the host."""
-        client, keys = self._client, range(len(self._values))
+        client = self._client
+        keys = range(len(self._values))
         if self._sharded or self._last.is_partial or self._last.total_weight <= 0:
             if not (self._sharded and self.reducer.sums):
                 self._flat.fetch_gradients(keys)
@@ -252,7 +259,8 @@ class ServerUpdate:
 
     def _idle(self) -> tuple[list[int], int]:
         """Return the members without samples, and the first member with samples, which stands in for them."""
-        members, computed = self._client.group.workers, self._last.computed
+        members = self._client.group.workers
+        computed = self._last.computed
         idle = [rank for rank, has_part in zip(members, computed, strict=True) if not has_part]
         return idle, members[list(computed).index(True)]
 
@@ -287,7 +295,8 @@ class ServerUpdate:
 
         A member without samples does not run its script, so another member covers its shards.
         """
-        rank, computed = self._worker.rank, self._last.computed
+        rank = self._worker.rank
+        computed = self._last.computed
         members = {rank} if not self._worker.roles.is_single_process else set()
         if members and len(computed) == len(self._client.group.workers) and any(computed):
             idle, first = self._idle()
@@ -336,7 +345,8 @@ class ServerUpdate:
 
         A script that skipped a batch did not step its scheduler.
         """
-        rows, own = self._last.rows, self._options()
+        rows = self._last.rows
+        own = self._options()
         lead = int(rows[:, 0].argmax())
         if rows[lead, 0] <= num_steps:
             return own[optimizer_index]

@@ -75,13 +75,15 @@ class WorkerUpdate:
     def apply(
         self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
     ) -> float:
-        summed, metrics = gradients.state.last, self._worker.metrics
+        summed = gradients.state.last
+        metrics = self._worker.metrics
         self._client.commit_step(gradients.state.num_reduced)
         if self._is_alone:
             if summed.total_weight > 0 and run is not None:
                 self._step(run)
             return 0.0
-        began_s, replicas = time.monotonic(), self._replicas
+        began_s = time.monotonic()
+        replicas = self._replicas
         self.reducer.decisions.end(commits=True)
         if summed.total_weight <= 0:
             return time.monotonic() - began_s
@@ -89,13 +91,15 @@ class WorkerUpdate:
         source = list(summed.computed).index(True)
         replicas.before_step(source=source, was_edited=bool(edits.any()), was_partial=self.source is not None)
         with self._options_of(int(steps.argmax())) if np.ptp(digests) else contextlib.nullcontext():
-            waited_s, before = time.monotonic() - began_s, self._options() if summed.is_partial else []
+            waited_s = time.monotonic() - began_s
+            before = self._options() if summed.is_partial else []
             if run is not None and gradients.state.gradient.computed:
                 metrics.resume()  # the step is compute time, and takes longer on a slower device
                 self._step(run)
                 self._unalias_gradients(self._models[optimizer_index])
                 metrics.pause()
-            began_s, after = time.monotonic(), self._options() if summed.is_partial else []
+            began_s = time.monotonic()
+            after = self._options() if summed.is_partial else []
         self.source = source if summed.is_partial else None
         if summed.is_partial:
             self._copy_changed_options(before, after, source)
@@ -186,7 +190,8 @@ class WorkerUpdate:
         """Use the ``lead`` worker's hyperparameters: a script that skipped a batch did not step its scheduler.
         Collective.
         """
-        groups, own = [group for model in self._models for group in model.param_groups], self._options()
+        groups = [group for model in self._models for group in model.param_groups]
+        own = self._options()
         theirs = self._broadcast(own, lead)
         before = [
             {name: group[name] for name in other if name in mine and other[name] != mine[name]}

@@ -26,7 +26,8 @@ __all__ = ["Replicas", "broadcast_tensors"]
 
 logger = logging.getLogger(__name__)
 
-CHECK_STEPS, REPAIR_STEPS = 16, 256
+CHECK_STEPS = 16
+REPAIR_STEPS = 256
 _ROUNDING_ULPS = 16
 """The largest mean difference of the sampled values, in ulps, that counts as rounding."""
 _NUM_SAMPLED = 64
@@ -226,7 +227,8 @@ def _batches(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
         ):
             if batch and num_bytes + part.nbytes > _STAGED_BYTES:
                 yield batch
-                batch, num_bytes = [], 0
+                batch = []
+                num_bytes = 0
             batch.append(part)
             num_bytes += part.nbytes
     if batch:

@@ -56,7 +56,8 @@ class StateTransfer:
             model.optimizer.state.clear()
         if self.reducer is None:
             return
-        residuals, compression = self.reducer.residuals(), self._client.compression
+        residuals = self.reducer.residuals()
+        compression = self._client.compression
         compression.batch_frac = 1.0
         for shard in self.lossy_shards():
             total = shard_range(shard, residuals.push) + shard_range(shard, residuals.response)
@@ -123,13 +124,16 @@ class StateTransfer:
 
     def download(self, remainders: Sequence[Mapping[str, Any]] | None, *, wants: str) -> dict[int, Array]:
         """Load the state of all shards, and the remainders of `split_state`; return the summed residuals by tensor."""
-        shards, states, residuals = self._client.route.shards, {}, {}
+        shards = self._client.route.shards
+        states = {}
+        residuals = {}
         for shard in shards:
             states[shard.key] = arrays = download_shard(self._client, shard, wants)
             residuals[shard.key] = arrays.pop("owed", None)
             if VALUES in arrays:
                 self.values.write(shard, arrays.pop(VALUES))
-        moments, first = join_optimizer_state(states, shards, self._params), 0
+        moments = join_optimizer_state(states, shards, self._params)
+        first = 0
         for optimizer_index, model in enumerate(self._models):
             remainder = dict(remainders[optimizer_index]) if remainders else {}
             state = remainder.pop("state", {})
