@@ -51,8 +51,8 @@ class WorkerProtocol:
         """Record the response to a frame of this worker's group."""
         if header.key >= len(self._used):
             raise ProtocolError(
-                f"cannot accept a pull response: key {header.key}, need 0 to {len(self._used) - 1}; use one model on all"
-                " ranks",
+                f"cannot accept a pull response: key {header.key}, need 0 to {len(self._used) - 1}; use one model on"
+                " all ranks",
                 rank=self.rank,
                 key=header.key,
             )

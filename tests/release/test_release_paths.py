@@ -8,6 +8,9 @@ from pathlib import Path
 
 import pytest
 
+import hpcps
+from hpcps.core.deprecated import old_paths
+
 RESOLVE_ALL = """
 import importlib, inspect, warnings
 from hpcps.core.deprecated import old_paths
@@ -27,6 +30,37 @@ for old, new in sorted(old_paths().items(), key=lambda pair: ":" not in pair[0])
             assert f"{old}:{each}" in old_paths() or getattr(before, each) is getattr(after, each), (old, each)
 """
 
+MISSING = """
+import importlib, json, sys, warnings
+
+warnings.simplefilter("ignore", DeprecationWarning)
+for module, names in json.load(open(sys.argv[1])).items():
+    try:
+        found = importlib.import_module(module)
+    except ModuleNotFoundError:
+        print(module.removeprefix("hpcps."))
+    else:
+        print(*(f"{module.removeprefix('hpcps.')}:{name}" for name in names.split() if not hasattr(found, name)))
+"""
+
+DELETED = """
+    comm.hub comm.loopback comm.network:PROBE_BYTES comm.network:SURE_PIECES comm.start:CommSettings
+    compression.accumulator:DecodeTime compression.auto:AutoState compression.choice:Backoff
+    compression.choice:ChoiceState compression.choice:CodecChoice compression.choice:CodecCost
+    compression.choice:CodecFacts compression.choice:PredictedCost compression.decode_report
+    compression.link_codecs:LinkCodecChoice ddp.accumulation ddp.weights:compared ddp.weights:has_in_batch_negatives
+    ddp.weights:looks_like_mean ddp.weights:signature ddp.weights:term_facts entry:begin_anew entry:guard
+    policy.codec_choice:ChoiceMemory policy.codec_choice:CodecChoice policy.codec_choice:CodecCost
+    policy.codec_choice:CodecFacts policy.codec_choice:PredictedCost policy.codec_choice:SetBack
+    policy.speed_classes:predict_samples_per_s protocol.control:DecodeCosts protocol.control:Recovered
+    protocol.shard_upload:pack_upload server.decoding server.recovery:Recovery settings:pending settings:set_pending
+    telemetry.comparison:compare_gradients telemetry.config:FIRST_GRADIENT torch.patches:watch_loaders
+    transport.network:PRECISE_PIECES transport.network:PROBE_BYTES transport.worker_comms:Request
+    update.accumulator:DecodeTime worker.keeping:pause worker.keeping:recover worker.ledger:RowUse
+    worker.observe:Lag worker.observer:Lag
+"""
+"""Internals of 8d0fb8c and 7f8bbc2 whose mechanism was replaced, so that no name can stand for them."""
+
 PROGRAM = """
 import hpcps
 from hpcps import native
@@ -40,13 +74,28 @@ assert read_run("run").is_over
 """
 
 
-def run(code: str, folder: Path) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([sys.executable, "-c", code], cwd=folder, capture_output=True, text=True, check=False)
+def run(code: str, folder: Path, *arguments: object) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [sys.executable, "-c", code, *map(str, arguments)], cwd=folder, capture_output=True, text=True, check=False
+    )
 
 
 def test_every_old_path_leads_to_its_new_one(tmp_path: Path) -> None:
     done = run(RESOLVE_ALL, tmp_path)
     assert done.returncode == 0, done.stderr
+
+
+def test_every_released_module_has_its_names(tmp_path: Path) -> None:
+    """``modules.json`` has the ``__all__`` of every module of 8d0fb8c and 7f8bbc2."""
+    done = run(MISSING, tmp_path, Path(__file__).with_name("modules.json").resolve())
+    assert done.returncode == 0, done.stderr
+    assert set(done.stdout.split()) == set(DELETED.split())
+
+
+def test_no_old_path_hides_a_module() -> None:
+    package = Path(hpcps.__file__).parent.parent
+    paths = [package.joinpath(*old.split(".")) for old in old_paths() if ":" not in old]
+    assert [path for path in paths if path.with_suffix(".py").exists() or (path / "__init__.py").exists()] == []
 
 
 def test_a_program_with_old_imports_runs_and_is_warned(tmp_path: Path) -> None:
