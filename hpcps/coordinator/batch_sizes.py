@@ -1,6 +1,10 @@
 """Chooses each worker's local batch size from its current speed, within the limits of `size_limits`.
 
-The coordinator rebalances before a batch if a speed or the groups have changed, or a worker has fallen behind.
+The coordinator rebalances before a batch if a speed or the groups have changed, or a worker has fallen behind. Until
+all speeds are known, `Warmup` chooses the sizes. After that `Partition` splits the global batch by the fits. Costs
+other than compute enter as extra fixed time: a group's slower link, and the lag that a worker has to make up.
+`FewShapes` has the last word where new sizes are expensive. A batch that has been created keeps its sizes, so a change
+takes effect only after the batches that workers have prefetched or leased.
 """
 
 from __future__ import annotations
@@ -32,7 +36,9 @@ _S_STAR_CHANGE_FRAC = 0.01
 """Relative change of the predicted speedup S* that is reported even if the local batch sizes stay the same."""
 
 CATCH_UP_STEPS = 64
-"""A straggler gets smaller local batches, so that it catches up with the leading worker within this many steps."""
+"""Independent groups drift apart, because sizes are integers. A worker that lags gets smaller local batches, so that it
+catches up with the leading worker within this many steps.
+"""
 
 _WORKERS_PER_DRIFT_STEP, _MAX_DRIFT_STEPS = 32, 32
 """Among many workers some fit drifts in every step. The sizes follow such drift once in one step per 32 workers, up to

@@ -1,4 +1,9 @@
-"""Checks that all workers have the same data and the same control flow, so that a mistake raises instead of hanging."""
+"""Checks that all workers have the same data and the same control flow, so that a mistake raises instead of hanging.
+
+A worker that skips a collective or leaves an epoch early would leave the others waiting forever. Each worker therefore
+describes its loaders and numbers its collective operations, and the coordinator compares each description with the
+first one that arrived. No worker waits for this comparison. It shows which ranks differ, but not which one is right.
+"""
 
 from __future__ import annotations
 

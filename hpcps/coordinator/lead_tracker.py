@@ -1,7 +1,9 @@
 """Tracks each worker's progress in global training batches, so that a worker that is too far ahead can be held back.
 
-Only workers inside a pass are compared. A worker that enters a pass late, or that the others waited for at a barrier,
-is credited with the progress of the others.
+This implements ``staleness.ssp``: a worker gets a batch only if it is within the allowed lead of the slowest worker.
+Only workers inside a pass are compared. Members of the worker's own group and workers at a barrier are ignored too,
+since they may be waiting for it. A worker that enters a pass late, or that the others waited for at a barrier, is
+credited with the progress of the others.
 """
 
 from __future__ import annotations

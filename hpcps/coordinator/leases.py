@@ -5,6 +5,7 @@ A lease fixes the next batches. That delays the reaction to a change of speed or
 At the start of an epoch all ask together, so the first leases are short.
 
 A small DDP job gets leases too if its steps are short, because a request then costs a noticeable part of a step.
+There are no leases with ``staleness.ssp`` or with sample costs.
 """
 
 from __future__ import annotations
@@ -23,9 +24,11 @@ MAX_LEASE_S = 8.0
 WORKERS_PER_STEP = 16
 """By default, leases are so long that about this many end in each step."""
 _PAUSE_STEPS = 8
+"""Steps without leases after a worker's memory cap has fallen, because a lease would delay a further fall."""
 SHORT_LEASE_S = 0.4
+"""Longest lease of a small DDP job, in seconds. A job with longer steps asks for every batch."""
 SHORT_LEASE_STEPS = 8
-"""Bounds on the leases of a small DDP job."""
+"""The same bound in batches. Such leases begin only after the warm-up."""
 
 
 class Leases:

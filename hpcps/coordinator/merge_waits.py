@@ -1,4 +1,9 @@
-"""Learns from the groups' waits that a period is too short. Links are probed only briefly, and may slow down later."""
+"""Learns from the groups' waits that a period is too short. Links are probed only briefly, and may slow down later.
+
+With local steps, a group waits only if the response to its change is overdue. The waits are summed over `_NUM_PERIODS`
+periods. If the longest sum costs more than the extra steps of twice the period would, the least period doubles. The
+next measurement is then ignored, because the links still carry the backlog. The least period never falls again.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +15,7 @@ from hpcps.policy.local_steps import needs_longer_period
 __all__ = ["MergeWaits"]
 
 _NUM_PERIODS = 2
-"""In one measurement. The first period of a grouping has no response to wait for."""
+"""Periods in one measurement. The first period of a grouping has no response to wait for."""
 
 
 class MergeWaits:

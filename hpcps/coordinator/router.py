@@ -44,6 +44,7 @@ _UNEQUAL_POLLS = 3
 """Polls for which two servers count as unequal after a migration; the first sample may have straddled a change."""
 
 _NEVER = 1 << 30
+"""Age in polls of the last move of a shard that has never moved: longer than any hold."""
 
 
 class Router:

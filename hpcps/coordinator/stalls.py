@@ -1,4 +1,10 @@
-"""Detects worker stalls: single steps that take far longer than their neighbours. Speed fits ignore such steps."""
+"""Detects worker stalls: single steps that take far longer than their neighbours. Speed fits ignore such steps.
+
+Balancing cannot remove a stall, but smaller groups limit the number of workers that wait for it. The cost model
+therefore gets each worker's stall time by step, which also shows whether workers stall together and so gain nothing
+from a split. A step is compared with the one before and the one after it, so two equally slow steps in a row are no
+stall.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +16,7 @@ from hpcps.policy.capacity import TimedStep
 __all__ = ["Stalls"]
 
 KEPT_STEPS = 256
+"""Number of recent steps whose stalls the cost model sees."""
 MIN_STALL_S, MIN_STALL_FRAC = 0.1, 0.5
 """A stall adds at least this many seconds and this fraction of a step; shorter delays are OS scheduling noise."""
 MIN_STALLS = 3

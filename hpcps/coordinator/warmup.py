@@ -1,4 +1,10 @@
-"""The local batch sizes until every worker's speed is fitted: equal, unless the first steps show a clear difference."""
+"""The local batch sizes until every worker's speed is fitted: equal, unless the first steps show a clear difference.
+
+A fit needs many steps, and until then a straggler would set the pace. The warm-up therefore splits by the rough
+estimate of `estimate_early`, once its predicted gain is clear, and follows that estimate as it improves. Where new
+shapes are expensive, it changes the sizes at most once. A probe instead alternates the sizes around equal ones, which
+costs throughput but separates the fixed time from the time per sample.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """Notices a script that reacts to its local batch size in ways that no trace shows, and ends the job with the cause.
 
-By then steps differ from torchrun's, so a return to even batches would hide a wrong result.
+Balancing is correct only if the script does the same with a batch of any size. Each guard watches for one symptom of
+the contrary: skipped batches, unequal numbers of backward passes, or replicas that drift apart. The guards sample, so
+they find a symptom only some steps later. By then steps differ from torchrun's, so a return to even batches would hide
+a wrong result.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
 """Cuts a global batch of padded samples by length and speed. All workers compute the same cut without communication.
 
 A local batch costs its rows times its longest row. So the samples are sorted by length, and each worker takes a run of
-them whose cost is in proportion to its speed.
+them whose cost is in proportion to its speed. A bisection on the step time finds the runs. Only two orders of the
+workers are tried, with the longest samples on the fastest or on the slowest one, and the cost is taken as linear in the
+length.
 """
 
 from __future__ import annotations

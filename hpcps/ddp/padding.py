@@ -1,4 +1,9 @@
-"""The workers' agreement on whether a loader's batches are cut by length (``lengths.py``), from its first batches."""
+"""The workers' agreement on whether a loader's batches are cut by length (``lengths.py``), from its first batches.
+
+A cut by length changes how far each sample is padded, so it is safe only if the loss ignores the padding. The workers
+look for that in the gradients of their first batches (`ObservedBatch`), and pool the evidence. The lengths must also be
+readable from the dataset quickly and without side effects. One worker's objection keeps the cut by speed alone for all.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,10 @@
 """Recovers torchrun's global batches from one rank's batch sampler, by replaying copies of it as the other ranks.
 
-The script's own sampler advances exactly as it would under torchrun, and only its state is saved and restored. The
-copies run only when a batch is cut. Together they hold about one index per sample, whatever the number of ranks.
+Balancing cuts each global batch anew, but a script's sampler yields only the part of its own rank. Replaying the other
+ranks locally gives the whole batch without communication. The script's own sampler advances exactly as it would under
+torchrun, and only its state is saved and restored. The copies run only when a batch is cut. Together they hold about
+one index per sample, whatever the number of ranks. A sampler is not balanced if it cannot be copied, or if its copy
+does not reproduce this rank's own part.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Builds an `ExchangePlan` from measured rates, codecs and the order of the backward pass. Pure."""
+"""Builds an `ExchangePlan` from measured rates, codecs and the order of the backward pass. Pure.
+
+The gradient is cut into chunks, so that its transfer overlaps with backward and the two hops overlap with each other.
+The slowest link determines their size, and they are sent in the order in which backward completes them.
+`place_in_racks` gives each host a fraction of the summation, and the chunks are assigned to the hosts in these
+proportions. A plan is static: other rates or codecs need a new one.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 reduce       b + c + d -> root      each host adds its parts before it forwards the sum
 broadcast    root -> b -> c -> d    in the same direction
+
+The *root* is the member that pushes a shard and receives its response. On each host one *leader* sums the local
+members' parts and talks to the next host, so the traffic of a link does not grow with the group. The latency does: a
+shard visits the hosts one after the other. This module only computes the routes.
 """
 
 from __future__ import annotations

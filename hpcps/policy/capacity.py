@@ -38,8 +38,9 @@ the slope off by half.
 """
 
 WIDE_FIXED_SIGMAS = 2.0
+"""Standard errors that confirm a first fixed cost, with sizes at least `RESHAPE_GAP_FRAC` apart."""
 NARROW_FIXED_SIGMAS = 6.0
-"""Standard errors that confirm a first fixed cost, with sizes `RESHAPE_GAP_FRAC` apart and with closer ones."""
+"""The same with closer sizes, whose slope may be mostly noise or drift."""
 
 SIGMA_OF_SLOPE = 1.25 * 1.48
 """Standard error of a median slope relative to least squares, times standard deviation over MAD."""

@@ -27,6 +27,7 @@ IN_FLIGHT_S = 0.016
 SMALLEST_BYTES, LARGEST_BYTES = 62 * KiB, 4 * MiB
 """The lower bound and its doublings stay below MPI eager limits; chunks above the upper bound gain nothing."""
 _HALVINGS = 40
+"""Bisection steps on the time of the exchange; the remaining error is far below that of the measured rates."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

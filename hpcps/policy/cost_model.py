@@ -35,10 +35,9 @@ BACKWARD_FRAC = 2 / 3
 LAST_BUCKET_FRAC = 1 / 16
 """Fraction of the reduction that can start only after backward, and of backward that precedes the reduction."""
 ASYNC_FACTOR = 1.3
+"""Steps to a loss over those of sync mode, for groups that push gradients independently. Only forecasts use it."""
 STALE_FACTOR = 1.5
-"""Steps to a loss over those of sync mode: for workers that push gradients independently, and for groups that do not
-wait for the response to their previous step. ``make bench ONLY=stale`` measures 1.3 to 1.7.
-"""
+"""The same for groups whose responses arrive a step late. ``make bench ONLY=stale`` measures 1.3 to 1.7."""
 MAX_CHANGE_LOAD_FRAC = 0.9
 """The part of a period that changes may keep a link busy; the rest is for control messages and jitter."""
 _DEFAULT_STALENESS = StalenessConfig()

@@ -2,6 +2,11 @@
 
 A batch is described by its *features*: 1, the elements of its tensors, and those elements times the sequence length.
 A worker's time for a batch is a sum of them with coefficients that are not negative.
+
+Each worker fits its coefficients to its recent timings (`CostFit`). `deal` starts from the batches that each worker has
+drawn, and moves or swaps one batch of the busiest worker at a time while that helps. This local search leaves most
+batches where they are, but may miss the optimum. All workers run it on the same numbers, in integers, so they get the
+same result without a further message.
 """
 
 from __future__ import annotations
@@ -17,6 +22,7 @@ Floats: TypeAlias = np.ndarray[Any, np.dtype[np.float64]]
 Ints: TypeAlias = np.ndarray[Any, np.dtype[np.int64]]
 
 NUM_FEATURES = 3
+"""Length of a batch's feature vector; the module docstring lists the features."""
 _FORMS = ((1,), (0, 1), (0,), (1, 2), (0, 1, 2))
 """The features of each candidate model. The first ones extrapolate more safely."""
 _BETTER_FRAC = 0.8
@@ -24,14 +30,17 @@ _BETTER_FRAC = 0.8
 _DECAY = 0.8
 """Weight of a step's timings relative to those of the next."""
 _HISTORY = 256
+"""Number of recent micro-batches in a worker's fit."""
 _MAX_SURPRISE = 3.0
 """A timing counts as at most this multiple of its prediction, so one stall does not starve a worker."""
 _TICKS = 1e9
-"""Of the longest batch. Sums of integers are the same on every CPU."""
+"""Integer time units in the longest batch. Sums of integers are the same on every CPU."""
 _NEVER = 2**52
+"""Ticks of a batch on a worker that cannot run it: above any real load, and far from overflow."""
 _MOVE_GAIN_FRAC = 0.005
+"""Fraction of the busiest worker's time that one move or swap must save."""
 _STEP_GAIN_FRAC = 0.02
-"""Smaller gains, of one move and of all together, are within the error of the predictions."""
+"""Fraction of the step that all moves together must save; less is within the error of the predictions."""
 
 
 class CostFit:

@@ -1,7 +1,9 @@
 """Estimates the workers' speeds from their first few steps, long before `capacity` can fit a line.
 
-All time is taken as time per sample. Where a step also has a fixed cost, a split by these speeds moves too few samples
-and never too many, and the estimate at the new sizes moves more.
+A straggler would otherwise set the pace for the whole warm-up. The estimate is each worker's median time per sample in
+its latest steps, and comes with the gain that noise alone could explain. All time is taken as time per sample, because
+steps of one size cannot show a fixed cost. Where a step has one, a split by these speeds moves too few samples and
+never too many, and the estimate at the new sizes moves more.
 """
 
 from __future__ import annotations
@@ -19,7 +21,9 @@ __all__ = ["KEPT_STEPS", "MIN_STEPS", "SURE_STEPS", "EarlySpeeds", "estimate_ear
 MIN_STEPS = 2
 """The first step of a job is slow for many reasons, so it never decides alone."""
 SURE_STEPS = 4
-"""Steps that are needed if preemption by the OS could span fewer, or if a wrong split would cost a compilation."""
+"""Steps that always suffice. Fewer must together outlast a preemption by the OS (`MIN_DURATION_S`), and never suffice
+where a wrong split would cost a compilation.
+"""
 KEPT_STEPS = 5
 """Recent steps per worker in the estimate."""
 CLEAR_GAIN_FRAC = 0.5

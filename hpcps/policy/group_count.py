@@ -1,4 +1,10 @@
-"""Chooses the groups of hybrid mode, and the period of their local steps, by the cost model's time to a loss."""
+"""Chooses the groups of hybrid mode, and the period of their local steps, by the cost model's time to a loss.
+
+In one group every step waits for the slowest worker and link. Several groups wait less, but may need more steps to
+reach a loss. There are too many groupings to search, so `CostModel` rates a few natural candidates, and no other is
+ever found. The fewest groups within `GAIN_FRAC` of the best win, and the current groups stay while they are that close
+too. `ChooseGroups` is for groups that push gradients, `ChooseLocalGroups` for groups that make local steps.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +21,7 @@ from hpcps.policy.local_steps import AUTO_PERIODS
 __all__ = ["ChooseGroups", "ChooseLocalGroups"]
 
 GAIN_FRAC = 0.05
-"""Predicted gain required to use more groups, or to replace the current ones."""
+"""Predicted gain required to use more groups, or to replace the current ones. Equal workers thus stay together."""
 FREE_FRAC = 0.02
 """Speed-based groups are preferred if they cost at most this much more, since they need no exact batch sizes."""
 

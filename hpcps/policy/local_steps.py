@@ -1,4 +1,10 @@
-"""What local steps cost in convergence, and the periods among which ``local_steps=auto`` chooses."""
+"""What local steps cost in convergence, and the periods among which ``local_steps=auto`` chooses.
+
+With local steps, each group steps its own optimizer and pushes the change of its parameters once per *period*. A longer
+period needs less bandwidth, but the groups drift further apart, so a loss takes more steps to reach. `step_factor`
+charges a constant for each doubling of the number of groups and of the period, which lets the cost model trade steps
+against time. The constants come from a benchmark, and are not adapted to the model being trained.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +15,14 @@ __all__ = ["AUTO_PERIODS", "LEAST_AUTO_PERIOD", "needs_longer_period", "step_fac
 AUTO_PERIODS = (8, 16, 32, 64, 128)
 """Shorter periods save no steps, and leave groups less room for stalls."""
 LEAST_AUTO_PERIOD = AUTO_PERIODS[0]
+"""Up to this period, `step_factor` charges only for the number of groups."""
 
 _NOISE_FRAC = 0.02
+"""Fraction of a step by which a measured wait must exceed the cost of a longer period; less may be noise."""
 _PER_GROUP_DOUBLING = 0.17
+"""Extra steps to a loss for each doubling of the number of groups, as a fraction of those of sync mode."""
 _PER_PERIOD_DOUBLING = 0.05
+"""The same for each doubling of the period beyond `LEAST_AUTO_PERIOD`."""
 
 
 def step_factor(num_groups: int, period: int) -> float:

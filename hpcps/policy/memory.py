@@ -22,10 +22,13 @@ MIN_GAP_FRAC = 0.2
 """Minimum gap between two batch sizes, as a fraction of the larger; allocator rounding hides smaller gaps."""
 
 _POWERS = (1.0, 1.1, 1.25, 1.5, 1.75, 2.0)
+"""Candidate exponents of the width in a sample's memory, from linear layers to attention without a fused kernel."""
 _MIN_PEAKS = 4
+"""Distinct batch shapes that a fit to the width needs."""
 _MIN_RISE_FRAC = 0.05
+"""Fraction by which the highest peak must exceed the lowest for such a fit."""
 _MIN_CORRELATION = 0.98
-"""A fit to the width needs that many peaks, the highest that far above the lowest, and this correlation."""
+"""Correlation that the fit must reach; otherwise the highest power is assumed, without a fixed part."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,4 +1,9 @@
-"""Cuts a local batch into micro-batches, and finds the micro-batch size that fits in a device's memory."""
+"""Cuts a local batch into micro-batches, and finds the micro-batch size that fits in a device's memory.
+
+A fast worker's local batch may not fit in its memory, so it accumulates the gradients of several micro-batches. The
+search does not probe for an out-of-memory error: it starts at one sample, and extrapolates each step's peak memory to
+the next size. It ends after `NUM_MEASURED` steps, so it does not see later samples that need more memory.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Decides where the optimizer runs: on the workers while they form one group, unless a feature needs the servers."""
+"""Decides where the optimizer runs: on the workers while they form one group, unless a feature needs the servers.
+
+One group can reduce its gradient and step the script's own optimizer on every member, and so can each group that makes
+local steps. Several groups that push gradients share one optimizer on the servers. Some features require the servers,
+such as embedding tables. Others only prefer them, such as 16-bit parameters, and that preference counts only if the
+servers can run the optimizer. A setting that contradicts a requirement is an error.
+"""
 
 from __future__ import annotations
 

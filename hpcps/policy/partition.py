@@ -1,6 +1,10 @@
 """Splits a global batch into local batch sizes so that all workers finish together.
 
-The result is the exact integer solution that minimizes the largest predicted step time, not a rounded proportion.
+A step lasts as long as its slowest worker, whose time is a fixed cost plus a cost per sample (`CapacityFit`). Rounded
+proportions would ignore the fixed costs and the caps, so `Partition` finds the exact integers that minimize the longest
+time: it bisects on that time, and assigns the last few samples greedily. The fits are noisy, so the sizes change only
+if the gain exceeds a dead band even with the fits off by `SLOPE_SIGMAS` standard errors. The result is only as good as
+these lines, whose error grows with the distance from the measured sizes.
 """
 
 from __future__ import annotations
@@ -36,7 +40,9 @@ MAX_HALVINGS = 1200
 """Upper bound on bisection steps; more than a double has exponents and mantissa bits."""
 
 SLOPE_SIGMAS = 2.0
-"""Uncertainty allowed for in the per-sample cost, in standard errors."""
+"""Uncertainty allowed for in the per-sample cost, in standard errors. A gain must survive it, so workers whose step
+time hardly depends on the batch size stay equal.
+"""
 
 CLEAR_GAIN_FRAC = 0.25
 """From this expected gain over equal sizes on, uncertainty alone does not bring a job back to them. A straggler with
@@ -44,9 +50,10 @@ few samples always has an uncertain cost per sample, and equal sizes would stall
 """
 
 WARMUP_SHIFT_DIVISOR = 4
-"""A warm-up batch size differs from the equal size by one part in this many: 0.75 and 1.25 times the equal size."""
+"""Where the warm-up varies the sizes on purpose, as in a probe, they differ from equal by one part in this many."""
 
 _UNIFORM = CapacityFit(fixed_s=0.0, per_sample_s=1.0)
+"""A fit under which the best split is the most even one."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,6 +15,7 @@ __all__ = ["PullWait", "wait_limit_s"]
 _STEPS = 9
 """Number of recent steps in the median step time."""
 _MAX_SKIPPED = 64
+"""Upper bound on the backoff: steps without a wait after repeated timeouts."""
 _CHEAP_FRAC = 0.05
 """A wait up to this fraction of a step costs little throughput."""
 

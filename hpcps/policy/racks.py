@@ -1,4 +1,10 @@
-"""Detects racks (hosts behind a shared uplink) from measured bandwidths, and places the reduction across them."""
+"""Detects racks (hosts behind a shared uplink) from measured bandwidths, and places the reduction across them.
+
+An uplink limits the traffic of all hosts behind it, and MPI does not say which hosts share one. `find_racks` infers it:
+hosts that reach each other much faster than they reach the fastest host form a rack. `place_in_racks` then has each
+rack sum its own gradients first, so that one sum crosses the uplink instead of one gradient per node. Only one level of
+racks is detected, and only where the uplink is at least `RACK_FACTOR` times slower than the links behind it.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +26,9 @@ MAX_FAN_IN = 32
 _NUM_SAMPLED = 16
 """Hosts that a sweep measures before it looks for the boundaries between them."""
 _SAME_FACTOR = 1.5
+"""Two hosts whose bandwidths are within this factor agree, so the hosts between them are not measured."""
 _MAX_SENDERS = 4
+"""Hosts of a rack that send at once to measure its uplink."""
 _MAX_FAILED_SEARCHES = 2
 """Maximum number of failed rack searches; each costs one measurement per host."""
 

@@ -1,7 +1,8 @@
 """Decides which shards migrate: away from servers that are being drained, and away from a bottleneck server.
 
-A decision lists all worthwhile moves. `hpcps.coordinator.router` executes them two at a time, so that no step waits for
-all of them.
+A decision lists all worthwhile moves. `hpcps.coordinator.router` executes a few at a time, so that no step waits for
+all of them. Only whole shards move, so a small model cannot be spread finely. Queue lengths decide nothing, because the
+queue is long on a slow server and on an overloaded one alike.
 """
 
 from __future__ import annotations

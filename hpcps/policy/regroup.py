@@ -29,7 +29,7 @@ __all__ = ["Regroup", "RegroupFacts"]
 
 CONFIRM_STEPS = 10
 """Steps per worker for which a proposal must persist. A speed change is measured in stages, and a regrouping at the
-first stage would have to be undone.
+first stage would have to be undone. It is also the interval at which a small job consults the cost model.
 """
 
 

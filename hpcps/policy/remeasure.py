@@ -1,7 +1,9 @@
 """Decides when to remeasure the links of the two-hop exchange. Measuring pauses training, so it has a time budget.
 
-A link change affects both the duration of the exchange and the wait for it after backward. Either one alone also varies
-with the local batch sizes.
+The rounds of training show for free when a measurement may be worthwhile. A link change affects both the duration of
+the exchange and the wait for it after backward. Either one alone also varies with the local batch sizes, so both must
+move in the same direction. The interval between measurements is a multiple of their duration, which bounds their cost.
+A change that backward hides completely goes unnoticed, but then no step waits for it.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from dataclasses import dataclass
 __all__ = ["RoundTimes", "RemeasureLinks"]
 
 KEPT_ROUNDS = 5
+"""Rounds whose median times are compared, so that one slow round does not look like a change of a link."""
 WAIT_STEP_FRAC = 0.1
 """Minimum change in the wait, as a fraction of a step."""
 TRANSFER_FACTOR = 1.25

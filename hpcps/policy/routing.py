@@ -25,12 +25,13 @@ and older values that are still being sent.
 """
 
 SHARDS_PER_SERVER = 4
+"""Minimum number of shards per server, so that migration can shift a part of its load."""
 SHARDS_PER_WORKER = 2
+"""Minimum number of shards per worker over a network, so that the hops of different shards overlap."""
 SMALLEST_BYTES = 256 * KiB
+"""Lower bound on `shard_size`, because every shard has a fixed cost."""
 LARGEST_BYTES = 32 * MiB
-"""Minimum number of shards per server and, over a network, per worker; and the bounds on their size. Measured by ``make
-bench-net`` and ``make bench``.
-"""
+"""Upper bound on `shard_size`. These four limits are measured by ``make bench-net`` and ``make bench``."""
 MAX_OWNERS = 8
 """Further workers add no shards: each worker handles every shard, so its messages would grow with the world."""
 SHARD_S = 4e-4

@@ -25,6 +25,7 @@ _NOISE = 0.1
 _PRIOR_STEPS = 8
 """Weight of that prior, in differences of consecutive samples."""
 _LEAST_NOISE = 0.02
+"""Lower bound on the estimated noise, so that steady samples do not make every difference significant."""
 _CLIP = 2.0
 """Differences of consecutive samples are clipped to this many standard deviations; larger ones are changes or stalls.
 """

@@ -1,6 +1,10 @@
 """Restricts local batch sizes: to multiples, and to the sizes that a device has already compiled or autotuned for.
 
-`partition` finds the best sizes without these restrictions. The policies here find the best allowed ones near them.
+`partition` finds the best sizes without these restrictions, but with ``torch.compile`` or autotuning the first step at
+every new size is slow. `Multiples` rounds the sizes, so that fewer distinct ones occur. `FewShapes` returns to sizes
+that have run, unless a new one saves enough, stays wanted for some steps, and recovers its cost. Both pick one allowed
+size per worker such that the sum stays the global batch, which is a subset sum problem. The price is a step that is
+somewhat longer than the best one, and a later reaction to a change of speed.
 """
 
 from __future__ import annotations

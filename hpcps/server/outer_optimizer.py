@@ -1,5 +1,9 @@
 """The servers' update from the groups' mean change: SGD with Nesterov momentum, by default the plain mean.
 
+With local steps, groups push the change of their parameters instead of a gradient. The server treats the weighted mean
+change like a negative gradient, so that momentum can carry progress from one period to the next. A window that holds
+only part of the global batch counts as that fraction of a step. Momentum costs one more copy of the shard.
+
 Source: A. Douillard et al., DiLoCo: Distributed Low-Communication Training of Language Models, 2023 (arXiv:2311.08105).
 """
 

@@ -1,4 +1,10 @@
-"""Turns the measured spans of batches into the times from which the coordinator learns a worker's speed."""
+"""Turns the measured spans of batches into the times from which the coordinator learns a worker's speed.
+
+The coordinator fits time to work, so whatever else changes a batch's time is removed here. The time that hpcps itself
+spent is deducted, a padded batch is scaled to the usual width, and the script's work after the gradients enters as a
+median of recent steps. A batch that cannot be corrected, as after a compilation, is reported with zero work, and fits
+skip it. Spans are read late, once the device has finished them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Plans the two-hop exchange on the first worker: measures the hosts, runs the policies and installs the plan."""
+"""Plans the two-hop exchange on the first worker: measures the hosts, runs the policies and installs the plan.
+
+All ranks must follow the same plan, so one worker makes it. After each round it checks whether the links need a new
+measurement, other servers are in use, or other codecs would be faster. A new plan is installed between two gradients,
+and training waits for that. Chunks may then have other aggregators, so the error-feedback residuals of the responses
+are collected from the old ones and handed to the new ones.
+"""
 
 from __future__ import annotations
 

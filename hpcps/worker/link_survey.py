@@ -1,4 +1,10 @@
-"""Measures the network from the first worker: the bandwidth of each host, and which hosts share an uplink."""
+"""Measures the network from the first worker: the bandwidth of each host, and which hosts share an uplink.
+
+Each host in turn receives from up to `PROBE_SENDERS` others at once, so that its own link is the limit. Hosts do this
+in parallel blocks, which keeps the time independent of their number. `find_racks` then looks for shared uplinks, and
+the links of each rack are measured again from within it. Later measurements update the rates but keep the racks,
+because those fix the order of summation.
+"""
 
 from __future__ import annotations
 

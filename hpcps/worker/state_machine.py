@@ -1,4 +1,10 @@
-"""The worker's half of the protocol: its clocks, the parameter versions in use, and the responses received."""
+"""The worker's half of the protocol: its clocks, the parameter versions in use, and the responses received.
+
+A *clock* counts a group's steps, and a *version* counts a shard's updates on its server. Each push carries the group's
+clock and the version that its gradient was computed on. From these the server detects duplicates and measures
+staleness. The response repeats the clock, so the newest clock per shard tells whether a step has all its responses.
+This module holds no arrays and sends nothing.
+"""
 
 from __future__ import annotations
 

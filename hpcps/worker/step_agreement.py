@@ -1,4 +1,10 @@
-"""Detects group members that disagree about a step: one applies or waits for a gradient that another has dropped."""
+"""Detects group members that disagree about a step: one applies or waits for a gradient that another has dropped.
+
+A script may skip a step on one worker only, for example after a local check of its loss. The replicas would then differ
+silently, or the group would hang. A vote in every step would cost a collective, so only a member that drops a gradient
+or skips a batch sends a message, and the others compare it with their own recent steps. The error may therefore come
+some steps late.
+"""
 
 from __future__ import annotations
 

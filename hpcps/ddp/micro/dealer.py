@@ -1,6 +1,9 @@
 """The workers' agreement on who runs which micro-batch of a step, and the transfer of those that move.
 
-Each worker contributes one row of numbers, and every decision follows from the rows alone.
+Each worker contributes one row of numbers: its cost model, its memory limits, and the size and features of each batch
+that it has drawn. Every decision follows from the rows alone, so all workers compute the same `deal` without a
+coordinator. A batch may move only if it can be packed and fits in the receiver's memory, and its transfer counts as
+part of its time. Nothing moves in a step for which the workers have drawn different numbers of batches.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Follows what the loss of a micro-batch is computed from: its batch, earlier ones, collectives and Python numbers."""
+"""Follows what the loss of a micro-batch is computed from: its batch, earlier ones, collectives and Python numbers.
+
+A micro-batch may run on another worker only if its loss depends on nothing that stays behind. This is taint tracking on
+a trace of operators: each storage carries the origins of its values, an operator passes their union to its results, and
+the origins of the loss are read when backward starts. A compiled model shows no operators, so its call counts as one. A
+loss with other unrecorded parts is assumed to depend on its batch and on the collectives before it.
+"""
 
 from __future__ import annotations
 

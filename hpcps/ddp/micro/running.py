@@ -1,4 +1,10 @@
-"""One worker's run through the micro-batches of a step. It watches them, and handles the collectives between them."""
+"""One worker's run through the micro-batches of a step. It watches them, and handles the collectives between them.
+
+Once workers run different numbers of micro-batches, a collective between them would deadlock. During a trial the
+workers run in lockstep, so collectives really run and their call sites are recorded. Later, a collective at such a
+site gets a local result. One at a new site gets it only if a trace shows that it does not feed the gradient; otherwise
+the job ends with an error, because the other workers cannot join it.
+"""
 
 from __future__ import annotations
 

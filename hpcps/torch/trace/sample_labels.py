@@ -1,6 +1,10 @@
 """How a tensor depends on the samples of a batch, and how each kind of operator changes that.
 
-The rules look at shapes and arguments, never at values. `sample_flow.py` applies them to a trace.
+This is abstract interpretation: a `Label` stands for a tensor's values, and a rule maps the labels of an operator's
+operands to that of its result. Rows stay rows under elementwise operators, become a sum or a mean when their dimension
+is reduced, and become mixed when samples meet each other or their position matters. The rules look at shapes and
+arguments, never at values. An operator without a rule is assumed to keep rows along the first dimension if it keeps
+that dimension's size. `sample_flow.py` applies the rules to a trace.
 """
 
 from __future__ import annotations
