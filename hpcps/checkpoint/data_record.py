@@ -48,7 +48,7 @@ class DataRecord:
         """Record a new loader.
 
         Args:
-            index: of the loader.
+            index: the number of the loader.
             source: hashes its samples; None for a stream.
             sizes: its samples per epoch and its global batch.
             is_redrawn: the script makes it within an epoch, so its samples may depend on the weights.

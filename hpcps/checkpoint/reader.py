@@ -42,7 +42,7 @@ class SavedShard:
         values: the parameters.
         optimizer_state: the optimizer state, by ``<piece>/<name>``.
         residual_sum: the sum of all its error-feedback residuals.
-        residuals: those of the two-hop exchange, by ``residual/<name>``.
+        residuals: the residuals of the two-hop exchange, by ``residual/<name>``.
     """
 
     values: Array

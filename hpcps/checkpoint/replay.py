@@ -62,7 +62,7 @@ class Replay:
         self._script_epoch = -1
         self._sections: dict[int, dict[str, Any]] = {}
         self._index = 0
-        """Of the current section, which is the number of passes that have ended in this epoch."""
+        """The index of the current section, which is the number of passes that have ended in this epoch."""
         self._start: Values = {}
         """The values at its start."""
         self._target: Mapping[str, Any] | None = None

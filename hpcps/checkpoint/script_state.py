@@ -70,9 +70,9 @@ class ScriptState(StepHooks):
     """Saves and restores one worker's training script.
 
     Args:
-        steps: this worker's.
+        steps: this worker's optimizer steps.
         checkpoints: has the settings and the script's own objects.
-        snapshot_hooks: of the other features.
+        snapshot_hooks: the snapshot hooks of the other features.
     """
 
     def __init__(self, steps: Steps, checkpoints: CheckpointClient, *, snapshot_hooks: Sequence[SnapshotHooks]) -> None:

@@ -43,7 +43,7 @@ class ShardStage:
     """The staged uploads of one worker.
 
     Attributes:
-        location: of the checkpoint that is being staged.
+        location: the location of the checkpoint that is being staged.
         has_values: the workers upload the parameters, so the servers' own are out of date.
         has_optimizer: the same for the optimizer state.
     """

@@ -78,7 +78,7 @@ def restore_update(steps: Steps, saved: Mapping[str, Any]) -> None:
     """Restore from the checkpoint that the servers have read. Collective over the workers.
 
     Args:
-        steps: this worker's.
+        steps: this worker's optimizer steps.
         saved: what `save_update` returned, for either kind of update.
     """
     update = steps.site.update

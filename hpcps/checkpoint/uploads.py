@@ -17,7 +17,7 @@ class Uploads:
     """The uploads of one checkpoint.
 
     Attributes:
-        arrays: by their names in the file; valid until `release`.
+        arrays: the uploaded arrays, by their names in the file; valid until `release`.
     """
 
     def __init__(self) -> None:

@@ -30,7 +30,7 @@ _MODES = ("sync", "hybrid", "async")
 _DDP = "torch DDP (gloo)"
 _SPEEDS = (3.0, 2.0, 1.0, 1.0)
 _SAMPLE_S = 0.006
-"""Per sample at speed 1: far above the real cost, so that the emulated devices set the pace even on two cores."""
+"""Time per sample at speed 1: far above the real cost, so that the emulated devices set the pace even on two cores."""
 
 
 def make_parser() -> argparse.ArgumentParser:

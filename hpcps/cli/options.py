@@ -107,7 +107,7 @@ class Request:
         variables: what the ranks get in their environment.
         may_overcommit: the ranks may exceed the tasks of a Slurm job, which for torchrun has one per node.
         defaults: settings that the launch has given other defaults.
-        nodes: those of the enclosing Slurm job.
+        nodes: the nodes of the enclosing Slurm job.
         hosts: all that the job may use, spare ones included; empty if only the launcher knows them.
         min_hosts: the fewest hosts with workers, by ``--nnodes``; 0 if not given.
         layout: the hosts of the ranks; None: the endpoints or the launcher decide.

@@ -164,7 +164,7 @@ class Accumulator:
         read-only. Otherwise the result is valid until the next `flush`, which `add` may call.
 
         Args:
-            total_weight: at least the smallest normal number of the dtype.
+            total_weight: the sum of the weights, at least the smallest normal number of the dtype.
 
         Raises:
             ProtocolError: nothing was added, or the total weight is out of range; the sum is unchanged.

@@ -57,7 +57,7 @@ class ErrorFeedback:
         Args:
             spec: the codec; a lossless one sends the whole residual.
             gradient: has the shard's size and dtype.
-            out: at least ``spec.wire_bytes`` long.
+            out: the payload buffer, at least ``spec.wire_bytes`` long.
 
         Returns: the payload size in bytes, and the number of non-finite elements.
         """

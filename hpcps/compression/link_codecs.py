@@ -34,7 +34,7 @@ class LinkFacts:
     Args:
         hosts: the worker nodes, then the server hosts.
         others: volume of the gradient; its payload sizes cover only tensors with a fixed codec.
-        candidates: in order of preference.
+        candidates: the codecs, in order of preference.
         backlog: for each time at which chunks became ready, the seconds until the end of backward and the fraction of
             the gradient still unsent.
         compute_s: step time without the wait for the exchange.

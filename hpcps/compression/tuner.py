@@ -94,7 +94,7 @@ class CodecTuner:
         """Choose a codec, which becomes `current`.
 
         Args:
-            candidates: in order of preference; one is ``none``.
+            candidates: the codecs, in order of preference; one is ``none``.
             predict: the link's model.
             step: the current step, non-decreasing.
             compute_s: step time without the wait for the exchange.

@@ -49,7 +49,7 @@ class Leases:
         self._first_short_step = config.capacity.settle_steps + SHORT_LEASE_STEPS
         self._phases = {rank: index for index, rank in enumerate(workers)}
         self._previous: dict[int, tuple[int, int, int, float]] = {}
-        """Of each worker's previous request: the loader, the epoch, the finished batches, and the time."""
+        """Each worker's previous request: the loader, the epoch, the finished batches, and the time."""
         self._caps: dict[int, int] = {}
         self._paused_until = 0
 

@@ -38,7 +38,7 @@ class SizeLimits:
         self._workers = tuple(workers)
         self._reported: dict[int, _Reported] = {}
         self._fields: dict[int, tuple[int, bool, int, float]] = {}
-        """Those of each worker's latest request, as it sent them."""
+        """The limit fields of each worker's latest request, as it sent them."""
         self._unreported = _Reported()
         """Assumed for a worker until its first request: the strictest limits of those that have reported."""
         self._costly: set[int] = set()

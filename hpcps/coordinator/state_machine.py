@@ -452,7 +452,7 @@ class Coordinator:
         }
 
     def _early_facts(self, loader: Loader) -> dict[int, WorkerFacts] | None:
-        """Those facts from the first few steps, for batch sizes in proportion to the speeds."""
+        """The workers' facts from the first few steps, for batch sizes in proportion to the speeds."""
         early = self._sizer.warmup.estimate(is_bound=self._regrouping.may_split_at_uplink)
         if early is None:
             return None

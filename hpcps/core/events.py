@@ -273,7 +273,7 @@ class StepEvent(Event, frozen=True, kw_only=True):
         pull_bytes: the corresponding bytes received.
         raw_bytes: uncompressed size of the pushes.
         num_rows: distinct embedding rows looked up per batch.
-        num_kept_rows: those that were in the worker's row cache.
+        num_kept_rows: the looked-up rows that were in the worker's row cache.
         rows_wait_s: the part of ``wait_s`` spent waiting for rows.
     """
 
@@ -364,7 +364,7 @@ class ScriptEvent(Event, frozen=True, kw_only=True):
     """A decision about a DDP script: which loader is balanced, or how its loss is weighted.
 
     Args:
-        text: for the user.
+        text: the message for the user.
         warning: what it warns of, such as `BY_COUNT`; empty if it is no warning.
     """
 

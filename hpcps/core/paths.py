@@ -17,7 +17,7 @@ def absolute_path(path: str | os.PathLike[str], base: str = "") -> str:
     """Expand ``~`` and make a path absolute, without resolving links. An empty path stays empty.
 
     Args:
-        path: as the user wrote it.
+        path: the path as the user wrote it.
         base: the directory that it is relative to; empty: the current one.
     """
     text = os.fspath(path)

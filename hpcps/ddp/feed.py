@@ -26,7 +26,7 @@ class AssignmentClient:
     """One worker's requests. All workers must make the same calls.
 
     Attributes:
-        shape: of the latest batch; None before the first.
+        shape: the loader size of the latest batch; None before the first.
     """
 
     def __init__(self, loop: TrainingLoop) -> None:

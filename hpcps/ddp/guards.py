@@ -30,7 +30,7 @@ _FIRST_CHECKS = 8
 _CHECK_INTERVAL = 64
 """The first uneven steps are all checked for drift, and then one in so many."""
 _DRIFT_FRAC = 0.01
-"""Of the distance that the parameters have moved; unlike devices round an update differently, but far less."""
+"""Allowed drift, as a fraction of the parameters' movement; heterogeneous devices round differently by far less."""
 
 
 def check_lengths(digests: Floats) -> None:

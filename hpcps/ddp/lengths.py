@@ -42,7 +42,7 @@ class LengthCut:
         size.
 
         Args:
-            lengths: of the samples in each of torchrun's batches.
+            lengths: the lengths of the samples in each of torchrun's batches.
             partition: local batch sizes in proportion to the workers' speeds.
             least: rows of every worker.
         """

@@ -76,9 +76,9 @@ class ScriptLoader:
         loaders: all of this worker.
         dataset: the loader's.
         child_context: how a child process that reads the dataset is started.
-        num_batches: per epoch; 0 if unknown.
+        num_batches: batches per epoch; 0 if unknown.
         global_batch: samples of its first global batch, once the workers have compared their loaders; 0 before.
-        partition: for the passes that begin from now on; empty: even.
+        partition: the local batch sizes for the passes that begin from now on; empty: even.
         is_reproduced: all replays of its sampler have reproduced this worker's own batches.
         is_batch_first: the first dimension of the model's input has always been the local batch size.
         has_repeats: two forward passes have followed each other without a draw.
@@ -87,7 +87,7 @@ class ScriptLoader:
         is_uniform: all their samples have had the same number of input elements.
         by_length: the rules if its batches are cut by length as well as speed.
         veto: a reason to keep it even that this worker has found.
-        node_counts: of its latest batches, if they are graphs.
+        node_counts: the node counts of its latest batches, if they are graphs.
     """
 
     is_stream = False
@@ -155,7 +155,7 @@ class Schedule:
     They share it because one worker may have an extra pass, for example to look at a batch.
 
     Attributes:
-        number: of agreements before they began, which is the same on all workers.
+        number: the number of agreements before they began, which is the same on all workers.
         num_drawn: the most batches that one of them has drawn, including prefetched ones.
     """
 
@@ -192,7 +192,7 @@ class LoaderPass:
         first: its first batch.
         order: a digest of its first global batch that was cut unevenly; 0 before that.
         pending: the local sizes of the batches that no forward pass has been matched to.
-        parts: those batches.
+        parts: the batches that no forward pass has been matched to.
         sizes: all local sizes so far, with the latest share of each.
         num_trained: its batches on which the workers have agreed.
         is_closed: the script has dropped it before its end.
@@ -224,8 +224,8 @@ class Match(NamedTuple):
         is_new: False for a further forward pass on the same batch.
         share: the size divided by the mean size of all workers.
         is_uneven: the batch was cut by a partition. All workers agree on this, also one whose share is 1.
-        indices: of its samples, if it is new and its pass is known.
-        digest: of its number, above 32 bits, and of the lengths in its global batch; 0 unless they were read.
+        indices: the dataset indices of its samples, if it is new and its pass is known.
+        digest: a digest of its number, above 32 bits, and of the lengths in its global batch; 0 unless they were read.
     """
 
     source: LoaderPass | None
@@ -246,7 +246,7 @@ class Loaders:
             thread.
         skips: notices uneven batches that are never trained on.
         min_batch_size: no worker gets fewer samples.
-        num_agreements: of the workers so far (``balancer.py``).
+        num_agreements: the number of the workers' agreements so far (``balancer.py``).
         num_draws: batches that were read with gradients enabled.
     """
 

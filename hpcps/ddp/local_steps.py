@@ -40,7 +40,7 @@ class LocalSteps:
     """The local steps of one worker. In sync mode it does nothing.
 
     Args:
-        loop: this worker's.
+        loop: this worker's training loop.
         notices: what the user is told.
         before_regroup: completes what the workers have begun in the old groups.
     """

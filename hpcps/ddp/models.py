@@ -44,7 +44,7 @@ class ModelState:
     """The state of one model.
 
     Attributes:
-        params: those that are reduced, by name.
+        params: the parameters that are reduced, by name.
         reduction: None while the library's own is used.
         is_started: it has had a training forward pass.
         is_running: one is running now.
@@ -72,7 +72,7 @@ class Models:
     """The models of one worker. The exchange serves one of them at a time.
 
     Attributes:
-        states: of the models that the script still holds.
+        states: the states of the models that the script still holds.
     """
 
     def __init__(self, worker: WorkerContext, notices: Notices) -> None:
@@ -108,7 +108,7 @@ class Models:
         """Choose how a model's gradients are reduced. Collective over the workers.
 
         Args:
-            model: at its first training forward pass.
+            model: the model, at its first training forward pass.
             needs_torch: why it must keep its own reduction, or "".
         """
         state = self.states[model]

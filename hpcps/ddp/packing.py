@@ -35,7 +35,7 @@ class Packed:
     """A batch that is ready to be written. It refers to the batch's tensors, and copies nothing yet.
 
     Attributes:
-        num_bytes: on the wire.
+        num_bytes: its size on the wire.
     """
 
     def __init__(self, tree: bytes, tensors: list[torch.Tensor]) -> None:

@@ -27,7 +27,7 @@ __all__ = ["Pauses"]
 _LAST = 1 << 40
 """Behind all counts of calls."""
 _NUM_FRAMES = 24
-"""Of the stack that identifies a call."""
+"""Number of stack frames that identify a call."""
 _MERGE_WAIT_S = 60.0
 _MERGE_WAIT_PERIODS = 2
 """A reader waits for the other workers this long, and so many periods in addition: a slower group may be that far

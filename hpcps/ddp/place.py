@@ -19,10 +19,11 @@ class MicroBatchSlot(Protocol):
     Attributes:
         step: the same object for all micro-batches of a step.
         size: its samples.
-        step_samples: of all the worker's micro-batches in the step.
-        done_samples: of those up to and including this one.
+        step_samples: samples of all the worker's micro-batches in the step.
+        done_samples: samples of its micro-batches up to and including this one.
         is_last: its backward pass reduces the gradient.
-        shape: of the step of all workers; None while it is undecided whether the loader will be cut instead.
+        shape: the loader size of the step of all workers; None while it is undecided whether the loader will be cut
+            instead.
     """
 
     step: object

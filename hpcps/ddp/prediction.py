@@ -33,7 +33,7 @@ class Prediction:
         self._by_samples: dict[int, bool] = {}
         """By the key of a part: whether it is weighted by samples."""
         self._num_confirmed = {False: 0, True: 0}
-        """Of even and of uneven batches."""
+        """The number of confirmed predictions, for even and for uneven batches."""
 
     def is_used(self, *, is_uneven: bool) -> bool:
         """Return whether the weights of a batch are predicted."""

@@ -108,7 +108,7 @@ class Reduction:
 
     Args:
         client: this worker's client.
-        names: of the parameters that DDP would reduce.
+        names: the names of the parameters that DDP would reduce.
         reducer: sums their gradients over this worker's group.
     """
 

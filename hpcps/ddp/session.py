@@ -91,7 +91,7 @@ class Session(LoopHooks):
         self._weights: list[RemovableHandle] = []
         self._place: MicroBatchSlot | None = None
         self._step: object = None
-        """Of the last micro-batch that had a training forward pass."""
+        """The step of the last micro-batch that had a training forward pass."""
         job.loop.hooks.append(self)
 
     # --- loaders and models ----------------------------------------------------------------------------
@@ -123,7 +123,7 @@ class Session(LoopHooks):
 
     @property
     def ddp_models(self) -> list[DistributedDataParallel]:
-        """Those that the script holds, oldest first."""
+        """The DDP models that the script holds, oldest first."""
         return [each for each in self._models.states if isinstance(each, DistributedDataParallel)]
 
     @property

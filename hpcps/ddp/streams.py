@@ -137,7 +137,7 @@ class RowPass:
         self._num_replaced = 0
         """Trained batches that a draw has followed."""
         self._has_ended = False
-        """On some worker."""
+        """Whether the stream has ended on some worker."""
         self._moved_s = 0.0
         self._net_gains_s: list[float] = []
 

@@ -74,8 +74,9 @@ class Timing:
         """Run before the first forward pass on a batch, and before the first one after each backward pass.
 
         Args:
-            batch: for a step of whole micro-batches, the step, whose first one is taken to have the mean size.
-            inputs: of the model.
+            batch: the batch or, for a step of whole micro-batches, the step, whose first one is taken to have the mean
+                size.
+            inputs: the inputs of the model.
             micro_batch: the size of those micro-batches; 0 for an ordinary batch.
         """
         size = batch.size

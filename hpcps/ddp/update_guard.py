@@ -31,7 +31,7 @@ _CHECK_INTERVAL = 64
 """The first uneven steps are all checked, and then one in so many."""
 _NUM_ELEMS = 4096
 _ROUNDING_FRAC = 0.02
-"""Of a factor that is measured on 16-bit gradients."""
+"""Relative error of a factor that is measured on 16-bit gradients."""
 _MIN_SPREAD_FRAC = 0.1
 """Batch sizes that differ by less cannot tell a factor that follows them from a constant."""
 
@@ -45,7 +45,7 @@ class UpdateGuard(DriftGuard):
         self._num_updates = 0
         self._num_uneven_updates = 0
         self._is_uneven: bool | None = None
-        """Of the batch whose gradients await an update; None: there is none."""
+        """Whether the batch whose gradients await an update is uneven; None: there is none."""
         self._reduced: tuple[Match, list[torch.Tensor]] | None = None
         self._record: list[Any] = []
         self._has_own_rates = False

@@ -26,7 +26,7 @@ __all__ = ["NUM_FACTS", "Floats", "Part", "Weight", "describe", "facts_of", "has
 Floats = npt.NDArray[np.float64]
 
 NUM_FACTS = 4
-"""Per part: its key, what its mean is over, its divisor and its multiplier."""
+"""Numbers per part: its key, what its mean is over, its divisor and its multiplier."""
 _SAME_FRAC = 1e-5
 """Relative difference below which two float32 constants count as equal."""
 
@@ -38,7 +38,7 @@ class Part:
     Args:
         key: equal for the corresponding part on other workers and batches; never 0.
         count: what its terms are a mean over.
-        terms: at least one.
+        terms: one or more terms of the loss.
     """
 
     key: int
@@ -50,7 +50,7 @@ class Weight(NamedTuple):
     """The factor of a part's gradient on each worker.
 
     Args:
-        factors: by worker.
+        factors: the factor of each worker.
         is_by_count: they follow neither the samples nor torchrun's equal weights.
         is_known: False if the constants of the part differ between workers in a way that no weight explains.
     """
@@ -90,7 +90,7 @@ def weigh(part: Part, facts: Floats, *, samples: Floats, keeps_multiplier: bool 
     """Return the weight of a part.
 
     Args:
-        part: this worker's.
+        part: this worker's part of the loss.
         facts: its `facts_of` on all workers, shape [workers, NUM_FACTS]; zeros for a worker whose loss lacks it.
         samples: the local batch size of each worker.
         keeps_multiplier: the multiplier is known not to follow the batch size.

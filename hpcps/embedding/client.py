@@ -103,7 +103,7 @@ class RowClient:
         """Request rows and return the request number.
 
         Args:
-            ids: by table number.
+            ids: the row ids, by table number.
             early: prefetch rows that are needed after future steps; the ids of each table must be sorted.
             exact: bypass the tables' codecs.
         """

@@ -110,7 +110,7 @@ def update_rows(
     """Sum the gradients of equal ids in the order given, and update each row once.
 
     Args:
-        table: from `make_table`.
+        table: a table from `make_table`.
         spec: describes the table.
         ids: one array per worker.
         gradients: one flat array per worker, ``spec.dim`` values per id.

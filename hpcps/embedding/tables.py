@@ -61,7 +61,7 @@ class Tables(StepHooks):
         loop: this worker's training loop.
 
     Attributes:
-        gradients: of the rows.
+        gradients: the gradients of the rows.
     """
 
     def __init__(self, tables: Sequence[TrainedTable], steps: Steps, loop: TrainingLoop) -> None:

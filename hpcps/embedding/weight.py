@@ -63,9 +63,9 @@ class TableFacts:
     """What a weight knows about its table.
 
     Args:
-        shape: of the table; None if it accepts any id.
+        shape: the shape of the table; None if it accepts any id.
         has_std: the script has chosen the initial values through ``std=``.
-        name: in the model, once the table has joined a job.
+        name: the table's name in the model, once the table has joined a job.
         is_live: the weight stands for rows on the servers. That of a copy of the table does not.
         is_pickling: the table is being pickled, which saves its rows.
         warned: the warnings so far.

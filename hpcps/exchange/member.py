@@ -53,7 +53,7 @@ class Batch:
     Args:
         stop: all chunks below this number are ready.
         is_on_host: returns whether the device has copied them to the host; None if they are on the host already.
-        payloads: for the chunks that were encoded on a device.
+        payloads: the payloads for the chunks that were encoded on a device.
         on_device: by number, the chunks of a collective plan that MPI sums in device memory.
     """
 

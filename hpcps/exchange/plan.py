@@ -52,7 +52,7 @@ class ExchangePlan(msgspec.Struct, frozen=True, kw_only=True):
     Args:
         nodes: world ranks of the workers of each node, ascending.
         segments: the gradient.
-        chunks: in send order.
+        chunks: the chunks, in send order.
         in_flight_bytes: limit on the writes in flight, by world rank.
         error_feedback: each sender adds the previous step's compression error to a chunk.
         checksum: payloads carry a checksum.

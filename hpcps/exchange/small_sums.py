@@ -29,7 +29,7 @@ class SmallSums:
     Args:
         transport: this rank's transport.
         members: world ranks, ascending.
-        tag: of this sequence's messages.
+        tag: the tag of this sequence's messages.
     """
 
     def __init__(self, transport: Transport, members: Sequence[int], *, tag: Tag) -> None:

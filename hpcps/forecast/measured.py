@@ -42,7 +42,7 @@ class Measured:
         jitter_frac: standard deviation of a step's compute time between stalls, relative to its mean.
         exchange_factor: measured time of the reduction over the time that the links need.
         network: the hosts, those with workers first, and their rates; no rates if all ranks share one host.
-        num_servers: of the job.
+        num_servers: the number of servers of the job.
         server_bytes_per_s: throughput of one server's optimizer; 0: not measured.
         model_bytes: size of the dense gradient.
         global_batch: samples of a step.

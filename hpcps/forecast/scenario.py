@@ -43,7 +43,7 @@ class Scenario:
         global_batch: samples of a step.
         caps: the largest local batch size by world rank, where one is known.
         ddp_bucket_bytes: DDP sums its last bucket after backward.
-        codec: of hpcps; set it with `with_codec`.
+        codec: the codec of hpcps; set it with `with_codec`.
         is_ddp: the script was written for torchrun, so async mode is not available.
         notes: what the user should know about the inputs.
     """
@@ -116,9 +116,9 @@ class Outlook:
     """What one mode achieves.
 
     Args:
-        seconds: of a global batch.
+        seconds: the time of a global batch.
         num_groups: its sync groups.
-        period: of their local steps; 0: none.
+        period: the period of their local steps; 0: none.
         step_factor: its steps to a loss over those of sync mode.
     """
 

@@ -65,7 +65,8 @@ class Kernels(Protocol):
         Args:
             codec: the payload's codec.
             payload: exactly the payload's bytes.
-            out: as long as the encoded array; float32, the encoded dtype for none, or either dtype for fp32.
+            out: the result, as long as the encoded array; float32, the encoded dtype for none, or either dtype for
+                fp32.
 
         Raises:
             TypeError: wrong array type.
@@ -88,7 +89,7 @@ class Kernels(Protocol):
 
         Args:
             acc: updated in place; float32, or float64 for none and fp32.
-            payloads: at least one; each encodes as many elements as acc has.
+            payloads: one or more payloads; each encodes as many elements as acc has.
             codecs: one per payload.
             weights: one per payload.
             assign: overwrite acc instead of adding to it.
@@ -116,8 +117,8 @@ class Kernels(Protocol):
         """Look up ids in a sorted array.
 
         Args:
-            known: in ascending order.
-            ids: in any order; ascending is fastest.
+            known: the ids to search, in ascending order.
+            ids: the ids to find, in any order; ascending is fastest.
             places: receives the index of each id in ``known``, or -1.
 
         Raises:

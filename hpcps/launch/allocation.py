@@ -30,7 +30,7 @@ class Node:
         component: its component in a heterogeneous job.
         num_tasks: the job's tasks on it; 1 if the user gave no count.
         num_gpus: the job's GPUs on it.
-        gpus_per_task: as the user requested; 0 if not given.
+        gpus_per_task: GPUs per task, as the user requested; 0 if not given.
     """
 
     name: str

@@ -20,7 +20,7 @@ def descriptors_needed(*, world_size: int, num_local: int, is_first_server: bool
 
     Args:
         world_size: ranks of the job.
-        num_local: those on this rank's host.
+        num_local: ranks on this rank's host.
         is_first_server: the rank runs the failure detector, with a connection to every rank.
         uses_sockets: MPI runs over TCP, and may connect this rank to any on another host.
     """

@@ -151,7 +151,7 @@ class HostMonitor:
         return {host: each.hostname for host, each in self._sentinels.items() if each.hostname}
 
     def silent(self, hosts: Collection[str]) -> list[str]:
-        """Those that have stopped responding. A sentinel that has never started says nothing about its host."""
+        """The hosts that have stopped responding. A sentinel that has never started says nothing about its host."""
         watched = ((host, self._sentinels.get(host)) for host in hosts)
         return [host for host, each in watched if each is not None and each.hostname and each.num_missed > self._limit]
 

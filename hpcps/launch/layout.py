@@ -64,8 +64,8 @@ def gpu_layout(nodes: Sequence[Node], *, num_servers: int, num_workers: int = 0)
     """One worker per GPU. Tasks of nodes without a GPU serve, and missing servers are further ranks on the GPU nodes.
 
     Args:
-        nodes: those of a Slurm job.
-        num_servers: at least 1.
+        nodes: the nodes of a Slurm job.
+        num_servers: the number of servers, at least 1.
         num_workers: the number that the user asked for; 0: any.
 
     Returns: None if the job has no GPU, or if its counts show that the user wants workers to share GPUs, to have

@@ -16,7 +16,7 @@ from hpcps.errors import ConfigError
 __all__ = ["JobSpec", "asks_for_gpus", "cpu_flags", "doubts_about", "has_task_count", "script_of"]
 
 _CPUS_PER_GPU = 4
-"""For the script, the progress thread and two DataLoader workers. Slurm's default is one CPU per task."""
+"""CPUs for the script, the progress thread and two DataLoader workers. Slurm's default is one CPU per task."""
 _CPU_FLAGS = ("--cpus-per-", "--exclusive", "--mincpus", "--tres-per-task", "--ntasks-per-gpu", "--overcommit")
 _UNPRINTABLE = re.compile("[\x00-\x08\x0a-\x1f\x7f\x85\u2028\u2029\ud800-\udfff]")
 """Line breaks, other control characters except the tab, and bytes that are not text."""

@@ -35,7 +35,7 @@ class Component:
 
     Args:
         num_tasks: its number of ranks; one per node if the user gave none.
-        cpus_per_task: as the user requested; 0 if not given.
+        cpus_per_task: CPUs per task, as the user requested; 0 if not given.
     """
 
     num_tasks: int

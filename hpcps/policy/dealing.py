@@ -100,8 +100,8 @@ def deal(seconds: Floats, owners: Ints, *, max_counts: Ints) -> Ints:
     """Return the worker that runs each batch. Every worker keeps at least one.
 
     Args:
-        seconds: of each batch on each worker, its transfer included, shape [workers, batches]; infinite where it
-            cannot run.
+        seconds: the time of each batch on each worker, its transfer included, shape [workers, batches]; infinite where
+            it cannot run.
         owners: the worker that has drawn each batch.
         max_counts: no worker receives a batch beyond this many.
     """

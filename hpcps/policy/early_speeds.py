@@ -39,7 +39,7 @@ class EarlySpeeds:
     """A provisional estimate for all workers.
 
     Args:
-        fits: in rank order, without a fixed cost.
+        fits: the workers' fits in rank order, without a fixed cost.
         num_steps: the fewest steps behind one of them.
         noise_frac: a smaller predicted gain may be noise.
     """
@@ -60,7 +60,7 @@ def estimate_early(steps: Sequence[Sequence[TimedStep]], *, is_bound: bool = Fal
     Start-up and stalls only lengthen a step, so speed and noise both come from the faster half of the steps.
 
     Args:
-        steps: of each worker.
+        steps: the recent steps of each worker.
         is_bound: an upper bound on the step times is enough, which a single step gives.
     """
     num_steps = min(map(len, steps))

@@ -100,9 +100,9 @@ class FitPaddedMemory:
         """Return the cap. A size that has already run may exceed it, because its batches may have been narrow.
 
         Args:
-            peaks: at least one.
+            peaks: one or more measured batches.
             total_bytes: memory available to this process.
-            max_width: of any later batch.
+            max_width: an upper bound on the width of any later batch.
             even_size: the script's own batch size, which is the lowest cap.
         """
         fixed, power = _fit_peaks(peaks)

@@ -56,7 +56,7 @@ class MicroBatchSearch:
         Args:
             ran: samples of the largest of them.
             local_batch: samples of all of them; the size does not grow beyond that.
-            resident_bytes: in use before them: parameters, optimizer state and gradient buffers.
+            resident_bytes: memory in use before them: parameters, optimizer state and gradient buffers.
             peak_bytes: the most that was in use during them.
             total_bytes: available to the process.
         """

@@ -112,7 +112,7 @@ class Partition:
             caps: maximum size per worker, 0: none; empty: no caps. ``partition.max_batch_size`` also applies.
             least: minimum size that the model needs. ``partition.min_batch_size`` also applies.
             dead_band_frac: the sizes are kept if the worst-case gain is below this fraction of the finish time.
-            multiples: to which the sizes are rounded; current sizes that could be rounded are not kept.
+            multiples: the multiples to round the sizes to; current sizes that could be rounded are not kept.
 
         Returns:
             Sizes in the order of ``fits``; they sum to ``total``.
@@ -246,7 +246,7 @@ def warmup_batch_sizes(
 
     Args:
         total: global batch size, 0 or more.
-        num_workers: at least 1.
+        num_workers: the number of workers, at least 1.
         step: step number, from 0.
         max_batch_size: maximum local batch size; 0: no cap.
         caps: maximum size per worker, 0: none; empty: no caps. The other workers take the excess.

@@ -86,7 +86,7 @@ class PlaceShards:
         S. Sahni, SIAM J. Comput. 6 (1977): within a factor of 2 of the optimum, in practice much closer.
 
     Args:
-        num_servers: at least 1; may exceed the number of shards.
+        num_servers: the number of servers, at least 1; may exceed the number of shards.
         shard_bytes: maximum shard size, at least one element.
         rates: each server's bytes per second, above 0; rates within a factor of 1.25 count as equal. Empty: all equal.
         servers: the servers that hold unpinned shards; empty: all.

@@ -143,7 +143,7 @@ class FewShapes:
             fits: step time model of each worker.
             wanted: the best sizes if shapes were free.
             current: the sizes in use; empty: this is the first split.
-            shapes: of each worker.
+            shapes: the known sizes of each worker.
             high: maximum size of each worker. It takes precedence over the cost of a shape.
             step: global batches so far; the run is assumed to last at least as long again.
             waited_steps: steps for which new sizes have been wanted.

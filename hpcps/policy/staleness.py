@@ -40,7 +40,7 @@ class StalenessPolicy:
         """Accept or reject a push, and compute its factor.
 
         Args:
-            staleness: in versions, 0 or more.
+            staleness: the push's staleness in versions, 0 or more.
             usual: the usual staleness of pushes to this shard.
 
         Raises:

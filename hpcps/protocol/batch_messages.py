@@ -156,7 +156,7 @@ class BatchAssignment(ControlMessage):
         checkpoint_location: directory to save a checkpoint to before this batch; empty: no checkpoint.
         exits: the job exits after that checkpoint.
         lease: the worker's slices of the following batches, which need no requests and get no assignments.
-        period: of the grouping's local steps; 0: none.
+        period: the period of the grouping's local steps; 0: none.
         group_runs: replaces ``groups`` on the wire; see `hpcps.protocol.group_runs`.
     """
 
@@ -305,7 +305,7 @@ class RowMigrationRequest(ControlMessage):
     Args:
         rank: world rank of the worker.
         generation: generation of the current grouping.
-        reason: for the log.
+        reason: the text for the log.
     """
 
     rank: int

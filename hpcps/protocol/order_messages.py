@@ -43,7 +43,7 @@ class OrderDigest(ControlMessage):
         loader: index of the loader.
         epoch: the epoch, from 0.
         first: index of the first of these batches.
-        digest: of their sizes and sample indices.
+        digest: a digest of their sizes and sample indices.
     """
 
     rank: int

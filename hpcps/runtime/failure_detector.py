@@ -222,7 +222,7 @@ class _Monitor:
         self._is_aborting = False
         """A rank was lost, and the launcher's signals to the others are only the consequence."""
         self._notes = b""
-        """Those that were broadcast, for ranks that connect later."""
+        """The notes that were broadcast, for ranks that connect later."""
 
     def start(self, job: JobHooks) -> None:
         """Start the monitor thread."""

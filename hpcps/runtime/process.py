@@ -45,7 +45,7 @@ class ProcessState:
         detector: the failure detector; None if there are no other ranks, or it could not connect.
         shutdown: this rank's part in ending the job; None without a detector, and if signals request checkpoints.
         at_disconnect: what is closed together with the channel.
-        script_connections: those of a DDP script that has other ranks.
+        script_connections: the connections of a DDP script that has other ranks.
         has_joined: this process has been part of a job.
         is_exiting: Python's exit handlers run, or have run.
         servers_exited: the server processes exit with the current job, so no other job can follow.

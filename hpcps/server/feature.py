@@ -31,8 +31,8 @@ class Handlers:
     """The message handlers of one server. A later registration replaces an earlier one.
 
     Attributes:
-        control: by type of control message.
-        bulk: by kind of bulk message.
+        control: the handlers, by type of control message.
+        bulk: the handlers, by kind of bulk message.
     """
 
     def __init__(self) -> None:

@@ -122,7 +122,7 @@ class Diagnosis:
         s_star: step time with equal batch sizes over that with optimal ones, from the workers' speeds.
         workers: typical steps, in rank order.
         busy_frac: utilization of each server, by index.
-        findings: by decreasing loss, with pauses last; never empty.
+        findings: the causes, by decreasing loss, with pauses last; never empty.
     """
 
     samples_per_s: float

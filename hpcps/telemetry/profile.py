@@ -61,7 +61,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         version: format version.
         s_star: maximum speedup from balancing.
         model_bytes: size of the dense trainable parameters.
-        ranks: in rank order.
+        ranks: the ranks' profiles, in rank order.
         links: each host's link to the first server.
     """
 

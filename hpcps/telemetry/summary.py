@@ -37,7 +37,8 @@ class RunSummary:
         num_steps: steps in the steady state, summed over workers.
         before: each worker's median times in its timed steps before balancing, in rank order.
         after: each worker's median times in the steady state, in rank order.
-        staleness_mean: in versions; over pushes if the servers report it, otherwise over worker steps.
+        staleness_mean: the mean staleness in versions; over pushes if the servers report it, otherwise over worker
+            steps.
         staleness_max: maximum staleness, in versions.
     """
 

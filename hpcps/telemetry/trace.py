@@ -32,7 +32,7 @@ class Trace:
     """A timeline.
 
     Args:
-        events: in the Trace Event Format.
+        events: the events, in the Trace Event Format.
         clocks: clock offsets of its ranks.
         seconds: its duration.
     """

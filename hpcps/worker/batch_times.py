@@ -37,9 +37,9 @@ class TimedBatch:
         before: the size of the previous batch, and the work between that one's gradients and this batch.
         count: its samples.
         cost: their work, in units of a mean sample.
-        features: from which costs are learned, if any.
+        features: the features from which costs are learned, if any.
         size: the size that determines its shapes, or 0.
-        num_elems: of its inputs, padding included; 0: unknown.
+        num_elems: elements of its inputs, padding included; 0: unknown.
         is_sorted: it is cut by length, so its elements are its work, and its samples say little.
         discount_s: host time that hpcps itself spent in it.
         begins_step: it is the first of a step.
@@ -83,7 +83,7 @@ class BatchTimes:
         self._unread: list[TimedBatch] = []
         self._unreported: list[TimedBatch] = []
         self._overhead_s: deque[tuple[int, float]] = deque(maxlen=_OVERHEAD_STEPS)
-        """Of recent steps, the local batch size and the time per sample after the gradients: logging and so on."""
+        """For each recent step, the local batch size and the time per sample after the gradients: logging and so on."""
         self._open_overhead_s: list[tuple[int, float]] = []
         """The size of each batch since the last step and all of that time, which only for the last includes a step."""
 

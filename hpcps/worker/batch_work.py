@@ -49,7 +49,7 @@ class SampleSelector:
 
         Args:
             assignment: describes the group's batch.
-            costs: of each sample of that batch, shape [group_count].
+            costs: the cost of each sample of that batch, shape [group_count].
         """
         chosen = self._policy.decide(costs, assignment.fixed_s, assignment.unit_s, caps=assignment.caps)
         return dataclasses.replace(

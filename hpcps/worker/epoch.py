@@ -23,7 +23,7 @@ class Epoch(Generic[Work]):
 
     Args:
         loader: index of the loader.
-        number: of the epoch, from 0.
+        number: the number of the epoch, from 0.
         trains: False for evaluation.
         lookahead: batches that are read, e.g. by DataLoader workers, before the first one is yielded.
         first_index: its batches that an earlier attempt has trained on; the counts exclude them.
@@ -38,7 +38,7 @@ class Epoch(Generic[Work]):
         lease: the latest assignment that covers following batches too.
         unreported_done: ``num_done`` at the latest request, if the lease made that unnecessary.
         reports_all: the coordinator wants every request, also within the lease.
-        leave_index: of the request with which the worker left the epoch.
+        leave_index: the index of the request with which the worker left the epoch.
     """
 
     loader: int

@@ -65,7 +65,7 @@ class LossReport(NamedTuple):
         misfit: the logarithm of the weight that its last loss needs over the weight that it got; NaN if it has none.
             The group's gradient is exact if this is the same on all members.
         count_value: the tensor by which the script divided a sum; 0 if there is none.
-        num_elems: of that sum.
+        num_elems: elements of that sum.
         samples: the local batch size.
     """
 

@@ -78,8 +78,8 @@ class _Schedule:
     """The shards of one optimizer.
 
     Args:
-        keys: in the order of their turns.
-        num_steps: of the group.
+        keys: the shards' keys, in the order of their turns.
+        num_steps: steps of the group.
         pending: the key and the step of each push whose response is not merged, oldest first.
         num_merged: responses so far.
         is_flushed: no step has followed the last flush.
@@ -99,7 +99,7 @@ class Merger:
 
     Args:
         client: this worker's client.
-        parameters: those of the shard layout.
+        parameters: the parameters of the shard layout.
         num_optimizers: each has its own schedule.
     """
 

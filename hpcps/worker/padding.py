@@ -16,7 +16,7 @@ _TAIL_DEVIATIONS = 6.0
 """With lognormal lengths, the longest of a million samples is 5.7 standard deviations above the mean batch of 8."""
 
 _PRIOR_DEVIATION = 0.4
-"""Of the logarithm of widths. It counts as two batches, because the first ones may be alike by chance."""
+"""Prior standard deviation of the log width. It counts as two batches, as the first ones may be alike by chance."""
 
 _NUM_TOP_WIDTHS = 4
 _MIN_TRUNCATED = 5

@@ -26,7 +26,7 @@ class StepMetrics:
     """Timings and counters of one worker.
 
     Args:
-        client: this worker's.
+        client: this worker's client.
         events: receives the step events.
         batch: the batch that is being timed.
         num_servers: servers whose links are monitored.
@@ -75,7 +75,7 @@ class StepMetrics:
         self._busy = Stopwatch()
         """Time since the last gradient, without the waits for other ranks."""
         self._waits: list[Span] = []
-        """Those waits, up to each gradient of the step."""
+        """The waits for other ranks, up to each gradient of the step."""
         self._wait_began_s = 0.0
         self._is_first_batch = True
         self._last_count = 0
@@ -133,7 +133,7 @@ class StepMetrics:
 
         Args:
             fetch_s: the time that reading it took.
-            num_elems: of the model's inputs, padding included; 0: unknown.
+            num_elems: elements of the model's inputs, padding included; 0: unknown.
             even_size: with ``num_elems``, the size that the batch would have without balancing.
         """
         assignment = self._batch.assignment
@@ -268,7 +268,7 @@ class StepMetrics:
 
         Args:
             optimizer_index: the optimizer that stepped.
-            num_optimizers: of the job.
+            num_optimizers: the number of optimizers of the job.
             waited_s: time that the worker waited for other ranks.
             exchange_s: the part of it from the push to the end of the pull.
             staleness: versions that the model is behind.

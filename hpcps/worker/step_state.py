@@ -133,9 +133,9 @@ class _Gradient:
     Args:
         present: per parameter, whether this worker has a gradient.
         computed: this worker contributes.
-        weight: of its contribution.
+        weight: the weight of its contribution.
         group_weight: the group's samples in the accumulated batches.
-        first_batch_id: of the first of those batches.
+        first_batch_id: the id of the first of those batches.
         micro: the micro-batch of the last backward pass, if it had one.
         is_custom: the script has set the weight of that pass.
         scale: the factor for the gradients of the last backward pass.
@@ -171,7 +171,7 @@ class StepState:
         sums_loss: the loss is a sum over samples, not a mean, and so is the gradient.
 
     Attributes:
-        phase: of the gradient.
+        phase: the phase of the gradient.
         gradient: the gradient in progress; only this class writes to it.
         last: the group's last reduction.
         num_gradients: gradients that the script has computed, plus steps without one.
@@ -343,9 +343,9 @@ class StepState:
 
         Args:
             row: extra numbers for the other members; the same length on all.
-            batch_id: of the current batch.
+            batch_id: the id of the current batch.
             member: index of this worker in its group.
-            num_members: of the group.
+            num_members: the size of the group.
             num_shared: how many leading parameters all members are known to train.
         """
         gradient = self.gradient

@@ -48,7 +48,7 @@ class TrainingLoop:
     Attributes:
         worker: the objects that the loop shares with the step.
         stepper: runs the optimizers; None until the script creates one.
-        hooks: of the registered features.
+        hooks: the hooks of the registered features.
         num_epochs: epochs that the script has announced through ``job.epochs``.
         num_loaders: the index of the next loader.
         defer_regrouping: if set, gets the assignments that `adopt` would follow, to change groups at a later point.

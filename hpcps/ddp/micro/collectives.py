@@ -32,7 +32,7 @@ class Collective(NamedTuple):
     """A call of a process group's method.
 
     Args:
-        name: of the method.
+        name: the name of the method.
         group: the process group.
         args: the method's.
         site: the file and line that called for it.

@@ -37,7 +37,7 @@ _UNLIMITED = 1e30
 _TIMED_BYTES = 1 << 18
 """A smaller transfer shows the latency, and not the bandwidth."""
 _OPTIMISM = 0.95
-"""Per step without such a transfer, so that one slow transfer does not end all later ones."""
+"""Decay of the time per byte in each step without such a transfer, so that one slow transfer does not end all."""
 
 
 def features_of(batch: object) -> Floats:
@@ -51,8 +51,8 @@ class Offers:
     """The micro-batches that the workers have drawn for a step.
 
     Attributes:
-        own: this worker's.
-        packed: each of them, or None if it cannot be sent.
+        own: this worker's batches.
+        packed: the packed form of each of them, or None if it cannot be sent.
         heads: each worker's columns.
         extras: each worker's numbers for the caller.
         table: the numbers of all batches, by worker.
@@ -68,7 +68,7 @@ class Offers:
 
     @property
     def num_samples(self) -> int:
-        """Of all workers."""
+        """The number of samples of all workers."""
         return int(self.table[:, _SAMPLES].sum())
 
     @property
@@ -84,7 +84,7 @@ class Hand:
     batches: Iterator[Any]
     sizes: list[int]
     has_moved: bool
-    """On any worker."""
+    """Whether a batch has moved on any worker."""
 
 
 class Dealer:

@@ -92,7 +92,7 @@ class BatchFlow:
         is_late: it begins in the middle of a micro-batch, so what it has not recorded came before any collective.
 
     Attributes:
-        prior_numbers: those that were used before the first collective, and therefore cannot come from one.
+        prior_numbers: the numbers that were used before the first collective, and therefore cannot come from one.
     """
 
     def __init__(self, *, is_late: bool = False) -> None:

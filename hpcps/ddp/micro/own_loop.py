@@ -24,7 +24,7 @@ def run_step(
     """Yield the micro-batches that this worker runs in one step; the gradient is reduced in the last one.
 
     Args:
-        batches: those that it has drawn.
+        batches: the micro-batches that it has drawn.
         model: the model that they train.
         session: None under another launcher, where every worker runs its own batches.
         site: tells a script's loops apart, each of which has its own trial.

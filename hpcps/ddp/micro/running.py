@@ -31,11 +31,11 @@ class Step:
     Attributes:
         group: the model's process group.
         num_drawn: micro-batches that this worker has drawn.
-        num_samples: of those that it runs.
-        shape: of the step of all workers, or None in the first trial.
+        num_samples: samples of the micro-batches that it runs.
+        shape: the loader size of the step of all workers, or None in the first trial.
         trial: collects evidence, if the step is part of one.
         sites: None if the workers run in lockstep; else where collectives are known to allow a local result.
-        batches: those that have begun.
+        batches: the micro-batches that have begun.
         has_synced: the gradient has been reduced.
     """
 
@@ -53,7 +53,7 @@ class MicroBatch:
     """The `MicroBatchSlot` of a micro-batch, and the context in which it runs.
 
     Attributes:
-        work: up to the end of each of its backward passes.
+        work: the timed spans up to the end of each of its backward passes.
         overhead_s: the part of it that hpcps has spent.
         calls: the sites of its collectives before its first backward pass, and after it.
     """

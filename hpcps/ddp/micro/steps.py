@@ -58,8 +58,8 @@ class WholeSteps:
     """The steps of one loop on one worker.
 
     Args:
-        session: this worker's.
-        num_steps: per epoch; 0 if unknown.
+        session: this worker's session.
+        num_steps: steps per epoch; 0 if unknown.
         may_cut: False if the script has asked for batches that keep their size.
 
     Attributes:

@@ -66,7 +66,7 @@ class Trial:
 
     @property
     def digest(self) -> int:
-        """Of the numbers that every loss uses. It must be the same on all workers."""
+        """A digest of the numbers that every loss uses. It must be the same on all workers."""
         return zlib.crc32(repr(sorted(self._constants() - self._neutral)).encode())
 
     def object(self, objection: Objection) -> None:

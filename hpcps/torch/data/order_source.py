@@ -43,7 +43,7 @@ class EpochSampler(Sampler[int]):
     """The default ``sampler`` of a ``DistributedLoader``. It yields the order of the loader's latest epoch.
 
     Attributes:
-        seeds: of that epoch.
+        seeds: the seeds of that epoch.
     """
 
     def __init__(self, num_samples: int, *, shuffle: bool) -> None:
@@ -75,7 +75,7 @@ class OrderSource:
         size: the nominal size of a batch; None: that of a ``BatchSampler``, else of the largest batch.
         min_size: a lower bound on the nominal size, if the sizes may vary.
         entropy: the job's seed and the loader's index.
-        seed: of the script's ``generator``, if it passed one. It does not change the default order.
+        seed: the seed of the script's ``generator``, if it passed one. It does not change the default order.
         reshuffles: the default order changes with the epoch.
         is_restored: tells whether a resumed job restores the state of a sampler or generator.
 

@@ -61,8 +61,8 @@ class JobSplitter:
         job: the job.
         global_batch: the size that local batch sizes are chosen for; None: that of the largest batch.
         train: False for evaluation.
-        seed: of the script's ``generator``, if it passed one.
-        costs: of the dataset's samples, if they differ.
+        seed: the seed of the script's ``generator``, if it passed one.
+        costs: the costs of the dataset's samples, if they differ.
         digest_samples: hashes the dataset; an empty digest is not compared.
 
     Attributes:

@@ -26,7 +26,7 @@ class Stream:
     Args:
         samples: the dataset.
         spare: how many recent samples to keep, for a worker that has none in a batch.
-        seed: for the stream's random numbers, the same on all workers; None with a single worker.
+        seed: the seed for the stream's random numbers, the same on all workers; None with a single worker.
     """
 
     def __init__(self, samples: Iterable[Any], *, spare: int, seed: int | None = None) -> None:

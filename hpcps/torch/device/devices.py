@@ -34,7 +34,7 @@ __all__ = [
 
 _VISIBLE = "CUDA_VISIBLE_DEVICES"
 _USABLE_FRAC = 0.8
-"""Of the free memory; the rest is left for fragmentation."""
+"""The usable fraction of the free memory; the rest is left for fragmentation."""
 _last_peaks: dict[torch.device, int] = {}
 """The peak that `memory_meter` last read before it reset torch's counter."""
 

@@ -59,9 +59,9 @@ class GroupGradients:
         sums_loss: the loss is a sum over samples, not a mean, and so is the gradient.
 
     Attributes:
-        state: of the step. Other objects read it, and report the script's settings and optimizer steps to it.
+        state: the state of the step. Other objects read it, and report the script's settings and optimizer steps to it.
         losses: finds the weight of each backward pass.
-        hooks: of the features that hold further gradients.
+        hooks: the hooks of the features that hold further gradients.
         present: per parameter, whether any member had a gradient in the last reduction.
         waited_s: how long this worker waited for that reduction.
         is_assigned: the last gradient came from `begin_assigned`.
@@ -491,6 +491,6 @@ class _Exposed:
         self.kept: set[int] = set()
         """Parameters whose last group gradient the script had not cleared when this gradient began."""
         self.closed: set[int] = set()
-        """Those of them that this gradient must not add to, because the old and the new part need different weights."""
+        """Kept parameters that this gradient must not add to: the old and the new part need different weights."""
         self.is_restored = False
         """``p.grad`` is from before a batch that all members skipped."""

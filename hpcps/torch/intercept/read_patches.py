@@ -15,7 +15,7 @@ from hpcps.torch.intercept.autograd import uncompiled
 __all__ = ["watch_reads"]
 
 _METHODS = ("state_dict", "load_state_dict", "named_parameters", "train", "_apply", "__reduce_ex__")
-"""Of a module. ``parameters``, ``eval``, ``to``, pickling and ``deepcopy`` call one of them."""
+"""Methods of a module. ``parameters``, ``eval``, ``to``, pickling and ``deepcopy`` call one of them."""
 
 
 class _Watchers(threading.local):

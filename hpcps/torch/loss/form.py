@@ -53,9 +53,9 @@ class LossForm:
     """What the graph of a loss shows.
 
     Args:
-        kind: of the whole loss.
-        terms: those that depend on the batch; none if the kind is unknown.
-        penalties: those that depend on parameters alone.
+        kind: the kind of the whole loss.
+        terms: the terms that depend on the batch; none if the kind is unknown.
+        penalties: the terms that depend on parameters alone.
         is_multiplied: the script multiplies the whole loss by a Python number, which may be its own weight.
         is_times_samples: that number is the local batch size.
     """
@@ -81,7 +81,7 @@ def describe_loss(terms: Sequence[LossTerm], samples: int | None) -> LossForm:
     """Classify a loss.
 
     Args:
-        terms: of the loss.
+        terms: the terms of the loss.
         samples: the local batch size; None if the script makes its own batches.
     """
     penalties = [term for term in terms if term.kind is TermKind.PARAMETERS]

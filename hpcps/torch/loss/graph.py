@@ -55,13 +55,13 @@ class LossTerm:
         node: its autograd node.
         output: which output of that node it is.
         consumer: the node that takes it and the index of that input; None if it is the whole loss.
-        shape: of the tensor that was reduced.
+        shape: the shape of the tensor that was reduced.
         is_mean: the reduction is a mean and not a sum.
         num_elems: values that the mean is over, including ignored ones; 1 for a sum.
-        total_weight: of a mean cross entropy or NLL loss: the class weights of its targets that are not ignored.
+        total_weight: for a mean cross entropy or NLL loss, the class weights of its targets that are not ignored.
         multipliers: constants between the term and the loss.
         divisors: likewise.
-        sequence_numbers: of the nodes whose constants and counts the term includes.
+        sequence_numbers: the sequence numbers of the nodes whose constants and counts the term includes.
         is_recomputed: reading its constants would run a checkpointed forward pass again.
     """
 

@@ -33,7 +33,7 @@ class Count(enum.IntEnum):
     ELEMENTS = enum.auto()
     """All elements of the local batch."""
     TARGETS = enum.auto()
-    """Those elements that the data selects."""
+    """The elements that the data selects."""
     DIVISOR = enum.auto()
     """It is a sum, and one of its divisors is a local count."""
 
@@ -69,7 +69,7 @@ def prove(term: LossTerm, flow: SampleFlow, trace: OpTrace, *, num_items: float 
     """Return the rule of a term whose operators ``flow`` has followed.
 
     Args:
-        term: of the loss.
+        term: a term of the loss.
         flow: has followed the trace up to the backward pass.
         trace: describes the constants of the term.
         num_items: the ``num_items_in_batch`` that transformers has passed to the model.

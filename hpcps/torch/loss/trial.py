@@ -92,7 +92,7 @@ class LossTrial:
     """One worker's trials.
 
     Args:
-        num_workers: of the job.
+        num_workers: the number of workers of the job.
         checks_terms: False if the user has said how the loss is reduced; gathers are checked anyway.
         discount: receives the time that a trial has added to a batch.
 
@@ -105,7 +105,7 @@ class LossTrial:
         has_batch_norm: batch statistics have normalized a layer.
         mixes_samples: the script has clearly made the loss of one sample depend on another.
         has_read_statistic: it has read a statistic of its batch into Python during the first trial.
-        numbers_digest: of the Python numbers behind the loss in that trial's last batch; 0 outside that batch.
+        numbers_digest: a digest of the Python numbers behind the loss in that trial's last batch; 0 outside that batch.
     """
 
     def __init__(self, num_workers: int, *, checks_terms: bool, discount: Callable[[float], None]) -> None:
@@ -133,7 +133,7 @@ class LossTrial:
         """The running trial is one of those at intervals, which judge the known terms again."""
         self._num_untraced = 0
         self._assumed: dict[int, tuple[Count, int]] = {}
-        """Of terms that were weighted without proof: the rule that was used, and the trials that they have caused."""
+        """For each term that was weighted without proof: the rule that was used, and the trials that it has caused."""
         self._factors: set[float] = set()
         self._first_factors: set[float] = set()
         self._factors_size = 0

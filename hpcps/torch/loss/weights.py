@@ -46,9 +46,9 @@ class _Reading:
     """The weight of one backward pass.
 
     Args:
-        report: for the other members.
-        batch_id: of its batch.
-        signature: of its loss.
+        report: what the other members are told.
+        batch_id: the id of its batch.
+        signature: the signature of its loss.
         density: what the batch's samples are multiplied by.
         is_sum: its loss is a sum.
         is_rescaled: that sum's gradient has been scaled to that of a mean.
@@ -69,7 +69,7 @@ class LossWeights:
 
     Args:
         worker: this worker.
-        state: of its step.
+        state: the state of its step.
         reducer: returns the current reducer.
     """
 
@@ -85,11 +85,11 @@ class LossWeights:
         self._unscaled: torch.Tensor | None = None
         self._handles: list[RemovableHandle] = []
         self._next: _Reading | None = None
-        """Of the backward pass that has started, until it yields a gradient."""
+        """The reading of the backward pass that has started, until it yields a gradient."""
         self._last: _Reading | None = None
-        """Of the last backward pass of ``_gradient``, with the findings of all."""
+        """The reading of the last backward pass of ``_gradient``, with the findings of all."""
         self._before_loop: _Reading | None = None
-        """Of the last backward pass of ``_gradient`` before its current loop over micro-batches."""
+        """The reading of the last backward pass of ``_gradient`` before its current loop over micro-batches."""
         self._gradient: object = None
         self._has_large_scales: bool | None = None
         self._has_summed = False
@@ -320,7 +320,7 @@ class _CountReader:
     def __init__(self) -> None:
         self._waits: bool | None = None
         self._copies: deque[tuple[Callable[[], bool], torch.Tensor, int]] = deque()
-        """Of counts on their way to the host: whether the copy is done, the copy, and the value that was assumed."""
+        """The counts on their way to the host: whether the copy is done, the copy, and the value that was assumed."""
 
     def read(self, terms: Sequence[BatchTerm]) -> tuple[list[float], bool]:
         """Return the count of each term, and whether an earlier call has turned out to be wrong."""

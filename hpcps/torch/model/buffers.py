@@ -41,7 +41,7 @@ class BufferSync:
 
     @property
     def persistent(self) -> dict[str, torch.Tensor]:
-        """Those of `tensors` that belong in a ``state_dict``."""
+        """The entries of `tensors` that belong in a ``state_dict``."""
         own = {
             id(buffer)
             for module in self._model.modules()

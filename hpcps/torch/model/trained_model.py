@@ -100,7 +100,7 @@ class TrainedModel:
         """Load the optimizer's state without changing its groups.
 
         Args:
-            state: by parameter number.
+            state: the optimizer state, by parameter number.
             extra: further entries of the ``state_dict``.
             exact: keep dtypes and devices, which torch would convert; for state that is on its way to the servers.
         """

@@ -16,7 +16,7 @@ from hpcps.torch.sharded.model import ShardedModel, ShardedWatcher, hide_methods
 __all__ = ["watch_deepspeed"]
 
 _STAGES = (1, 2)
-"""Of ZeRO: those in which every worker holds all parameters."""
+"""The ZeRO stages in which every worker holds all parameters."""
 
 
 class _Engine(ShardedModel):

@@ -23,7 +23,7 @@ class ShardedModel(abc.ABC):
 
     Attributes:
         module: the script's model.
-        device: on which it computes.
+        device: the device on which it computes.
     """
 
     def __init__(self, module: torch.nn.Module, device: torch.device) -> None:

@@ -22,7 +22,7 @@ __all__ = ["pack_tree", "unpack_tree"]
 
 _TEXT = "text"
 _FACTORIES = {kind.__name__: kind for kind in (bool, int, float, str, list, tuple, set, dict, deque, Counter)}
-"""Those of a ``defaultdict`` that are saved. ``stateful.py`` takes any other from the script's own object."""
+"""The ``defaultdict`` factories that are saved. ``stateful.py`` takes any other from the script's own object."""
 
 
 def pack_tree(value: object, *, name: str = "state") -> bytes:

@@ -44,7 +44,7 @@ class Steps:
         models: all models of the job.
         site: holds the update, which has begun.
         precision: the compute dtype and loss scale.
-        hooks: of the registered features.
+        hooks: the hooks of the registered features.
 
     Attributes:
         buffers: the models' buffers, and their parameters that servers do not hold.

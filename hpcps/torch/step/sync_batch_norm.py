@@ -54,7 +54,7 @@ class SyncBatchNorms(GradientHooks, StepHooks):
 
     Args:
         layers: all of the job, in the same order on every worker; at least one.
-        loop: this worker's.
+        loop: this worker's training loop.
         gradients: give the weight of a backward pass.
     """
 

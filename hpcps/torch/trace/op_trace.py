@@ -46,7 +46,7 @@ class Op:
 
     Args:
         name: without the underscore of an in-place variant.
-        args: by name, with a `View` for each tensor.
+        args: the arguments by name, with a `View` for each tensor.
         outputs: its results, or else the arguments that it has written.
         node: the sequence number of its autograd node; -1 without one.
         value: the number that it has returned to Python or taken from it, or the count of a mean NLL loss.

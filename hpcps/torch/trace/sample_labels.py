@@ -54,7 +54,7 @@ class Label(NamedTuple):
     Args:
         dim: the dimension of its rows.
         inner: consecutive indices of that dimension that belong to the same sample.
-        num_rows: after which the samples repeat along that dimension, as in ``cat([x, x])``.
+        num_rows: the number of rows after which the samples repeat along that dimension, as in ``cat([x, x])``.
         is_ragged: the number of rows, or the count of a mean, depends on the data.
         is_index: it holds row numbers in their order, as from ``arange`` or ``nonzero``.
         is_guess: only its shape, or that of its sources, suggests that it depends on samples.

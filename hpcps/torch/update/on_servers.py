@@ -49,7 +49,7 @@ class ServerUpdate:
         worker: this worker.
         models: all models of the job.
         specs: their parameters.
-        hooks: of the features, which push after the dense gradient.
+        hooks: the hooks of the features, which push after the dense gradient.
     """
 
     def __init__(

@@ -53,7 +53,7 @@ class UpdateSite:
         models: all models of the job.
         specs: their parameters.
         facts: the input of `place_optimizer`.
-        hooks: of the features, for `ServerUpdate`.
+        hooks: the hooks of the features, for `ServerUpdate`.
 
     Raises:
         ConfigError: the job needs servers that cannot run an optimizer, or the settings are contradictory.
