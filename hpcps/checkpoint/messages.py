@@ -191,7 +191,7 @@ class SaveResult(ControlMessage):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerPaused(ControlMessage):
-    """Worker to every server: its group has no push in flight, and sends none until the server responses.
+    """Worker to every server: its group has no push in flight, and sends none until the server responds.
 
     The coordinator sends it on behalf of a worker that will not reach the batch at which the others save.
 

@@ -55,9 +55,6 @@ class Accumulator:
         numel: elements of the shard, at least 1.
         dtype: ``float32`` or ``float64``; the dtype of the shard and of the sum.
         place: computes the sums; None for the host.
-
-    Attributes:
-        times: decoding time by codec; passes that mix codecs are not counted.
     """
 
     max_pending = 8

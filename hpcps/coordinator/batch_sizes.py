@@ -90,7 +90,7 @@ class BatchSizer:
         report: receives an event for new local batch sizes.
 
     Attributes:
-        least: the minimum local batch size of a worker that gets any samples.
+        min_batch_size: the minimum local batch size of a worker that gets any samples.
         limits: takes the workers' reports of memory, micro-batches and shapes.
         warmup: takes their steps until all speeds are known.
     """

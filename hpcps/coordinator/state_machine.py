@@ -214,7 +214,7 @@ class Coordinator:
         return self._respond_to_all()
 
     def _end_leases(self, request: AssignmentRequest, pass_: Pass) -> None:
-        """When the first worker leaves a pass, uncount the batches that only leases had, and ask where the others are.
+        """When the first worker leaves a pass, uncount the batches that only leases held, and ask where the others are.
 
         One that continues would otherwise wait for its group without a word.
         """

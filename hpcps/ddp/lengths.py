@@ -38,8 +38,7 @@ class LengthCut:
         """Return each worker's positions in the pooled batch; None if nothing fits, or equal workers gain nothing.
 
         A worker gets at most the rows that came with its longest one under torchrun, or else ``known_elems``.
-        Both limits grow by the factor by which the partition, which respects its measured memory, exceeds the even
-        size.
+        Both limits grow by the ratio of its size in the partition, which respects its memory, to the even size.
 
         Args:
             lengths: the lengths of the samples in each of torchrun's batches.

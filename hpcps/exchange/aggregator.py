@@ -1,4 +1,4 @@
-"""The aggregator of the two-hop exchange, on servers and workers: it sums the nodes' parts of a chunk and responses.
+"""The aggregator of the two-hop exchange, on servers and workers: it sums the nodes' parts of a chunk and responds.
 
 Each sender's parts and all responses follow plan order, so messages need no header. The aggregator does not know where
 steps begin: it posts reads for the next gradient while the current one finishes. Runs on the progress thread only.

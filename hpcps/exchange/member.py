@@ -2,7 +2,7 @@
 
     backward    chunks become ready in plan order; each worker sends its ready count to the others on its node
     delegate    sums the node's gradients in shared memory in rank order, encodes, and pushes to the aggregator
-    response       the delegate decodes it and copies it into every gradient of the node, or passes it to its device
+    response    the delegate decodes it and copies it into every gradient of the node, or passes it to its device
 
 With one node there is only the intra-node sum. In a collective plan MPI sums each chunk in place. Runs on the progress
 thread only.

@@ -1,7 +1,7 @@
 """The plan of a two-hop exchange: the gradient's chunks, their send order, their aggregators, and the codecs.
 
 A *node* is a set of workers that share memory. They sum their gradients first, and one of them, the chunk's *delegate*,
-sends the result. The chunk's *aggregator*, a server or a delegate, adds the nodes' parts in node order and responses
+sends the result. The chunk's *aggregator*, a server or a delegate, adds the nodes' parts in node order and responds
 with the sum. The sum therefore depends neither on a chunk's placement nor on the arrival order.
 
 If nodes share an uplink, a *relay* in each rack sums the rack's parts first, and the aggregator sums those of the

@@ -43,7 +43,7 @@ class Relay(Aggregator):
     def configure(self, plan: ExchangePlan) -> None:
         self._pending: deque[_PendingSum] = deque()
         self._own: deque[_PendingSum] = deque()
-        """The subset that goes to the aggregator on this rank, which responses in order."""
+        """The subset that goes to the aggregator on this rank, which responds in order."""
         super().configure(plan)
 
     def on_response(self, _: int, payload: Bytes) -> None:
@@ -78,7 +78,7 @@ class Relay(Aggregator):
         self._forward(pending, size)
 
     def _forward(self, pending: _PendingSum, size: int) -> None:
-        """Forward responses in plan order, which delegates expect; different aggregators response in any order."""
+        """Forward responses in plan order, which delegates expect; different aggregators respond in any order."""
         pending.response = pending.buffer[:size]
         while self._pending and (response := self._pending[0].response) is not None:
             first = self._pending.popleft()

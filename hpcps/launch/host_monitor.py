@@ -38,7 +38,7 @@ class _Sentinel:
         self.num_missed = 0
         """Pings since the last response."""
         self.has_failed = False
-        """The last start has ended without an response."""
+        """The last start has ended without a response."""
         self._command = command
         self._environ = command.environment(environ)
         self._process: subprocess.Popen[bytes] | None = None

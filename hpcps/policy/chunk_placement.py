@@ -1,7 +1,7 @@
 """Chooses the fraction of the gradient that each host reduces, so that all links and CPUs finish together.
 
 A worker node pushes the part that it does not reduce itself and receives the responses. A host that reduces fraction f
-receives f of every other node's gradient and responses to each. With equal links and k servers, the exchange takes n^2
+receives f of every other node's gradient and responds to each. With equal links and k servers, the exchange takes n^2
 / (n^2 + kn - 2k) of the time of a ring all-reduce over n nodes. This module also chooses chunk sizes.
 
 Source: Y. Jiang et al., A Unified Architecture for Accelerating Distributed DNN Training in Heterogeneous GPU/CPU

@@ -206,8 +206,7 @@ class Rebalance:
       allowed server with the shortest resulting time.
     - Otherwise shards leave the slowest server one by one while that helps. Each move minimizes the longer time of the
       two servers; ties go to the faster target. The sequence is cut where the gain over ``horizon_steps`` minus the
-      cost
-      is largest, and is accepted if the longest time falls by ``min_gain_frac``.
+      cost is largest, and is accepted if the longest time falls by ``min_gain_frac``.
     - A move requires the source to be significantly slower than the target: by six standard errors (two after a recent
       move in the same direction), and by at least half as much, on a log scale, in each of the two latest load samples.
       Nothing moves while the slowest server takes less than 5 % of a step.

@@ -30,7 +30,7 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Register(ControlMessage):
-    """Worker to every server: the digest of its shard layout. The first worker also sends the shard layout.
+    """Worker to every server: the digest of its shard layout. The first worker also sends the layout itself.
 
     Args:
         rank: world rank of the worker.

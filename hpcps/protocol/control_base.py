@@ -22,7 +22,7 @@ class Sender(enum.Enum):
     RANK = enum.auto()
     """The world rank in its ``rank`` field; any rank of the job if it has no such field."""
     RANK_OR_SERVER = enum.auto()
-    """The world rank in its ``rank`` field, or any server, which responses to that rank or acts on its behalf."""
+    """The world rank in its ``rank`` field, or any server, which responds to that rank or acts on its behalf."""
     SERVER = enum.auto()
     """The server whose index is in its ``server`` field."""
     COORDINATOR = enum.auto()

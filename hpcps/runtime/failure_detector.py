@@ -3,7 +3,7 @@
 MPI does not report a rank that dies or hangs. The kernel closes the sockets of a dead process, and a lost host stops
 responding to TCP keepalives.
 
-    the first server polls                    ──▶ every rank responses with its position
+    the first server polls                    ──▶ every rank responds with its position
     a rank's connection closes without "bye"  ──▶ the first server names the rank and ends the job
     the first server's connection closes      ──▶ each rank ends itself
 """

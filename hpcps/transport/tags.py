@@ -41,7 +41,7 @@ NOTICE_TAG = NUM_BODIES
 
 
 class Stream(enum.IntEnum):
-    """Streams, the most urgent first; they share the bodies' communicator. ``RACK`` is the hop within a rack."""
+    """Streams, the most urgent first; they share the bodies' communicator. ``RACK_*`` are the hop within a rack."""
 
     RACK_RESPONSE = NUM_BODIES + 1
     RESPONSE = enum.auto()

@@ -4,7 +4,7 @@ For each shard a worker keeps a *base*: the values up to which the servers know 
 
     push        change = parameters - base;  base = parameters      once per period; the shards take turns
     servers     values += the groups' changes, each weighted by its fraction of the global batch
-    response    parameters += values - base;  base = values          this keeps the steps since the push
+    response    parameters += values - base;  base = values         this keeps the steps since the push
 
 A group merges a response in the first step in which all its members have it, so they stay bit-identical, and waits for
 it only after ``merge.max_delay_frac`` of a period. The module holds no tensors.

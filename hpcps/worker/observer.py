@@ -34,7 +34,7 @@ NUM_PADDED_PEAKS = 32
 """Where shapes vary, the latest peaks that are fitted."""
 
 CAP_RISE_FRAC = 0.1
-"""Where shapes vary, a cap rises only by more than this, because each new cap makes the coordinator partition again."""
+"""Where shapes vary, a cap rises only by more than this, because each new cap makes the coordinator rebalance."""
 
 FITS_FRAC = 0.8
 """After a batch runs out of memory, the local batch size is capped at this fraction of it."""

@@ -175,7 +175,7 @@ class StepState:
         gradient: the gradient in progress; only this class writes to it.
         last: the group's last reduction.
         num_gradients: gradients that the script has computed, plus steps without one.
-        num_summed: gradients that this group has reduced.
+        num_reduced: gradients that this group has reduced.
         is_lost: the last gradient was reduced, then discarded before the script could step with it.
         owes_reduction: a loop over micro-batches has begun a gradient, and the group expects its reduction.
     """

@@ -167,7 +167,7 @@ class TrainingLoop:
             self.request_assignment(epoch)
 
     def request_assignment(self, epoch: WorkerEpoch, *, leaves_after: int | None = None) -> None:
-        """Request the next batch of an epoch, with the measurements since the last request, unless a lease has it.
+        """Request the next batch of an epoch, with the measurements since the last request, unless a lease covers it.
 
         With ``leaves_after``, the worker leaves the epoch after that many batches instead.
         """
