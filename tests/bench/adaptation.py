@@ -1,9 +1,9 @@
-"""How well a run followed speeds that changed: the ideal it had, and how soon its shares fitted again.
+"""How well a run followed speeds that changed: the ideal it had, and how soon its batch sizes fitted again.
 
 The speeds are the stated ones of emulated devices, as the run's settings name them. Reads events only.
 
-The ideal of a run whose speeds change is a ratio of times: what its steps take with equal shares over what they take
-with the best ones. A phase in which balancing brings little thus counts by the time that it takes.
+The ideal of a run whose speeds change is a ratio of times: what its steps take with equal batch sizes over what they
+take with the best ones. A phase in which balancing brings little thus counts by the time that it takes.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def phases_of(speeds: Sequence[float], changes: Sequence[SpeedChange], *, num_st
 
     Args:
         speeds: of each worker at first.
-        changes: the script; those of servers are passed over.
+        changes: the script; those of servers are ignored.
         num_steps: steps of the whole run, at least 1.
     """
     now = list(speeds)
@@ -56,7 +56,7 @@ def phases_of(speeds: Sequence[float], changes: Sequence[SpeedChange], *, num_st
 
 
 def moving_s_star(phases: Sequence[Phase]) -> float:
-    """Ideal speed-up of a whole run: time with equal shares over time with the best ones, summed over its steps.
+    """Ideal speed-up of a whole run: time with equal batch sizes over time with the best ones, summed over its steps.
 
     Raises:
         ConfigError: there is no phase, or a speed is not above 0.
@@ -83,18 +83,18 @@ def run_seconds(run: RunEvents) -> float:
 
 
 def steps_until_balanced(run: RunEvents, phase: Phase, *, within_frac: float = 0.1, hold_steps: int = 20) -> int | None:
-    """Steps of a phase until the shares fit its speeds, in a run in which all workers step together.
+    """Steps of a phase until the batch sizes fit its speeds, in a run in which all workers step together.
 
     They fit from the first step on whose slowest worker is within ``within_frac`` of the best time, by the stated
     speeds and the samples that each worker really had, if that is so for ``hold_steps`` steps or to the phase's end.
 
     Args:
         run: events of a sync run.
-        phase: the steps to look at.
+        phase: the steps to examine.
         within_frac: how much longer than at best a step may take.
         hold_steps: steps for which it has to stay so, at least 1.
 
-    Returns: steps before the first that fits, 0 if that is the first of the phase; None: the shares never fit.
+    Returns: steps before the first that fits, 0 if that is the first of the phase; None: the batch sizes never fit.
     """
     ranks = sorted({step.rank for step in run.steps})
     speeds = dict(zip(ranks, phase.speeds, strict=True))

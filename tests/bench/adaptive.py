@@ -1,14 +1,14 @@
 """The bench of adaptation: what runs do whose speeds, data and servers change, as ratios measured in one run.
 
     part       what happens                                                       program
-    throttle   a worker becomes three times slower, and quick again                throttle.py
+    throttle   a worker becomes three times slower, and fast again                 throttle.py
     alibaba    recorded step times of four real jobs: virtual time, and a run      alibaba.py
-    lengths    samples of uneven length, shared out by cost or by count            by_cost.py
+    lengths    samples of uneven length, split by cost or by count                 by_cost.py
     migrate    1 GiB of parameters change their servers while it trains            migrate.py
     relief     one of two servers becomes four times slower                        relief.py
     still      equal workers: what adaptation costs where there is nothing to do   still.py
     classes    four kinds of worker that begin in two groups                       classes.py
-    quotas     real computation under changing quotas of the processor             quotas.py
+    quotas     real computation under changing CPU quotas                          quotas.py
 
 Each part is a program of its own, which prints what it found and a line a figure, and keeps its runs in a folder of its
 name. A figure that falls short is printed as SHORT and does not make this program fail; a part that fails does, after

@@ -1,4 +1,4 @@
-"""Four real jobs of a public trace, replayed: shares that follow speeds, shares that stay, and equal ones.
+"""Four real jobs of a public trace, replayed: batch sizes that follow speeds, batch sizes that stay, and equal ones.
 
 In virtual time the whole trace of each job; then a piece of job 4 as a real run of ten workers and a server, whose gain
 is set beside that of the same piece in virtual time. ``replay.py`` says how the trace is read.
@@ -17,9 +17,12 @@ from runs import DATA, ROOT, Figure, run_paced
 
 TRACE = DATA / "traces" / "alibaba_minibatch"
 GLOBAL_BATCH = 2560
-NORM_S = 0.001  # a worker with an equal share takes so many seconds for a mini-batch of 1 in the trace
+NORM_S = 0.001  # a worker with an equal batch size takes so many seconds for a mini-batch of 1 in the trace
 JOB4_BAR = 3.4
-FIRST_ROW, NUM_ROWS = 360, 14  # the piece of job 4 that is run: a worker changes in it, so that static shares go wrong
+FIRST_ROW, NUM_ROWS = (
+    360,
+    14,
+)  # the piece of job 4 that is run: a worker changes in it, so that static batch sizes go wrong
 RUN_SCALE = 2.0  # on its times, so that the ten ranks on few cores take a small part of a step
 RUN_BAR = 0.9
 
@@ -31,7 +34,7 @@ def unit_seconds(path: Path) -> Times:
 
 
 def gains(unit_s: Times, *, steps_per_row: int) -> dict[str, float]:
-    """Time of equal shares over that of each way to share, in virtual time."""
+    """Time of equal batch sizes over that of each way to partition, in virtual time."""
     sizes = {"global_batch": GLOBAL_BATCH, "steps_per_row": steps_per_row}
     equal = equal_s(unit_s, **sizes)
     took_s = {
@@ -45,7 +48,7 @@ def describe(found: dict[str, float]) -> str:
 
 
 def replay_job(number: int, path: Path) -> Figure:
-    """Replay a whole job; prints what came out."""
+    """Replay a whole job; prints the result."""
     unit_s = unit_seconds(path)
     print(f"alibaba: job {number}, {unit_s.shape[1]} workers, {len(unit_s)} rows, over equal shares:")
     found = gains(unit_s, steps_per_row=STEPS_PER_ROW)
@@ -56,7 +59,7 @@ def replay_job(number: int, path: Path) -> Figure:
 
 
 def run_piece(path: Path, out: Path) -> Figure:
-    """Run a piece of a job for real, and in virtual time; prints what came out."""
+    """Run a piece of a job for real, and in virtual time; prints the result."""
     unit_s = unit_seconds(path)[FIRST_ROW : FIRST_ROW + NUM_ROWS] * RUN_SCALE
     trace = out / "piece.txt"
     write_trace(trace, unit_s, steps_per_row=STEPS_PER_ROW)

@@ -4,7 +4,7 @@
     alone       hpcps as a world of one, plain PyTorch                        world1_*: step time over step time
     equal       hpcps with two workers and a server, DDP with two ranks       ddp_ratio: rate over rate
     bandwidth   push and pull of 16 and 64 MB, beside numpy's copy            bandwidth_*: MB/s
-    uneven      equal shares in sync mode (the baseline), shares by speed     hetero_eff_*: rate over that of the
+    uneven      equal batches in sync mode (baseline), batches by speed       hetero_eff_*: rate over that of the
                 in sync and hybrid mode, on emulated devices                  baseline, over S*
     idle        ranks that wait                                               as idle.py prints them
 
@@ -68,7 +68,7 @@ class Found:
 
 
 def run_uneven(speeds: tuple[float, ...], mode: str, folder: Path) -> float:
-    """Samples a second of the steady part of one run; mode off: sync with equal shares."""
+    """Samples a second of the steady part of one run; mode off: sync with equal batch sizes."""
     shutil.rmtree(folder, ignore_errors=True)
     sample_s = BALANCED_STEP_S * sum(speeds) / UNEVEN_BATCH
     flags = ["--server-num", "1", "--sync-mode", "sync" if mode == "off" else mode]

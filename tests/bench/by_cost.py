@@ -1,4 +1,4 @@
-"""Texts of very unlike length: shares by what samples cost, given or learned, beside shares that count samples.
+"""Texts of very different length: partitions by sample cost, given or learned, beside partitions by count.
 
 `lengths.py` says what is trained. All runs are in sync mode and take the same texts in a step, so they learn the same.
 

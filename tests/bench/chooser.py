@@ -1,7 +1,7 @@
 """The chooser of codecs beside each codec alone: real models over emulated links of 50 Mb/s to 40 Gb/s.
 
 A server and two workers on this machine; each worker's pushes, and its pulls, take as long as the stated link would,
-and what this machine takes to move them comes on top: the quickest rates are slower than stated. Gradients inside the
+and what this machine takes to move them is added: the fastest rates are slower than stated. Gradients inside the
 group are summed over the real transport. auto may choose among none, fp16, int8 and top 1 %. The steps in which it
 tries them do not count. Bars: auto is at most 5 % slower than the best of them, and at most 2 % than none.
 The optimizer runs on the server; race.py measures auto with the optimizer on the workers.

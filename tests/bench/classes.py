@@ -4,8 +4,8 @@ Hybrid mode, and priors that know of two kinds only, so that the run begins with
 each batch, which follows their speeds, so they end at the same time in either grouping: a new one brings no speed here,
 and must cost none.
 
-Rates are taken within one run: over the last third of the time before the regrouping, when shares are settled, and
-from a few seconds after it to the end.
+Rates are taken within one run: over the last third of the time before the regrouping, when batch sizes have settled,
+and from a few seconds after it to the end.
 
     python tests/bench/classes.py [--out FOLDER]
 """

@@ -1,4 +1,4 @@
-"""The codecs beside torch's way of doing the same, one thread, in one run: rates, share of a plain copy, ratios.
+"""The codecs beside torch's way of doing the same, one thread, in one run: rates, fraction of a plain copy, ratios.
 
 Times are CPU time of this thread, a quarter from the best of some rounds in which all take turns. Bytes are those read
 and written once each. ``--threads`` shows our kernels on several threads (wall time) and prints no figures.
@@ -56,13 +56,13 @@ class Arrays:
         self.keep = CodecSpec.parse(f"topk:{KEEP_FRAC}").keep(num_elems)
         self.gradient = rng.standard_normal(num_elems, dtype=np.float32)
         self.residual = rng.standard_normal(num_elems, dtype=np.float32) * np.float32(0.1)
-        self.owed = self.residual.copy()
+        self.carried = self.residual.copy()
         self.acc = np.ones(num_elems, np.float32)
         self.copy = np.ones(num_elems, np.float32)
         self.out = np.ones(CodecSpec(codec=Codec.NONE).wire_bytes(num_elems) + 64, np.uint8)
         self.payloads = {codec: self._encoded(codec) for codec in (Codec.FP16, Codec.INT8, Codec.ONEBIT, Codec.TOPK)}
         self.four = {codec: [self.payloads[codec].copy() for _ in range(4)] for codec in (Codec.FP16, Codec.INT8)}
-        self.t_gradient, self.t_owed = torch.from_numpy(self.gradient), torch.from_numpy(self.owed)
+        self.t_gradient, self.t_carried = torch.from_numpy(self.gradient), torch.from_numpy(self.carried)
         self.t_acc, self.t_copy = torch.from_numpy(self.acc), torch.from_numpy(self.copy)
         self.t_half = torch.from_numpy(self.payloads[Codec.FP16].view(np.float16))
         self.t_half_out = torch.empty(num_elems, dtype=torch.float16).fill_(1)
@@ -73,7 +73,7 @@ class Arrays:
 
     def encode(self, codec: Codec, *, feedback: bool = False) -> tuple[int, int]:
         keep = self.keep if codec is Codec.TOPK else 0
-        residual = self.owed if feedback else None
+        residual = self.carried if feedback else None
         return kernels.encode(codec, self.gradient, self.out, residual=residual, keep=keep)
 
     def decode(self, codec: Codec, payloads: list[np.ndarray]) -> None:
@@ -81,7 +81,7 @@ class Arrays:
         kernels.decode_accumulate(self.acc, payloads, [codec] * count, [WEIGHT] * count)
 
     def restore(self) -> None:
-        self.owed[:] = self.residual
+        self.carried[:] = self.residual
 
     def _encoded(self, codec: Codec) -> np.ndarray:
         num_bytes, _ = self.encode(codec)
@@ -101,12 +101,12 @@ def torch_add_int8(a: Arrays) -> None:
 
 def torch_select(a: Arrays) -> tuple[torch.Tensor, torch.Tensor]:
     """Error feedback and selection, the threshold given."""
-    values = torch.add(a.t_gradient, a.t_owed, out=a.t_sum)
+    values = torch.add(a.t_gradient, a.t_carried, out=a.t_sum)
     index = (values.abs() >= THRESHOLD).nonzero().squeeze(1)
     chosen = values[index]
     halves = chosen.half()
-    a.t_owed.copy_(values)
-    a.t_owed[index] = chosen - halves.float()
+    a.t_carried.copy_(values)
+    a.t_carried[index] = chosen - halves.float()
     return index.int(), halves
 
 

@@ -1,4 +1,4 @@
-"""Real jobs over the lab's links, each with one planted trouble: does the report name it first? As root.
+"""Real jobs over the lab's links, each with one injected bottleneck: does the report name it first? As root.
 
 Links are real ones, shaped; speeds of devices and of the hot server are emulated, and the idle port is an entry in
 /sys. With --record the events become the files in tests/recorded, which tests/unit/telemetry/test_diagnosis.py judges.

@@ -1,7 +1,7 @@
 """What it costs to see a run: steps of 10 ms with events over steps without, and the report of a large run.
 
 Two workers and a server train; a step sleeps 7 ms and really computes and exchanges for the rest. All workers write
-their events for ten steps and none for the next ten, so the host's moods meet both alike. The large run is made up.
+their events for ten steps and none for the next ten, so the host's load affects both alike. The large run is synthetic.
 
     PYTHONPATH=tests python tests/bench/events.py
 """

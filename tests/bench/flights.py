@@ -3,9 +3,9 @@
 One machine with two cores plays a server and four workers whose device speeds are emulated as 3:2:1:1: a sample takes
 0.35 ms on a device of speed 1, far longer than its real computation, so that the emulated devices set the pace and not
 the two cores. An equal split then takes 512 x 0.35 = 179 ms a step, a balanced one 2048 x 0.35 / 7 = 102 ms.
-The first run, sync with equal shares, is the baseline of every speed-up. The last row is torch DDP on the same
-emulated devices, with equal shares and no server. A figure that falls short is printed as SHORT and does not make this
-program fail; a run that fails does.
+The first run, sync with equal batch sizes, is the baseline of every speed-up. The last row is torch DDP on the same
+emulated devices, with equal batch sizes and no server. A figure that falls short is printed as SHORT and does not make
+this program fail; a run that fails does.
 
     python tests/bench/flights.py [--out FOLDER] [--epochs N] [--rows N]
 """

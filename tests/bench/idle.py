@@ -1,7 +1,7 @@
 """What waiting costs: cores that 8 ranks together use while their workers pause, or wait for one of them.
 
 Two runs under mpirun, a server and seven workers. In ``pause`` every worker sleeps between two steps; in ``barrier``
-the first worker sleeps and the others wait for it at a barrier. The cost is the processor time of all ranks over
+the first worker sleeps and the others wait for it at a barrier. The cost is the CPU time of all ranks over
 WINDOW_S seconds of that quiet time, read from /proc by this process, which is no rank. The launcher's own is shown
 beside it.
 Each run prints one line, ``figure idle_cores_WAY VALUE LIMIT ok|SHORT``. SHORT does not make this program fail; a run
@@ -23,7 +23,7 @@ from pathlib import Path
 
 SETTLE_S = 2.0
 WINDOW_S = 5.0
-PAUSE_S = 10.0  # the window and the settling lie inside, with room for late starters
+PAUSE_S = 10.0  # the window and the settling lie inside, with a margin for late starters
 LIMIT_CORES = 0.15
 RUN_LIMIT_S = 120.0
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
@@ -59,7 +59,7 @@ with hpcps.init(log={{"dir": str(folder / "logs"), "progress_s": 1000.0}}) as jo
 
 
 def cpu_s(pid: int) -> float:
-    """Processor seconds that a process has used, all its threads together."""
+    """CPU seconds that a process has used, all its threads together."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / TICKS_PER_S
 

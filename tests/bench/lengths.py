@@ -1,10 +1,10 @@
-"""Train on texts of very unlike length, on devices whose pace goes with the bytes of their batch.
+"""Train on texts of very different length, on devices whose pace goes with the bytes of their batch.
 
 Texts are the blocks between blank lines of the standard library's sources, which every machine has: on average 230
-bytes, with a coefficient of variation of 1. Whatever the shares, a step in sync mode is on the same texts, so runs
+bytes, with a coefficient of variation of 1. Whatever the batch sizes, a step in sync mode is on the same texts, so runs
 differ in time and not in what is learned. Started with ``hpcps launch``, four workers and a server:
 
-    count     shares count samples: whoever got long texts is waited for
+    count     partition by count: the worker with long texts is waited for
     given     cost= the texts' lengths
     learned   cost= LearnedCost of the lengths
 

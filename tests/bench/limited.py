@@ -1,4 +1,4 @@
-"""Train a network on ranks that may stand under quotas of the processor. Started by relief.py and quotas.py."""
+"""Train a network on ranks that may run under CPU quotas. Started by relief.py and quotas.py."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ NUM_SERVERS, NUM_WORKERS = 3, 2
 NUM_STEPS = 32
 SCHEDULE = "7=0:1:2;13=0:2;21=1:2"  # after a step, the servers that may hold shards
 PAUSE_BAR = 5.0
-NEEDED_BYTES_PER_MIB = 13 * 2**20  # of memory in all: values, gradients, sums and published copies, with room to spare
+NEEDED_BYTES_PER_MIB = 13 * 2**20  # of memory in all: values, gradients, sums and published copies, with a margin
 
 
 def run_one(folder: Path, *, mib: int, mode: str) -> RunEvents:
@@ -53,7 +53,7 @@ def run_one(folder: Path, *, mib: int, mode: str) -> RunEvents:
 
 
 def pause(run: RunEvents) -> tuple[float, float]:
-    """Longest step from the first order to move on, in median steps before it; and that median, in seconds."""
+    """Longest step since the first migration request, in median steps before it; and that median, in seconds."""
     began_s = run.routes[0].t_s
     before = [step.step_s for step in run.steps if step.t_s < began_s and step.step > 2]
     after = [step.step_s for step in run.steps if step.t_s >= began_s]

@@ -9,24 +9,24 @@ N: 2, 4 and 8 workers.
     owned40, whole40  net_ddp_owned_40mb    the same with 40 MB and 4 workers
     free              net_ddp_owned_free    the same with 4 workers and links without a limit
     growth            net_growth            step with 8 workers over that with 2
-    all owned ones    net_server_bytes      bytes a step that the server sends or receives, whichever is more, over the
+    all ownedN        net_server_bytes      bytes a step that the server sends or receives, whichever is more, over the
                                             model's; the worst of the runs
     hosts             net_host_bytes        the same of a host with 4 workers over a host with 1; two such hosts
     gain              net_gain_3211_*       devices 3:2:1:1: samples/s of hpcps over DDP's, over what arithmetic allows
     slow              net_slow_links_*      the same devices, the two slowest with links of 100 Mb/s, model of 1 MB:
-                                            samples/s with shares by speed over equal ones, over what arithmetic allows
+                                            samples/s with sizes by speed over equal ones, over what arithmetic allows
     stall             net_stall             async, a worker holds Python's lock for 4 s: the longest step of another one
                                             over 1.5 times its median + 50 ms
 
 The arithmetic of gain, for B samples a step and s seconds a sample at speed 1:
 
-    DDP     B/4 s + D          the slowest device has an equal share; D: step of DDP with equal workers, no compute
-    hpcps   B/(3+2+1+1) s + H  shares by speed end together; H: the same step of hpcps
+    DDP     B/4 s + D          the slowest device has an equal batch size; D: step of DDP with equal workers, no compute
+    hpcps   B/(3+2+1+1) s + H  batch sizes by speed end together; H: the same step of hpcps
 
 slow is likewise (B/4 s + H) / (B/7 s + H), H with those links.
 
-In hybrid mode each worker has a rate of its own, share / (share s / speed + H). With shares by speed their sum is the
-rate of the second line, so that the ideal is the same.
+In hybrid mode each worker has a rate of its own, b / (b s / speed + H) at batch size b. With batch sizes by speed their
+sum is the rate of the second line, so that the ideal is the same.
 
 DDP and hpcps take turns, medians are taken over the rounds. A figure that falls short is printed as SHORT and does not
 make this program fail; a run that fails does. How to run one setting by hand stands in net_step.py.
@@ -61,7 +61,7 @@ LIMIT_S = 240.0
 NUM_NODES = 9  # a server and 8 workers
 
 SPEEDS = (3.0, 2.0, 1.0, 1.0)
-SAMPLE_S = 0.01  # at speed 1: an equal share takes the slowest device about as long as DDP's communication
+SAMPLE_S = 0.01  # at speed 1: an equal batch size takes the slowest device about as long as DDP's communication
 UNEVEN_BATCH = 56
 UNEVEN_STEPS = 70  # the first 22 measure speed and do not count
 
@@ -77,14 +77,14 @@ class Setup:
     """One thing that is timed.
 
     Args:
-        side: ddp; owned or whole: hpcps with such gradients.
+        side: ddp; owned or whole: hpcps with sharded or replicated gradients.
         num_workers: ranks that train.
         megabytes: size of the model.
         rate: of a link, each way, as tc writes it; none: no limit.
         per_node: workers on a node.
         mode: of hpcps.
-        uneven: devices of SPEEDS; hpcps shares by speed.
-        equal: hpcps shares equally all the same.
+        uneven: devices of SPEEDS; hpcps partitions by speed.
+        equal: hpcps still partitions equally.
         num_slow: workers, the last ones, whose links have 100 Mb/s.
     """
 
@@ -286,11 +286,11 @@ def hosts() -> Part:
 
 
 def beside_arithmetic(name: str, equal: Setup, ours: Setup) -> Part:
-    """Shares by speed over equal ones on the same devices, over what arithmetic allows.
+    """Batch sizes by speed over equal ones on the same devices, over what arithmetic allows.
 
     Args:
         name: of the figures.
-        equal: uneven devices with equal shares.
+        equal: uneven devices with equal batch sizes.
         ours: equal workers without compute, on the links that shares by speed are tried on.
     """
     bare = replace(equal, uneven=False, equal=False)

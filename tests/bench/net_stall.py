@@ -1,6 +1,6 @@
 """Async steps while a worker holds Python's lock in a C call, as a big pickle does. Started by net.py.
 
-Its nodes share a processor's clock: every worker tells when its steps ended, the first one when it held the lock.
+Its nodes share one clock: every worker reports when its steps ended, the first one when it held the lock.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ BATCH = 30  # samples of a step over all workers
 COMPUTE_S = 0.02  # a step takes at least this long: data for many seconds are not used up in one
 HOLD_S = 4.0
 HOLD_STEP = 40
-NUM_STEPS = 300  # of all workers together: the others go on for some seconds after the call
+NUM_STEPS = 300  # of all workers together: the others continue for some seconds after the call
 
 
 def main() -> None:

@@ -113,7 +113,7 @@ def measure(steps: Iterator[None], num_steps: int, nodes: Sequence[str] = ()) ->
 
 
 def run_hpcps(work: Work, *, owned: bool) -> None:
-    """The steps of a worker. The first one times them, but not where shares are uneven: the run's events tell more."""
+    """The steps of a worker. The first one times them, except with uneven batches: there the events do."""
     options: dict[str, Any] = {"gradients": "owned"} if owned else {}
     with hpcps.init() as job:
         model = work.make_model()

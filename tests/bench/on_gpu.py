@@ -49,7 +49,7 @@ def alone() -> Iterator[str]:
 
 
 def server() -> Iterator[str]:
-    """A server's sum of two gradients and a step of Adam, on the GPU and on the processor."""
+    """A server's sum of two gradients and a step of Adam, on the GPU and on the CPU."""
     numel = 1 << 20
     tensors = (TensorSpec(name="w", numel=numel, dtype="float32", param_group=0),)
     shard = Shard(

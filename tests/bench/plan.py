@@ -8,7 +8,7 @@ that define the course, and as the fixed time of a step the real work that torch
     plan_median_error   of the throughput, over all clusters and contestants
     plan_worst_error    the largest one
     plan_regret         speed to a loss that the recommended mode loses to the best one, on the worst cluster; each
-                        mode's measured step counts with the steps that the plan expects it to need
+                        mode's measured step counts with the steps that the forecast expects it to need
 
     python tests/bench/plan.py [--courses mixed,drawn-1] [--reuse] [--out FOLDER]
 """
@@ -63,8 +63,8 @@ def typed_words(course: Course, fixed_s: float) -> list[str]:
     return [*words, f"--server-num={len(course.server_mbit) or 1}"]
 
 
-def step_s(plan: dict[str, Any], mode: str) -> float:
-    return (plan["ddp"] if mode == "ddp" else plan["modes"][mode])["step_s"]
+def step_s(prediction: dict[str, Any], mode: str) -> float:
+    return (prediction["ddp"] if mode == "ddp" else prediction["modes"][mode])["step_s"]
 
 
 def main() -> None:
@@ -81,16 +81,18 @@ def main() -> None:
     for name in args.courses:
         course = ALL_COURSES[name]
         found = {mode: measure(name, each, out, reuse=args.reuse) for mode, each in CONTESTANTS.items()}
-        plan = predict(course, [str(out / f"{name}-lossless-0" / "run")])
+        prediction = predict(course, [str(out / f"{name}-lossless-0" / "run")])
         typed = predict(course, typed_words(course, fixed_s))
-        own = {mode: seconds / step_s(plan, mode) - 1 for mode, seconds in found.items()}
+        own = {mode: seconds / step_s(prediction, mode) - 1 for mode, seconds in found.items()}
         errors += map(abs, own.values())
         if not (course.stall_frac or course.num_far_hosts):  # those cannot be typed
             typed_errors += [abs(seconds / step_s(typed, mode) - 1) for mode, seconds in found.items()]
-        to_loss = {mode: found[mode] * row["step_factor"] for mode, row in plan["modes"].items()}
-        regrets.append(1 - min(to_loss.values()) / to_loss[plan["recommended"]])
-        cells = "".join(f"{1e3 * found[mode]:7.0f}{1e3 * step_s(plan, mode):5.0f}{own[mode]:+6.0%}" for mode in found)
-        print(f"{name:<22}{cells}  {plan['recommended']}, loses {regrets[-1]:.1%}", flush=True)
+        to_loss = {mode: found[mode] * row["step_factor"] for mode, row in prediction["modes"].items()}
+        regrets.append(1 - min(to_loss.values()) / to_loss[prediction["recommended"]])
+        cells = "".join(
+            f"{1e3 * found[mode]:7.0f}{1e3 * step_s(prediction, mode):5.0f}{own[mode]:+6.0%}" for mode in found
+        )
+        print(f"{name:<22}{cells}  {prediction['recommended']}, loses {regrets[-1]:.1%}", flush=True)
     if typed_errors:
         print(f"from typed values: median error {statistics.median(typed_errors):.1%}, worst {max(typed_errors):.1%}")
     figures = (

@@ -1,6 +1,6 @@
 """Workers that compute in bfloat16, float16 with a scaled loss and float32: do they learn what float32 alone does?
 
-One server and three workers in sync mode train on flights and digits; the processor plays devices of those kinds.
+One server and three workers in sync mode train on flights and digits; the CPU emulates devices of those kinds.
 A figure is the mean over seeds of the loss of quality against float32 on all three.
 
     python tests/bench/precision.py [--out FOLDER] [--seeds N] [flights] [digits]

@@ -1,7 +1,7 @@
-"""Real computation under quotas of the processor: shares follow what each worker can do, and a change of it.
+"""Real computation under CPU quotas: batch sizes follow what each worker can do, and a change of it.
 
 Three workers of 0.6, 0.3 and 0.3 of a core and a server of 0.5; then the first worker is cut to a third. No speed is
-stated to hpcps, and how much is done in a second of processor varies on shared hosts: so the bars are wide.
+stated to hpcps, and how much is done in a CPU second varies on shared hosts: so the bars are wide.
 
     python tests/bench/quotas.py [--out FOLDER]
 """
@@ -50,7 +50,7 @@ def run_one(folder: Path) -> RunEvents:
     return read_run(folder)
 
 
-def share_ratio(run: RunEvents, begin: int, end: int) -> float:
+def batch_size_ratio(run: RunEvents, begin: int, end: int) -> float:
     """Samples of the first worker over those of the mean other one, in the median step of a range."""
     counts: dict[int, dict[int, int]] = {}
     for step in run.steps:
@@ -72,8 +72,8 @@ def main() -> None:
         print(f"left out: quotas: {reason}")
         return
     run = run_one(args.out.resolve() / "run")
-    before = share_ratio(run, CUT_STEP - 40, CUT_STEP)
-    after = share_ratio(run, CUT_STEP + 30, NUM_STEPS)
+    before = batch_size_ratio(run, CUT_STEP - 40, CUT_STEP)
+    after = batch_size_ratio(run, CUT_STEP + 30, NUM_STEPS)
     step_s = [step.step_s for step in run.steps if step.rank == 1 and CUT_STEP - 40 <= step.step < CUT_STEP]
     print(
         f"quotas: steps of {1e3 * statistics.median(step_s):.0f} ms; the first worker's share over the others':"

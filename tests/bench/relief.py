@@ -1,14 +1,14 @@
-"""Two servers, of which one becomes four times slower: the other takes over, so that steps are as quick as they can be.
+"""Two servers, of which one becomes four times slower: the other takes over, so that steps are as fast as they can be.
 
 Servers set the pace. Two ways to slow one down:
 
-    quota    real computation, with a dear optimizer (NAdam); the slow server gets a quarter of its part of a core
+    quota    real computation, with an expensive optimizer (NAdam); the slow server gets a quarter of its part of a core
     script   emulated servers that take so many gradient bytes a second
 
 Ideal: the model's bytes over the sum of the servers' rates, and what a step took besides before the change. Where rates
 are quotas, only their ratio is known: all but the worker's computation counts as the servers' time then. Bar: 0.9 of it
-in the steps after the third look at the servers' load that follows the change, to the end; and the look from which on
-that holds.
+in the steps after the third sample of the servers' load that follows the change, to the end; and the sample from which
+on that holds.
 
     python tests/bench/relief.py [--out FOLDER] [--by quota|script]
 """
@@ -33,9 +33,9 @@ from quota import Change, at_step, changing, cpu_quota, why_not
 
 SLOWER = 4.0
 INTERVAL_STEPS = 10
-LOOKS = 3
+LOAD_SAMPLES = 3
 RELIEF_BAR = 0.9
-SLOW_STEP = 45  # the change; before it are four looks
+SLOW_STEP = 45  # the change; before it are four load samples
 
 SCRIPT_WIDTHS, SCRIPT_SHARD = "64:1000:1000:10", "64KiB"  # 4.3 MB in 66 shards: one is 5 % of the ideal step
 SCRIPT_STEP_S = 0.3  # of the servers before the change, far longer than the real work
@@ -80,7 +80,7 @@ def model_bytes(widths: str) -> int:
 
 
 def run_quota(folder: Path) -> RunEvents:
-    """Ranks 0 and 1 serve; the second is slowed down once the worker has told of step `SLOW_STEP`."""
+    """Ranks 0 and 1 serve; the second is slowed down once the worker has reported step `SLOW_STEP`."""
     with cpu_quota("server-0", QUOTA_CORES) as first, cpu_quota("server-1", QUOTA_CORES) as second:
         quotas = f"0={first.procs},1={second.procs}"
         arguments = ["--steps", str(QUOTA_STEPS), "--batch", "4", "--widths", QUOTA_WIDTHS, "--optimizer", "NAdam"]
@@ -98,7 +98,7 @@ def mean_s(step_s: Mapping[int, float], begin: int, end: int) -> float:
 
 
 def judge(run: RunEvents, *, by: str, server_s: float | None) -> list[Figure]:
-    """Compare the steps after the looks with the ideal; prints what came out.
+    """Compare the steps after the load samples with the ideal; prints the result.
 
     Args:
         run: its events.
@@ -111,11 +111,13 @@ def judge(run: RunEvents, *, by: str, server_s: float | None) -> list[Figure]:
     if server_s is None:
         server_s = before_s - statistics.median(step.compute_s for step in run.steps if step.rank == rank)
     ideal_step_s = before_s - server_s + server_s * 2 / (1 + 1 / SLOWER)
-    looks_before = (SLOW_STEP - 1) // INTERVAL_STEPS
-    begins = [(looks_before + look) * INTERVAL_STEPS + 5 for look in range(1, LOOKS + 2)]  # a look's moves take a few
+    load_samples_before = (SLOW_STEP - 1) // INTERVAL_STEPS
+    begins = [
+        (load_samples_before + load_sample) * INTERVAL_STEPS + 5 for load_sample in range(1, LOAD_SAMPLES + 2)
+    ]  # a decision's moves take a few
     rates = [ideal_step_s / mean_s(step_s, begin, begin + INTERVAL_STEPS) for begin in begins]
     rest = [ideal_step_s / mean_s(step_s, begin, max(step_s)) for begin in begins]
-    begin, after_s = begins[LOOKS - 1], ideal_step_s / rest[LOOKS - 1]
+    begin, after_s = begins[LOAD_SAMPLES - 1], ideal_step_s / rest[LOAD_SAMPLES - 1]
     worst_s = max(seconds for number, seconds in step_s.items() if number >= SLOW_STEP)
     print(
         f"relief: by {by}: a step took {1e3 * before_s:.0f} ms, at worst {1e3 * worst_s:.0f} ms after the change, and"
@@ -124,10 +126,10 @@ def judge(run: RunEvents, *, by: str, server_s: float | None) -> list[Figure]:
     print(f"relief: by {by}: of the ideal after each look: {', '.join(f'{rate:.3f}' for rate in rates)}")
     for route in run.routes:
         print(f"relief: look {route.look}, {len(route.keys)} shards: {route.reason}")
-    looks = next((look for look, rate in enumerate(rest, start=1) if rate >= RELIEF_BAR), 99)
+    load_samples = next((load_sample for load_sample, rate in enumerate(rest, start=1) if rate >= RELIEF_BAR), 99)
     return [
         Figure(name=f"relief_{by}_of_ideal", value=ideal_step_s / after_s, bar=RELIEF_BAR),
-        Figure(name=f"relief_{by}_looks", value=looks, bar=LOOKS, at_most=True),
+        Figure(name=f"relief_{by}_looks", value=load_samples, bar=LOAD_SAMPLES, at_most=True),
     ]
 
 

@@ -5,8 +5,8 @@ took on each worker, normalised. The column that numbers the rows counts 1, 11, 
 the number of the step, so a row lasts ten steps; ``steps_per_row=1`` is the other reading. Gaps are filled from the row
 before, and rows before every worker has a value are left out.
 
-``replay`` lets the coordinator of a job share out batches in virtual time: its messages are those of the real loader,
-the seconds that it is told are the trace's. It measures nothing and starts nothing.
+``replay`` lets the coordinator of a job partition batches in virtual time: its messages are those of the real loader,
+the seconds that it receives are the trace's. It measures nothing and starts nothing.
 """
 
 from __future__ import annotations
@@ -104,9 +104,9 @@ def replay(
 ) -> Replayed:
     """Run a sync job in virtual time, in which a sample takes what the trace says and all else takes none.
 
-    Each worker asks for ``data.prefetch_steps`` batches ahead, and tells with each request how long its last step took,
-    as the loader does. In a round the workers ask in rank order, so the first of them draws each batch, before the
-    others have told of the step just over.
+    Each worker asks for ``data.prefetch_steps`` batches ahead, and reports with each request how long its last step
+    took, as the loader does. In a round the workers ask in rank order, so the first of them draws each batch, before
+    the others have reported the step just over.
 
     Args:
         unit_s: seconds of a sample by row and worker.
@@ -169,17 +169,17 @@ def _request(rank: int, index: int, timed: list[float]) -> AssignmentRequest:
 
 
 def equal_s(unit_s: Times, *, global_batch: int, steps_per_row: int = STEPS_PER_ROW) -> float:
-    """Seconds of all steps with equal shares."""
+    """Seconds of all steps with equal batch sizes."""
     return float(unit_s.max(axis=1).sum()) * steps_per_row * global_batch / unit_s.shape[1]
 
 
 def best_s(unit_s: Times, *, global_batch: int, steps_per_row: int = STEPS_PER_ROW) -> float:
-    """Seconds of all steps with the best shares at every moment, in fractions of a sample."""
+    """Seconds of all steps with the best batch sizes at every moment, in fractions of a sample."""
     return float((1 / (1 / unit_s).sum(axis=1)).sum()) * steps_per_row * global_batch
 
 
 def adapting(*, follow: bool) -> RunConfig:
-    """Settings of a sync run whose shares follow speeds, or stay as the warm-up found them."""
+    """Settings of a sync run whose batch sizes follow speeds, or stay as the warm-up found them."""
     config = RunConfig(heterogeneous=True)
     return dataclasses.replace(config, capacity=dataclasses.replace(config.capacity, follow=follow))
 

@@ -1,10 +1,10 @@
-"""Two safeguards: what the divergence guard gains, and whether embedding rows would need error feedback.
+"""Two safeguards: what the divergence monitor gains, and whether embedding rows would need error feedback.
 
 Whole jobs in one process, those of tests/unit/coordinator/test_divergence_runs.py and test_real_clicks.py.
 
     figure              what it is
     guard_loss          a quadratic, four async workers, a learning rate that only sync mode bears: final loss over the
-                        least possible, with the guard
+                        least possible, with the monitor
     guard_off_loss      the same without it, up to 10^9; the bar says that the case does diverge
     rows_int8_DATA      test AUC that a DeepFM loses with int8 rows, which have no error feedback; mean of three seeds
 

@@ -259,7 +259,7 @@ def main() -> None:
         for name in args.contestants or needed_on(course):
             if name in RACK_PEERS and not COURSES[course].num_far_hosts:
                 continue
-            # A DDP script trains one model in its life.
+            # A DDP script trains one model per process.
             for seeds in [[seed] for seed in args.seeds] if name == "script" else [args.seeds]:
                 measure(task, course, name, seeds=seeds, num_steps=args.steps or steps_of(course, name), out=out)
     print(judge(out, tasks=args.tasks, courses=args.courses, seeds=args.seeds))

@@ -1,6 +1,6 @@
 """Equal workers, where there is nothing to adapt to: what adaptation costs.
 
-    paced   two workers whose emulated devices are equal: shares off by a sample, or late orders, would show in the step
+    paced   two workers whose emulated devices are equal: batch sizes off by one, or late assignments, would show
     real    two workers that compute as fast as they can: what is done for adaptation would show too
 
 Three jobs, each with two workers and a server, stand in one process and take turns of a few steps: with adaptation,
@@ -39,7 +39,7 @@ from ranks import run_ranks
 COST_BAR = 1.01
 NUM_WORKERS = 2
 JOBS = ("on", "off", "off again")
-SETTLE_STEPS = 40  # the warm-up, whose shares differ on purpose, and some more
+SETTLE_STEPS = 40  # the warm-up, whose batch sizes differ on purpose, and some more
 
 TURN_STEPS = 10
 LIMIT_S = 120.0
@@ -115,7 +115,7 @@ def run_kind(kind: Kind, num_turns: int) -> Turns:
 
 
 def compare(turns: Turns, what: str) -> float:
-    """Time of a step with adaptation over that without; prints what came out."""
+    """Time of a step with adaptation over that without; prints the result."""
     for unit, found in (("CPU of a step", turns.cpu_s), ("a step", turns.seconds)):
         rows = list(zip(*(found[name] for name in JOBS), strict=True))
         ratio = statistics.median(2 * on / (off + again) for on, off, again in rows)

@@ -1,9 +1,9 @@
 """Speeds 3:2:1:1, and a worker that throttles to a third at step 300 and recovers at step 600.
 
-The baseline is the same script with equal shares, in sync mode, in a third of the steps: workers of speed 1 set its
-pace in all phases, so its steps are alike and its time counts three times. Efficiency is the speed-up over the whole
-run, warm-up included, over S* of the whole run: the time of equal shares over that of the best ones, by the stated
-speeds. What the devices alone would take stands beside each time: other load on this machine would show there.
+The baseline is the same script with equal batch sizes, in sync mode, in a third of the steps: workers of speed 1 set
+its pace in all phases, so its steps are alike and its time counts three times. Efficiency is the speed-up over the
+whole run, warm-up included, over S* of the whole run: the time of equal batch sizes over that of the best ones, by the
+stated speeds. What the devices alone would take stands beside each time: other load on this machine would show there.
 
     python tests/bench/throttle.py [--out FOLDER] [--steps N]
 """

@@ -1,4 +1,4 @@
-"""Pushes of one float32 tensor and their answers, two workers to one server, without any model. Started by bench.py.
+"""Pushes of one float32 tensor and their responses, two workers to one server, without any model. Started by bench.py.
 
 A round: each worker has a gradient of the tensor's size and gets the new values. With ``each`` the workers are a
 group each, so both push everything and the server sums; with ``one`` they are one group, which sums first and
