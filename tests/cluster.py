@@ -26,22 +26,22 @@ class Worker:
     index: int = 0
     asked: int = 0
     state: str = "begins"
-    """begins, wants an order, regroups, steps, meets (at a barrier), is done"""
+    """begins, wants an assignment, regroups, steps, meets (at a barrier), is done"""
     ready_s: float = 0.0
     compute_s: float = 0.0
     num_steps: int = 0
     generation: int = 0
     groups: list[list[int]] = field(default_factory=list)
-    orders: dict[tuple[int, int], BatchAssignment] = field(default_factory=dict)
+    assignments: dict[tuple[int, int], BatchAssignment] = field(default_factory=dict)
     timed: list[float] = field(default_factory=list)
-    news: list[BatchAssignment] = field(default_factory=list)
-    """Orders that told of groups which the worker has not joined yet."""
+    new_groupings: list[BatchAssignment] = field(default_factory=list)
+    """Assignments that announced groups which the worker has not joined yet."""
     seen: list[int] = field(default_factory=list)
     barriers: int = 0
 
     @property
-    def order(self) -> BatchAssignment | None:
-        return self.orders.get((self.epoch, self.index))
+    def assignment(self) -> BatchAssignment | None:
+        return self.assignments.get((self.epoch, self.index))
 
     @property
     def group(self) -> list[int]:
@@ -96,7 +96,7 @@ class Cluster:
 
     def can_go(self, worker: Worker) -> bool:
         if worker.state == "wants":
-            return worker.order is not None
+            return worker.assignment is not None
         if worker.state == "regroups":
             return all(other.state == "regroups" for other in self.workers.values())
         if worker.state == "steps":
@@ -116,17 +116,17 @@ class Cluster:
             self.take(worker)
 
     def take(self, worker: Worker) -> None:
-        """An order has come for the batch at hand."""
-        order = worker.order
-        assert order is not None
-        assert order.generation >= worker.generation, "sent back to an older grouping"
-        if worker.news and worker.news[0].generation <= order.generation:
+        """An assignment has arrived for the current batch."""
+        assignment = worker.assignment
+        assert assignment is not None
+        assert assignment.generation >= worker.generation, "sent back to an older grouping"
+        if worker.new_groupings and worker.new_groupings[0].generation <= assignment.generation:
             worker.state = "regroups"
-        elif order.end:
+        elif assignment.end:
             self.end_pass(worker)
         else:
             worker.state = "steps"
-            worker.compute_s = order.count * worker.unit_s * self.rng.uniform(1 - self.noise, 1 + self.noise)
+            worker.compute_s = assignment.count * worker.unit_s * self.rng.uniform(1 - self.noise, 1 + self.noise)
             worker.ready_s += worker.compute_s
 
     def end_pass(self, worker: Worker) -> None:
@@ -139,38 +139,42 @@ class Cluster:
             self.hand_out(self.made.on_barrier(BarrierEnter(rank=worker.rank, index=worker.barriers)))
 
     def regroup(self) -> None:
-        """All workers have come to their first batch of a new grouping."""
+        """All workers have reached their first batch of a new grouping."""
         now_s = max(worker.ready_s for worker in self.workers.values())
-        news = [worker.news.pop(0) for worker in self.workers.values()]
-        assert len({(order.generation, str(order.groups)) for order in news}) == 1, "workers enter different groupings"
+        new_groupings = [worker.new_groupings.pop(0) for worker in self.workers.values()]
+        assert len({(assignment.generation, str(assignment.groups)) for assignment in new_groupings}) == 1, (
+            "workers enter different groupings"
+        )
         self.num_regroupings += 1
         for worker in self.workers.values():
-            worker.generation, worker.groups = news[0].generation, news[0].groups
+            worker.generation, worker.groups = new_groupings[0].generation, new_groupings[0].groups
             worker.state, worker.ready_s = "wants", now_s
 
     def step(self, members: list[Worker]) -> None:
         """The members of a group make one step together: parts of one batch."""
         self.num_steps += 1
         now_s = max(worker.ready_s for worker in members)
-        orders = [worker.orders.pop((worker.epoch, worker.index)) for worker in members]
-        assert len({(order.epoch, order.index, order.group_count, order.batch_frac) for order in orders}) == 1
-        ends = [order.start + order.count for order in orders]
-        assert ends[:-1] == [order.start for order in orders[1:]], "not one batch"
-        assert sum(order.count for order in orders) == orders[0].group_count
-        assert (0 < orders[0].batch_frac <= 1) == (orders[0].group_count > 0)
-        for worker, order in zip(members, orders, strict=True):
-            self.used[worker.epoch] += range(order.start, order.start + order.count)
+        assignments = [worker.assignments.pop((worker.epoch, worker.index)) for worker in members]
+        assert len({(each.epoch, each.index, each.group_count, each.batch_frac) for each in assignments}) == 1
+        ends = [assignment.start + assignment.count for assignment in assignments]
+        assert ends[:-1] == [assignment.start for assignment in assignments[1:]], "not one batch"
+        assert sum(assignment.count for assignment in assignments) == assignments[0].group_count
+        assert (0 < assignments[0].batch_frac <= 1) == (assignments[0].group_count > 0)
+        for worker, assignment in zip(members, assignments, strict=True):
+            self.used[worker.epoch] += range(assignment.start, assignment.start + assignment.count)
             worker.ready_s = now_s
             worker.index += 1
             worker.num_steps += 1
             worker.state = "wants"
-            if order.count:
-                worker.timed = [float(order.count), worker.compute_s]
+            if assignment.count:
+                worker.timed = [float(assignment.count), worker.compute_s]
         self.on_step(self)
         for worker in members:
             leaves = worker.index == self.leave_at.get(worker.epoch)
             if leaves:
-                worker.orders = {name: order for name, order in worker.orders.items() if name[0] != worker.epoch}
+                worker.assignments = {
+                    name: assignment for name, assignment in worker.assignments.items() if name[0] != worker.epoch
+                }
                 worker.index = worker.asked
             self.ask(worker, leaves=leaves)
 
@@ -200,7 +204,7 @@ class Cluster:
             if isinstance(response, BarrierLeave):
                 worker.state = "begins"
             else:
-                worker.orders[response.epoch, response.index] = response
+                worker.assignments[response.epoch, response.index] = response
                 worker.seen.append(response.generation)
                 if response.groups:
-                    worker.news.append(response)
+                    worker.new_groupings.append(response)

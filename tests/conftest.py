@@ -47,5 +47,5 @@ def both_places(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
 
 
 def pytest_collection_finish() -> None:
-    """All that is loaded by now stays, and need not be looked through for garbage again and again."""
+    """All that is loaded by now stays, and need not be scanned repeatedly by the garbage collector."""
     gc.freeze()

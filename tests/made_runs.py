@@ -47,7 +47,7 @@ def made_run(
 
     Args:
         speeds: of ranks 1, 2, ..., in the end.
-        balanced: shares follow speeds, or are equal.
+        balanced: batch sizes follow speeds, or are equal.
         global_batch: samples of a step; 0: half a second of all workers' work.
         exchange_s: of each step.
         busy_frac: part of the time that each server works.
@@ -145,7 +145,7 @@ def save(run: RunEvents, folder: Path) -> Path:
 
 
 def recorded(kind: str, folder: Path) -> Path:
-    """The files of a real run with one planted trouble; tests/bench/diagnosis.py says which, and records them."""
+    """The files of a real run with one injected bottleneck; tests/bench/diagnosis.py says which, and records them."""
     with tarfile.open(Path(__file__).parent / "recorded" / f"{kind}.tar.xz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(folder)

@@ -225,7 +225,7 @@ def run_ranks(
 
     WorkerUpdate.apply = count
     # Torch holds the lock of its generator while it makes a tensor of the state. If Python collects garbage just then,
-    # another thread may run, and wait for the lock with Python's own: both wait for ever.
+    # another thread may run, and wait for the lock with Python's own: both wait forever.
     gc.disable()
     before = threading.excepthook
     threading.excepthook = lambda args: group.fail(args.exc_value or RuntimeError("a thread failed"))

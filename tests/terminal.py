@@ -53,10 +53,10 @@ class Terminal:
         return self.child.wait()
 
     def _show(self, timeout_s: float) -> bool:
-        has_news = bool(select.select([self._line], [], [], timeout_s)[0])
-        if has_news:
+        has_output = bool(select.select([self._line], [], [], timeout_s)[0])
+        if has_output:
             self._stream.feed(os.read(self._line, 1 << 16))
-        return has_news
+        return has_output
 
 
 @contextlib.contextmanager
@@ -65,7 +65,7 @@ def terminal(words: Sequence[str], folder: Path, *, columns: int = 80, rows: int
     line, its = os.openpty()
     fcntl.ioctl(its, termios.TIOCSWINSZ, struct.pack("4H", rows, columns, 0, 0))
     mark, screen = uuid.uuid4().hex, pyte.Screen(columns, rows)
-    screen.write_process_input = lambda answer: os.write(line, answer.encode())
+    screen.write_process_input = lambda response: os.write(line, response.encode())
     environ = clean_environment(TERM="xterm", LC_ALL="C.UTF-8", COLUMNS=str(columns), LINES=str(rows), **{MARK: mark})
     child = subprocess.Popen(["setsid", "--ctty", *words], cwd=folder, env=environ, stdin=its, stdout=its, stderr=its)
     try:

@@ -9,7 +9,7 @@
 // for it or polls it, so a missing wait always shows. With `set_simulated`, events give simulated time: it passes on a
 // stream by `work`, and on a device's host by `host_time` and by waits for that device.
 //
-// Operators run on the processor by torch's own fall-back, which copies to it and back; these copies are not counted.
+// Operators run on the CPU by torch's own fall-back, which copies to it and back; these copies are not counted.
 #include <ATen/ATen.h>
 #include <ATen/EmptyTensor.h>
 #include <ATen/detail/PrivateUse1HooksInterface.h>

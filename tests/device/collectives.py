@@ -1,7 +1,7 @@
 """NCCL on the mock device: the part of `cupy.cuda.nccl` that is used, for ranks that are threads.
 
-Each call waits on its own stream for those of the others, as late as all else there, and for ever if they never come.
-The calls of a communicator belong together by their order alone: unlike ones give nobody a sum.
+Each call waits on its own stream for those of the others, as late as all else there, and forever if they never arrive.
+The calls of a communicator belong together by their order alone: mismatched ones give no sum.
 """
 
 from __future__ import annotations
@@ -61,8 +61,8 @@ class NcclCommunicator:
         def add() -> None:
             own = memory_at(source, count, _KINDS[kind])
             parts = self._meet(number, own.copy())
-            is_whole = len({(part.size, part.dtype) for part in parts}) == 1 and len(parts) == self._size
-            own[:] = sum(parts[1:], parts[0]) if is_whole else np.nan
+            is_complete = len({(part.size, part.dtype) for part in parts}) == 1 and len(parts) == self._size
+            own[:] = sum(parts[1:], parts[0]) if is_complete else np.nan
 
         place = torch.accelerator.current_stream()
         with torch.Stream(stream_id=stream, device_index=self._device, device_type=place.device_type):
@@ -81,5 +81,5 @@ class NcclCommunicator:
             brought[self._index] = own
             _changed.notify_all()
             _changed.wait_for(lambda: len(brought) == self._size or self._ended)
-            _meetings.pop((self._name, number - 1), None)  # who comes here is through with that
+            _meetings.pop((self._name, number - 1), None)  # a member that arrives here has finished that
             return [brought[index] for index in sorted(brought)]

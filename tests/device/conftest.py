@@ -2,7 +2,7 @@
 
 They need a process of their own: torch takes that accelerator for this machine's from now on.
 
-Each of its streams is late, so that a wait that is missing gives the numbers of before.
+Each of its streams is late, so that a wait that is missing gives stale values.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ if not torch.cuda.is_available():
 
 
 @pytest.fixture
-def made_up() -> None:
+def mock_device() -> None:
     """For tests of what only the mock device does: it counts, and is late."""
     if torch.cuda.is_available():
         pytest.skip("only the mock device counts, and is late")
@@ -54,7 +54,7 @@ def shared_device(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def late(made_up: None) -> Iterator[None]:
+def late(mock_device: None) -> Iterator[None]:
     """For tests that a missing wait is seen: a stream runs a task only when somebody waits for it or polls it."""
     torch.ops.standin.set_lazy(True)
     yield
@@ -64,7 +64,7 @@ def late(made_up: None) -> Iterator[None]:
 
 
 @pytest.fixture
-def simulated(made_up: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def simulated(mock_device: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """For tests of measured times: workers and their devices read the simulated clock of the mock device."""
     simulate_time(monkeypatch, HostClock())
     torch.ops.standin.set_simulated(True)
@@ -73,7 +73,7 @@ def simulated(made_up: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.fixture
-def nccl(made_up: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def nccl(mock_device: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """For tests of members that sum on their devices."""
     monkeypatch.setitem(sys.modules, "cupy.cuda.nccl", collectives)
     yield

@@ -1,6 +1,6 @@
 """An FSDP2 script for two mock devices of speeds 3:1, in simulated time. FSDP's collectives run on its side streams.
 
-With the argument ``memory`` a device has room for only 42 of the 64 samples of a global batch.
+With the argument ``memory`` a device has memory for only 42 of the 64 samples of a global batch.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ def _run(number: int) -> None:
 
 
 def queue(call: Callable[[], None]) -> None:
-    """Let the current stream call a function when it comes to it."""
+    """Let the current stream call a function when it reaches it."""
     number = next(_numbers)
     _calls[number] = call
     torch.ops.standin.call(ctypes.cast(_run, ctypes.c_void_p).value, number)

@@ -1,4 +1,4 @@
-"""What the doctor says of GPUs."""
+"""The GPU facts that the doctor reports."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from hpcps.torch.device.devices import accelerator
 from hpcps.torch.device.info import gpus
 
 
-def test_each_gpu_has_a_name_and_numbers_that_it_is_quick_with() -> None:
+def test_each_gpu_has_a_name_and_a_fastest_precision() -> None:
     identities, kinds = gpus()
     assert len(identities) == len(kinds) == accelerator().device_count() > 0
     assert {kind.rpartition(", ")[2] for kind in kinds} <= {"fp32", "fp16", "bf16"}

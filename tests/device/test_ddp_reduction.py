@@ -57,7 +57,9 @@ def test_nccl_sums_wait_for_the_end_of_a_ddp_scripts_backward(monkeypatch, is_dd
     ],
     ids=["faster", "copies", "widening", "memory"],
 )
-def test_the_exchange_must_win_with_its_copies_and_fit(monkeypatch, dtype, copy_s, free_bytes, keeps_torch):
+def test_the_exchange_is_used_only_if_it_is_faster_with_its_copies_and_fits(
+    monkeypatch, dtype, copy_s, free_bytes, keeps_torch
+):
     monkeypatch.setattr(path_trials, "_time_against_torch", lambda *_: (1e6, 1.5e6))
     monkeypatch.setattr(path_trials, "_best_s", lambda _, run: run() or copy_s)
     monkeypatch.setattr(reduction, "available_memory", lambda *_, **__: free_bytes)

@@ -15,7 +15,7 @@ from hpcps.core.config import CommConfig, RunConfig
 from hpcps.torch.device.arrays import TensorArray
 from hpcps.transport.loopback import LoopbackTransport
 
-pytestmark = pytest.mark.usefixtures("made_up")
+pytestmark = pytest.mark.usefixtures("mock_device")
 
 
 @pytest.fixture
@@ -41,7 +41,7 @@ def test_the_result_is_that_of_the_host(place: str, is_aware: bool) -> None:
 
 @pytest.mark.usefixtures("gpu_aware")
 @pytest.mark.parametrize(("is_aware", "copies"), [(False, 2), (True, 0)])
-def test_no_gradient_crosses_where_mpi_reads_the_device(is_aware: bool, copies: int) -> None:
+def test_no_gradient_is_copied_to_the_host_with_gpu_aware_mpi(is_aware: bool, copies: int) -> None:
     config = RunConfig(comm=CommConfig(reduce="mpi", gpu_aware=is_aware))
     num_elems, (bytes_in, bytes_out, _) = crossed(config, width=100, num_workers=2, num_steps=5)
     assert [bytes_in / (4 * num_elems), bytes_out / (4 * num_elems)] == pytest.approx([copies] * 2, abs=0.02)

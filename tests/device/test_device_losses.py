@@ -47,7 +47,7 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 @pytest.mark.parametrize("model", [MODEL[0], MODEL], ids=["linear", "SyncBatchNorm"])
-def test_ignored_targets_give_the_numbers_of_the_cpu(model: nn.Module) -> None:
+def test_ignored_targets_give_the_same_result_as_on_the_cpu(model: nn.Module) -> None:
     targets = Y.clone()
     targets[::3] = -100
     on_cpu, on_device = (run_ranks(trainer(kind, targets, model), num_workers=2).results for kind in ("cpu", KIND))

@@ -12,7 +12,7 @@ from sweep import HABITS, check, covering, text
 CASES = covering({**HABITS, "precision": ("float32", "scaler")})
 
 
-@pytest.mark.usefixtures("made_up")
+@pytest.mark.usefixtures("mock_device")
 @pytest.mark.parametrize("case", CASES, ids=text)
 def test_a_script_trains_as_in_plain_torch_or_is_refused(case: Mapping[str, Any]) -> None:
     check(case, device="standin")

@@ -1,4 +1,4 @@
-"""Gradients that are encoded on the device give the numbers of those that the host encodes, and only payloads cross."""
+"""Gradients that are encoded on the device equal those that the host encodes, and only payloads are copied."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from hpcps.torch.device.encoder import DeviceEncoder
 pytestmark = pytest.mark.usefixtures("on_servers")
 
 FP16 = CodecSpec.parse("fp16")
-made_up = pytest.mark.usefixtures("made_up")
+mock_device = pytest.mark.usefixtures("mock_device")
 
 
 def config(*rules: str, **options: Any) -> RunConfig:
@@ -45,22 +45,22 @@ def test_every_codec_in_every_mode(rule: str, turn: int, num_workers: int, mode:
     torch.testing.assert_close(got, expected, rtol=ROUNDING, atol=ROUNDING)
 
 
-def test_shards_of_one_model_with_unlike_codecs() -> None:
+def test_shards_of_one_model_with_different_codecs() -> None:
     expected, got = both(config("0.*=int8", "2.weight=fp16", "*=none"), CHANGES["nothing"])
     torch.testing.assert_close(got, expected, rtol=ROUNDING, atol=ROUNDING)
 
 
-def test_what_auto_switches_to_owes_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every few steps a shard is tried on the host, which then needs what is owed."""
+def test_a_codec_switch_by_auto_gives_the_same_residual(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every few steps a shard is tried on the host, which then needs the residual."""
     monkeypatch.setattr("hpcps.worker.auto_codecs._TRIAL_STEPS", 2)
     expected, got = both(config("0.*=auto", "*=topk:0.2"), CHANGES["nothing"], num_workers=1)
     assert len(got[0]) == len(expected[0])
     assert all(torch.isfinite(each).all() for each in got[0])
 
 
-@made_up
+@mock_device
 @pytest.mark.parametrize(("rule", "elem_bytes"), [("fp16", 2), ("int8", 1 + 1 / 256)])
-def test_what_crosses_in_a_step(rule: str, elem_bytes: float) -> None:
+def test_host_device_transfers_per_step(rule: str, elem_bytes: float) -> None:
     """Payloads out and values in; two waits, whatever the number of tensors and shards."""
     settings = RunConfig(
         comm=CommConfig(shard_bytes=40_000), compression=CompressionConfig(rules=(f"*={rule}",), where="device")
@@ -72,7 +72,7 @@ def test_what_crosses_in_a_step(rule: str, elem_bytes: float) -> None:
 
 
 @pytest.fixture
-def from_device(made_up: None, monkeypatch: pytest.MonkeyPatch) -> list[int]:
+def from_device(mock_device: None, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Sizes of payloads that the channel read on the device: at once, so that one which is late has old bytes."""
     push, sizes = Channel.push, []
 
@@ -89,7 +89,7 @@ def from_device(made_up: None, monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 @pytest.mark.parametrize("rule", ["fp16", "int8", "topk:0.3"])
-def test_payloads_leave_from_the_device(from_device: list[int], rule: str) -> None:
+def test_payloads_are_sent_from_the_device(from_device: list[int], rule: str) -> None:
     expected, got = both(config(f"*={rule}"), CHANGES["nothing"])
     torch.testing.assert_close(got, expected, rtol=0.0, atol=0.0)
     assert from_device
@@ -97,7 +97,7 @@ def test_payloads_leave_from_the_device(from_device: list[int], rule: str) -> No
 
 @pytest.mark.usefixtures("from_device")
 @pytest.mark.parametrize(("comm", "crosses"), [({}, False), ({"gpu_aware": False}, True), ({"checksum": True}, True)])
-def test_only_heads_cross_where_payloads_leave_from_the_device(comm: dict[str, Any], crosses: bool) -> None:
+def test_only_headers_are_copied_when_payloads_are_sent_from_the_device(comm: dict[str, Any], crosses: bool) -> None:
     settings = RunConfig(
         comm=CommConfig(shard_bytes=40_000, **comm), compression=CompressionConfig(rules=("*=fp16",), where="device")
     )
@@ -134,7 +134,7 @@ class OneSlot(dict[int, torch.Tensor]):
     ("fault", "stays"),
     [("one slot", False), *itertools.product(["", "wait_stream", "synchronize"], [False, True])],
 )
-def test_a_fault_shows(monkeypatch: pytest.MonkeyPatch, fault: str, stays: bool) -> None:
+def test_an_injected_fault_is_detected(monkeypatch: pytest.MonkeyPatch, fault: str, stays: bool) -> None:
     """The tests above can fail."""
     place = torch.device("standin", 1)
     encoder = DeviceEncoder(place, encoding.find_module(1, lambda: 0))
@@ -156,7 +156,7 @@ def test_a_fault_shows(monkeypatch: pytest.MonkeyPatch, fault: str, stays: bool)
     torch.accelerator.synchronize(place)
 
 
-@made_up
+@mock_device
 def test_another_thread_or_process_enters_the_device() -> None:
     given, place = np.arange(256).astype(np.uint8), torch.device("standin", 1)
     enter = pickle.loads(pickle.dumps(DeviceEncoder(place, encoding.find_module(1, lambda: 0)).enter))
@@ -167,7 +167,7 @@ def test_another_thread_or_process_enters_the_device() -> None:
     assert np.array_equal(copied, given)
 
 
-@made_up
+@mock_device
 def test_a_payload_on_the_device_outlives_the_next_one() -> None:
     """The last push may still read it."""
     place = torch.device("standin", 1)
@@ -181,8 +181,8 @@ def test_a_payload_on_the_device_outlives_the_next_one() -> None:
     assert [np.unique(on_host(each).view(np.float16)).tolist() for each in payloads] == [[1.0], [2.0], [3.0]]
 
 
-@made_up
-def test_the_wrong_device_shows(monkeypatch: pytest.MonkeyPatch) -> None:
+@mock_device
+def test_use_of_the_wrong_device_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(accelerator(), "device", lambda _: contextlib.nullcontext())
     with pytest.raises(ConfigError, match="current is device 0, not 1"):
         encoding.choose_encoder(torch.device("standin", 1), where="device", numel=100)

@@ -13,7 +13,7 @@ from launching import RunMpi
 SCRIPT = Path(__file__).with_name("fsdp_script.py")
 
 
-@pytest.mark.usefixtures("made_up")
+@pytest.mark.usefixtures("mock_device")
 @pytest.mark.parametrize(("case", "least", "most"), [("speed", 46, 50), ("memory", 36, 42)])
 def test_sizes_follow_the_true_speeds_within_the_memory(
     case: str, least: int, most: int, tmp_path: Path, request: pytest.FixtureRequest

@@ -1,4 +1,4 @@
-"""Members with a GPU each on one host sum there, by NCCL: the numbers stay, and no gradient crosses for it."""
+"""Members with a GPU each on one host sum there, by NCCL: same results, and no gradient is copied to the host."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def hosts_sum_in_rank_order(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("name", CHANGES)
 @pytest.mark.parametrize("num_workers", [2, 3])
-def test_whatever_a_script_does(name: str, num_workers: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_script_variants_give_the_same_result(name: str, num_workers: int, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("INFO"):
         expected, got = both(SMALL, CHANGES[name], num_workers=num_workers)
     assert caplog.text.count(f"{num_workers} {USED}") == num_workers
@@ -164,7 +164,7 @@ def test_groups_that_change(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogC
 
 
 @pytest.mark.usefixtures("on_servers")
-def test_what_crosses_in_a_step() -> None:
+def test_host_device_transfers_per_step() -> None:
     """To each member the values, from it the gradients that it pushes."""
     num_elems, (bytes_in, bytes_out, num_waits) = crossed(RunConfig(), width=100, num_workers=3)
     assert bytes_in == pytest.approx(3 * 4 * num_elems, rel=0.01)
@@ -176,8 +176,8 @@ def test_what_crosses_in_a_step() -> None:
 @pytest.mark.parametrize("waits", [True, False])
 @pytest.mark.parametrize("what", ["gradients", "sums"])
 @pytest.mark.usefixtures("on_servers")
-def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch, what: str, waits: bool) -> None:
-    """The tests above can fail: here gradients are whole late, or sums take long."""
+def test_a_missing_wait_is_detected(monkeypatch: pytest.MonkeyPatch, what: str, waits: bool) -> None:
+    """The tests above can fail: here gradients are complete late, or sums take long."""
     begin = IntraNodeAllReduce.begin
 
     def begin_late(self: IntraNodeAllReduce, key: int) -> Any:
@@ -202,7 +202,7 @@ def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch, what: str
 
 
 @pytest.mark.usefixtures("on_servers")
-def test_another_order_of_sums_shows(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_different_summation_order_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     begin = IntraNodeAllReduce.begin
 
     def begin_another(self: IntraNodeAllReduce, key: int) -> Any:
@@ -214,7 +214,7 @@ def test_another_order_of_sums_shows(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("trouble", ["available", "NcclCommunicator", "NCCL_SUM"])
-def test_trouble_of_one_member_lets_all_use_their_hosts(
+def test_a_failure_of_one_member_makes_all_fall_back_to_the_host(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, trouble: str, both_places: str
 ) -> None:
     class Faulty:
@@ -256,7 +256,7 @@ def test_a_failed_test_sum_under_slurms_binding_names_the_remedy(
     assert sum("invalid device ordinal; " in text and "--gpu-bind=none" in text for text in caplog.messages) == 2
 
 
-def test_members_that_share_a_gpu_use_their_hosts(
+def test_members_that_share_a_gpu_fall_back_to_the_host(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("hpcps.torch.reduce.intra_node_allreduce.gpu_identities", lambda: ("one", "one", "one"))

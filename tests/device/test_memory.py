@@ -1,4 +1,4 @@
-"""A device with too little memory for its worker's share of a batch, in a job that goes on."""
+"""A device with too little memory for its worker's local batch; the job continues."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ MOST = 11
 BATCH, NUM_BATCHES = 32, 40
 
 
-@pytest.mark.usefixtures("made_up")
+@pytest.mark.usefixtures("mock_device")
 @pytest.mark.parametrize("mode", ["sync", "async"])
-def test_a_batch_that_does_not_fit_is_void_there_and_the_next_are_smaller(mode: str) -> None:
+def test_a_batch_that_does_not_fit_is_discarded_and_the_next_are_smaller(mode: str) -> None:
     def worker(job: Job) -> tuple[list[int], list[int], float]:
         place = torch.device("standin", job.worker_index)
         job.loop.metrics.watch_memory(memory_meter(str(place)), oom_counter(str(place)))
@@ -76,7 +76,7 @@ def adagrad_job(job: Job | None, *, device: str, beside_bytes: int, how: str) ->
     return model[0].detach().cpu(), "".join(each["sum"].device.type for each in wrapped.state.values())
 
 
-@pytest.mark.usefixtures("made_up")
+@pytest.mark.usefixtures("mock_device")
 @pytest.mark.parametrize(
     ("how", "fits"), [("no step", True), ("made", True), ("made", False), ("loaded", True), ("loaded", False)]
 )
@@ -97,7 +97,7 @@ def test_state_from_before_the_first_batch_goes_to_the_servers_if_both_do_not_fi
         assert place == "standin" * fits
 
 
-@pytest.mark.usefixtures("made_up")
+@pytest.mark.usefixtures("mock_device")
 @pytest.mark.parametrize(("least_frac", "before"), [(0.0, "cpu"), (0.05, "standin")])
 def test_state_tensors_stay_the_same_objects_and_small_ones_stay_in_place(
     least_frac: float, before: str, monkeypatch: pytest.MonkeyPatch
@@ -117,10 +117,10 @@ def test_state_tensors_stay_the_same_objects_and_small_ones_stay_in_place(
     run_ranks(worker, num_workers=2)
 
 
-@pytest.mark.usefixtures("made_up")
+@pytest.mark.usefixtures("mock_device")
 @pytest.mark.parametrize(("codec", "place"), [("none", "workers"), ("int8", "servers")])
 def test_residuals_count_beside_the_state(codec: str, place: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """There is room for one and a half more copies of the model, and the momentum takes one."""
+    """There is memory for one and a half more copies of the model, and the momentum takes one."""
 
     def worker(job: Job) -> None:
         model = torch.nn.ParameterList([torch.ones(1024)]).to(f"standin:{job.worker_index}")

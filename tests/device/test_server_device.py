@@ -1,4 +1,4 @@
-"""A server with a GPU of its own gives the numbers of the processor, whatever workers send it."""
+"""A server with a GPU of its own gives the same results as on the CPU, for every kind of push."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def shard(dtype: str) -> Shard:
 
 
 def both(config: RunConfig, *, num_workers: int = 2, num_servers: int = 1, **options: Any) -> tuple[Any, Any]:
-    """The parameters after training, with servers on the processor, and on a device."""
+    """The parameters after training, with servers on the CPU, and on a device."""
 
     def on(device: str) -> Any:
         return run_ranks(
@@ -51,14 +51,14 @@ def both(config: RunConfig, *, num_workers: int = 2, num_servers: int = 1, **opt
 
 @pytest.mark.parametrize("rule", ["none", "int8", "topk:0.1"])
 @pytest.mark.parametrize("mode", ["sync", "hybrid"])
-def test_whatever_workers_send(rule: str, mode: str) -> None:
+def test_every_kind_of_push_gives_the_cpu_result(rule: str, mode: str) -> None:
     config = RunConfig(comm=CommConfig(shard_bytes=1024), compression=CompressionConfig(rules=(f"*={rule}",)))
     expected, got = both(config)
     torch.testing.assert_close(got, expected, rtol=CLOSE, atol=CLOSE)
 
 
-def test_shards_move_and_a_job_goes_on(tmp_path: Path) -> None:
-    """Values, moments and sums go to another server, and into checkpoints, as the processor has them."""
+def test_shards_migrate_and_a_job_resumes(tmp_path: Path) -> None:
+    """Values, moments and sums go to another server, and into checkpoints, as the CPU has them."""
 
     def worker(job: Job) -> Any:
         def move(*_: object) -> None:
@@ -81,8 +81,8 @@ def test_shards_move_and_a_job_goes_on(tmp_path: Path) -> None:
     torch.testing.assert_close(run(DEVICE, tmp_path / "there"), run("cpu", tmp_path / "here"), rtol=CLOSE, atol=CLOSE)
 
 
-@pytest.mark.usefixtures("made_up")
-def test_what_does_not_fit_stays_on_the_processor(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.usefixtures("mock_device")
+def test_shards_that_do_not_fit_stay_on_the_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_device, "_COPIES", 1 << 17)
     make = rules_on(DEVICE, where="device")
     rules = [make(shard(dtype), SGD, TENSORS) for dtype in ("float32", "float64", "float32")]
@@ -91,7 +91,7 @@ def test_what_does_not_fit_stays_on_the_processor(monkeypatch: pytest.MonkeyPatc
     assert type(make(shard("float32"), SGD, TENSORS)) is DeviceRule
 
 
-def test_without_kernels_the_processor_serves(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_kernels_the_server_uses_the_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
     def find(*_: object) -> None:
         raise NotBuiltError("no kernels here")
 

@@ -1,4 +1,4 @@
-"""Embedding tables for a model on a device: the numbers of the processor, and nobody waits for rows to cross."""
+"""Embedding tables for a model on a device: the same results as on the CPU, without waits for row copies."""
 
 from __future__ import annotations
 
@@ -60,8 +60,8 @@ def test_a_model_on_a_device_has_tables(num_workers: int, habit: str, ids_on: st
     torch.testing.assert_close(run(KIND, ids_on), run("cpu", "cpu"), rtol=ROUNDING, atol=ROUNDING)
 
 
-@pytest.mark.usefixtures("made_up")
-def test_nobody_waits_for_rows_but_who_pushes_their_gradient() -> None:
+@pytest.mark.usefixtures("mock_device")
+def test_only_the_push_of_row_gradients_waits_for_the_device() -> None:
     """One wait for each table in a step, beside the two of all else; and each row crosses once."""
 
     def worker(job: Job) -> list[int]:
@@ -82,8 +82,8 @@ def test_nobody_waits_for_rows_but_who_pushes_their_gradient() -> None:
     assert num_waits <= 4
 
 
-@pytest.mark.usefixtures("made_up")
-def test_gradients_that_are_thrown_away_keep_no_memory() -> None:
+@pytest.mark.usefixtures("mock_device")
+def test_discarded_gradients_keep_no_memory() -> None:
     def worker(job: Job) -> int:
         model = Net().to(KIND)
         ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.05), model, job)
@@ -97,7 +97,7 @@ def test_gradients_that_are_thrown_away_keep_no_memory() -> None:
 
 
 @pytest.mark.usefixtures("late")
-def test_who_reads_a_gradient_waits_for_it() -> None:
+def test_reading_a_gradient_waits_for_it() -> None:
     place = torch.device(KIND, 1)
     staging = RowStaging(place)
     for number in range(3):

@@ -1,4 +1,4 @@
-"""Training on a device gives the numbers of the processor, whatever the script does to its tensors.
+"""Training on a device gives the same results as on the CPU, whatever the script does to its tensors.
 
 Bit by bit on the mock device; a GPU adds in another order.
 """
@@ -27,7 +27,7 @@ from hpcps.worker.step_metrics import StepMetrics
 
 KIND = "cuda" if torch.cuda.is_available() else "standin"
 ROUNDING = 1e-3 if KIND == "cuda" else 0.0
-made_up = pytest.mark.usefixtures("made_up")
+mock_device = pytest.mark.usefixtures("mock_device")
 
 torch.manual_seed(4)
 MODEL = nn.Sequential(nn.Linear(16, 30), nn.Tanh(), nn.Linear(30, 6), nn.Tanh(), nn.Linear(6, 1))
@@ -92,7 +92,7 @@ def train(
 
 
 def both(config: RunConfig, change: Change, *, num_workers: int = 2, **options: Any) -> tuple[Any, Any]:
-    """The parameters after training on the processor, and on the device."""
+    """The parameters after training on the CPU, and on the device."""
 
     def on(device: str) -> Any:
         return run_ranks(
@@ -108,7 +108,7 @@ SMALL = RunConfig(comm=CommConfig(shard_bytes=1024))
 @pytest.mark.parametrize("name", CHANGES)
 @pytest.mark.parametrize("num_workers", [1, 2])
 @pytest.mark.usefixtures("both_places")
-def test_whatever_a_script_does(name: str, num_workers: int) -> None:
+def test_script_variants_give_the_cpu_result(name: str, num_workers: int) -> None:
     expected, got = both(SMALL, CHANGES[name], num_workers=num_workers)
     torch.testing.assert_close(got, expected, rtol=ROUNDING, atol=ROUNDING)
 
@@ -129,7 +129,7 @@ def test_whatever_a_script_does(name: str, num_workers: int) -> None:
 )
 @pytest.mark.parametrize("num_workers", [1, 2])
 @pytest.mark.usefixtures("both_places")
-def test_whatever_the_settings(config: RunConfig, options: dict[str, Any], num_workers: int) -> None:
+def test_all_settings_give_the_cpu_result(config: RunConfig, options: dict[str, Any], num_workers: int) -> None:
     expected, got = both(config, CHANGES["nothing"], num_workers=num_workers, **options)
     torch.testing.assert_close(got, expected, rtol=ROUNDING, atol=ROUNDING)
 
@@ -174,7 +174,7 @@ def test_the_script_has_a_default_device(num_workers: int, both_places: str) -> 
 
 
 @pytest.mark.parametrize("num_workers", [0, 1])
-def test_a_job_that_goes_on_draws_the_same_on_the_device(tmp_path: Path, num_workers: int) -> None:
+def test_a_resumed_job_restores_the_device_rng(tmp_path: Path, num_workers: int) -> None:
     generator = None if KIND == "cuda" else accelerator().generator
 
     def worker(job: Job) -> list[float]:
@@ -209,7 +209,7 @@ def test_a_job_that_goes_on_draws_the_same_on_the_device(tmp_path: Path, num_wor
 @pytest.mark.usefixtures("late")
 @pytest.mark.parametrize("missing", ["for the gradient to be whole", "for the copy"])
 @pytest.mark.usefixtures("on_servers")
-def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch, missing: str) -> None:
+def test_a_missing_wait_is_detected(monkeypatch: pytest.MonkeyPatch, missing: str) -> None:
     """The tests above can fail."""
 
     def leave(self: Any, begin: int, end: int) -> Any:
@@ -229,13 +229,11 @@ def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch, missing: 
 
 
 @pytest.mark.usefixtures("simulated")
-@pytest.mark.parametrize(("mode", "sums"), [("sync", "made_up"), ("sync", "nccl"), ("async", "made_up")])
+@pytest.mark.parametrize(("mode", "sums"), [("sync", "mock_device"), ("sync", "nccl"), ("async", "mock_device")])
 @pytest.mark.parametrize("habit", ["", "reads the gradient", "accumulates"])
 @pytest.mark.usefixtures("both_places")
-def test_the_time_of_the_device_is_the_workers(
-    mode: str, sums: str, habit: str, request: pytest.FixtureRequest
-) -> None:
-    """The host is done with a backward when the device has hardly begun, and shares follow what batches take."""
+def test_device_time_counts_as_compute_time(mode: str, sums: str, habit: str, request: pytest.FixtureRequest) -> None:
+    """The host is done with a backward when the device has hardly begun, and batch sizes follow the step times."""
     request.getfixturevalue(sums)
 
     def worker(job: Job) -> None:
@@ -265,7 +263,7 @@ def test_the_time_of_the_device_is_the_workers(
 
 
 @pytest.mark.usefixtures("simulated")
-def test_the_wait_of_sync_batch_norm_is_no_work(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_wait_of_sync_batch_norm_is_not_compute_time(monkeypatch: pytest.MonkeyPatch) -> None:
     def worker(job: Job) -> None:
         wait = job.loop.client.control.wait
 
@@ -332,10 +330,10 @@ def crossed(
     return num_elems, found[-1]
 
 
-@made_up
+@mock_device
 @pytest.mark.parametrize(("num_workers", "num_layers", "overlap"), [(1, 6, 0), (1, 60, 1), (2, 6, 1), (2, 60, 0)])
 @pytest.mark.usefixtures("on_servers")
-def test_what_crosses_in_a_step(num_workers: int, num_layers: int, overlap: int) -> None:
+def test_host_device_transfers_per_step(num_workers: int, num_layers: int, overlap: int) -> None:
     """Gradients out, a group's means and the values in, each once; two waits for any number of tensors and shards."""
     config = RunConfig(comm=CommConfig(shard_bytes=10_000), overlap=overlap)
     num_elems, found = crossed(config, width=40, num_layers=num_layers, num_workers=num_workers)
@@ -347,7 +345,7 @@ def test_what_crosses_in_a_step(num_workers: int, num_layers: int, overlap: int)
 
 @pytest.mark.usefixtures("late")
 @pytest.mark.parametrize("what", ["values", "grads"])
-def test_the_host_writes_over_what_has_left(monkeypatch: pytest.MonkeyPatch, what: str) -> None:
+def test_the_host_may_overwrite_data_that_has_been_sent(monkeypatch: pytest.MonkeyPatch, what: str) -> None:
     monkeypatch.setattr(Bridge, "_checksums", lambda _: None)  # the mock device waits for what an operator reads
     given = {"values": torch.ones(5000), "grads": torch.ones(5000)}
     bridge = Bridge(torch.device(KIND, 1), **given)
@@ -396,8 +394,8 @@ def test_one_process_is_plain_pytorch(options: dict[str, Any], dtype: torch.dtyp
         assert all(torch.equal(saved[1]["state"][number][name], value.cpu()) for name, value in kept.items())
 
 
-@made_up
-def test_in_one_process_nothing_crosses() -> None:
+@mock_device
+def test_one_process_makes_no_host_device_transfers() -> None:
     def worker(job: Job) -> None:
         model = copy.deepcopy(MODEL).to("standin")
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9), model, job)

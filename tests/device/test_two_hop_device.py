@@ -1,4 +1,4 @@
-"""The two-hop exchange of workers with devices: the same bits as on the host, and little crosses."""
+"""The two-hop exchange of workers with devices: the same bits as on the host, with few host-device copies."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from hpcps.torch.device.responses import choose_response_encoder
 from hpcps.torch.reduce.chunk_transfers import ChunkTransfers
 from hpcps.torch.server.on_device import responses_on
 
-made_up = pytest.mark.usefixtures("made_up")
+mock_device = pytest.mark.usefixtures("mock_device")
 
 SPARE = f"{KIND}:{min(1, accelerator().device_count() - 1)}"
 TWO_NODES = {1: 1, 2: 1, 3: 3}
@@ -82,7 +82,7 @@ def on_two_hosts(self: Any) -> list[float]:
     return [TWO_NODES[rank], 1, rank] if has_nccl else [0, 0, 0]
 
 
-@made_up
+@mock_device
 def test_workers_with_and_without_a_device_train_together() -> None:
     def worker(job: Any) -> list[Any]:
         return train(job, KIND if job.worker_index else "cpu", CHANGES["clips"])
@@ -99,9 +99,9 @@ def test_residuals_on_devices_are_in_a_checkpoint(tmp_path: Path) -> None:
     torch.testing.assert_close(run(KIND, config), whole, rtol=0, atol=0)
 
 
-@made_up
+@mock_device
 @pytest.mark.parametrize(("codec", "frac"), [("none", 1.0), ("int8", 0.252)])
-def test_only_payloads_cross_and_no_parameters(codec: str, frac: float, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_payloads_are_copied_and_no_parameters(codec: str, frac: float, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("hpcps.torch.reduce.chunk_reducer.choose_response_encoder", lambda *_, **__: None)
     num_elems, (bytes_in, bytes_out, num_waits) = crossed(
         config_of(codec, comm=RunConfig().comm), width=100, num_workers=2, num_steps=5
@@ -111,7 +111,7 @@ def test_only_payloads_cross_and_no_parameters(codec: str, frac: float, monkeypa
     assert num_waits <= 2
 
 
-@made_up
+@mock_device
 def test_workers_sum_and_encode_their_chunks_on_their_devices() -> None:
     """The server is beside a worker and sums nothing: two more parts go in, and one response comes out."""
     num_elems, (bytes_in, bytes_out, num_waits) = crossed(
@@ -123,7 +123,7 @@ def test_workers_sum_and_encode_their_chunks_on_their_devices() -> None:
 
 
 @pytest.mark.usefixtures("nccl")
-def test_a_sum_crosses_once_for_a_node_and_keeps_every_bit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_sum_is_copied_once_per_node_and_is_bit_exact(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("hpcps.torch.reduce.intra_node_allreduce.IntraNodeAllReduce._describe", on_two_hosts)
     factors = torch.tensor([-0.0, 0.0, 1e-42, -3.0]).repeat(1000)
 
@@ -159,7 +159,7 @@ def activity() -> int:
 
 @pytest.mark.parametrize("codec", ["fp16", "int8", "onebit", "topk:0.1"])
 @pytest.mark.parametrize("checksum", [False, True])
-def test_a_server_responses_from_its_device(codec: str, checksum: bool) -> None:
+def test_a_server_responds_from_its_device(codec: str, checksum: bool) -> None:
     config = config_of(codec, comm=dataclasses.replace(SMALL.comm, checksum=checksum))
     before = activity()
     got = run("cpu", config, responses=lambda: responses_on(SPARE, config))
@@ -172,9 +172,9 @@ def test_a_server_needs_no_device_without_compressed_responses() -> None:
         assert responses_on(SPARE, config) is None
 
 
-@made_up
+@mock_device
 @pytest.mark.parametrize(("host_s", "device_s"), [(1, 2), (2, 1)])
-def test_auto_takes_the_quicker_one(monkeypatch: pytest.MonkeyPatch, host_s: int, device_s: int) -> None:
+def test_auto_takes_the_faster_of_host_and_device(monkeypatch: pytest.MonkeyPatch, host_s: int, device_s: int) -> None:
     clock = itertools.accumulate(itertools.cycle([0, host_s, device_s]))
     monkeypatch.setattr(device_responses, "time", SimpleNamespace(perf_counter=clock.__next__))
     encoder = choose_response_encoder(torch.device(KIND, 0), where="auto")
@@ -202,7 +202,7 @@ def test_the_host_takes_over_while_the_device_is_full(codec: str, monkeypatch: p
             raise torch.OutOfMemoryError("full")
         return empty(self, shape, dtype)
 
-    def watched(method: Any, *arguments: Any) -> Any:
+    def traced(method: Any, *arguments: Any) -> Any:
         is_in_response.now = True
         try:
             return method(*arguments)
@@ -210,9 +210,9 @@ def test_the_host_takes_over_while_the_device_is_full(codec: str, monkeypatch: p
             is_in_response.now = False
 
     monkeypatch.setattr(DeviceMemory, "empty", sometimes)
-    monkeypatch.setattr(aggregator, "_start_on", partial(watched, aggregator._start_on))
+    monkeypatch.setattr(aggregator, "_start_on", partial(traced, aggregator._start_on))
     decode = ChunkTransfers.decode
-    monkeypatch.setattr(ChunkTransfers, "decode", lambda *arguments: watched(decode, *arguments))
+    monkeypatch.setattr(ChunkTransfers, "decode", lambda *arguments: traced(decode, *arguments))
     torch.testing.assert_close(run(KIND, config_of(codec)), on_host(config_of(codec)), rtol=0, atol=0)
     assert next(numbers) > 70
 
@@ -231,7 +231,7 @@ def test_a_push_that_the_full_device_cannot_encode_is_encoded_by_the_host(monkey
     torch.testing.assert_close(run(KIND, config), on_host(config), rtol=0, atol=0)
 
 
-@made_up
+@mock_device
 @pytest.mark.parametrize(
     "place",
     ["hpcps.torch.device.encoder.find_module", "kernels.StandinModule.get_function"],
@@ -248,12 +248,12 @@ def test_a_device_without_kernels(monkeypatch: pytest.MonkeyPatch, place: str) -
 
 
 @pytest.mark.usefixtures("nccl")
-def test_nothing_crosses_where_nccl_sums_over_all_workers() -> None:
+def test_nothing_is_copied_when_nccl_sums_over_all_workers() -> None:
     assert crossed(RunConfig(), width=100, num_workers=3, num_steps=5)[1][:2] == [0, 0]
 
 
 @pytest.mark.usefixtures("late")
-def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_wait_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     """The tests above can fail."""
     monkeypatch.setattr("hpcps.torch.device.devices.is_event_done", lambda *_: True)
     assert not all(map(torch.equal, run(KIND, SMALL)[0], run("cpu", SMALL)[0]))
@@ -263,7 +263,7 @@ def test_a_wait_that_is_missing_shows(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     "missing", ["", "torch.device.responses.is_event_done", "torch.reduce.chunk_transfers.ChunkTransfers.publish_sums"]
 )
-def test_a_missing_wait_of_the_second_hop_shows(monkeypatch: pytest.MonkeyPatch, missing: str) -> None:
+def test_a_missing_wait_of_the_second_hop_is_detected(monkeypatch: pytest.MonkeyPatch, missing: str) -> None:
     expected = run("cpu", config_of("int8"))
     if missing:
         monkeypatch.setattr(f"hpcps.{missing}", lambda *_: True)

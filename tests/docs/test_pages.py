@@ -88,7 +88,7 @@ def test_command_lines_are_accepted(line: str, tmp_path: Path, monkeypatch: pyte
 
 
 @pytest.mark.parametrize("document", DOCUMENTS)
-def test_links_lead_somewhere(document: str) -> None:
+def test_links_resolve(document: str) -> None:
     folder = (ROOT / document).parent
     for target, anchor in re.findall(r"\]\(([^)#:]*)(?:#([^)]*))?\)", text_of(document)):
         path = folder / target if target else ROOT / document

@@ -1,4 +1,4 @@
-// The codecs of ext/, twice in one program: as they are chosen for this processor, and portable. The second build has
+// The codecs of ext/, twice in one program: as they are chosen for this CPU, and portable. The second build has
 // another namespace (build.mk), so plain types stand here only.
 #pragma once
 #include <cstdint>

@@ -53,7 +53,7 @@ NEEDED = ("msgspec", "threadpoolctl")
 """What hpcps itself needs to train, beside torch and numpy."""
 TURNS, REPEATS = 5, 10
 DENSE_BAR, TOPK_BAR = 0.7, 0.5
-"""Shares that are hoped for; none was measured yet when this was written."""
+"""Target fractions of a copy's rate; none was measured yet when this was written."""
 NAMES = ("none", "fp32", "fp16", "bf16", "int8", "onebit", "topk")
 WIRE_BYTES = (4.0, 4.0, 2.0, 2.0, 1 + 1 / 256, 1 / 8 + 4 / 256, 0.0)
 """Bytes of a payload for each element."""
@@ -133,7 +133,7 @@ class Line:
     name: str
     seconds: float
     num_bytes: float
-    share: float
+    copy_frac: float
     bar: float
 
 
@@ -158,14 +158,14 @@ def works(rig: Any, numel: int) -> Iterator[tuple[str, Callable[[], object], flo
     x, residual, acc = rig.to_device(host), rig.xp.zeros(numel, np.float32), rig.xp.zeros(numel, np.float32)
     codecs, keep = rig.codecs, max(1, round(TOPK_FRAC * numel))
     for codec, name in enumerate(NAMES):
-        room = int(numel * WIRE_BYTES[codec]) + 4096 if codec != TOPK else 16 + 4 * keep + numel // 127
-        out = rig.xp.empty(room, np.uint8)
+        capacity = int(numel * WIRE_BYTES[codec]) + 4096 if codec != TOPK else 16 + 4 * keep + numel // 127
+        out = rig.xp.empty(capacity, np.uint8)
         passes = 40 if codec == TOPK else 8  # five passes of x and residual
-        for owed, what in ((None, "encode"), (residual, "encode with feedback")):
+        for feedback, what in ((None, "encode"), (residual, "encode with feedback")):
             traffic = numel * (
-                (passes if owed is not None else passes / 2) + WIRE_BYTES[codec] + 4 * (owed is not None)
+                (passes if feedback is not None else passes / 2) + WIRE_BYTES[codec] + 4 * (feedback is not None)
             )
-            call = bind(codecs.begin, codec, x, out, residual=owed, keep=keep if codec == TOPK else 0)
+            call = bind(codecs.begin, codec, x, out, residual=feedback, keep=keep if codec == TOPK else 0)
             yield f"{name} {what}", call, traffic, TOPK_BAR if codec == TOPK else DENSE_BAR
         payload = out[: codecs.encode(codec, x, out, keep=keep if codec == TOPK else 0)[0]]
         if codec == TOPK:
@@ -184,7 +184,7 @@ def bind(call: Callable[..., object], *args: Any, **options: Any) -> Callable[[]
 
 
 def measure(name: str, numel: int) -> list[Line]:
-    """All lines of a place, the copy first."""
+    """All lines of a backend, the copy first."""
     from rigs import make_rig
 
     rig = make_rig(name)
@@ -199,18 +199,18 @@ def measure(name: str, numel: int) -> list[Line]:
 
 
 def report(place: str, lines: list[Line], numel: int) -> list[str]:
-    """Print the table of a place. Returns its figures."""
+    """Print the table of a backend. Returns its figures."""
     width = max(len(line.name) for line in lines)
     print(f"\n{place}, {numel} elements\n{'':<{width}}        ms      GB/s  of a copy")
     for line in lines:
         rate = line.num_bytes / line.seconds / 1e9
-        print(f"{line.name:<{width}}  {1e3 * line.seconds:>8.3f}  {rate:>8.1f}  {line.share:>9.2f}")
+        print(f"{line.name:<{width}}  {1e3 * line.seconds:>8.3f}  {rate:>8.1f}  {line.copy_frac:>9.2f}")
     figures = []
     for line in lines:
         if line.bar:
             name = "_".join(line.name.replace(",", "").replace("-", " ").split())
-            state = "ok" if line.share >= line.bar else "SHORT"
-            figures.append(f"figure gpu_{place}_{name} {line.share:.4f} {line.bar:g} {state}")
+            state = "ok" if line.copy_frac >= line.bar else "SHORT"
+            figures.append(f"figure gpu_{place}_{name} {line.copy_frac:.4f} {line.bar:g} {state}")
     return figures
 
 

@@ -15,7 +15,7 @@ PLACES = [name for name in NAMES if not REASONS[name]] or [
 
 @pytest.fixture(params=NAMES)
 def reason(request: pytest.FixtureRequest) -> str:
-    """Why a place cannot be used, empty where it can."""
+    """Why a backend cannot be used, empty where it can."""
     return REASONS[request.param]
 
 

@@ -1,8 +1,8 @@
 // Runs CUDA kernels on a CPU, to test their logic where there is no GPU. Included before the kernels; g++ or clang.
 //
 // Each thread of a block is a fiber. One fiber runs at a time, until it comes to a barrier, a warp collective or, now
-// and then, an atomic; then a fiber that can go on is drawn at random, by a seed: of all, or of one warp for as long as
-// that can go on. Blocks run one after another, in random order. Shared memory holds random bytes when a block starts.
+// and then, an atomic; then a fiber that can continue is drawn by a seed: of all, or of one warp for as long as
+// that can continue. Blocks run one at a time, in random order. Shared memory holds random bytes when a block starts.
 // So code that lacks a barrier, or that counts on an order of threads or blocks, sees the orders that a GPU might show
 // it, and the same ones at each run of a seed.
 //
@@ -23,7 +23,7 @@
 #include <string>
 #include <vector>
 
-// Fibers change over by jumps, which are quick; sanitizers follow swapcontext only.
+// Fibers change over by jumps, which are fast; sanitizers follow swapcontext only.
 #if defined(__SANITIZE_ADDRESS__)
 #define SHIM_JUMPS 0
 #else
@@ -128,7 +128,7 @@ inline void resume(Fiber& fiber) {
 #endif
 }
 
-// Lets the fibers that wait at the barrier go on when all threads are there.
+// Lets the fibers that wait at the barrier continue when all threads are there.
 inline bool release_barrier() {
     Machine& m = machine();
     int line = 0;
@@ -152,7 +152,7 @@ inline bool release_barrier() {
     return true;
 }
 
-// Lets the lanes of each complete collective go on.
+// Lets the lanes of each complete collective continue.
 inline bool release_warps() {
     Machine& m = machine();
     bool any = false;
@@ -196,7 +196,7 @@ inline void run_block() {
         fiber.wait = Wait::none;
         fiber.started = false;
     }
-    // either all warps go on abreast, or one runs ahead of the others as far as it can
+    // either all warps continue abreast, or one runs ahead of the others as far as it can
     const bool abreast = m.random() / 64 % 2 == 0;
     unsigned ahead = 0;
     std::vector<Fiber*> ready;

@@ -28,9 +28,9 @@ class Rig:
     def to_device(self, host: np.ndarray) -> Any:
         """A copy on the device; a host array's offset from an aligned address is kept."""
         offset = host.ctypes.data % 16
-        room = np.zeros(host.nbytes + offset, np.uint8)
-        room[offset:] = host.view(np.uint8)
-        return self.xp.asarray(room)[offset:].view(host.dtype)
+        storage = np.zeros(host.nbytes + offset, np.uint8)
+        storage[offset:] = host.view(np.uint8)
+        return self.xp.asarray(storage)[offset:].view(host.dtype)
 
     def to_host(self, array: Any) -> np.ndarray:
         return to_host(array)
@@ -43,7 +43,7 @@ class Rig:
 
 
 def why_not(name: str) -> str:
-    """Why a place cannot be used, empty where it can."""
+    """Why a backend cannot be used, empty where it can."""
     if name == "shim":
         return "" if compiler() else "no C++ compiler to build the kernels for the CPU"
     if name == "cupy":
@@ -68,8 +68,8 @@ class AlignedNumpy:
 
     def empty(self, shape: int, dtype: Any) -> np.ndarray:
         num_bytes = shape * np.dtype(dtype).itemsize
-        room = np.random.default_rng(shape).bytes(num_bytes + 16)  # never zeros by chance
-        whole = np.frombuffer(bytearray(room), np.uint8)
+        storage = np.random.default_rng(shape).bytes(num_bytes + 16)  # never zeros by chance
+        whole = np.frombuffer(bytearray(storage), np.uint8)
         offset = -whole.ctypes.data % 16
         return whole[offset : offset + num_bytes].view(dtype)
 

@@ -68,7 +68,7 @@ def keep_of(codec: Codec, numel: int, frac: float = 0.03) -> int:
     return CodecSpec(codec=codec, keep_frac=frac).keep(numel) if codec is Codec.TOPK else 0
 
 
-def room_of(codec: Codec, numel: int, keep: int) -> int:
+def capacity_of(codec: Codec, numel: int, keep: int) -> int:
     """Bytes of the largest payload."""
     frac = min(1.0, (keep + 1) / max(1, numel)) if codec is Codec.TOPK else 0.0
     return CodecSpec(codec=codec, keep_frac=frac).wire_bytes(numel)
@@ -76,19 +76,19 @@ def room_of(codec: Codec, numel: int, keep: int) -> int:
 
 def encode_both(rig: Rig, codec: Codec, x: np.ndarray, residual: np.ndarray | None, *, keep: int, offset: int = 0):
     """Payload, residual and count of the CPU and of the device; checks that the device writes nowhere else."""
-    room = room_of(codec, x.size, keep)
-    expected = np.zeros(room, np.uint8)
+    capacity = capacity_of(codec, x.size, keep)
+    expected = np.zeros(capacity, np.uint8)
     left = None if residual is None else residual.copy()
     num_bytes, num_not_finite = kernels.encode(codec, x, expected, residual=left, keep=keep)
-    whole = rig.to_device(np.full(offset + room + 2 * GUARD, 0xA5, np.uint8))
-    out = whole[GUARD + offset : GUARD + offset + room]
-    owed = None if residual is None else rig.to_device(residual)
-    got_bytes, got_not_finite = rig.codecs.encode(codec, rig.to_device(x), out, residual=owed, keep=keep)
+    whole = rig.to_device(np.full(offset + capacity + 2 * GUARD, 0xA5, np.uint8))
+    out = whole[GUARD + offset : GUARD + offset + capacity]
+    given_residual = None if residual is None else rig.to_device(residual)
+    got_bytes, got_not_finite = rig.codecs.encode(codec, rig.to_device(x), out, residual=given_residual, keep=keep)
     assert (got_bytes, got_not_finite) == (num_bytes, num_not_finite)
     host = rig.to_host(whole)
     begin = GUARD + offset
     assert (host[:begin] == 0xA5).all() and (host[begin + num_bytes :] == 0xA5).all(), "wrote outside the payload"
-    got_left = None if owed is None else rig.to_host(owed)
+    got_left = None if given_residual is None else rig.to_host(given_residual)
     return (host[begin : begin + num_bytes].copy(), got_left), (expected[:num_bytes], left)
 
 
@@ -104,8 +104,8 @@ def check_encode(rig: Rig, codec: Codec, x: np.ndarray, residual: np.ndarray | N
 def test_encode_has_the_bits_of_the_cpu(rig, codec, numel):
     for seed in range(3):
         x, residual = numbers(seed, numel), numbers(seed + 50, numel) * np.float32(0.1)
-        for owed in (None, residual):
-            check_encode(rig, codec, x, owed, keep=keep_of(codec, numel))
+        for given_residual in (None, residual):
+            check_encode(rig, codec, x, given_residual, keep=keep_of(codec, numel))
 
 
 @pytest.mark.parametrize("codec", CODECS)
@@ -121,16 +121,16 @@ def test_encode_of_special_values(rig, codec):
 
 @pytest.mark.parametrize("offset", [1, 2, 3])
 @pytest.mark.parametrize("codec", CODECS)
-def test_payloads_stand_at_any_address(rig, codec, offset):
+def test_payloads_may_have_any_alignment(rig, codec, offset):
     x = numbers(offset, 1030)
     payload = check_encode(rig, codec, x, None, keep=keep_of(codec, x.size), offset=offset)
-    room = np.zeros(payload.size + 32, np.uint8)
-    begin = -room.ctypes.data % 16 + offset
-    room[begin : begin + payload.size] = payload
+    capacity = np.zeros(payload.size + 32, np.uint8)
+    begin = -capacity.ctypes.data % 16 + offset
+    capacity[begin : begin + payload.size] = payload
     acc, expected = numbers(9, x.size), numbers(9, x.size)
     kernels.decode_accumulate(expected, [payload], [codec], [0.7])
     device = rig.to_device(acc)
-    rig.codecs.decode_accumulate(device, [rig.to_device(room[begin : begin + payload.size])], [codec], [0.7])
+    rig.codecs.decode_accumulate(device, [rig.to_device(capacity[begin : begin + payload.size])], [codec], [0.7])
     assert same_bits(rig.to_host(device), expected)
 
 
@@ -156,7 +156,7 @@ def payloads_of(codecs: list[Codec], numel: int, seed: int) -> list[np.ndarray]:
     found = []
     for index, codec in enumerate(codecs):
         x, keep = numbers(seed + index // 2, numel), keep_of(codec, numel)
-        out = np.zeros(room_of(codec, numel, keep), np.uint8)
+        out = np.zeros(capacity_of(codec, numel, keep), np.uint8)
         num_bytes, _ = kernels.encode(codec, x, out, keep=keep)
         found.append(out[:num_bytes].copy())
     return found

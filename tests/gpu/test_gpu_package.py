@@ -61,7 +61,7 @@ def test_probe_names_the_first_cause_and_the_remedy(monkeypatch, cupy, message):
     assert re.search(message, probe())
 
 
-def test_the_room_loads_without_cupy(monkeypatch):
+def test_the_package_loads_without_cupy(monkeypatch):
     code = "import sys; sys.modules['cupy'] = None; import hpcps.kernels.gpu; print(bool(hpcps.kernels.gpu.probe()))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout.strip() == "True"
@@ -188,7 +188,7 @@ def enumerators(text: str, first: str) -> list[str]:
     return re.findall(r"(HPCPS_\w+)", body)
 
 
-def test_words_of_the_states_are_where_python_looks():
+def test_state_word_offsets_match_python():
     text = kernel_source()
     state = enumerators(text, "HPCPS_STATE_BYTES")
     assert state[:2] == ["HPCPS_STATE_BYTES", "HPCPS_STATE_NOT_FINITE"]
@@ -203,7 +203,7 @@ def test_words_of_the_states_are_where_python_looks():
     assert read.index("HPCPS_READ_WORDS") == topk._READ_WORDS
 
 
-def test_codecs_have_the_numbers_of_the_wire():
+def test_codec_ids_match_the_wire_format():
     assert [name.upper() for name in codecs._NAMES] == [codec.name for codec in Codec]
     numbers = dict(re.findall(r"HPCPS_(NONE|FP32|FP16|BF16|INT8|ONEBIT) = (\d)", kernel_source()))
     assert {name: int(number) for name, number in numbers.items()} == {
@@ -212,7 +212,7 @@ def test_codecs_have_the_numbers_of_the_wire():
     assert len(numbers) == 6
 
 
-def test_the_text_for_cupy_is_whole():
+def test_the_source_for_cupy_is_complete():
     text = kernel_source()
     assert '#include "' not in text and "#pragma once" not in text
     assert text.index("HPCPS_ELEMENT float hpcps_of_half") < text.index("HPCPS_KERNEL hpcps_encode_fp16_kernel")

@@ -21,7 +21,7 @@ SYNCS = [
 ]
 
 
-def test_each_place_is_used_or_gives_its_reason(reason):
+def test_each_backend_is_used_or_gives_its_reason(reason):
     if reason:
         pytest.skip(reason)
 
@@ -55,7 +55,7 @@ def test_threads_at_different_barriers_are_reported(shim_rig):
         kernel((1,), (64,), (out, np.int32(1)))
 
 
-def test_a_lane_that_never_comes_is_reported(shim_rig):
+def test_a_lane_that_never_arrives_is_reported(shim_rig):
     kernel = shim_rig.module.get_function("shim_lost_lane_kernel")
     with pytest.raises(RuntimeError, match=r"deadlock: 0 threads at a barrier, 31 at a warp collective, 33 ended$"):
         kernel((1,), (64,), (np.zeros(64, np.uint32),))

@@ -1,4 +1,4 @@
-"""Quotas of the processor: processes that together get a part of a core, by the kernel's cpu controller.
+"""CPU quotas: processes that together get a part of a core, by the kernel's cpu controller.
 
 For real computation on hosts that are made slow: a throttled device, a busy neighbour. Needs a writable cgroup, of
 version 1 (``/sys/fs/cgroup/cpu``) or 2; says why not where there is none. The groups are removed at the end, and
@@ -114,7 +114,7 @@ def after(seconds: float) -> Callable[[], bool]:
 
 
 def at_step(events: Path, step: int) -> Callable[[], bool]:
-    """Due as soon as a worker's file of events tells of a step."""
+    """Due as soon as a worker's file of events reports a step."""
     mark = f'"step":{step},'
     return lambda: events.exists() and mark in events.read_text()
 

@@ -61,7 +61,7 @@ class Ranks:
     def play(self, mode: str, num_servers: int, body: Callable[[Channel], T], *, hosts: int = 0) -> T:
         """Open a channel, run the body on it, close it, agree. Returns what the body returned.
 
-        A rank that waits for one that failed comes to the end by its deadline; ``close`` waits for it.
+        A rank that waits for one that failed ends at its deadline; ``close`` waits for it.
 
         Args:
             mode: of the channel.
@@ -113,17 +113,17 @@ class Inbox:
                     self._kept.remove(event)
                     return event
             self._channel.wait(lambda: self._channel.num_events > 0, what)
-            self.look()
+            self.poll()
 
     def all(self, kind: type[E]) -> list[E]:
-        """All events of a kind that have come."""
-        self.look()
+        """All events of a kind that have arrived."""
+        self.poll()
         found = [event for event in self._kept if isinstance(event, kind)]
         self._kept = deque(event for event in self._kept if not isinstance(event, kind))
         return found
 
-    def look(self) -> None:
-        """Take in what has come, without waiting."""
+    def poll(self) -> None:
+        """Receive the pending events, without waiting."""
         self._kept.extend(self._channel.take())
 
 

@@ -38,7 +38,7 @@ IN_FLIGHT = 6
 FRAME_SIZES = (0, 1, 63, 64, 3_900, ENVELOPE_BYTES, 70_001, 262_147)
 HEAD_SIZES = (32, 128, 192, 9_000)
 HEAD = struct.Struct("<iiqq")
-PARCEL_SIZES = (0, 1, 63, 70_000, 4 * MiB, 0, 4 * MiB + 1, 70 * MiB, 2, 0)
+BULK_SIZES = (0, 1, 63, 70_000, 4 * MiB, 0, 4 * MiB + 1, 70 * MiB, 2, 0)
 
 
 def num_servers(ranks: Ranks) -> int:
@@ -95,7 +95,7 @@ def test_ranks_of_a_host_read_each_others_memory_or_none_does(ranks: Ranks, monk
 
 @pytest.mark.mpi(min_size=2)
 @MODES
-def test_control_messages_of_all_sizes_come_in_order_both_ways(ranks: Ranks, mode: str) -> None:
+def test_control_messages_of_all_sizes_arrive_in_order_both_ways(ranks: Ranks, mode: str) -> None:
     sizes = [0, 10, 1_000_000, 1, ENVELOPE_BYTES, 70_000, 0, 10] * 3
     roles = ranks.roles(num_servers(ranks))
 
@@ -130,7 +130,7 @@ def frame(worker: int, server: int, number: int) -> tuple[bytes, Bytes]:
 
 
 def check_frame(push: Push) -> int:
-    """A frame is what its head says; returns its number."""
+    """Check a frame against its header; returns its number."""
     worker, number, size, crc = HEAD.unpack_from(push.head)
     assert worker == push.source
     assert len(push.head) == HEAD_SIZES[number % len(HEAD_SIZES)]
@@ -176,7 +176,7 @@ def push_all(channel: Channel, servers: int, from_device: Collection[int] = ()) 
 
 
 def serve_slowly(channel: Channel, workers: tuple[int, ...]) -> None:
-    """Keep two frames of each worker, look at them again, then release the older one."""
+    """Keep two frames of each worker, check them again, then release the older one."""
     inbox = Inbox(channel)
     held: dict[int, deque[Push]] = {worker: deque() for worker in workers}
     seen = dict.fromkeys(workers, 0)
@@ -213,7 +213,7 @@ def test_slow_server_loses_nothing_and_sees_no_payload_change(ranks: Ranks, mode
 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(("is_built", "interface"), [(False, ""), (True, "eth0"), (True, "")])
-def test_payloads_for_other_hosts_leave_from_a_device(
+def test_payloads_for_other_hosts_are_sent_from_a_device(
     ranks: Ranks, monkeypatch: pytest.MonkeyPatch, is_built: bool, interface: str
 ) -> None:
     """A copy on the host stands in for the device, which the other process then sends to itself."""
@@ -259,7 +259,7 @@ class Hang:
     ],
     ids=["crash", "hang", "wrong"],
 )
-def test_an_mpi_that_cannot_read_a_device_harms_nobody(
+def test_an_mpi_that_cannot_read_a_device_is_harmless(
     ranks: Ranks, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, enter: Any, reason: str
 ) -> None:
     monkeypatch.setattr(device_memory, "_TIMEOUT_S", 3)
@@ -274,7 +274,7 @@ def test_an_mpi_that_cannot_read_a_device_harms_nobody(
 
 
 @pytest.mark.mpi(min_size=2)
-def test_messages_wait_at_their_sender_while_a_server_holds_as_many_as_it_takes_at_once(ranks: Ranks) -> None:
+def test_messages_wait_at_their_sender_while_the_server_is_full(ranks: Ranks) -> None:
     def body(channel: Channel) -> None:
         inbox = Inbox(channel)
         if ranks.rank == 0:
@@ -283,7 +283,7 @@ def test_messages_wait_at_their_sender_while_a_server_holds_as_many_as_it_takes_
                 channel.send(rank, b"two are here")
             for _ in range(1, ranks.size):
                 inbox.take(Control, "the workers")
-            assert not inbox.all(Push), "a third one came"
+            assert not inbox.all(Push), "a third one arrived"
             for push in held:
                 push.release()
             for _ in range(2 * (ranks.size - 1)):
@@ -305,7 +305,7 @@ def test_messages_wait_at_their_sender_while_a_server_holds_as_many_as_it_takes_
 @pytest.mark.mpi(min_size=2)
 @MODES
 @HOSTS
-def test_an_answer_reaches_each_member_of_the_pushers_group_once(ranks: Ranks, mode: str, hosts: int) -> None:
+def test_a_response_reaches_each_member_of_the_pushers_group_once(ranks: Ranks, mode: str, hosts: int) -> None:
     workers = ranks.roles(1).workers
     groups = [list(workers[:1]), list(workers[1:])] if len(workers) > 1 else [list(workers)]
     sizes = (0, 100, 500_000)
@@ -326,11 +326,11 @@ def test_an_answer_reaches_each_member_of_the_pushers_group_once(ranks: Ranks, m
         channel.regroup(groups)
         channel.send(0, b"")
         group = next(group for group in groups if ranks.rank in group)
-        came: dict[bytes, list[PullResponse]] = {b"from %d" % worker: [] for worker in group}
-        while sum(map(len, came.values())) < len(sizes) * len(group):
+        by_head: dict[bytes, list[PullResponse]] = {b"from %d" % worker: [] for worker in group}
+        while sum(map(len, by_head.values())) < len(sizes) * len(group):
             response = inbox.take(PullResponse, "responses")
-            came[response.head].append(response)
-        for head, responses in came.items():
+            by_head[response.head].append(response)
+        for head, responses in by_head.items():
             assert sorted(response.body.size for response in responses) == sorted(sizes)
             for response in responses:
                 assert (response.body == int(head.split()[1])).all()
@@ -348,7 +348,9 @@ def test_an_answer_reaches_each_member_of_the_pushers_group_once(ranks: Ranks, m
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @MODES
 @HOSTS
-def test_sums_reach_their_root_or_everybody(ranks: Ranks, mode: str, hosts: int, dtype: str, all_members: bool) -> None:
+def test_sums_reach_their_root_or_all_members(
+    ranks: Ranks, mode: str, hosts: int, dtype: str, all_members: bool
+) -> None:
     workers = ranks.roles(1).workers
     sizes = [1, 0, 1_000, 3, 300_000, 20_000, 7] * 3
 
@@ -408,7 +410,7 @@ def test_sums_wait_for_parts_that_a_device_still_fills(ranks: Ranks, mode: str) 
 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
-def test_reductions_of_group_and_everyone_run_side_by_side(
+def test_group_and_global_reductions_run_concurrently(
     ranks: Ranks, dtype: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pieces, "PIECE_BYTES", 4_000)
@@ -472,26 +474,26 @@ def test_regrouped_workers_reduce_in_their_groups(ranks: Ranks, mode: str) -> No
 # --- bulk messages ---------------------------------------------------------------------------------------
 
 
-def parcel_of(source: int, number: int) -> tuple[bytes, Bytes]:
-    size = PARCEL_SIZES[number] // (1 if source == 0 else 9)
+def bulk_message_of(source: int, number: int) -> tuple[bytes, Bytes]:
+    size = BULK_SIZES[number] // (1 if source == 0 else 9)
     body = np.resize(random_bytes(1_000_003, source, number), size)
     return struct.pack("<iIq", number, zlib.crc32(body), size) * (number % 3), body
 
 
 @pytest.mark.mpi(min_size=3)
 @MODES
-def test_parcels_of_all_sizes_come_whole_and_in_order_both_ways(ranks: Ranks, mode: str) -> None:
+def test_bulk_messages_of_all_sizes_arrive_intact_and_in_order_both_ways(ranks: Ranks, mode: str) -> None:
     def body(channel: Channel) -> None:
         if ranks.rank > 1:
             return
         left = threading.Semaphore(0)
-        sent = [parcel_of(ranks.rank, number) for number in range(len(PARCEL_SIZES))]
+        sent = [bulk_message_of(ranks.rank, number) for number in range(len(BULK_SIZES))]
         for head, contents in sent:
             channel.bulk(1 - ranks.rank, head, contents, then=left.release)
         inbox = Inbox(channel)
-        for number in range(len(PARCEL_SIZES)):
+        for number in range(len(BULK_SIZES)):
             bulk = inbox.take(BulkMessage, "a bulk message")
-            head, contents = parcel_of(1 - ranks.rank, number)
+            head, contents = bulk_message_of(1 - ranks.rank, number)
             assert (bulk.source, bulk.head) == (1 - ranks.rank, head)
             assert bulk.body.size == contents.size and zlib.crc32(bulk.body) == zlib.crc32(contents)
             bulk.release()
@@ -504,7 +506,7 @@ def test_parcels_of_all_sizes_come_whole_and_in_order_both_ways(ranks: Ranks, mo
 
 @pytest.mark.mpi(min_size=2)
 @MODES
-def test_what_a_parcel_was_made_of_may_change_at_once(ranks: Ranks, mode: str) -> None:
+def test_the_source_of_a_bulk_message_may_change_at_once(ranks: Ranks, mode: str) -> None:
     """Its memory is used again, but for what the receiver still reads."""
 
     def body(channel: Channel) -> None:
@@ -533,8 +535,8 @@ def test_what_a_parcel_was_made_of_may_change_at_once(ranks: Ranks, mode: str) -
 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("mode", ["auto", "messages", "rma"])
-def test_what_follows_a_long_head_can_be_read_as_numbers(ranks: Ranks, mode: str) -> None:
-    """A head that fits no envelope stands before the body."""
+def test_the_body_after_a_long_header_is_aligned(ranks: Ranks, mode: str) -> None:
+    """A header that is too long for the envelope precedes the body."""
 
     def body(channel: Channel) -> None:
         inbox = Inbox(channel)
@@ -591,7 +593,7 @@ def test_deadline_error_names_rank_and_wait(ranks: Ranks) -> None:
 
 @pytest.mark.mpi(min_size=2)
 @MODES
-def test_closed_channels_leave_no_communicator_also_where_nobody_took_what_came(ranks: Ranks, mode: str) -> None:
+def test_closed_channels_leave_no_communicator_even_with_unread_messages(ranks: Ranks, mode: str) -> None:
     def body(channel: Channel) -> None:
         if ranks.rank:
             channel.regroup([list(range(1, ranks.size))])

@@ -31,7 +31,7 @@ class Outcome:
     """What a worker had at its end."""
 
     values: np.ndarray
-    owed: np.ndarray
+    residual: np.ndarray
 
 
 @pytest.fixture(autouse=True)
@@ -59,10 +59,10 @@ def train(folder: Path, *, epochs: int, **settings: object) -> Outcome | None:
                     (model(inputs) * factors).sum(1).mean().backward()
                     optimizer.step()
             client = job.loop.client
-            owed = [client.compression.take_residual(shard) for shard in client.route.shards]
+            residual = [client.compression.take_residual(shard) for shard in client.route.shards]
             return Outcome(
                 values=model.weight.detach().numpy().reshape(-1).copy(),
-                owed=np.concatenate(owed),
+                residual=np.concatenate(residual),
             )
     except SystemExit as left:
         assert left.code == 0
@@ -72,7 +72,7 @@ def train(folder: Path, *, epochs: int, **settings: object) -> Outcome | None:
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("rule", ["*=fp16", "*=int8", "*=onebit", "*=topk:0.05", "*=auto"])
 @MODES
-def test_nothing_is_lost_and_the_volume_is_what_was_sent(
+def test_nothing_is_lost_and_the_reported_volume_is_correct(
     ranks: Ranks, tmp_path: Path, mode: str, rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent: list[int] = []
@@ -96,11 +96,13 @@ def test_nothing_is_lost_and_the_volume_is_what_was_sent(
 
     def check() -> None:
         assert len(outcomes) == ranks.size - 1
-        owed = sum(found.owed.astype(np.float64) for found in outcomes)
+        residual = sum(found.residual.astype(np.float64) for found in outcomes)
         gradient = torch.linspace(0.01, 3.0, WIDTH).double()[:, None] * data().double().sum(0)[None, :]
         expected = (-RATE * 3 / BATCH * gradient).reshape(-1).numpy()
         for found in outcomes:
-            np.testing.assert_allclose(found.values - RATE * owed, expected, rtol=0, atol=2e-4 * np.abs(expected).max())
+            np.testing.assert_allclose(
+                found.values - RATE * residual, expected, rtol=0, atol=2e-4 * np.abs(expected).max()
+            )
         steps = read_run(folder).steps
         for rank in range(1, ranks.size):
             assert sum(step.push_bytes for step in steps if step.rank == rank) == volumes[rank]
@@ -110,14 +112,14 @@ def test_nothing_is_lost_and_the_volume_is_what_was_sent(
 
 @pytest.mark.mpi(min_size=2)
 @MODES
-def test_an_emulated_link_takes_its_time(ranks: Ranks, tmp_path: Path, mode: str) -> None:
+def test_an_emulated_link_delays_transfers(ranks: Ranks, tmp_path: Path, mode: str) -> None:
     folder = Path(ranks.comm.bcast(str(tmp_path)))
     rate = 200e3
     comm = {"mode": mode, "deadline_s": 40.0, "shard_bytes": 4800}
     train(folder, epochs=1, comm=comm, emulate={"link_bytes_per_s": rate})
 
     def check() -> None:
-        """One worker pushes the only shard and gets its answer over its link; the others wait for what it hands on.
+        """One worker pushes the only shard and gets its response over its link; the others wait for what it forwards.
 
         A pause that the machine drew out is taken off the next one, so only the sum is bounded, but for one pause.
         """
@@ -128,6 +130,6 @@ def test_an_emulated_link_takes_its_time(ranks: Ranks, tmp_path: Path, mode: str
                 assert step.pull_bytes == 4800
                 assert (step.push_bytes > 4800) == (rank == 1)
             carried = 9600 * len(steps) - 4800
-            assert sum(step.step_s for step in steps) >= 0.999 * carried / rate, "quicker than the link"
+            assert sum(step.step_s for step in steps) >= 0.999 * carried / rate, "faster than the link"
 
     ranks.check(check)

@@ -61,7 +61,9 @@ def train(folder: Path, *, num_epochs: int, **settings: object) -> torch.Tensor 
 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("mode", ["auto", "messages", "rma"])
-def test_they_train_as_in_one_process(ranks: Ranks, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str) -> None:
+def test_tables_train_as_in_one_process(
+    ranks: Ranks, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str
+) -> None:
     monkeypatch.setattr("hpcps.embedding.priority._ROUND_S", 1e-7)  # over any network, these few rows go in turns
     folder = Path(ranks.comm.bcast(str(tmp_path)))
     got = train(folder, num_epochs=2, server_num=ranks.size // 2, comm={"mode": mode, "deadline_s": 40.0})
@@ -74,7 +76,7 @@ def test_they_train_as_in_one_process(ranks: Ranks, tmp_path: Path, monkeypatch:
 
 
 @pytest.mark.mpi(min_size=4)
-def test_rows_leave_a_server_that_becomes_slow(ranks: Ranks, tmp_path: Path) -> None:
+def test_rows_migrate_from_a_server_that_becomes_slow(ranks: Ranks, tmp_path: Path) -> None:
     """From its 20th step on it takes a second for a megabyte."""
     folder = Path(ranks.comm.bcast(str(tmp_path)))
     settings = {"routing": {"interval_steps": 10}, "emulate": {"script": ("20:s1=1e6",)}}

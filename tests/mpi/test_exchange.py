@@ -25,7 +25,7 @@ def gradient_of(rank: int, number: int) -> np.ndarray:
 @pytest.mark.mpi(min_size=3)
 @pytest.mark.parametrize("codec", ["none", "int8", "topk:0.1"])
 @pytest.mark.parametrize(("mode", "hosts"), [("auto", 0), ("auto", 2), ("auto", 4), ("messages", 0), ("rma", 4)])
-def test_sums_and_residuals_make_up_the_gradients(ranks: Ranks, mode: str, hosts: int, codec: str) -> None:
+def test_sums_and_residuals_add_up_to_the_gradients(ranks: Ranks, mode: str, hosts: int, codec: str) -> None:
     """With a new plan in the middle, which moves the residuals."""
     roles = ranks.roles(1)
 

@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 import torch
 from mpi_ranks import Ranks
-from wander import WHERE, Wander
+from random_rebalance import WHERE, RandomRebalance
 
 import hpcps
 import hpcps.torch as ht
@@ -112,10 +112,10 @@ def check_finals(left: list[Left]) -> None:
 @pytest.mark.parametrize("overlap", [0, 1])
 @pytest.mark.parametrize("sync_mode", ["sync", "async"])
 @MODES
-def test_training_goes_on_while_shards_wander(
+def test_training_continues_while_shards_migrate(
     ranks: Ranks, tmp_path: Path, mode: str, sync_mode: str, overlap: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(WHERE, Wander)
+    monkeypatch.setattr(WHERE, RandomRebalance)
     left = ranks.gather(
         train(
             tmp_path,
@@ -145,7 +145,7 @@ def test_training_goes_on_while_shards_wander(
 
 @pytest.mark.mpi(min_size=4)
 @MODES
-def test_a_third_server_joins_two_that_hold_the_steps_up(ranks: Ranks, tmp_path: Path, mode: str) -> None:
+def test_a_third_server_joins_two_that_are_the_bottleneck(ranks: Ranks, tmp_path: Path, mode: str) -> None:
     """Servers take 1 MB/s: with a third one, a step's 4 KB take two thirds of the time, and so some go there."""
     left = ranks.gather(
         train(
@@ -168,7 +168,7 @@ def test_a_third_server_joins_two_that_hold_the_steps_up(ranks: Ranks, tmp_path:
 
 @pytest.mark.mpi(min_size=4)
 @MODES
-def test_a_server_is_emptied(ranks: Ranks, tmp_path: Path, mode: str) -> None:
+def test_a_server_is_drained(ranks: Ranks, tmp_path: Path, mode: str) -> None:
     left = ranks.gather(
         train(
             tmp_path,

@@ -19,7 +19,7 @@ import hpcps.torch as ht
 from hpcps.transport import messages
 from hpcps.transport.tags import Tag
 
-SAMPLES, EPOCHS, SHARE, FEATURES = 600, 2, 2, 6
+SAMPLES, EPOCHS, LOCAL_BATCH, FEATURES = 600, 2, 2, 6
 
 
 @pytest.fixture(autouse=True)
@@ -51,14 +51,14 @@ def train(num_workers: int, folder: Path, **settings: object) -> tuple[list[list
             local_steps="off",
             heterogeneous=True,
             sync_group_size=2,
-            partition={"min_batch_size": SHARE, "max_batch_size": SHARE},
+            partition={"min_batch_size": LOCAL_BATCH, "max_batch_size": LOCAL_BATCH},
             **settings,
         ) as job:
             torch.manual_seed(job.worker_index)
             model = torch.nn.Sequential(torch.nn.Linear(FEATURES, 60), torch.nn.Tanh(), torch.nn.Linear(60, 1))
             dist = ht.DistributedOptimizer(torch.optim.Adam(model.parameters(), lr=0.01), model, job)
             data = torch.utils.data.TensorDataset(torch.arange(SAMPLES), inputs, targets)
-            loader = ht.DistributedLoader(data, global_batch=SHARE * num_workers, job=job)
+            loader = ht.DistributedLoader(data, global_batch=LOCAL_BATCH * num_workers, job=job)
             for _ in job.epochs(EPOCHS):
                 seen.append([])
                 for numbers, batch, wanted in loader:
@@ -80,7 +80,7 @@ def events(folder: Path, name: str) -> list[dict[str, float]]:
 
 
 def hand_on_late(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let answers wait at the first worker, which hands them on, as if its link were slower than the others'."""
+    """Let responses wait at the first worker, which forwards them, as if its link were slower than the others'."""
     since_s: dict[int, float] = {}
     may_start = messages.Messenger._may_start
 
@@ -107,7 +107,7 @@ def hand_on_late(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
     ids=["auto", "slow-messages", "messages-overlap-int8", "auto-overlap-topk-2", "rma-mpi-int8"],
 )
-def test_groups_change_again_and_again(
+def test_groups_change_repeatedly(
     ranks: Ranks,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

@@ -110,7 +110,7 @@ def on_one_process(outcomes: list[Outcome], optimizer: str) -> np.ndarray:
 @pytest.mark.parametrize("num_servers", [1, 2])
 @pytest.mark.parametrize(("optimizer", "place"), [("sgd", "auto"), ("adam", "auto"), ("adam", "servers")])
 @MODES
-def test_sync_with_uneven_shares_equals_one_process(
+def test_sync_with_uneven_batch_sizes_equals_one_process(
     ranks: Ranks, tmp_path: Path, mode: str, reduce: str, place: str, optimizer: str, num_servers: int
 ) -> None:
     if num_servers >= ranks.size:
@@ -132,7 +132,7 @@ def test_sync_with_uneven_shares_equals_one_process(
         assert len(outcomes) == num_workers
         check_samples(outcomes)
         batches = [{len(batch) for batch in outcome.seen.values()} for outcome in outcomes]
-        assert num_workers == 1 or max(batches[0]) > max(batches[-1]), "shares are even"
+        assert num_workers == 1 or max(batches[0]) > max(batches[-1]), "batch sizes are even"
         expected = on_one_process(outcomes, optimizer)
         for found in outcomes:
             np.testing.assert_allclose(found.final, expected, rtol=0, atol=1e-9)

@@ -74,8 +74,8 @@ def result(job: Job) -> list[object]:
     assert job.rc == 0, job.output
     found = [line for line in job.output.splitlines() if line.startswith("result ")]
     assert len(set(found)) == 1, job.output  # a rank may die after it was printed
-    answer: list[object] = json.loads(found[0].removeprefix("result "))
-    return answer
+    values: list[object] = json.loads(found[0].removeprefix("result "))
+    return values
 
 
 @pytest.mark.timeout(400)  # each death costs a start of all ranks

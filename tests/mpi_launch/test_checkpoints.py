@@ -1,4 +1,4 @@
-"""Jobs that are told to end save themselves; `test_chaos.py` has those that are killed."""
+"""Jobs that get a signal save a checkpoint; `test_chaos.py` has those that are killed."""
 
 from __future__ import annotations
 
@@ -52,8 +52,8 @@ def wait_for_script(run_mpi: RunMpi) -> None:
         "time",
     ],
 )
-def test_a_job_that_is_told_to_end_saves_itself(run_mpi: RunMpi, how: str) -> None:
-    """Its loading processes get the signal too."""
+def test_a_signalled_job_saves_a_checkpoint(run_mpi: RunMpi, how: str) -> None:
+    """Its DataLoader workers get the signal too."""
     loads = how.startswith("INT") or how.endswith("all")
     script = run_mpi.script(SCRIPT.replace("12, job)", f"12, job, num_workers={loads:d})"))
     flags = ["--checkpoint-dir", "saved", *(["--time-limit", "6s"] if "time" in how else [])]
@@ -123,7 +123,7 @@ if __name__ == "__main__":
 """
 
 
-def test_a_job_that_saved_itself_does_not_wait_for_its_loading_processes(run_mpi: RunMpi) -> None:
+def test_a_job_that_saved_itself_does_not_wait_for_its_dataloader_workers(run_mpi: RunMpi) -> None:
     words = [sys.executable, "-m", "hpcps", "run", "--checkpoint-dir", "saved", run_mpi.script(WITH_READERS)]
     job = run_mpi.finish(*run_mpi.start(words))
     assert job.rc == 85 and "Traceback" not in job.output, job.output

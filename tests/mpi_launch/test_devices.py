@@ -1,4 +1,4 @@
-"""A whole job on made-up devices: each rank takes one, and trains there."""
+"""A whole job on mock devices: each rank takes one, and trains there."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ runpy.run_path({str(ROOT / "examples" / "digits.py")!r}, run_name="__main__")
 
 
 @pytest.mark.skipif(shutil.which("g++") is None, reason="there is no g++ to build the devices")
-def test_ranks_that_see_unlike_devices_share_them_out(run_mpi: RunMpi, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ranks_that_see_different_devices_divide_them(run_mpi: RunMpi, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(DEVICES))
     import standin
 

@@ -47,7 +47,7 @@ def test_kernels_that_one_rank_lacks_are_found(run_mpi: RunMpi) -> None:
     assert [each["remedy"] for each in found["findings"] if each["line"] == "kernels"] == ["unset it"]
 
 
-def test_a_rank_that_does_not_answer_is_not_waited_for_for_ever(run_mpi: RunMpi) -> None:
+def test_the_wait_for_an_unresponsive_rank_times_out(run_mpi: RunMpi) -> None:
     job = run_mpi.mpirun(2, run_mpi.script(SILENT), timeout_s=40.0)
     assert job.rc != 0
     assert "hpcps doctor: cannot reach all ranks: no response for 5 s; open all TCP ports between" in job.output

@@ -1,4 +1,4 @@
-"""A failure on any rank: its traceback is shown with its rank, every process goes, the job's exit code tells of it."""
+"""A failure on any rank: its traceback is shown with its rank, every process exits, and the exit code is not 0."""
 
 from __future__ import annotations
 
@@ -51,16 +51,16 @@ def test_a_killed_rank_is_named(run_mpi: RunMpi, rank: int, name: str) -> None:
     expect_end(job)
     gone = f"{name} (rank {rank} on {socket.gethostname()}) was lost (killed, or its host failed); the job ends"
     assert gone in job.output
-    if mpi_family(os.environ) != "mpich":  # its exit code tells of no signal
+    if mpi_family(os.environ) != "mpich":  # its exit code indicates no signal
         assert job.rc == 128 + signal.SIGKILL
         assert "hpcps launch: a rank was ended by SIGKILL" in job.output
 
 
-def test_a_hang_ends_with_the_place_of_each_rank(run_mpi: RunMpi) -> None:
+def test_a_hang_ends_with_the_location_of_each_rank(run_mpi: RunMpi) -> None:
     job = run_mpi.launch(3, "--set", "comm.deadline_s=12", SCRIPT, "hangs", "1")
     assert job.rc != 0 and job.wait_until_gone(GONE_S) == []
-    told = r"worker 1 \(rank 2 on \S+\) has waited \d+ s for .*; worker 0 \(.*\) is at \S*failing.py:\d+ in fail"
-    assert re.search(told, job.output), job.output
+    reported = r"worker 1 \(rank 2 on \S+\) has waited \d+ s for .*; worker 0 \(.*\) is at \S*failing.py:\d+ in fail"
+    assert re.search(reported, job.output), job.output
     assert "cannot continue: no rank has made progress for" in job.output
 
 

@@ -1,4 +1,4 @@
-"""A rank dies, and the others go on from the newest checkpoint, in the same processes."""
+"""A rank dies, and the others resume from the newest checkpoint, in the same processes."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def ranks(mark: str) -> dict[int, int]:
 
 
 def copies_of(folder: Path) -> list[Path]:
-    """Whole copies in this host's memory of a job that saves itself in a folder."""
+    """Complete in-memory checkpoints on this host, of a job that saves itself in a folder."""
     mark = folder / "saved" / "copies"
     home = CheckpointDirectory(folder / "saved").memory_dir() if mark.exists() else "none"
     return list(Path("/dev/shm").glob(f"{home}/*/*/index.json"))
@@ -96,7 +96,7 @@ def kill_in_turn(run_mpi: RunMpi, victims: list[int], *flags: str, num_ranks: in
 @needs_open_mpi
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("victims", [[2], [0], [3, 1]], ids=["a worker", "the server", "two workers"])
-def test_the_others_go_on(run_mpi: RunMpi, victims: list[int]) -> None:
+def test_the_surviving_ranks_resume(run_mpi: RunMpi, victims: list[int]) -> None:
     job = kill_in_turn(run_mpi, victims, num_ranks=4, later_s=[0.0] * len(victims))
     assert job.rc == 0, job.output
     assert f"result {3 - len(victims)} -3.000000 -3.000000 -3.000000" in job.output
@@ -110,8 +110,8 @@ def test_the_others_go_on(run_mpi: RunMpi, victims: list[int]) -> None:
 @needs_open_mpi
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("number", range(-(-KILLS // 10)))
-def test_they_go_on_whenever_and_whoever_it_is(run_mpi: RunMpi, number: int) -> None:
-    """Until two are left; a late gradient counts less, but what it lacks is made up for."""
+def test_the_survivors_resume_whichever_rank_dies_and_whenever(run_mpi: RunMpi, number: int) -> None:
+    """Until two are left; a late gradient counts less, but later ones compensate for it."""
     dice = random.Random(number)
     mode, num_servers = MODES[number % len(MODES)]
     victims = dice.sample(range(5), 3)
@@ -126,7 +126,7 @@ def test_they_go_on_whenever_and_whoever_it_is(run_mpi: RunMpi, number: int) -> 
 
 @needs_open_mpi
 @pytest.mark.timeout(240)
-def test_copies_in_memory_save_what_no_checkpoint_has(run_mpi: RunMpi) -> None:
+def test_in_memory_checkpoints_save_steps_that_are_not_on_disk(run_mpi: RunMpi) -> None:
     command = [sys.executable, "-m", "hpcps", "launch", "-n", "4", "--server-num", "2", "--survive", "--replicas", "1"]
     command += ["--checkpoint-dir", "saved", "--checkpoint-every", "1h", run_mpi.script(SCRIPT)]
     child, mark = run_mpi.start(command, {"EPOCHS": "6"})
@@ -142,7 +142,7 @@ def test_copies_in_memory_save_what_no_checkpoint_has(run_mpi: RunMpi) -> None:
     assert not copies_of(run_mpi.folder), "nobody needs them any more"
 
 
-def test_where_the_others_cannot_go_on_it_is_said_at_once(run_mpi: RunMpi) -> None:
+def test_a_failure_that_cannot_be_recovered_is_reported_at_once(run_mpi: RunMpi) -> None:
     script = run_mpi.script(SCRIPT)
     job = run_mpi.mpirun(2, "-m", "hpcps", "run", "--survive", script)
     assert job.rc != 0

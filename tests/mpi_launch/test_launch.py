@@ -1,4 +1,4 @@
-"""What a start does: refusals of a wrong launcher, settings on the command line, log files, exit code 0."""
+"""Launching: refusals of a wrong launcher, settings on the command line, log files, exit code 0."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ def test_a_missing_mpi_is_one_message(run_mpi: RunMpi) -> None:
     )
 
 
-def test_script_by_hand_is_a_world_of_one(run_mpi: RunMpi) -> None:
+def test_a_script_without_a_launcher_is_a_world_of_one(run_mpi: RunMpi) -> None:
     job = run_mpi.finish(*run_mpi.start([sys.executable, run_mpi.script(ALONE)]), timeout_s=30.0)
     assert (job.rc, job.output) == (0, "a world of 1\n")
     assert not (run_mpi.folder / "hpcps-run").exists()
 
 
 @pytest.mark.parametrize(("mode", "said"), [("auto", "shared memory"), ("messages", "messages")])
-def test_digits_run_to_a_good_end_both_ways(run_mpi: RunMpi, mode: str, said: str) -> None:
+def test_digits_finishes_with_both_launch_methods(run_mpi: RunMpi, mode: str, said: str) -> None:
     job = run_mpi.launch(3, "--comm-mode", mode, "--log-dir", "logs", DIGITS, "--epochs", "4")
     assert job.rc == 0, job.output
     assert job.wait_until_gone(10.0) == []
@@ -94,7 +94,7 @@ def test_jobs_one_after_the_other(run_mpi: RunMpi) -> None:
     """By a function as often as wished; after a job whose servers have left there is no other, which is said."""
     job = run_mpi.launch(3, run_mpi.script(AGAIN))
     assert job.output.count("trained -1.6\n") == 6
-    assert job.output.count("trained None\n") == 3, "the server goes on"
+    assert job.output.count("trained None\n") == 3, "the server keeps running"
     assert job.output.count("last -1.6\n") == 2
     assert "LaunchError: cannot start another job: the server processes exited" in job.output
     assert job.rc != 0 and job.wait_until_gone(10.0) == []

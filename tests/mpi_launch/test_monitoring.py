@@ -61,7 +61,7 @@ with hpcps.init(log={"progress_s": 0.2}) as job:
         ("launch", "-n3", "--emulate-speeds=12:3", "--optimizer-on=servers"),
     ],
 )
-def test_a_job_in_a_terminal_is_watched_and_traced(
+def test_a_job_in_a_terminal_is_monitored_and_traced(
     start: tuple[str, ...], run_mpi: RunMpi, capsys: pytest.CaptureFixture[str]
 ) -> None:
     folder, num_ranks = run_mpi.folder / "hpcps-run", 3 if "-n3" in start else 1
@@ -124,9 +124,9 @@ def test_a_probe_measures_saves_nothing_else_and_gives_a_prior(
     assert f" --capacity-prior={fast.samples_per_s / slow.samples_per_s:.3g}:1 " in capsys.readouterr().out
     for source in (path, path.parent):
         assert main(["plan", str(source), "--json"]) == 0
-        plan = json.loads(capsys.readouterr().out)
-        assert (plan["global_batch"], plan["model_bytes"]) == (120, 36)
-        assert 110 >= plan["batch_sizes"][0] > plan["batch_sizes"][1]
+        forecast = json.loads(capsys.readouterr().out)
+        assert (forecast["global_batch"], forecast["model_bytes"]) == (120, 36)
+        assert 110 >= forecast["batch_sizes"][0] > forecast["batch_sizes"][1]
     path.write_text("{}")
     assert main(["run", f"--capacity-prior={path}", script]) == 2
     assert "need one that hpcps probe saved" in capsys.readouterr().err
@@ -145,6 +145,6 @@ def test_a_probe_measures_saves_nothing_else_and_gives_a_prior(
     ],
     ids=["short", "no loader", "no job"],
 )
-def test_what_cannot_be_probed(script: str, epochs: int, said: str, run_mpi: RunMpi) -> None:
+def test_a_script_that_cannot_be_probed_is_reported(script: str, epochs: int, said: str, run_mpi: RunMpi) -> None:
     job = run_mpi.finish(*run_mpi.start([*HPCPS, "probe", run_mpi.script(script), str(epochs)]))
     assert job.rc == 1 and said in job.output and "Traceback" not in job.output, job.output

@@ -1,4 +1,4 @@
-"""Every rank of a job, servers too, uses its share of the cores, or what the user gave."""
+"""Every rank of a job, servers too, uses its part of the cores, or what the user gave."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import hpcps
 with hpcps.init() as job:
     job.barrier()
 """
-SHARE = re.compile(r"(\d+) threads, torch (\d+) \((\d+) cores, (?:not shared|shared by (\d+) ranks)\)")
+THREADS_LINE = re.compile(r"(\d+) threads, torch (\d+) \((\d+) cores, (?:not shared|shared by (\d+) ranks)\)")
 
 
 @pytest.mark.parametrize("given", ["", "3"])
@@ -28,7 +28,7 @@ def test_threads_of_servers_and_workers(run_mpi: RunMpi, given: str) -> None:
         if given:
             assert "3 threads, torch 3 (OMP_NUM_THREADS=3)" in log
             continue
-        found = SHARE.search(log)
+        found = THREADS_LINE.search(log)
         assert found is not None, log
         number, in_torch, num_cores, num_ranks = (int(group or 1) for group in found.groups())
         assert number == in_torch == max(1, num_cores // num_ranks)

@@ -85,7 +85,7 @@ def test_every_half_and_the_middle_between_two_is_rounded_to_even(codecs):
 
 
 @pytest.mark.parametrize("text", LOSSY)
-def test_a_residual_of_nothing_changes_no_payload(codecs, text):
+def test_a_zero_residual_changes_no_payload(codecs, text):
     """Adding -0 changes no number; adding +0 would turn -0 into +0."""
     for kind in ("normal", "not_finite", "tiny_to_huge", "negative_zeros"):
         x = values(kind, 10_007)
@@ -137,7 +137,7 @@ def test_fp32_of_float64_keeps_finite_values_finite_and_the_rest_in_the_residual
 
 
 @pytest.mark.parametrize("text", CODECS)
-def test_payloads_and_outputs_may_stand_at_any_address(codecs, text):
+def test_payloads_and_outputs_may_have_any_alignment(codecs, text):
     x, spec = values("normal", 1000), CodecSpec.parse(text)
     want, _ = encode(codecs, text, x)
     for shift in range(1, 9):

@@ -78,7 +78,7 @@ LENGTHS = {
 
 
 @pytest.mark.parametrize("text", LENGTHS)
-def test_the_message_says_what_was_got_and_what_is_needed(codecs, text):
+def test_the_error_gives_the_actual_and_the_expected_size(codecs, text):
     payload = np.zeros(11, dtype=np.uint8)
     assert LENGTHS[text] in refusal(codecs, number(text), payload, 5)
     good = encode(codecs, "fp16", np.ones(5, np.float32))[0]
@@ -127,7 +127,7 @@ def test_a_damaged_topk_payload_is_refused_with_the_reason(codecs, case):
     assert not is_accepted(codecs, int(Codec.TOPK), payload, 50)
 
 
-def test_what_is_at_the_limits_of_topk_is_accepted(codecs):
+def test_payloads_at_the_limits_of_topk_are_accepted(codecs):
     def elements(payload: np.ndarray) -> dict[int, float]:
         out = decode(codecs, "topk", payload, 50)
         return {int(at): float(out[at]) for at in np.flatnonzero(out)}
@@ -145,8 +145,8 @@ def test_every_gap_at_the_end_of_its_digits_is_read(codecs):
         assert np.flatnonzero(decode(codecs, "topk", topk(1, digits), numel)).tolist() == [gap]
 
 
-def test_random_bytes_never_do_harm(codecs):
-    """With and without a header that fits; acc stands between two guards that must not change."""
+def test_random_bytes_never_corrupt_memory(codecs):
+    """With and without a header that fits; acc stands between two canaries that must not change."""
     rng = np.random.default_rng(11)
     numel, accepted = 40, 0
     guarded = np.full(numel + 64, 7, dtype=np.float32)

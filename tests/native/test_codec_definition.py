@@ -90,7 +90,7 @@ def decoded_by_definition(spec: CodecSpec, v: list[float]) -> list[float]:
 
 @pytest.mark.parametrize("kind", [kind.__name__ for kind in KINDS])
 @pytest.mark.parametrize("text", CODECS)
-def test_what_is_decoded_and_left_follows_the_definition(codecs, text, kind):
+def test_decoded_values_and_residuals_follow_the_definition(codecs, text, kind):
     with np.errstate(all="ignore"):
         x, residual = values(kind, NUMEL), values("normal", NUMEL, 1) * np.float32(1e-3)
         v, old = x + residual, residual.copy()
@@ -244,7 +244,7 @@ def test_payloads_of_any_codecs_are_added_in_the_order_given(codecs, first, nume
 
 
 @pytest.mark.parametrize("text", CODECS)
-def test_assigning_does_not_read_what_was_there(codecs, text):
+def test_assigning_does_not_read_the_old_output(codecs, text):
     x = values("negative_zeros", 1000)
     payload = encode(codecs, text, x)[0]
     acc = np.full(1000, np.nan, dtype=np.float32)

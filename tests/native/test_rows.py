@@ -61,13 +61,13 @@ def random_step(rng: np.random.Generator, num_rows=NUM_ROWS, dim=DIM, sizes=(30,
     return ids, [rng.standard_normal(each.size * dim, dtype=np.float32) for each in ids]
 
 
-def test_first_values_stay(make):
+def test_initial_values_are_stable(make):
     """Written out: a change would give the untouched rows of every checkpoint other values."""
     assert look_up(make(2**40), [0, 1, 2**40 - 1]).tolist() == FIRST_VALUES
     assert look_up(make(2**40, seed=-1), [1]).tolist() != FIRST_VALUES[1:2]
 
 
-def test_first_values_are_near_normal_and_uncorrelated(make):
+def test_initial_values_are_near_normal_and_uncorrelated(make):
     values = look_up(make(20_000, 16), np.arange(20_000), 16).astype(float) / 0.5
     assert abs(values.mean()) < 0.01
     assert abs(values.std() - 1) < 0.005
@@ -163,7 +163,7 @@ def test_threads_may_read_while_one_steps():
 
 
 @pytest.mark.parametrize("rule", NUMBERS)
-def test_a_table_goes_on_from_what_was_read(make, rule):
+def test_a_table_resumes_from_saved_rows(make, rule):
     first, second, rng = make(rule=rule), make(rule=rule), np.random.default_rng(5)
     first.step(*random_step(rng), 1.0, NUMBERS[rule])
     second.step([np.array([0, 49])], [np.ones(2 * DIM, np.float32)], 1.0, NUMBERS[rule])
@@ -275,7 +275,7 @@ def test_a_table_of_four_times_its_memory_is_the_same(tmp_path):
         assert np.array_equal(look_up(bounded, ids, dim), look_up(free, ids, dim))
 
 
-def test_memory_that_cannot_be_is_refused(codecs, tmp_path):
+def test_an_invalid_memory_limit_is_refused(codecs, tmp_path):
     with pytest.raises(ValueError, match="^cannot make a RowMemory: 9 bytes, need at least 16 MiB$"):
         codecs.RowMemory(str(tmp_path), 9)
 
@@ -285,7 +285,7 @@ def test_memory_that_cannot_be_is_refused(codecs, tmp_path):
     ("folder", "why"),
     [("/proc", "No such file or directory, need a directory that"), ("/dev/shm", "it is on a tmpfs, need a directory")],
 )
-def test_a_folder_that_cannot_have_rows_is_refused(folder, why):
+def test_an_unusable_row_folder_is_refused(folder, why):
     with pytest.raises(OSError, match=f"^cannot store embedding rows in {folder}: {why} .*; set tables.dir to"):
         native.RowMemory(folder, 1 << 30)
 
@@ -376,7 +376,7 @@ def test_wrong_arguments_are_refused_before_any_effect(make, case):
 
 
 @pytest.mark.parametrize("wrong", [{"num_rows": 0}, {"dim": 0}, {"scale": np.inf}, {"rule": "adam"}])
-def test_a_table_that_cannot_be_is_refused(make, wrong):
+def test_an_invalid_table_is_refused(make, wrong):
     got = {"num_rows": 50, "dim": 3, "scale": 0.5, "rule": "adagrad"} | wrong
     with pytest.raises(ValueError) as caught:
         make(**wrong)
@@ -408,7 +408,7 @@ def test_rows_of_a_batch_get_the_sum_of_their_gradients(codecs, num_gradients: i
         ([-1, 0], 1, DIM, r"^cannot sum_rows places\[0\]: row -1, need 0 to 3$"),
     ],
 )
-def test_places_that_do_not_fit_are_refused(codecs, places, num_gradients: int, dim: int, message: str) -> None:
+def test_invalid_positions_are_refused(codecs, places, num_gradients: int, dim: int, message: str) -> None:
     out = np.ones(12, np.float32)
     with pytest.raises(ValueError, match=message):
         codecs.sum_rows(np.array(places), np.zeros(num_gradients * dim, np.float32), out, dim)
@@ -425,7 +425,7 @@ def test_each_id_of_a_batch_is_found_once(codecs, low: int, high: int, size: int
     assert np.array_equal(unique[:num_unique][places], ids)
 
 
-def test_no_room_for_unique_ids_is_refused(codecs) -> None:
+def test_too_small_an_output_for_unique_ids_is_refused(codecs) -> None:
     ids, other = np.zeros((2, 3), np.int64)
     with pytest.raises(ValueError, match="3, 2 and 3 elements; pass arrays of one size"):
         codecs.unique_ids(ids, np.empty(2, np.int64), other)

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Two of three nodes cannot reach each other: the job says which port does not answer. As root.
+# Two of three nodes cannot reach each other: the job says which port does not respond. As root.
 #
 #   tests/net/firewall.sh STACK
 set -euo pipefail

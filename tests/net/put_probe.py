@@ -84,7 +84,7 @@ def put_ring(comm: MPI.Intracomm) -> list[str]:
 
 
 def main() -> int:
-    """Run the probe; rank 0 prints the verdict of all ranks."""
+    """Run the probe; rank 0 prints the result of all ranks."""
     os.environ.update(mpi_defaults(os.environ, has_fabric=has_fabric(), ranks_exceed_cores=True))
     import mpi4py
 

@@ -77,7 +77,7 @@ def test_the_payload_is_never_longer_than_promised_and_is_always_decodable(
 @each_implementation
 @few
 @given(pair=pairs(finite_numbers), text=lossy_texts)
-def test_what_is_sent_and_what_stays_is_what_there_was(
+def test_payload_plus_residual_equals_the_input(
     codecs: ModuleType, pair: tuple[np.ndarray, np.ndarray], text: str
 ) -> None:
     x, residual = pair
@@ -99,7 +99,7 @@ def test_what_is_sent_and_what_stays_is_what_there_was(
 @each_implementation
 @few
 @given(pair=pairs(), text=texts)
-def test_what_is_not_finite_never_enters_a_residual(
+def test_non_finite_values_never_enter_a_residual(
     codecs: ModuleType, pair: tuple[np.ndarray, np.ndarray], text: str
 ) -> None:
     x, residual = pair
@@ -112,7 +112,7 @@ def test_what_is_not_finite_never_enters_a_residual(
 @each_implementation
 @few
 @given(pair=pairs(), text=texts)
-def test_what_is_not_finite_stays_visible_and_what_is_finite_stays_finite(
+def test_non_finite_values_stay_visible_and_finite_ones_stay_finite(
     codecs: ModuleType, pair: tuple[np.ndarray, np.ndarray], text: str
 ) -> None:
     x, residual = pair
@@ -260,7 +260,7 @@ def test_topk_sends_the_largest_and_of_equal_ones_the_first(codecs: ModuleType, 
 
 @each_implementation
 @pytest.mark.parametrize("keep", [1, 20, 2000, 20_000, 190_000])
-def test_topk_sends_what_was_asked_within_2_percent(codecs: ModuleType, keep: int) -> None:
+def test_topk_sends_the_requested_fraction_within_2_percent(codecs: ModuleType, keep: int) -> None:
     for kind in ("normal", "tiny_to_huge", "ties"):
         x = values(kind, 200_000)
         out = np.zeros(CodecSpec(codec=Codec.TOPK, keep_frac=keep / x.size).wire_bytes(x.size), dtype=np.uint8)

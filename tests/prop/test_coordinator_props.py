@@ -186,7 +186,7 @@ def test_a_run_may_regroup_very_often(ssp: int) -> None:
     barrier=st.booleans(),
     leave_at=st.lists(st.integers(1, 80), min_size=3, max_size=3),
 )
-def test_groups_that_leave_an_epoch_early_stop_nobody(
+def test_groups_that_leave_an_epoch_early_block_no_others(
     seed: int, num_workers: int, ahead: int, ssp: int, barrier: bool, leave_at: list[int]
 ) -> None:
     cluster = regroup_at_random(

@@ -1,7 +1,7 @@
 """Random losses on two workers of speeds 3:1: every gradient is torchrun's, whether the batches are cut or not.
 
 The one exception is announced: a mean over a count gives the gradient of one process. Each case has its own loader, so
-one job tries many. ``pytest -s`` prints the share that was balanced.
+one job tries many. ``pytest -s`` prints the fraction that was balanced.
 """
 
 import random

@@ -1,7 +1,7 @@
-"""Shards that move while pushes go on: each push is added and answered once, whatever is late, twice or sent on.
+"""Shards that move during pushes: each push is added and answered once, despite delays, duplicates and forwarding.
 
-Several state machines and a model of what is between them: workers that hear of moves late, parcels in order a pair of
-servers, clocks that differ, groupings that begin on one server before another.
+Several state machines and a model of what is between them: workers that learn of moves late, bulk messages in order per
+pair of servers, clocks that differ, groupings that begin on one server before another.
 """
 
 from __future__ import annotations
@@ -111,7 +111,7 @@ class World:
         ]
         self.ahead_s = [self.rng.choice([0.0, 1000.0, -3.5]) for _ in self.servers]
         self.targets: list[dict[int, int]] = [{} for _ in self.servers]
-        self.last_parcel_s: dict[tuple[int, int], float] = {}
+        self.last_bulk_s: dict[tuple[int, int], float] = {}
         self.routes = [[(shard.server, shard.epoch) for shard in self.shards] for _ in range(8)]
         """What each group's workers know: server and epoch of each key."""
         self.moving: set[int] = set()
@@ -126,7 +126,7 @@ class World:
         heapq.heappush(self.queue, (time_s, next(self.numbers), action))
 
     def run(self) -> None:
-        """Until nothing is to come; windows close when they are due."""
+        """Until nothing is pending; windows close when they are due."""
         while True:
             due = [
                 (deadline_s - self.ahead_s[index], index)
@@ -153,7 +153,7 @@ class World:
     # --- frames ----------------------------------------------------------------------------------
 
     def arrive(self, index: int, header: PushHeader) -> None:
-        """A frame at a server: taken, or sent on."""
+        """A frame at a server: accepted, or forwarded."""
         server = self.servers[index]
         if server.holds(header.key):
             self.do(index, server.on_push(header, header, now_s=self.clock(index)))
@@ -161,8 +161,8 @@ class World:
             self.bulk(index, self.targets[index][header.key], lambda target: self.arrive(target, header))
 
     def bulk(self, source: int, target: int, action: Callable[[int], None]) -> None:
-        arrival_s = max(self.now_s + self.rng.random(), self.last_parcel_s.get((source, target), 0.0))
-        self.last_parcel_s[source, target] = arrival_s
+        arrival_s = max(self.now_s + self.rng.random(), self.last_bulk_s.get((source, target), 0.0))
+        self.last_bulk_s[source, target] = arrival_s
         self.at(arrival_s, lambda: action(target))
 
     def push(self, generation: int, group: int, clock: int, *, since: int, num_groups: int) -> None:
@@ -195,7 +195,7 @@ class World:
                 self.at(again_s, lambda s=server, h=header: self.arrive(s, h))  # type: ignore[misc]
 
     def phase(self, generation: int, since: int) -> None:
-        """All that the groups of one generation send; the last word of each is its end."""
+        """All that the groups of one generation send; each ends with its end of data."""
         num_groups, num_steps = self.traffic.phases[generation]
         for group in range(num_groups):
             at_s = self.now_s
@@ -228,7 +228,7 @@ class World:
     # --- moves -----------------------------------------------------------------------------------
 
     def move(self) -> None:
-        """The coordinator moves a shard; what it decided is at the giver a little later."""
+        """The coordinator moves a shard; what it decided is at the source a little later."""
         ready = sorted(set(range(self.traffic.num_keys)) - self.moving)
         if not ready:
             return
@@ -240,9 +240,9 @@ class World:
         self.at(self.now_s + self.rng.random(), lambda e=self.epoch: self.give(key, source, target, e))  # type: ignore[misc]
 
     def give(self, key: int, source: int, target: int, epoch: int) -> None:
-        giver = self.servers[source]
-        state, waiting = giver.hand_over(key, now_s=self.clock(source))
-        assert not giver.holds(key)
+        source_server = self.servers[source]
+        state, waiting = source_server.hand_over(key, now_s=self.clock(source))
+        assert not source_server.holds(key)
         text = msgspec.msgpack.encode(state)
         self.targets[source][key] = target
         self.bulk(source, target, lambda index: self.take(key, index, epoch, text))
@@ -251,15 +251,15 @@ class World:
 
     def take(self, key: int, index: int, epoch: int, text: bytes) -> None:
         state = msgspec.msgpack.decode(text, type=KeyState)
-        taker = self.servers[index]
-        self.num_late_generation += state.generation != taker.generation
+        target_server = self.servers[index]
+        self.num_late_generation += state.generation != target_server.generation
         shard = dataclasses.replace(self.shards[key], server=index, epoch=epoch)
-        self.do(index, taker.take_over(shard, state, now_s=self.clock(index)))
+        self.do(index, target_server.take_over(shard, state, now_s=self.clock(index)))
         self.targets[index].pop(key, None)
         self.moving.discard(key)
         for route in self.routes:
-            told_s = self.now_s + 3 * self.rng.random()
-            self.at(told_s, lambda r=route: self.reroute(r, key, index, epoch))  # type: ignore[misc]
+            notified_s = self.now_s + 3 * self.rng.random()
+            self.at(notified_s, lambda r=route: self.reroute(r, key, index, epoch))  # type: ignore[misc]
 
     def reroute(self, route: list[tuple[int, int]], key: int, server: int, epoch: int) -> None:
         if epoch > route[key][1]:
@@ -308,7 +308,7 @@ def check(world: World) -> None:
         [holder] = [server for server in world.servers if server.holds(key)]
         assert holder.version(key) == account.version[key]
     pushed = {(key, group, clock) for _, key, group, clock in world.sent}
-    assert account.answered == pushed, "a worker would wait for ever"
+    assert account.answered == pushed, "a worker would wait forever"
 
 
 @settings(deadline=None, max_examples=200, derandomize=True)

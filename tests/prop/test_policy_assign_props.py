@@ -49,7 +49,7 @@ def test_bounds_hold(costs: list[float], members: list[tuple[float, float]], lea
 @settings(deadline=None, max_examples=200, derandomize=True)
 @given(costs=st.lists(costs_of, min_size=1, max_size=7), unit_s=st.lists(units, min_size=1, max_size=3))
 def test_within_the_bound_of_the_best_assignment(costs: list[float], unit_s: list[float]) -> None:
-    """2 - 2 / (m + 1), by trying every assignment; fixed times and least shares are not what the bound is for."""
+    """2 - 2 / (m + 1), by trying every assignment; fixed times and minimum sizes are not what the bound is for."""
     num_members = len(unit_s)
     nothing = [0.0] * num_members
     array = np.array(costs)

@@ -38,7 +38,7 @@ def brute_force_s(fits: list[CapacityFit], total: int, *, low: list[int], high: 
     max_batch_size=st.sampled_from([0, 3, 5, 8]),
     own_caps=st.one_of(st.just([]), st.lists(st.integers(0, 8), min_size=4, max_size=4)),
 )
-def test_shares_equal_the_best_of_all_splits(
+def test_the_partition_equals_the_best_of_all_splits(
     fits: list[CapacityFit], total: int, min_batch_size: int, max_batch_size: int, own_caps: list[int]
 ) -> None:
     policy = Partition(PartitionConfig(min_batch_size=min_batch_size, max_batch_size=max_batch_size))
@@ -51,10 +51,10 @@ def test_shares_equal_the_best_of_all_splits(
     low = [min(min_batch_size, most) for most in high]
     if sum(low) > total:
         low = [min(total // len(fits), most) for most in high]
-    shares = policy.decide(fits, total, caps=caps)
-    assert sum(shares.counts) == total
-    assert all(least <= count <= most for least, count, most in zip(low, shares.counts, high, strict=True))
-    assert shares.finish_s == finish_s(fits, shares.counts) == brute_force_s(fits, total, low=low, high=high)
+    partition = policy.decide(fits, total, caps=caps)
+    assert sum(partition.counts) == total
+    assert all(least <= count <= most for least, count, most in zip(low, partition.counts, high, strict=True))
+    assert partition.finish_s == finish_s(fits, partition.counts) == brute_force_s(fits, total, low=low, high=high)
 
 
 @settings(deadline=None, max_examples=200, derandomize=True)
@@ -64,7 +64,7 @@ def test_shares_equal_the_best_of_all_splits(
     seed=st.integers(0, 1000),
     min_batch_size=st.integers(0, 4),
 )
-def test_shares_do_not_depend_on_the_order_of_workers(
+def test_the_partition_does_not_depend_on_the_order_of_workers(
     fits: list[CapacityFit], total: int, seed: int, min_batch_size: int
 ) -> None:
     policy = Partition(PartitionConfig(min_batch_size=min_batch_size))
@@ -116,7 +116,7 @@ def test_the_ideal_speed_up_is_at_least_one(fits: list[CapacityFit], per_worker:
 
 @settings(deadline=None, max_examples=200, derandomize=True)
 @given(num_workers=st.integers(1, 20), total=st.integers(0, 500), step=st.integers(0, 50))
-def test_warm_up_shares_sum_and_leave_no_worker_out(num_workers: int, total: int, step: int) -> None:
+def test_warm_up_sizes_add_up_and_leave_no_worker_out(num_workers: int, total: int, step: int) -> None:
     counts = warmup_batch_sizes(total, num_workers, step)
     assert len(counts) == num_workers
     assert sum(counts) == sum(equal_batch_sizes(total, num_workers)) == total
@@ -140,7 +140,7 @@ def test_warm_up_shows_every_worker_two_sizes(num_workers: int, per_worker: int,
     step=st.integers(0, 50),
     max_batch_size=st.sampled_from([0, 20]),
 )
-def test_warm_up_shares_keep_every_cap(caps: list[int], total: int, step: int, max_batch_size: int) -> None:
+def test_warm_up_sizes_keep_every_cap(caps: list[int], total: int, step: int, max_batch_size: int) -> None:
     high = [min(cap or total, max_batch_size or total) for cap in caps]
     if sum(high) < total:
         with pytest.raises(PlanError, match="cannot place"):

@@ -20,7 +20,7 @@ STEPS = 20
 
 
 def seen(speeds: Mapping[int, float], rng: random.Random, *, noise: float, error: float) -> dict[int, WorkerFacts]:
-    """Speeds as they are measured, shares of the size that they ask for."""
+    """Speeds as they are measured, with batch sizes in proportion."""
     found = {}
     for rank, speed in speeds.items():
         measured = speed * math.exp(rng.gauss(0, noise))

@@ -96,7 +96,7 @@ def test_a_window_closes_when_all_are_in_or_at_the_deadline_with_a_quorum(
         assert closes_then or asks_again_s is None or asks_again_s > deadline_s
     if deadline_s is not None and queued and deadline_s <= 100.0 + waited_s:
         assert ask(100.0 + waited_s, 0)[0], "it would close but for what is queued"
-    # whoever waits in line for a window is not kept for ever
+    # whoever waits in line for a window is not kept forever
     if arrived and lapped:
         assert ask(stuck_s, 0)[0]
 

@@ -20,7 +20,7 @@ from hpcps.policy.server_rate import NUM_LOAD_SAMPLES, EstimateRate, LoadSample,
 
 @dataclass
 class Cluster:
-    """Servers at work: a look at their load, a decision, the moves made."""
+    """Servers at work: a load sample, a decision, the moves made."""
 
     byte_s: list[float]
     shards: list[ShardLoad]
@@ -32,13 +32,13 @@ class Cluster:
     """By server: bytes a step from which on it takes longer, and how much longer, for all of them."""
     warned: bool = True
     """Servers that were slower with more are known."""
-    looks: list[deque[LoadSample]] = field(init=False)
+    load_samples: list[deque[LoadSample]] = field(init=False)
     num_samples: int = 0
     moved_at: dict[int, int] = field(default_factory=dict)
     unequal_at: dict[tuple[int, int], int] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.looks = [deque(maxlen=NUM_LOAD_SAMPLES) for _ in self.byte_s]
+        self.load_samples = [deque(maxlen=NUM_LOAD_SAMPLES) for _ in self.byte_s]
 
     def loads(self) -> list[float]:
         """Bytes a step on each server."""
@@ -67,15 +67,20 @@ class Cluster:
     def step_s(self) -> float:
         return self.compute_s + max(self.times())
 
-    def look(self) -> RebalanceDecision:
+    def sample_load(self) -> RebalanceDecision:
         """Measure, decide and move."""
         self.num_samples += 1
         held = {shard.server for shard in self.shards}
         for server in held:
             byte_s = self.rates()[server] * math.exp(self.rng.gauss(0, self.noise))
-            self.looks[server].append(LoadSample(byte_s=byte_s, load=self.loads()[server]))
-        rates = [EstimateRate().decide([each.byte_s for each in looks]) if looks else None for looks in self.looks]
-        more = [RateAtHigherLoad().decide(list(looks)) if self.warned else 0.0 for looks in self.looks]
+            self.load_samples[server].append(LoadSample(byte_s=byte_s, load=self.loads()[server]))
+        rates = [
+            EstimateRate().decide([each.byte_s for each in load_samples]) if load_samples else None
+            for load_samples in self.load_samples
+        ]
+        more = [
+            RateAtHigherLoad().decide(list(load_samples)) if self.warned else 0.0 for load_samples in self.load_samples
+        ]
         servers = tuple(
             ServerSpeed(
                 byte_s=rate.byte_s if rate else byte_s,
@@ -96,7 +101,9 @@ class Cluster:
                 servers=servers,
                 shards=tuple(self.shards),
                 step_s=self.step_s,
-                unequal=tuple(pair for pair, look in self.unequal_at.items() if self.num_samples - look <= 3),
+                unequal=tuple(
+                    pair for pair, sample_load in self.unequal_at.items() if self.num_samples - sample_load <= 3
+                ),
             )
         )
         for move in decision.moves:
@@ -123,49 +130,49 @@ def equal_shards(count: int, num_servers: int, *, num_bytes: int = MiB) -> list[
 @pytest.mark.parametrize("num_servers", [2, 3, 8])
 @pytest.mark.parametrize("seed", range(4))
 def test_noise_on_a_balanced_load_moves_nothing(num_servers: int, seed: int) -> None:
-    """Case I8: 500 looks, 10 % noise."""
+    """Case I8: 500 load samples, 10 % noise."""
     rng = random.Random(f"I8 {num_servers} {seed}")
     shards = equal_shards(16 * num_servers, num_servers)
     cluster = Cluster([1e-9] * num_servers, shards, noise=0.1, rng=rng)
-    assert [decision.moves for decision in (cluster.look() for _ in range(500)) if decision.moves] == []
+    assert [decision.moves for decision in (cluster.sample_load() for _ in range(500)) if decision.moves] == []
 
 
 def test_the_check_for_noise_can_fail() -> None:
     cluster = Cluster([1e-9, 1.5e-9], equal_shards(32, 2), noise=0.1)
-    assert any(cluster.look().moves for _ in range(20))
+    assert any(cluster.sample_load().moves for _ in range(20))
 
 
 def test_a_server_slowed_four_times_is_relieved_within_three_decisions() -> None:
-    """The figure's case: 2 servers, 64 shards of 1 MiB, one server slowed four times after ten even looks."""
+    """The figure's case: 2 servers, 64 shards of 1 MiB, one server slowed four times after ten even load samples."""
     cluster = Cluster([1e-9, 1e-9], equal_shards(64, 2), noise=0.03, compute_s=0.02)
     for _ in range(10):
-        assert cluster.look().moves == ()
+        assert cluster.sample_load().moves == ()
     cluster.byte_s[1] *= 4
     assert max(cluster.times()) / cluster.ideal_s > 2.4
     needed = 0
     while max(cluster.times()) > cluster.ideal_s / 0.9:
-        cluster.look()
+        cluster.sample_load()
         needed += 1
-    assert needed == 2  # the first look alone might be a freeze
+    assert needed == 2  # the first load sample alone might be a freeze
     assert sum(shard.server == 0 for shard in cluster.shards) in (50, 51, 52)
-    assert [cluster.look().moves for _ in range(50)] == [()] * 50
+    assert [cluster.sample_load().moves for _ in range(50)] == [()] * 50
     cluster.byte_s[1] /= 4
-    for _ in range(6):  # those that moved stay for three looks
-        cluster.look()
+    for _ in range(6):  # those that moved stay for three load samples
+        cluster.sample_load()
     assert max(cluster.times()) <= cluster.ideal_s / 0.9
 
 
 @pytest.mark.parametrize("warned", [True, False])
-def test_a_server_that_is_slow_only_with_much_keeps_little(warned: bool) -> None:
-    """A quota of the processor: what fits into it is quick, more is not. Else its shards would come and go for ever."""
+def test_a_server_that_is_slow_only_under_high_load_keeps_few_shards(warned: bool) -> None:
+    """A CPU quota: load within it is fast, more is slow. Its shards must not move back and forth forever."""
     shards = equal_shards(64, 2)
     cluster = Cluster([1e-9, 1e-9], shards, noise=0.03, compute_s=0.02, warned=warned)
     for _ in range(10):
-        assert cluster.look().moves == ()
+        assert cluster.sample_load().moves == ()
     cluster.quota[1] = (14 * MiB, 4.0)
     times, num_moves = [], 0
     for _ in range(120):
-        num_moves += len(cluster.look().moves)
+        num_moves += len(cluster.sample_load().moves)
         times.append(max(cluster.times()))
     assert min(times) < 0.056, "about 51 shards on the one, 13 on the other"
     slow = [at for at, time_s in enumerate(times) if at >= 3 and time_s > 1.1 * min(times)]
@@ -201,11 +208,11 @@ def test_unequal_servers_converge_within_three_decisions(
     cluster = Cluster(byte_s, shards, noise=noise, rng=rng)
     cluster.compute_s = compute * cluster.ideal_s
     for _ in range(4):
-        assert cluster.look().moves == ()
+        assert cluster.sample_load().moves == ()
     cluster.byte_s[slowed % len(rates)] *= 4
-    for _ in range(1 + 3):  # a look that only sees it, then three decisions
+    for _ in range(1 + 3):  # a load sample that only detects it, then three decisions
         before_s = max(cluster.times())
-        cluster.look()
+        cluster.sample_load()
         assert max(cluster.times()) <= before_s * 1.15  # what noise may add to the other servers
     assert max(cluster.times()) <= cluster.ideal_s / 0.9
 

@@ -1,4 +1,4 @@
-"""The router under any order of loads, wishes and news: every shard is in one place, and fits there."""
+"""The router under any order of load reports, requests and completions: every shard is in one place, and fits there."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class Routing(RuleBasedStateMachine):
         return max(1, self.free[server] * HELD_COPIES * 1024)
 
     def take(self, messages: list[tuple[int, Move]]) -> None:
-        """Orders to servers: each goes to the one that has the shard, for one that has memory for it."""
+        """Moves sent to servers: each goes to the one that has the shard, for one that has memory for it."""
         for server, move in messages:
             assert self.held[move.key] == server != move.target
             assert move.key not in self.in_progress
@@ -108,8 +108,8 @@ class Routing(RuleBasedStateMachine):
         )
 
     @rule(slow=st.integers(0, 3))
-    def look_twice(self, slow: int) -> None:
-        """Two looks that agree, so that something moves."""
+    def report_load_twice(self, slow: int) -> None:
+        """Two load samples that agree, so that something moves."""
         for _ in range(2):
             for server in range(self.num_servers):
                 self.load(server, 8e3 if server == slow else 1e3, False)

@@ -1,6 +1,6 @@
 """The server loses and repeats no push, and answers each once.
 
-Groups, weights, delays, duplicates, overtaking and ends of data are random; so are guard levels that change at any
+Groups, weights, delays, duplicates, overtaking and ends of data are random; so are sync levels that change at any
 moment, and frames that are found waiting.
 """
 
@@ -193,4 +193,4 @@ def test_every_push_is_added_once_or_refused_with_a_reason(
     for key in range(keys):
         assert protocol.version(key) == account.version[key]
     pushed = sorted((key, group, clock) for _, key, group, clock in sent)
-    assert sorted(account.answered) == pushed, "a worker would wait for ever, or take a wrong answer"
+    assert sorted(account.answered) == pushed, "a worker would wait forever, or take a wrong response"

@@ -1,6 +1,6 @@
-"""Ranks that tests start, twice as quick: with its first optimizer torch loads its compiler, only to leave that out.
+"""Halves the start time of test ranks: with its first optimizer torch loads its compiler, only to leave that out.
 
-It is loaded as ever as soon as somebody wants more of it. And Python does not look through all that torch has loaded so
+It is loaded as usual when it is really used. And Python does not scan all that torch has loaded so
 far for garbage again and again, which is a fifth of the rest.
 """
 

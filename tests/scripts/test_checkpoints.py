@@ -1,4 +1,4 @@
-"""A job that ends anywhere goes on from its newest checkpoint as if nothing had happened."""
+"""A job that ends anywhere resumes exactly from its newest checkpoint."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ NUM_SAMPLES, BATCH = 130, 12
 
 
 @pytest.fixture(autouse=True)
-def quick_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+def fast_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """Most tests here are about when a checkpoint begins, which waits for the one before to be on the disk."""
     monkeypatch.setattr(os, "fsync", lambda file: None)
 
 
 class Points(Dataset[tuple[torch.Tensor, torch.Tensor, int]]):
-    """Points with noise of their own at every look, and their numbers."""
+    """Points with noise of their own at every read, and their numbers."""
 
     def __init__(self, noise: float) -> None:
         self.noise = noise
@@ -112,7 +112,7 @@ def config_of(folder: Path, *, every: str = "4", keep: int = 100, **changes: Any
 @pytest.mark.parametrize(
     ("num_workers", "num_servers", "habit"), [(1, 1, ""), (1, 1, "looks"), (1, 1, "pins"), (2, 2, "")]
 )
-def test_a_job_goes_on_as_if_nothing_had_happened(
+def test_a_resumed_job_equals_an_uninterrupted_one(
     tmp_path: Path, num_workers: int, num_servers: int, habit: str
 ) -> None:
     """To the bit where one thread computes; ``tests/mpi_launch`` has the same for several workers."""
@@ -124,7 +124,7 @@ def test_a_job_goes_on_as_if_nothing_had_happened(
     saved = sorted((tmp_path / "whole").iterdir())
     assert len(saved) > 1
     assert saved[-1].name == "step-00000033"
-    if habit == "looks":  # saved between two epochs it goes on there, and the look draws numbers as any line does
+    if habit == "looks":  # saved between two epochs it resumes there, and the peek draws numbers as any line does
         saved = [path for path in saved if int(path.name.removeprefix("step-")) % 11]
     for path in saved:
         folder = tmp_path / f"from-{path.name}"
@@ -140,10 +140,10 @@ def test_a_job_goes_on_as_if_nothing_had_happened(
 
 
 @pytest.mark.parametrize(("num_workers", "num_servers"), [(1, 1), (2, 2), (2, 3)])
-def test_a_copy_in_memory_is_newer_than_the_newest_checkpoint(
+def test_an_in_memory_checkpoint_is_newer_than_the_newest_on_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_workers: int, num_servers: int
 ) -> None:
-    """A host goes with all that its memory had."""
+    """A host is lost with its in-memory checkpoints."""
     memory, folder = tmp_path / "memory", tmp_path / "saved"
     memory.mkdir()
     monkeypatch.setattr(copies, "_MEMORY", memory)
@@ -169,7 +169,7 @@ def test_a_copy_in_memory_is_newer_than_the_newest_checkpoint(
     assert list(memory.iterdir()) == [], "nobody needs them any more"
 
 
-def test_where_memory_is_full_checkpoints_alone_are_written(
+def test_with_full_memory_only_disk_checkpoints_are_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(copies, "_MEMORY", tmp_path)
@@ -183,7 +183,7 @@ def test_where_memory_is_full_checkpoints_alone_are_written(
     assert (tmp_path / "saved" / "step-00000033").exists()
 
 
-def test_copies_go_to_other_hosts() -> None:
+def test_in_memory_checkpoints_are_replicated_to_other_hosts() -> None:
     hosts = ["a", "a", "b", "b", "c"]
     assert [copies.find_holders(server, hosts, 1) for server in range(5)] == [(2,), (2,), (4,), (4,), (0,)]
     assert copies.find_holders(3, hosts, 9) == (4, 0)
@@ -210,10 +210,10 @@ def test_weights_that_a_script_changes_right_after_a_checkpoint_count(tmp_path: 
 
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
 @pytest.mark.parametrize(("before", "after"), [((2, 2), (3, 1)), ((3, 1), (1, 1)), ((1, 1), (2, 3)), ((4, 2), (2, 2))])
-def test_other_workers_and_servers_go_on(
+def test_a_job_resumes_with_other_workers_and_servers(
     tmp_path: Path, mode: str, before: tuple[int, int], after: tuple[int, int]
 ) -> None:
-    """In the middle of an epoch: every sample once over both lives, parameters and moments as saved."""
+    """In the middle of an epoch: every sample once over both attempts, parameters and moments as saved."""
     config = config_of(tmp_path, sync_mode=mode, compression=CompressionConfig(rules=("*=int8",)))
     whole = run_ranks(train, config=config, num_workers=before[0], num_servers=before[1]).results[0]
     for end in run_ranks(train, config=config, num_workers=after[0], num_servers=after[1]).results:
@@ -254,8 +254,8 @@ def made(job: Job) -> tuple[ht.DistributedLoader, ht.DistributedOptimizer, nn.Mo
 @pytest.mark.parametrize("habit", ["plain", "leaves", "looks", "looks alone", "accumulates"])
 @pytest.mark.parametrize("mode", ["sync", "async"])
 @pytest.mark.parametrize("every", ["1", "3"])
-def test_no_habit_of_a_script_waits_for_a_checkpoint(tmp_path: Path, habit: str, mode: str, every: str) -> None:
-    """Scripts that do not come to the batch where the others save."""
+def test_no_script_pattern_blocks_on_a_checkpoint(tmp_path: Path, habit: str, mode: str, every: str) -> None:
+    """Scripts that do not reach the batch where the others save."""
 
     def worker(job: Job) -> None:
         loader, optimizer, model = made(job)
@@ -279,7 +279,7 @@ def test_no_habit_of_a_script_waits_for_a_checkpoint(tmp_path: Path, habit: str,
 
 
 @pytest.mark.parametrize("num_workers", [1, 2])
-def test_nothing_is_saved_while_gradients_are_added_up(tmp_path: Path, num_workers: int) -> None:
+def test_nothing_is_saved_during_gradient_accumulation(tmp_path: Path, num_workers: int) -> None:
     """Not after a batch that all workers skip, either."""
 
     def worker(job: Job) -> None:
@@ -297,7 +297,7 @@ def test_nothing_is_saved_while_gradients_are_added_up(tmp_path: Path, num_worke
     assert not any(number % 4 for number in saved)
 
 
-def test_checkpoints_go_on_after_one_worker_looked_at_data(tmp_path: Path) -> None:
+def test_checkpoints_continue_after_one_worker_peeked_at_data(tmp_path: Path) -> None:
     """It was to save before a batch that is made anew for all."""
 
     def worker(job: Job) -> None:
@@ -306,7 +306,7 @@ def test_checkpoints_go_on_after_one_worker_looked_at_data(tmp_path: Path) -> No
         if job.is_first:
             batches = iter(loader)
             next(batches)
-            time.sleep(0.1)  # the order after this one has come
+            time.sleep(0.1)  # the next assignment has arrived
             del batches
         job.any(False)
         for _ in range(10):
@@ -336,11 +336,11 @@ def batches_of(habit: str, loaders: Sequence[Any]) -> Iterator[tuple[int, Any]]:
     "habit",
     ["plain", "looks", "breaks", "one batch", "in turns", "one after the other", "anew each epoch", "own loader"],
 )
-def test_whatever_a_script_does_it_stops_and_goes_on(
+def test_every_script_variant_stops_and_resumes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, habit: str, mode: str
 ) -> None:
-    """A stop file in the third epoch ends the first life, one before its first batch the second, one soon after it the
-    third; all together see every sample of an epoch once.
+    """A stop file in the third epoch ends the first attempt, one before its first batch the second, one soon after it
+    the third; all together see every sample of an epoch once.
     """
     monkeypatch.setattr("hpcps.checkpoint.schedule._STOP_POLL_S", 0.0)
     num_loaders = 1 + (habit in ("in turns", "one after the other", "anew each epoch"))
@@ -374,22 +374,22 @@ def test_whatever_a_script_does_it_stops_and_goes_on(
 
     config = config_of(tmp_path, every="1h", sync_mode=mode)  # while one is written the job would train on
     run = partial(run_ranks, config=config, num_workers=2, num_servers=2)
-    lives = []
+    attempts = []
     for stop in ("in the third epoch", "at once", "soon"):
-        lives += run(partial(worker, num_epochs=endless, stop=stop)).results
-    last = max(epoch for seen, _ in lives for epoch, _, _ in seen)
+        attempts += run(partial(worker, num_epochs=endless, stop=stop)).results
+    last = max(epoch for seen, _ in attempts for epoch, _, _ in seen)
     assert last <= 4 or habit == "breaks"  # all may have left the loop before the batch where they were to save
-    lives += run(partial(worker, num_epochs=last + 2)).results
-    assert [code for _, code in lives] == [85] * 6 + [0] * 2
-    assert not any(seen for seen, _ in lives[2:4])
-    counts = Counter(each for seen, _ in lives for each in seen)
+    attempts += run(partial(worker, num_epochs=last + 2)).results
+    assert [code for _, code in attempts] == [85] * 6 + [0] * 2
+    assert not any(seen for seen, _ in attempts[2:4])
+    counts = Counter(each for seen, _ in attempts for each in seen)
     assert set(counts.values()) == {1}
     if habit != "breaks":  # it counts its five batches anew
         assert len(counts) == (last + 2) * num_loaders * NUM_SAMPLES
     assert ("is saved between two epochs only" in caplog.text) == (habit == "own loader")
 
 
-def test_checkpoints_go_on_while_workers_are_in_two_loaders(tmp_path: Path) -> None:
+def test_checkpoints_continue_while_workers_are_in_two_loaders(tmp_path: Path) -> None:
     """The fast worker reads the second one while the other is in the first: these are no two in turns."""
 
     def worker(job: Job) -> None:
@@ -408,8 +408,8 @@ def test_checkpoints_go_on_while_workers_are_in_two_loaders(tmp_path: Path) -> N
     assert any(30 <= number < 44 for number in numbers)
 
 
-def test_a_checkpoint_that_was_put_off_is_made_soon(tmp_path: Path) -> None:
-    """One an epoch is wanted, where each epoch begins with a look at its first batch."""
+def test_a_postponed_checkpoint_is_made_soon(tmp_path: Path) -> None:
+    """One an epoch is wanted, where each epoch begins with a peek at its first batch."""
 
     def worker(job: Job) -> None:
         loader, optimizer, model = made(job)
@@ -424,7 +424,7 @@ def test_a_checkpoint_that_was_put_off_is_made_soon(tmp_path: Path) -> None:
     assert len(list(tmp_path.glob("step-*"))) > 1
 
 
-def test_a_script_without_a_loader_of_ours_goes_on(tmp_path: Path) -> None:
+def test_a_script_without_a_distributed_loader_resumes(tmp_path: Path) -> None:
     def worker(job: Job, *, num_epochs: int) -> list[int]:
         model = nn.Linear(8, 1)
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
@@ -441,7 +441,7 @@ def test_a_script_without_a_loader_of_ours_goes_on(tmp_path: Path) -> None:
     assert run(partial(worker, num_epochs=4)).results == [[2, 3]]
 
 
-def test_no_server_goes_on_where_another_one_cannot(tmp_path: Path) -> None:
+def test_no_server_resumes_if_another_one_cannot(tmp_path: Path) -> None:
     """One of two files is damaged, and there is no checkpoint before: all begin anew."""
 
     run_ranks(train, config=config_of(tmp_path), num_workers=2, num_servers=2)
@@ -457,7 +457,7 @@ def test_no_server_goes_on_where_another_one_cannot(tmp_path: Path) -> None:
     assert (tmp_path / f"{last.name}.damaged").exists()
 
 
-def test_a_checkpoint_that_one_host_cannot_read_is_no_damaged_one(
+def test_a_checkpoint_that_one_host_cannot_read_is_not_marked_as_damaged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run_ranks(train, config=config_of(tmp_path), num_workers=1, num_servers=2)
@@ -477,10 +477,10 @@ def test_a_checkpoint_that_one_host_cannot_read_is_no_damaged_one(
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root mounts a small disk")
 @pytest.mark.parametrize("trouble", ["full", "read-only", "gone"])
-def test_a_disk_in_trouble_ends_no_job(
+def test_a_disk_error_does_not_end_the_job(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, trouble: str
 ) -> None:
-    """Training goes on with a warning, nothing is left behind, and the next checkpoint is there once there is room."""
+    """Training continues with a warning and no leftover files; the next checkpoint succeeds once there is space."""
     monkeypatch.setattr(logging.getLogger("hpcps"), "propagate", True)
     disk = tmp_path / "disk"
     disk.mkdir()
@@ -510,7 +510,7 @@ def test_a_disk_in_trouble_ends_no_job(
                 subprocess.run(["mount", "-o", "remount,rw", disk], check=True)
         return job.num_steps
 
-    config = config_of(disk / "saved", every="15", keep=1)  # the first one is due when the disk is in trouble
+    config = config_of(disk / "saved", every="15", keep=1)  # the first one is due when the disk fails
     mount()
     try:
         (num_steps,) = run_ranks(worker, config=config, num_workers=1).results
@@ -533,7 +533,7 @@ def test_another_model_optimizer_or_seed_is_refused(tmp_path: Path) -> None:
         run_ranks(worker, config=config_of(tmp_path), num_workers=1)
 
 
-def test_what_flags_say_wins(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_flags_override_the_script(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Also where the script names a folder by itself; and it runs without any."""
 
     def worker(job: Job) -> bool:
@@ -546,7 +546,7 @@ def test_what_flags_say_wins(tmp_path: Path, capsys: pytest.CaptureFixture[str])
     run_ranks(worker, config=config_of(tmp_path / "flag"), num_workers=1)
     assert not (tmp_path / "script").exists()
     saved = {int(path.name.removeprefix("step-")) for path in (tmp_path / "flag").iterdir()}
-    assert 11 in saved and saved <= {4, 5, 6, 7, 8, 9, 10, 11}  # one that is being written puts the next one off
+    assert 11 in saved and saved <= {4, 5, 6, 7, 8, 9, 10, 11}  # one that is being written postpones the next one
     run_ranks(worker, config=config_of(tmp_path / "flag"), num_workers=1)
     assert "all 1 epochs are already complete" in capsys.readouterr().err
 
@@ -557,8 +557,8 @@ def test_what_flags_say_wins(tmp_path: Path, capsys: pytest.CaptureFixture[str])
     assert run_ranks(without_folder, num_workers=1).results == [False]
 
 
-def test_the_end_that_could_not_be_saved_is_not_told_of_the_next(tmp_path: Path) -> None:
-    """Nobody waits to hear of it, so a later wait must not take it for its own."""
+def test_a_failed_final_save_is_not_reported_for_a_later_wait(tmp_path: Path) -> None:
+    """Its result is not awaited, so a later wait must not take it for its own."""
     folder = tmp_path / "saved"
 
     def worker(job: Job) -> object:
@@ -583,7 +583,7 @@ def test_a_folder_that_cannot_be_made_is_refused() -> None:
         run_ranks(worker, num_workers=1)
 
 
-def test_a_schedule_that_is_not_saved_is_told(
+def test_an_unsaved_schedule_is_reported(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(logging.getLogger("hpcps"), "propagate", True)
@@ -599,12 +599,14 @@ def test_a_schedule_that_is_not_saved_is_told(
     assert "checkpoints lack the learning-rate schedule" in caplog.text
 
 
-@pytest.mark.parametrize(("habit", "num_told"), [("counts by itself", 1), ("breaks", 1), ("finishes", 0), ("plain", 0)])
-def test_an_end_that_is_not_saved_is_told(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, habit: str, num_told: int
+@pytest.mark.parametrize(
+    ("habit", "num_reported"), [("counts by itself", 1), ("breaks", 1), ("finishes", 0), ("plain", 0)]
+)
+def test_a_failed_final_save_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, habit: str, num_reported: int
 ) -> None:
-    told: list[str] = []
-    monkeypatch.setattr("hpcps.checkpoint.client.logger.warning", lambda text, *_: told.append(text))
+    reported: list[str] = []
+    monkeypatch.setattr("hpcps.checkpoint.client.logger.warning", lambda text, *_: reported.append(text))
 
     def worker(job: Job) -> None:
         loader, optimizer, model = made(job)
@@ -616,5 +618,5 @@ def test_an_end_that_is_not_saved_is_told(
             job.finish()
 
     run_ranks(worker, num_workers=2, config=config_of(tmp_path, every="1h"))
-    assert sum("is in no checkpoint" in text for text in told) == num_told
-    assert len(list(tmp_path.glob("step-*"))) == 1 - num_told
+    assert sum("is in no checkpoint" in text for text in reported) == num_reported
+    assert len(list(tmp_path.glob("step-*"))) == 1 - num_reported

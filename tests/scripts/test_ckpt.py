@@ -1,4 +1,4 @@
-"""``hpcps ckpt``: what a job saved is listed, checked, and goes on in plain PyTorch."""
+"""``hpcps ckpt``: a job's checkpoints are listed, verified, and resumed in plain PyTorch."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def config_of(folder: Path) -> RunConfig:
 
 
 @pytest.mark.parametrize("kind", ["Adam", "Adafactor"])
-def test_plain_pytorch_goes_on_as_the_job_did(tmp_path: Path, kind: str) -> None:
+def test_plain_pytorch_resumes_as_the_job_would(tmp_path: Path, kind: str) -> None:
     """From the middle of an epoch to the same end, with all names, moments and settings."""
     job = partial(job_of, kind=kind)
     ((state, memory),) = run_ranks(job, config=config_of(tmp_path), num_workers=1, num_servers=2).results
@@ -86,7 +86,7 @@ def test_plain_pytorch_goes_on_as_the_job_did(tmp_path: Path, kind: str) -> None
     torch.testing.assert_close(optimizer.state_dict(), memory)
 
 
-def test_the_newest_of_a_folder_is_the_end_of_the_job(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_newest_checkpoint_of_a_folder_is_the_final_one(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """To the bit, whatever the number of workers and servers; a file that is there stays."""
     folder, out = tmp_path / "saved", tmp_path / "end.pt"
     state, memory = run_ranks(job_of, config=config_of(folder), num_workers=2, num_servers=2).results[0]
@@ -127,7 +127,7 @@ def test_several_models_are_told_apart(tmp_path: Path) -> None:
     torch.testing.assert_close([dict(each.state_dict()) for each in both], models, rtol=0, atol=0)
 
 
-def test_damages_are_found(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_corruption_is_found(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     run_ranks(job_of, config=config_of(tmp_path / "job"), num_workers=2, num_servers=2)
     folder = tmp_path / "saved"
     newest, middle, oldest = (folder / f"step-{number:08d}" for number in (10, 8, 4))
@@ -177,14 +177,14 @@ def test_damages_are_found(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -
         ("export {0} {0}/b/a.pt", "cannot export to {0}/b/a.pt: directory {0}/b does not exist; create it"),
     ],
 )
-def test_wrong_paths_are_told(line: str, said: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_wrong_paths_are_reported(line: str, said: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["ckpt", *line.format(tmp_path).split()]) == 1
     assert capsys.readouterr().err.startswith(f"hpcps ckpt: {said.format(tmp_path)}")
 
 
 @pytest.mark.parametrize("trained", [True, False])
 def test_tables_become_plain_embeddings(tmp_path: Path, trained: bool) -> None:
-    """Whole ones, or ids and rows of what was trained."""
+    """Full tables, or ids and rows of what was trained."""
 
     def worker(job: Job) -> tuple[torch.Tensor, torch.Tensor]:
         model = nn.Sequential(ht.ServerEmbedding(30, 4, std=0.1), nn.Linear(4, 1), ht.ServerEmbedding(None, 2))

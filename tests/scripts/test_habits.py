@@ -1,4 +1,4 @@
-"""Habits of ordinary scripts, each beside plain PyTorch on the pooled batches: one process, two workers and three."""
+"""Common script patterns, each beside plain PyTorch on the pooled batches: one process, two workers and three."""
 
 from __future__ import annotations
 
@@ -205,7 +205,9 @@ HABITS = [
 @pytest.mark.parametrize("num_samples", [96, 97])
 @pytest.mark.parametrize("num_workers", [1, 2, 3])
 @pytest.mark.parametrize("script", HABITS)
-def test_a_habit_has_the_effect_that_it_has_in_plain_torch(script: Script, num_workers: int, num_samples: int) -> None:
+def test_a_script_pattern_has_the_same_effect_as_in_plain_torch(
+    script: Script, num_workers: int, num_samples: int
+) -> None:
     """97 samples leave one for the last batch, which only one worker gets."""
     compare(script, num_workers=num_workers, num_samples=num_samples)
 
@@ -242,16 +244,16 @@ def adds_up(model: nn.Module, optimizer: torch.optim.Optimizer, batches: Callabl
     copy.deepcopy(model)
 
 
-class LateTicket:
-    """Of a push that still reads its gradients when the answer is there."""
+class LateRequest:
+    """Of a push that still reads its gradients when the response is there."""
 
     def __init__(self) -> None:
-        self._num_looks = 0
+        self._num_polls = 0
 
     @property
     def done(self) -> bool:
-        self._num_looks += 1
-        return self._num_looks > 2
+        self._num_polls += 1
+        return self._num_polls > 2
 
 
 @pytest.mark.parametrize("is_late", [False, True])
@@ -262,7 +264,7 @@ def test_gradients_may_be_used_after_the_step(monkeypatch: pytest.MonkeyPatch, n
     push, seen = WorkerClient.push, set()
 
     def push_late(*args: Any, **options: Any) -> list[Any]:
-        return [*push(*args, **options), LateTicket()]
+        return [*push(*args, **options), LateRequest()]
 
     def script(model: nn.Module, optimizer: torch.optim.Optimizer, batches: Callable[[], Batches]) -> None:
         optimizer.register_step_post_hook(lambda *_: seen.add(type(model.last.bias.grad)))
@@ -277,7 +279,7 @@ def test_gradients_may_be_used_after_the_step(monkeypatch: pytest.MonkeyPatch, n
 @pytest.mark.parametrize("mode", ["sync", "async"])
 @pytest.mark.parametrize("num_workers", [1, 3])
 def test_a_loss_may_be_a_sum_over_samples(mode: str, num_workers: int) -> None:
-    """The weight moves by the rate times the samples, however they are shared out."""
+    """The weight moves by the rate times the samples, however they are split."""
 
     def worker(job: Job) -> float:
         model = nn.Linear(1, 1, bias=False)
@@ -404,7 +406,7 @@ def test_batch_norm_never_sees_a_single_sample() -> None:
 
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
 @pytest.mark.parametrize("heterogeneous", [False, True])
-def test_schedules_and_limits_end_together_whoever_is_fast(mode: str, heterogeneous: bool) -> None:
+def test_schedules_and_limits_end_together_at_any_speeds(mode: str, heterogeneous: bool) -> None:
     """One worker is four times as fast; ten batches and a tail of one an epoch."""
 
     def worker(job: Job) -> tuple[int, float]:
@@ -446,7 +448,7 @@ class Shuffled(torch.utils.data.IterableDataset[tuple[torch.Tensor, torch.Tensor
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
 @pytest.mark.parametrize("num_samples", [96, 97, 107, 5])
 @pytest.mark.parametrize("drop_last", [False, True])
-def test_a_stream_is_shared_out_once_and_ends_for_all_together(mode: str, num_samples: int, drop_last: bool) -> None:
+def test_a_stream_is_split_once_and_ends_for_all_together(mode: str, num_samples: int, drop_last: bool) -> None:
     """The threads of a test share their generators, so the order that they draw is that of a plain list here."""
 
     def worker(job: Job) -> tuple[int, float, int]:
@@ -503,7 +505,7 @@ def test_a_stream_trains_as_the_same_samples_in_a_list() -> None:
     assert orders[0][0] != orders[1][0]
 
 
-def test_workers_that_were_seeded_alike_draw_unlike_numbers_in_training_only() -> None:
+def test_workers_that_were_seeded_alike_draw_different_numbers_in_training_only() -> None:
     """The threads of a test share their generators, so this is one worker after the other."""
     drawn, after = [], []
     for worker in (0, 1, 2):
@@ -524,8 +526,8 @@ def test_workers_that_were_seeded_alike_draw_unlike_numbers_in_training_only() -
 
 
 @pytest.mark.parametrize("trains", [True, False])
-def test_a_look_at_one_batch_costs_nothing(trains: bool) -> None:
-    """One worker of three looks, for a picture or a shape; the samples of the epoch are still there."""
+def test_a_peek_at_one_batch_loses_no_samples(trains: bool) -> None:
+    """One worker of three peeks, for a picture or a shape; the samples of the epoch are still there."""
 
     def worker(job: Job) -> float:
         model = Net()
@@ -548,7 +550,7 @@ def test_a_look_at_one_batch_costs_nothing(trains: bool) -> None:
 
 @pytest.mark.parametrize("num_workers", [1, 2])
 def test_ways_to_take_batches(num_workers: int) -> None:
-    """Without a loop, from two loaders in turns, from one loader twice at once, and a look that nothing follows."""
+    """Without a loop, from two loaders in turns, from one loader twice at once, and a peek that nothing follows."""
 
     def worker(job: Job) -> list[float]:
         model = Net()
@@ -633,7 +635,7 @@ def test_a_model_may_be_trained_in_one_job_after_the_other() -> None:
 
 
 @pytest.mark.parametrize("habit", ["look inside", "kept iterator", "look at another"])
-def test_what_the_first_worker_only_looks_at_costs_nothing(habit: str) -> None:
+def test_a_peek_by_the_first_worker_loses_no_samples(habit: str) -> None:
     def worker(job: Job) -> tuple[int, float]:
         model = Net()
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)

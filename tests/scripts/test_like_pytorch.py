@@ -173,14 +173,16 @@ def test_servers_run_optimizers_that_need_shapes_or_rows(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_so_does_a_single_process(name: str) -> None:
+def test_a_single_process_runs_optimizers_that_need_shapes_or_rows(name: str) -> None:
     script = with_optimizer(name)
     torch.testing.assert_close(ht.run(script, optimizer_on="servers"), script(None))
 
 
 @pytest.mark.parametrize("mode", ["hybrid", "async"])
 @pytest.mark.parametrize("name", NAMES)
-def test_they_train_with_several_groups(monkeypatch: pytest.MonkeyPatch, name: str, mode: str) -> None:
+def test_optimizers_that_need_shapes_train_with_several_groups(
+    monkeypatch: pytest.MonkeyPatch, name: str, mode: str
+) -> None:
     if mode == "hybrid":
         follow(monkeypatch, cycle(([[1], [2, 3]], [[1, 2, 3]])))
     first, expected = (
@@ -192,7 +194,7 @@ def test_they_train_with_several_groups(monkeypatch: pytest.MonkeyPatch, name: s
 
 @pytest.mark.parametrize(("before", "after"), [("servers", "servers"), ("workers", "servers"), ("servers", "workers")])
 @pytest.mark.parametrize("name", ["factored", "sparse_adam"])
-def test_they_resume(tmp_path: Path, name: str, before: str, after: str) -> None:
+def test_optimizers_that_need_shapes_resume(tmp_path: Path, name: str, before: str, after: str) -> None:
     saving = CheckpointConfig(dir=str(tmp_path))
     run(with_optimizer(name, 1), checkpoint=saving, optimizer_on=before)
     check(with_optimizer(name), checkpoint=saving, optimizer_on=after)

@@ -480,7 +480,7 @@ def test_parameters_that_share_memory_are_refused():
         run_ranks(worker, num_workers=4, config=settings())
 
 
-def test_a_job_that_ends_without_a_merge_is_told(caplog, monkeypatch):
+def test_a_job_that_ends_without_a_merge_gets_a_warning(caplog, monkeypatch):
     def worker(job):
         model = make_model()
         optimizer = ht.DistributedOptimizer(sgd(model.parameters()), model, job)

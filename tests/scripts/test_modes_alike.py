@@ -42,8 +42,8 @@ def test_the_weight_moves_as_far_in_every_mode(
         assert moved == pytest.approx(NUM_BATCHES, rel=1e-5 if mode == "sync" else 0.02)
 
 
-def test_a_worker_may_hear_of_the_plan_last(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first worker has heard from all servers, and they have answered its first values, when this one has not."""
+def test_a_worker_may_receive_the_shard_layout_last(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first worker has the shard layout and the responses to its initial values, when this one has not."""
     send = Channel.send
 
     def late(self: Channel, rank: int, data: bytes) -> None:
@@ -58,7 +58,7 @@ def test_a_worker_may_hear_of_the_plan_last(monkeypatch: pytest.MonkeyPatch) -> 
         return len(job.loop.client.route.shards)
 
     def broadcast(self: Channel, buffer: Array, root: int) -> RequestHandle:
-        """As MPI, which lets the root go on when the others have not come."""
+        """As MPI, which lets the root continue before the others arrive."""
         handle = RequestHandle()
         handle.done = True
         return handle

@@ -45,7 +45,7 @@ def models() -> tuple[nn.Module, nn.Module]:
 
 
 def gan(generator: nn.Module, critic: nn.Module, optimizers: Optimizers, batches: Iterable[list[torch.Tensor]]) -> None:
-    """In the manner of the DCGAN example: two backward calls a critic's step, gradients forgotten by the model."""
+    """In the manner of the DCGAN example: two backward calls a critic's step, gradients cleared by the model."""
     for_generator, for_critic = optimizers
     for (real,) in batches:
         critic.zero_grad()
@@ -129,7 +129,7 @@ def made(job: Job, *kinds: type[torch.optim.Optimizer], **settings: Any) -> Opti
     ]
 
 
-def test_optimizers_that_do_not_go_together_are_refused() -> None:
+def test_incompatible_optimizers_are_refused() -> None:
     sgd = torch.optim.SGD
 
     def shared(job: Job) -> None:
@@ -160,14 +160,14 @@ def test_a_batch_that_one_worker_skips_is_an_error() -> None:
         batches = ht.DistributedLoader(data(), BATCH, job)
         gan(*both, list(optimizers), (x for i, x in enumerate(batches) if i != 2 or job.is_first))
 
-    # who speaks first: the one that skipped it, or the one that goes on
+    # either may report first: the worker that skipped it, or the one that continues
     with pytest.raises(
         DataError, match=r"a batch has no gradient on some workers|another worker skipped a batch of it"
     ):
         run_ranks(worker, num_workers=2)
 
 
-def test_an_optimizer_forgets_only_what_its_own_model_accumulated() -> None:
+def test_an_optimizer_clears_only_what_its_own_model_accumulated() -> None:
     def worker(job: Job) -> list[float]:
         one, other = nn.Linear(1, 1, bias=False), nn.Linear(1, 1, bias=False)
         first, second = (
@@ -234,7 +234,7 @@ def weights(both: list[nn.Linear]) -> list[float]:
 @pytest.mark.parametrize("mode", ["sync", "async"])
 @pytest.mark.parametrize("codec", ["none", "topk:0.05"])
 def test_a_step_of_one_leaves_the_other_where_it_is(mode: str, codec: str) -> None:
-    """Groups at unlike places of their scripts push gradients of unlike models; codecs owe each model its own."""
+    """Groups at different points of their scripts push gradients of different models; each has its own residual."""
 
     def worker(job: Job) -> list[float]:
         both, optimizers = pair(job)
@@ -340,7 +340,7 @@ def test_sums_in_a_gan_whose_generator_learns_through_the_critic(num_workers: in
             torch.testing.assert_close(ours, theirs, rtol=2e-4, atol=2e-5)
 
 
-def test_an_accumulated_batch_that_was_forgotten_weighs_nothing() -> None:
+def test_an_accumulated_batch_that_was_cleared_has_no_weight() -> None:
     def worker(job: Job) -> list[float]:
         both, optimizers = pair(job)
         for index, (x,) in enumerate(ones(job)):
@@ -381,7 +381,7 @@ def test_a_loop_that_began_between_two_optimizers() -> None:
 
 
 @pytest.mark.parametrize("num_workers", [1, 3])
-def test_optimizers_that_need_whole_tensors(num_workers: int) -> None:
+def test_optimizers_that_need_unsplit_tensors(num_workers: int) -> None:
     """Muon for the matrices, Adafactor for the rest, as it is done for transformers."""
 
     def kinds(model: nn.Module) -> Optimizers:

@@ -1,4 +1,4 @@
-"""Workers that compute in unlike numbers, and what becomes of a gradient that has no room in them."""
+"""Workers that compute in different precisions, and gradients that overflow."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_workers_of_three_precisions_train_as_those_of_one(mode: str) -> None:
 
 
 @pytest.mark.parametrize(("num_workers", "moved"), [(1, [0.0, -1.0]), (3, [-1.0, -2.0])])
-def test_what_overflows_is_void_on_that_worker_alone(num_workers: int, moved: list[float]) -> None:
+def test_an_overflow_is_discarded_on_that_worker_alone(num_workers: int, moved: list[float]) -> None:
     """The first gradient of the first worker is 65,536 x 1.5, which float16 does not hold, the second half of it."""
 
     def worker(job: Job) -> list[float]:
@@ -118,7 +118,7 @@ def test_gradients_add_up_in_every_precision(precision: str, num_workers: int) -
     assert found == pytest.approx([-0.75] * num_workers)
 
 
-def test_a_scale_falls_and_grows_and_goes_on() -> None:
+def test_the_loss_scale_falls_grows_and_resumes() -> None:
     precision = Precision("fp16", torch.device("cpu"), "")
     assert [precision.update_scale(is_finite=False) for _ in range(17)] == [True] * 16 + [False]
     assert precision.scale == 1
@@ -130,7 +130,7 @@ def test_a_scale_falls_and_grows_and_goes_on() -> None:
     assert (other.scale, other.save()) == (1, [])
 
 
-def test_plain_training_may_evaluate_in_other_numbers() -> None:
+def test_plain_training_may_evaluate_in_another_precision() -> None:
     def worker(job: Job) -> None:
         model = nn.Linear(1, 1)
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1), model, job)
@@ -143,7 +143,7 @@ def test_plain_training_may_evaluate_in_other_numbers() -> None:
     run_ranks(worker, num_workers=1)
 
 
-def test_a_gradient_that_is_infinite_by_itself_is_seen() -> None:
+def test_a_gradient_that_is_infinite_without_scaling_is_detected() -> None:
     """At a scale of 1 there is nothing left to halve."""
 
     def worker(job: Job) -> bool:
@@ -184,7 +184,7 @@ def test_a_loss_that_nobody_scales_is_an_error_on_every_device(precision: str) -
         ("cpu", (0, 0), None, torch.float32),
     ],
 )
-def test_a_device_computes_in_what_it_is_quick_with(
+def test_a_device_computes_in_its_fastest_precision(
     monkeypatch: pytest.MonkeyPatch, device: str, capability: tuple[int, int], hip: str | None, expected: torch.dtype
 ) -> None:
     gpu = SimpleNamespace(get_device_name=lambda _: "a card", get_device_capability=lambda _: capability)

@@ -1,4 +1,4 @@
-"""What a resumed script gets back, and what it is told. ``prop/test_resume_props.py`` combines the habits."""
+"""The state that a resume restores, and its warnings. ``prop/test_resume_props.py`` combines the habits."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ POINTS = data.TensorDataset(torch.randn(80, 4, generator=torch.Generator().manua
 
 
 @pytest.fixture(autouse=True)
-def quick_disk_and_logs(monkeypatch: pytest.MonkeyPatch) -> None:
+def fast_disk_and_logs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "fsync", lambda file: None)
     monkeypatch.setattr(logging.getLogger("hpcps"), "propagate", True)
 
@@ -146,7 +146,7 @@ def test_data_may_differ_in_its_last_bits(tmp_path: Path, caplog: pytest.LogCapt
     assert "other samples" not in caplog.text
 
 
-def test_state_on_the_servers_is_put_back_after_a_pass_without_steps(tmp_path: Path) -> None:
+def test_state_on_the_servers_is_restored_after_a_pass_without_steps(tmp_path: Path) -> None:
     case = Case(habits=frozenset({"resets the optimizer", "statistics first"}), intervals=(8,))
     config = RunConfig(optimizer_on="servers")
     check_case(case, tmp_path, lambda worker: run_ranks(worker, num_workers=1, config=config).results)
@@ -157,7 +157,7 @@ def test_a_peek_before_a_skipped_pass_draws_the_order_of_that_pass(tmp_path: Pat
     check_case(case, tmp_path, lambda worker: run_ranks(worker, num_workers=1).results)
 
 
-def test_steps_before_the_place_of_the_checkpoint_are_reported(
+def test_steps_before_the_position_of_the_checkpoint_are_reported(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     def warm_up(optimizer: Any) -> None:
@@ -190,9 +190,9 @@ def with_schedule(optimizer: Any, steps: int = 100) -> dict[str, Any]:
 def test_a_change_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture, changes: Any, text: str) -> None:
     interrupt(tmp_path, 2, make_kept=with_schedule)
     got = run(tmp_path, 2, **{"make_kept": with_schedule, **changes})[0]
-    told = [line for line in caplog.messages if "was saved" in line]
-    assert len(told) == 1
-    assert text in told[0]
+    reported = [line for line in caplog.messages if "was saved" in line]
+    assert len(reported) == 1
+    assert text in reported[0]
     assert got["optimizer"]["param_groups"][0]["lr"] == 0.1
 
 

@@ -1,4 +1,4 @@
-"""An optimizer's state goes from plain PyTorch to a job and back, and training goes on as if nothing had happened."""
+"""An optimizer's state goes from plain PyTorch to a job and back, and training resumes exactly."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def load(data: bytes) -> dict[str, Any]:
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("num_workers", [1, 3])
 @pytest.mark.parametrize("loads", ["before it is wrapped", "after"])
-def test_a_run_goes_on_in_a_job_and_back_in_plain_pytorch(name: str, num_workers: int, loads: str) -> None:
+def test_a_run_resumes_in_a_job_and_again_in_plain_pytorch(name: str, num_workers: int, loads: str) -> None:
     model, optimizer = made(OPTIMIZERS[name])
     plain(model, optimizer, 0)
     before = saved(model=model.state_dict(), optimizer=optimizer.state_dict())
@@ -107,7 +107,7 @@ def test_a_run_goes_on_in_a_job_and_back_in_plain_pytorch(name: str, num_workers
 
 
 @pytest.mark.parametrize("num_workers", [0, 2])
-def test_two_optimizers_go_on_whenever_each_was_loaded(num_workers: int) -> None:
+def test_two_optimizers_resume_whenever_each_was_loaded(num_workers: int) -> None:
     """The first one after it was wrapped, which is before the second one is; no workers: one process by itself."""
     states, expected = [], []
     for number in (0, 2):
@@ -165,7 +165,7 @@ def test_a_state_that_does_not_fit_is_refused_and_changes_nothing() -> None:
 
 
 @pytest.mark.usefixtures("on_servers")
-def test_it_is_told_that_the_job_is_over() -> None:
+def test_state_dict_after_shutdown_is_an_error() -> None:
     with ht.init() as job:
         model, adam = made(OPTIMIZERS["adamw"])
         optimizer = ht.DistributedOptimizer(adam, model, job)

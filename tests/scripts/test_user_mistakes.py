@@ -37,7 +37,7 @@ def ones(num_samples: int) -> TensorDataset:
     return TensorDataset(torch.ones(num_samples, 1))
 
 
-def test_an_undefined_gradient_of_weight_zero_reaches_nobody() -> None:
+def test_an_undefined_gradient_of_weight_zero_is_not_propagated() -> None:
     def worker(job: Job) -> float:
         model, optimizer = made(job)
         for (x,) in ht.DistributedLoader(ones(8), 4, job):
@@ -169,7 +169,7 @@ def test_one_worker_may_skip_a_batch_that_the_others_accumulate() -> None:
         assert found == pytest.approx(-0.4)
 
 
-def test_the_first_batch_that_is_accumulated_tells_nobody_that_others_will_follow() -> None:
+def test_the_first_accumulated_batch_does_not_announce_later_ones() -> None:
     with pytest.raises(DataError, match="cannot reduce gradients .* workers are at different batches"):
         skip_alone(skipped=0, num_batches=4)
 
@@ -185,7 +185,7 @@ def test_a_batch_that_one_worker_skips_and_the_others_step_after_is_an_error(
         skip_alone(skipped, num_batches, **options)
 
 
-def test_that_error_also_comes_if_the_skipping_worker_finishes_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_that_error_is_also_raised_if_the_skipping_worker_finishes_first(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its last collective must not meet the reduction that the other worker has begun."""
     on_dropped = StepAgreement.on_dropped
 
@@ -246,7 +246,7 @@ def test_a_step_that_one_member_drops_names_it(gradients: str, num_shards: int) 
         run_ranks(worker, num_workers=3, config=RunConfig(comm=CommConfig(shard_bytes=1024)), timeout_s=10)
 
 
-def test_a_step_that_one_member_dropped_is_an_error_also_when_that_is_told_late() -> None:
+def test_a_dropped_step_is_an_error_even_if_it_is_reported_late() -> None:
     """On a busy machine others may have made several steps meanwhile."""
 
     def worker(job: Job) -> None:
@@ -264,7 +264,7 @@ def test_a_step_that_one_member_dropped_is_an_error_also_when_that_is_told_late(
     run_ranks(worker, num_workers=1)
 
 
-def test_a_member_that_steps_while_the_others_accumulate_is_told() -> None:
+def test_a_member_that_steps_while_the_others_accumulate_gets_an_error() -> None:
     """Every backward is summed here; worker 1 leaves out the last one of a step, which the others wait for."""
 
     def worker(job: Job) -> None:
@@ -319,7 +319,7 @@ class Fails(torch.autograd.Function):
 @pytest.mark.parametrize("place", [0, 1, 2, 3], ids=["at once", "halfway", "late", "at the end"])
 @pytest.mark.parametrize("forgets", [False, True])
 @pytest.mark.parametrize("loss", ["mean", "sum"])
-def test_a_backward_that_fails_on_one_worker_is_void_for_that_worker(
+def test_a_backward_that_fails_on_one_worker_is_discarded_for_that_worker(
     gradients: str, place: int, forgets: bool, loss: str
 ) -> None:
     """All samples are alike, so the mean gradient is the same whoever has a part in it."""
@@ -397,7 +397,7 @@ def test_a_worker_that_ends_early_is_named(mode: str) -> None:
 
 
 @pytest.mark.parametrize("mode", ["sync", "async"])
-def test_pushes_arrive_though_the_script_only_leaves(mode: str) -> None:
+def test_pushes_arrive_even_if_the_script_just_exits(mode: str) -> None:
     def worker(job: Job) -> None:
         model, optimizer = made(job)
         for (x,) in ht.DistributedLoader(ones(40), 4, job):
@@ -561,7 +561,7 @@ def test_numbers_added_up_inside_an_evaluation_are_never_mixed_with_others() -> 
         run_ranks(worker, num_workers=3)
 
 
-def test_workers_that_split_their_data_differently_are_told_apart() -> None:
+def test_workers_that_split_their_data_differently_are_detected() -> None:
     """Nobody seeded ``random_split``: what one worker validates on, another trains on."""
 
     def worker(job: Job) -> None:
@@ -574,7 +574,7 @@ def test_workers_that_split_their_data_differently_are_told_apart() -> None:
         run_ranks(worker, num_workers=2)
 
 
-def test_options_of_torch_that_mean_something_else_here_say_what_to_write() -> None:
+def test_torch_options_with_another_meaning_name_their_replacement() -> None:
     def worker(job: Job) -> None:
         ht.DistributedLoader(ones(8), 4, job, persistent_workers=True, generator=torch.Generator(), timeout=0)
         with pytest.raises(TypeError, match="write global_batch, the samples of a step over all workers"):

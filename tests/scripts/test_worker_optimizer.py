@@ -59,7 +59,7 @@ class Lion(torch.optim.Optimizer):
 
 
 class Lars(torch.optim.SGD):
-    """Needs whole tensors in their shapes."""
+    """Needs unsplit tensors in their shapes."""
 
     def step(self, closure: Any = None) -> Any:
         for param in (each for group in self.param_groups for each in group["params"] if each.ndim > 1):
@@ -144,7 +144,7 @@ def test_parameters_are_unfrozen_and_added(num_workers: int) -> None:
 
 
 @pytest.mark.parametrize("num_workers", [0, 3])
-def test_sparse_gradients_stay_sparse_for_who_needs_that(num_workers: int) -> None:
+def test_sparse_gradients_stay_sparse_for_optimizers_that_need_it(num_workers: int) -> None:
     def script(job: Job | None) -> list[torch.Tensor]:
         model = make_model(sparse=True)
         model[1:].requires_grad_(False)
@@ -206,14 +206,14 @@ def test_a_lazy_module_is_refused_with_the_remedy() -> None:
 
 
 @pytest.mark.parametrize("settings", [{"sync_mode": "async"}, {"sync_mode": "hybrid"}, {"optimizer_on": "servers"}])
-def test_what_servers_cannot_do_is_refused_with_the_reason(settings: dict[str, str]) -> None:
+def test_features_that_servers_lack_are_refused_with_the_reason(settings: dict[str, str]) -> None:
     with pytest.raises(ConfigError, match=r"cannot run .*Lion on servers: .* this job needs the servers: \w+"):
         run_ranks(with_optimizer("lion"), num_workers=2, config=RunConfig(**settings))
     with pytest.raises(DataError, match=r"frozen when .* do not hold it \(.+\); freeze after"):
         run_ranks(growing, num_workers=2, config=RunConfig(**settings))
 
 
-def test_workers_that_train_different_parameters_are_told() -> None:
+def test_workers_that_train_different_parameters_get_an_error() -> None:
     def worker(job: Job) -> None:
         model = make_model()
         model[0].requires_grad_(False)
@@ -238,7 +238,7 @@ def test_any_job_resumes(tmp_path: Path, name: str, first: int, second: int) -> 
 
 @pytest.mark.parametrize(("before", "after"), [("workers", "servers"), ("servers", "workers")])
 @pytest.mark.parametrize("name", ["fused", "adafactor"])
-def test_a_job_resumes_in_the_other_place(tmp_path: Path, name: str, before: str, after: str) -> None:
+def test_a_job_resumes_with_the_optimizer_on_the_other_side(tmp_path: Path, name: str, before: str, after: str) -> None:
     script, saving = with_optimizer(name), CheckpointConfig(dir=str(tmp_path))
     run_ranks(lambda job: script(job, 2), num_workers=2, config=RunConfig(checkpoint=saving, optimizer_on=before))
     check(script, checkpoint=saving, optimizer_on=after)
@@ -349,7 +349,7 @@ def equal_steps(by: float) -> list[int]:
     return [step for step, pair in enumerate(zip(first, second, strict=True), 1) if all(map(torch.equal, *pair))]
 
 
-def test_rounding_is_repaired_from_time_to_time_and_at_the_end(
+def test_rounding_drift_is_repaired_periodically_and_at_the_end(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(replicas, "REPAIR_STEPS", 20)
@@ -357,7 +357,7 @@ def test_rounding_is_repaired_from_time_to_time_and_at_the_end(
     assert "more than rounding" not in caplog.text
 
 
-def test_any_other_difference_is_told_and_repaired_in_every_step(caplog: pytest.LogCaptureFixture) -> None:
+def test_any_other_difference_is_reported_and_repaired_in_every_step(caplog: pytest.LogCaptureFixture) -> None:
     assert equal_steps(0.01) == list(range(1, 52))
     assert caplog.text.count("parameters differ by more than rounding") == 1
 

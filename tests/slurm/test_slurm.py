@@ -1,4 +1,4 @@
-"""Jobs as people start them on Slurm, and how each ends: well, preempted, out of time, cancelled, or without a node."""
+"""Typical Slurm jobs, and how each ends: completed, preempted, out of time, cancelled, or without a node."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ with ht.init() as job:
 
 
 def is_done_once(folder: Path) -> bool:
-    """True if each sample was trained on once an epoch, over all lives of the job."""
+    """True if each sample was trained on once an epoch, over all attempts of the job."""
     lines = [line for path in folder.glob("trained-*") for line in path.read_text().splitlines()]
     counts = Counter(lines)
     twice = [line for line, count in counts.items() if count > 1]
@@ -117,7 +117,7 @@ MISTAKES = [
 @pytest.mark.parametrize(
     ("line", "message"), MISTAKES, ids=["flag", "roles", "forgotten -n", "PMI", "het-group", "log"]
 )
-def test_a_mistake_is_one_message(slurm: Slurm, line: str, message: str) -> None:
+def test_a_user_error_gives_one_message(slurm: Slurm, line: str, message: str) -> None:
     code, output = slurm.call(*line.replace("SCRIPT", DIGITS[0]).split())
     said = [re.sub(r"job \d+", "job NUMBER", each) for each in output.splitlines() if "hpcps" in each]
     assert (said, code != 0) == ([f"hpcps: {message}"], True), output
@@ -146,7 +146,7 @@ def test_examples_train_however_they_are_started(slurm: Slurm, way: str, script:
         assert "servers (0,), workers (1, 2, 3, 4) (servers: ranks 0 on slurm-2; the job's first component)" in output
 
 
-def test_a_preempted_job_comes_back(slurm: Slurm) -> None:
+def test_a_preempted_job_is_requeued(slurm: Slurm) -> None:
     job = submit_slow(slurm)
     urgent = slurm.submit("--partition=urgent", "--nodelist=slurm-[4-7]", "--exclusive", "--wrap", "sleep 1")
     assert slurm.wait(urgent) == "COMPLETED"
@@ -157,7 +157,7 @@ def test_a_preempted_job_comes_back(slurm: Slurm) -> None:
     assert is_done_once(slurm.run.folder) and slurm.leaves_nothing(job)
 
 
-def test_a_job_that_is_put_back_goes_on(slurm: Slurm) -> None:
+def test_a_requeued_job_resumes(slurm: Slurm) -> None:
     job = submit_slow(slurm)
     slurm.call("scontrol", "requeue", job)
     (slurm.run.folder / "hurry").touch()
@@ -187,7 +187,7 @@ def test_hpcps_sbatch_leaves_text_and_the_directory_of_the_script_alone(slurm: S
     assert is_done_once(folder) and not list(folder.glob("hpcps-checkpoints-*"))
 
 
-def test_a_cancelled_job_stays_away(slurm: Slurm) -> None:
+def test_a_cancelled_job_is_not_requeued(slurm: Slurm) -> None:
     job = submit_slow(slurm)
     slurm.call("scancel", job)
     assert slurm.wait(job) == "CANCELLED"
@@ -212,7 +212,7 @@ def test_a_ddp_script_saves_on_sigterm(slurm: Slurm, flags: list[str]) -> None:
     assert (slurm.run.folder / "saved-0").exists(), slurm.output(job)
 
 
-def test_a_lost_node_is_named_and_the_job_goes_on(slurm: Slurm) -> None:
+def test_a_lost_node_is_named_and_the_job_resumes(slurm: Slurm) -> None:
     job = submit_slow(slurm, "--checkpoint-every", "10")
     kill_processes("slurm-5")
     (slurm.run.folder / "hurry").touch()
@@ -223,7 +223,7 @@ def test_a_lost_node_is_named_and_the_job_goes_on(slurm: Slurm) -> None:
     start_node("slurm-5")
 
 
-def test_a_lost_rank_is_named_and_the_job_goes_on(slurm: Slurm) -> None:
+def test_a_lost_rank_is_named_and_the_job_resumes(slurm: Slurm) -> None:
     job = submit_slow(slurm, "--checkpoint-every", "10")
     lines = processes(slurm.marks[job])
     os.kill(max(pid for pid, line in lines.items() if " -m hpcps run " in line and "srun" not in line), signal.SIGKILL)
@@ -235,7 +235,7 @@ def test_a_lost_rank_is_named_and_the_job_goes_on(slurm: Slurm) -> None:
     assert "hpcps: resuming from" in output and slurm.leaves_nothing(job)
 
 
-def test_a_job_that_is_out_of_time_comes_back(short: tuple[Slurm, str]) -> None:
+def test_a_job_that_is_out_of_time_is_requeued(short: tuple[Slurm, str]) -> None:
     slurm, job = short
     slurm.wait_for_start(job, number=2)
     (slurm.run.folder / "hurry").touch()

@@ -45,7 +45,7 @@ def newest(folder: Path) -> int:
     return 0
 
 
-def test_arrays_come_back(tmp_path: Path) -> None:
+def test_arrays_round_trip(tmp_path: Path) -> None:
     facts = write_file(tmp_path / "a.h5", ARRAYS)
     found = read_file(tmp_path, facts)
     assert found.keys() == ARRAYS.keys()
@@ -61,7 +61,7 @@ def test_other_tools_read_the_files(tmp_path: Path) -> None:
         np.testing.assert_array_equal(file["shards/0/values"][()], ARRAYS["shards/0/values"])
 
 
-def test_a_thousand_damages_are_found_and_the_one_before_is_used(tmp_path: Path) -> None:
+def test_a_thousand_corruptions_are_found_and_the_previous_checkpoint_is_used(tmp_path: Path) -> None:
     """A byte or a cut, anywhere in any file of the newest."""
     written(tmp_path, 1, 2)
     files = sorted((tmp_path / "step-00000002").iterdir())
@@ -82,7 +82,7 @@ def test_a_thousand_damages_are_found_and_the_one_before_is_used(tmp_path: Path)
     assert newest(tmp_path) == 2
 
 
-def test_the_last_ones_are_kept_and_debris_goes(tmp_path: Path) -> None:
+def test_the_last_checkpoints_are_kept_and_leftovers_are_removed(tmp_path: Path) -> None:
     found = written(tmp_path, 10, 20)
     (found.create_partial(25) / "server-0.h5").write_bytes(b"half")
     assert newest(tmp_path) == 20
@@ -90,7 +90,7 @@ def test_the_last_ones_are_kept_and_debris_goes(tmp_path: Path) -> None:
     assert sorted(path.name for path in tmp_path.iterdir()) == ["step-00000030", "step-00000040"]
 
 
-def test_a_file_that_is_not_there_ends_it(tmp_path: Path) -> None:
+def test_a_missing_file_is_an_error(tmp_path: Path) -> None:
     found = CheckpointDirectory(tmp_path)
     place = found.create_partial(1)
     facts = write_file(place / "server-0.h5", ARRAYS)
@@ -111,7 +111,7 @@ def test_a_shard_is_laid_out_by_its_optimizer_state() -> None:
     assert Route(epoch=0, num_servers=1, shards=(shard,)).shards_of(0) == (shard,)
 
 
-def test_what_does_not_fit_is_listed() -> None:
+def test_mismatches_are_listed() -> None:
     def spec(name: str, numel: int = 2, part: int = 0) -> TensorSpec:
         return TensorSpec(name=name, numel=numel, dtype="float32", param_group=0, part=part)
 

@@ -172,7 +172,7 @@ def test_a_job_stops_without_a_new_checkpoint_if_none_is_needed_or_possible(has_
     )
 
 
-def test_the_time_limit_leaves_room_for_the_steps_ahead() -> None:
+def test_the_time_limit_leaves_time_for_the_prefetched_steps() -> None:
     machine = opened(time_limit_s=100.0)  # the margin is 10 s
     assert machine.on_approach(2, now_s=50.0) == [do.PollStopFile()]
     assert machine.on_approach(2, now_s=50.5) == []

@@ -212,7 +212,7 @@ def test_a_job_that_was_never_closed_yields_to_the_next_of_its_thread(tmp_path: 
         abandoned.confirm()
 
 
-def test_a_folder_that_was_made_anew_is_locked_again(tmp_path: Path) -> None:
+def test_a_recreated_folder_is_locked_again(tmp_path: Path) -> None:
     folder = tmp_path / "run"
     folder.mkdir()
     first = held_by_another_thread(folder)

@@ -16,7 +16,7 @@ from hpcps.checkpoint.replicas import ReplicaStore, find_holders, last_written_s
 
 
 @pytest.mark.parametrize("count", range(4))
-def test_the_copies_of_a_shard_never_share_a_host(count: int) -> None:
+def test_the_replicas_of_a_shard_never_share_a_host(count: int) -> None:
     for hosts in (each for size in range(1, 6) for each in itertools.product("abcd", repeat=size)):
         for server, host in enumerate(hosts):
             places = [host, *(hosts[holder] for holder in find_holders(server, hosts, count))]
@@ -49,7 +49,7 @@ def test_a_host_knows_its_newest_checkpoint(tmp_path: Path, monkeypatch: pytest.
     assert last_written_s() == 7
 
 
-def test_the_new_checkpoint_is_complete_before_the_old_one_goes(
+def test_the_new_checkpoint_is_complete_before_the_old_one_is_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(replicas, "_MEMORY", tmp_path)

@@ -109,7 +109,7 @@ def test_every_flag_sets_its_setting() -> None:
         ("--heterogeneous --set heterogeneous=off", 0, False),
     ],
 )
-def test_the_later_of_two_words_wins(line: str, seed: int, heterogeneous: bool) -> None:
+def test_the_later_of_two_values_wins(line: str, seed: int, heterogeneous: bool) -> None:
     config = request(line).resolved.config
     assert (config.seed, config.heterogeneous) == (seed, heterogeneous)
 
@@ -127,7 +127,7 @@ def test_the_later_of_two_spellings_wins(line: str, expected: bool) -> None:
     assert request(line).resolved.config.survive is expected
 
 
-def test_the_command_line_stands_over_the_file_and_ranks_read_the_same_file(tmp_path: Path) -> None:
+def test_the_command_line_overrides_the_file_and_ranks_read_the_same_file(tmp_path: Path) -> None:
     path = tmp_path / "run.toml"
     path.write_text("seed = 1\nserver_num = 3\n")
     by_flag = request(f"--config {path} --seed 2 t.py")
@@ -184,7 +184,7 @@ def guarded(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     seen: list[str] = []
 
     @contextlib.contextmanager
-    def guard(_: process.ProcessState) -> Iterator[None]:
+    def abort_stub(_: process.ProcessState) -> Iterator[None]:
         seen.append("enter")
         try:
             yield
@@ -193,7 +193,7 @@ def guarded(monkeypatch: pytest.MonkeyPatch) -> list[str]:
             raise SystemExit(1) from error
         seen.append("leave")
 
-    monkeypatch.setattr("hpcps.runtime.failures.abort_on_error", guard)
+    monkeypatch.setattr("hpcps.runtime.failures.abort_on_error", abort_stub)
     monkeypatch.setattr("hpcps.runtime.bootstrap.begin_attempt", lambda _: None)
     monkeypatch.setattr(process, "PROCESS", process.ProcessState())
     monkeypatch.setitem(sys.modules, "__main__", sys.modules["__main__"])
@@ -226,7 +226,7 @@ def test_run_takes_a_module(
     assert capsys.readouterr().out == "__main__ ['--lr', '3']\n"
 
 
-def test_errors_and_exits_of_the_script_go_through_the_guard(guarded: list[str], tmp_path: Path) -> None:
+def test_errors_and_exits_of_the_script_go_through_abort_on_error(guarded: list[str], tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text("raise ValueError('bad batch')\n")
     with pytest.raises(SystemExit) as caught:
@@ -325,7 +325,7 @@ LAUNCH_REFUSED = [
 
 
 @pytest.mark.parametrize(("line", "code", "text"), LAUNCH_REFUSED, ids=[row[0] for row in LAUNCH_REFUSED])
-def test_what_cannot_be_launched(
+def test_invalid_launches_are_refused(
     mpirun: Path, capsys: pytest.CaptureFixture[str], line: str, code: int, text: str
 ) -> None:
     assert main(["launch", *line.split()]) == code
@@ -354,7 +354,7 @@ def test_launch_returns_the_exit_code_of_its_child(mpirun: Path, word: str, code
 
 
 @pytest.mark.parametrize("name", ["TERM", "USR1", "HUP"])
-def test_launch_hands_signals_to_its_child(mpirun: Path, name: str) -> None:
+def test_launch_forwards_signals_to_its_child(mpirun: Path, name: str) -> None:
     # The child signals its parent, which must hand the signal back; a parent that died of it leaves no code 42.
     word = f"sleep 8 & trap 'kill $!; exit 42' {name}; kill -{name} $PPID; wait"
     number = getattr(signal, f"SIG{name}")
@@ -370,10 +370,10 @@ def test_a_script_that_fails_twice_alike_is_not_started_again(
 ) -> None:
     flags = ["--restarts", "5", f"--checkpoint-dir={tmp_path}", "--time-limit=60s"]
     assert main(["launch", "-n", "2", *flags, "train.py", "exit 2 --time-limit=7"]) == 2
-    told = capsys.readouterr().err
-    assert told.count("; restarting it") == 1
-    assert "the script failed again without a new checkpoint" in told
-    first, second = (line for line in told.splitlines() if "mpirun" in line and "train.py" in line)
+    reported = capsys.readouterr().err
+    assert reported.count("; restarting it") == 1
+    assert "the script failed again without a new checkpoint" in reported
+    first, second = (line for line in reported.splitlines() if "mpirun" in line and "train.py" in line)
     assert second.split("--time-limit=")[-2].startswith(("59s", "60s"))
     assert first.endswith("'exit 2 --time-limit=7'")
     assert second.endswith("'exit 2 --time-limit=7'")

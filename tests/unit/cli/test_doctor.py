@@ -22,7 +22,7 @@ def no_mpi(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
 
 
-def test_one_process_is_told_what_was_not_looked_at(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_one_process_reports_the_skipped_checks(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     code = main(["doctor", "--log-dir", str(tmp_path)])
     text = capsys.readouterr().out
     assert code == 0, text

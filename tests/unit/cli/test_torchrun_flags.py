@@ -80,7 +80,7 @@ TRANSLATED = [
 
 
 @pytest.mark.parametrize(("line", "environ", "expected"), TRANSLATED)
-def test_what_the_ranks_are_told(line: str, environ: dict[str, str], expected: str) -> None:
+def test_torchrun_flags_reach_the_ranks(line: str, environ: dict[str, str], expected: str) -> None:
     request, _ = read_launch_request(launch.make_parser(), line.split(), environ)
     assert " ".join([*request.flags, *request.program]) == expected
 
@@ -118,12 +118,12 @@ REFUSED = [
 
 
 @pytest.mark.parametrize(("line", "text"), REFUSED, ids=[row[0] for row in REFUSED])
-def test_what_is_refused(line: str, text: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unsupported_flags_are_refused(line: str, text: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert launch.main(["--dry-run", *line.split()], {}) == 2
     assert capsys.readouterr().err.startswith(f"hpcps launch: {text}")
 
 
-def test_every_flag_of_torchrun_has_an_answer() -> None:
+def test_every_flag_of_torchrun_is_handled() -> None:
     from torch.distributed.run import get_args_parser
 
     flags = {flag.replace("_", "-") for flag in get_args_parser()._option_string_actions if flag.startswith("--")}

@@ -19,7 +19,7 @@ PLAN = ["plan", "--speeds=3:1", "--sample-time=1ms", "--global-batch=64", "--lin
         ("--speeds=1,5:1", "with a decimal point as in 1.5"),
     ],
 )
-def test_an_ambiguous_value_of_a_plan_is_refused(capsys, flag, said):
+def test_an_ambiguous_value_for_hpcps_plan_is_refused(capsys, flag, said):
     assert main([*PLAN, flag]) == 2
     assert said in capsys.readouterr().err
 
@@ -27,7 +27,7 @@ def test_an_ambiguous_value_of_a_plan_is_refused(capsys, flag, said):
 @pytest.mark.parametrize(
     "flag", ["--model-size=4000000B", "--speeds=1,5", "--compression=int8", "--compression=*=int8"]
 )
-def test_a_clear_one_is_taken(flag):
+def test_an_unambiguous_value_is_accepted(flag):
     assert main([*PLAN, flag]) == 0
 
 

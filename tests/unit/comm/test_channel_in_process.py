@@ -45,7 +45,7 @@ def faulty() -> Iterator[Job]:
 
 
 def gather(end: Channel, kind: type[Kind], until: Callable[[list[Kind]], bool]) -> list[Kind]:
-    """Take events as they come, until there are enough."""
+    """Take events as they arrive, until there are enough."""
     got: list[Kind] = []
     while not until(got):
         end.wait(lambda: end.num_events > 0, "events")
@@ -61,7 +61,7 @@ def numbers(message: Message) -> list[float]:
 # --- frames ---------------------------------------------------------------------------------------------
 
 
-def test_frames_come_whole_under_delay_loss_and_repeats(faulty: Job) -> None:
+def test_frames_arrive_intact_under_delay_loss_and_duplicates(faulty: Job) -> None:
     """In any order, some of them twice; the sender may change its payload at once."""
     num_frames = 60
     payload = np.zeros(7)
@@ -77,7 +77,7 @@ def test_frames_come_whole_under_delay_loss_and_repeats(faulty: Job) -> None:
             assert (push.source, numbers(push)) == (2, [float(number)] * min(number % 8, 7))
             heads.append(push.head)
             push.release()
-    assert len(heads) > num_frames, "no frame came twice, so this says little"
+    assert len(heads) > num_frames, "no frame arrived twice, so this says little"
     counters = faulty.workers[0].counters
     sizes = [len(b"%d" % number) + 8 * min(number % 8, 7) for number in range(num_frames)]
     assert (counters.pushes, counters.pushed_bytes) == (num_frames, sum(sizes))
@@ -108,7 +108,7 @@ def test_a_server_has_two_frames_of_a_worker_until_it_releases_one(job: Job) -> 
 # --- responses ------------------------------------------------------------------------------------------
 
 
-def test_an_answer_reaches_every_member_of_the_pushers_group(faulty: Job) -> None:
+def test_a_response_reaches_every_member_of_the_pushers_group(faulty: Job) -> None:
     faulty.regroup([[2, 4], [3]])
     values = np.arange(4.0)
     handle = faulty.servers[1].respond(4, b"head", values)
@@ -139,7 +139,7 @@ def test_a_response_that_outlives_its_group_is_delivered_but_not_forwarded(job: 
 
 
 @pytest.mark.parametrize("all_members", [False, True])
-def test_a_sum_goes_to_the_root_alone_or_to_everybody(job: Job, all_members: bool) -> None:
+def test_a_sum_goes_to_the_root_alone_or_to_all_members(job: Job, all_members: bool) -> None:
     buffers = [np.array([1.0, 10.0]) * rank for rank in (1, 2, 3)]
     handles = [
         worker.sum(buffer, 3, all_members=all_members) for worker, buffer in zip(job.workers, buffers, strict=True)
@@ -149,7 +149,7 @@ def test_a_sum_goes_to_the_root_alone_or_to_everybody(job: Job, all_members: boo
     assert have == [all_members, True, all_members]
 
 
-def test_nobody_has_a_sum_before_all_have_come(job: Job) -> None:
+def test_no_member_has_the_sum_before_all_have_contributed(job: Job) -> None:
     buffers = [np.ones(1) for _ in job.workers]
     early = [worker.sum(buffer, 2, all_members=True) for worker, buffer in zip(job.workers[:2], buffers, strict=False)]
     assert [handle.done for handle in early] == [False, False]
@@ -160,7 +160,7 @@ def test_nobody_has_a_sum_before_all_have_come(job: Job) -> None:
     assert buffers[2].tolist() == [3.0]
 
 
-def test_reductions_and_broadcasts_of_all_workers_do_not_mind_groups(job: Job) -> None:
+def test_reductions_and_broadcasts_of_all_workers_ignore_groups(job: Job) -> None:
     job.regroup([[2, 3], [4]])
     buffers = [np.array([float(rank)]) for rank in (2, 3, 4)]
     for worker, buffer in zip(job.workers, buffers, strict=True):
@@ -175,11 +175,11 @@ def test_reductions_and_broadcasts_of_all_workers_do_not_mind_groups(job: Job) -
 # --- bulk messages and control --------------------------------------------------------------------------
 
 
-def test_parcels_of_a_pair_come_once_whole_and_in_order_whatever_the_line_does(faulty: Job) -> None:
-    num_parcels = 60
-    bodies = [[np.full(number % 7, 10.0 * source + number) for number in range(num_parcels)] for source in (0, 1)]
+def test_bulk_messages_arrive_once_intact_and_in_order_despite_faults(faulty: Job) -> None:
+    num_bulk_messages = 60
+    bodies = [[np.full(number % 7, 10.0 * source + number) for number in range(num_bulk_messages)] for source in (0, 1)]
     free: list[list[int]] = [[], []]
-    for number in range(num_parcels):
+    for number in range(num_bulk_messages):
         for source in (0, 1):
             faulty.servers[source].bulk(
                 1 - source,
@@ -188,17 +188,17 @@ def test_parcels_of_a_pair_come_once_whole_and_in_order_whatever_the_line_does(f
                 then=lambda source=source, number=number: free[source].append(number),  # type: ignore[misc]
             )
     for source in (0, 1):
-        got = gather(faulty.servers[1 - source], BulkMessage, lambda got: len(got) >= num_parcels)
-        assert [bulk.head for bulk in got] == [b"%d" % number for number in range(num_parcels)]
+        got = gather(faulty.servers[1 - source], BulkMessage, lambda got: len(got) >= num_bulk_messages)
+        assert [bulk.head for bulk in got] == [b"%d" % number for number in range(num_bulk_messages)]
         assert {bulk.source for bulk in got} == {source}
         for bulk, body in zip(got, bodies[source], strict=True):
             assert numbers(bulk) == body.tolist()
-        assert faulty.servers[source].counters.bulk_messages == num_parcels
+        assert faulty.servers[source].counters.bulk_messages == num_bulk_messages
         assert faulty.servers[source].counters.bulk_bytes == sum(len(each.head) + each.body.size for each in got)
-    assert free == [list(range(num_parcels))] * 2
+    assert free == [list(range(num_bulk_messages))] * 2
 
 
-def test_a_parcel_for_a_server_that_left_is_dropped_and_its_body_given_back(job: Job) -> None:
+def test_a_bulk_message_for_a_server_that_left_is_dropped_and_its_body_released(job: Job) -> None:
     free: list[bool] = []
     job.servers[1].close()
     job.servers[0].bulk(1, b"head", np.zeros(3), then=lambda: free.append(True))
@@ -218,7 +218,7 @@ def test_servers_send_control_messages_to_each_other_and_to_workers(job: Job) ->
 # --- waiting --------------------------------------------------------------------------------------------
 
 
-def test_who_waits_in_vain_gets_an_error() -> None:
+def test_a_wait_that_times_out_raises_an_error() -> None:
     end = Network(3, 1, deadline_s=0.01).channels[3]
     with pytest.raises(DeadlineError, match=r"cannot continue at rank 3: waited 0\.01 s for nothing at all; check the"):
         end.wait(lambda: False, "nothing at all")

@@ -83,7 +83,7 @@ def test_payloads_are_never_written(dtype):
     assert not np.may_share_memory(alone, xs[0])
 
 
-def test_own_memory_is_used_again_and_survives_one_add():
+def test_own_memory_is_reused_and_survives_one_add():
     xs = payloads("float32", 2)
     accumulator = Accumulator(1000, "float32")
     accumulator.add(raw(xs[0]), 1.0)
@@ -134,7 +134,7 @@ def encode(x: np.ndarray, text: str) -> np.ndarray:
 
 
 @pytest.mark.parametrize("text", ["fp16", "bf16", "int8", "onebit", "topk:0.1"])
-def test_an_encoded_payload_that_stands_alone_has_what_it_says_as_mean(text):
+def test_a_single_encoded_payload_is_its_own_mean(text):
     (x,) = payloads("float32", 1)
     payload = encode(x, text)
     decoded = np.empty_like(x)
@@ -170,7 +170,7 @@ def test_more_payloads_than_one_pass_takes_are_folded_on_the_way():
     assert accumulator.mean(count).tobytes() == oracle(xs, [1.0] * count, count).tobytes()
 
 
-def test_what_does_not_fit_is_refused():
+def test_mismatched_payloads_are_refused():
     accumulator = Accumulator(4, "float32")
     good = raw(np.ones(4, dtype=np.float32))
     for payload in (good[:12], raw(np.ones(4)), raw(np.ones(8, dtype=np.float32))[::2]):
@@ -182,7 +182,7 @@ def test_what_does_not_fit_is_refused():
     assert accumulator.num_pending == 0
 
 
-def test_bytes_that_are_no_encoding_are_refused_and_change_nothing():
+def test_invalid_payloads_are_refused_and_change_nothing():
     x = np.ones(4, dtype=np.float32)
     accumulator = Accumulator(4, "float32")
     accumulator.add(raw(x), 1.0)
@@ -192,7 +192,7 @@ def test_bytes_that_are_no_encoding_are_refused_and_change_nothing():
         accumulator.mean(2.0)
 
 
-def test_memory_at_any_address_will_do():
+def test_unaligned_memory_is_accepted():
     x = np.arange(4, dtype=np.float32)
     odd = np.zeros(17, dtype=np.uint8)[1:]
     odd[:] = raw(x)
@@ -201,7 +201,7 @@ def test_memory_at_any_address_will_do():
     assert accumulator.mean(2.0).tobytes() == x.tobytes()
 
 
-def test_a_mean_of_nothing_or_over_no_weight_is_refused():
+def test_a_mean_without_payloads_or_weight_is_refused():
     accumulator = Accumulator(4, "float32")
     with pytest.raises(ProtocolError, match=r"cannot take a mean: 0 payloads pending, total weight 1\.0"):
         accumulator.mean(1.0)

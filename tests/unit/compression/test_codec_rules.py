@@ -33,11 +33,11 @@ RULES = [
 
 
 @pytest.mark.parametrize(("rules", "expected"), RULES)
-def test_the_first_rule_that_fits_wins(rules: tuple[str, ...], expected: tuple[str, ...]) -> None:
+def test_the_first_matching_rule_wins(rules: tuple[str, ...], expected: tuple[str, ...]) -> None:
     assert decide(*rules) == expected
 
 
-def test_a_pattern_that_fits_nothing_is_an_error_with_near_names() -> None:
+def test_a_pattern_without_a_match_is_an_error_with_suggestions() -> None:
     with pytest.raises(ConfigError) as caught:
         decide("*.bias=none", "embeding.weight=fp16")
     assert str(caught.value) == (
@@ -51,12 +51,12 @@ def test_a_pattern_that_fits_nothing_is_an_error_with_near_names() -> None:
 
 
 @pytest.mark.parametrize("codec", ["none", "fp32", "auto"])
-def test_float64_takes_what_reads_float64(codec: str) -> None:
+def test_float64_accepts_codecs_that_read_float64(codec: str) -> None:
     assert decide(f"*={codec}", specs=tensors("w", dtype="float64")) == (codec,)
 
 
 @pytest.mark.parametrize("codec", ["fp16", "bf16", "int8", "onebit", "topk:0.1"])
-def test_float64_refuses_what_reads_float32(codec: str) -> None:
+def test_float64_refuses_codecs_that_read_float32(codec: str) -> None:
     specs = [*tensors("v"), *tensors("w", dtype="float64")]
     with pytest.raises(ConfigError) as caught:
         decide(f"*={codec}", specs=specs)

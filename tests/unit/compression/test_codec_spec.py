@@ -12,13 +12,13 @@ from hpcps.errors import ConfigError
 NAMES = ("none", "fp32", "fp16", "bf16", "int8", "onebit", "topk")
 
 
-def test_numbers_on_the_wire_stay():
+def test_wire_ids_are_stable():
     """Written out, because servers and workers of two versions must agree on them."""
     assert [(codec.name.lower(), int(codec)) for codec in Codec] == list(zip(NAMES, range(7), strict=True))
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_name_is_read_and_written_back(name):
+def test_a_name_round_trips(name):
     spec = CodecSpec.parse(name)
     assert spec.codec is Codec[name.upper()]
     assert str(spec) == ("topk:0.01" if name == "topk" else name)
@@ -27,7 +27,7 @@ def test_a_name_is_read_and_written_back(name):
 
 
 @pytest.mark.parametrize("part", [1e-9, 0.001, 0.05, 1 / 3, 1.0])
-def test_the_part_of_topk_is_read_and_written_back(part):
+def test_the_fraction_of_topk_round_trips(part):
     spec = CodecSpec.parse(f"topk:{part}")
     assert spec == CodecSpec(codec=Codec.TOPK, keep_frac=part)
     again = CodecSpec.parse(str(spec))
@@ -38,7 +38,7 @@ def test_the_part_of_topk_is_read_and_written_back(part):
 @pytest.mark.parametrize(
     "text", ["", "fp8", "top-k", "topk:", "topk:few", "int8:x", "none:", "topk:0.1:0.2", "topk 0.1"]
 )
-def test_what_is_no_codec_is_refused_with_the_names(text):
+def test_an_unknown_codec_is_refused_with_the_valid_names(text):
     with pytest.raises(ConfigError) as caught:
         CodecSpec.parse(text)
     assert str(caught.value) == (
@@ -48,7 +48,7 @@ def test_what_is_no_codec_is_refused_with_the_names(text):
 
 
 @pytest.mark.parametrize("part", ["0", "-0.1", "1.5", "nan", "inf"])
-def test_a_part_out_of_range_is_refused(part):
+def test_a_fraction_out_of_range_is_refused(part):
     with pytest.raises(ConfigError) as caught:
         CodecSpec.parse(f"topk:{part}")
     assert str(caught.value) == (
@@ -58,7 +58,7 @@ def test_a_part_out_of_range_is_refused(part):
 
 
 @pytest.mark.parametrize("name", [name for name in NAMES if name != "topk"])
-def test_a_part_of_another_codec_is_refused(name):
+def test_a_fraction_for_another_codec_is_refused(name):
     with pytest.raises(
         ConfigError,
         match=rf"cannot use codec {name} with fraction 0.5: need one in \(0, 1\] for a sparse codec and none",
@@ -66,7 +66,7 @@ def test_a_part_of_another_codec_is_refused(name):
         CodecSpec.parse(f"{name}:0.5")
 
 
-def test_a_topk_without_its_part_is_refused():
+def test_topk_without_a_fraction_is_refused():
     with pytest.raises(ConfigError, match=r"cannot use codec topk with fraction 0: need one in \(0, 1\]"):
         CodecSpec(codec=Codec.TOPK)
 

@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 import torch
 from faults import Faults
+from random_rebalance import WHERE, RandomRebalance
 from ranks import run_ranks
 from scripted_groups import cycle, follow
-from wander import WHERE, Wander
 
 import hpcps.torch as ht
 from hpcps.comm.channel import PullResponse
@@ -92,7 +92,7 @@ def test_any_order_of_arrival_gives_the_same_values_also_across_a_migration(take
         assert np.array_equal(held_after(order, takes_each=takes_each), expected)
 
 
-def test_a_difference_that_overtook_its_base_is_no_answer_yet() -> None:
+def test_a_delta_that_overtook_its_base_is_not_delivered_yet() -> None:
     streams, responses, out = (
         server_of(),
         PullResponses(WorkerProtocol(1, num_keys=1), num_keys=1),
@@ -106,7 +106,7 @@ def test_a_difference_that_overtook_its_base_is_no_answer_yet() -> None:
 
 
 @pytest.mark.parametrize("change", [{"kind": Kind.ASK}, {"kind": Kind.INIT}, {"generation": 1}, {"codec": Codec.NONE}])
-def test_full_values_follow_whatever_breaks_a_stream(change: dict[str, Any]) -> None:
+def test_full_values_follow_any_break_in_a_stream(change: dict[str, Any]) -> None:
     streams = server_of()
     sent = [respond(streams, 1), respond(streams, 2)]
     streams.note_push(dataclasses.replace(PUSH, **change))
@@ -154,7 +154,7 @@ def config_of(setting: str, **settings: Any) -> RunConfig:
 @pytest.mark.parametrize("overlap", [0, 1])
 @pytest.mark.parametrize("moves", [False, True])
 def test_master_weights_are_those_of_full_responses(overlap: int, moves: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(WHERE, Wander)
+    monkeypatch.setattr(WHERE, RandomRebalance)
     settings = {"overlap": overlap, "routing": RoutingConfig(move=moves, interval_steps=5)}
     options = {
         "num_workers": 3,
@@ -173,7 +173,7 @@ def test_master_weights_are_those_of_full_responses(overlap: int, moves: bool, m
 
 @pytest.mark.parametrize("mode", ["async", "hybrid"])
 def test_several_groups_end_with_the_master_weights(mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(WHERE, Wander)
+    monkeypatch.setattr(WHERE, RandomRebalance)
     follow(monkeypatch, cycle([[[1, 2], [3, 4]], [[1], [2, 3, 4]], [[1, 2, 3, 4]]]), every=6)
     settings = {"routing": RoutingConfig(interval_steps=7), "staleness": StalenessConfig(decay="none", ssp=4)}
     config = config_of("on", sync_mode=mode, heterogeneous=mode == "hybrid", **settings)

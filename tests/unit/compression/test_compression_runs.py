@@ -67,7 +67,7 @@ def check_all_arrived(outcome: Outcome, x: torch.Tensor, epochs: int) -> None:
 
 @pytest.mark.parametrize("mode", ["sync", "async", "hybrid"])
 @pytest.mark.parametrize("codec", CODECS)
-def test_what_was_not_sent_is_owed_in_every_mode(mode: str, codec: str) -> None:
+def test_unsent_values_stay_in_the_residual_in_every_mode(mode: str, codec: str) -> None:
     x, epochs = constant_gradients(3, 96), 5
     outcome = run_ranks(
         lambda job: train(job, x, epochs=epochs),
@@ -88,7 +88,7 @@ def test_what_was_not_sent_is_owed_in_every_mode(mode: str, codec: str) -> None:
 
 
 @pytest.mark.parametrize("codec", ["int8", "onebit", "topk:0.05"])
-def test_what_a_group_owed_every_group_after_it_owes(codec: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_residual_survives_a_regrouping(codec: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Speeds are measured in one group, which has a residual by the time it is split in two."""
     before: list[dict[int, np.ndarray]] = []
     after: list[dict[int, np.ndarray]] = []
@@ -125,7 +125,7 @@ def test_what_a_group_owed_every_group_after_it_owes(codec: str, monkeypatch: py
         assert all(np.array_equal(each, residual) for each in now)
 
 
-def test_switches_at_run_time_carry_over_what_is_owed() -> None:
+def test_codec_switches_at_run_time_keep_the_residual() -> None:
     pins = ("topk:0.01", "int8", "onebit", "fp16", "topk:0.05", "none", "bf16")
     x = constant_gradients(4, 32)
     outcome = run_ranks(
@@ -136,7 +136,7 @@ def test_switches_at_run_time_carry_over_what_is_owed() -> None:
     check_all_arrived(outcome, x, len(pins))
 
 
-def test_a_switch_to_none_pays_everything() -> None:
+def test_a_switch_to_none_flushes_the_residual() -> None:
     x = constant_gradients(5, 32)
     outcome = run_ranks(
         lambda job: train(job, x, epochs=3, pins=("topk:0.01", "onebit", "none")),
@@ -148,7 +148,7 @@ def test_a_switch_to_none_pays_everything() -> None:
         np.testing.assert_allclose(values, expected(x, 3), rtol=1e-4, atol=1e-4)
 
 
-def test_without_feedback_nothing_is_owed_and_something_is_lost() -> None:
+def test_without_feedback_there_is_no_residual_and_some_gradient_is_lost() -> None:
     x = constant_gradients(6, 32)
     config = CompressionConfig(rules=("*=topk:0.01",), error_feedback=False)
     outcome = run_ranks(lambda job: train(job, x, epochs=2), num_workers=2, config=RunConfig(compression=config))
@@ -188,7 +188,7 @@ def train_mixed(job: Job) -> None:
 
 @pytest.fixture
 def arrivals(monkeypatch: pytest.MonkeyPatch) -> list[tuple[PushHeader, int]]:
-    """Header and bytes of every frame with values that servers take; questions at the end belong to no step."""
+    """Header and bytes of every frame with values that servers take; pulls at the end belong to no step."""
     found: list[tuple[PushHeader, int]] = []
     take = ServerLoop._on_frame
 
@@ -236,13 +236,13 @@ def test_the_reported_volume_is_what_the_servers_got(arrivals: list[tuple[PushHe
     assert sum(stats.raw_bytes for stats in outcome.stats) == 4 * sum(header.numel for header in gradients)
 
 
-def test_a_rule_that_fits_nothing_is_an_error_before_training() -> None:
+def test_a_rule_without_a_match_is_an_error_before_training() -> None:
     config = RunConfig(compression=CompressionConfig(rules=("embeding.*=fp16",)))
     with pytest.raises(ConfigError, match=r"pattern matches none of 3 trainable parameters; .*'embedding\.weight'"):
         run_ranks(train_mixed, num_workers=1, config=config)
 
 
-def test_one_process_has_no_link_and_sends_all_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_process_has_no_link_and_does_not_compress(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch, "set_num_threads", lambda count: None)
     results = []
     for rules in ((), ("*=topk:0.01",)):
@@ -260,7 +260,7 @@ def test_one_process_has_no_link_and_sends_all_as_it_is(monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_what_is_not_finite_is_reported_reaches_the_servers_and_is_never_owed(codec: str) -> None:
+def test_non_finite_values_are_reported_and_sent_but_never_enter_the_residual(codec: str) -> None:
     x = constant_gradients(7, 16)
     x[5, 2] = float("nan")
     config = RunConfig(comm=CommConfig(shard_bytes=1024), compression=CompressionConfig(rules=(f"*={codec}",)))
@@ -320,8 +320,8 @@ def test_auto_follows_the_link(
         assert switch["link_bytes_per_s"] == pytest.approx(bytes_per_s, rel=0.3)
 
 
-def test_a_link_that_becomes_quick_is_noticed(monkeypatch: pytest.MonkeyPatch, arrivals: list) -> None:
-    """With small frames on it nothing would tell; so a step with none is sent now and then, at growing intervals."""
+def test_a_link_that_becomes_fast_is_noticed(monkeypatch: pytest.MonkeyPatch, arrivals: list) -> None:
+    """Small frames cannot reveal a faster link, so an uncompressed step is sent at growing intervals."""
     x = constant_gradients(9, 800)
 
     def worker(job: Job) -> None:
@@ -336,13 +336,13 @@ def test_a_link_that_becomes_quick_is_noticed(monkeypatch: pytest.MonkeyPatch, a
 
 
 def train_with_turn(job: Job, x: torch.Tensor, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Trains twice over the data and makes the link quick in between."""
+    """Trains twice over the data and makes the link fast in between."""
     model = torch.nn.Linear(NUM_FEATURES, WIDTH, bias=False)
     optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=RATE), model, job)
     real = job.loop.client.channel.link_use
     turn = [0.0, 0, 0]
 
-    def quick(server: int) -> LinkUse:
+    def fast_link(server: int) -> LinkUse:
         use = real(server)
         if not turn[1]:
             turn[:] = [use.busy_s, use.num_bytes, use.num_frames]
@@ -350,14 +350,14 @@ def train_with_turn(job: Job, x: torch.Tensor, monkeypatch: pytest.MonkeyPatch) 
 
     for epoch in job.epochs(8):
         if epoch == 1:
-            monkeypatch.setattr(job.loop.client.channel, "link_use", quick)
+            monkeypatch.setattr(job.loop.client.channel, "link_use", fast_link)
         for (inputs,) in ht.DistributedLoader(torch.utils.data.TensorDataset(x), BATCH, job):
             optimizer.zero_grad()
             model(inputs).sum(1).mean().backward()
             optimizer.step()
 
 
-def test_weights_of_zero_leave_what_is_owed_alone() -> None:
+def test_weights_of_zero_leave_the_residual_unchanged() -> None:
     x = constant_gradients(10, 16)
 
     def worker(job: Job) -> list[np.ndarray]:

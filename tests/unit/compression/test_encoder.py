@@ -69,7 +69,7 @@ def test_a_codec_that_does_not_fit_is_refused_and_the_one_in_use_stays(text: str
 
 
 @pytest.mark.parametrize("text", ["none", "fp32"])
-def test_values_that_are_sent_as_they_are_stay_in_their_memory(text: str) -> None:
+def test_uncompressed_values_are_not_copied(text: str) -> None:
     x = dense()
     encoded = encoder(text).encode(x)
     assert encoded.codec is Codec.NONE
@@ -78,7 +78,7 @@ def test_values_that_are_sent_as_they_are_stay_in_their_memory(text: str) -> Non
 
 
 @pytest.mark.parametrize("text", LOSSY)
-def test_what_is_not_sent_is_owed_until_a_step_without_a_codec(text: str) -> None:
+def test_unsent_values_stay_in_the_residual_until_a_step_without_a_codec(text: str) -> None:
     made, xs = encoder(text), [dense(seed) for seed in range(4)]
     arrived = [decoded(made.encode(x)) for x in xs[:3]]
     assert made.feedback.has_residual
@@ -89,14 +89,14 @@ def test_what_is_not_sent_is_owed_until_a_step_without_a_codec(text: str) -> Non
 
 
 @pytest.mark.parametrize("text", LOSSY)
-def test_without_feedback_nothing_is_owed(text: str) -> None:
+def test_without_feedback_there_is_no_residual(text: str) -> None:
     made = encoder(text, feedback=False)
     first, second = (made.encode(dense()).payload.tobytes() for _ in range(2))
     assert first == second
     assert not made.feedback.has_residual
 
 
-def test_a_switch_to_another_codec_keeps_what_is_owed() -> None:
+def test_a_switch_to_another_codec_keeps_the_residual() -> None:
     texts = ("topk:0.05", "int8", "onebit", "fp16", "bf16", "none")
     made, total, arrived = encoder("none"), np.zeros(NUMEL), np.zeros(NUMEL)
     for seed, text in enumerate(texts):
@@ -107,7 +107,7 @@ def test_a_switch_to_another_codec_keeps_what_is_owed() -> None:
     assert not made.feedback.has_residual
 
 
-def test_fp32_of_float64_owes_the_digits_that_it_drops() -> None:
+def test_fp32_of_float64_keeps_the_dropped_digits_in_the_residual() -> None:
     made, x = encoder("fp32", dtype="float64"), dense(dtype="float64")
     arrived = decoded(made.encode(x), "float64")
     residual = made.feedback.take()
@@ -118,21 +118,21 @@ def test_fp32_of_float64_owes_the_digits_that_it_drops() -> None:
 # --- error feedback ---------------------------------------------------------------------------------------------------
 
 
-def test_what_is_owed_can_be_handed_over() -> None:
+def test_the_residual_can_be_handed_over() -> None:
     feedback, out = ErrorFeedback(NUMEL, "float32"), np.zeros(4 * NUMEL, np.uint8)
     assert feedback.take() is None
     feedback.encode(CodecSpec.parse("onebit"), dense(), out)
-    owed = feedback.take()
-    assert owed is not None and owed.any()
+    taken = feedback.take()
+    assert taken is not None and taken.any()
     assert not feedback.has_residual
-    feedback.put(owed.copy())
+    feedback.put(taken.copy())
     assert feedback.has_residual
     num_bytes, _ = feedback.encode(CodecSpec.parse("none"), dense(1), out)
-    assert np.array_equal(out[:num_bytes].view(np.float32), dense(1) + owed)
+    assert np.array_equal(out[:num_bytes].view(np.float32), dense(1) + taken)
     assert not feedback.has_residual
 
 
-def test_owing_nothing_is_not_owing() -> None:
+def test_a_zero_residual_counts_as_none() -> None:
     feedback = ErrorFeedback(NUMEL, "float32")
     feedback.put(np.zeros(NUMEL, np.float32))
     assert not feedback.has_residual
@@ -142,7 +142,7 @@ def test_owing_nothing_is_not_owing() -> None:
 
 
 @pytest.mark.parametrize("text", [*LOSSY, "none"])
-def test_a_trial_tells_seconds_bytes_and_error_and_changes_nothing(text: str) -> None:
+def test_a_trial_reports_seconds_bytes_and_error_and_changes_nothing(text: str) -> None:
     x, ticks = sparse(), itertools.count()
     before, spec = x.copy(), CodecSpec.parse(text)
     trial = try_codec(spec, x, clock=lambda: float(next(ticks)))
@@ -155,7 +155,7 @@ def test_a_trial_tells_seconds_bytes_and_error_and_changes_nothing(text: str) ->
     assert np.array_equal(x, before)
 
 
-def test_a_trial_of_nothing_or_of_what_is_not_finite_has_no_error() -> None:
+def test_a_trial_of_zeros_or_non_finite_values_has_no_error() -> None:
     zeros = np.zeros(NUMEL, np.float32)
     assert try_codec(CodecSpec.parse("int8"), zeros).error == 0
     zeros[0] = np.nan

@@ -111,7 +111,7 @@ def test_a_throttled_worker_is_relieved_within_ten_steps_and_trusted_again_after
     assert [fields["ratio"] for fields in changes] == pytest.approx([3.0, 1 / 3], rel=0.05)
 
 
-def test_equal_noisy_workers_keep_their_shares() -> None:
+def test_equal_noisy_workers_keep_their_batch_sizes() -> None:
     rng = random.Random(8)
     job, moved = Job(config()), 0
     before = None
@@ -126,7 +126,7 @@ def test_equal_noisy_workers_keep_their_shares() -> None:
     assert len(job.named("capacity")) < 60, "few looks"
 
 
-def test_without_following_the_split_of_the_warm_up_stays() -> None:
+def test_without_speed_tracking_the_partition_of_the_warm_up_stays() -> None:
     job = Job(config(follow=False))
     for _ in range(40):
         job.step(MIXED)
@@ -148,7 +148,7 @@ def test_given_caps_hold_in_the_warm_up_and_after() -> None:
     assert job.named("capacity")[-1]["caps"] == [30, 0, 0, 10]
 
 
-def test_measured_memory_caps_a_share_but_ends_no_run() -> None:
+def test_measured_memory_caps_a_batch_size_but_ends_no_run() -> None:
     job = Job(config())
     for _ in range(40):
         job.step(MIXED, max_samples={1: 40, 2: 0, 3: 0, 4: 0})
@@ -178,7 +178,7 @@ def test_caps_that_cannot_hold_are_refused(caps: tuple[int, ...], most: int, com
         Job(config(partition=PartitionConfig(max_batch_size=most, caps=caps)))
 
 
-def test_equal_shares_above_a_cap_are_refused() -> None:
+def test_equal_batch_sizes_above_a_cap_are_refused() -> None:
     made = RunConfig(partition=PartitionConfig(caps=(0, 0, 8, 0)))
     with pytest.raises(PlanError, match="equal local batches of 32 samples exceed partition.caps for rank 3; run with"):
         Job(made)
@@ -228,11 +228,11 @@ def test_the_same_noise_hides_no_real_difference(seed: int) -> None:
     for _ in range(26):
         noisy(job, speeds, rng, fixed_s=1e-5, unit_s=1e-5)
     slowest = max(count / speed for count, speed in zip(job.counts, speeds, strict=True))
-    assert slowest < 1.2 * 1024 / 7, "equal shares: 1.75"
+    assert slowest < 1.2 * 1024 / 7, "equal batch sizes: 1.75"
 
 
-def test_a_spell_of_some_milliseconds_moves_no_share() -> None:
-    """Another process has the processor for ten steps of one worker, again and again."""
+def test_a_stall_of_some_milliseconds_changes_no_batch_size() -> None:
+    """Another process has the CPU for ten steps of one worker, again and again."""
     job, spell = Job(config(), num_workers=2, batch=512), dict.fromkeys((1, 2), 1e-5)
     for index in range(600):
         job.step(spell | ({1 + index // 50 % 2: 3e-5} if index > 50 and index % 50 < 10 else {}))

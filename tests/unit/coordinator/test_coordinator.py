@@ -88,14 +88,16 @@ def ask(
         staleness=rank,
         num_samples=sum(int(work) for work in timed[::2]),
     )
-    [(to, order)] = made.on_request(request)
+    [(to, assignment)] = made.on_request(request)
     assert to == rank
-    assert isinstance(order, BatchAssignment)
-    return order
+    assert isinstance(assignment, BatchAssignment)
+    return assignment
 
 
 def spans(made: Coordinator, ranks: tuple[int, ...], index: int, *, epoch: int = 0) -> list[tuple[int, int]]:
-    return [(order.start, order.count) for order in (ask(made, rank, index, epoch=epoch) for rank in ranks)]
+    return [
+        (assignment.start, assignment.count) for assignment in (ask(made, rank, index, epoch=epoch) for rank in ranks)
+    ]
 
 
 # workers, samples, batch, prior; (start, count) of each worker in each batch
@@ -123,27 +125,29 @@ def test_sync_batches(
             assert spans(made, workers, index, epoch=epoch) == row
         for rank in workers:
             for later in range(3):
-                order = ask(made, rank, len(expected) + later, epoch=epoch)
-                assert (order.end, order.count, order.group_count) == (True, 0, 0)
+                assignment = ask(made, rank, len(expected) + later, epoch=epoch)
+                assert (assignment.end, assignment.count, assignment.group_count) == (True, 0, 0)
 
 
-def test_an_order_says_what_the_group_has() -> None:
+def test_an_assignment_includes_the_groups_batch_size() -> None:
     made = coordinator((1, 2), num_samples=12, batch=8)
     full, tail = ask(made, 2, 0), ask(made, 2, 1)
     assert (full.count, full.group_count, full.batch_frac) == (4, 8, 1.0)
-    assert (tail.count, tail.group_count, tail.batch_frac) == (2, 4, 1.0), "a tail is a full share of what is left"
+    assert (tail.count, tail.group_count, tail.batch_frac) == (2, 4, 1.0), (
+        "a tail is a full local batch of what is left"
+    )
     assert (full.generation, full.groups) == (0, []), "all know that they begin as one group"
 
 
-def test_a_tail_too_small_for_the_least_share_joins_the_batch_before() -> None:
+def test_a_tail_below_the_minimum_size_joins_the_previous_batch() -> None:
     """Seventeen samples in batches of eight for two workers of at least two: a last batch of one would be no use."""
     for least, expected in ((1, [(4, 4), (4, 4), (1, 0)]), (2, [(4, 4), (5, 4)])):
         config = RunConfig(partition=PartitionConfig(min_batch_size=least))
         made = Coordinator(config, (1, 2), Policies.of(config), report=lambda event: None)
         for rank in (1, 2):
             made.on_loader(LoaderOpen(rank=rank, loader=0, num_samples=17, global_batch=8, trains=True))
-        orders = [[ask(made, rank, index) for rank in (1, 2)] for index in range(len(expected))]
-        assert [tuple(order.count for order in pair) for pair in orders] == expected
+        assignments = [[ask(made, rank, index) for rank in (1, 2)] for index in range(len(expected))]
+        assert [tuple(assignment.count for assignment in pair) for pair in assignments] == expected
         assert ask(made, 1, len(expected)).end
 
 
@@ -151,11 +155,13 @@ def test_requests_in_advance_get_the_same_batches() -> None:
     made = coordinator((1, 2), num_samples=20, batch=8)
     first = [ask(made, 1, index) for index in range(5)]
     second = [ask(made, 2, index) for index in range(5)]
-    assert [order.end for order in first] == [False, False, False, True, True]
-    assert [order.start + order.count for order in first] == [order.start for order in second[:3]] + [0, 0]
+    assert [assignment.end for assignment in first] == [False, False, False, True, True]
+    assert [assignment.start + assignment.count for assignment in first] == [
+        assignment.start for assignment in second[:3]
+    ] + [0, 0]
 
 
-def test_batches_that_all_workers_are_through_with_are_forgotten() -> None:
+def test_batches_that_all_workers_have_finished_are_released() -> None:
     made = coordinator((1, 2), num_samples=400, batch=8)
     for index in range(20):
         made.on_request(request(1, index, done=max(0, index - 1)))
@@ -168,36 +174,44 @@ def test_batches_that_all_workers_are_through_with_are_forgotten() -> None:
         ask(made, 2, 17)
 
 
-def test_a_loader_that_nobody_opened_is_refused() -> None:
+def test_an_unopened_loader_is_refused() -> None:
     with pytest.raises(ProtocolError, match="cannot give rank 1 a batch of loader 3: it never opened that one"):
         ask(coordinator((1, 2)), 1, 0, loader=3)
 
 
-def test_every_worker_has_a_part_in_every_batch_whoever_is_first() -> None:
+def test_every_worker_has_a_part_in_every_batch_in_any_request_order() -> None:
     """Groups do not wait for each other, yet all scripts count the same batches."""
     made = coordinator((1, 2), num_samples=20, batch=8, mode="async")
     parts: dict[int, list[tuple[int, int]]] = defaultdict(list)
     next_index = {1: 0, 2: 0}
     for rank in (1, 1, 1, 2, 1, 2, 2, 2):
-        order = ask(made, rank, next_index[rank])
+        assignment = ask(made, rank, next_index[rank])
         next_index[rank] += 1
-        if not order.end:
-            parts[rank].append((order.start, order.count))
+        if not assignment.end:
+            parts[rank].append((assignment.start, assignment.count))
             first = next_index[rank] == 1
-            assert (order.batch_frac, order.generation) == (0.5, 1)
-            assert order.groups == ([[1], [2]] if first else []), "a worker is told of its grouping once"
+            assert (assignment.batch_frac, assignment.generation) == (0.5, 1)
+            assert assignment.groups == ([[1], [2]] if first else []), "a worker receives its grouping once"
     assert parts == {1: [(0, 4), (8, 4), (16, 2)], 2: [(4, 4), (12, 4), (18, 2)]}
 
 
 def test_a_group_without_samples_in_a_tail_has_no_part_of_the_update() -> None:
     made = coordinator((1, 2), num_samples=9, batch=8, mode="async")
-    orders = {rank: [ask(made, rank, index) for index in range(3)] for rank in (1, 2)}
-    assert [(order.count, order.batch_frac) for order in orders[1]] == [(4, 0.5), (1, 1.0), (0, 0.0)]
-    assert [(order.count, order.batch_frac) for order in orders[2]] == [(4, 0.5), (0, 0.0), (0, 0.0)]
-    assert [order.end for order in orders[2]] == [False, False, True]
+    assignments = {rank: [ask(made, rank, index) for index in range(3)] for rank in (1, 2)}
+    assert [(assignment.count, assignment.batch_frac) for assignment in assignments[1]] == [
+        (4, 0.5),
+        (1, 1.0),
+        (0, 0.0),
+    ]
+    assert [(assignment.count, assignment.batch_frac) for assignment in assignments[2]] == [
+        (4, 0.5),
+        (0, 0.0),
+        (0, 0.0),
+    ]
+    assert [assignment.end for assignment in assignments[2]] == [False, False, True]
 
 
-def test_whoever_leaves_a_loop_alone_is_named() -> None:
+def test_a_worker_that_leaves_a_loop_alone_is_named() -> None:
     """Members of a group make each step together; a worker that steps by itself may leave when it likes."""
     for mode in ("sync", "async"):
         for first in (1, 2):
@@ -220,12 +234,12 @@ def test_all_may_leave_a_loop_at_the_same_batch() -> None:
             for index in range(4):
                 made.on_request(request(rank, index, done=max(0, index - 1), epoch=epoch))
         for rank in (2, 1):
-            [(_, order)] = made.on_request(request(rank, 4, done=3, leaves=True, epoch=epoch))
-            assert isinstance(order, BatchAssignment)
-            assert order.end
+            [(_, assignment)] = made.on_request(request(rank, 4, done=3, leaves=True, epoch=epoch))
+            assert isinstance(assignment, BatchAssignment)
+            assert assignment.end
 
 
-def test_whoever_takes_another_way_than_the_others_is_named() -> None:
+def test_a_worker_whose_control_flow_diverges_is_named() -> None:
     made = coordinator((1, 2))
     for rank in (1, 2):
         made.on_control_flow(ControlFlowCheck(rank=rank, index=0, operation="trains in epoch 1 of loader 0"))
@@ -237,15 +251,15 @@ def test_whoever_takes_another_way_than_the_others_is_named() -> None:
 
 def test_hybrid_with_prior_speeds_begins_with_groups() -> None:
     made = coordinator((1, 2, 3, 4), batch=8, mode="hybrid", heterogeneous=True, prior=(1.0, 3.0, 3.0, 1.0))
-    orders = {rank: ask(made, rank, 0) for rank in (1, 2, 3, 4)}
-    assert orders[1].groups == [[2, 3], [1, 4]]
-    assert {rank: (order.start, order.count) for rank, order in orders.items()} == {
+    assignments = {rank: ask(made, rank, 0) for rank in (1, 2, 3, 4)}
+    assert assignments[1].groups == [[2, 3], [1, 4]]
+    assert {rank: (assignment.start, assignment.count) for rank, assignment in assignments.items()} == {
         2: (0, 3),
         3: (3, 3),
         1: (6, 1),
         4: (7, 1),
     }
-    assert [orders[rank].batch_frac for rank in (1, 2)] == [0.25, 0.75]
+    assert [assignments[rank].batch_frac for rank in (1, 2)] == [0.25, 0.75]
 
 
 def test_hybrid_without_balancing_is_grouped_by_rank() -> None:
@@ -253,7 +267,7 @@ def test_hybrid_without_balancing_is_grouped_by_rank() -> None:
     assert ask(made, 1, 0).groups == [[1, 2], [3, 4]]
 
 
-def test_warm_up_then_shares_then_groups_at_a_batch_that_nobody_has() -> None:
+def test_warm_up_then_partition_then_groups_at_an_unassigned_batch() -> None:
     """Worker 1 takes 10 ms a sample, worker 2 takes 30, 3 and 4 as 1 and 2; two batches are asked for ahead."""
     events: Events = []
     workers = (1, 2, 3, 4)
@@ -261,42 +275,44 @@ def test_warm_up_then_shares_then_groups_at_a_batch_that_nobody_has() -> None:
     made = coordinator(
         workers, num_samples=10_000, batch=40, mode="hybrid", heterogeneous=True, group_size=2, events=events
     )
-    orders = {rank: [ask(made, rank, 0), ask(made, rank, 1)] for rank in workers}
+    assignments = {rank: [ask(made, rank, 0), ask(made, rank, 1)] for rank in workers}
     index = 2
-    while orders[1][-1].generation == 0 and index < 60:
+    while assignments[1][-1].generation == 0 and index < 60:
         for rank in workers:
-            done = orders[rank][index - 2]
-            orders[rank].append(ask(made, rank, index, timed=(float(done.count), done.count * speeds[rank])))
+            done = assignments[rank][index - 2]
+            assignments[rank].append(ask(made, rank, index, timed=(float(done.count), done.count * speeds[rank])))
         index += 1
-    first_of = {rank: [order.generation for order in orders[rank]].index(1) for rank in workers}
+    first_of = {rank: [assignment.generation for assignment in assignments[rank]].index(1) for rank in workers}
     assert len(set(first_of.values())) == 1, "all change at the same batch"
     begin = first_of[1]
     assert begin >= 22, "two steps dropped and twenty timed"
-    assert orders[1][begin].groups == [[1, 3], [2, 4]]
-    sizes = {rank: {order.count for order in orders[rank][:begin]} for rank in workers}
+    assert assignments[1][begin].groups == [[1, 3], [2, 4]]
+    sizes = {rank: {assignment.count for assignment in assignments[rank][:begin]} for rank in workers}
     assert all(len(size) > 1 for size in sizes.values()), "warm-up must show two sizes"
-    assert [orders[rank][begin].count for rank in workers] == [15, 5, 15, 5]
-    used = sorted((order.start, order.start + order.count) for rank in workers for order in orders[rank])
+    assert [assignments[rank][begin].count for rank in workers] == [15, 5, 15, 5]
+    used = sorted(
+        (assignment.start, assignment.start + assignment.count) for rank in workers for assignment in assignments[rank]
+    )
     assert used[0][0] == 0
     assert all(before[1] == after[0] for before, after in itertools.pairwise(used))
     assert [name for name, _ in events].count("grouping") == 1
-    shares = [fields for name, fields in events if name == "shares"]
-    assert shares[-1]["counts"] == [15, 5, 15, 5]
+    batch_sizes = [fields for name, fields in events if name == "shares"]
+    assert batch_sizes[-1]["counts"] == [15, 5, 15, 5]
     assert made.progress.s_star == pytest.approx(2.0)
     assert made.grouping.generation == 1
 
 
 def run_steps(made: Coordinator, workers: tuple[int, ...], seconds: dict[int, float], *, begin: int, end: int) -> int:
-    """Steps of a sync job; returns the index of the first step with other shares than the first one, or -1."""
+    """Steps of a sync job; returns the index of the first step with another partition than the first one, or -1."""
     first: list[int] = []
     changed = -1
     timed: dict[int, tuple[float, ...]] = dict.fromkeys(workers, ())
     for index in range(begin, end):
         counts = []
         for rank in workers:
-            order = ask(made, rank, index, timed=timed[rank])
-            counts.append(order.count)
-            timed[rank] = (float(order.count), order.count * seconds[rank])
+            assignment = ask(made, rank, index, timed=timed[rank])
+            counts.append(assignment.count)
+            timed[rank] = (float(assignment.count), assignment.count * seconds[rank])
         first = first or counts
         if counts != first and changed < 0:
             changed = index
@@ -308,7 +324,7 @@ def test_a_worker_that_slows_down_is_found_within_twenty_steps() -> None:
     made = coordinator((1, 2), num_samples=100_000, batch=40, heterogeneous=True, events=events)
     run_steps(made, (1, 2), {1: 0.01, 2: 0.01}, begin=0, end=60)
     assert not [name for name, _ in events if name == "change"]
-    assert run_steps(made, (1, 2), {1: 0.01, 2: 0.01}, begin=60, end=160) == -1, "a steady worker keeps its share"
+    assert run_steps(made, (1, 2), {1: 0.01, 2: 0.01}, begin=60, end=160) == -1, "a steady worker keeps its batch size"
     changed = run_steps(made, (1, 2), {1: 0.01, 2: 0.03}, begin=160, end=181)
     assert 160 < changed <= 180
     change = [fields for name, fields in events if name == "change"]
@@ -317,7 +333,7 @@ def test_a_worker_that_slows_down_is_found_within_twenty_steps() -> None:
     assert [ask(made, rank, 181).count for rank in (1, 2)] == [30, 10]
 
 
-def test_evaluation_is_shared_out_equally_whatever_the_mode() -> None:
+def test_evaluation_is_split_equally_in_every_mode() -> None:
     made = coordinator((1, 2), mode="async", trains=False, heterogeneous=True, prior=(3.0, 1.0))
     assert spans(made, (1, 2), 0) == [(0, 4), (4, 4)]
     assert ask(made, 1, 1).generation == 0
@@ -332,7 +348,7 @@ def test_a_worker_may_be_passes_ahead_in_evaluation() -> None:
     assert spans(made, (2,), 1) == [(12, 4)], "its part of the first pass is still its own"
 
 
-def test_a_new_grouping_does_not_tear_an_evaluation() -> None:
+def test_a_new_grouping_does_not_split_an_evaluation() -> None:
     """The groups change while worker 2 is in the middle of a pass over another loader."""
     made = coordinator((1, 2), num_samples=10_000, batch=8, mode="hybrid", heterogeneous=True, group_size=1)
     for rank in (1, 2):
@@ -344,7 +360,7 @@ def test_a_new_grouping_does_not_tear_an_evaluation() -> None:
             ask(made, rank, index, timed=(4.0 + (index + rank) % 2, 0.01 * rank * (4.0 + (index + rank) % 2)))
         index += 1
     after = [ask(made, rank, index, loader=1) for rank in (1, 2) for index in range(2, 4)]
-    used = [n for order in [*before, *after] for n in range(order.start, order.start + order.count)]
+    used = [n for assignment in [*before, *after] for n in range(assignment.start, assignment.start + assignment.count)]
     assert sorted(used) == list(range(16))
 
 
@@ -358,7 +374,7 @@ def test_workers_with_other_data_are_refused(message: LoaderOpen) -> None:
     assert caught.value.rank == 2
 
 
-def test_priors_must_be_one_a_worker() -> None:
+def test_priors_must_be_one_per_worker() -> None:
     with pytest.raises(DataError, match="cannot use capacity.prior: got 3 speeds, need 2"):
         coordinator((1, 2), heterogeneous=True, prior=(1.0, 2.0, 3.0))
     coordinator((1, 2), heterogeneous=False, prior=(1.0, 2.0, 3.0))
@@ -381,7 +397,7 @@ def test_progress_adds_up_what_workers_report() -> None:
     assert (progress.sums, progress.weights, progress.staleness) == ({"loss": 4.0}, {"loss": 8.0}, 2)
 
 
-def test_the_first_to_drop_a_step_has_its_group_told() -> None:
+def test_the_first_dropped_step_is_reported_to_the_group() -> None:
     made = coordinator((1, 2, 3))
     first, second = (StepDropped(member=rank, generation=0, number=4) for rank in (2, 3))
     assert made.on_dropped(StepDropped(member=2, generation=7, number=4)) == []
@@ -398,7 +414,7 @@ def test_resuming_within_an_epoch_needs_the_same_data() -> None:
         coordinator((1, 2), num_samples=21).resume_from(position)
 
 
-def test_a_script_that_reads_batches_by_itself_stands_where_its_steps_say() -> None:
+def test_the_position_of_a_script_without_a_loader_follows_its_steps() -> None:
     made = coordinator((1, 2), trains=False)
     made.on_epoch(17)
     assert (made.position()["num_batches"], made.position()["first_loader"]) == (17, 1)

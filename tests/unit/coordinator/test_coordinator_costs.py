@@ -72,7 +72,7 @@ def speeds_of(config: CapacityConfig, *workers: int) -> Speeds:
 
 # --- terms -------------------------------------------------------------------------------------------
 
-# counts, fits, caps; fixed seconds, unit seconds, caps as told
+# counts, fits, caps; fixed seconds, unit seconds, caps as sent
 TERMS = [
     ("speeds unknown: as the counts differ", (10, 6), (), (0, 0), [0.0, 0.0], [0.1, 1 / 6], []),
     ("nothing for one: it comes last", (1, 0), (), (0, 0), [0.0, 0.0], [1.0, 2.0], []),
@@ -82,7 +82,7 @@ TERMS = [
 ]
 
 
-@pytest.mark.parametrize(("name", "counts", "fits", "caps", "fixed_s", "unit_s", "told"), TERMS)
+@pytest.mark.parametrize(("name", "counts", "fits", "caps", "fixed_s", "unit_s", "sent"), TERMS)
 def test_terms(
     name: str,
     counts: tuple[int, ...],
@@ -90,11 +90,11 @@ def test_terms(
     caps: tuple[int, ...],
     fixed_s: list[float],
     unit_s: list[float],
-    told: list[int],
+    sent: list[int],
 ) -> None:
     terms = costs_of(1, 2).terms("abc", counts, fits=fits, caps=caps)
     assert terms is not None
-    assert (terms.fixed_s, terms.unit_s, terms.caps, terms.weights) == (fixed_s, unit_s, told, []), name
+    assert (terms.fixed_s, terms.unit_s, terms.caps, terms.weights) == (fixed_s, unit_s, sent, []), name
 
 
 def test_no_terms_where_all_samples_cost_the_same() -> None:
@@ -105,7 +105,7 @@ def test_no_terms_where_all_samples_cost_the_same() -> None:
 
 
 @pytest.mark.parametrize(("first", "other"), [("abc", "abd"), ("abc", ""), ("", "abc")])
-def test_workers_that_disagree_on_costs_are_told(first: str, other: str) -> None:
+def test_workers_that_disagree_on_costs_get_an_error(first: str, other: str) -> None:
     made = Coordinator(RunConfig(), (1, 2), Policies.of(RunConfig()), report=lambda event: None)
     made.on_loader(opened(1, costs=first))
     message = rf"rank 2 has costs {other or 'none'}, others {first or 'none'}; give the same cost= on every worker"
@@ -115,7 +115,7 @@ def test_workers_that_disagree_on_costs_are_told(first: str, other: str) -> None
 
 
 def test_costs_of_one_dataset_are_learned() -> None:
-    """The same features again, as in a loader made anew each epoch, go on; others are refused, given costs are not."""
+    """A recreated loader may have the same features, or given costs; other features are refused."""
     made = Coordinator(RunConfig(), (1,), Policies.of(RunConfig()), report=lambda event: None)
     made.on_loader(opened(1, costs="abc", num_features=3))
     made.on_loader(opened(1, costs="abc", num_features=3, loader=1))
@@ -124,20 +124,20 @@ def test_costs_of_one_dataset_are_learned() -> None:
         made.on_loader(opened(1, costs="abd", num_features=3, loader=3))
 
 
-# --- orders ------------------------------------------------------------------------------------------
+# --- assignments-------------------------------------------------------------------------------------
 
 
-def orders(made: Coordinator, ranks: tuple[int, ...], index: int, *, loader: int = 0) -> list[BatchAssignment]:
+def assignments(made: Coordinator, ranks: tuple[int, ...], index: int, *, loader: int = 0) -> list[BatchAssignment]:
     found = []
     for rank in ranks:
-        [(to, order)] = made.on_request(request(rank, index, loader=loader))
+        [(to, assignment)] = made.on_request(request(rank, index, loader=loader))
         assert to == rank
-        assert isinstance(order, BatchAssignment)
-        found.append(order)
+        assert isinstance(assignment, BatchAssignment)
+        found.append(assignment)
     return found
 
 
-def test_an_order_names_the_group_and_its_speeds() -> None:
+def test_an_assignment_names_the_group_and_its_speeds() -> None:
     """Speeds 3 : 1 and batches of 8: the members' own samples are theirs to find, the same terms tell both how."""
     config = RunConfig(
         heterogeneous=True,
@@ -149,7 +149,7 @@ def test_an_order_names_the_group_and_its_speeds() -> None:
         made.on_loader(opened(rank, costs="abc"))
     known = {rank: CostTermsCache() for rank in (1, 2)}
     for index in range(3):
-        one, two = orders(made, (1, 2), index)
+        one, two = assignments(made, (1, 2), index)
         assert bool(one.fixed_s) is bool(two.fixed_s) is (index == 0), "told once"
         one, two = known[1].fill(one), known[2].fill(two)
         assert (one.start, one.group_count) == (two.start, two.group_count) == (8 * index, 8)
@@ -161,21 +161,21 @@ def test_an_order_names_the_group_and_its_speeds() -> None:
         assert one.cost_weights == []
 
 
-def test_an_order_without_costs_is_as_ever() -> None:
+def test_an_assignment_without_costs_is_unchanged() -> None:
     made = Coordinator(RunConfig(), (1, 2), Policies.of(RunConfig()), report=lambda event: None)
     for rank in (1, 2):
         made.on_loader(opened(rank))
-    one, two = orders(made, (1, 2), 0)
+    one, two = assignments(made, (1, 2), 0)
     assert (one.start, one.count, two.start, two.count) == (0, 4, 4, 4)
     assert (two.fixed_s, two.unit_s, two.caps, two.member) == ([], [], [], 0)
 
 
-def test_evaluation_is_shared_out_by_cost_over_equal_members() -> None:
+def test_evaluation_is_split_by_cost_over_equal_members() -> None:
     config = RunConfig(heterogeneous=True, capacity=CapacityConfig(prior=(3.0, 1.0)))
     made = Coordinator(config, (1, 2), Policies.of(config), report=lambda event: None)
     for rank in (1, 2):
         made.on_loader(opened(rank, costs="abc", trains=False))
-    one, two = orders(made, (1, 2), 0)
+    one, two = assignments(made, (1, 2), 0)
     assert one.unit_s == two.unit_s == [0.25, 0.25]
 
 
@@ -190,8 +190,8 @@ def test_members_see_different_sizes_in_a_probe() -> None:
         made.on_loader(opened(rank, costs="abc"))
     seen = set()
     for index in range(4):
-        order = orders(made, (1, 2), index)[0]
-        work = AssignSamples(PartitionConfig()).decide(np.ones(8), order.fixed_s, order.unit_s).work
+        assignment = assignments(made, (1, 2), index)[0]
+        work = AssignSamples(PartitionConfig()).decide(np.ones(8), assignment.fixed_s, assignment.unit_s).work
         seen.add(work)
     assert seen == {(5.0, 3.0), (3.0, 5.0)}
 
@@ -241,7 +241,7 @@ def feed(made: Costs, lengths: np.ndarray, *, power: int, speeds: tuple[float, .
     return renewed
 
 
-def test_weights_are_learned_once_and_again_when_the_cost_is_another() -> None:
+def test_weights_are_learned_once_and_again_when_the_cost_changes() -> None:
     events: Events = []
     made = costs_of(1, 2, 3, events=events, interval_steps=30)
     made.on_loader(opened(1, costs="abc", num_features=3), "abc")
@@ -257,7 +257,7 @@ def test_weights_are_learned_once_and_again_when_the_cost_is_another() -> None:
     assert other.weights == [], "given costs have no weights"
     for steps in made.steps().values():
         rates = [step.seconds / step.work for step in steps]
-        assert np.std(rates) / np.mean(rates) < 0.05, "told in the unit that is learned"
+        assert np.std(rates) / np.mean(rates) < 0.05, "reported in the unit that is learned"
     again = feed(made, lengths, power=2, speeds=(3.0, 1.0, 1.0), num_steps=150)
     assert 1 <= len(again) <= 2, "once among steps of both kinds, and once more among the new"
     assert made.weights == pytest.approx((0.0, 0.0, 1.0), abs=0.05)
@@ -265,8 +265,8 @@ def test_weights_are_learned_once_and_again_when_the_cost_is_another() -> None:
     assert events[0][1]["weights"] != events[1][1]["weights"]
 
 
-def test_where_nothing_is_to_be_learned_it_is_tried_again_at_the_interval() -> None:
-    """Times by count: weights stay, none is told."""
+def test_learning_without_a_result_is_retried_at_the_interval() -> None:
+    """Times by count: weights stay, none is sent."""
     made = costs_of(1, 2, interval_steps=30)
     made.on_loader(opened(1, costs="abc", num_features=3), "abc")
     lengths = np.random.default_rng(1).lognormal(0, 0.8, 2000)
@@ -274,7 +274,7 @@ def test_where_nothing_is_to_be_learned_it_is_tried_again_at_the_interval() -> N
     assert made.weights == ()
 
 
-def test_too_few_steps_of_one_worker_teach_nothing() -> None:
+def test_too_few_steps_of_one_worker_change_no_weights() -> None:
     made = costs_of(1, 2)
     made.on_loader(opened(1, costs="abc", num_features=3), "abc")
     rng = np.random.default_rng(1)
@@ -284,7 +284,7 @@ def test_too_few_steps_of_one_worker_teach_nothing() -> None:
         assert not renewed
 
 
-def test_samples_that_should_cost_nothing_are_some_work() -> None:
+def test_samples_with_zero_predicted_cost_count_as_some_work() -> None:
     made = costs_of(1, interval_steps=30)
     made.on_loader(opened(1, costs="abc", num_features=3), "abc")
     feed(made, np.random.default_rng(1).lognormal(0, 0.8, 2000), power=1, speeds=(1.0,), num_steps=60)
@@ -293,8 +293,8 @@ def test_samples_that_should_cost_nothing_are_some_work() -> None:
     assert steps[0].work == pytest.approx(1e-3)
 
 
-def test_lines_are_fitted_anew_when_the_unit_of_work_is_another() -> None:
-    """Forty steps told by count, whose times go with another number: the same steps in that unit fit at once."""
+def test_lines_are_refitted_when_the_unit_of_work_changes() -> None:
+    """Forty steps reported by count, whose times go with another number: the same steps in that unit fit at once."""
     speeds = speeds_of(CapacityConfig(warmup_steps=20, drop_steps=1), 1, 2)
     rng = np.random.default_rng(2)
     work = {rank: rng.lognormal(0, 0.6, 40) * 8 for rank in (1, 2)}
@@ -320,7 +320,7 @@ def test_a_worker_that_is_not_known_yet_waits_for_its_warm_up() -> None:
     assert not speeds.known, "steps that it has not seen itself are none since its last change"
 
 
-def test_a_job_learns_costs_and_shares_out_by_speed() -> None:
+def test_a_job_learns_costs_and_partitions_by_speed() -> None:
     """Worker 1 is twice as fast as worker 2 on samples whose time goes with their length."""
     config = RunConfig(heterogeneous=True, capacity=CapacityConfig(interval_steps=30))
     events: Events = []
@@ -331,34 +331,36 @@ def test_a_job_learns_costs_and_shares_out_by_speed() -> None:
     for rank in (1, 2):
         made.on_loader(opened(rank, costs="abc", num_features=3))
     reports: dict[int, tuple[tuple[float, ...], tuple[float, ...]]] = {1: ((), ()), 2: ((), ())}
-    order = None
+    assignment = None
     known = {1: CostTermsCache(), 2: CostTermsCache()}
-    ends, told = [], []
+    ends, sent = [], []
     for index in range(120):
         work = []
         for rank in (1, 2):
             timed, features = reports[rank]
-            [(_, order)] = made.on_request(request(rank, index, timed=timed, features=features))
-            assert isinstance(order, BatchAssignment)
-            order = known[rank].fill(order)
-            rows = table[order.start : order.start + order.group_count]
-            costs = rows @ np.array(order.cost_weights) if order.cost_weights else np.ones(len(rows))
-            own = rows[policy.decide(costs, order.fixed_s, order.unit_s).members == order.member].sum(axis=0)
+            [(_, assignment)] = made.on_request(request(rank, index, timed=timed, features=features))
+            assert isinstance(assignment, BatchAssignment)
+            assignment = known[rank].fill(assignment)
+            rows = table[assignment.start : assignment.start + assignment.group_count]
+            costs = rows @ np.array(assignment.cost_weights) if assignment.cost_weights else np.ones(len(rows))
+            own = rows[policy.decide(costs, assignment.fixed_s, assignment.unit_s).members == assignment.member].sum(
+                axis=0
+            )
             seconds = float(own[1]) * rank
             reports[rank] = ((float(own[0]), seconds), tuple(own.tolist()))
             work.append(seconds)
-        told.append((bool(order.cost_weights), order.unit_s))
+        sent.append((bool(assignment.cost_weights), assignment.unit_s))
         ends.append(max(work) * (1 + 1 / 2) / (work[0] + work[1] / 2))  # slowest over an even end
-    assert order is not None
-    assert order.cost_weights == pytest.approx([0.0, 1.0, 0.0], abs=0.05)
-    first = next(unit_s for learned, unit_s in told if learned)
+    assert assignment is not None
+    assert assignment.cost_weights == pytest.approx([0.0, 1.0, 0.0], abs=0.05)
+    first = next(unit_s for learned, unit_s in sent if learned)
     assert first[1] / first[0] == pytest.approx(2.0, rel=0.05), "speeds are known at once in the new unit"
     assert np.mean(ends[-60:]) < 1.25 < np.mean(ends[:20]), "batches of 8 samples end evenly but for the last sample"
     assert [name for name, _ in events].count("costs") == 1
 
 
-def test_terms_are_told_once_and_a_worker_keeps_them() -> None:
-    order = BatchAssignment(
+def test_terms_are_sent_once_and_a_worker_keeps_them() -> None:
+    assignment = BatchAssignment(
         loader=2,
         epoch=0,
         index=0,
@@ -372,12 +374,12 @@ def test_terms_are_told_once_and_a_worker_keeps_them() -> None:
     )
     terms = costs_of(1, 2).terms("abc", (4, 4), fits=FITS, caps=(5, 5))
     assert terms is not None
-    whole = terms.attach(order, start=6, member=1, again=False)
-    short = terms.attach(order, start=6, member=1, again=True)
+    whole = terms.attach(assignment, start=6, member=1, again=False)
+    short = terms.attach(assignment, start=6, member=1, again=True)
     assert (short.start, short.member, short.fixed_s, short.unit_s, short.caps) == (6, 1, [], [], [])
     known = CostTermsCache()
     assert known.fill(short) == short, "never told"
     assert known.fill(whole) == whole
     assert known.fill(short) == whole
-    over, other = dataclasses.replace(order, end=True), dataclasses.replace(order, loader=3)
+    over, other = dataclasses.replace(assignment, end=True), dataclasses.replace(assignment, loader=3)
     assert (known.fill(over), known.fill(other)) == (over, other)

@@ -54,7 +54,7 @@ def moved(move: Move) -> Moved:
     return Moved(key=move.key, epoch=move.epoch, server=move.target, num_bytes=64, seconds=0.5)
 
 
-def test_moves_go_to_the_giver_and_changes_to_the_workers() -> None:
+def test_moves_go_to_the_source_server_and_route_changes_to_the_workers() -> None:
     bench = Bench()
     bench.open()
     coordination = bench.coordination
@@ -94,13 +94,13 @@ def test_no_move_begins_once_a_worker_is_done() -> None:
     assert coordination.is_quiescent
 
 
-def test_news_of_a_route_that_there_is_not_are_refused() -> None:
+def test_messages_about_an_unknown_route_are_refused() -> None:
     bench = Bench()
     with pytest.raises(ProtocolError, match="cannot accept DrainTo: there is no route between 3 servers yet"):
         bench.coordination.on_message(DrainTo(rank=3, servers=[2]))
 
 
-def test_one_process_needs_no_facts() -> None:
+def test_one_process_needs_no_server_facts() -> None:
     assert Bench(Roles(servers=(0,), workers=(0,))).coordination.has_facts
 
 
@@ -114,7 +114,7 @@ def test_a_single_server_has_no_moves() -> None:
         bench.coordination.on_message(Moved(key=0, epoch=1, server=0, num_bytes=0, seconds=0.0))
 
 
-def test_what_is_no_business_of_a_coordinator_is_refused() -> None:
+def test_messages_for_other_services_are_refused() -> None:
     message = Register(rank=3, digest="", route="", tensors="", rules=[])
     with pytest.raises(ProtocolError, match="cannot accept Register on a server"):
         Bench().coordination.on_message(message)

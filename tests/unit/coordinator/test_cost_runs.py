@@ -160,10 +160,10 @@ def test_the_update_is_that_of_the_pooled_batch(num_workers: int, cost: Any, tok
 def test_members_end_together_by_cost_not_by_count() -> None:
     """Speeds 3 : 1. How long the slower of the two takes, over an even end: by cost, and by count, 12 samples to 4."""
     outcome = run_ranks(trains(1, epochs=1), num_workers=2, config=config_of(2))
-    (_, [quick]), (_, [slow]) = outcome.results
+    (_, [fast]), (_, [slow]) = outcome.results
     lengths = LENGTHS.double().numpy()
     by_cost, by_count = [], []
-    for mine, others in zip(quick[:-1], slow[:-1], strict=True):  # all but the tail
+    for mine, others in zip(fast[:-1], slow[:-1], strict=True):  # all but the tail
         group = permutation(0)[len(by_cost) * BATCH :][:BATCH]
         assert sorted([*mine, *others]) == sorted(group)
         even = lengths[group].sum() / 4
@@ -191,14 +191,14 @@ def test_a_member_without_samples_takes_part_in_the_step() -> None:
 @pytest.mark.parametrize("cost", [1, ht.LearnedCost(features=1)], ids=["given", "learned"])
 def test_a_worker_reports_the_work_of_each_step(cost: Any) -> None:
     """Given: the cost of its samples. Learned: their count, as long as nothing is learned, and sums of features."""
-    told: dict[int, list[AssignmentRequest]] = {1: [], 2: []}
+    requests: dict[int, list[AssignmentRequest]] = {1: [], 2: []}
 
     def worker(job: Job) -> Any:
         tell = job.loop.client.control.send_to_coordinator
 
         def listen(message: Any) -> None:
             if isinstance(message, AssignmentRequest):
-                told[job.rank].append(message)
+                requests[job.rank].append(message)
             tell(message)
 
         job.loop.client.control.send_to_coordinator = listen  # type: ignore[method-assign]
@@ -208,8 +208,8 @@ def test_a_worker_reports_the_work_of_each_step(cost: Any) -> None:
     lengths = (LENGTHS / LENGTHS.mean()).double().numpy()
     squares = lengths**2 / (lengths**2).mean()
     for rank, (_, [steps]) in enumerate(outcome.results, start=1):
-        work = [value for message in told[rank] for value in message.timed[::2]]
-        sums = [value for message in told[rank] for value in message.features]
+        work = [value for message in requests[rank] for value in message.timed[::2]]
+        sums = [value for message in requests[rank] for value in message.features]
         assert len(work) >= 8
         if cost == 1:
             assert work == pytest.approx([lengths[numbers].sum() for numbers in steps][: len(work)])
@@ -220,19 +220,21 @@ def test_a_worker_reports_the_work_of_each_step(cost: Any) -> None:
             assert sums == pytest.approx(np.array(rows)[: len(work)].reshape(-1))
 
 
-def test_loading_processes_get_the_same_samples() -> None:
+def test_dataloader_workers_get_the_same_samples() -> None:
     outcomes = [
         run_ranks(trains(1, epochs=1, loading=loading), num_workers=2, config=config_of(2)) for loading in (0, 1)
     ]
     assert outcomes[0].results[0][1] == outcomes[1].results[0][1]
 
 
-def test_equal_shares_are_balanced_by_cost_too() -> None:
+def test_equal_batch_sizes_are_balanced_by_cost_too() -> None:
     config = RunConfig(seed=5, comm=CommConfig(shard_bytes=1024))
     outcome = run_ranks(trains(1, epochs=1), num_workers=2, config=config)
     lengths = LENGTHS.double().numpy()
-    shares = [sum(lengths[numbers].sum() for [steps] in [epochs] for numbers in steps) for _, epochs in outcome.results]
-    assert shares[0] / sum(shares) == pytest.approx(0.5, abs=0.02)
+    total_costs = [
+        sum(lengths[numbers].sum() for [steps] in [epochs] for numbers in steps) for _, epochs in outcome.results
+    ]
+    assert total_costs[0] / sum(total_costs) == pytest.approx(0.5, abs=0.02)
 
 
 def test_evaluation_by_cost_shows_every_sample_once() -> None:
@@ -345,7 +347,7 @@ METER = [
 
 
 @pytest.mark.parametrize(("name", "pushes", "bias"), METER)
-def test_the_meter(name: str, pushes: list[tuple[float, float, float | None]], bias: float) -> None:
+def test_the_cost_bias_meter(name: str, pushes: list[tuple[float, float, float | None]], bias: float) -> None:
     stats = ServerStats()
     for weight, cost, factor in pushes:
         header = push(weight, cost)
@@ -355,7 +357,7 @@ def test_the_meter(name: str, pushes: list[tuple[float, float, float | None]], b
     assert stats.cost_bias == pytest.approx(bias), name
 
 
-def test_a_push_that_goes_on_to_another_server_counts_there() -> None:
+def test_a_push_that_is_forwarded_to_another_server_counts_there() -> None:
     stats = ServerStats()
     stats.count_push(push(8, 3.0), raw_bytes=16)
     stats.count_push(push(8, 3.0), raw_bytes=16, times=-1)
@@ -365,8 +367,10 @@ def test_a_push_that_goes_on_to_another_server_counts_there() -> None:
 
 
 @pytest.mark.parametrize(("decay", "bias"), [("none", 0.0), ("inverse", -0.139)])
-def test_a_decay_that_falls_on_costly_samples_shows(decay: str, bias: float, caplog: pytest.LogCaptureFixture) -> None:
-    """Two groups; the costly batches, of cost 3, always come a version late: they lose half, and gain as others do."""
+def test_a_decay_that_falls_on_costly_samples_is_detected(
+    decay: str, bias: float, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Two groups; batches of cost 3 always arrive a version late: they lose half, and gain as others do."""
     shard = Shard(
         key=0, server=0, dtype="float32", begin=0, numel=4, pieces=(Piece(tensor=0, start=0, stop=4, offset=0),)
     )

@@ -78,7 +78,7 @@ def let_in(actions: list[Action]) -> list[str]:
 # --- windows under load ---------------------------------------------------------------------------------
 
 
-def test_what_is_queued_is_looked_at_before_the_deadline_strikes() -> None:
+def test_queued_frames_are_processed_before_the_deadline_applies() -> None:
     """A server that was held up finds four frames; the clock is past the deadline all the time."""
     server = Server()
     server.push(0, 1, 5.0)
@@ -88,7 +88,7 @@ def test_what_is_queued_is_looked_at_before_the_deadline_strikes() -> None:
     assert closed(server.push(2, 1, 9.0, queued=1)) == [3], "all live groups are in"
 
 
-def test_what_was_queued_may_be_of_another_shard() -> None:
+def test_queued_frames_may_belong_to_another_shard() -> None:
     server = Server()
     server.push(0, 1, 5.0)
     server.push(1, 1, 9.0, queued=1)
@@ -97,7 +97,7 @@ def test_what_was_queued_may_be_of_another_shard() -> None:
     assert closed(server.protocol.on_timer(now_s=9.0)) == [2]
 
 
-def test_a_group_that_comes_round_again_waits_for_what_is_queued() -> None:
+def test_a_group_that_pushes_again_waits_for_queued_frames() -> None:
     server = Server()
     server.push(0, 1, 5.0)
     server.push(1, 1, 5.1)
@@ -109,7 +109,7 @@ def test_a_group_that_comes_round_again_waits_for_what_is_queued() -> None:
 
 
 def test_the_deadline_is_no_longer_than_a_step() -> None:
-    """Three groups come 2 s after the first, which is 2.3 s by their median and jitter; steps take 2.1 s."""
+    """Three groups arrive 2 s after the first, which is 2.3 s by their median and jitter; steps take 2.1 s."""
     server = Server(WindowConfig(quorum_frac=0.5, deadline="mad", fixed_s=5.0, mad_k=3.0))
     for clock in range(1, 11):
         server.push(0, clock, 2.1 * clock)
@@ -119,7 +119,7 @@ def test_the_deadline_is_no_longer_than_a_step() -> None:
     assert server.protocol.next_deadline_s == pytest.approx(32.1)
 
 
-def test_pushes_that_waited_for_their_turn_tell_of_no_arrival() -> None:
+def test_queued_pushes_give_no_arrival_time() -> None:
     server = Server()
     server.push(0, 1, 5.0)
     server.push(0, 2, 5.1)
@@ -133,7 +133,7 @@ def test_pushes_that_waited_for_their_turn_tell_of_no_arrival() -> None:
 # --- levels ---------------------------------------------------------------------------------------------
 
 
-def test_at_level_1_windows_wait_a_slow_step_long() -> None:
+def test_at_level_1_windows_wait_for_one_slow_step() -> None:
     server = Server()
     for clock in range(1, 4):
         for group in range(4):
@@ -141,7 +141,7 @@ def test_at_level_1_windows_wait_a_slow_step_long() -> None:
     assert server.protocol.set_sync_level(1, now_s=8.0) == []
     server.push(0, 4, 8.0)
     server.push(1, 4, 8.1)
-    assert closed(server.push(0, 5, 8.2)) == [], "not for a group that comes round again"
+    assert closed(server.push(0, 5, 8.2)) == [], "not for a group that pushes again"
     assert server.protocol.next_deadline_s == pytest.approx(8.0 + 1.5 * 2.0)
     assert closed(server.protocol.on_timer(now_s=11.0)) == [2]
 
@@ -164,7 +164,7 @@ def test_at_level_2_a_group_that_has_ended_is_not_waited_for() -> None:
     assert closed(server.protocol.on_end_of_data(3, 0, generation=0, now_s=6.0)) == [3]
 
 
-def test_groups_that_wait_for_each_other_go_on_after_a_while() -> None:
+def test_groups_that_wait_for_each_other_continue_after_a_timeout() -> None:
     """Group 0 waits here for group 1, which perhaps waits in the window of another shard."""
     server = Server()
     server.protocol.set_sync_level(2, now_s=0.0)
@@ -176,7 +176,7 @@ def test_groups_that_wait_for_each_other_go_on_after_a_while() -> None:
     assert server.protocol.next_deadline_s is None, "nobody waits any more"
 
 
-def test_back_at_level_0_what_is_due_closes() -> None:
+def test_back_at_level_0_overdue_windows_close() -> None:
     server = Server()
     server.protocol.set_sync_level(3, now_s=0.0)
     server.push(0, 1, 5.0)
@@ -190,7 +190,7 @@ def test_back_at_level_0_what_is_due_closes() -> None:
 # --- counts ---------------------------------------------------------------------------------------------
 
 
-def test_counts_tell_what_became_of_each_groups_pushes() -> None:
+def test_counts_record_the_outcome_of_each_groups_pushes() -> None:
     """Group 1 is five times slower than group 0 and computes on what it had, with a cap of 2 versions."""
     server = Server(staleness=StalenessConfig(cap=2))
     dropped = []
@@ -279,37 +279,37 @@ def load(server: int, *, agreement: float, pushes: int = 10, late: int = 0, stal
 
 
 class Job:
-    """A guard, and what it reported."""
+    """A divergence monitor, and what it reported."""
 
     def __init__(self, **config: object) -> None:
         self.events: list[dict[str, object]] = []
         self.hints: list[dict[str, object]] = []
         run = RunConfig(sync_mode="async", **config)  # type: ignore[arg-type]
-        self.guard = DivergenceMonitor(run, WORKERS, rail=DivergencePolicy(run.guard), report=self._report)
+        self.monitor = DivergenceMonitor(run, WORKERS, rail=DivergencePolicy(run.guard), report=self._report)
 
     def _report(self, event: Event) -> None:
         assert isinstance(event, GuardEvent | StaleEvent)
         (self.events if isinstance(event, GuardEvent) else self.hints).append(as_read(event)[1])
 
-    def look(self, loss: float | None = None, *, num_groups: int = 4) -> list[int]:
+    def poll(self, loss: float | None = None, *, num_groups: int = 4) -> list[int]:
         """All workers make the steps between two checks; returns the resulting levels."""
         levels = [
-            self.guard.on_request(request(rank, loss=loss), trains=True, num_groups=num_groups)
+            self.monitor.on_request(request(rank, loss=loss), trains=True, num_groups=num_groups)
             for _ in range(CHECK_STEPS)
             for rank in WORKERS
         ]
         return [level for level in levels if level is not None]
 
 
-def test_a_loss_that_explodes_is_told_with_its_numbers() -> None:
+def test_an_exploding_loss_is_reported_with_its_values() -> None:
     job = Job()
     for _ in range(10):
-        assert job.look(2.0) == []
-    job.guard.on_load(load(0, agreement=0.4, pushes=30, late=3, staleness=3.0))
-    job.guard.on_load(load(1, agreement=0.2, pushes=10, late=7, staleness=1.0))
-    assert job.look(20.0) == []
-    assert job.look(200.0) == [3]
-    assert job.guard.level == 3
+        assert job.poll(2.0) == []
+    job.monitor.on_load(load(0, agreement=0.4, pushes=30, late=3, staleness=3.0))
+    job.monitor.on_load(load(1, agreement=0.2, pushes=10, late=7, staleness=1.0))
+    assert job.poll(20.0) == []
+    assert job.poll(200.0) == [3]
+    assert job.monitor.level == 3
     fields = job.events[0]
     # The median worker's step triggers the check, so one step of the last worker, at loss 20, counts in the next.
     assert str(fields.pop("reason")).startswith("latest loss 195.5, best 2; staleness 0.0, late 0%")
@@ -325,7 +325,7 @@ def test_a_loss_that_explodes_is_told_with_its_numbers() -> None:
     }
 
 
-def test_losses_are_weighed_by_samples_and_found_by_name() -> None:
+def test_losses_are_weighted_by_samples_and_found_by_name() -> None:
     """Workers with few samples and a wild loss change little; other names do not count."""
     job = Job(guard=GuardConfig(loss_name="loss"))
     for _ in range(12):
@@ -333,20 +333,20 @@ def test_losses_are_weighed_by_samples_and_found_by_name() -> None:
             for rank in WORKERS:
                 wild = rank == 1
                 made = request(rank, loss=50.0 if wild else 1.0, weight=0.001 if wild else 4.0)
-                assert job.guard.on_request(made, trains=True, num_groups=4) is None
-    assert job.look(1.1) == []
+                assert job.monitor.on_request(made, trains=True, num_groups=4) is None
+    assert job.poll(1.1) == []
     other = Job(guard=GuardConfig(loss_name="nll"))
-    assert [level for loss in (1.0, 1.0, 1e3, 1e6, 1e9) for level in other.look(loss)] == []
+    assert [level for loss in (1.0, 1.0, 1e3, 1e6, 1e9) for level in other.poll(loss)] == []
 
 
 def test_agreement_is_the_mean_of_the_servers_that_compared_something() -> None:
     job = Job()
     levels = []
     for _ in range(10):
-        job.guard.on_load(load(0, agreement=-0.8, pushes=30, late=3, staleness=2.0))
-        job.guard.on_load(load(1, agreement=-0.4, pushes=10, late=1))
-        job.guard.on_load(load(2, agreement=1.0, pushes=0))
-        levels += job.look()
+        job.monitor.on_load(load(0, agreement=-0.8, pushes=30, late=3, staleness=2.0))
+        job.monitor.on_load(load(1, agreement=-0.4, pushes=10, late=1))
+        job.monitor.on_load(load(2, agreement=1.0, pushes=0))
+        levels += job.poll()
     assert levels == [1, 2]
     assert job.events[0]["agreement"] == pytest.approx(-0.6)
     assert job.events[0]["staleness"] == pytest.approx(1.5)
@@ -357,31 +357,31 @@ def test_agreement_is_the_mean_of_the_servers_that_compared_something() -> None:
 
 def test_a_loss_that_is_not_finite_makes_an_event_that_can_be_read() -> None:
     job = Job()
-    assert job.look(1.0) == []
-    assert job.look(math.nan) == [3]
+    assert job.poll(1.0) == []
+    assert job.poll(math.nan) == [3]
     assert job.events[0]["loss"] == 1.0
     assert job.events[0]["reason"] == "the loss is nan; staleness 0.0, late 0%"
 
 
-def test_looks_follow_the_middle_worker() -> None:
+def test_polls_follow_the_median_worker() -> None:
     """One worker is far ahead and one has not started: checks happen when the median worker has made ten steps."""
     job = Job()
     for _ in range(100):
-        assert job.guard.on_request(request(1, loss=math.nan), trains=True, num_groups=4) is None
+        assert job.monitor.on_request(request(1, loss=math.nan), trains=True, num_groups=4) is None
     for _ in range(CHECK_STEPS - 1):
         for rank in (2, 3):
-            assert job.guard.on_request(request(rank), trains=True, num_groups=4) is None
-    assert job.guard.on_request(request(2), trains=True, num_groups=4) is None
-    assert job.guard.on_request(request(3), trains=True, num_groups=4) == 3
+            assert job.monitor.on_request(request(rank), trains=True, num_groups=4) is None
+    assert job.monitor.on_request(request(2), trains=True, num_groups=4) is None
+    assert job.monitor.on_request(request(3), trains=True, num_groups=4) == 3
 
 
-def test_one_of_two_workers_without_samples_holds_no_look_up() -> None:
+def test_one_of_two_workers_without_samples_delays_no_poll() -> None:
     run = RunConfig(sync_mode="async")
-    guard = DivergenceMonitor(run, (1, 2), rail=DivergencePolicy(run.guard), report=lambda event: None)
+    monitor = DivergenceMonitor(run, (1, 2), rail=DivergencePolicy(run.guard), report=lambda event: None)
     levels = []
     for _ in range(CHECK_STEPS):
         levels += [
-            guard.on_request(request(rank, samples=samples, loss=math.nan), trains=True, num_groups=2)
+            monitor.on_request(request(rank, samples=samples, loss=math.nan), trains=True, num_groups=2)
             for rank, samples in ((1, 8), (2, 0))
         ]
     assert levels[-2:] == [None, 3]
@@ -391,15 +391,15 @@ def test_batches_of_an_evaluation_are_no_steps() -> None:
     job = Job()
     for _ in range(20 * CHECK_STEPS):
         for rank in WORKERS:
-            assert job.guard.on_request(request(rank, loss=math.nan), trains=False, num_groups=4) is None
-    assert job.look(math.nan) == [3]
+            assert job.monitor.on_request(request(rank, loss=math.nan), trains=False, num_groups=4) is None
+    assert job.poll(math.nan) == [3]
 
 
-def test_very_stale_gradients_are_spoken_of_once() -> None:
+def test_very_stale_gradients_are_reported_once() -> None:
     job = Job()
     for staleness in (11.9, 12.1, 13.0):
-        job.guard.on_load(load(0, agreement=1.0, staleness=staleness))
-        assert job.look(1.0) == []
+        job.monitor.on_load(load(0, agreement=1.0, staleness=staleness))
+        assert job.poll(1.0) == []
     (hint,) = job.hints
     assert hint == {
         "step": 20,
@@ -415,17 +415,17 @@ def test_very_stale_gradients_are_spoken_of_once() -> None:
 @pytest.mark.parametrize(
     ("mode", "enabled", "num_groups"), [("sync", True, 1), ("async", False, 4), ("hybrid", True, 1)]
 )
-def test_one_group_needs_no_guard(mode: str, enabled: bool, num_groups: int) -> None:
+def test_one_group_needs_no_divergence_monitor(mode: str, enabled: bool, num_groups: int) -> None:
     config = GuardConfig(enabled=enabled)
     job = Job(guard=config)
     run = RunConfig(sync_mode=mode, guard=config)
-    job.guard = DivergenceMonitor(run, WORKERS, rail=DivergencePolicy(config), report=job._report)
+    job.monitor = DivergenceMonitor(run, WORKERS, rail=DivergencePolicy(config), report=job._report)
     for _ in range(4):
-        assert job.look(math.inf, num_groups=num_groups) == []
-    assert job.guard.level == 0
+        assert job.poll(math.inf, num_groups=num_groups) == []
+    assert job.monitor.level == 0
 
 
-def test_what_a_level_asks_of_the_coordinator() -> None:
+def test_coordinator_settings_of_each_level() -> None:
     assert [ssp_bound(0, level) for level in range(4)] == [0, 0, 2, 2]
     assert [ssp_bound(1, level) for level in range(4)] == [1, 1, 1, 1]
     assert [ssp_bound(8, level) for level in range(4)] == [8, 8, 2, 2]

@@ -81,12 +81,12 @@ def descend(mode: str, *, guard: bool, num_epochs: int = 12, lookahead: bool = F
     return outcome.results[0], outcome
 
 
-def test_a_diverging_async_run_is_caught_and_goes_back_when_calm() -> None:
+def test_a_diverging_async_run_is_caught_and_returns_to_async_when_stable() -> None:
     in_sync, outcome = descend("sync", guard=True)
     assert in_sync < 1.05 * BEST
     assert outcome.of_event("guard") == []
     free, outcome = descend("async", guard=False)
-    assert not free < 1e3 * BEST, "without the guard rail it is lost"
+    assert not free < 1e3 * BEST, "without the divergence monitor it diverges"
     assert outcome.of_event("guard") == []
     guarded, outcome = descend("async", guard=True, num_epochs=32)
     assert guarded < 1.1 * BEST
@@ -110,7 +110,7 @@ def test_a_diverging_async_run_is_caught_and_goes_back_when_calm() -> None:
 def follow(levels: Callable[[int], int], monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the level of every job be this function of the step."""
 
-    def decide(rail: DivergencePolicy, facts: DivergenceFacts, memory: DivergenceState) -> DivergenceDecision:
+    def decide(policy: DivergencePolicy, facts: DivergenceFacts, memory: DivergenceState) -> DivergenceDecision:
         level = levels(facts.step)
         return DivergenceDecision(level=level, state=DivergenceState(level=level), reason="told to")
 
@@ -221,7 +221,7 @@ def test_jobs_run_to_their_end_at_every_level(mode: str, level: int, monkeypatch
 
 @pytest.mark.parametrize("seeds", [range(begin, begin + 6) for begin in range(0, 18, 6)])
 def test_levels_may_change_at_any_moment(seeds: range, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Random jobs whose level changes at nearly every check; nothing is lost, repeated or waited for in vain."""
+    """Random jobs whose level changes at nearly every check; nothing is lost, repeated or timed out."""
     for seed in seeds:
         rng = random.Random(seed)
         levels = [rng.randint(0, 3) for _ in range(40)]
@@ -261,7 +261,7 @@ def test_levels_may_change_at_any_moment(seeds: range, monkeypatch: pytest.Monke
 
 
 def capped(cap: int, over_cap: str) -> list[dict[str, Any]]:
-    """A slow worker beside three quick ones; returns the closing event of the server."""
+    """A slow worker beside three fast ones; returns the closing event of the server."""
     config = RunConfig(
         sync_mode="async",
         guard=GuardConfig(enabled=False),

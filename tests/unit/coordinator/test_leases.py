@@ -101,7 +101,7 @@ def test_a_checkpoint_ends_a_lease_and_resumes(tmp_path: Path) -> None:
     assert resumed[0][0].tolist() == [-2.0] * NUM_SAMPLES
 
 
-def test_a_bound_on_leads_that_begins_during_a_lease_holds_nobody_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_bound_on_leads_that_begins_during_a_lease_does_not_deadlock(monkeypatch: pytest.MonkeyPatch) -> None:
     def level(_: object, request: AssignmentRequest, **__: object) -> int | None:
         return 2 if request.index > 12 else None
 

@@ -9,7 +9,7 @@ from hpcps.coordinator.links import Links
 from hpcps.errors import ProtocolError
 
 
-def test_links_are_told_when_they_are_others() -> None:
+def test_links_are_reported_when_they_change() -> None:
     events: list[tuple[str, dict[str, object]]] = []
     links = Links(report=lambda event: events.append(as_read(event)))
     links.record(3, [])
@@ -37,6 +37,6 @@ def test_links_are_told_when_they_are_others() -> None:
     assert [fields["worker"] for _, fields in events] == [3, 3, 4]
 
 
-def test_four_numbers_a_server() -> None:
+def test_a_link_report_has_four_numbers_per_server() -> None:
     with pytest.raises(ProtocolError, match="link measurements of rank 3: got 5 values, need 4 per server"):
         Links(report=lambda event: None).record(3, [0.0] * 5)

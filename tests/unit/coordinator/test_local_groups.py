@@ -79,7 +79,7 @@ def test_across_an_uplink_the_second_batch_waits_for_all_reports_and_has_the_gro
 
 
 @pytest.mark.parametrize(("cluster", "step"), [(ClusterFacts(), STEPPED), (SITES, [])], ids=["no uplink", "no step"])
-def test_otherwise_it_waits_for_nobody(cluster, step):
+def test_without_an_uplink_the_second_batch_does_not_wait(cluster, step):
     job = Job(cluster)
     job.run(1)
     assert len(job.request(1, step=step)) == 1
@@ -177,6 +177,6 @@ def test_workers_merge_only_if_all_stand_at_one_step_and_one_reads():
     assert responses((1, 5, 0, "reads"), (2, 6, 0, "waits")) == [[], [(1, False), (2, False)]]
 
 
-def test_nobody_waits_at_a_point_that_a_worker_has_passed():
+def test_no_worker_waits_at_a_point_that_another_has_passed():
     assert responses((1, 5, 1, "reads"), (2, 5, 0, "passes"), (2, 5, 1, "passes")) == [[], [], [(1, False)]]
     assert responses((2, 7, 0, "passes"), (1, 5, 0, "passes"), (1, 6, 0, "reads")) == [[], [], [(1, False)]]

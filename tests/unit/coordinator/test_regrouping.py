@@ -113,8 +113,8 @@ def request(
     )
 
 
-def told(responses: list[Response]) -> list[tuple[int, int]]:
-    """Who got an order, and of which batch."""
+def assigned(responses: list[Response]) -> list[tuple[int, int]]:
+    """The rank and the batch of each assignment."""
     return sorted((rank, response.index) for rank, response in responses if isinstance(response, BatchAssignment))
 
 
@@ -169,7 +169,7 @@ def simulate(
     return cluster, found
 
 
-def test_wrong_priors_are_put_right() -> None:
+def test_wrong_priors_are_corrected() -> None:
     """Two classes were given, four of two workers each are there."""
     units = {rank: 0.001 * 2 ** ((rank - 1) // 2) for rank in range(1, 9)}
     prior = (2.0,) * 4 + (1.0,) * 4
@@ -196,20 +196,20 @@ def test_steady_workers_stay_in_their_groups() -> None:
         assert len(found) == 1
 
 
-def test_groups_stay_as_first_found_where_the_run_says_so() -> None:
+def test_initial_groups_stay_if_regrouping_is_off() -> None:
     units = {1: 0.001, 2: 0.001, 3: 0.002, 4: 0.002}
     _, found = simulate(units, {100: {1: 0.004, 2: 0.004}}, num_steps=200, grouping=GroupingConfig(regroup=False))
     assert len(found) == 1
 
 
-def test_a_worker_alone_in_its_class_steps_alone_where_its_share_is_bound() -> None:
+def test_a_worker_alone_in_its_class_steps_alone_if_its_batch_size_is_bounded() -> None:
     units = {1: 0.001, 2: 0.001, 3: 0.003}
     bound = PartitionConfig(min_batch_size=16, max_batch_size=16)
     assert [groups for _, groups in simulate(units, {}, num_steps=60, partition=bound)[1]] == [[[1, 2], [3]]]
     assert [groups for _, groups in simulate(units, {}, num_steps=60)[1]] == []
 
 
-def test_the_event_says_what_is_gained() -> None:
+def test_the_event_reports_the_gain() -> None:
     events: Events = []
     made = coordinator(4, bounds=(2, 2), events=events)
     index = measured(made, 4, lambda rank: 0.01 * (1 + (rank > 2)))
@@ -231,16 +231,18 @@ def test_one_class_of_workers_stays_one_group() -> None:
     )
 
 
-def test_the_same_groups_begin_anew_for_rows_that_move() -> None:
+def test_a_row_migration_starts_a_new_generation_of_the_same_groups() -> None:
     events: Events = []
     made = coordinator(2, mode="sync", events=events)
     for rank in (1, 2):
         made.on_request(request(rank, 0))
     made.on_row_migration(RowMigrationRequest(rank=1, generation=7, reason="of other groups"))
     made.on_row_migration(RowMigrationRequest(rank=1, generation=0, reason="one server is slow"))
-    orders = [response for rank in (1, 2) for _, response in made.on_request(request(rank, 1, done=1))]
+    assignments = [response for rank in (1, 2) for _, response in made.on_request(request(rank, 1, done=1))]
     assert [
-        (order.index, order.generation, order.groups) for order in orders if isinstance(order, BatchAssignment)
+        (assignment.index, assignment.generation, assignment.groups)
+        for assignment in assignments
+        if isinstance(assignment, BatchAssignment)
     ] == [(1, 1, [[1, 2]])] * 2
     assert ("rows", {"generation": 1, "reason": "one server is slow"}) in events
     for rank in (1, 2):
@@ -268,9 +270,9 @@ class Story:
         )
 
     def ask(self, rank: int, index: int, **settings: object) -> BatchAssignment:
-        ((_, order),) = self.made.on_request(request(rank, index, **settings))  # type: ignore[arg-type]
-        assert isinstance(order, BatchAssignment)
-        return order
+        ((_, assignment),) = self.made.on_request(request(rank, index, **settings))  # type: ignore[arg-type]
+        assert isinstance(assignment, BatchAssignment)
+        return assignment
 
     def begin(self, **settings: object) -> None:
         """Each worker gets a batch, then speeds are other ones."""
@@ -288,7 +290,7 @@ class Story:
 
 
 @pytest.mark.usefixtures("measured_at_once")
-def test_all_change_groups_at_the_same_batch_whoever_is_ahead() -> None:
+def test_all_change_groups_at_the_same_batch_whichever_is_ahead() -> None:
     story = Story()
     for rank, index in ((1, 0), (2, 0), (3, 0), (4, 0), (1, 1), (1, 2)):
         assert story.ask(rank, index).generation == 1
@@ -297,14 +299,14 @@ def test_all_change_groups_at_the_same_batch_whoever_is_ahead() -> None:
     first = story.ask(1, 3)
     assert story.groups == [(2, 3), (1, 4)]
     assert (first.generation, first.groups, first.group_count) == (2, [[2, 3], [1, 4]], 6)
-    assert story.ask(1, 4).groups == [], "told once"
+    assert story.ask(1, 4).groups == [], "sent once"
     assert [story.ask(4, index).generation for index in (2, 3)] == [1, 2]
     for rank in (2, 3):
         assert [story.ask(rank, index).generation for index in (1, 2, 3)] == [1, 1, 2]
 
 
 @pytest.mark.usefixtures("measured_at_once")
-def test_groups_may_change_before_all_have_come_to_the_last_change() -> None:
+def test_groups_may_change_before_all_have_reached_the_last_change() -> None:
     story = Story()
     story.begin()
     assert story.ask(1, 1).generation == 2
@@ -332,8 +334,8 @@ def test_groups_change_while_some_are_in_the_epoch_before() -> None:
 
 
 @pytest.mark.usefixtures("measured_at_once")
-def test_groups_stay_in_an_epoch_that_somebody_left() -> None:
-    """Who left would not come to the batch where all wait for all."""
+def test_groups_stay_in_an_epoch_that_a_worker_left() -> None:
+    """A worker that left would not reach the batch where all wait for all."""
     story = Story(mode="async")
     story.begin()
     assert story.ask(1, 1, done=1, leaves=True).end
@@ -347,10 +349,10 @@ def test_groups_stay_in_an_epoch_that_somebody_left() -> None:
 
 
 @pytest.mark.usefixtures("measured_at_once")
-def test_a_look_at_the_first_batch_leaves_no_trace() -> None:
+def test_a_peek_at_the_first_batch_has_no_effect() -> None:
     story = Story(num_samples=24, loaders=2, mode="async")
-    looked = [story.ask(1, index, loader=1) for index in range(3)]
-    assert [order.end for order in looked] == [False, False, True]
+    peeked = [story.ask(1, index, loader=1) for index in range(3)]
+    assert [assignment.end for assignment in peeked] == [False, False, True]
     assert story.ask(1, 3, loader=1, leaves=True).end
     story.begin()
     story.made.set_single_group(True)
@@ -361,7 +363,7 @@ def test_a_look_at_the_first_batch_leaves_no_trace() -> None:
 
 
 @pytest.mark.usefixtures("measured_at_once")
-def test_who_leaves_before_a_new_grouping_still_joins_it() -> None:
+def test_a_worker_that_leaves_before_a_new_grouping_still_joins_it() -> None:
     story = Story(mode="async")
     for rank in range(1, 5):
         story.ask(rank, 0)
@@ -396,7 +398,7 @@ def test_loaders_one_after_the_other_are_fine() -> None:
 def test_groups_stay_where_two_loaders_are_read_at_once() -> None:
     story = Story(loaders=2)
     story.begin(done=1)
-    assert story.ask(1, 0, loader=1).generation == 1, "it may only look"
+    assert story.ask(1, 0, loader=1).generation == 1, "it may only peek"
     story.ask(1, 1, loader=1, done=1)
     for index in range(1, 9):
         assert story.ask(1, index).generation == 1
@@ -406,7 +408,7 @@ def test_groups_stay_where_two_loaders_are_read_at_once() -> None:
 def test_two_loaders_at_once_are_refused_while_groups_are_to_be_found() -> None:
     made = coordinator(2, loaders=2)
     made.on_request(request(1, 0))
-    made.on_request(request(1, 0, loader=1))  # it may only look at one
+    made.on_request(request(1, 0, loader=1))  # it may only peek at one
     made.on_request(request(1, 1, done=1))
     with pytest.raises(DataError, match="cannot train on two loaders at once at rank 1") as caught:
         made.on_request(request(1, 1, loader=1, done=1))
@@ -416,7 +418,7 @@ def test_two_loaders_at_once_are_refused_while_groups_are_to_be_found() -> None:
 
 @pytest.mark.usefixtures("measured_at_once")
 def test_workers_may_meet_within_an_epoch() -> None:
-    """They do so at the same batch, before any of them comes to the new groups."""
+    """They do so at the same batch, before any of them reaches the new groups."""
     story = Story()
     story.begin()
     for rank in range(1, 5):
@@ -447,80 +449,80 @@ def test_one_group_on_demand_and_back(mode: str) -> None:
     assert ("divergence monitor: one group of all workers" in reasons) == (mode != "sync")
 
 
-def test_evaluation_has_no_part_in_it() -> None:
+def test_evaluation_does_not_affect_regrouping() -> None:
     made = coordinator(4, prior=(2.0, 2.0, 1.0, 1.0))
     for rank in range(1, 5):
         made.on_loader(LoaderOpen(rank=rank, loader=1, num_samples=16, global_batch=4, trains=False))
     for rank in range(1, 5):
-        ((_, order),) = made.on_request(request(rank, 0, loader=1))
-        assert isinstance(order, BatchAssignment)
-        assert (order.generation, order.groups, order.count) == (0, [], 1)
+        ((_, assignment),) = made.on_request(request(rank, 0, loader=1))
+        assert isinstance(assignment, BatchAssignment)
+        assert (assignment.generation, assignment.groups, assignment.count) == (0, [], 1)
     assert made._regrouping._known_generation == dict.fromkeys(range(1, 5), 0)
 
 
 # --- who is ahead --------------------------------------------------------------------------------------
 
 
-def test_a_group_is_so_many_batches_ahead_and_no_more() -> None:
+def test_the_lead_of_a_group_is_bounded() -> None:
     made = coordinator(2, mode="async", ssp=2)
-    assert told(made.on_request(request(1, 0))) == [(1, 0)]
-    assert told(made.on_request(request(1, 1))) == [(1, 1)], "nobody else has begun"
-    assert told(made.on_request(request(2, 0))) == [(2, 0)]
-    assert told(made.on_request(request(1, 2, done=1))) == [(1, 2)]
-    assert told(made.on_request(request(1, 3, done=2))) == []
-    assert told(made.on_request(request(1, 4, done=3))) == []
-    assert told(made.on_request(request(2, 1))) == [(2, 1)]
-    assert told(made.on_request(request(2, 2, done=1))) == [(1, 3), (2, 2)]
-    assert told(made.on_request(request(2, 3, done=2))) == [(1, 4), (2, 3)]
+    assert assigned(made.on_request(request(1, 0))) == [(1, 0)]
+    assert assigned(made.on_request(request(1, 1))) == [(1, 1)], "nobody else has begun"
+    assert assigned(made.on_request(request(2, 0))) == [(2, 0)]
+    assert assigned(made.on_request(request(1, 2, done=1))) == [(1, 2)]
+    assert assigned(made.on_request(request(1, 3, done=2))) == []
+    assert assigned(made.on_request(request(1, 4, done=3))) == []
+    assert assigned(made.on_request(request(2, 1))) == [(2, 1)]
+    assert assigned(made.on_request(request(2, 2, done=1))) == [(1, 3), (2, 2)]
+    assert assigned(made.on_request(request(2, 3, done=2))) == [(1, 4), (2, 3)]
 
 
 def test_a_member_gets_its_part_of_a_batch_that_was_drawn() -> None:
     made = coordinator(4, prior=(2.0, 2.0, 1.0, 1.0), ssp=1)
     for rank in (3, 4, 1, 2):
         made.on_request(request(rank, 0))
-    assert told(made.on_request(request(1, 1))) == [(1, 1)]
-    assert told(made.on_request(request(2, 1))) == [(2, 1)]
-    assert told(made.on_request(request(1, 2, done=1))) == []
-    assert told(made.on_request(request(2, 2, done=1))) == []
-    assert told(made.on_request(request(3, 1, done=1))) == [(3, 1)], "its mate has not made the step"
-    assert told(made.on_request(request(4, 1, done=1))) == [(1, 2), (2, 2), (4, 1)]
+    assert assigned(made.on_request(request(1, 1))) == [(1, 1)]
+    assert assigned(made.on_request(request(2, 1))) == [(2, 1)]
+    assert assigned(made.on_request(request(1, 2, done=1))) == []
+    assert assigned(made.on_request(request(2, 2, done=1))) == []
+    assert assigned(made.on_request(request(3, 1, done=1))) == [(3, 1)], "its mate has not made the step"
+    assert assigned(made.on_request(request(4, 1, done=1))) == [(1, 2), (2, 2), (4, 1)]
 
 
-def test_nobody_waits_for_a_group_without_samples_left() -> None:
+def test_a_group_without_samples_left_is_not_waited_for() -> None:
     made = coordinator(2, mode="async", ssp=1, num_samples=16, batch=8)
     for rank in (1, 2):
         made.on_request(request(rank, 0))
-    assert told(made.on_request(request(1, 1))) == [(1, 1)]
-    assert told(made.on_request(request(1, 2, done=1))) == [(1, 2)], "the end"
+    assert assigned(made.on_request(request(1, 1))) == [(1, 1)]
+    assert assigned(made.on_request(request(1, 2, done=1))) == [(1, 2)], "the end"
 
 
 @pytest.mark.parametrize("leaves", [False, True])
-def test_nobody_waits_for_who_waits_itself_or_left(leaves: bool) -> None:
+def test_a_worker_that_waits_or_has_left_is_not_waited_for(leaves: bool) -> None:
     made = coordinator(2, mode="async", ssp=1)
     for rank in (2, 1):
         made.on_request(request(rank, 0))
     made.on_request(request(1, 1))
-    assert told(made.on_request(request(1, 2, done=1))) == []
+    assert assigned(made.on_request(request(1, 2, done=1))) == []
     if leaves:
-        assert told(made.on_request(request(2, 1, leaves=True))) == [(1, 2), (2, 1)]
+        assert assigned(made.on_request(request(2, 1, leaves=True))) == [(1, 2), (2, 1)]
     else:
-        assert told(made.on_barrier(BarrierEnter(rank=2, index=1))) == [(1, 2)]
-        assert told(made.on_request(request(1, 3, done=2))) == [(1, 3)]
+        assert assigned(made.on_barrier(BarrierEnter(rank=2, index=1))) == [(1, 2)]
+        assert assigned(made.on_request(request(1, 3, done=2))) == [(1, 3)]
         made.on_barrier(BarrierEnter(rank=1, index=1))
-        assert told(made.on_request(request(1, 4, done=3))) == [(1, 4)], "a lead from a pause does not count"
-        assert told(made.on_request(request(1, 5, done=4))) == []
-        assert told(made.on_request(request(2, 1, done=1))) == [(1, 5), (2, 1)]
+        assert assigned(made.on_request(request(1, 4, done=3))) == [(1, 4)], "a lead from a pause does not count"
+        assert assigned(made.on_request(request(1, 5, done=4))) == []
+        assert assigned(made.on_request(request(2, 1, done=1))) == [(1, 5), (2, 1)]
 
 
-def test_who_comes_late_is_not_behind() -> None:
+def test_a_worker_that_starts_late_is_not_behind() -> None:
     made = coordinator(3, mode="async", ssp=2)
     for index in range(6):
         for rank in (1, 2):
             made.on_request(request(rank, index, done=index))
     made.on_request(request(3, 0))
-    assert told(made.on_request(request(1, 6, done=6))) == [(1, 6)]
-    assert told(made.on_request(request(1, 7, done=7))) == [(1, 7)]
-    assert told(made.on_request(request(1, 8, done=8))) == []
+    assert assigned(made.on_request(request(1, 6, done=6))) == [(1, 6)]
+    assert assigned(made.on_request(request(1, 7, done=7))) == [(1, 7)]
+    assert assigned(made.on_request(request(1, 8, done=8))) == []
 
 
 def test_the_bound_may_change_while_it_runs() -> None:
@@ -529,21 +531,21 @@ def test_the_bound_may_change_while_it_runs() -> None:
         made.on_request(request(rank, 0))
     made.on_request(request(1, 1))
     for index in (2, 3, 4):
-        assert told(made.on_request(request(1, index, done=index - 1))) == []
-    assert told(made.set_ssp(3)) == [(1, 2), (1, 3)]
-    assert told(made.set_ssp(0)) == [(1, 4)]
-    assert told(made.on_request(request(1, 5, done=4))) == [(1, 5)]
-    assert told(made.set_ssp(1)) == []
-    assert told(made.on_request(request(1, 6, done=5))) == [(1, 6)], "one ahead, counted from where the bound began"
-    assert told(made.on_request(request(1, 7, done=6))) == []
-    assert told(made.on_request(request(2, 1, done=1))) == [(1, 7), (2, 1)]
+        assert assigned(made.on_request(request(1, index, done=index - 1))) == []
+    assert assigned(made.set_ssp(3)) == [(1, 2), (1, 3)]
+    assert assigned(made.set_ssp(0)) == [(1, 4)]
+    assert assigned(made.on_request(request(1, 5, done=4))) == [(1, 5)]
+    assert assigned(made.set_ssp(1)) == []
+    assert assigned(made.on_request(request(1, 6, done=5))) == [(1, 6)], "one ahead, counted from where the bound began"
+    assert assigned(made.on_request(request(1, 7, done=6))) == []
+    assert assigned(made.on_request(request(2, 1, done=1))) == [(1, 7), (2, 1)]
 
 
-def test_who_has_to_load_batches_first_gets_them() -> None:
-    """Two loading processes take four batches each before there is a first: nobody could begin without."""
+def test_a_worker_gets_the_batches_that_it_must_prefetch() -> None:
+    """Two DataLoader workers take four batches each before there is a first: nobody could begin without."""
     made = coordinator(2, mode="async", ssp=1)
     for index in range(5):
         for rank in (1, 2):
-            assert told(made.on_request(request(rank, index, held=4))) == [(rank, index)]
-    assert told(made.on_request(request(1, 5, held=4))) == [(1, 5)]
-    assert told(made.on_request(request(1, 6, held=4, done=1))) == []
+            assert assigned(made.on_request(request(rank, index, held=4))) == [(rank, index)]
+    assert assigned(made.on_request(request(1, 5, held=4))) == [(1, 5)]
+    assert assigned(made.on_request(request(1, 6, held=4, done=1))) == []

@@ -82,11 +82,11 @@ def train(
             dist.zero_grad()
             model(batch).sum(1).mean().backward()
             dist.step()
-    owed = np.zeros((WIDTH, x.shape[1]))
-    flat = owed.reshape(-1)
+    residuals = np.zeros((WIDTH, x.shape[1]))
+    flat = residuals.reshape(-1)
     for shard in job.loop.client.route.shards:
         flat[shard.begin : shard.begin + shard.numel] = job.loop.client.compression.take_residual(shard)
-    return used, model.weight.detach().clone(), owed
+    return used, model.weight.detach().clone(), residuals
 
 
 def check_samples(outcome: Outcome, num_samples: int, epochs: int) -> None:
@@ -158,7 +158,7 @@ def test_any_groups_lose_and_repeat_nothing(script: Script, seed: int, quorum: f
 
 
 @pytest.mark.parametrize("codec", ["int8", "onebit", "topk:0.05"])
-def test_what_codecs_leave_out_survives_many_regroupings(script: Script, codec: str) -> None:
+def test_residuals_survive_many_regroupings(script: Script, codec: str) -> None:
     script(cycle(PAIRS[1:] + PAIRS[:1]))
     x = inputs(5, 1).float().expand(400, -1).contiguous()
     outcome = run_ranks(
@@ -169,11 +169,11 @@ def test_what_codecs_leave_out_survives_many_regroupings(script: Script, codec: 
         faults=FAULTS,
     )
     assert len(generations(outcome)) > 8
-    owed = sum(result[2] for result in outcome.results)
-    assert np.abs(owed).max() > 0
+    residuals = sum(result[2] for result in outcome.results)
+    assert np.abs(residuals).max() > 0
     want = (-RATE * 2 * len(x) / BATCH) * x[0].double().numpy()
     for _, values, _ in outcome.results:
-        assert np.abs(values.double().numpy() - RATE * owed - want).max() < 2e-4 * np.abs(want).max()
+        assert np.abs(values.double().numpy() - RATE * residuals - want).max() < 2e-4 * np.abs(want).max()
 
 
 def test_members_of_a_new_group_begin_from_the_same_parameters(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -199,7 +199,7 @@ def test_members_of_a_new_group_begin_from_the_same_parameters(script: Script, m
     assert clocks[-1] > 0
 
 
-def test_a_group_that_waits_for_the_others_holds_no_window_up() -> None:
+def test_a_group_that_waits_for_the_others_blocks_no_window() -> None:
     """Every window waits for all groups, and never by time; one group makes a step before groups change, one three."""
 
     def worker(job: Job) -> tuple[int, torch.Tensor]:
@@ -222,7 +222,7 @@ def test_a_group_that_waits_for_the_others_holds_no_window_up() -> None:
     assert outcome.stats[0].num_refused == 0
 
 
-def test_accumulated_steps_are_never_torn(script: Script) -> None:
+def test_accumulated_steps_are_never_split(script: Script) -> None:
     """Three batches a step: groups change only where all groups have finished a step."""
     script(cycle(PAIRS[1:] + PAIRS[:1]), every=2)
     x = inputs(4, 960)
@@ -257,7 +257,7 @@ def test_accumulated_steps_are_never_torn(script: Script) -> None:
     check_samples(outcome, len(x), 2)
 
 
-def test_groups_that_would_tear_a_step_are_refused() -> None:
+def test_groups_that_would_split_a_step_are_refused() -> None:
     def worker(job: Job) -> None:
         model = torch.nn.Linear(3, 2)
         dist = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=RATE), model, job)
@@ -299,7 +299,7 @@ def order(generation: int, *, groups: Sequence[Sequence[int]] = ((1,),)) -> Batc
 @pytest.mark.parametrize("meet", [False, True])
 @pytest.mark.parametrize("after", [False, True], ids=["before a step", "after a step"])
 def test_workers_may_leave_a_loop_early_together(script: Script, meet: bool, after: bool) -> None:
-    """All leave each epoch after the same batch, groups change under them, and nobody waits for ever."""
+    """All leave each epoch after the same batch, groups change under them, and nobody waits forever."""
     script(cycle(PAIRS[1:] + PAIRS[:1]), every=3)
     x = inputs(6, 400)
 
@@ -348,7 +348,7 @@ def test_a_loop_whose_iterator_lives_on_ends_with_the_job(script: Script) -> Non
     assert max(clock for *_, clock in outcome.results) >= 60
 
 
-def test_one_group_whenever_the_guard_asks_for_it(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_group_whenever_the_divergence_monitor_asks_for_it(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
     script(cycle(PAIRS), every=1000)
     x = inputs(7, 800)
 
@@ -370,7 +370,7 @@ def test_one_group_whenever_the_guard_asks_for_it(script: Script, monkeypatch: p
     assert outcome.applied_weight == 2 * len(x) * num_shards
 
 
-def test_loading_processes_and_a_bound_on_being_ahead() -> None:
+def test_dataloader_workers_with_a_bound_on_leads() -> None:
     """Processes load more batches ahead than a worker may be ahead of the others."""
     x = inputs(8, 160)
 

@@ -30,7 +30,7 @@ def make_route(num_servers: int, num_shards: int, *, servers: Sequence[int] = ()
 
 
 class Cluster:
-    """A router and what it is told and tells; loads follow from rates in ns a byte."""
+    """A router and the messages in and out; loads follow from rates in ns a byte."""
 
     def __init__(
         self,
@@ -75,7 +75,7 @@ class Cluster:
         )
         return self.router.on_load(replace(load, **fields))
 
-    def look(self, *byte_ns: float) -> list[tuple[int, Move]]:
+    def report_loads(self, *byte_ns: float) -> list[tuple[int, Move]]:
         """All servers that hold shards report."""
         messages = []
         for server, rate in enumerate(byte_ns):
@@ -104,8 +104,8 @@ class Cluster:
 
 def test_a_slow_server_is_relieved_step_by_step() -> None:
     cluster = Cluster(make_route(2, 8))
-    assert [cluster.look(1, 1) for _ in range(3)] == [[], [], []]
-    assert cluster.look(1, 4) == []  # it might have been frozen for a moment
+    assert [cluster.report_loads(1, 1) for _ in range(3)] == [[], [], []]
+    assert cluster.report_loads(1, 4) == []  # it might have been frozen for a moment
     assert cluster.load(0, 1) == []  # not all have reported
     messages = cluster.load(1, 4)
     assert messages == [(1, Move(key=1, epoch=1, target=0)), (1, Move(key=3, epoch=2, target=0))]
@@ -132,10 +132,10 @@ def test_a_slow_server_is_relieved_step_by_step() -> None:
     ]
 
 
-def test_no_more_than_two_are_under_way() -> None:
+def test_at_most_two_migrations_are_in_flight() -> None:
     cluster = Cluster(make_route(2, 16))
     for _ in range(2):
-        messages = cluster.look(1, 4)
+        messages = cluster.report_loads(1, 4)
     assert len(messages) == 2
     seen = list(messages)
     while seen:
@@ -145,23 +145,23 @@ def test_no_more_than_two_are_under_way() -> None:
     assert cluster.counts() == [13, 3]
 
 
-def test_no_look_decides_while_shards_are_under_way() -> None:
+def test_no_decision_is_made_during_a_migration() -> None:
     cluster = Cluster(make_route(2, 16))
-    cluster.look(1, 4)
-    messages = cluster.look(1, 4)
+    cluster.report_loads(1, 4)
+    messages = cluster.report_loads(1, 4)
     assert len(messages) == 2
-    assert cluster.look(9, 1) == cluster.look(9, 1) == []
+    assert cluster.report_loads(9, 1) == cluster.report_loads(9, 1) == []
     assert len([event for event, _ in cluster.events if event == "route"]) == 1
     assert cluster.finish_all(messages) == 5
 
 
-def test_a_shard_that_moved_stays_for_three_looks() -> None:
+def test_a_shard_that_moved_stays_for_three_load_samples() -> None:
     cluster = Cluster(make_route(2, 4), routing=RoutingConfig(hold_intervals=3))
-    cluster.look(1, 4)
-    assert cluster.finish_all(cluster.look(1, 4)) == 1
+    cluster.report_loads(1, 4)
+    assert cluster.finish_all(cluster.report_loads(1, 4)) == 1
     moved = cluster.events[0][1]["keys"]
     quiet = 0
-    while not (messages := cluster.look(9, 1)):
+    while not (messages := cluster.report_loads(9, 1)):
         quiet += 1
     assert quiet == 1  # the other ones may go at once
     assert moved[0] not in {move.key for _, move in messages}
@@ -171,7 +171,7 @@ def test_draining_empties_a_server_and_adding_one_relieves_the_others() -> None:
     cluster = Cluster(make_route(3, 12, servers=(0, 1)), routing=RoutingConfig(servers=(0, 1)))
     assert cluster.counts() == [6, 6, 0]
     for _ in range(4):
-        assert cluster.look(1, 1) == []  # the third may not hold shards yet
+        assert cluster.report_loads(1, 1) == []  # the third may not hold shards yet
     messages = cluster.router.on_drain(DrainTo(rank=5, servers=[0, 1, 2]))
     assert {move.target for _, move in messages} == {2}
     cluster.finish_all(messages)
@@ -181,47 +181,47 @@ def test_draining_empties_a_server_and_adding_one_relieves_the_others() -> None:
     assert cluster.counts() == [6, 0, 6]
     assert cluster.events[0][1]["reason"] == "only servers [0, 2] may hold shards; moving to [0, 2]"
     for _ in range(4):
-        assert cluster.look(1, 1, 1) == []
+        assert cluster.report_loads(1, 1, 1) == []
 
 
-def test_what_was_found_slow_is_relieved_further_on_less_proof() -> None:
+def test_a_server_known_to_be_slow_is_relieved_further_on_less_evidence() -> None:
     cluster = Cluster(make_route(2, 64))
     for _ in range(4):
-        cluster.look(1, 1)
-    assert cluster.look(1, 2.5) == []
-    assert cluster.finish_all(cluster.look(1, 2.5)) == 14
-    assert cluster.look(1, 3.2) == []
-    assert cluster.finish_all(cluster.look(1, 3.2)) == 3  # far too little to tell, were it the first that is heard
+        cluster.report_loads(1, 1)
+    assert cluster.report_loads(1, 2.5) == []
+    assert cluster.finish_all(cluster.report_loads(1, 2.5)) == 14
+    assert cluster.report_loads(1, 3.2) == []
+    assert cluster.finish_all(cluster.report_loads(1, 3.2)) == 3  # far too little evidence for a first report
     assert cluster.counts() == [49, 15]
 
 
 def test_a_change_within_an_interval_is_not_mistaken_for_a_lesser_one() -> None:
     cluster = Cluster(make_route(2, 64))
     for _ in range(4):
-        cluster.look(1, 1)
-    assert cluster.look(1, 2.5) == []
-    assert cluster.finish_all(cluster.look(1, 4)) == 19
-    assert [cluster.look(1, 4) for _ in range(9)] == [[]] * 9
+        cluster.report_loads(1, 1)
+    assert cluster.report_loads(1, 2.5) == []
+    assert cluster.finish_all(cluster.report_loads(1, 4)) == 19
+    assert [cluster.report_loads(1, 4) for _ in range(9)] == [[]] * 9
 
 
-def test_it_is_not_known_for_long_which_server_is_slow() -> None:
+def test_the_finding_that_a_server_is_slow_expires() -> None:
     cluster = Cluster(make_route(2, 64))
     for _ in range(2):
-        cluster.finish_all(cluster.look(1, 4))
+        cluster.finish_all(cluster.report_loads(1, 4))
     seen = []
     for _ in range(5):
         seen.append(cluster.router._facts().unequal)
-        cluster.look(1, 4)
+        cluster.report_loads(1, 4)
     assert seen == [((1, 0),)] * 4 + [()]
 
 
-def test_draining_needs_no_look() -> None:
+def test_draining_needs_no_load_sample() -> None:
     cluster = Cluster(make_route(3, 9), rates=(1e9, 1e9, 4e9))
     assert cluster.finish_all(cluster.router.on_drain(DrainTo(rank=5, servers=[1, 2]))) == 3
     assert cluster.counts() == [0, 3, 6]  # by what they said of themselves
 
 
-def test_another_word_while_shards_are_under_way() -> None:
+def test_a_new_drain_request_during_a_migration() -> None:
     cluster = Cluster(make_route(3, 18))
     messages = cluster.router.on_drain(DrainTo(rank=5, servers=[0, 1]))
     assert [(move.key, move.target) for _, move in messages] == [(2, 0), (5, 1)]
@@ -241,27 +241,27 @@ def test_pinned_shards_and_those_without_memory_stay() -> None:
     assert cluster.counts() == [5, 2]
     assert [fields["stuck"] for name, fields in cluster.events if name == "route"] == [[4]]
     cluster.events.clear()
-    assert cluster.look(1, 1) == [] == cluster.look(1, 1)
-    assert cluster.events == []  # told once
+    assert cluster.report_loads(1, 1) == [] == cluster.report_loads(1, 1)
+    assert cluster.events == []  # reported once
     assert cluster.finish_all(cluster.router.on_drain(DrainTo(rank=5, servers=[0, 1]))) == 1  # balance is back
     assert cluster.events[0][1]["stuck"] == []
 
 
-def test_a_server_without_news_keeps_its_rate() -> None:
+def test_a_server_without_a_report_keeps_its_rate() -> None:
     cluster = Cluster(make_route(2, 8))
     for _ in range(3):
-        cluster.look(1, 1)
+        cluster.report_loads(1, 1)
     for _ in range(3):
         assert cluster.load(0, 1) == []
-        assert cluster.load(1, 9, pushes=[1, 0, 0, 0]) == []  # too few to tell
+        assert cluster.load(1, 9, pushes=[1, 0, 0, 0]) == []  # too few to decide
         assert cluster.load(0, 1) == []
         assert cluster.load(1, 9, busy_s=0.0) == []
 
 
-def test_what_came_within_an_interval_is_not_taken_for_rare() -> None:
+def test_a_shard_that_arrived_mid_interval_is_not_taken_for_rarely_pushed() -> None:
     cluster = Cluster(make_route(2, 8))
-    cluster.look(1, 4)
-    cluster.finish_all(cluster.look(1, 4))
+    cluster.report_loads(1, 4)
+    cluster.finish_all(cluster.report_loads(1, 4))
     partial = [STEPS if shard.epoch == 0 else 3 for shard in cluster.router.route.shards_of(0)]
     cluster.load(0, 1, pushes=partial)
     assert all(state.pushes_per_step == 1.0 for state in cluster.router._facts().shards)
@@ -269,17 +269,17 @@ def test_what_came_within_an_interval_is_not_taken_for_rare() -> None:
     assert cluster.router._facts().shards[0].pushes_per_step == 0.5
 
 
-def test_a_server_that_never_worked_is_as_much_off_its_word_as_the_others() -> None:
+def test_an_unused_server_gets_the_rate_correction_of_the_others() -> None:
     cluster = Cluster(make_route(3, 12, servers=(0, 1)), rates=(1e9, 1e9, 2e9))
     for _ in range(2):
-        cluster.look(3, 3)
+        cluster.report_loads(3, 3)
     rate = cluster.router._facts().servers[2]
     assert rate.byte_s == pytest.approx(1.5e-9)
 
 
-def test_memory_is_what_was_told_last() -> None:
+def test_memory_follows_the_latest_report() -> None:
     cluster = Cluster(make_route(2, 8), memory=8 * SHARD_BYTES)
-    cluster.look(1, 4)
+    cluster.report_loads(1, 4)
     assert cluster.load(0, 1) == []
     messages = cluster.load(1, 4)
     assert cluster.finish_all(messages) == 1
@@ -297,7 +297,7 @@ WRONG = [
 
 
 @pytest.mark.parametrize(("servers", "rate", "error"), WRONG)
-def test_a_senseless_start_is_refused(servers: list[int], rate: float, error: str) -> None:
+def test_invalid_initial_facts_are_refused(servers: list[int], rate: float, error: str) -> None:
     facts = [ServerFacts(server=server, bytes_per_s=rate, memory_bytes=0) for server in servers]
     with pytest.raises(ProtocolError, match=error):
         Router(
@@ -309,7 +309,7 @@ def test_a_senseless_start_is_refused(servers: list[int], rate: float, error: st
         )
 
 
-def test_messages_that_make_no_sense_are_refused() -> None:
+def test_invalid_messages_are_refused() -> None:
     cluster = Cluster(make_route(2, 8))
     with pytest.raises(ProtocolError, match=r"cannot accept a load: got servers \[2\], need 0 to 1"):
         cluster.load(0, 1, server=2)
@@ -325,8 +325,8 @@ def test_messages_that_make_no_sense_are_refused() -> None:
     with pytest.raises(ProtocolError, match=r"shard 1 moved to server 0 in epoch 1: in flight are \[\]") as caught:
         cluster.finish(move)
     assert caught.value.key == 1
-    cluster.look(1, 4)
-    messages = cluster.look(1, 4)
+    cluster.report_loads(1, 4)
+    messages = cluster.report_loads(1, 4)
     for wrong in (replace(messages[0][1], epoch=9), replace(messages[0][1], target=1)):
         with pytest.raises(ProtocolError, match=r"in flight are \[1, 3\]"):
             cluster.finish(wrong)

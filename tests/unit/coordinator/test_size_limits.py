@@ -128,7 +128,7 @@ def test_a_cpu_that_asks_first_does_not_enlarge_the_batch_of_a_gpu() -> None:
     assert job.run((3, 1), 40) == [18, 6]
 
 
-def test_a_merged_last_batch_goes_where_there_is_room() -> None:
+def test_a_merged_last_batch_goes_where_memory_is_free() -> None:
     job = Job([Device(limit=12), Device(limit=24)], 24, num_samples=24 * 40 + 3, min_batch_size=2)
     assert job.run((3, 1), 40) == [12, 15]
 

@@ -46,7 +46,7 @@ def changes(events: Events) -> list[dict[str, object]]:
     return [fields for name, fields in events if name == "change"]
 
 
-def test_a_line_comes_with_the_last_step_of_the_warm_up() -> None:
+def test_a_line_is_fitted_at_the_last_step_of_the_warm_up() -> None:
     known = speeds()
     responses = [known.record(1, [step((24, 40)[index % 2], fixed_s=0.01)]) for index in range(FIRST)]
     assert responses == [False] * (FIRST - 1) + [True]
@@ -56,14 +56,14 @@ def test_a_line_comes_with_the_last_step_of_the_warm_up() -> None:
     assert not known.record(1, [])
 
 
-def test_a_steady_worker_is_worth_no_partition_but_at_refits() -> None:
+def test_a_steady_worker_triggers_a_partition_only_at_refits() -> None:
     known, rng = speeds(), random.Random(2)
     warm_up(known)
-    looks = [index for index in range(400) if known.record(1, [step(32, factor=math.exp(0.02 * rng.gauss(0, 1)))])]
-    assert looks == [19, 59, 139, 239, 339], "after 20 steps, 40 more, 80 more, then every 100"
+    triggers = [index for index in range(400) if known.record(1, [step(32, factor=math.exp(0.02 * rng.gauss(0, 1)))])]
+    assert triggers == [19, 59, 139, 239, 339], "after 20 steps, 40 more, 80 more, then every 100"
 
 
-def test_a_slow_down_is_found_and_told_with_its_reason() -> None:
+def test_a_slow_down_is_found_and_reported_with_its_reason() -> None:
     events: Events = []
     known = speeds(events=events)
     warm_up(known)
@@ -85,20 +85,20 @@ def test_a_small_jump_changes_the_curve_but_is_no_event() -> None:
     assert known.fits[0].per_sample_s == pytest.approx(0.0011)
 
 
-def test_after_a_change_the_line_is_fitted_anew_from_steps_since() -> None:
+def test_after_a_change_the_line_is_refitted_from_later_steps() -> None:
     """The device became slower for samples only: the scaled line is wrong at other sizes, the next one is right."""
     events: Events = []
     known = speeds(events=events)
     warm_up(known, fixed_s=0.02)
-    looks = []
+    triggers = []
     for index in range(32):
         size = 40 if index < 8 else 20
-        looks.append(known.record(1, [step(size, fixed_s=0.02, unit_s=0.003)]))
+        triggers.append(known.record(1, [step(size, fixed_s=0.02, unit_s=0.003)]))
         if index == 8:
             assert known.fits[0].seconds(20) == pytest.approx(0.08 * 7 / 6), "the old shape"
         elif index > 10:
             assert (known.fits[0].fixed_s, known.fits[0].per_sample_s) == pytest.approx((0.02, 0.003), rel=1e-6)
-    assert [index for index, look in enumerate(looks) if look] == [2, 10, 30]
+    assert [index for index, trigger in enumerate(triggers) if trigger] == [2, 10, 30]
     assert known.fits[0].reason.startswith("line through the medians of 2 sizes; 31 steps")
     assert len(changes(events)) == 1
 
@@ -114,7 +114,7 @@ def test_a_slow_drift_is_followed() -> None:
     assert sum(off) / len(off) < 0.04
 
 
-def test_without_following_the_first_line_stays() -> None:
+def test_without_speed_tracking_the_first_line_stays() -> None:
     events: Events = []
     known = speeds(config=CapacityConfig(follow=False), events=events)
     warm_up(known)
@@ -124,7 +124,7 @@ def test_without_following_the_first_line_stays() -> None:
     assert known.link_s == {1: 0.5}, "other facts are taken in"
 
 
-def test_a_line_that_misses_far_from_the_warm_up_is_put_right_without_an_event() -> None:
+def test_a_line_that_is_wrong_far_from_the_warm_up_is_corrected_without_an_event() -> None:
     """Sizes of 24 and 40 said that all time is fixed; at 96 samples it shows that next to none is."""
     events: Events = []
     known = speeds(events=events)
@@ -159,18 +159,18 @@ def test_where_the_line_held_before_a_jump_is_a_change_though_sizes_changed_with
     assert known.fits[0].seconds(32) == pytest.approx(0.096, rel=0.02), "flat"
 
 
-def test_a_level_that_moved_half_the_dead_band_is_worth_a_look() -> None:
+def test_a_level_shift_of_half_the_dead_band_triggers_a_partition() -> None:
     known = speeds()
     warm_up(known)
     noisy = [step(32, factor=math.exp(0.1 * (-1) ** index)) for index in range(60)]
     for each in noisy:
         known.record(1, [each])
-    looks = [known.record(1, [dataclasses.replace(each, seconds=1.05 * each.seconds)]) for each in noisy[:28]]
-    assert 1 <= sum(looks) <= 2
+    triggers = [known.record(1, [dataclasses.replace(each, seconds=1.05 * each.seconds)]) for each in noisy[:28]]
+    assert 1 <= sum(triggers) <= 2
     assert known.fits[0].seconds(32) / 0.032 > 1.02
 
 
-def test_noise_that_hid_gains_is_looked_at_again_when_it_is_less() -> None:
+def test_gains_hidden_by_noise_are_rechecked_when_it_falls() -> None:
     """One of ten workers is slower: three steps are too few, so rebalancing repeats until the level is known."""
     known = speeds(*range(10))
     for rank in range(10):
@@ -194,7 +194,7 @@ def test_noise_grows_with_the_number_of_workers_and_shrinks_with_steps() -> None
     assert speeds(1).noise_frac == 0.0
 
 
-def test_given_speeds_count_until_measured_and_in_the_units_of_those_that_are() -> None:
+def test_given_speeds_count_until_measured_and_scale_to_the_measured_ones() -> None:
     """Speeds 3 and 1 are only relative: once the first worker's milliseconds are known, the other's are thrice that."""
     known = speeds(1, 2, config=CapacityConfig(prior=(3.0, 1.0)))
     assert (known.known, known.measured) == (True, False)
@@ -209,7 +209,7 @@ def test_given_speeds_count_until_measured_and_in_the_units_of_those_that_are() 
     assert max(fit.error_frac for fit in known.fits) < 0.01
 
 
-def test_links_stand_beside_the_curves() -> None:
+def test_link_times_are_separate_from_the_curves() -> None:
     known = speeds(1, 2, 3)
     for rank in (1, 2, 3):
         warm_up(known, rank)
@@ -228,24 +228,24 @@ def test_links_stand_beside_the_curves() -> None:
     assert described.error_frac == pytest.approx((0.02 / math.sqrt(20),) * 3)
 
 
-def test_another_cap_is_worth_a_look() -> None:
+def test_a_new_cap_triggers_a_partition() -> None:
     known = speeds(1, 2)
     assert known.max_samples == {}
     assert known.record(1, [], max_samples=40)
     assert not known.record(1, [], max_samples=40)
-    assert not known.record(1, [], max_samples=0), "not measured is no news"
+    assert not known.record(1, [], max_samples=0), "no measurement is no change"
     assert known.record(1, [], max_samples=50)
     assert known.max_samples == {1: 50}
 
 
-def test_a_short_interval_refits_only_from_steps_enough() -> None:
+def test_a_short_interval_refits_only_with_enough_steps() -> None:
     known = speeds(config=CapacityConfig(interval_steps=1))
     warm_up(known)
     assert known.record(1, [step(32)]), "every step"
     for _ in range(3):
         known.record(1, [step(32, factor=2.0)])
-    looks = [known.record(1, [step(32, factor=2.0)]) for _ in range(20)]
-    assert looks == [False] * 16 + [True] * 4, "20 steps since the change"
+    triggers = [known.record(1, [step(32, factor=2.0)]) for _ in range(20)]
+    assert triggers == [False] * 16 + [True] * 4, "20 steps since the change"
 
 
 def test_a_new_unit_of_work_keeps_the_steps_since_the_last_change() -> None:
@@ -259,7 +259,7 @@ def test_a_new_unit_of_work_keeps_the_steps_since_the_last_change() -> None:
     assert not known.known
 
 
-def test_a_line_that_is_to_stay_stays_in_a_new_unit_too() -> None:
+def test_a_fixed_line_survives_a_new_unit_of_work() -> None:
     known = speeds(config=CapacityConfig(follow=False))
     warm_up(known)
     before = known.fits
@@ -281,6 +281,6 @@ def test_a_change_that_took_longer_to_find_than_steps_are_kept() -> None:
     assert len(changes(events)) == 1
 
 
-def test_given_speeds_are_one_a_worker() -> None:
+def test_given_speeds_are_one_per_worker() -> None:
     with pytest.raises(DataError, match=r"cannot use capacity.prior: got 3 speeds, need 2 \(one per worker\)"):
         speeds(1, 2, config=CapacityConfig(prior=(1.0, 2.0, 3.0)))

@@ -202,13 +202,13 @@ def test_a_server_takes_bytes_at_its_rate() -> None:
         ),
     ],
 )
-def test_what_does_not_fit_the_ranks_is_refused(fields: dict[str, object], message: str) -> None:
+def test_settings_that_do_not_fit_the_ranks_are_refused(fields: dict[str, object], message: str) -> None:
     with pytest.raises(LaunchError) as caught:
         check_emulation(EmulateConfig(**fields), ROLES)  # type: ignore[arg-type]
     assert str(caught.value) == message
 
 
-def test_a_trace_needs_a_column_a_worker(tmp_path: Path) -> None:
+def test_a_trace_needs_one_column_per_worker(tmp_path: Path) -> None:
     path = write(tmp_path, "1 0.1 0.2\n")
     with pytest.raises(LaunchError) as caught:
         check_emulation(EmulateConfig(trace=str(path)), ROLES)
@@ -247,7 +247,7 @@ def pace(clock: Clock) -> EmulatedPacer:
     return EmulatedPacer(clock=clock.read, sleep=clock.sleep)
 
 
-def test_a_device_fills_what_the_real_work_left(clock: Clock, pace: EmulatedPacer) -> None:
+def test_a_device_sleeps_for_the_time_that_real_work_left(clock: Clock, pace: EmulatedPacer) -> None:
     pace.sleep_until_done(99.5, 2.0)
     assert clock.sleeps == [1.5]
     pace.sleep_until_done(clock.now_s - 2.0, 2.0)
@@ -255,7 +255,7 @@ def test_a_device_fills_what_the_real_work_left(clock: Clock, pace: EmulatedPace
     assert clock.sleeps == [1.5]
 
 
-def test_what_a_sleep_overran_is_taken_off_the_next_ones(clock: Clock, pace: EmulatedPacer) -> None:
+def test_an_oversleep_is_deducted_from_the_next_sleeps(clock: Clock, pace: EmulatedPacer) -> None:
     clock.overrun_s = 0.25
     for _ in range(3):
         pace.sleep_until_done(clock.now_s, 1.0)
@@ -263,7 +263,7 @@ def test_what_a_sleep_overran_is_taken_off_the_next_ones(clock: Clock, pace: Emu
     assert clock.now_s == pytest.approx(100.0 + 3.0 + 0.25)
 
 
-def test_many_short_fills_pay_one_long_overrun(clock: Clock, pace: EmulatedPacer) -> None:
+def test_many_short_sleeps_compensate_one_long_oversleep(clock: Clock, pace: EmulatedPacer) -> None:
     clock.overrun_s = 0.35
     pace.sleep_until_done(clock.now_s, 1.0)
     clock.overrun_s = 0.0
@@ -272,7 +272,7 @@ def test_many_short_fills_pay_one_long_overrun(clock: Clock, pace: EmulatedPacer
     assert clock.sleeps == [1.0, 0.05, 0.1, 0.1]
 
 
-def test_a_freeze_is_paid_back_for_one_fill_only(clock: Clock, pace: EmulatedPacer) -> None:
+def test_a_freeze_is_compensated_for_one_sleep_only(clock: Clock, pace: EmulatedPacer) -> None:
     clock.overrun_s = 60.0
     pace.sleep_until_done(clock.now_s, 1.0)
     clock.overrun_s = 0.0
@@ -284,7 +284,7 @@ def test_a_freeze_is_paid_back_for_one_fill_only(clock: Clock, pace: EmulatedPac
 # --- in a job -----------------------------------------------------------------------------------------
 
 
-def test_a_job_fills_its_steps_and_its_servers_their_updates(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_job_pads_its_steps_and_server_updates_to_the_emulated_time(monkeypatch: pytest.MonkeyPatch) -> None:
     fills: dict[int, list[float]] = {}
     monkeypatch.setattr(
         EmulatedPacer, "sleep_until_done", lambda pace, _, took_s: fills.setdefault(id(pace), []).append(took_s)

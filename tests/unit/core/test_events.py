@@ -42,7 +42,7 @@ SAID = [
 
 
 @pytest.mark.parametrize(("event", "said"), SAID)
-def test_sentences(event: Event, said: str) -> None:
+def test_events_print_as_sentences(event: Event, said: str) -> None:
     assert str(event) == said
 
 

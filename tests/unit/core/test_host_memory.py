@@ -83,13 +83,13 @@ def test_free_memory(tmp_path: Path, files: dict[str, str], num_bytes: int) -> N
     assert free_memory(write(tmp_path, files)) == num_bytes
 
 
-def test_this_machine_says_something_sane() -> None:
+def test_this_machine_reports_a_plausible_value() -> None:
     if not Path("/proc/meminfo").exists():
         pytest.skip("no /proc here")
     assert 1 <= free_memory() < 1 << 60
 
 
-def test_processes_of_a_host_are_told_their_part(tmp_path: Path) -> None:
+def test_processes_of_a_host_get_their_part_of_the_memory(tmp_path: Path) -> None:
     (tmp_path / "proc").mkdir()
     (tmp_path / "proc" / "meminfo").write_text("MemAvailable:    1000 kB\n")
     assert (free_memory(tmp_path), free_memory(tmp_path, parts=4)) == (1_024_000, 256_000)

@@ -370,7 +370,7 @@ def test_show_prints_value_and_source_of_each_setting() -> None:
     rate=st.floats(1e-12, 1e12),
     heterogeneous=st.booleans(),
 )
-def test_what_show_prints_is_toml_that_reads_back(
+def test_the_output_of_show_is_valid_toml(
     tmp_path_factory: pytest.TempPathFactory,
     seed: int,
     speeds: list[float],
@@ -386,7 +386,7 @@ def test_what_show_prints_is_toml_that_reads_back(
     assert replace(resolved.config, seed=0) != resolved.config or seed == 0
 
 
-def test_a_given_file_comes_before_that_of_the_environment(tmp_path: Path) -> None:
+def test_a_given_file_overrides_that_of_the_environment(tmp_path: Path) -> None:
     for name, seed in (("a.toml", 1), ("b.toml", 2)):
         (tmp_path / name).write_text(f"seed = {seed}\n")
     environ = {"HPCPS_CONFIG": str(tmp_path / "b.toml")}

@@ -40,13 +40,13 @@ def test_times() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "G", "-1G", "1 lot", "1GG", "1,5G", "9" * 5000], ids=lambda text: text[:9])
-def test_what_is_no_size_is_refused(text: str) -> None:
+def test_an_invalid_size_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="^cannot read size"):
         parse_bytes(text)
 
 
 @pytest.mark.parametrize("text", ["", "h", "-1h", "1h30", "1:2:3:4", "1-", "1 week", "9" * 5000], ids=lambda t: t[:9])
-def test_what_is_no_time_is_refused(text: str) -> None:
+def test_an_invalid_time_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="^cannot read time"):
         parse_seconds(text)
 

@@ -22,16 +22,16 @@ BY_LENGTH = "are cut by length"
 
 
 @pytest.mark.parametrize(
-    ("plan", "known_elems", "expected"),
+    ("partition", "known_elems", "expected"),
     [
         ((4, 4), 400, [[90, 100], [10, 10, 10, 10, 20, 20]]),
         ((6, 2), 400, [[20, 90, 100], [10, 10, 10, 10, 20]]),
         ((4, 4), 0, None),  # no worker is known to hold more than four rows, and equal ones gain nothing
     ],
 )
-def test_the_cut_levels_the_padded_cost(plan, known_elems, expected):
+def test_the_cut_levels_the_padded_cost(partition, known_elems, expected):
     lengths = [[10, 100, 20, 10], [90, 10, 10, 20]]
-    found = LengthCut(multiple=1, known_elems=known_elems, caps=(8, 8)).decide(lengths, plan, least=2)
+    found = LengthCut(multiple=1, known_elems=known_elems, caps=(8, 8)).decide(lengths, partition, least=2)
     pooled = lengths[0] + lengths[1]
     assert (found and [sorted(pooled[at] for at in part) for part in found]) == expected
 
@@ -42,18 +42,18 @@ def test_every_sample_is_placed_once_and_within_memory(data, num_workers, size, 
         return data.draw(st.lists(values, min_size=num_workers, max_size=num_workers))
 
     lengths = each_worker(st.lists(st.integers(1, 300), min_size=size, max_size=size))
-    plan = each_worker(st.integers(1, 12))
+    partition = each_worker(st.integers(1, 12))
     caps = each_worker(st.integers(size, 30))
-    parts = LengthCut(multiple=multiple, known_elems=known_elems, caps=tuple(caps)).decide(lengths, plan, least=2)
+    parts = LengthCut(multiple=multiple, known_elems=known_elems, caps=tuple(caps)).decide(lengths, partition, least=2)
     if parts is None:
-        assert len(set(plan)) == 1  # the sorted batch in even parts always fits
+        assert len(set(partition)) == 1  # the sorted batch in even parts always fits
         return
     pooled = list(itertools.chain(*lengths))
     assert sorted(itertools.chain(*parts)) == list(range(len(pooled)))
-    for part, speed, cap in zip(parts, plan, caps, strict=True):
+    for part, speed, cap in zip(parts, partition, caps, strict=True):
         width = -(-max(pooled[at] for at in part) // multiple) * multiple
         assert 2 <= len(part) <= cap
-        assert len(part) * width <= max(1, speed * num_workers / sum(plan)) * max(known_elems, size * width) + 1e-6
+        assert len(part) * width <= max(1, speed * num_workers / sum(partition)) * max(known_elems, size * width) + 1e-6
 
 
 def texts(size=240, seed=0):

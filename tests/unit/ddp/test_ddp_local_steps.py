@@ -174,7 +174,7 @@ def test_a_read_after_a_collective_of_some_ranks_merges():
     assert all(torch.equal(each, found.results[0]) for each in found.results)
 
 
-def test_a_read_after_a_forward_pass_that_still_awaits_backward_is_said_not_to_merge():
+def test_a_read_between_forward_and_backward_warns_that_it_does_not_merge():
     def script(rank):
         model = train(rank, num_steps=22)
         model(make_dataset(8).tensors[0])
@@ -244,7 +244,7 @@ def test_an_optimizer_that_steps_copies_of_the_parameters_keeps_one_group():
     torch.testing.assert_close(found.results[3], with_torch(script, 4)[0], rtol=0, atol=1e-9)
 
 
-def test_an_optimizer_that_divides_its_update_among_the_ranks_is_an_objection():
+def test_a_sharded_optimizer_prevents_local_steps():
     params = list(make_model().parameters())
     optimizers = ScriptOptimizers(params, after_step=lambda: None)
     type("ZeroRedundancyOptimizer", (torch.optim.SGD,), {})(params).step()
@@ -267,14 +267,14 @@ def test_groups_do_not_wait_for_each_other_and_routine_reads_do_not_merge():
     assert "wait for each other" not in found.notes
 
 
-def test_a_checkpoint_of_the_first_rank_in_mid_training_is_said_to_hold_its_group():
+def test_a_checkpoint_of_the_first_rank_in_mid_training_warns_that_it_holds_one_group():
     found = run(
         lambda rank: train(rank, after_step=lambda rank, model, n: n == 15 and rank.index == 0 and model.state_dict())
     )
     assert "it gets the parameters of its own group" in found.notes
 
 
-def test_a_reader_does_not_wait_for_ever_for_ranks_that_wait_for_it(monkeypatch):
+def test_a_reader_does_not_wait_forever_for_ranks_that_wait_for_it(monkeypatch):
     monkeypatch.setattr(pauses, "_PATIENCE_S", 0.1)
     is_saved = threading.Event()
 
@@ -288,7 +288,7 @@ def test_a_reader_does_not_wait_for_ever_for_ranks_that_wait_for_it(monkeypatch)
     assert "the other workers have neither trained nor ended" in run(script).warnings
 
 
-def test_weights_that_need_all_workers_are_said_to_tie_the_groups():
+def test_weights_that_need_all_workers_warn_that_they_couple_the_groups():
     def tokens(outputs, targets):
         return functional.cross_entropy(outputs, targets.where(targets > 0, -100))
 
@@ -298,7 +298,7 @@ def test_weights_that_need_all_workers_are_said_to_tie_the_groups():
     torch.testing.assert_close(found.results[0], expected, rtol=0, atol=1e-7)
 
 
-def test_the_broadcast_of_buffers_is_said_to_tie_the_groups():
+def test_the_broadcast_of_buffers_warns_that_it_couples_the_groups():
     found = run(lambda rank: train(rank, module=make_model(nn.BatchNorm1d(12))))
     assert "because a forward pass runs a collective, as for DDP's broadcast_buffers=True" in found.notes
 

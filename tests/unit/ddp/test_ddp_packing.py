@@ -81,7 +81,7 @@ def holds_itself():
     ],
     ids=lambda each: each if isinstance(each, str) else "",
 )
-def test_what_is_not_plain_data_is_named(batch, named):
+def test_an_item_that_is_not_plain_data_is_named(batch, named):
     with pytest.raises(Unsendable, match=re.escape(named)):
         Packer().pack(batch)
 

@@ -17,15 +17,15 @@ from hpcps.errors import ConfigError, DataError
 
 
 @given(st.lists(st.integers(0, 50), min_size=2, max_size=6), st.integers(0, 200), st.integers(1, 2))
-def test_the_parts_cover_a_batch_once(plan, total, least):
-    parts = [cut(plan, worker, total=total, least=least) for worker in range(len(plan))]
+def test_the_parts_cover_a_batch_once(partition, total, least):
+    parts = [cut(partition, worker, total=total, least=least) for worker in range(len(partition))]
     if None in parts:
-        assert parts == [None] * len(plan) and (total < least * len(plan) or max(plan) <= least)
+        assert parts == [None] * len(partition) and (total < least * len(partition) or max(partition) <= least)
         return
     assert [index for part in parts for index in range(total)[part]] == list(range(total))
     assert min(part.stop - part.start for part in parts) >= least
-    if total == sum(plan) and min(plan) >= least:
-        assert [part.stop - part.start for part in parts] == plan
+    if total == sum(partition) and min(partition) >= least:
+        assert [part.stop - part.start for part in parts] == partition
 
 
 def test_the_environment_counts_workers_only():
@@ -65,7 +65,7 @@ def test_an_output_that_cannot_be_resized_is_refused(output):
         {"survive": True},
     ],
 )
-def test_what_needs_the_hpcps_optimizer_is_refused_with_the_lines_to_change(settings):
+def test_features_that_need_the_hpcps_optimizer_are_refused_with_the_lines_to_change(settings):
     with pytest.raises(ConfigError, match=r"ht\.DistributedOptimizer\(optimizer, model, job\)"):
         resolve([nested_layer("test", {"ddp": True, **settings})])
 

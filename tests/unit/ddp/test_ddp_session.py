@@ -285,7 +285,7 @@ EVEN = {
 
 
 @pytest.mark.parametrize("name", EVEN)
-def test_what_cannot_be_balanced_runs_as_under_torchrun_and_says_why(name):
+def test_a_loop_that_cannot_be_balanced_runs_as_under_torchrun_and_says_why(name):
     batches, reason = EVEN[name]
     run = like_torchrun(lambda rank: fit(rank, rank.wrap(make_model()), batches(rank)), is_uneven=False)
     assert reason in run.warnings and len(run.warnings.splitlines()) == 1

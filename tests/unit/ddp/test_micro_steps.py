@@ -122,14 +122,14 @@ def test_metrics_do_not_force_equal_counts(script):
     assert len(run.results[0][2]) == counts[0]
 
 
-def test_a_local_answer_is_the_workers_own_mean():
+def test_a_local_metric_is_the_workers_own_mean():
     def check(rank, loss, state):
         assert state["step"] < 2 or state["log"][-1] == pytest.approx(state["own"]) or rank.session is None
 
     compare(training(logs, after=check))
 
 
-def test_a_metric_that_first_appears_later_is_answered_too():
+def test_a_metric_that_first_appears_later_is_also_computed_locally():
     _, counts = compare(training(logs_late))
     assert counts[0] > counts[1]
 
@@ -259,7 +259,7 @@ def own_schedule(rank, loss, state):
     ],
     ids=["feeds", "barrier", "schedule"],
 )
-def test_what_shows_only_later_ends_the_job(script, cause):
+def test_a_problem_that_appears_only_later_ends_the_job(script, cause):
     with pytest.raises(DataError, match=f"{cause}.*partition.micro_batches=off"):
         with_hpcps(script)
 

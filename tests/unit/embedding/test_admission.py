@@ -22,7 +22,7 @@ def value_of(table: kernels.RowTable) -> np.ndarray:
 
 
 @pytest.mark.parametrize(("admit_after", "expire_after"), [(3, 0), (1, 40), (3, 40), (1, 2048)])
-def test_ids_are_trained_once_they_came_often_and_forgotten_when_they_stay_away(admit_after, expire_after):
+def test_frequent_ids_are_admitted_and_unused_ones_are_evicted(admit_after, expire_after):
     """Against a record of all steps, of three workers, one without ids; a row's value counts its steps."""
     spec = TableSpec(
         name="", num_rows=2**63, dim=1, seed=0, scale=0, rule="sgd", admit_after=admit_after, expire_after=expire_after

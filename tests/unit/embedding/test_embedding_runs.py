@@ -126,7 +126,9 @@ KINDS: dict[str, tuple[Make, Make, bool]] = {
 @pytest.mark.parametrize(
     ("num_workers", "num_servers", "ahead"), [(1, 1, False), (3, 2, False), (3, 2, True), (3, 3, True)]
 )
-def test_they_train_as_sparse_ones_do(name: str, kind: str, num_workers: int, num_servers: int, ahead: bool) -> None:
+def test_tables_train_like_sparse_torch_embeddings(
+    name: str, kind: str, num_workers: int, num_servers: int, ahead: bool
+) -> None:
     ours, theirs, weighs = KINDS[name]
     uneven = {"heterogeneous": True, "partition": PartitionConfig(caps=(2, 0, 0))} if num_workers > 1 else {}
     results = run_ranks(
@@ -143,10 +145,10 @@ def test_they_train_as_sparse_ones_do(name: str, kind: str, num_workers: int, nu
 
 
 @pytest.mark.parametrize(("bytes_per_s", "num_turns"), [(1e8, 1), (1e3, 4)])
-def test_over_links_rows_that_the_next_batch_wants_are_stepped_first(
+def test_over_links_the_rows_of_the_next_batch_are_updated_first(
     monkeypatch: pytest.MonkeyPatch, bytes_per_s: float, num_turns: int
 ) -> None:
-    """Each step comes in several parts, which count as one: the numbers are the same, to the bit."""
+    """Each step arrives in several parts, which count as one: the numbers are the same, to the bit."""
 
     def worker(job: Job) -> tuple[list[torch.Tensor], int]:
         model = nn.ModuleList([ht.ServerEmbedding(NUM_ROWS, DIM, seed=3), ht.ServerEmbedding(9, 2, seed=4)])
@@ -202,8 +204,8 @@ def test_members_agree_on_the_turn_of_each_row(monkeypatch: pytest.MonkeyPatch, 
 
 
 @pytest.mark.parametrize(("codec", "error"), [("fp16", 0.002), ("bf16", 0.02), ("int8", 0.02)])
-def test_rows_travel_as_a_rule_says(codec: str, error: float) -> None:
-    """They train as well with fewer digits, and who asks for their values gets those of the servers."""
+def test_rows_are_encoded_as_a_rule_says(codec: str, error: float) -> None:
+    """They train as well with fewer digits, and a read returns the servers' values."""
 
     def worker(job: Job) -> list[torch.Tensor]:
         got, _ = train(job, ht.ServerEmbedding(NUM_ROWS, DIM, seed=5), "SGD", weighs=False)
@@ -217,7 +219,9 @@ def test_rows_travel_as_a_rule_says(codec: str, error: float) -> None:
 
 
 @pytest.mark.parametrize(("mode", "memory_bytes"), [("sync", 0), ("sync", 16 << 20), ("async", 0)])
-def test_rows_leave_a_server_that_becomes_slow(monkeypatch: pytest.MonkeyPatch, mode: str, memory_bytes: int) -> None:
+def test_rows_migrate_from_a_server_that_becomes_slow(
+    monkeypatch: pytest.MonkeyPatch, mode: str, memory_bytes: int
+) -> None:
     """From its 20th step on it takes 30 ms a KB. In one group the model learns the same as without."""
     monkeypatch.setattr("hpcps.embedding.client._MIGRATION_FRAC", 1e-5)  # five rounds
 
@@ -318,7 +322,7 @@ def test_a_padded_row_stays_as_it_is() -> None:
     ht.run(worker)
 
 
-def test_rows_that_come_and_go_are_the_same_on_any_servers() -> None:
+def test_admission_and_eviction_are_the_same_on_any_servers() -> None:
     """Also where the loader asks for them ahead."""
 
     def run(num_servers: int, *, ahead: bool) -> list[torch.Tensor]:
@@ -334,7 +338,7 @@ def test_rows_that_come_and_go_are_the_same_on_any_servers() -> None:
         torch.testing.assert_close(run(num_servers, ahead=ahead), [first, *rows], rtol=0, atol=0)
 
 
-def test_rows_that_cannot_come_and_go_are_refused() -> None:
+def test_invalid_admission_and_eviction_settings_are_refused() -> None:
     with pytest.raises(ConfigError, match="^cannot create a table with admit_after=0 and expire_after=0; need"):
         ht.ServerEmbedding(9, 3, admit_after=0)
     with pytest.raises(ConfigError, match="^cannot initialize a table with expire_after from a matrix: evicted rows"):
@@ -392,7 +396,9 @@ def test_an_id_out_of_range_is_named(ids: list[list[int]], message: str) -> None
     ],
     ids=["Adam", "momentum"],
 )
-def test_what_would_move_other_rows_is_refused(optimizer: Callable[[Any], torch.optim.Optimizer], message: str) -> None:
+def test_options_that_would_update_other_rows_are_refused(
+    optimizer: Callable[[Any], torch.optim.Optimizer], message: str
+) -> None:
     def worker(job: Job) -> None:
         model = Net(ht.ServerEmbedding(9, DIM))
         with pytest.raises(ConfigError, match=f"^cannot train table 'table'.*{message}"):
@@ -431,8 +437,8 @@ def resume_from(job: Job, *, num_epochs: int = 2, dies_at: int = -1) -> list[tor
     return [model.table.rows(torch.arange(NUM_ROWS)), *(param.detach() for param in model.parameters())]
 
 
-def test_a_job_goes_on_with_its_tables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With too little memory, on another number of servers, to the bit. Steps go on between two rows of a copy."""
+def test_a_job_resumes_with_its_tables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With too little memory, on another number of servers, to the bit. Steps continue between two rows of a copy."""
     monkeypatch.setattr(snapshot, "_CHUNK_BYTES", 80)
     config = RunConfig(checkpoint=CheckpointConfig(dir=str(tmp_path), every="4", keep=100))
     whole = run_ranks(resume_from, num_workers=2, num_servers=2, config=config).results[0]
@@ -444,7 +450,7 @@ def test_a_job_goes_on_with_its_tables(tmp_path: Path, monkeypatch: pytest.Monke
         torch.testing.assert_close(later, whole, rtol=0, atol=0)
 
 
-def test_a_job_that_died_goes_on_with_the_tables_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_job_that_died_resumes_with_the_tables_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     memory = tmp_path / "memory"
     memory.mkdir()
     monkeypatch.setattr("hpcps.checkpoint.replicas._MEMORY", memory)
@@ -533,8 +539,8 @@ def test_copies_of_a_model_see_the_same_rows_and_files_have_them(tmp_path: Path)
     ht.run(worker)
 
 
-def test_waiting_for_rows_is_no_work(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else the quick workers would seem as slow as those that they wait for, and get as little."""
+def test_waiting_for_rows_is_not_compute_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else the fast workers would seem as slow as those that they wait for, and get as little."""
     wait, clock = ControlClient.wait, simulate_time(monkeypatch)
 
     def wait_long(self: ControlClient, what: str, *args: Any, **options: Any) -> None:
@@ -556,15 +562,15 @@ def test_waiting_for_rows_is_no_work(monkeypatch: pytest.MonkeyPatch) -> None:
                 optimizer.zero_grad()
 
     events = run_ranks(worker, num_workers=2).worker_events
-    quick, slow = ([fields for name, fields in each if name == "step"] for each in events)
-    assert all(0 < fields["num_rows"] <= 7 * BATCH / 2 for fields in quick + slow)
-    own, other = (statistics.median(fields["compute_s"] for fields in each) for each in (quick, slow))
+    fast, slow = ([fields for name, fields in each if name == "step"] for each in events)
+    assert all(0 < fields["num_rows"] <= 7 * BATCH / 2 for fields in fast + slow)
+    own, other = (statistics.median(fields["compute_s"] for fields in each) for each in (fast, slow))
     assert own < other / 2
-    assert all(fields["rows_wait_s"] >= 100.0 for fields in quick)
+    assert all(fields["rows_wait_s"] >= 100.0 for fields in fast)
 
 
 @pytest.mark.parametrize("habit", ["scales", "accumulates", "sets to zero"])
-def test_habits_of_scripts(habit: str) -> None:
+def test_common_script_patterns(habit: str) -> None:
     """A loss that overflows at first; two backward calls a step; gradients that are set to zero, not to None."""
 
     def worker(job: Job, table: nn.Module) -> list[torch.Tensor]:
@@ -591,7 +597,7 @@ def test_habits_of_scripts(habit: str) -> None:
     torch.testing.assert_close(run(ht.ServerEmbedding.from_pretrained), run(nn.Embedding.from_pretrained), **CLOSE)
 
 
-def test_the_rows_of_a_job_that_is_over_are_gone() -> None:
+def test_the_rows_of_a_finished_job_are_unavailable() -> None:
     with ht.init() as job:
         model = Net(ht.ServerEmbedding(NUM_ROWS, DIM, 3, sparse=True))
         ht.DistributedOptimizer(optimizer_of("SGD", model), model, job)
@@ -600,7 +606,7 @@ def test_the_rows_of_a_job_that_is_over_are_gone() -> None:
         model(IDS[:4], WEIGHTS[:4])
 
 
-def test_what_a_loader_expects_may_be_more_and_of_any_kind() -> None:
+def test_prefetched_ids_may_be_a_superset_and_of_any_type() -> None:
     """One table for two fields; ids that the script corrects; a table that some batches do without."""
 
     def worker(job: Job) -> None:
@@ -625,7 +631,7 @@ def test_what_a_loader_expects_may_be_more_and_of_any_kind() -> None:
     run_ranks(worker, num_workers=2, num_servers=2)
 
 
-def test_one_of_several_optimizers_forgets_its_own_rows() -> None:
+def test_one_of_several_optimizers_clears_its_own_row_gradients() -> None:
     """As where the critic of a GAN must not learn from the generator's loss."""
 
     def steps(tables: list[nn.Module], optimizers: list[Any], batches: list[torch.Tensor]) -> None:
@@ -744,7 +750,7 @@ def test_rows_move_while_gradients_are_accumulated() -> None:
     check_moves(worker)
 
 
-def test_what_servers_do_not_know_is_refused() -> None:
+def test_options_that_servers_do_not_support_are_refused() -> None:
     with pytest.raises(ConfigError, match=r"^cannot create a table with max_norm=1.0: it is unsupported; remove it"):
         ht.ServerEmbeddingBag(9, 2, max_norm=1.0)
     ht.ServerEmbedding(9, 2, max_norm=None, scale_grad_by_freq=False)

@@ -28,7 +28,7 @@ def zipf(exponent: float, num_batches: int) -> list[np.ndarray]:
 
 
 @pytest.mark.parametrize("exponent", [1.05, 1.2])
-def test_it_finds_nearly_as_many_as_the_best_fixed_choice(exponent: float) -> None:
+def test_the_cache_hits_nearly_as_often_as_the_best_fixed_choice(exponent: float) -> None:
     """Which would be the most frequent ids, that nobody knows before."""
     capacity = NUM_ROWS // 100
     best = np.arange(capacity) * 7919 % NUM_ROWS
@@ -43,7 +43,7 @@ def test_it_finds_nearly_as_many_as_the_best_fixed_choice(exponent: float) -> No
     assert own >= 0.95 * others
 
 
-def test_a_row_is_used_as_long_as_it_may_be() -> None:
+def test_a_cached_row_is_used_up_to_the_staleness_bound() -> None:
     hot, ids = HotRows(9, 4, 1), np.array([3, 5], np.int64)
     hot.keep(ids, np.ones((2, 1), np.float32), 7)
     assert hot.find(ids, 7)[0].tolist() == [True, True]
@@ -83,7 +83,7 @@ def test_rows_cross_a_network_less_often(monkeypatch: pytest.MonkeyPatch, mode: 
     assert (asked[-1] < asked[0]) == (frozen or mode == "async")
 
 
-def test_what_was_kept_before_a_job_goes_on_is_forgotten(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_the_cache_is_cleared_on_resume(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Its tables have the rows of the job before, which began at random."""
 
     def worker(job: Job) -> torch.Tensor:

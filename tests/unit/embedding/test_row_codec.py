@@ -21,7 +21,7 @@ ERRORS = {Codec.NONE: 0.0, Codec.FP16: 2**-11, Codec.BF16: 2**-8, Codec.INT8: 0.
 
 @pytest.mark.parametrize("codec", ERRORS)
 @pytest.mark.parametrize(("num_rows", "dim"), [(0, 4), (1, 1), (3, 5), (40, 16), (7, 33)])
-def test_rows_come_back_to_the_digits_of_the_codec(codec: Codec, num_rows: int, dim: int) -> None:
+def test_rows_round_trip_to_the_precision_of_the_codec(codec: Codec, num_rows: int, dim: int) -> None:
     rows = np.random.default_rng(0).normal(size=(num_rows, dim)).astype(np.float32)
     rows *= np.float32(10.0) ** np.arange(num_rows, dtype=np.float32)[:, None].clip(0, 6) / 1000
     payload = encode_rows(codec, rows.reshape(-1), dim)
@@ -32,7 +32,7 @@ def test_rows_come_back_to_the_digits_of_the_codec(codec: Codec, num_rows: int, 
     assert (np.abs(got - rows) <= ERRORS[codec] * scale + 1e-7).all()
 
 
-def test_zeros_stay_zeros_and_what_is_not_finite_stays_so() -> None:
+def test_zeros_and_non_finite_values_are_preserved() -> None:
     rows = np.array([0, 0, np.inf, 1, np.nan, 2, 3, -6], np.float32)
     got = decode_rows(Codec.INT8, encode_rows(Codec.INT8, rows, 2), 4, 2).reshape(4, 2)
     assert got[0].tolist() == [0, 0]

@@ -48,11 +48,11 @@ def test_a_slow_server_gets_fewer_rows() -> None:
         ([RowLoadSample(step_s=0.1, busy_s=(0.0, 0.0), num_rows=(0.0, 0.0), num_stored=0)] * 3, "too few load samples"),
     ],
 )
-def test_else_rows_stay_where_they_are(samples: list[RowLoadSample], why: str) -> None:
+def test_rows_stay_when_a_move_does_not_pay(samples: list[RowLoadSample], why: str) -> None:
     found, reason = PartitionRows(RoutingConfig()).decide(EVEN, samples)
     assert found is None
     assert why in reason
 
 
-def test_rows_stay_where_nothing_may_move() -> None:
+def test_rows_stay_when_migration_is_off() -> None:
     assert PartitionRows(RoutingConfig(move=False)).decide(EVEN, [sample(0.03, 0.01)] * 3)[0] is None

@@ -52,7 +52,7 @@ def test_groups_and_generations_do_not_wait_for_each_other() -> None:
     assert list(protocol.on_gradients(part(1, generation=1, num_members=1), 4, "c")) == [["c"]]
 
 
-def test_who_asks_sees_its_own_steps() -> None:
+def test_a_lookup_sees_its_workers_own_steps() -> None:
     protocol = RowProtocol()
     for name, wanted in {
         "first": request(0),
@@ -65,7 +65,7 @@ def test_who_asks_sees_its_own_steps() -> None:
     assert protocol.take_ready() == []
     assert protocol.waiting() == ["later", "other group", "early"]
     list(protocol.on_gradients(part(1, num_members=1), 4, "a"))
-    assert protocol.take_ready() == ["later", "early"], "else its rows take the link first, and some come twice"
+    assert protocol.take_ready() == ["later", "early"], "else its rows take the link first, and some arrive twice"
 
 
 @pytest.mark.parametrize(
@@ -79,14 +79,14 @@ def test_who_asks_sees_its_own_steps() -> None:
     ],
     ids=lambda header: type(header).__name__,
 )
-def test_what_is_said_comes_as_it_was(
+def test_messages_round_trip(
     header: RowRequest | RowGradients | RowValues | RowResponse | Repartition,
 ) -> None:
     assert unpack_rows(pack_rows(header)) == header
 
 
 @pytest.mark.parametrize("head", [b"", b"\xff", bytes([BulkKind.SHARD]), bytes([BulkKind.ROWS]) + b"\xc1"])
-def test_anything_else_is_refused(head: bytes) -> None:
+def test_malformed_messages_are_refused(head: bytes) -> None:
     with pytest.raises(ProtocolError, match="^cannot decode an embedding message: "):
         unpack_rows(head)
 

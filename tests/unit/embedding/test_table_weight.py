@@ -28,10 +28,10 @@ BATCHES = torch.randint(NUM_ROWS, (6, 12), generator=torch.Generator().manual_se
 
 @pytest.fixture
 def warnings(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    told: list[str] = []
+    reported: list[str] = []
     for module in (tables, table_weight):
-        monkeypatch.setattr(module.logger, "warning", lambda text, *values: told.append(text % values))
-    return told
+        monkeypatch.setattr(module.logger, "warning", lambda text, *values: reported.append(text % values))
+    return reported
 
 
 def model_of(table: nn.Module) -> nn.ModuleDict:
@@ -58,9 +58,7 @@ GIVES: dict[str, Callable[[Any], object]] = {
 
 
 @pytest.mark.parametrize("way", GIVES)
-def test_a_script_gives_rows_saves_them_and_goes_back(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, way: str
-) -> None:
+def test_a_script_sets_saves_and_restores_rows(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, way: str) -> None:
     for module in (tables, table_weight):
         monkeypatch.setattr(module, "CHUNK_ROWS", 16)
 
@@ -119,7 +117,7 @@ def test_one_worker_cannot_load_rows_alone() -> None:
         (lambda model: setattr(model.out, "weight", model.table.weight), "cannot share the weight"),
     ],
 )
-def test_what_would_be_in_vain_is_refused(habit: Callable[[Any], object], message: str) -> None:
+def test_changes_that_would_have_no_effect_are_refused(habit: Callable[[Any], object], message: str) -> None:
     model = nn.ModuleDict({"table": ht.ServerEmbedding(NUM_ROWS, DIM), "out": nn.Linear(DIM, NUM_ROWS)})
     with ht.init() as job, pytest.raises(ConfigError, match=message):
         habit(model)
@@ -141,7 +139,7 @@ def test_a_penalty_on_the_weight_is_refused() -> None:
         (model.table(BATCHES).mean() + model.table.weight.square().sum()).backward()
 
 
-def test_a_state_that_lacks_something_says_so_once(warnings: list[str]) -> None:
+def test_an_incomplete_state_warns_once(warnings: list[str]) -> None:
     def worker(job: Job) -> nn.Module:
         model = nn.ModuleList(ht.ServerEmbedding(size, DIM) for size in (NUM_ROWS, NUM_ROWS + 1, None))
         model.load_state_dict(model.state_dict())
@@ -175,11 +173,11 @@ def test_a_checkpoint_has_the_rows_of_a_kept_copy_from_the_servers(tmp_path: Pat
     def worker(job: Job) -> tuple[bool, torch.Tensor]:
         model = model_of(ht.ServerEmbedding(NUM_ROWS, DIM, seed=1))
         optimizer = optimizer_of(model, job)
-        goes_on = job.checkpoint(average=copy.deepcopy(model))
+        is_resumed = job.checkpoint(average=copy.deepcopy(model))
         warnings.clear()
         for _ in job.epochs(1):
             train(model, optimizer, job)
-        return goes_on, model.state_dict()["table.weight"]
+        return is_resumed, model.state_dict()["table.weight"]
 
     config = RunConfig(checkpoint=CheckpointConfig(dir=str(tmp_path)))
     first, second = (run_ranks(worker, num_workers=2, config=config).results[0] for _ in range(2))
@@ -224,7 +222,7 @@ def test_a_second_job_needs_the_state_of_the_first() -> None:
     torch.testing.assert_close(ht.run(lambda job: script(job, ours)), expected)
 
 
-def test_what_comes_too_late_is_refused() -> None:
+def test_changes_that_are_too_late_are_refused() -> None:
     ours, plain = (model_of(kind(NUM_ROWS, DIM)) for kind in (ht.ServerEmbedding, nn.Embedding))
     train(plain, optimizer := optimizer_of(plain, None), None)
     with ht.init() as job:
@@ -346,7 +344,7 @@ def test_an_init_that_skips_empty_tensors_is_refused_too(init: Callable[[Any], o
         (nn.init.normal_, "nn.init does not change the rows"),
     ],
 )
-def test_what_scripts_do_to_all_parameters_warns_once(
+def test_operations_on_all_parameters_warn_once(
     warnings: list[str], habit: Callable[[Any], object], message: str
 ) -> None:
     with ht.init() as job:
@@ -355,7 +353,7 @@ def test_what_scripts_do_to_all_parameters_warns_once(
     assert [message in each for each in warnings] == [True]
 
 
-def test_what_needs_no_rows_works_silently(warnings: list[str]) -> None:
+def test_operations_that_need_no_rows_work_silently(warnings: list[str]) -> None:
     with ht.init() as job:
         table = joined(job)
         weight = table.weight

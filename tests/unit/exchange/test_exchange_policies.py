@@ -42,17 +42,17 @@ def test_a_slow_link_sums_nothing_and_carries_its_own_gradient_once() -> None:
     assert (found.fractions[3], found.seconds) == (0, pytest.approx(1))
 
 
-def test_a_quick_server_sums_all() -> None:
+def test_a_fast_server_sums_all() -> None:
     assert place_chunks(links(1, 1, 1, 1, 8), plain(4)).fractions == pytest.approx((0, 0, 0, 0, 1))
 
 
-def test_a_slow_processor_sums_less() -> None:
+def test_a_slow_cpu_sums_less() -> None:
     slow = place_chunks([*links(1, 1, 1, 1), HostRates(link_bytes_per_s=1, sum_bytes_per_s=0.25)], plain(4))
     assert slow.fractions[4] == pytest.approx(0.25 * place_chunks(links(*[1] * 5), plain(4)).fractions[4], rel=0.1)
 
 
 @given(st.lists(st.floats(0.1, 100), min_size=3, max_size=8), st.integers(2, 3), st.data())
-def test_no_other_placement_is_quicker(rates: list[float], n: int, data: st.DataObject) -> None:
+def test_no_other_placement_is_faster(rates: list[float], n: int, data: st.DataObject) -> None:
     other = data.draw(st.lists(st.floats(0.01, 1), min_size=len(rates), max_size=len(rates)))
     loads = [(1 + (n - 2) * f if host < n else n * f) for host, f in enumerate(each / sum(other) for each in other)]
     found = place_chunks(links(*rates), plain(n))
@@ -77,7 +77,7 @@ def test_chunks_cover_a_segment_once(numel: int, most: int) -> None:
     assert all(begin % ALIGN_ELEMS == 0 and 0 < end - begin <= max(most, ALIGN_ELEMS) for begin, end in ranges)
 
 
-def test_every_prefix_is_dealt_by_the_fractions() -> None:
+def test_every_prefix_is_divided_by_the_fractions() -> None:
     assert assign_chunks([1] * 8, [0.5, 0.25, 0.0, 0.25]) == [0, 1, 3, 0, 0, 1, 3, 0]
 
 
@@ -121,9 +121,9 @@ def test_auto_compresses_only_the_push_of_the_slow_link() -> None:
     assert choose(2000, 2000, 2000, 80, 2000) == LinkCodecs(push=("none", "none", "none", "int8"), response="int8")
 
 
-def asks(watch: RemeasureLinks, transfer_s: float, wait_s: float, *, now_s: float) -> bool:
+def asks(monitor: RemeasureLinks, transfer_s: float, wait_s: float, *, now_s: float) -> bool:
     times = RoundTimes(transfer_s=transfer_s, wait_s=wait_s, step_s=0.3 + wait_s)
-    return [watch.decide(times, now_s=now_s) for _ in range(KEPT_ROUNDS)][-1]
+    return [monitor.decide(times, now_s=now_s) for _ in range(KEPT_ROUNDS)][-1]
 
 
 @pytest.mark.parametrize(
@@ -138,18 +138,18 @@ def asks(watch: RemeasureLinks, transfer_s: float, wait_s: float, *, now_s: floa
     ],
 )
 def test_when_links_are_measured_again(transfer_s: float, wait_s: float, now_s: float, expected: bool) -> None:
-    watch = RemeasureLinks()
-    watch.note_measured(now_s=0.0, cost_s=1.0, changed=True)
-    assert not asks(watch, 0.3, 0.1, now_s=1.0)
-    assert asks(watch, transfer_s, wait_s, now_s=now_s) == expected
+    monitor = RemeasureLinks()
+    monitor.note_measured(now_s=0.0, cost_s=1.0, changed=True)
+    assert not asks(monitor, 0.3, 0.1, now_s=1.0)
+    assert asks(monitor, transfer_s, wait_s, now_s=now_s) == expected
 
 
 def test_measurements_that_find_nothing_become_rarer() -> None:
-    watch = RemeasureLinks()
-    watch.note_measured(now_s=0.0, cost_s=1.0, changed=False)
-    asks(watch, 0.3, 0.1, now_s=1.0)
-    assert [asks(watch, 0.6, 0.4, now_s=now_s) for now_s in (15.0, 21.0)] == [False, True]
-    assert math.isclose(watch.median_times.wait_s, 0.4)
+    monitor = RemeasureLinks()
+    monitor.note_measured(now_s=0.0, cost_s=1.0, changed=False)
+    asks(monitor, 0.3, 0.1, now_s=1.0)
+    assert [asks(monitor, 0.6, 0.4, now_s=now_s) for now_s in (15.0, 21.0)] == [False, True]
+    assert math.isclose(monitor.median_times.wait_s, 0.4)
 
 
 INT8 = CompressionConfig(rules=("*=int8",))
@@ -201,7 +201,7 @@ def test_scaled_gradients_travel_as_bf16_in_place_of_fp16():
     [([0, 2, 4, 6], [4]), ([0, 1, 2, 3, 4], []), ([0, 2000, 4000, 6000], [])],
     ids=["every other step", "a loss scaler starts", "a loss scaler goes on"],
 )
-def test_sparse_codecs_give_way_only_to_regular_discards(discarded, changes_at):
+def test_sparse_codecs_are_replaced_only_after_regular_discards(discarded, changes_at):
     limits = CodecLimits()
     assert [number for number in discarded if limits.note_discard(number)] == changes_at
     for codec in ("topk:0.01", "onebit"):

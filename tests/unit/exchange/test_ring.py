@@ -14,7 +14,7 @@ HOSTS = st.dictionaries(st.integers(0, 40), st.sampled_from("abcd"), min_size=1,
 
 @settings(deadline=None, max_examples=300, derandomize=True)
 @given(hosts=HOSTS)
-def test_everybody_is_reached_once_and_each_foreign_host_entered_once(hosts: dict[int, str]) -> None:
+def test_every_member_is_reached_once_and_each_other_host_is_entered_once(hosts: dict[int, str]) -> None:
     members = sorted(hosts)
     ring = Ring(members, hosts)
     for root in members:

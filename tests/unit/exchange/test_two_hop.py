@@ -128,7 +128,7 @@ def test_no_bit_depends_on_placement_chunk_size_or_arrival(
 
 @pytest.mark.parametrize("hosts", ["apart", "two nodes", "one"])
 @pytest.mark.parametrize("codec", ["bf16", "int8", "onebit", "topk:0.05"])
-def test_what_was_applied_and_the_residuals_make_up_the_gradients(codec: str, hosts: str) -> None:
+def test_applied_updates_and_residuals_add_up_to_the_gradients(codec: str, hosts: str) -> None:
     results = run_ranks(exchange, num_workers=4, config=config_of(codec), hosts=HOSTS[hosts]).results
     applied = results[0][0].double().sum(0)
     assert all(torch.equal(seen, results[0][0]) for seen, _ in results)
@@ -145,7 +145,7 @@ def test_the_bytes_of_a_worker_are_those_of_the_plan(codec: str, frac: float) ->
         assert step["push_bytes"] == pytest.approx(frac * step["raw_bytes"], rel=0.01)
 
 
-def test_chunks_leave_while_backward_runs_in_the_order_that_it_has(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_chunks_are_sent_during_backward_in_its_order(monkeypatch: pytest.MonkeyPatch) -> None:
     def worker(job: Job) -> list[int]:
         layers = torch.nn.ModuleList(torch.nn.Linear(32, 32, bias=False) for _ in range(3))
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(layers.parameters(), lr=0.1), layers, job)

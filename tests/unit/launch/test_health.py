@@ -223,13 +223,13 @@ def test_servers_need_no_gpu(seen: list[tuple[str, ...]], num_servers: int, got:
     assert [each.got for each in find_faults(ranks, num_servers=num_servers)] == got
 
 
-def test_one_rank_by_itself_is_well() -> None:
+def test_a_single_rank_passes() -> None:
     alone = dataclasses.replace(healthy("gn1", 0), launcher="", rates={}, interface="", cores=range(4), cpus=range(4))
     assert find_faults([alone]) == ()
     assert report([alone], ()).startswith("OK: 1 rank on 1 host\n\ngn1 (rank 0)\n")
 
 
-def test_the_report_has_what_is_not_well_first_with_its_remedy() -> None:
+def test_the_report_lists_failures_first_with_their_fix() -> None:
     ranks = job({"gn3/0": {"clock_ahead_s": -12.0}})
     assert report(ranks, find_faults(ranks)).splitlines() == [
         "FAIL: 1 problem on gn3 (8 ranks on 4 hosts)",

@@ -94,7 +94,7 @@ def test_ranks_are_what_slurm_gives(slurm: Path, more: dict[str, str], flags: st
     assert started(slurm, "train.sbatch", {**PART, **more}) == f"{ONE} {flags} RANK {SAVED} train.py --epochs 3"
 
 
-def test_components_are_one_world(slurm: Path) -> None:
+def test_components_form_one_world(slurm: Path) -> None:
     rank = f"RANK {SAVED} train.py --epochs 3"
     unbound = "--cpu-bind=none"  # srun forgets it between components
     words = f"--het-group=0 {unbound} --ntasks=1 {rank} : --het-group=1 {unbound} --ntasks=4 --cpus-per-task=8 {rank}"
@@ -113,7 +113,7 @@ def test_components_are_one_world(slurm: Path) -> None:
     ],
     ids=["saved", "cancelled", "not asked", "failed", "lost", "out of memory"],
 )
-def test_a_job_that_was_saved_comes_back(
+def test_a_job_that_was_saved_is_requeued(
     slurm: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -148,7 +148,7 @@ def test_replicas_in_a_private_shm_get_a_warning(
     assert ("a requeue loses the in-memory checkpoints" in capsys.readouterr().err) is warns
 
 
-def test_a_job_that_gets_nowhere_stays_away(
+def test_a_job_without_progress_is_not_requeued(
     slurm: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (slurm / "srun.code").write_text("137")
@@ -197,7 +197,7 @@ def test_every_component_gets_the_time_that_is_left(slurm: Path, monkeypatch: py
     assert limits[0] == ["1h", "1h"] and limits[1][0] == limits[1][1] != "1h"
 
 
-def test_what_the_user_says_counts_more(slurm: Path) -> None:
+def test_user_settings_take_precedence(slurm: Path) -> None:
     (slurm / "run.toml").write_text('heterogeneous = false\n[checkpoint]\ndir = "runs"\n')
     line = started(slurm, "train.sbatch", {**PART, "HPCPS_CONFIG": "run.toml"})
     assert "log.dir=hpcps-run-77 " in line and "checkpoint" not in line and "heterogeneous" not in line
@@ -237,7 +237,7 @@ def test_sbatch_writes_such_a_script(slurm: Path, line: str, directives: list[st
         ("-n 3 trian.py", "cannot run 'trian.py': no such file"),
     ],
 )
-def test_what_cannot_be_submitted(slurm: Path, capsys: pytest.CaptureFixture[str], line: str, text: str) -> None:
+def test_invalid_submissions_are_refused(slurm: Path, capsys: pytest.CaptureFixture[str], line: str, text: str) -> None:
     assert main(["sbatch", *line.split()]) == 2
     assert capsys.readouterr().err.startswith(f"hpcps sbatch: {text}")
     assert not (slurm / "sbatch.log").exists()
@@ -275,7 +275,9 @@ def test_the_flags_of_sbatch_are_passed_on(
     assert command.endswith(" launch --requeue --heterogeneous=on train.py -o x :")
 
 
-def test_an_unknown_flag_is_told_how_to_reach_sbatch(slurm: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_error_for_an_unknown_flag_says_how_to_pass_it_to_sbatch(
+    slurm: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["sbatch", "-n3", "--of-site=1", "train.py"]) == 2
     assert capsys.readouterr().err.endswith("write --slurm=--of-site=1\n")
 

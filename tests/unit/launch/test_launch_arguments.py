@@ -16,7 +16,7 @@ from hpcps.launch.arguments import decode, protect
 @pytest.mark.parametrize(
     "word", [":", "", '"a"', "--map-by", "--rank-by", "--bind-to=x", "--runtime-options", "-mca", "--prtemca"]
 )
-def test_what_a_launcher_reads_is_hidden_from_it(word: str) -> None:
+def test_arguments_that_a_launcher_would_read_are_encoded(word: str) -> None:
     words = ["--seed=1", "train.py", word, "é\n\udcff", word]
     (flag, text), (reason,) = protect(words, launcher_kind="openmpi5")
     assert re.fullmatch(r"[\w+/=]+", text) and repr(word) in reason

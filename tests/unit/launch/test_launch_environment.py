@@ -295,7 +295,7 @@ def test_cores_are_counted_once_for_all_their_threads(
     assert usable_cores(tmp_path) == expected
 
 
-def test_the_launcher_is_told_over_its_socket() -> None:
+def test_the_launcher_is_notified_over_its_socket() -> None:
     ours, launchers = os.pipe()
     notify_launcher({"PMI_FD": str(launchers)}, 7)
     os.close(launchers)

@@ -126,7 +126,7 @@ def test_mpirun_starts_what_srun_cannot() -> None:
         find(BESIDE5, kind="srun")
 
 
-def test_a_launcher_that_cannot_run_is_passed_over() -> None:
+def test_a_launcher_that_cannot_run_is_skipped() -> None:
     programs = {"mpirun": "/no/such/mpirun"}
     with pytest.raises(LaunchError, match=r"^cannot find a launcher: no mpirun"):
         find_launcher({}, programs.get, executable="/v/bin/python", installed=lambda _name: False)
@@ -211,7 +211,7 @@ def test_mpirun_of_an_allocation() -> None:
     }
 
 
-def test_srun_hands_on_the_exit_code_of_a_job_that_saves_itself() -> None:
+def test_srun_forwards_the_exit_code_of_a_job_that_saves_itself() -> None:
     command = build_command(PMIX, num_ranks=2, argv=["x"], as_root=True, num_cores=2, saves=True)
     assert "--kill-on-bad-exit=0" in command.argv
 

@@ -57,7 +57,7 @@ def test_a_step_of_one_component_is_refused() -> None:
     check_step(HET)
 
 
-def test_what_slurm_answers_is_told() -> None:
+def test_the_response_of_slurm_is_reported() -> None:
     assert requeue({}) == "this is not a Slurm job"
     responses = {
         "show": "JobId=7 JobState=RUNNING Reason=None",
@@ -71,7 +71,7 @@ def test_what_slurm_answers_is_told() -> None:
     ("text", "seconds"),
     [("1:30\n", 90.0), ("2:00:05\n", 7205.0), ("1-01:00:00\n", 90_000.0), ("UNLIMITED\n", 0.0), ("error\n", 0.0)],
 )
-def test_time_that_slurm_leaves(text: str, seconds: float) -> None:
+def test_remaining_time_of_a_job(text: str, seconds: float) -> None:
     assert seconds_left({"SLURM_JOB_ID": "7"}, run=lambda words: text) == seconds
     assert seconds_left({}, run=lambda words: text) == 0.0
 

@@ -10,8 +10,8 @@ import torch
 from hpcps.launch.threads import ThreadCount, binding_warning, choose_threads, given_threads
 from hpcps.torch.device.devices import use_threads
 
-# cores, processors of this rank, those of the others of the host, threads, reason
-SHARES = [
+# cores, CPUs of this rank, those of the others of the host, threads, reason
+THREAD_COUNTS = [
     (8, range(8), [], 8, "8 cores, not shared"),
     (8, range(8), [range(8)] * 3, 2, "8 cores, shared by 4 ranks"),
     (4, range(4), [range(4, 8)] * 3, 4, "4 cores, not shared"),  # bound by the launcher
@@ -21,15 +21,17 @@ SHARES = [
 ]
 
 
-@pytest.mark.parametrize(("num_cores", "cpus", "others", "number", "reason"), SHARES)
-def test_a_rank_gets_its_share(num_cores: int, cpus: range, others: list[range], number: int, reason: str) -> None:
-    share = choose_threads({}, num_cores=num_cores, cpus=cpus, others=others)
-    assert share == ThreadCount(number=number, reason=reason)
+@pytest.mark.parametrize(("num_cores", "cpus", "others", "number", "reason"), THREAD_COUNTS)
+def test_a_rank_gets_its_part_of_the_cores(
+    num_cores: int, cpus: range, others: list[range], number: int, reason: str
+) -> None:
+    chosen = choose_threads({}, num_cores=num_cores, cpus=cpus, others=others)
+    assert chosen == ThreadCount(number=number, reason=reason)
 
 
-def test_what_the_user_gave_is_used() -> None:
-    share = choose_threads({"OMP_NUM_THREADS": "3,2"}, num_cores=8, cpus=range(8), others=[range(8)])
-    assert share == ThreadCount(number=3, reason="OMP_NUM_THREADS=3,2")
+def test_the_users_thread_count_is_used() -> None:
+    chosen = choose_threads({"OMP_NUM_THREADS": "3,2"}, num_cores=8, cpus=range(8), others=[range(8)])
+    assert chosen == ThreadCount(number=3, reason="OMP_NUM_THREADS=3,2")
 
 
 @pytest.mark.parametrize(("text", "number"), [("", 0), ("0", 0), ("many", 0), (" 5 ", 5), ("4,1", 4), ("-2", 0)])
@@ -66,7 +68,7 @@ STEP = {"SLURM_STEP_ID": "0"}
         (STEP, [[0], [1]], 2, ""),
     ],
 )
-def test_few_cores_are_told(environ: dict[str, str], ranks: list[list[int]], num_cpus: int, text: str) -> None:
+def test_too_few_cores_get_a_warning(environ: dict[str, str], ranks: list[list[int]], num_cpus: int, text: str) -> None:
     found = binding_warning(environ, ranks=ranks, num_cpus=num_cpus)
     assert found.startswith(text) and bool(found) == bool(text)
 

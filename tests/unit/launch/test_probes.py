@@ -48,7 +48,7 @@ def test_gpus_and_their_driver(tmp_path: Path) -> None:
     assert num_gpus({"CUDA_VISIBLE_DEVICES": "0", "SLURM_GPUS_ON_NODE": "2"}, tmp_path) == 2, "of all its ranks"
 
 
-def test_processors_are_those_that_this_rank_is_bound_to() -> None:
+def test_cpus_are_those_that_this_rank_is_bound_to() -> None:
     before = os.sched_getaffinity(0)
     try:
         os.sched_setaffinity(0, {min(before)})
@@ -70,7 +70,7 @@ def test_slurm_counts_hardware_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     assert cpu_layout({})[2] == 32
 
 
-def test_a_container_that_lets_nobody_choose_processors(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_container_that_forbids_cpu_affinity(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise OSError(errno.EINVAL, "Invalid argument")
 
@@ -80,7 +80,7 @@ def test_a_container_that_lets_nobody_choose_processors(monkeypatch: pytest.Monk
 
 
 def test_a_folder_in_a_private_one(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Root may look everywhere, so the refusal is made up."""
+    """Root may read everything, so the refusal is mocked."""
     private, stat = tmp_path / "private", os.stat
     private.mkdir()
 
@@ -102,7 +102,7 @@ def test_folders_are_tried_where_they_would_be_made_and_nothing_is_left(tmp_path
     assert list(tmp_path.iterdir()) == []
 
 
-def test_what_is_wrong_with_a_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_folder_problems_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "file").touch()
     (folder,) = try_folders({"--log-dir": tmp_path / "file" / "a"}, {"--log-dir": str(tmp_path / "not there")})
     assert (folder.fault, folder.is_shared) == ("Not a directory", False)

@@ -9,7 +9,7 @@ from hpcps.core.config import PartitionConfig
 from hpcps.errors import PlanError
 from hpcps.policy.assign import AssignSamples
 
-# costs, fixed seconds, seconds a unit, caps, least share; the member of each sample
+# costs, fixed seconds, seconds a unit, caps, minimum size; the member of each sample
 TABLE = [
     ("one member takes all", (1, 2, 3), (0,), (1,), (), 1, (0, 0, 0)),
     ("longest first, ties to the lower index", (1, 3, 2, 3), (0, 0), (1, 1), (), 1, (1, 0, 0, 1)),
@@ -28,7 +28,7 @@ TABLE = [
 
 
 @pytest.mark.parametrize(("name", "costs", "fixed_s", "unit_s", "caps", "least", "members"), TABLE)
-def test_table(
+def test_assignment_table(
     name: str,
     costs: tuple[float, ...],
     fixed_s: tuple[float, ...],
@@ -68,7 +68,7 @@ def test_the_reason_says_how_even_the_end_is() -> None:
         ((1.0, 1.0, 1.0), (0, 0), (1, 1), (1, 1), "cannot assign 3 samples to 2 members: their caps hold 2"),
     ],
 )
-def test_what_does_not_fit_is_refused(
+def test_invalid_inputs_are_refused(
     costs: tuple[float, ...],
     fixed_s: tuple[float, ...],
     unit_s: tuple[float, ...],

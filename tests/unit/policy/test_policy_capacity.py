@@ -102,7 +102,7 @@ def test_impossible_fits_are_refused(fixed_s: float, per_sample_s: float) -> Non
         CapacityFit(fixed_s=fixed_s, per_sample_s=per_sample_s)
 
 
-def test_only_sizes_far_apart_change_the_shape_of_a_line_that_is_there() -> None:
+def test_only_sizes_far_apart_change_the_shape_of_an_existing_line() -> None:
     """Sizes of a running job differ because the pace did: 30 % apart is enough for a first line only."""
     prior = CapacityFit(fixed_s=0.01, per_sample_s=0.001)
     for sizes, shape in (([28, 40], (0.01153, 0.001153)), ([20, 40], (0.0, 0.0015))):
@@ -154,7 +154,7 @@ def test_a_bridge_between_two_sizes(
     assert f"sizes {known[0]} and {new[0]}" in fit.reason
 
 
-def test_a_share_of_one_sample_does_not_make_samples_dear() -> None:
+def test_a_batch_of_one_sample_does_not_inflate_the_cost_per_sample() -> None:
     """Steps of 2 ms whatever their size: the cost of one more is a small part of what it is at most."""
     steps = [TimedStep(work=work, seconds=0.002) for work in (1, 256) for _ in range(15)]
     fit = FitCapacity(CONFIG).decide(steps)

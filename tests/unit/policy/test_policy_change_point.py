@@ -19,7 +19,7 @@ def settled(*, noise: float = 0.1, num_steps: int = 32) -> LevelState:
 
 
 def run(ratios: list[float], memory: LevelState) -> tuple[list[ChangeDecision], LevelState]:
-    """The alarms among the steps, and what is remembered at last."""
+    """The alarms among the steps, and the final state."""
     alarms = []
     for ratio in ratios:
         decision = POLICY.decide(ratio, memory)
@@ -65,13 +65,13 @@ def test_alarms(noise: float, ratios: list[float], at: int, ratio: float, num_st
     assert found == at
 
 
-def test_only_large_changes_are_worth_telling() -> None:
+def test_only_large_changes_are_reported() -> None:
     for ratio, notable in ((1.1, False), (1.2, True), (0.9, False), (0.8, True)):
         [alarm], _ = run([ratio] * 3, settled(noise=0.0))
         assert alarm.notable is notable, ratio
 
 
-def test_the_level_follows_what_is_too_little_for_an_alarm() -> None:
+def test_the_level_follows_changes_too_small_for_an_alarm() -> None:
     alarms, memory = run([1.1] * 200, settled())
     assert alarms == []
     assert math.exp(memory.level) == pytest.approx(1.1, rel=0.01)

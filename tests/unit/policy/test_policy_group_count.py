@@ -94,7 +94,7 @@ def chosen(speeds: Sequence[int], cluster: ClusterFacts, *, size: int = 0, prese
         "long stalls in racks across speeds",
     ],
 )  # fmt: skip
-def test_the_groups_that_pay(speeds: Sequence[int], cluster: ClusterFacts, groups: Any) -> None:
+def test_the_cost_model_chooses_the_groups(speeds: Sequence[int], cluster: ClusterFacts, groups: Any) -> None:
     assert chosen(speeds, cluster) == groups
 
 
@@ -252,12 +252,12 @@ def test_a_response_is_waited_for_only_while_that_is_cheap(most_s: float, step_s
     assert math.isclose(wait_limit_s(0.5, most_s, step_s), limit_s)
 
 
-def test_a_patience_of_the_users_own_is_bounded_only_if_the_user_says_so() -> None:
+def test_an_explicit_pull_wait_fraction_is_bounded_only_on_request() -> None:
     settings = [{}, {"patience": 5.0}, {"patience": 5.0, "patience_s": 0.2}, {"patience": 0.5, "patience_s": 0.0}]
     assert [StalenessConfig(**each).wait_bound_s for each in settings] == [0.01, 0.0, 0.2, 0.0]
 
 
 @pytest.mark.parametrize(("comm", "name"), [({"mode": "rma"}, "comm.mode"), ({"reduce": "mpi"}, "comm.reduce")])
-def test_a_path_that_cannot_survive_a_death_is_refused(comm: dict[str, str], name: str) -> None:
+def test_a_path_that_is_not_fault_tolerant_is_refused(comm: dict[str, str], name: str) -> None:
     with pytest.raises(ConfigError, match=f"{name}: .*--fault-tolerant.*auto"):
         RunConfig(survive=True, comm=CommConfig(**comm))

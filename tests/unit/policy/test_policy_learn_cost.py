@@ -51,7 +51,7 @@ FOUND = [
 
 
 @pytest.mark.parametrize(("name", "weights", "fixed", "noise", "stalls", "within"), FOUND)
-def test_weights_are_found_again(
+def test_weights_are_recovered(
     name: str, weights: tuple[float, ...], fixed: float, noise: float, stalls: float, within: float
 ) -> None:
     made = rows(weights, fixed=fixed, noise=noise, stall_frac=stalls)
@@ -77,7 +77,7 @@ def test_the_order_of_steps_and_workers_does_not_matter() -> None:
     assert one.weights == pytest.approx(other.weights, rel=1e-9, abs=1e-12)
 
 
-def test_what_is_known_well_is_kept() -> None:
+def test_accurate_weights_are_kept() -> None:
     """The true weights stay, and so do near ones: others predict hardly better."""
     policy = LearnCost(CapacityConfig())
     first = policy.decide(rows((0.0, 1.0, 0.0), seed=1), current=UNIFORM)
@@ -104,7 +104,7 @@ def test_another_cost_replaces_the_one_in_use() -> None:
     assert got.weights[2] == pytest.approx(1.0, abs=0.06)
 
 
-def test_too_few_steps_say_nothing() -> None:
+def test_too_few_steps_give_no_weights() -> None:
     policy = LearnCost(CapacityConfig(warmup_steps=20))
     enough = rows((0.0, 1.0, 0.0), num_steps=20)
     assert policy.decide(enough, current=UNIFORM) is not None
@@ -113,14 +113,14 @@ def test_too_few_steps_say_nothing() -> None:
     assert policy.decide([], current=UNIFORM) is None
 
 
-def test_features_that_are_all_alike_tell_no_weights() -> None:
+def test_identical_features_give_no_weights() -> None:
     """Where all samples have one length, its weight cannot be told from the sample's own: no change, and no failure."""
     got = LearnCost(CapacityConfig()).decide(rows((0.5, 0.5, 0.0), same_length=True), current=UNIFORM)
     assert got is not None
     assert not got.changed
 
 
-def test_times_that_do_not_depend_on_samples_tell_nothing() -> None:
+def test_times_that_do_not_depend_on_samples_give_no_weights() -> None:
     made = [[CostRow(features=row.features, seconds=1.0) for row in each] for each in rows((0.0, 1.0, 0.0))]
     assert LearnCost(CapacityConfig()).decide(made, current=UNIFORM) is None
 

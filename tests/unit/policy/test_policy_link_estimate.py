@@ -44,7 +44,7 @@ def test_one_size_gives_a_rate_that_holds_the_latency() -> None:
     assert facts.trusted
 
 
-def test_the_latency_is_remembered_while_large_transfers_go_on() -> None:
+def test_the_latency_is_remembered_while_large_transfers_continue() -> None:
     facts = fed([SMALL, LARGE] * 4 + [LARGE] * 32).facts(LARGE)
     assert (facts.latency_s, facts.bytes_per_s) == (pytest.approx(LATENCY_S), pytest.approx(1 / PER_BYTE_S))
     small = fed([SMALL, LARGE] * 4 + [SMALL] * 32).facts(LARGE)
@@ -97,7 +97,7 @@ def test_outliers_do_not_move_the_line() -> None:
 
 
 @pytest.mark.parametrize("small_s", [seconds(LARGE) * 2, seconds(LARGE), 1e-9])
-def test_a_line_that_makes_no_sense_falls_back_to_the_large_transfers(small_s: float) -> None:
+def test_an_implausible_line_falls_back_to_the_large_transfers(small_s: float) -> None:
     estimate = LinkEstimate()
     for step in range(6):
         estimate.add(SMALL if step % 2 else LARGE, small_s if step % 2 else seconds(LARGE), step=step)
@@ -135,7 +135,7 @@ def test_another_size_is_no_change() -> None:
     assert facts.num_changes == 0
 
 
-def test_many_transfers_a_step_are_kept_up_to_a_bound() -> None:
+def test_many_transfers_per_step_are_kept_up_to_a_bound() -> None:
     estimate = LinkEstimate()
     for step in range(8):
         for _ in range(50):

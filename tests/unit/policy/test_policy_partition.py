@@ -25,7 +25,7 @@ def partition(
 
 
 # speeds, total, counts, finish
-SHARES = [
+PARTITIONS = [
     ((3, 2, 1, 1), 7, (3, 2, 1, 1), 1.0),
     ((3, 2, 1, 1), 256, (111, 73, 36, 36), 37.0),
     ((1, 1, 1), 8, (3, 3, 2), 3.0),
@@ -36,23 +36,23 @@ SHARES = [
 ]
 
 
-@pytest.mark.parametrize(("speeds", "total", "counts", "finish_s"), SHARES)
-def test_share_table(speeds: tuple[float, ...], total: int, counts: tuple[int, ...], finish_s: float) -> None:
-    shares = partition()(fits_of(*speeds), total)
-    assert sum(shares.counts) == total
-    assert shares.counts == counts
-    assert shares.finish_s == pytest.approx(finish_s)
-    assert "predicted step" in shares.reason
+@pytest.mark.parametrize(("speeds", "total", "counts", "finish_s"), PARTITIONS)
+def test_partition_table(speeds: tuple[float, ...], total: int, counts: tuple[int, ...], finish_s: float) -> None:
+    decision = partition()(fits_of(*speeds), total)
+    assert sum(decision.counts) == total
+    assert decision.counts == counts
+    assert decision.finish_s == pytest.approx(finish_s)
+    assert "predicted step" in decision.reason
 
 
 def test_fixed_cost_moves_samples_to_the_worker_without_it() -> None:
     fits = [CapacityFit(fixed_s=4.0, per_sample_s=1.0), CapacityFit(fixed_s=0.0, per_sample_s=1.0)]
-    shares = partition()(fits, 10)
-    assert shares.counts == (3, 7)
-    assert shares.finish_s == 7.0
+    decision = partition()(fits, 10)
+    assert decision.counts == (3, 7)
+    assert decision.finish_s == 7.0
 
 
-def test_a_minimum_of_zero_lets_a_slow_worker_rest() -> None:
+def test_a_minimum_of_zero_lets_a_slow_worker_idle() -> None:
     fits = [CapacityFit(fixed_s=100.0, per_sample_s=1.0), CapacityFit(fixed_s=0.0, per_sample_s=1.0)]
     assert partition(min_batch_size=0)(fits, 10).counts == (0, 10)
     assert partition(min_batch_size=1)(fits, 10).counts == (1, 9)
@@ -70,15 +70,15 @@ def test_caps_that_hold_too_little_are_refused_with_caps_and_need() -> None:
 
 
 def test_minimum_falls_where_the_batch_is_too_small() -> None:
-    shares = partition(min_batch_size=1)(fits_of(1, 3, 2, 1), 2)
-    assert shares.counts == (0, 1, 1, 0)
-    assert "minimum lowered from 1 to 0: 2 samples, 4 workers" in shares.reason
-    shares = partition(min_batch_size=4)(fits_of(100, 1, 1), 7)
-    assert shares.counts == (3, 2, 2)
-    assert "minimum lowered from 4 to 2" in shares.reason
+    decision = partition(min_batch_size=1)(fits_of(1, 3, 2, 1), 2)
+    assert decision.counts == (0, 1, 1, 0)
+    assert "minimum lowered from 1 to 0: 2 samples, 4 workers" in decision.reason
+    decision = partition(min_batch_size=4)(fits_of(100, 1, 1), 7)
+    assert decision.counts == (3, 2, 2)
+    assert "minimum lowered from 4 to 2" in decision.reason
 
 
-def test_small_gains_leave_the_shares_as_they_are() -> None:
+def test_small_gains_leave_the_partition_unchanged() -> None:
     fits = fits_of(3, 1)
     kept = partition()(fits, 200, current=(148, 52))
     assert kept.counts == (148, 52)
@@ -89,7 +89,7 @@ def test_small_gains_leave_the_shares_as_they_are() -> None:
     assert "gain 3.8% over the current sizes" in moved.reason
 
 
-# standard error of a sample's cost, shares in use, chosen, whether it takes more steps to be sure
+# standard error of a sample's cost, batch sizes in use, chosen, whether it takes more steps to be sure
 DOUBTS = [
     (0.0, (32, 32), (62, 2), False),
     (0.03, (32, 32), (32, 32), True),
@@ -98,16 +98,16 @@ DOUBTS = [
 
 
 @pytest.mark.parametrize(("error_s", "current", "counts", "is_open"), DOUBTS)
-def test_shares_leave_equal_for_a_sure_gain_alone(
+def test_an_equal_partition_changes_only_for_a_certain_gain(
     error_s: float, current: tuple[int, int], counts: tuple[int, int], is_open: bool
 ) -> None:
     """Steps that hardly depend on their size, seen at 32 samples: 62 and 2 would gain 6 % by the fits."""
     fits = [
         CapacityFit(fixed_s=fixed_s, per_sample_s=0.05, slope_error_s=error_s, known=32) for fixed_s in (20.0, 23.0)
     ]
-    shares = partition()(fits, 64, current=current)
-    assert (shares.counts, shares.is_undecided) == (counts, is_open)
-    assert ("equal batch sizes: the worst-case gain of other sizes" in shares.reason) is (counts == (32, 32))
+    decision = partition()(fits, 64, current=current)
+    assert (decision.counts, decision.is_undecided) == (counts, is_open)
+    assert ("equal batch sizes: the worst-case gain of other sizes" in decision.reason) is (counts == (32, 32))
 
 
 def test_an_uncertain_cost_per_sample_does_not_give_a_straggler_the_equal_batch() -> None:
@@ -119,25 +119,25 @@ def test_an_uncertain_cost_per_sample_does_not_give_a_straggler_the_equal_batch(
     assert partition()(fits, 32, current=(30, 2)).counts[1] <= 6
 
 
-def test_shares_end_equal_where_others_gain_next_to_nothing() -> None:
+def test_the_partition_becomes_equal_if_others_gain_almost_nothing() -> None:
     less = [CapacityFit(fixed_s=20.0, per_sample_s=0.05), CapacityFit(fixed_s=20.5, per_sample_s=0.05)]
     assert partition()(less, 64, current=(62, 2)).counts == (32, 32)
 
 
-def test_large_gains_change_the_shares() -> None:
-    shares = partition()(fits_of(3, 1), 40, current=(20, 20))
-    assert shares.counts == (30, 10)
-    assert "gain 50.0%" in shares.reason
+def test_large_gains_change_the_partition() -> None:
+    decision = partition()(fits_of(3, 1), 40, current=(20, 20))
+    assert decision.counts == (30, 10)
+    assert "gain 50.0%" in decision.reason
 
 
-def test_present_shares_outside_the_bounds_are_not_kept() -> None:
-    shares = partition(max_batch_size=149)(fits_of(3, 1), 200, current=(151, 49))
-    assert shares.counts == (149, 51)
-    assert "are out of bounds" in shares.reason
+def test_a_current_partition_outside_the_bounds_is_not_kept() -> None:
+    decision = partition(max_batch_size=149)(fits_of(3, 1), 200, current=(151, 49))
+    assert decision.counts == (149, 51)
+    assert "are out of bounds" in decision.reason
 
 
 @pytest.mark.parametrize("current", [(100,), (100, 99), (201, -1)])
-def test_present_shares_of_another_batch_are_refused(current: tuple[int, ...]) -> None:
+def test_a_current_partition_of_another_batch_is_refused(current: tuple[int, ...]) -> None:
     with pytest.raises(PlanError, match=r"cannot compare with the current batch sizes: .* need 2 sizes of 0 or more"):
         partition()(fits_of(1, 1), 200, current=current)
 
@@ -156,24 +156,24 @@ def test_a_dead_band_of_everything_is_refused() -> None:
 
 def test_ten_thousand_workers_and_a_million_samples() -> None:
     fits = fits_of(*(1 + worker % 4 for worker in range(10_000)))
-    shares = partition()(fits, 1_000_000)
-    assert sum(shares.counts) == 1_000_000
-    assert shares.counts[:4] == (40, 80, 120, 160)
-    assert shares.finish_s == pytest.approx(40.0)
+    decision = partition()(fits, 1_000_000)
+    assert sum(decision.counts) == 1_000_000
+    assert decision.counts[:4] == (40, 80, 120, 160)
+    assert decision.finish_s == pytest.approx(40.0)
 
 
-def test_a_device_whose_time_does_not_grow_stays_even_with_its_like() -> None:
+def test_devices_with_constant_step_time_stay_even() -> None:
     flat = CapacityFit(fixed_s=1.0, per_sample_s=1e-30)
     assert partition()([flat, flat, flat], 3000).counts == (1000, 1000, 1000)
 
 
-def test_equal_shares_table() -> None:
+def test_equal_partition_table() -> None:
     assert equal_batch_sizes(10, 4) == (3, 3, 2, 2)
     assert equal_batch_sizes(2, 3) == (1, 1, 0)
     assert equal_batch_sizes(0, 2) == (0, 0)
 
 
-# total, workers, shares of steps 0, 1, 2, 3
+# total, workers, batch sizes of steps 0, 1, 2, 3
 WARMUP = [
     (128, 4, [(40, 24, 40, 24), (24, 40, 24, 40), (40, 24, 40, 24), (24, 40, 24, 40)]),
     (96, 3, [(40, 24, 32), (32, 40, 24), (24, 32, 40), (40, 24, 32)]),
@@ -221,9 +221,9 @@ def test_caps_of_each_worker(
 
 def test_a_cap_below_the_minimum_wins() -> None:
     assert partition(min_batch_size=4)(fits_of(1, 1, 1), 12, caps=(2, 0, 0)).counts == (2, 5, 5)
-    shares = partition(min_batch_size=4)(fits_of(1, 1, 1), 8, caps=(2, 0, 0))
-    assert shares.counts == (2, 3, 3)
-    assert "minimum lowered from 4 to 2: 8 samples, 3 workers" in shares.reason
+    decision = partition(min_batch_size=4)(fits_of(1, 1, 1), 8, caps=(2, 0, 0))
+    assert decision.counts == (2, 3, 3)
+    assert "minimum lowered from 4 to 2: 8 samples, 3 workers" in decision.reason
 
 
 def test_caps_of_each_that_hold_too_little_are_refused_with_caps_and_need() -> None:
@@ -239,21 +239,21 @@ def test_caps_of_each_that_hold_too_little_are_refused_with_caps_and_need() -> N
         partition()(fits_of(1, 1, 1), 13, caps=(4, 0))
 
 
-def test_present_shares_above_a_cap_are_not_kept() -> None:
-    shares = partition()(fits_of(1, 1), 20, current=(10, 10), caps=(9, 0))
-    assert shares.counts == (9, 11)
-    assert "are out of bounds" in shares.reason
+def test_a_current_partition_above_a_cap_is_not_kept() -> None:
+    decision = partition()(fits_of(1, 1), 20, current=(10, 10), caps=(9, 0))
+    assert decision.counts == (9, 11)
+    assert "are out of bounds" in decision.reason
 
 
-def test_shares_tell_the_best_and_the_equal_time() -> None:
-    shares = partition(dead_band_frac=0.5)(fits_of(3, 1), 40, current=(20, 20), caps=(28, 0))
-    assert (shares.finish_s, shares.best_s, shares.equal_s) == (20.0, 12.0, 20.0)
-    assert shares.speedup == pytest.approx(20 / 12)
+def test_a_partition_reports_the_best_and_the_equal_time() -> None:
+    decision = partition(dead_band_frac=0.5)(fits_of(3, 1), 40, current=(20, 20), caps=(28, 0))
+    assert (decision.finish_s, decision.best_s, decision.equal_s) == (20.0, 12.0, 20.0)
+    assert decision.speedup == pytest.approx(20 / 12)
     assert partition()(fits_of(3, 1), 0).speedup == 1.0
     assert partition()(fits_of(3, 1), 40, caps=(28, 0)).speedup == pytest.approx(20 / 12)
 
 
-# total, caps of each, shares of steps 0 and 1
+# total, caps of each, batch sizes of steps 0 and 1
 WARMUP_CAPS = [
     ((16, 4), (2, 0, 0, 0), [(2, 5, 6, 3), (1, 6, 4, 5)]),
     ((16, 4), (4, 0, 0, 0), [(4, 4, 5, 3), (3, 5, 3, 5)]),

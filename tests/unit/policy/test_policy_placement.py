@@ -53,7 +53,7 @@ def test_placement_table(
 
 
 @pytest.mark.parametrize(("server_num", "worker_num"), [(1, 0), (1, 1), (2, 6)])
-def test_a_world_of_one_is_both(server_num: int, worker_num: int) -> None:
+def test_a_world_of_one_is_server_and_worker(server_num: int, worker_num: int) -> None:
     decision = PlaceRoles(server_num, worker_num).decide(cluster_of({"a": (0, 8)}, "a"))
     assert decision.roles.is_single_process
     assert decision.roles.servers == (0,)
@@ -78,7 +78,7 @@ def test_endpoint_table(endpoints: tuple[str, ...], server_num: int, servers: tu
     assert PlaceRoles(server_num, 0, server_endpoints=endpoints).decide(cluster).roles.servers == servers
 
 
-def test_addresses_are_compared_whole() -> None:
+def test_addresses_are_compared_in_full() -> None:
     cluster = cluster_of({"10.0.0.1": (0, 8), "10.0.0.2": (0, 8)}, "10.0.0.1 10.0.0.2")
     assert PlaceRoles(1, 0, server_endpoints=("10.0.0.2:99",)).decide(cluster).roles.servers == (1,)
     with pytest.raises(LaunchError, match=r"cannot find the host of server endpoint '10.0.0.3'"):
@@ -128,7 +128,7 @@ def test_bad_settings_are_refused() -> None:
         ([], ""),
     ],
 )
-def test_workers_of_a_host_share_out_the_devices_that_they_see(seen: list[str], taken: str) -> None:
+def test_workers_of_a_host_divide_their_visible_devices(seen: list[str], taken: str) -> None:
     assert spread_devices(seen) == list(taken)
 
 

@@ -17,13 +17,13 @@ from hpcps.policy.server_rate import EstimateRate, LoadSample, RateAtHigherLoad
 NS = 1e-9
 
 
-# looks in ns a byte, the newest last; estimate; looks it rests on; standard error; the newest two
-LOOKS = [
+# load samples in ns per byte, the newest last; estimate; load samples it rests on; standard error; the newest two
+LOAD_SAMPLES = [
     ([2.0], 2.0, 1, 0.1, 0.0, math.inf),
     ([2.0, 2.0], 2.0, 2, 0.0667, 2.0, 2.0),
     ([2.0] * 16, 2.0, 16, 0.00625, 2.0, 2.0),
     ([2.0] * 64, 2.0, 16, 0.00625, 2.0, 2.0),
-    ([1.0] * 8 + [4.0], 4.0, 1, 0.0866, 1.0, 4.0),  # one look may be a freeze
+    ([1.0] * 8 + [4.0], 4.0, 1, 0.0866, 1.0, 4.0),  # one load sample may be a freeze
     ([1.0] * 8 + [2.5, 4.0], 4.0, 1, 0.097, 2.5, 4.0),  # slowed in the middle of an interval
     ([1.0] * 8 + [2.5, 4.0, 4.0, 4.0], 4.0, 2, 0.0645, 4.0, 4.0),
     ([1.0] * 8 + [30.0, 1.0], 1.0, 1, 0.097, 1.0, 30.0),
@@ -32,53 +32,56 @@ LOOKS = [
 ]
 
 
-@pytest.mark.parametrize(("looks", "byte_s", "num_looks", "error", "low_s", "high_s"), LOOKS)
+@pytest.mark.parametrize(("load_samples", "byte_s", "num_load_samples", "error", "low_s", "high_s"), LOAD_SAMPLES)
 def test_estimates(
-    looks: list[float], byte_s: float, num_looks: int, error: float, low_s: float, high_s: float
+    load_samples: list[float], byte_s: float, num_load_samples: int, error: float, low_s: float, high_s: float
 ) -> None:
-    rate = EstimateRate().decide([look * NS for look in looks])
+    rate = EstimateRate().decide([load_sample * NS for load_sample in load_samples])
     assert rate.byte_s == pytest.approx(byte_s * NS, rel=1e-3)
     assert (rate.num_samples, rate.low_s, rate.high_s) == (
-        num_looks,
+        num_load_samples,
         pytest.approx(low_s * NS),
         pytest.approx(high_s * NS),
     )
     assert rate.error_frac == pytest.approx(error, rel=0.02)
-    assert rate.reason.startswith(f"{num_looks} of {len(looks)} load samples, noise ")
+    assert rate.reason.startswith(f"{num_load_samples} of {len(load_samples)} load samples, noise ")
 
 
-# load and ns a byte of each look, the newest last; ns a byte with more, 0: unknown
+# load and ns a byte of each load sample, the newest last; ns a byte under higher load, 0: unknown
 WITH_MORE = [
     ([], 0.0),
     ([(32, 1.0)], 0.0),
     ([(32, 1.0), (32, 4.0), (32, 4.0)], 0.0),  # no larger load was seen
     ([(32, 4.0), (32, 4.0), (13, 1.0)], 4.0),
-    ([(32, 10.0), (13, 1.0), (13, 1.0), (13, 1.0)], 0.0),  # one look may be of a freeze
-    ([(32, 1.0), (32, 4.0), (32, 4.0), (32, 4.4), (20, 3.0), (13, 1.0), (13, 1.0)], 4.0),  # the last three with more
-    ([(32, 4.0), (32, 4.0), (13, 4.0), (13, 1.0)], 4.0),  # one look may be of both loads
+    ([(32, 10.0), (13, 1.0), (13, 1.0), (13, 1.0)], 0.0),  # one load sample may be of a freeze
+    (
+        [(32, 1.0), (32, 4.0), (32, 4.0), (32, 4.4), (20, 3.0), (13, 1.0), (13, 1.0)],
+        4.0,
+    ),  # the last three under higher load
+    ([(32, 4.0), (32, 4.0), (13, 4.0), (13, 1.0)], 4.0),  # one load sample may be of both loads
     ([(32, 4.0), (32, 4.0), (13, 4.0), (13, 3.9), (13, 1.0)], 0.0),  # it was as slow at this load too
-    ([(32, 1.0), (32, 1.0), (13, 1.0), (13, 1.0)], 0.0),  # as quick with more
+    ([(32, 1.0), (32, 1.0), (13, 1.0), (13, 1.0)], 0.0),  # as fast under higher load
     ([(14, 4.0), (14, 4.0), (13, 1.0)], 0.0),  # hardly more
     ([(32, 4.0)] * 2 + [(13, 1.0)] * 16, 4.0),
     ([(32, 4.0)] * 2 + [(13, 1.0)] * 17, 0.0),  # long ago
-    ([(32, 4.0)] * 2 + [(13, 1.0)] * 17 + [(32, 4.0)] + [(13, 1.0)] * 32, 4.0),  # it came back
+    ([(32, 4.0)] * 2 + [(13, 1.0)] * 17 + [(32, 4.0)] + [(13, 1.0)] * 32, 4.0),  # it recovered
     ([(32, 4.0)] * 2 + [(13, 1.0)] * 17 + [(32, 4.0)] + [(13, 1.0)] * 33, 0.0),
 ]
 
 
-@pytest.mark.parametrize(("looks", "byte_s"), WITH_MORE)
-def test_rates_with_more(looks: list[tuple[float, float]], byte_s: float) -> None:
-    seen = [LoadSample(byte_s=ns * NS, load=load) for load, ns in looks]
+@pytest.mark.parametrize(("load_samples", "byte_s"), WITH_MORE)
+def test_rates_under_higher_load(load_samples: list[tuple[float, float]], byte_s: float) -> None:
+    seen = [LoadSample(byte_s=ns * NS, load=load) for load, ns in load_samples]
     assert RateAtHigherLoad().decide(seen) == pytest.approx(byte_s * NS)
 
 
-def test_a_server_that_was_slower_with_more_gets_what_it_can_take_then() -> None:
-    quick, limited = server(), server()
+def test_a_server_that_was_slower_under_load_is_assigned_by_that_rate() -> None:
+    fast, limited = server(), server()
     limited = replace(limited, more_byte_s=4 * NS)
-    assert len(decide([quick, server()], shards(60, 4)).moves) == 28
-    moves = decide([quick, limited], shards(60, 4)).moves
+    assert len(decide([fast, server()], shards(60, 4)).moves) == 28
+    moves = decide([fast, limited], shards(60, 4)).moves
     assert len(moves) == 8, "then 52 at 1 and 12 at 4"
-    assert decide([quick, limited], shards(51, 13)).moves == ()
+    assert decide([fast, limited], shards(51, 13)).moves == ()
 
 
 @pytest.mark.parametrize("noise", [0.03, 0.1, 0.2])
@@ -88,7 +91,7 @@ def test_the_error_is_not_understated(noise: float) -> None:
     for _ in range(300):
         rate = EstimateRate().decide([math.exp(rng.gauss(0, noise)) for _ in range(rng.randint(2, 16))])
         outside += abs(math.log(rate.byte_s)) > SIGMAS * rate.error_frac
-    assert outside <= (1 if noise <= 0.1 else 9)  # more noise than is assumed before there are looks
+    assert outside <= (1 if noise <= 0.1 else 9)  # more noise than is assumed before there are load samples
 
 
 def server(
@@ -110,11 +113,13 @@ def server(
     )
 
 
-def shards(*held: int, size: int = MiB, pushes: float = 1.0, looks: int = 1 << 30) -> list[ShardLoad]:
+def shards(*held: int, size: int = MiB, pushes: float = 1.0, load_samples: int = 1 << 30) -> list[ShardLoad]:
     """So many equal shards on each server, keys in order."""
     servers = [index for index, count in enumerate(held) for _ in range(count)]
     return [
-        ShardLoad(key=key, num_bytes=size, pushes_per_step=pushes, server=at, pinned=False, samples_since_move=looks)
+        ShardLoad(
+            key=key, num_bytes=size, pushes_per_step=pushes, server=at, pinned=False, samples_since_move=load_samples
+        )
         for key, at in enumerate(servers)
     ]
 
@@ -171,7 +176,7 @@ def test_balances(rates: list[float], held: list[int], after: list[int], reason:
     assert decision.stuck == ()
 
 
-def test_the_reason_tells_gain_and_cost() -> None:
+def test_the_reason_gives_gain_and_cost() -> None:
     decision = decide([server(1), server(2)], shards(20, 20))
     assert decision.reason == (
         "server 1 takes 41.9 ms of a step of 100.0 ms; moving 7 shards would save 32% of that"
@@ -179,7 +184,7 @@ def test_the_reason_tells_gain_and_cost() -> None:
     )
 
 
-def test_the_shard_that_evens_out_best_goes() -> None:
+def test_the_shard_that_balances_best_is_moved() -> None:
     sizes = [MiB, 6 * MiB, 3 * MiB, 4 * MiB, 2 * MiB]
     held = [with_fields(shard, num_bytes=size) for shard, size in zip(shards(5, 0), sizes, strict=True)]
     assert ends(decide([server(), server()], held)) == [(1, 0, 1), (4, 0, 1)]
@@ -202,17 +207,17 @@ def test_noise_moves_nothing() -> None:
     )
     assert Rebalance(RoutingConfig()).decide(facts).moves  # it is known that they differ
     assert not Rebalance(RoutingConfig()).decide(replace(facts, unequal=((0, 1),))).moves
-    # the newest looks say at least a factor of 1.42, the root of 2: one of the servers alone may have been frozen
+    # the newest load samples show at least a factor of 1.42, the root of 2: one server alone may have been frozen
     assert decide([server(1, high=1.05), server(2, low=1.5)], held).moves
     decision = decide([server(1, high=1.06), server(2, low=1.49)], held)
     assert (decision.moves, decision.reason) == ((), "moving a shard off server 1 would gain nothing")
-    # an empty server is quicker beyond doubt, whatever its rate
+    # an empty server is faster beyond doubt, whatever its rate
     unknown = ServerSpeed(byte_s=NS, error_frac=1.0, low_s=0.0, high_s=math.inf, memory_bytes=0)
     assert len(decide([server(2, error=1.0), unknown], shards(20, 0)).moves) == 13
     assert decide([server(2), unknown], shards(20, 1)).moves == ()
 
 
-def test_a_move_must_earn_its_cost() -> None:
+def test_a_move_must_recover_its_cost() -> None:
     config = RoutingConfig(horizon_steps=10)
     slow = [server(1), server(1)]
     assert decide(slow, shards(20, 10), config=config, step_s=0.02).moves
@@ -229,7 +234,7 @@ def test_a_move_must_gain_enough() -> None:
     assert decision.moves == () and decision.reason.endswith("moving 7 shards would save 32% of that, need 35%")
 
 
-def test_what_moved_stays_for_a_while_and_what_is_pinned_for_good() -> None:
+def test_moved_shards_stay_for_a_while_and_pinned_ones_always() -> None:
     config = RoutingConfig(hold_intervals=3)
     held = shards(20, 20)
     fresh = [with_fields(shard, samples_since_move=3) for shard in held]
@@ -240,7 +245,7 @@ def test_what_moved_stays_for_a_while_and_what_is_pinned_for_good() -> None:
     assert {move.key for move in decide([server(1), server(2)], pinned).moves} == {20, 24, 28, 32, 36}
 
 
-def test_memory_bounds_what_moves() -> None:
+def test_memory_bounds_the_moves() -> None:
     need = HELD_COPIES * MiB
     assert len(decide([server(1, memory=need - 1), server(2)], shards(20, 20)).moves) == 0
     assert len(decide([server(1, memory=3 * need), server(2)], shards(20, 20)).moves) == 3
@@ -250,14 +255,14 @@ def test_memory_bounds_what_moves() -> None:
     assert len(decision.moves) == 1 and decision.moves[0].key >= 36
 
 
-def test_nothing_moves_where_it_must_not() -> None:
+def test_nothing_moves_when_moves_are_not_allowed() -> None:
     held = shards(20, 20)
     assert decide([server(1), server(2)], held, config=RoutingConfig(move=False)).reason == "routing.migrate is off"
     assert decide([server(1), server(2)], held, step_s=0.0).reason == "no step has been timed yet"
     assert decide([server(), server()], []).moves == ()
 
 
-def test_a_server_that_shall_hold_nothing_is_emptied_first() -> None:
+def test_a_server_to_be_drained_is_emptied_first() -> None:
     servers = [server(1), server(1), server(1, allowed=False)]
     held = [*shards(1, 0, 3), *shards(0, 0, 0, 0)]
     held = [with_fields(shard, num_bytes=size * MiB) for shard, size in zip(held, (5, 1, 2, 4), strict=True)]
@@ -267,7 +272,7 @@ def test_a_server_that_shall_hold_nothing_is_emptied_first() -> None:
     assert ShardMove(key=3, source=2, target=1) in decision.moves
 
 
-def test_what_cannot_leave_is_named() -> None:
+def test_shards_that_cannot_move_are_named() -> None:
     servers = [server(1, memory=HELD_COPIES * MiB), server(1, allowed=False)]
     pinned = with_fields(shards(0, 4)[0], pinned=True)
     decision = decide(servers, [pinned, *shards(0, 4)[1:]])
@@ -278,6 +283,6 @@ def test_what_cannot_leave_is_named() -> None:
     assert decide(servers, [pinned]).stuck == ()
 
 
-def test_nothing_goes_back_to_an_emptied_server() -> None:
+def test_nothing_returns_to_a_drained_server() -> None:
     decision = decide([server(9), server(3), server(1, allowed=False)], shards(20, 0, 0))
     assert {move.target for move in decision.moves} == {1}

@@ -25,11 +25,11 @@ def facts(
     classes: Ranks | None = None,
     num_steps: int = 1000,
     error: float = 0.0,
-    shares: tuple[int, ...] | None = None,
+    batch_sizes: tuple[int, ...] | None = None,
     proposal: Proposal | None = None,
 ) -> RegroupFacts:
-    """Workers 1, 2, ...: shares follow the speeds where none are given."""
-    counts = shares or tuple(round(100 * speed) for speed in speeds)
+    """Workers 1, 2, ...: batch sizes follow the speeds where none are given."""
+    counts = batch_sizes or tuple(round(100 * speed) for speed in speeds)
     workers = {
         rank: WorkerFacts(speed=speed, error_frac=error, num_samples=count, step_s=count / speed)
         for rank, (speed, count) in enumerate(zip(speeds, counts, strict=True), start=1)
@@ -87,13 +87,13 @@ def test_groups_follow_the_speeds(speeds: tuple[float, ...], present: Ranks, wan
     assert decision.changed == (wanted is not None)
     assert decision.grouping.generation == (3 if wanted is None else 4)
     assert len(decision.grouping.groups) <= len(decision.classes)
-    assert decision.samples_per_s == pytest.approx(sum(speeds)), "shares follow speeds in any group"
+    assert decision.samples_per_s == pytest.approx(sum(speeds)), "batch sizes follow speeds in any group"
     if decision.changed:
         assert decision.reason.startswith("hybrid: ")
         assert not settle(facts(speeds, wanted or present, classes=list(decision.classes))).changed
 
 
-def test_a_reason_names_who_left() -> None:
+def test_a_reason_names_the_worker_that_left() -> None:
     decision = settle(facts((1, 1, 0.5, 0.5), [(1, 2, 3, 4)]))
     assert "rank 3 has 0.50 times its class's speed, limit 1.38" in decision.reason
     assert decision.reason.endswith("speeds within a factor of 1.25, no singletons; sizes 2+2")
@@ -120,7 +120,7 @@ def test_nothing_changes_soon_after_a_change() -> None:
     assert settle(facts((1, 1, 0.5, 0.5), [(1, 2, 3, 4)], num_steps=30), config=GroupingConfig(hold_steps=30)).changed
 
 
-def test_another_proposal_begins_to_stand_anew() -> None:
+def test_a_different_proposal_restarts_the_hold_time() -> None:
     other = Proposal(groups=((1, 2), (3, 4)), since_step=100)
     given = facts((1, 1, 1, 0.5, 0.5), [(1, 2, 3, 4, 5)], num_steps=500, proposal=other)
     decision = Regroup(GroupingConfig(), 0).decide(given)
@@ -135,41 +135,41 @@ def test_a_proposal_that_was_wrong_is_forgotten() -> None:
 
 
 def test_classes_are_remembered_where_groups_stay() -> None:
-    """A worker that leaves its class for none stays in its group, for shares are free; its class is known, though."""
+    """With unconstrained batch sizes, a worker that fits no class stays in its group; its class is still recorded."""
     decision = settle(facts((2, 2, 1), [(1, 2, 3)]))
     assert (decision.changed, decision.classes) == (False, ((1, 2), (3,)))
 
 
-# speeds, shares; groups in force; groups to have
+# speeds, batch sizes; groups in force; groups to have
 SINGLETONS: list[tuple[tuple[float, ...], tuple[int, ...], Ranks, Ranks]] = [
-    # equal shares: two fast workers would wait for the slow one, alone it costs them nothing
+    # equal batch sizes: two fast workers would wait for the slow one, alone it costs them nothing
     ((2, 2, 1), (8, 8, 8), [(1, 2, 3)], [(1, 2), (3,)]),
     ((2, 2, 1), (8, 8, 4), [(1, 2, 3)], [(1, 2, 3)]),
     ((4, 2, 1), (8, 8, 8), [(1, 2, 3)], [(1,), (2,), (3,)]),
-    # 5 % are needed to begin with, half of it to go on
+    # 5 % are needed to begin with, half of it to continue
     ((2, 2, 1), (40, 40, 21), [(1, 2, 3)], [(1, 2, 3)]),
     ((2, 2, 1), (40, 40, 21), [(1, 2), (3,)], [(1, 2), (3,)]),
     ((2, 2, 1), (100, 100, 51), [(1, 2), (3,)], [(1, 2, 3)]),
 ]
 
 
-@pytest.mark.parametrize(("speeds", "shares", "present", "wanted"), SINGLETONS)
-def test_a_worker_like_no_other_steps_alone_where_that_gains(
-    speeds: tuple[float, ...], shares: tuple[int, ...], present: Ranks, wanted: Ranks
+@pytest.mark.parametrize(("speeds", "batch_sizes", "present", "wanted"), SINGLETONS)
+def test_an_outlier_steps_alone_if_that_gains(
+    speeds: tuple[float, ...], batch_sizes: tuple[int, ...], present: Ranks, wanted: Ranks
 ) -> None:
-    decision = settle(facts(speeds, present, shares=shares))
+    decision = settle(facts(speeds, present, batch_sizes=batch_sizes))
     assert [group.workers for group in decision.grouping.groups] == wanted
     assert decision.samples_per_s >= decision.before_samples_per_s * 0.975
 
 
-def test_the_first_groups_let_a_worker_alone_as_well() -> None:
-    given = facts((2, 2, 1), [(1, 2, 3)], shares=(8, 8, 8))
+def test_the_initial_groups_may_have_a_single_worker_too() -> None:
+    given = facts((2, 2, 1), [(1, 2, 3)], batch_sizes=(8, 8, 8))
     speeds = {rank: worker.speed for rank, worker in given.workers.items()}
     decision = GroupWorkers("hybrid", 0).decide(speeds, generation=1, workers=given.workers)
     assert [group.workers for group in decision.grouping.groups] == [(1, 2), (3,)]
     assert (decision.samples_per_s, decision.before_samples_per_s) == (5.0, 3.0)
     assert "singletons where faster" in decision.reason
-    unsure = facts((2, 2, 1), [(1, 2, 3)], shares=(8, 8, 8), error=0.5)
+    unsure = facts((2, 2, 1), [(1, 2, 3)], batch_sizes=(8, 8, 8), error=0.5)
     decision = GroupWorkers("hybrid", 0).decide(speeds, generation=1, workers=unsure.workers)
     assert len(decision.grouping.groups) == 1, "what is not known cannot gain"
 

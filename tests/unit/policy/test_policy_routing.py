@@ -135,12 +135,12 @@ RATES = [
     ([2.0, 2.5], [2.25, 2.25]),  # just within a factor of 1.25
     ([2.0, 2.51], [2.0, 2.51]),
     ([1.0, 4.0, 3.6, 1.1], [1.05, 3.8, 3.8, 1.05]),
-    ([1.5, 1.0, 1.2], [1.35, 1.0, 1.35]),  # chained: the third is like both others, the quickest decides
+    ([1.5, 1.0, 1.2], [1.35, 1.0, 1.35]),  # chained: the third is like both others, the fastest decides
 ]
 
 
 @pytest.mark.parametrize(("rates", "even"), RATES)
-def test_like_rates_count_as_equal(rates: list[float], even: list[float]) -> None:
+def test_similar_rates_count_as_equal(rates: list[float], even: list[float]) -> None:
     assert even_rates(rates) == pytest.approx(even)
 
 
@@ -188,12 +188,12 @@ def test_a_chosen_server_needs_only_as_many_shards_as_the_limit_asks() -> None:
     route = PlaceShards(4, shard_bytes=4096 * KiB).decide([tensor("e", 256 * KiB, server=3)])
     assert [(shard.server, shard.num_bytes) for shard in route.shards] == [(3, 1024 * KiB)]
     route = PlaceShards(4, shard_bytes=4096 * KiB, servers=(0, 1)).decide([tensor("e", 4, server=3)])
-    assert [shard.server for shard in route.shards] == [3]  # the user's word counts more than routing.servers
+    assert [shard.server for shard in route.shards] == [3]  # the user's choice overrides routing.servers
 
 
 def test_memory_bounds_what_a_server_gets() -> None:
-    room = HELD_COPIES * 1024
-    route = PlaceShards(3, shard_bytes=1024, memory=(2 * room, 0, room - 1)).decide([tensor("w", 9 * 256)])
+    capacity = HELD_COPIES * 1024
+    route = PlaceShards(3, shard_bytes=1024, memory=(2 * capacity, 0, capacity - 1)).decide([tensor("w", 9 * 256)])
     assert shard_counts(route) == [2, 7, 0]
 
 

@@ -45,7 +45,7 @@ def test_factor_table(config: StalenessConfig, staleness: int, accept: bool, fac
 
 
 @pytest.mark.parametrize(("staleness", "factor"), [(0, 1.0), (4, 1.0), (5, 0.5), (7, 0.25)])
-def test_what_counts_is_how_late_a_push_is_against_the_others(staleness: int, factor: float) -> None:
+def test_staleness_is_relative_to_the_other_pushes(staleness: int, factor: float) -> None:
     assert StalenessPolicy(INVERSE).decide(staleness, usual=4).factor == factor
 
 

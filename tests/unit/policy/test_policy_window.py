@@ -75,7 +75,7 @@ DEADLINES = [
     # two of twenty arrivals a little later: so long that the last of them is in, up to k = 12
     (MAD, (*(0.2,) * 18, 0.25, 0.26), 0.0, 0.26),
     (MAD, (*(0.2,) * 18, 0.31, 0.32), 0.0, 0.32),
-    # one of twenty is no reason to wait; nor are some that come much later; k = 0 is never widened
+    # one of twenty is no reason to wait; nor are some that arrive much later; k = 0 is never widened
     (MAD, (*(0.2,) * 19, 0.26), 0.0, 0.23),
     (MAD, (*(0.2,) * 17, 0.9, 0.9, 0.9), 0.0, 0.23),
     (MAD, (*(0.2,) * 17, 0.26, 0.27, 0.9), 0.0, 0.27),
@@ -96,7 +96,7 @@ def test_deadline_table(config: WindowConfig, offsets_s: tuple[float, ...], step
 
 # config, level, arrived of 4, lapped, now (opened at 10; a step of the slowest takes 0.4 s), close, ask again at
 LEVELS = [
-    # free: a group that comes round again closes with a quorum
+    # free: a group that pushes again closes with a quorum
     (FIXED, 0, 2, True, 10.0, True, None),
     (FIXED, 0, 1, True, 10.0, False, 15.0),
     (FIXED, 0, 1, True, 15.0, True, None),
@@ -141,17 +141,17 @@ def test_a_long_deadline_is_no_shorter_than_the_usual_one_and_waits_for_slow_gro
         (10.1, True, "2 of 4 groups, quorum 2, a group has pushed again, but 3 queued frames come first"),
     ],
 )
-def test_frames_are_looked_at_before_a_window_closes_without_them(now_s: float, lapped: bool, reason: str) -> None:
+def test_queued_frames_are_processed_before_a_window_closes(now_s: float, lapped: bool, reason: str) -> None:
     policy = WindowPolicy(FIXED)
     decision = policy.decide(facts(2, 4, now_s, lapped=lapped, num_queued=3))
     assert not decision.close
-    assert decision.deadline_s == now_s, "it is asked again as soon as they were looked at"
+    assert decision.deadline_s == now_s, "it is asked again as soon as they were processed"
     assert decision.reason == reason
     assert policy.decide(facts(2, 4, now_s, lapped=lapped)).close
     assert policy.decide(facts(4, 4, now_s, num_queued=3)).close, "nobody is missing"
 
 
-def test_reasons_tell_the_rule() -> None:
+def test_reasons_name_the_rule() -> None:
     def reason(config: WindowConfig, state: WindowFacts) -> str:
         return WindowPolicy(config).decide(state).reason
 
@@ -169,7 +169,7 @@ def test_reasons_tell_the_rule() -> None:
     assert reason(FIXED, facts(1, 4, 15.0, lapped=True)) == stuck
 
 
-def test_a_quorum_that_is_whole_is_not_rounded_up() -> None:
+def test_an_integer_quorum_is_not_rounded_up() -> None:
     config = WindowConfig(deadline="fixed", quorum_frac=0.1)
     state = WindowFacts(num_arrived=3, num_live=30, opened_s=0.0, now_s=1.0)
     assert WindowPolicy(config).decide(state).close

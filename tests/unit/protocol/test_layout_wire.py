@@ -1,4 +1,4 @@
-"""The plan's JSON form round-trips and rejects other text; frame sizes follow from the plan."""
+"""The shard layout's JSON form round-trips and rejects other text; frame sizes follow from the layout."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ ROUTE = Route(
 )
 
 
-def test_route_and_tensors_come_back_as_they_were() -> None:
+def test_route_and_tensors_round_trip() -> None:
     assert route_from_json(to_json(ROUTE)) == ROUTE
     assert tensors_from_json(to_json(TENSORS)) == TENSORS
 

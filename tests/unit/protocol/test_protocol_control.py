@@ -67,7 +67,7 @@ values = st.recursive(
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_a_message_comes_back_as_it_was(message: ControlMessage) -> None:
+def test_a_message_round_trips(message: ControlMessage) -> None:
     assert decode_control(encode_control(message)) == message
 
 
@@ -159,7 +159,7 @@ SENDERS = [
 
 
 @pytest.mark.parametrize(("message", "source", "fine"), SENDERS)
-def test_nobody_speaks_for_somebody_else(message: ControlMessage, source: int, fine: bool) -> None:
+def test_a_message_with_a_wrong_sender_is_refused(message: ControlMessage, source: int, fine: bool) -> None:
     if fine:
         check_sender(message, source, servers=(0, 1), workers=(2, 3))
         return
@@ -193,7 +193,7 @@ def test_random_bytes_give_only_protocol_errors(data: bytes) -> None:
 
 @settings(deadline=None, max_examples=300, derandomize=True)
 @given(message=st.sampled_from(MESSAGES), data=st.data())
-def test_one_changed_field_is_fine_or_a_protocol_error(message: ControlMessage, data: st.DataObject) -> None:
+def test_one_changed_field_is_valid_or_a_protocol_error(message: ControlMessage, data: st.DataObject) -> None:
     name, fields = msgspec.msgpack.decode(encode_control(message))
     field = data.draw(st.sampled_from(sorted(fields)))
     changed = msgspec.msgpack.encode([name, {**fields, field: data.draw(values)}])
@@ -212,7 +212,7 @@ def with_groups(groups: list[list[int]]) -> BatchAssignment:
 @pytest.mark.parametrize(
     "groups", [[list(range(2, 10_000))], [[rank] for rank in range(2, 10_000)], [[5, 6, 9], [7, 1], [2, 3], [4]]]
 )
-def test_groups_come_back_from_a_message_that_does_not_grow_with_them(groups: list[list[int]]) -> None:
+def test_groups_round_trip_in_a_message_of_constant_size(groups: list[list[int]]) -> None:
     data = encode_control(with_groups(groups))
     assert decode_control(data) == with_groups(groups) and len(data) < 300
 

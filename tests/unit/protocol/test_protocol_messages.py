@@ -32,7 +32,7 @@ HEADER = PushHeader(
 )
 
 
-def test_a_header_comes_back_as_it_was() -> None:
+def test_a_header_round_trips() -> None:
     data = HEADER.pack()
     assert len(data) == HEADER_BYTES
     assert data[:4] == b"1SPH"
@@ -42,7 +42,7 @@ def test_a_header_comes_back_as_it_was() -> None:
 
 
 @pytest.mark.parametrize("length", [0, 1, 40, 95])
-def test_a_cut_header_is_refused(length: int) -> None:
+def test_a_truncated_header_is_refused(length: int) -> None:
     with pytest.raises(ProtocolError, match=f"cannot read a push header: got {length} bytes, need "):
         PushHeader.unpack(HEADER.pack()[:length])
 
@@ -98,7 +98,7 @@ def test_fields_out_of_range_are_refused(field: str, value: float) -> None:
 RESPONSE = ResponseHeader(kind=Kind.GRADIENT, key=3, clock=70, version=1 << 40)
 
 
-def test_the_head_of_an_answer_comes_back_as_it_was() -> None:
+def test_a_response_header_round_trips() -> None:
     for kind in Kind:
         header = dataclasses.replace(RESPONSE, kind=kind)
         assert ResponseHeader.unpack(header.pack()) == header
@@ -107,14 +107,14 @@ def test_the_head_of_an_answer_comes_back_as_it_was() -> None:
 
 
 @pytest.mark.parametrize("change", [{"key": -1}, {"clock": -1}, {"version": -1}])
-def test_an_answer_out_of_range_is_refused(change: dict[str, int]) -> None:
+def test_a_response_out_of_range_is_refused(change: dict[str, int]) -> None:
     with pytest.raises(ProtocolError, match="cannot read a response header: got .*; run the same hpcps") as caught:
         ResponseHeader.unpack(dataclasses.replace(RESPONSE, **change).pack())  # type: ignore[arg-type]
     assert caught.value.op == "response"
 
 
 @pytest.mark.parametrize(("at", "value"), [(0, MAGIC + 1), (4, PROTOCOL_VERSION + 1), (6, 9), (6, 0)])
-def test_magic_version_and_kind_of_an_answer_are_checked(at: int, value: int) -> None:
+def test_magic_version_and_kind_of_a_response_are_checked(at: int, value: int) -> None:
     data = bytearray(RESPONSE.pack())
     struct.pack_into("<H" if at else "<I", data, at, value)
     with pytest.raises(ProtocolError, match="cannot read a response header"):
@@ -122,7 +122,7 @@ def test_magic_version_and_kind_of_an_answer_are_checked(at: int, value: int) ->
 
 
 @pytest.mark.parametrize("data", [b"", RESPONSE.pack()[:-1], RESPONSE.pack() + b"\0", HEADER.pack()])
-def test_an_answers_head_of_another_length_is_refused(data: bytes) -> None:
+def test_a_response_header_of_another_length_is_refused(data: bytes) -> None:
     with pytest.raises(ProtocolError, match="cannot read a response header"):
         ResponseHeader.unpack(data)
 
@@ -132,7 +132,7 @@ SHAPES = [(0, 0, 0), (0, 1, 1), (7, 8, 64), (8, 1, 65)]
 
 
 @pytest.mark.parametrize(("options", "pieces", "meta"), SHAPES)
-def test_options_and_presence_come_back_as_they_were(options: int, pieces: int, meta: int) -> None:
+def test_options_and_presence_round_trip(options: int, pieces: int, meta: int) -> None:
     shape = FrameShape(num_options=options, num_pieces=pieces, payload_bytes=4)
     assert shape.meta_bytes == meta
     values, presence = tuple(float(n) for n in range(options)), bytes(n % 2 for n in range(pieces))

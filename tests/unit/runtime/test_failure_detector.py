@@ -56,7 +56,7 @@ class Ranks:
 
 
 @pytest.fixture(autouse=True)
-def quick(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(detector_module, "_LAUNCHER_S", 0.1)
     monkeypatch.setattr(detector_module, "_POLL_S", 0.2)
     yield
@@ -93,7 +93,7 @@ def test_a_dead_rank_is_named_and_the_job_ends(log: pytest.LogCaptureFixture, ho
     assert ranks.ends[0].wait(10.0)
 
 
-def test_the_others_end_when_the_watching_rank_is_gone(log: pytest.LogCaptureFixture) -> None:
+def test_the_others_end_when_the_monitoring_rank_is_gone(log: pytest.LogCaptureFixture) -> None:
     ranks = Ranks(["a", "b", "c"])
     monitor = ranks.detectors[0]._monitor
     assert monitor is not None
@@ -105,7 +105,7 @@ def test_the_others_end_when_the_watching_rank_is_gone(log: pytest.LogCaptureFix
     assert all(end.wait(10.0) for end in ranks.ends[1:])
 
 
-def test_a_good_end_says_nothing(log: pytest.LogCaptureFixture) -> None:
+def test_a_clean_exit_logs_nothing(log: pytest.LogCaptureFixture) -> None:
     ranks = Ranks(["a", "a", "a"])
     for detector in reversed(ranks.detectors):
         detector.close()
@@ -114,7 +114,7 @@ def test_a_good_end_says_nothing(log: pytest.LogCaptureFixture) -> None:
     assert not any(end.is_set() for end in ranks.ends)
 
 
-def test_a_hang_is_told_with_the_place_of_each_rank(
+def test_a_hang_is_reported_with_the_location_of_each_rank(
     log: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All ranks share this process with what other tests have left, so what it uses is nobody's work."""
@@ -150,7 +150,7 @@ def test_a_position_keeps_no_local_variable_alive() -> None:
         gc.enable()
 
 
-def test_who_gave_up_to_join_is_not_missed(log: pytest.LogCaptureFixture) -> None:
+def test_a_rank_that_gave_up_joining_is_not_reported_as_dead(log: pytest.LogCaptureFixture) -> None:
     ranks = Ranks(["a", "a", "a"])
     place = json.loads(ranks.detectors[0].address)
     with socket.create_connection((place["hosts"][0], place["port"])) as late:
@@ -164,7 +164,7 @@ def test_who_gave_up_to_join_is_not_missed(log: pytest.LogCaptureFixture) -> Non
 
 @pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.parametrize("sent", [b"", b"GET / HT", b"token 1\n"], ids=["silent", "half a line", "wrong token"])
-def test_a_stranger_is_disconnected_when_the_job_ends(
+def test_an_unknown_client_is_disconnected_when_the_job_ends(
     log: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, sent: bytes, restart: bool
 ) -> None:
     """A task that outlives the monitor's loop would print a traceback when the process exits."""

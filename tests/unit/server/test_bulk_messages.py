@@ -49,14 +49,14 @@ ARRAYS: dict[str, np.ndarray] = {
 }
 
 
-def parcel_of(arrays: dict[str, np.ndarray], **fields: Any) -> ShardTransfer:
+def bulk_message_of(arrays: dict[str, np.ndarray], **fields: Any) -> ShardTransfer:
     given = ShardArrays(arrays=arrays, presence=[1, 0], options=[0.1, 1e-300], options_clock=4, window_bytes=80)
     made = ShardTransfer(key=2, epoch=7, spent_s=0.25, state=STATE, data=given)
     return dataclasses.replace(made, **fields)
 
 
-def test_a_shard_comes_out_as_it_went_in() -> None:
-    sent = parcel_of(ARRAYS)
+def test_a_shard_round_trips() -> None:
+    sent = bulk_message_of(ARRAYS)
     head, body = pack_shard(sent)
     kind, rest = unpack_head(head)
     assert kind is BulkKind.SHARD
@@ -71,16 +71,16 @@ def test_a_shard_comes_out_as_it_went_in() -> None:
     )
 
 
-def test_parts_of_arrays_travel_too() -> None:
+def test_array_slices_round_trip() -> None:
     """What a rule gives may be a piece of a larger array, or one that is not contiguous."""
     whole = np.arange(24.0).reshape(4, 6)
-    head, body = pack_shard(parcel_of({"values": whole[:, 1], "sum": whole[1]}))
+    head, body = pack_shard(bulk_message_of({"values": whole[:, 1], "sum": whole[1]}))
     got = unpack_shard(head[1:], body).data.arrays
     assert got["values"].tolist() == [1.0, 7.0, 13.0, 19.0]
     assert got["sum"].tolist() == whole[1].tolist()
 
 
-def test_a_frame_keeps_its_head() -> None:
+def test_a_frame_keeps_its_header() -> None:
     assert unpack_head(pack_frame(b"head")) == (BulkKind.FRAME, b"head")
 
 
@@ -90,7 +90,7 @@ def test_an_unknown_kind_is_refused(head: bytes) -> None:
         unpack_head(head)
 
 
-def test_a_file_keeps_its_facts() -> None:
+def test_a_file_keeps_its_metadata() -> None:
     facts = FileInfo(name="server-1.h5", num_bytes=7, checksum="00ff")
     sent = FileTransfer(server=1, place="step-00000007-1.partial", facts=facts)
     kind, head = unpack_head(pack_file(sent))
@@ -101,9 +101,9 @@ def test_a_file_keeps_its_facts() -> None:
             unpack_file(damaged)
 
 
-def test_an_array_that_does_not_travel_is_refused() -> None:
+def test_an_unsupported_array_is_refused() -> None:
     with pytest.raises(ProtocolError, match="cannot send 'values' to another rank: its dtype is complex128"):
-        pack_shard(parcel_of({"values": np.zeros(2, np.complex128)}))
+        pack_shard(bulk_message_of({"values": np.zeros(2, np.complex128)}))
 
 
 # field of the head, or of the state; its value; the message
@@ -130,8 +130,8 @@ DAMAGE: list[tuple[str, Any, str]] = [
 
 
 @pytest.mark.parametrize(("field", "value", "message"), DAMAGE)
-def test_damage_is_refused(field: str, value: Any, message: str) -> None:
-    head, body = pack_shard(parcel_of(ARRAYS))
+def test_corruption_is_refused(field: str, value: Any, message: str) -> None:
+    head, body = pack_shard(bulk_message_of(ARRAYS))
     first, second = msgspec.msgpack.decode(head[1:])
     target = first if field in first else second
     assert field in target
@@ -141,21 +141,21 @@ def test_damage_is_refused(field: str, value: Any, message: str) -> None:
 
 
 @pytest.mark.parametrize("text", [b"", b"[]", b"{}", b"[1, 2]", b"\xff\xfe", b"[" * 100_000])
-def test_a_head_that_is_none_is_refused(text: bytes) -> None:
+def test_an_invalid_header_is_refused(text: bytes) -> None:
     with pytest.raises(ProtocolError, match="cannot read a bulk message"):
         unpack_shard(text, np.zeros(64, np.uint8))
 
 
 @pytest.mark.parametrize("change", [-64, -1, 1, 64])
 def test_a_body_of_another_length_is_refused(change: int) -> None:
-    head, body = pack_shard(parcel_of(ARRAYS))
+    head, body = pack_shard(bulk_message_of(ARRAYS))
     other = np.resize(body, body.size + change)
     with pytest.raises(ProtocolError, match="cannot read a bulk message"):
         unpack_shard(head[1:], other)
 
 
-def test_any_changed_byte_of_a_head_is_an_error_or_a_parcel() -> None:
-    head, body = pack_shard(parcel_of(ARRAYS))
+def test_any_changed_header_byte_gives_an_error_or_a_valid_message() -> None:
+    head, body = pack_shard(bulk_message_of(ARRAYS))
     rng = random.Random(1)
     refused = 0
     for _ in range(2000):

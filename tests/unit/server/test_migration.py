@@ -12,10 +12,10 @@ from collections.abc import Callable
 import pytest
 import torch
 from faults import Faults
+from random_rebalance import WHERE, RandomRebalance
 from ranks import Outcome, run_ranks
 from scripted_groups import cycle, follow
 from torch import nn
-from wander import WHERE, Wander
 
 import hpcps.torch as ht
 from hpcps.core.config import (
@@ -45,8 +45,8 @@ MakeOptimizer = Callable[[nn.Module], torch.optim.Optimizer]
 
 
 @pytest.fixture
-def wandering(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(WHERE, Wander)
+def random_moves(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(WHERE, RandomRebalance)
 
 
 def constant_gradients(seed: int, num_samples: int) -> torch.Tensor:
@@ -95,7 +95,7 @@ def count_of(outcome: Outcome, name: str) -> float:
 
 
 def check_counts(outcome: Outcome) -> None:
-    """Each server's books are right, and all workers end with the same parameters."""
+    """Each server's counters are right, and all workers end with the same parameters."""
     for stats in outcome.stats:
         assert stats.pushed_weight == stats.applied_weight + stats.refused_weight
     assert all(torch.equal(result, outcome.results[0]) for result in outcome.results)
@@ -122,7 +122,7 @@ def without_moves(kind: str, overlap: int) -> torch.Tensor:
 @pytest.mark.parametrize("faults", [None, FAULTS])
 @pytest.mark.parametrize("overlap", [0, 1])
 def test_one_group_computes_the_same_bits_as_without_moves(
-    kind: str, faults: Faults | None, overlap: int, wandering: None
+    kind: str, faults: Faults | None, overlap: int, random_moves: None
 ) -> None:
     expected = without_moves(kind, overlap)
     config = dataclasses.replace(CONFIG, overlap=overlap)
@@ -139,10 +139,10 @@ def test_one_group_computes_the_same_bits_as_without_moves(
 @pytest.mark.parametrize("mode", ["sync", "async", "hybrid"])
 @pytest.mark.parametrize("seed", range(3))
 def test_the_sum_of_all_gradients_arrives_in_every_mode(
-    mode: str, seed: int, wandering: None, monkeypatch: pytest.MonkeyPatch
+    mode: str, seed: int, random_moves: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without decay a window of weight w moves the parameters by the rate times its samples' sum, whoever came late."""
-    monkeypatch.setattr(Wander, "seed", seed)
+    """Without decay a window of weight w moves the parameters by the rate times its samples' sum, in any order."""
+    monkeypatch.setattr(RandomRebalance, "seed", seed)
     x, batch, epochs, rate = constant_gradients(seed, 96), 8, 4, 0.5
     config = dataclasses.replace(
         CONFIG,
@@ -168,8 +168,8 @@ def test_the_sum_of_all_gradients_arrives_in_every_mode(
     torch.testing.assert_close(outcome.results[0], expected, rtol=0, atol=1e-12)
 
 
-def test_groups_and_shards_change_at_once(wandering: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Servers hear of a new grouping by its first push, so a shard comes to servers that have not, or already have."""
+def test_groups_and_shards_change_at_once(random_moves: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Servers learn of a new grouping by its first push, so a shard reaches servers that have not, or already have."""
     generations: list[int] = []
     take_over = ServerProtocol.take_over
 
@@ -190,7 +190,7 @@ def test_groups_and_shards_change_at_once(wandering: None, monkeypatch: pytest.M
     )
     for seed in range(3):
         follow(monkeypatch, cycle(([[1, 2], [3, 4]], [[1, 3], [2, 4]], [[1, 4], [2, 3]])))
-        monkeypatch.setattr(Wander, "seed", seed)
+        monkeypatch.setattr(RandomRebalance, "seed", seed)
         x = constant_gradients(seed, 200)
         faults = Faults(seed=seed, delay_s=0.002, drop_frac=0.2, repeat_frac=0.3)
         job = linear_job(x, epochs=epochs, batch=batch, rate=rate)
@@ -203,7 +203,7 @@ def test_groups_and_shards_change_at_once(wandering: None, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("mode", ["sync", "async"])
-def test_what_a_codec_left_out_is_owed_wherever_the_shard_goes(mode: str, wandering: None) -> None:
+def test_what_a_codec_left_out_is_owed_wherever_the_shard_goes(mode: str, random_moves: None) -> None:
     x, batch, epochs, rate = constant_gradients(7, 96), 8, 4, 0.5
     config = dataclasses.replace(
         CONFIG,
@@ -229,7 +229,7 @@ def test_what_a_codec_left_out_is_owed_wherever_the_shard_goes(mode: str, wander
     torch.testing.assert_close(got - rate * residual, exact, rtol=0, atol=1e-12)
 
 
-def test_codecs_are_chosen_while_shards_wander(wandering: None) -> None:
+def test_codecs_are_chosen_while_shards_wander(random_moves: None) -> None:
     config = dataclasses.replace(CONFIG, compression=CompressionConfig(rules=("*=auto",)))
     job = mlp_job(OPTIMIZERS["adam"], epochs=4)
     outcome = run_ranks(job, num_workers=2, num_servers=3, config=config, faults=FAULTS)
@@ -279,7 +279,7 @@ def test_a_script_takes_a_server_in_and_lets_another_go() -> None:
 
 
 def test_a_job_ends_well_with_moves_under_way() -> None:
-    """The script asks for moves in its last breath; nobody leaves before they are over."""
+    """The script asks for moves just before it ends; nobody leaves before they are over."""
 
     def worker(job: Job) -> torch.Tensor:
         model = nn.Linear(8, 150)

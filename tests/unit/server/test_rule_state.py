@@ -83,7 +83,7 @@ SPECS = [
 
 
 @pytest.mark.parametrize(("name", "spec", "adopt"), SPECS, ids=[name for name, _, _ in SPECS])
-def test_a_rule_goes_on_elsewhere_to_the_bit(name: str, spec: RuleSpec, adopt: bool) -> None:
+def test_an_imported_rule_continues_bit_identically(name: str, spec: RuleSpec, adopt: bool) -> None:
     values, state = run(spec, moves=(), adopt=adopt)
     moved, moved_state = run(spec, moves=MOVES, adopt=adopt)
     assert moved.tobytes() == values.tobytes()
@@ -94,7 +94,7 @@ def test_a_rule_goes_on_elsewhere_to_the_bit(name: str, spec: RuleSpec, adopt: b
 
 
 @pytest.mark.parametrize(("name", "spec", "adopt"), SPECS, ids=[name for name, _, _ in SPECS])
-def test_a_rule_goes_on_in_other_memory_to_the_bit(name: str, spec: RuleSpec, adopt: bool) -> None:
+def test_a_rule_continues_bit_identically_in_other_memory(name: str, spec: RuleSpec, adopt: bool) -> None:
     """Whoever reads the old memory finds it as it was; the new one may hold anything before."""
     rules = [make_rule(SHARD, spec, TENSORS) for _ in range(2)]
     for rule in rules:
@@ -168,7 +168,7 @@ def payload(*numbers: float) -> np.ndarray:
 
 
 @pytest.mark.parametrize("settled", [False, True])
-def test_a_sum_goes_on_elsewhere(settled: bool) -> None:
+def test_an_imported_sum_continues(settled: bool) -> None:
     here, there = Accumulator(2, "float32"), Accumulator(2, "float32")
     for numbers, weight in (((1.0, 2.0), 3.0), ((5.0, 6.0), 1.0)):
         here.add(payload(*numbers), weight)
@@ -195,7 +195,7 @@ def test_a_sum_that_does_not_fit_is_refused(total: np.ndarray) -> None:
 
 
 @pytest.mark.parametrize("settled", [False, True])
-def test_a_sum_goes_only_where_there_is_none(settled: bool) -> None:
+def test_a_sum_is_imported_only_into_an_empty_accumulator(settled: bool) -> None:
     total = Accumulator(2, "float32")
     total.add(payload(1.0, 2.0), 1.0)
     if settled:

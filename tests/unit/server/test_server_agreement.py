@@ -31,7 +31,7 @@ from hpcps.transport.timeline import Timeline
 Vector = npt.NDArray[np.float64]
 NUMEL = 8
 SAMPLED = 16
-"""The first window that is looked at is the one after so many."""
+"""The first window that is sampled is the one after so many."""
 
 
 def shard(key: int, numel: int = NUMEL, dtype: str = "float32") -> Shard:
@@ -62,7 +62,7 @@ def header(
 
 
 def ready(numel: int = NUMEL, dtype: str = "float32") -> AgreementMeter:
-    """A meter whose next window is looked at."""
+    """A meter whose next window is sampled."""
     meter = AgreementMeter()
     meter.select_shard([shard(0, numel, dtype)])
     for _ in range(SAMPLED):
@@ -120,14 +120,14 @@ def test_encoded_gradients_are_compared_as_they_count(codec: str) -> None:
 
 
 def test_a_payload_at_an_odd_address_is_read() -> None:
-    meter, room = ready(), np.zeros(4 * NUMEL + 1, np.uint8)
-    room[1:] = as_bytes(E[0])
-    meter.add(header(0), room[1:])
+    meter, storage = ready(), np.zeros(4 * NUMEL + 1, np.uint8)
+    storage[1:] = as_bytes(E[0])
+    meter.add(header(0), storage[1:])
     meter.add(header(1), as_bytes(E[0]))
     assert meter.close(0) == pytest.approx(1.0)
 
 
-def test_a_payload_that_is_none_is_passed_over() -> None:
+def test_an_invalid_payload_is_skipped() -> None:
     meter = ready()
     meter.add(header(0, codec=Codec.INT8, size=3), np.zeros(3, np.uint8))
     meter.add(header(1), as_bytes(E[0]))
@@ -135,28 +135,28 @@ def test_a_payload_that_is_none_is_passed_over() -> None:
     assert meter.close(0) == pytest.approx(1.0)
 
 
-def test_one_window_in_sixteen_is_looked_at() -> None:
-    meter, looked = AgreementMeter(), []
+def test_one_window_in_sixteen_is_sampled() -> None:
+    meter, sampled = AgreementMeter(), []
     meter.select_shard([shard(0)])
     for window in range(64):
         for group in range(2):
             meter.add(header(group), as_bytes(E[0]))
         if meter.close(0) is not None:
-            looked.append(window)
-    assert looked == [16, 32, 48]
+            sampled.append(window)
+    assert sampled == [16, 32, 48]
 
 
 def test_windows_with_one_group_are_tried_three_times() -> None:
-    """In asynchronous runs many windows hold one push: the next ones are looked at, but not for ever."""
-    meter, looked = AgreementMeter(), []
+    """In asynchronous runs many windows hold one push: the next ones are sampled, but not forever."""
+    meter, sampled = AgreementMeter(), []
     meter.select_shard([shard(0)])
     for window in range(64):
         groups = 2 if window in (17, 18, 35, 36, 50) else 1
         for group in range(groups):
             meter.add(header(group), as_bytes(E[0]))
         if meter.close(0) is not None:
-            looked.append(window)
-    assert looked == [17, 50], "35 comes too late for the sample of 32; one sample is enough"
+            sampled.append(window)
+    assert sampled == [17, 50], "35 is too late for the sample of 32; one sample is enough"
 
 
 def test_runs_of_one_group_and_other_shards_are_not_read() -> None:
@@ -172,11 +172,11 @@ def test_runs_of_one_group_and_other_shards_are_not_read() -> None:
     assert nothing.close(0) is None
 
 
-def test_the_smallest_shard_that_tells_enough_is_watched() -> None:
+def test_the_smallest_shard_that_is_large_enough_is_sampled() -> None:
     """A shard that is given away in the middle of a window takes what was noted of it along, into nothing."""
     big, middle, small = shard(0, 1 << 20), shard(1, 5000), shard(2, 100)
     meter = AgreementMeter()
-    for held, watched in (([big, middle, small], 1), ([big, small], 0), ([small], 2), ([], None)):
+    for held, sampled_key in (([big, middle, small], 1), ([big, small], 0), ([small], 2), ([], None)):
         meter.select_shard(held)
         for window in range(SAMPLED + 1):
             for each in held:
@@ -184,10 +184,10 @@ def test_the_smallest_shard_that_tells_enough_is_watched() -> None:
                     made = np.ones(each.numel, np.float32)
                     meter.add(header(group, key=each.key), as_bytes(made))
                 found = meter.close(each.key)
-                assert (found is not None) == (each.key == watched and window == SAMPLED)
+                assert (found is not None) == (each.key == sampled_key and window == SAMPLED)
 
 
-def test_a_watched_shard_that_stays_keeps_its_count() -> None:
+def test_a_sampled_shard_that_stays_keeps_its_count() -> None:
     meter = ready()
     meter.add(header(0), as_bytes(E[0]))
     meter.select_shard([shard(0), shard(1, NUMEL - 1)])
@@ -297,9 +297,9 @@ def served(num_windows: int) -> tuple[list[RealArray], LoadMeter]:
     return line.answered, meter
 
 
-def test_no_update_depends_on_being_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sampling_changes_no_update(monkeypatch: pytest.MonkeyPatch) -> None:
     num_windows = 40
-    looked, meter = served(num_windows)
+    sampled, meter = served(num_windows)
     load = meter.report(num_windows, [0])
     assert load is not None
     assert -1 < load.agreement < 0.9, "some windows were compared"
@@ -310,6 +310,6 @@ def test_no_update_depends_on_being_looked_at(monkeypatch: pytest.MonkeyPatch) -
     load = meter.report(num_windows, [0])
     assert load is not None
     assert load.agreement == 1.0, "none was"
-    assert len(looked) == len(never) == 3 * num_windows + 1
-    for one, two, three in zip(looked, always, never, strict=True):
+    assert len(sampled) == len(never) == 3 * num_windows + 1
+    for one, two, three in zip(sampled, always, never, strict=True):
         assert one.tobytes() == two.tobytes() == three.tobytes()

@@ -72,7 +72,7 @@ def test_a_report_holds_what_was_counted() -> None:
     assert decode_control(encode_control(load)) == load
 
 
-def test_a_report_is_due_once_an_interval_and_starts_anew() -> None:
+def test_a_report_is_due_once_per_interval_and_resets() -> None:
     clock = Clock()
     meter = make_meter(clock, interval_steps=10)
     turn(meter, clock, 2.0)
@@ -92,7 +92,7 @@ def test_an_interval_begins_with_the_first_shard() -> None:
     meter = LoadMeter(0, interval_steps=10, memory=lambda: 0, clock=clock, cpu_clock=clock)
     turn(meter, clock, 5.0)
     assert meter.report(-1, ()) is None
-    assert meter.report(507, (4,)) is None  # it came at this version
+    assert meter.report(507, (4,)) is None  # it arrived at this version
     clock.now_s += 2
     assert meter.report(516, (4,)) is None
     load = meter.report(517, (4,))
@@ -105,7 +105,7 @@ def test_an_interval_begins_with_the_first_shard() -> None:
     assert load is not None and load.seconds == 1.0
 
 
-def test_where_the_newest_shard_has_left_an_interval_begins_at_those_that_are_here() -> None:
+def test_if_the_newest_shard_has_left_an_interval_begins_with_the_remaining_ones() -> None:
     meter = make_meter(Clock(), interval_steps=10)
     assert meter.report(5012, (1, 2)) is not None
     assert meter.report(3008, (1,)) is None
@@ -123,7 +123,7 @@ def test_the_median_offset_is_that_of_the_newest() -> None:
     assert load is not None and load.offset_s == 1.0 and load.num_pushes == 2600
 
 
-def test_a_push_that_is_handed_on_counts_elsewhere() -> None:
+def test_a_forwarded_push_counts_at_its_new_server() -> None:
     clock = Clock()
     meter = make_meter(clock, interval_steps=1)
     meter.arrived(0, 100)
@@ -131,12 +131,12 @@ def test_a_push_that_is_handed_on_counts_elsewhere() -> None:
     meter.arrived(1, 100, times=-1)
     load = meter.report(1, (0, 1))
     assert load is not None and (load.raw_bytes, load.pushes) == (100, [1, 0])
-    meter.arrived(0, 100, times=-1)  # it came in the interval before
+    meter.arrived(0, 100, times=-1)  # it arrived in the interval before
     load = meter.report(2, (0, 1))
     assert load is not None and (load.raw_bytes, load.pushes) == (0, [0, 0])
 
 
-def test_a_turn_cannot_be_busy_for_less_than_nothing() -> None:
+def test_a_negative_busy_time_is_refused() -> None:
     clock = Clock()
     meter = make_meter(clock, interval_steps=1)
     turn(meter, clock, 1.0, left_out_s=1.5)
@@ -157,5 +157,5 @@ def test_the_rate_is_that_of_the_kernels(monkeypatch: pytest.MonkeyPatch) -> Non
     assert measure_throughput() == pytest.approx(4 * 1024 * 1024 / 0.005)  # two passes suffice once the time is over
 
 
-def test_an_emulated_rate_is_believed() -> None:
+def test_an_emulated_rate_is_reported_as_given() -> None:
     assert measure_throughput(25e6) == 25e6

@@ -58,7 +58,7 @@ def push(
     groups: int = 2,
     generation: int = 0,
     since: int = 1,
-    share: float = 0.5,
+    batch_frac: float = 0.5,
     key: int = 0,
     route_epoch: int = 0,
     numel: int = 4,
@@ -75,7 +75,7 @@ def push(
         since_clock=since,
         base_version=base,
         weight=weight,
-        share_frac=share,
+        share_frac=batch_frac,
         numel=numel,
         meta_bytes=0,
         payload_bytes=16,
@@ -85,7 +85,7 @@ def push(
 def short(actions: list[Action]) -> list[tuple[object, ...]]:
     """Actions as tuples one can read: add token weight, close version total scale pushes, tell clocks, no token.
 
-    The sender of group 0 is rank 1, and so on: responses are told by group.
+    The sender of group 0 is rank 1, and so on: responses are identified by group.
     """
     lines: list[tuple[object, ...]] = []
     for action in actions:
@@ -116,25 +116,25 @@ def test_a_window_closes_when_all_groups_are_in() -> None:
 def test_one_group_of_all_closes_at_once() -> None:
     protocol = server()
     for clock in (1, 2, 3):
-        actions = protocol.on_push(push("a", 0, clock, base=clock - 1, groups=1, share=1.0), "a", now_s=0.0)
+        actions = protocol.on_push(push("a", 0, clock, base=clock - 1, groups=1, batch_frac=1.0), "a", now_s=0.0)
         assert short(actions) == [("add", "a", 2.0), ("close", clock, 2.0, 1.0, 1), ("tell", clock, ((0, clock),))]
 
 
-def test_the_deadline_closes_with_a_quorum_and_scales_by_the_share() -> None:
+def test_the_deadline_closes_with_a_quorum_and_scales_by_the_batch_fraction() -> None:
     protocol = server()
-    protocol.on_push(push("a", 0, 1, groups=4, share=0.25), "a", now_s=5.0)
+    protocol.on_push(push("a", 0, 1, groups=4, batch_frac=0.25), "a", now_s=5.0)
     assert protocol.on_timer(now_s=5.9) == []
     assert protocol.on_timer(now_s=6.0) == [], "one of four is no quorum"
     assert protocol.next_deadline_s is None
     # the deadline is over, so the group that makes the quorum closes the window
-    assert short(protocol.on_push(push("b", 1, 1, groups=4, share=0.25), "b", now_s=7.0)) == [
+    assert short(protocol.on_push(push("b", 1, 1, groups=4, batch_frac=0.25), "b", now_s=7.0)) == [
         ("add", "b", 2.0),
         ("close", 1, 4.0, 0.5, 2),
         ("tell", 1, ((0, 1), (1, 1))),
     ]
 
 
-def test_the_timer_closes_what_is_due() -> None:
+def test_the_timer_closes_overdue_windows() -> None:
     protocol = server(keys=2)
     protocol.on_push(push("a", 0, 1), "a", now_s=5.0)
     protocol.on_push(push("c", 0, 1, key=1), "c", now_s=5.5)
@@ -154,19 +154,19 @@ def test_a_group_that_laps_the_others_closes_with_a_quorum() -> None:
     ]
 
 
-def test_a_group_that_laps_is_held_without_a_quorum_and_holds_nobody_else() -> None:
+def test_a_group_that_laps_is_held_without_a_quorum_and_blocks_no_other() -> None:
     protocol = server()
-    protocol.on_push(push("a", 0, 1, groups=4, share=0.25), "a1", now_s=5.0)
-    assert protocol.on_push(push("a", 0, 2, groups=4, share=0.25), "a2", now_s=5.1) == []
-    assert protocol.on_push(push("a", 0, 3, groups=4, share=0.25), "a3", now_s=5.2) == []
+    protocol.on_push(push("a", 0, 1, groups=4, batch_frac=0.25), "a1", now_s=5.0)
+    assert protocol.on_push(push("a", 0, 2, groups=4, batch_frac=0.25), "a2", now_s=5.1) == []
+    assert protocol.on_push(push("a", 0, 3, groups=4, batch_frac=0.25), "a3", now_s=5.2) == []
     # the second group makes the quorum: the window closes for the held ones, one version each
-    assert short(protocol.on_push(push("b", 1, 1, groups=4, share=0.25), "b1", now_s=5.3)) == [
+    assert short(protocol.on_push(push("b", 1, 1, groups=4, batch_frac=0.25), "b1", now_s=5.3)) == [
         ("add", "b1", 2.0),
         ("close", 1, 4.0, 0.5, 2),
         ("tell", 1, ((0, 1), (1, 1))),
         ("add", "a2", 2.0),
     ]
-    assert short(protocol.on_push(push("b", 1, 2, groups=4, share=0.25), "b2", now_s=5.4)) == [
+    assert short(protocol.on_push(push("b", 1, 2, groups=4, batch_frac=0.25), "b2", now_s=5.4)) == [
         ("add", "b2", 2.0),
         ("close", 2, 4.0, 0.5, 2),
         ("tell", 2, ((0, 2), (1, 2))),
@@ -205,7 +205,7 @@ def test_a_late_push_joins_the_next_window_with_its_decay(
     ]
 
 
-def test_a_push_over_the_cap_is_dropped_and_answered() -> None:
+def test_a_push_over_the_cap_is_dropped_and_gets_a_response() -> None:
     protocol = server(staleness=StalenessConfig(cap=1, over_cap="drop"))
     for clock in (1, 2):
         protocol.on_push(push("a", 0, clock, base=clock - 1), "a", now_s=2.0 * clock)
@@ -214,7 +214,7 @@ def test_a_push_over_the_cap_is_dropped_and_answered() -> None:
         ("no", "b1", "staleness 2 is over the cap of 1"),
         ("tell", 2, ((1, 1),)),
     ]
-    # the group goes on
+    # the group continues
     assert short(protocol.on_push(push("b", 1, 2, base=2), "b2", now_s=9.5)) == [("add", "b2", 2.0)]
 
 
@@ -226,7 +226,7 @@ def test_staleness_for_the_metrics_is_that_of_the_admission() -> None:
     assert actions == [Accumulate(0, "b1", 1.0, 1, offset_s=1.5, late=True)]
 
 
-def test_a_window_without_weight_still_counts_on() -> None:
+def test_a_window_without_weight_still_advances_the_version() -> None:
     protocol = server(adaptive=True)
     protocol.on_push(push("a", 0, 1, weight=0.0), "a", now_s=0.0)
     assert short(protocol.on_push(push("b", 1, 1, weight=0.0), "b", now_s=0.0)) == [
@@ -252,9 +252,9 @@ def test_duplicates_are_refused_wherever_the_first_one_is() -> None:
 
 def test_a_push_that_overtakes_waits_for_the_one_before() -> None:
     protocol = server()
-    assert protocol.on_push(push("a", 0, 3, groups=1, share=1.0), "a3", now_s=0.0) == []
-    assert protocol.on_push(push("a", 0, 2, groups=1, share=1.0), "a2", now_s=0.0) == []
-    assert short(protocol.on_push(push("a", 0, 1, groups=1, share=1.0), "a1", now_s=0.0)) == [
+    assert protocol.on_push(push("a", 0, 3, groups=1, batch_frac=1.0), "a3", now_s=0.0) == []
+    assert protocol.on_push(push("a", 0, 2, groups=1, batch_frac=1.0), "a2", now_s=0.0) == []
+    assert short(protocol.on_push(push("a", 0, 1, groups=1, batch_frac=1.0), "a1", now_s=0.0)) == [
         ("add", "a1", 2.0),
         ("close", 1, 2.0, 1.0, 1),
         ("tell", 1, ((0, 1),)),
@@ -269,12 +269,12 @@ def test_a_push_that_overtakes_waits_for_the_one_before() -> None:
 
 @pytest.mark.parametrize("order", ["after", "before", "between"])
 def test_a_group_at_its_end_is_waited_for_no_longer(order: str) -> None:
-    """Group 1 ends at clock 1; its end comes after its push, before it, or before group 0's second push."""
+    """Group 1 ends at clock 1; its end arrives after its push, before it, or before group 0's second push."""
     protocol = server()
     if order == "before":
         assert protocol.on_end_of_data(1, 1, generation=0, now_s=0.0) == []
     protocol.on_push(push("a", 0, 1), "a1", now_s=0.0)
-    assert protocol.version(0) == 0, "the end says that a push of group 1 is still to come"
+    assert protocol.version(0) == 0, "the end says that a push of group 1 is still in flight"
     protocol.on_push(push("b", 1, 1), "b1", now_s=0.0)
     if order == "after":
         assert protocol.on_end_of_data(1, 1, generation=0, now_s=0.0) == []
@@ -299,7 +299,7 @@ def test_a_group_that_starts_again_is_waited_for_again() -> None:
     ]
 
 
-def test_a_new_grouping_closes_the_old_windows_and_counts_on() -> None:
+def test_a_new_grouping_closes_the_old_windows_and_keeps_the_version_count() -> None:
     protocol = server()
     protocol.on_push(push("a", 0, 1), "a1", now_s=0.0)
     actions = protocol.on_push(push("b", 0, 2, generation=1, groups=3, since=2, base=1), "b", now_s=0.0)
@@ -312,8 +312,8 @@ def test_a_new_grouping_closes_the_old_windows_and_counts_on() -> None:
 
 def test_a_new_grouping_may_begin_with_a_push_that_overtook() -> None:
     protocol = server()
-    first = push("a", 0, 1, generation=1, groups=1, share=1.0)
-    second = push("a", 0, 2, generation=1, groups=1, share=1.0)
+    first = push("a", 0, 1, generation=1, groups=1, batch_frac=1.0)
+    second = push("a", 0, 2, generation=1, groups=1, batch_frac=1.0)
     assert protocol.on_push(second, "a2", now_s=0.0) == []
     assert [line[0] for line in short(protocol.on_push(first, "a1", now_s=0.0))] == ["add", "close", "tell"] * 2
 
@@ -329,8 +329,10 @@ def test_ends_of_data_of_other_groupings() -> None:
 def test_a_regrouping_lets_held_pushes_in_first() -> None:
     protocol = server()
     for clock in (1, 2):
-        protocol.on_push(push("a", 0, clock, groups=4, share=0.25), f"a{clock}", now_s=0.0)
-    assert short(protocol.on_push(push("b", 0, 3, generation=1, groups=1, since=3, share=1.0), "b", now_s=0.0)) == [
+        protocol.on_push(push("a", 0, clock, groups=4, batch_frac=0.25), f"a{clock}", now_s=0.0)
+    assert short(
+        protocol.on_push(push("b", 0, 3, generation=1, groups=1, since=3, batch_frac=1.0), "b", now_s=0.0)
+    ) == [
         ("close", 1, 2.0, 0.25, 1),
         ("tell", 1, ((0, 1),)),
         ("add", "a2", 2.0),
@@ -342,7 +344,7 @@ def test_a_regrouping_lets_held_pushes_in_first() -> None:
     ]
 
 
-def test_who_asks_is_answered_at_once_and_changes_nothing() -> None:
+def test_a_pull_gets_an_immediate_response_and_changes_nothing() -> None:
     protocol = server()
     protocol.on_push(push("a", 0, 1), "a1", now_s=0.0)
     question = dataclasses.replace(push("b", 1, 7, groups=5), kind=Kind.ASK, weight=0.0, payload_bytes=0)
@@ -364,7 +366,7 @@ def test_pushes_of_another_route_are_refused(header: PushHeader, reason: str) ->
     assert short(server().on_push(header, "t", now_s=0.0)) == [("no", "t", reason)]
 
 
-def test_a_gradient_before_the_first_values_is_refused() -> None:
+def test_a_gradient_before_the_initial_values_is_refused() -> None:
     shard = Shard(key=0, server=0, dtype="float32", begin=0, numel=4, pieces=())
     protocol = ServerProtocol(
         [shard], window=WindowPolicy(WINDOW), staleness=StalenessPolicy(NO_DECAY), num_workers=8, adaptive=()
@@ -378,7 +380,7 @@ def test_a_push_on_a_version_that_does_not_exist_is_an_error() -> None:
 
 
 def test_the_mad_deadline_learns_from_late_groups() -> None:
-    """Ten windows in which group 1 comes 0.2 s after group 0: the deadline then lies a little later than that."""
+    """Ten windows in which group 1 arrives 0.2 s after group 0: the deadline then lies a little later than that."""
     protocol = server(WindowConfig(quorum_frac=0.5, deadline="mad", fixed_s=5.0, mad_k=3.0, min_history=4))
     for clock in range(1, 11):
         protocol.on_push(push("a", 0, clock, base=clock - 1), "a", now_s=10.0 * clock)
@@ -422,7 +424,7 @@ def test_a_window_of_changes_waits_for_most_of_a_period_and_a_change_that_misses
 
 
 @pytest.mark.parametrize(("level", "quorum_frac"), [(2, 0.5), (3, 0.5), (1, 1.0)])
-def test_a_change_is_answered_although_the_other_group_waits_to_regroup(level: int, quorum_frac: float) -> None:
+def test_a_change_gets_a_response_although_the_other_group_waits_to_regroup(level: int, quorum_frac: float) -> None:
     protocol = server(WindowConfig(quorum_frac=quorum_frac))
     protocol.set_sync_level(level, now_s=0.0)
     assert closes(protocol.on_push(change(0, 1, base=-1), "a", now_s=10.0)) == []
@@ -431,7 +433,7 @@ def test_a_change_is_answered_although_the_other_group_waits_to_regroup(level: i
     assert closes(protocol.on_timer(now_s=15.0)) == [(0.5, 1, True)]
 
 
-def test_without_a_delay_a_late_change_is_answered_at_once_so_that_its_group_catches_up() -> None:
+def test_without_a_delay_a_late_change_gets_an_immediate_response() -> None:
     protocol = server(WindowConfig(), max_delay_frac=0)
     protocol.on_push(change(0, 1, base=-1), "a", now_s=10.0)
     assert closes(protocol.on_timer(now_s=15.0)) == [(0.5, 1, True)]

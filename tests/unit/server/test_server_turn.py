@@ -53,7 +53,7 @@ def test_frames_of_the_same_turn_are_queued_from_its_start(events: list[Event], 
     assert seen == queued
 
 
-def test_a_shard_before_there_is_a_plan_is_refused() -> None:
+def test_a_shard_before_the_shard_layout_is_refused() -> None:
     loop = loop_of([BulkMessage(0, b"\x01{}", NOTHING)])
     with pytest.raises(
         ProtocolError, match="cannot accept a bulk message from rank 0: rank 1 has no shard layout yet; run the same"

@@ -191,8 +191,8 @@ def loaded() -> tuple[Server, Server]:
 
 
 def deliver(source: Server, target: Server) -> list[Any]:
-    """Bulk messages arrive in order; returns what the coordinator is told."""
-    told = []
+    """Bulk messages arrive in order; returns the messages to the coordinator."""
+    reported = []
     sent, source.channel.bulk_messages = source.channel.bulk_messages, []
     for server, head, body, then in sent:
         assert server == target.index
@@ -202,10 +202,10 @@ def deliver(source: Server, target: Server) -> list[Any]:
         else:
             moved, actions = target.migration.receive_shard(rest, body.copy(), began_s=target.now_s)
             target.do(actions)
-            told.append(moved)
+            reported.append(moved)
         if then is not None:
             then()
-    return told
+    return reported
 
 
 def responses(server: Server) -> list[tuple[Any, ...]]:
@@ -217,92 +217,92 @@ MOVE = Move(key=0, epoch=3, target=1)
 
 
 def test_a_shard_moves_with_its_sum_its_momentum_and_its_values() -> None:
-    """The open window has a gradient at half the rate; what comes for it afterwards has none and leaves the rate."""
-    giver, taker = loaded()
+    """The open window has a gradient at half the rate; what arrives for it afterwards has none and leaves the rate."""
+    old_server, new_server = loaded()
     alone, _ = loaded()
-    for server in (giver, alone):
+    for server in (old_server, alone):
         for clock, group, rate in ((1, 0, 0.5), (1, 1, 0.5), (2, 0, 0.25)):
             server.push(*frame(clock, group=group, groups=2, value=1.0 + clock + group, rate=rate), clock)
     values = [8.75] * NUMEL  # 10 - 0.5 * (2 + 3) / 2
-    assert responses(giver) == [(2, 1, 1, values), (3, 1, 1, values)]
-    giver.channel.calls.clear()
-    giver.now_s, taker.now_s = 7.5, 100.0
-    giver.migration.send_shard(MOVE, began_s=7.25)
-    assert [call for call in giver.channel.calls if call[0] != "release"] == [("bulk", 1, "SHARD")]
-    assert not giver.protocol.holds(0)
-    assert not giver.store.keys
-    assert giver.store.newest == -1
-    assert giver.migration.target(0) == 1
-    [moved] = deliver(giver, taker)
+    assert responses(old_server) == [(2, 1, 1, values), (3, 1, 1, values)]
+    old_server.channel.calls.clear()
+    old_server.now_s, new_server.now_s = 7.5, 100.0
+    old_server.migration.send_shard(MOVE, began_s=7.25)
+    assert [call for call in old_server.channel.calls if call[0] != "release"] == [("bulk", 1, "SHARD")]
+    assert not old_server.protocol.holds(0)
+    assert not old_server.store.keys
+    assert old_server.store.newest == -1
+    assert old_server.migration.target(0) == 1
+    [moved] = deliver(old_server, new_server)
     assert (moved.key, moved.epoch, moved.server, moved.seconds) == (0, 3, 1, 0.25)
-    assert moved.num_bytes == giver.stats.moved_bytes > 2 * 4 * NUMEL
-    assert taker.channel.calls == [], "a push gets its response when the window closes"
-    for server in (taker, alone):
+    assert moved.num_bytes == old_server.stats.moved_bytes > 2 * 4 * NUMEL
+    assert new_server.channel.calls == [], "a push gets its response when the window closes"
+    for server in (new_server, alone):
         server.push(*frame(2, group=1, groups=2, value=0.0, presence=b"\0"), 9)
     # momentum 0.9 * 2.5 and the mean of 3 and 0
     updated = pytest.approx([8.75 - 0.25 * 3.75] * NUMEL)
-    assert responses(taker) == [(2, 2, 2, updated), (3, 2, 2, updated)]
-    assert responses(taker) == responses(alone)[-2:]
-    assert giver.stats.pushed_weight + taker.stats.pushed_weight == 4.0
-    assert giver.stats.applied_weight + taker.stats.applied_weight == 4.0
-    assert giver.stats.num_moves == 1
+    assert responses(new_server) == [(2, 2, 2, updated), (3, 2, 2, updated)]
+    assert responses(new_server) == responses(alone)[-2:]
+    assert old_server.stats.pushed_weight + new_server.stats.pushed_weight == 4.0
+    assert old_server.stats.applied_weight + new_server.stats.applied_weight == 4.0
+    assert old_server.stats.num_moves == 1
 
 
-def test_a_frame_is_kept_until_it_has_left() -> None:
-    giver, taker = loaded()
-    giver.push(*frame(1, groups=2), 1)
-    giver.push(*frame(2, groups=2), 2)  # waits for the other group
-    giver.channel.calls.clear()
-    giver.migration.send_shard(MOVE, began_s=0.0)
-    giver.push(*frame(3, groups=2), 3)
+def test_a_frame_is_kept_until_it_has_been_sent() -> None:
+    old_server, new_server = loaded()
+    old_server.push(*frame(1, groups=2), 1)
+    old_server.push(*frame(2, groups=2), 2)  # waits for the other group
+    old_server.channel.calls.clear()
+    old_server.migration.send_shard(MOVE, began_s=0.0)
+    old_server.push(*frame(3, groups=2), 3)
     # the first one is in the sum, so it is free before anything leaves
-    assert giver.channel.calls == [
+    assert old_server.channel.calls == [
         ("release", 1),
         ("bulk", 1, "SHARD"),
         ("bulk", 1, "FRAME"),
         ("bulk", 1, "FRAME"),
     ]
-    deliver(giver, taker)
-    assert giver.channel.calls[4:] == [("release", 2), ("release", 3)]
-    assert (giver.stats.num_pushes, giver.stats.num_relayed) == (1, 2)
-    assert (taker.stats.num_pushes, taker.stats.num_relayed) == (2, 0)
-    taker.push(*frame(1, group=1, groups=2), 1)
-    assert taker.protocol.version(0) == 1
+    deliver(old_server, new_server)
+    assert old_server.channel.calls[4:] == [("release", 2), ("release", 3)]
+    assert (old_server.stats.num_pushes, old_server.stats.num_relayed) == (1, 2)
+    assert (new_server.stats.num_pushes, new_server.stats.num_relayed) == (2, 0)
+    new_server.push(*frame(1, group=1, groups=2), 1)
+    assert new_server.protocol.version(0) == 1
 
 
-def test_a_shard_that_comes_back_is_held_again() -> None:
-    giver, taker = loaded()
-    giver.migration.send_shard(MOVE, began_s=0.0)
-    deliver(giver, taker)
-    taker.migration.send_shard(Move(key=0, epoch=4, target=0), began_s=0.0)
-    giver.push(*frame(1), 1)  # goes round: the taker sends it back, after the shard
-    back = taker.channel.bulk_messages
-    taker.channel.bulk_messages = []
-    deliver(giver, taker)
-    taker.channel.bulk_messages = back + taker.channel.bulk_messages
-    deliver(taker, giver)
-    assert giver.migration.target(0) is None
-    assert taker.migration.target(0) == 0
-    assert [response[:3] for response in responses(giver)] == [(2, 1, 1)]
-    assert (giver.stats.num_pushes, giver.stats.num_relayed, taker.stats.num_relayed) == (1, 1, 1)
+def test_a_shard_that_returns_is_held_again() -> None:
+    old_server, new_server = loaded()
+    old_server.migration.send_shard(MOVE, began_s=0.0)
+    deliver(old_server, new_server)
+    new_server.migration.send_shard(Move(key=0, epoch=4, target=0), began_s=0.0)
+    old_server.push(*frame(1), 1)  # forwarded: the target sends it back, after the shard
+    back = new_server.channel.bulk_messages
+    new_server.channel.bulk_messages = []
+    deliver(old_server, new_server)
+    new_server.channel.bulk_messages = back + new_server.channel.bulk_messages
+    deliver(new_server, old_server)
+    assert old_server.migration.target(0) is None
+    assert new_server.migration.target(0) == 0
+    assert [response[:3] for response in responses(old_server)] == [(2, 1, 1)]
+    assert (old_server.stats.num_pushes, old_server.stats.num_relayed, new_server.stats.num_relayed) == (1, 1, 1)
 
 
-def test_an_answer_on_its_way_keeps_its_values_while_the_shard_goes_on() -> None:
+def test_a_response_in_flight_keeps_its_values_while_the_shard_is_updated() -> None:
     """Here and elsewhere."""
-    giver, taker = loaded()
+    old_server, new_server = loaded()
     for clock in (1, 2, 3):
-        giver.push(*frame(clock), clock)
-    giver.migration.send_shard(MOVE, began_s=0.0)
-    deliver(giver, taker)
-    taker.push(*frame(4), 4)
-    sent = [*giver.channel.responses[-3:], *taker.channel.responses[-1:]]
-    told = [values for *_, values in responses(giver) + responses(taker)]
-    assert [values.tolist() for values, _ in sent] == told, "a response was overwritten"
-    assert len({tuple(values) for values in told}) == 4
+        old_server.push(*frame(clock), clock)
+    old_server.migration.send_shard(MOVE, began_s=0.0)
+    deliver(old_server, new_server)
+    new_server.push(*frame(4), 4)
+    sent = [*old_server.channel.responses[-3:], *new_server.channel.responses[-1:]]
+    reported = [values for *_, values in responses(old_server) + responses(new_server)]
+    assert [values.tolist() for values, _ in sent] == reported, "a response was overwritten"
+    assert len({tuple(values) for values in reported}) == 4
 
 
-def test_memory_is_used_again_once_nobody_reads_it() -> None:
-    """One response takes for ever, all others leave at once."""
+def test_memory_is_reused_once_it_has_no_readers() -> None:
+    """One response takes forever, all others leave at once."""
     server, _ = loaded()
     server.push(*frame(1), 1)
     slow, _ = server.channel.responses[-1]
@@ -317,45 +317,45 @@ def test_memory_is_used_again_once_nobody_reads_it() -> None:
     assert len(addresses) <= 3
 
 
-def test_a_shard_that_moves_again_and_again_finds_the_memory_that_it_left() -> None:
-    giver, taker = loaded()
+def test_a_shard_that_moves_repeatedly_reuses_its_memory() -> None:
+    old_server, new_server = loaded()
     for epoch in range(1, 20):
-        giver.migration.send_shard(Move(key=MOVE.key, target=taker.index, epoch=epoch), began_s=0.0)
-        deliver(giver, taker)
-        giver, taker = taker, giver
-    assert max(giver.channel.num_allocated, taker.channel.num_allocated) <= 2
+        old_server.migration.send_shard(Move(key=MOVE.key, target=new_server.index, epoch=epoch), began_s=0.0)
+        deliver(old_server, new_server)
+        old_server, new_server = new_server, old_server
+    assert max(old_server.channel.num_allocated, new_server.channel.num_allocated) <= 2
 
 
 @pytest.mark.parametrize("move", [MOVE, dataclasses.replace(MOVE, key=1, target=1), Move(key=0, epoch=1, target=2)])
-def test_moves_of_what_is_not_here_are_refused(move: Move) -> None:
-    giver, _ = loaded()
+def test_moves_of_absent_shards_are_refused(move: Move) -> None:
+    old_server, _ = loaded()
     if move is MOVE:
-        giver.migration.send_shard(move, began_s=0.0)
+        old_server.migration.send_shard(move, began_s=0.0)
     with pytest.raises(ProtocolError, match=f"cannot migrate shard {move.key} to server {move.target}"):
-        giver.migration.send_shard(move, began_s=0.0)
+        old_server.migration.send_shard(move, began_s=0.0)
 
 
-def test_a_parcel_of_a_shard_that_is_here_is_refused() -> None:
-    giver, taker = loaded()
-    giver.migration.send_shard(MOVE, began_s=0.0)
-    _, head, body, _ = giver.channel.bulk_messages[0]
-    taker.migration.receive_shard(head[1:], body, began_s=0.0)
+def test_a_bulk_message_for_a_shard_that_is_present_is_refused() -> None:
+    old_server, new_server = loaded()
+    old_server.migration.send_shard(MOVE, began_s=0.0)
+    _, head, body, _ = old_server.channel.bulk_messages[0]
+    new_server.migration.receive_shard(head[1:], body, began_s=0.0)
     with pytest.raises(ProtocolError, match=r"cannot take over shard 0: .* \[0, 1\] are here"):
-        taker.migration.receive_shard(head[1:], body, began_s=0.0)
+        new_server.migration.receive_shard(head[1:], body, began_s=0.0)
 
 
-def test_a_parcel_of_no_shard_of_the_route_is_refused() -> None:
-    giver, taker = loaded()
-    giver.migration.send_shard(MOVE, began_s=0.0)
-    _, head, body, _ = giver.channel.bulk_messages[0]
+def test_a_bulk_message_for_an_unknown_shard_is_refused() -> None:
+    old_server, new_server = loaded()
+    old_server.migration.send_shard(MOVE, began_s=0.0)
+    _, head, body, _ = old_server.channel.bulk_messages[0]
     with pytest.raises(ProtocolError, match="cannot take over shard 8: the route has 2 shards"):
-        taker.migration.receive_shard(head[1:].replace(b"key\x00", b"key\x08"), body, began_s=0.0)
+        new_server.migration.receive_shard(head[1:].replace(b"key\x00", b"key\x08"), body, began_s=0.0)
 
 
 def test_arrays_that_do_not_fit_the_shard_are_refused() -> None:
-    giver, taker = loaded()
-    giver.migration.send_shard(MOVE, began_s=0.0)
-    _, head, body, _ = giver.channel.bulk_messages[0]
+    old_server, new_server = loaded()
+    old_server.migration.send_shard(MOVE, began_s=0.0)
+    _, head, body, _ = old_server.channel.bulk_messages[0]
     good = unpack_shard(head[1:], body).data
     shard = dataclasses.replace(SHARDS[0], server=1)
     values = np.zeros(NUMEL, np.float32)
@@ -370,6 +370,6 @@ def test_arrays_that_do_not_fit_the_shard_are_refused() -> None:
     ]
     for given, message in cases:
         with pytest.raises(ProtocolError, match=message):
-            taker.store.import_shard(shard, make_rule(shard), given, version=1)
-        assert list(taker.store.keys) == [1]
-        assert taker.channel.calls == []
+            new_server.store.import_shard(shard, make_rule(shard), given, version=1)
+        assert list(new_server.store.keys) == [1]
+        assert new_server.channel.calls == []

@@ -75,7 +75,7 @@ RUNS = [
 
 
 @pytest.mark.parametrize(("run", "kind", "said"), [each[1:] for each in RUNS], ids=[each[0] for each in RUNS])
-def test_the_verdict(run: RunEvents, kind: str, said: str) -> None:
+def test_the_diagnosis(run: RunEvents, kind: str, said: str) -> None:
     diagnosis = diagnose(run)
     assert str(diagnosis).startswith(said)
     assert diagnosis.findings[0].kind == kind
@@ -96,7 +96,7 @@ RECORDED = {
 
 
 @pytest.mark.parametrize(("kind", "said"), RECORDED.items(), ids=list(RECORDED))
-def test_the_verdict_of_a_real_run(kind: str, said: str, tmp_path: Path) -> None:
+def test_the_diagnosis_of_a_real_run(kind: str, said: str, tmp_path: Path) -> None:
     diagnosis = diagnose(read_run(recorded(kind, tmp_path)))
     assert diagnosis.findings[0].kind == kind and re.search(said, str(diagnosis)), diagnosis
 
@@ -128,15 +128,15 @@ def test_the_model_is_not_blamed_before_the_servers_have_reported() -> None:
     assert diagnose(dataclasses.replace(run, loads=())).findings[0].kind == "exchange"
 
 
-def test_a_worker_that_recovered_is_not_spoken_of() -> None:
+def test_a_worker_that_recovered_is_not_reported() -> None:
     run = made_run(SPEEDS, slower=(2, 1.0))
     assert [finding.kind for finding in diagnose(run).findings] == ["balanced"]
 
 
-def test_what_a_worker_made_up_for_does_not_count() -> None:
+def test_a_delay_that_a_worker_caught_up_does_not_count() -> None:
     run = made_run(SPEEDS, slower=(2, 0.267))
-    [quicker] = run.changes
-    changes = (quicker, msgspec.structs.replace(quicker, t_s=quicker.t_s + 1, ratio=2.722))
+    [faster] = run.changes
+    changes = (faster, msgspec.structs.replace(faster, t_s=faster.t_s + 1, ratio=2.722))
     assert [finding.kind for finding in diagnose(dataclasses.replace(run, changes=changes)).findings] == ["balanced"]
 
 
@@ -153,7 +153,7 @@ def test_one_worker_is_not_told_to_use_fewer() -> None:
     assert str(diagnose(made_run((100,), global_batch=1, exchange_s=0.05))) == said
 
 
-def test_a_run_without_steps_cannot_be_judged() -> None:
+def test_a_run_without_steps_cannot_be_diagnosed() -> None:
     with pytest.raises(DataError, match=r"cannot diagnose run 'x': got no step with samples, need some; wait until"):
         diagnose(RunEvents(folder=Path("x")))
 

@@ -1,4 +1,4 @@
-"""The verdicts of ``hpcps compare``."""
+"""The results of ``hpcps compare``."""
 
 import numpy as np
 import pytest

@@ -123,7 +123,7 @@ SLEEPS = [(False, False, 0.001, 0.010), (True, False, 200e-6, 0.010), (False, Tr
 
 
 @pytest.mark.parametrize(("needs_polling", "has_inflight", "working_s", "last_s"), SLEEPS)
-def test_sleeps_grow_while_nothing_comes_and_snap_back(
+def test_idle_sleeps_grow_and_reset_on_activity(
     needs_polling: bool, has_inflight: bool, working_s: float, last_s: float
 ) -> None:
     backoff = Backoff(0.001)
@@ -138,7 +138,7 @@ def test_sleeps_grow_while_nothing_comes_and_snap_back(
     assert [backoff.next_s(needs_polling=needs_polling, has_inflight=has_inflight) for _ in range(32)] == sleeps[:32]
 
 
-def test_where_a_bell_rings_for_all_that_comes_nobody_looks_for_it() -> None:
+def test_there_is_no_polling_if_every_arrival_signals_the_wakeup_pipe() -> None:
     backoff = Backoff(0.001, has_wakeups=True)
 
     def sleeps(number: int, *, needs_polling: bool = False, has_inflight: bool = True) -> list[float]:
@@ -150,10 +150,12 @@ def test_where_a_bell_rings_for_all_that_comes_nobody_looks_for_it() -> None:
     assert sleeps(10)[-1] == 0.010
     assert sleeps(10, has_inflight=False)[-1] == 0.1
     backoff.reset()
-    assert max(sleeps(100, needs_polling=True)) == 200e-6, "an operation asks for the time, which rings no bell"
+    assert max(sleeps(100, needs_polling=True)) == 200e-6, (
+        "an operation asks for the time, which does not signal the wakeup pipe"
+    )
 
 
-def test_after_a_bell_there_is_one_more_look() -> None:
+def test_after_a_wakeup_there_is_one_more_poll() -> None:
     backoff = Backoff(0.001)
     for _ in range(100):
         backoff.next_s(needs_polling=False, has_inflight=False)

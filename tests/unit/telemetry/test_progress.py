@@ -37,10 +37,10 @@ class Made:
         self.now_s += 60  # the script reads its data
         self._ask(0)
 
-    def _ask(self, share: int, idle: int = 0) -> None:
+    def _ask(self, batch_size: int, idle: int = 0) -> None:
         for rank, own_s in enumerate(self._compute_s, 1):
-            num_samples = 0 if rank == idle else share
-            step = [self.now_s, num_samples, own_s, self._step_s - own_s, self._step_s, 8, 8] if share else []
+            num_samples = 0 if rank == idle else batch_size
+            step = [self.now_s, num_samples, own_s, self._step_s - own_s, self._step_s, 8, 8] if batch_size else []
             self.meter.count(
                 AssignmentRequest(
                     rank=rank, loader=0, epoch=0, index=0, num_epochs=2, timed=[], logged=[], sums=[], weights=[],
@@ -67,7 +67,7 @@ class Made:
         ((0.07, 0.07), 0.01, "30% lost to communication"),
     ],
 )
-def test_the_line_names_what_holds_the_job_back(
+def test_the_line_names_the_bottleneck(
     compute_s: tuple[float, ...], busy_frac: float, said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     job = Made(compute_s, step_s=0.1)
@@ -189,14 +189,14 @@ def test_prometheus_reads_the_page_on_loopback_alone() -> None:
 @pytest.mark.parametrize(
     ("setting", "module"), [("tensorboard", "tensorboard.summary"), ("prometheus", "prometheus_client")]
 )
-def test_a_missing_library_is_told_at_the_start(setting: str, module: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_library_is_reported_at_the_start(setting: str, module: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, module, None)
     with pytest.raises(LaunchError, match=f"run pip install {setting}.*, or leave out --{setting}"):
         Made((0.1,), step_s=0.1, **{setting: "9400"})
 
 
 @pytest.mark.parametrize("address", ["train.py", "0", "70000", "host:"])
-def test_what_is_no_port_is_refused(address: str) -> None:
+def test_an_invalid_port_is_refused(address: str) -> None:
     with pytest.raises(ConfigError, match="cannot accept log.prometheus: got .*, need PORT or HOST:PORT"):
         LogConfig(prometheus=address)
 

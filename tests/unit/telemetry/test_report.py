@@ -48,7 +48,7 @@ def step(number: int, end_s: float, step_s: float, num_samples: int, *, compute_
     }  # fmt: skip
 
 
-def shares(t_s: float, counts: list[int], reason: str) -> Fields:
+def partition_event(t_s: float, counts: list[int], reason: str) -> Fields:
     return {"event": "shares", "t_s": t_s, "step": 0, "counts": counts, "workers": [1, 2], "reason": reason}
 
 
@@ -67,7 +67,7 @@ def counters(num_pushes: int, mean: float, largest: float) -> Fields:
 
 
 def two_phases(slow: bool) -> list[Fields]:
-    """30 steps of 1/4 s with 100 samples, then 10 of 1/8 s; the fast worker's share grows from 100 to 150."""
+    """30 steps of 1/4 s with 100 samples, then 10 of 1/8 s; the fast worker's batch size grows from 100 to 150."""
     first, then = (0.25, 0.09375) if slow else (0.0625, 0.125)
     steps = [step(n, 0.25 * (n + 1), 0.25, 100, compute_s=first) for n in range(30)]
     later = 50 if slow else 150
@@ -76,13 +76,18 @@ def two_phases(slow: bool) -> list[Fields]:
 
 def balanced_run(folder: Path) -> None:
     write(
-        folder, 0, [shares(0.0, [100, 100], "warm-up: equal shares"), shares(7.5, [150, 50], "fit: 22 steps a worker")]
+        folder,
+        0,
+        [
+            partition_event(0.0, [100, 100], "warm-up: equal shares"),
+            partition_event(7.5, [150, 50], "fit: 22 steps a worker"),
+        ],
     )
     write(folder, 1, two_phases(slow=False))
     write(folder, 2, two_phases(slow=True))
 
 
-def test_what_is_written_is_read(tmp_path: Path) -> None:
+def test_written_events_are_read_back(tmp_path: Path) -> None:
     """Whatever the writer writes, the reader has: an event of each kind, as one that is written says it."""
     samples = {
         int: EVENT_VERSION, float: 0.5, float | None: None, str: "why", bool: True, tuple[int, ...]: (1, 2),
@@ -112,7 +117,7 @@ def test_what_is_written_is_read(tmp_path: Path) -> None:
         assert str(read)
 
 
-def test_events_of_a_newer_hpcps_are_passed_over(tmp_path: Path) -> None:
+def test_events_of_a_newer_hpcps_are_skipped(tmp_path: Path) -> None:
     write(tmp_path, 1, [{"event": "a later invention", "what": None}, {**step(0, 0.2, 0.2, 4), "later_s": 0.3}])
     assert [event.num_samples for event in read_run(tmp_path).steps] == [4]
 
@@ -177,7 +182,7 @@ def test_metric_is_found_or_named(tmp_path: Path) -> None:
         run.metric("loss")
 
 
-def test_throughput_is_of_the_steps_after_the_new_shares(tmp_path: Path) -> None:
+def test_throughput_is_of_the_steps_after_the_new_partition(tmp_path: Path) -> None:
     balanced_run(tmp_path)
     summary = summarize(read_run(tmp_path))
     assert (summary.num_steps, summary.num_samples) == (20, 2000)
@@ -193,8 +198,8 @@ def test_throughput_is_of_the_steps_after_the_new_shares(tmp_path: Path) -> None
     )
 
 
-@pytest.mark.parametrize("events", [[], [shares(0.0, [10, 10], "equal shares: heterogeneous is off")]])
-def test_without_new_shares_only_the_first_steps_are_left_out(tmp_path: Path, events: list[Fields]) -> None:
+@pytest.mark.parametrize("events", [[], [partition_event(0.0, [10, 10], "equal shares: heterogeneous is off")]])
+def test_without_a_new_partition_only_the_first_steps_are_left_out(tmp_path: Path, events: list[Fields]) -> None:
     assert SETTLE_STEPS == 22
     # The first 22 steps take 1 s, the other 5 take 0.5 s.
     ends = [float(n + 1) for n in range(22)] + [22 + 0.5 * (n + 1) for n in range(5)]
@@ -244,7 +249,7 @@ def test_s_star_of_speeds(speeds: tuple[float, ...], expected: float) -> None:
 
 
 @pytest.mark.parametrize("speeds", [(), (1.0, 0.0)])
-def test_s_star_refuses_what_is_no_speed(speeds: tuple[float, ...]) -> None:
+def test_s_star_refuses_invalid_speeds(speeds: tuple[float, ...]) -> None:
     with pytest.raises(ConfigError, match=r"cannot compute S\*: got speeds .* write for example 3:2:1:1"):
         s_star_of_speeds(speeds)
 
@@ -255,7 +260,7 @@ def test_efficiency_is_speed_up_over_s_star() -> None:
         efficiency(1.0, 0.9)
 
 
-def test_importing_the_room_loads_nothing_heavy() -> None:
+def test_importing_the_package_loads_nothing_heavy() -> None:
     code = (
         "import sys, hpcps.telemetry.reader, hpcps.telemetry.summary;"
         "print([name for name in ('matplotlib', 'torch', 'mpi4py', 'h5py') if name in sys.modules])"

@@ -43,14 +43,14 @@ def test_two_runs_are_compared(tmp_path: Path, capsys: pytest.CaptureFixture[str
     assert said in page and "Decisions of off" in page
 
 
-def test_rows_of_tables_are_told(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_rows_of_tables_are_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     run = made_run(SPEEDS, exchange_s=0.5)
     run.steps.num_rows[:], run.steps.num_kept_rows[:], run.steps.rows_wait_s[:] = 1000, 600, 0.25
     assert main(["report", str(save(run, tmp_path / "run"))]) == 0
     assert "rows/s 4,000, row cache hit rate 60%, waiting for rows 25%" in capsys.readouterr().out
 
 
-def test_findings_for_a_machine(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_findings_as_json(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = save(made_run(SPEEDS, balanced=False), tmp_path / "off")
     assert main(["report", "--json", str(folder)]) == 0
     [found] = json.loads(capsys.readouterr().out)
@@ -59,7 +59,7 @@ def test_findings_for_a_machine(tmp_path: Path, capsys: pytest.CaptureFixture[st
     assert not (folder / "report.html").exists()
 
 
-def test_without_matplotlib_the_verdict_comes_and_what_to_install(
+def test_without_matplotlib_the_diagnosis_and_an_install_hint_are_printed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "matplotlib", None)
@@ -71,7 +71,7 @@ def test_without_matplotlib_the_verdict_comes_and_what_to_install(
     )
 
 
-def test_whoever_reads_the_text_may_stop(tmp_path: Path) -> None:
+def test_the_reader_of_the_text_may_close_the_pipe(tmp_path: Path) -> None:
     folder = save(made_run(SPEEDS), tmp_path / "run")
     reading, writing = os.pipe()
     os.close(reading)

@@ -16,7 +16,7 @@ from hpcps.telemetry.trace import align
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_clocks_are_found_within_the_error_that_is_told(seed: int) -> None:
+def test_clock_offsets_are_found_within_the_reported_error(seed: int) -> None:
     rng = random.Random(seed)
     hosts_s = [0.0, *(rng.uniform(-1e6, 1e6) for _ in range(3))]
     true_s = [hosts_s[rank % 4] for rank in range(10)]
@@ -46,6 +46,6 @@ def test_a_recorded_trace(tmp_path: Path, capsys: pytest.CaptureFixture[str]) ->
     assert "cannot show trace 'step-5': there is none, need one of step-50;" in capsys.readouterr().err
 
 
-def test_a_run_that_is_over_cannot_be_asked(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_finished_run_cannot_be_traced(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["trace", str(recorded("model", tmp_path / "run"))]) == 1
     assert "run this command during training, or start the job with --trace-at STEP" in capsys.readouterr().err

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 import pytest
 import torch
 from faults import Faults
+from random_rebalance import WHERE, RandomRebalance
 from ranks import Outcome, run_ranks
-from wander import WHERE, Wander
 
 import hpcps.torch as ht
 from hpcps.core.config import (
@@ -51,7 +51,7 @@ class Draw:
     faults: Faults | None
     adam: bool
     big: bool
-    wanders: bool
+    migrates: bool
     """Its shards move all the time."""
 
 
@@ -89,8 +89,8 @@ def draw(seed: int) -> Draw:
         comm=CommConfig(shard_bytes=1024, checksum=rng.random() < 0.3, reduce=("auto", "auto", "mpi")[seed % 3]),
         data=DataConfig(prefetch_steps=rng.choice([1, 2, 4])),
     )
-    wanders = random.Random(f"moves of {seed}").random() < 0.4
-    if wanders:
+    migrates = random.Random(f"moves of {seed}").random() < 0.4
+    if migrates:
         config = dataclasses.replace(config, routing=RoutingConfig(interval_steps=2))
     return Draw(
         seed=seed,
@@ -103,7 +103,7 @@ def draw(seed: int) -> Draw:
         faults=faults if rng.random() < 0.7 else None,
         adam=rng.random() < 0.3,
         big=rng.random() < 0.3,
-        wanders=wanders,
+        migrates=migrates,
     )
 
 
@@ -172,7 +172,7 @@ def test_random_jobs_lose_and_repeat_nothing(seeds: Sequence[int], monkeypatch: 
     policy = Rebalance
     for seed in seeds:
         job_draw = draw(seed)
-        monkeypatch.setattr(WHERE, Wander if job_draw.wanders else policy)
+        monkeypatch.setattr(WHERE, RandomRebalance if job_draw.migrates else policy)
         try:
             check(job_draw, run(job_draw))
         except BaseException as error:
@@ -185,7 +185,7 @@ def test_the_sum_of_all_gradients_arrives_in_every_mode(mode: str, seed: int) ->
     """A loss linear in the parameters has the same gradient wherever they stand.
 
     With plain SGD, no decay and batches that are all full, a window of weight w moves the parameters by the rate times
-    its samples' sum over the global batch, whoever came late: the end is known whatever the order.
+    its samples' sum over the global batch, whichever push was late: the end is known whatever the order.
     """
     num_samples, batch, rate = 96, 8, 0.5
     x = torch.randn(num_samples, NUM_FEATURES, generator=torch.Generator().manual_seed(seed), dtype=torch.float64)

@@ -570,7 +570,7 @@ def test_batches_smaller_than_the_workers_and_tails_of_one(
 
 
 @pytest.mark.parametrize("num_loading", [0, 2])
-def test_loading_processes_give_the_same_samples(num_loading: int) -> None:
+def test_dataloader_workers_give_the_same_samples(num_loading: int) -> None:
     data = dataset(num_samples=50)
 
     class Rows(torch.utils.data.Dataset):

@@ -109,7 +109,7 @@ def test_a_batch_reads_each_chunk_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("num_workers", "context"), [(0, None), (2, "fork"), (1, "spawn")])
-def test_loading_processes_read_the_same(tmp_path: Path, num_workers: int, context: str | None) -> None:
+def test_dataloader_workers_read_the_same(tmp_path: Path, num_workers: int, context: str | None) -> None:
     dataset = hpcps.HDF5Dataset(written(tmp_path, **LAYOUTS["gzip"]), "train/images", "labels")
     dataset[0]  # the file is open here when the processes start
     loader = DataLoader(
@@ -148,7 +148,7 @@ def test_a_fork_opens_the_file_for_itself(tmp_path: Path) -> None:
     assert opened(path) == [mine]
 
 
-def test_a_pickle_takes_no_open_file_along(tmp_path: Path) -> None:
+def test_a_pickle_contains_no_open_file(tmp_path: Path) -> None:
     dataset = hpcps.HDF5Dataset(written(tmp_path), "labels")
     dataset[0]
     assert pickle.loads(pickle.dumps(dataset))[4][0] == 4
@@ -161,7 +161,7 @@ def test_it_reads_beside_a_script_that_has_the_file_open(tmp_path: Path) -> None
         assert dataset[3][0] == file["labels"][3]
 
 
-def test_workers_share_it_out_and_unlike_files_are_told(tmp_path: Path) -> None:
+def test_workers_split_it_and_different_files_are_reported(tmp_path: Path) -> None:
     path = written(tmp_path, **LAYOUTS["gzip"])
     (tmp_path / "other").mkdir()
     other = written(tmp_path / "other")
@@ -194,12 +194,12 @@ def test_workers_share_it_out_and_unlike_files_are_told(tmp_path: Path) -> None:
         (("records",), "cannot convert 'records' of .* a record as a dict"),
     ],
 )
-def test_unfit_keys_are_told_at_once(tmp_path: Path, keys: tuple[str, ...], said: str) -> None:
+def test_invalid_keys_are_reported_at_once(tmp_path: Path, keys: tuple[str, ...], said: str) -> None:
     with pytest.raises(DataError, match=said):
         hpcps.HDF5Dataset(written(tmp_path), *keys)
 
 
-def test_unfit_files_are_told_at_once(tmp_path: Path) -> None:
+def test_invalid_files_are_reported_at_once(tmp_path: Path) -> None:
     text, cut = tmp_path / "text.h5", written(tmp_path)
     text.write_text("no HDF5")
     size_bytes = cut.stat().st_size

@@ -229,7 +229,7 @@ HABITS = [
 @pytest.mark.parametrize("body", HABITS)
 @pytest.mark.parametrize("num_workers", [1, 3])
 @pytest.mark.usefixtures("both_places")
-def test_a_habit_is_exact(body: Body, num_workers: int) -> None:
+def test_a_script_pattern_is_exact(body: Body, num_workers: int) -> None:
     assert_exact(body, UNEVEN if num_workers > 1 else RunConfig(), num_workers=num_workers)
 
 
@@ -400,7 +400,7 @@ def mistake(name: str) -> Body:
     ],
 )
 @pytest.mark.parametrize("num_workers", [1, 3])
-def test_what_depends_on_the_number_of_micro_batches_is_refused(name: str, remedy: str, num_workers: int) -> None:
+def test_code_that_depends_on_the_number_of_micro_batches_is_refused(name: str, remedy: str, num_workers: int) -> None:
     with pytest.raises(DataError, match=remedy):
         run_ranks(lambda job: train(job, mistake(name), sizes=(2, 2, 2)), num_workers=num_workers)
 

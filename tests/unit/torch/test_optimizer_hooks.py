@@ -1,4 +1,4 @@
-"""Listeners come and go while optimizers step."""
+"""Listeners are added and removed while optimizers step."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from hpcps.errors import ConfigError
 from hpcps.torch.state.serialization import pack_tree, unpack_tree
 
 
-def test_all_that_a_state_is_made_of_comes_back() -> None:
+def test_all_supported_state_types_round_trip() -> None:
     state = {
         "numbers": [1, 2.5, True, None, float("inf"), np.float64(0.1)],
         "text": "a\nb",
@@ -35,6 +35,6 @@ def test_all_that_a_state_is_made_of_comes_back() -> None:
     np.testing.assert_array_equal(found["array"], state["array"])  # type: ignore[arg-type]
 
 
-def test_what_is_no_data_is_refused_by_its_place() -> None:
+def test_an_unsupported_value_is_refused_with_its_path() -> None:
     with pytest.raises(ConfigError, match=r"cannot save state\['a'\]\[1\]: it is a function"):
         pack_tree({"a": [1, lambda: 2]})

@@ -109,7 +109,7 @@ def test_step_frac_multiplies_the_rate_of_one_step_only(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["Adam", "AdamW", "Adamax", "RAdam", "RMSprop", "Adadelta"])
-def test_parts_of_steps_remember_as_much_as_whole_ones(kind: str) -> None:
+def test_fractional_steps_give_the_optimizer_state_of_full_ones(kind: str) -> None:
     """A gradient that changes once: after it, two whole steps and eight quarters hold the same moments."""
     spec = describe_optimizer(getattr(torch.optim, kind)(make_params(), lr=0.01))
     tensors = tuple(TensorSpec(name=t.name, numel=t.numel, dtype=t.dtype, param_group=0) for t in TENSORS)
@@ -194,12 +194,12 @@ def test_a_class_made_from_one_of_torch_runs_by_its_name() -> None:
         (lambda: torch.optim.SGD(make_params(), lr=0.1, differentiable=True), "group 0 has differentiable=True"),
     ],
 )
-def test_what_servers_cannot_run_is_refused(make: object, match: str) -> None:
+def test_optimizers_that_servers_cannot_run_are_refused(make: object, match: str) -> None:
     with pytest.raises(ConfigError, match=match):
         describe_optimizer(make())  # type: ignore[operator]
 
 
-def test_what_does_not_fit_the_shard_is_refused_without_effect() -> None:
+def test_input_that_does_not_fit_the_shard_is_refused_without_effect() -> None:
     spec = describe_optimizer(make_optimizer("Adam", make_params()))
     rule = TorchRule(SHARDS[0], spec, tensors=TENSORS)
     rule.values[:] = 1.0

@@ -54,18 +54,18 @@ def clipping(model: torch.nn.Module, optimizer: ht.DistributedOptimizer, x: torc
 
 @pytest.mark.parametrize("num_workers", [1, 2, 3])
 @pytest.mark.parametrize("max_grad_norm", [None, 0.3])
-def test_training_is_that_with_whole_gradients(num_workers: int, max_grad_norm: float | None) -> None:
-    whole, owned = (
+def test_training_equals_that_with_replicated_gradients(num_workers: int, max_grad_norm: float | None) -> None:
+    replicated, sharded = (
         train(kind, plain, num_workers=num_workers, max_grad_norm=max_grad_norm)  # type: ignore[arg-type]
         for kind in ("whole", "owned")
     )
-    assert torch.isfinite(owned).all()
-    torch.testing.assert_close(owned, whole, rtol=1e-5, atol=1e-6)
-    assert max_grad_norm is None or not torch.allclose(whole, train("whole", plain, num_workers=num_workers))
+    assert torch.isfinite(sharded).all()
+    torch.testing.assert_close(sharded, replicated, rtol=1e-5, atol=1e-6)
+    assert max_grad_norm is None or not torch.allclose(replicated, train("whole", plain, num_workers=num_workers))
 
 
 @pytest.mark.parametrize("kind", ["whole", "owned"])
-def test_gradients_may_be_forgotten_before_or_after_a_step(kind: str) -> None:
+def test_gradients_may_be_cleared_before_or_after_a_step(kind: str) -> None:
     def late(model: torch.nn.Module, optimizer: ht.DistributedOptimizer, x: torch.Tensor, step: int) -> None:
         (model(x) ** 2).mean().backward()
         optimizer.step()
@@ -80,32 +80,38 @@ def test_the_model_may_clear_them_in_place() -> None:
         (model(x) ** 2).mean().backward()
         optimizer.step()
 
-    whole, owned = (train(kind, clearing, num_workers=2) for kind in ("whole", "owned"))
-    torch.testing.assert_close(owned, whole, rtol=1e-5, atol=1e-6)
+    replicated, sharded = (train(kind, clearing, num_workers=2) for kind in ("whole", "owned"))
+    torch.testing.assert_close(sharded, replicated, rtol=1e-5, atol=1e-6)
 
 
 @pytest.mark.parametrize("num_workers", [1, 2])
-def test_a_batch_may_weigh_what_the_script_says(num_workers: int) -> None:
+def test_the_script_may_set_a_batch_weight(num_workers: int) -> None:
     def weighing(model: torch.nn.Module, optimizer: ht.DistributedOptimizer, x: torch.Tensor, step: int) -> None:
         optimizer.zero_grad()
         optimizer.set_batch_weight(float(x[:, 0].abs().sum()))
         (model(x) ** 2).mean().backward()
         optimizer.step()
 
-    whole, owned = (train(kind, weighing, num_workers=num_workers, num_samples=42) for kind in ("whole", "owned"))
-    torch.testing.assert_close(owned, whole, rtol=1e-5, atol=1e-6)
+    replicated, sharded = (
+        train(kind, weighing, num_workers=num_workers, num_samples=42) for kind in ("whole", "owned")
+    )
+    torch.testing.assert_close(sharded, replicated, rtol=1e-5, atol=1e-6)
 
 
 @pytest.mark.parametrize("num_workers", [1, 2])
 def test_clipping_by_the_optimizer_sees_all_of_it(num_workers: int) -> None:
-    whole, owned = (train(kind, clipping, num_workers=num_workers, num_samples=42) for kind in ("whole", "owned"))
-    torch.testing.assert_close(owned, whole, rtol=1e-5, atol=1e-6)
+    replicated, sharded = (
+        train(kind, clipping, num_workers=num_workers, num_samples=42) for kind in ("whole", "owned")
+    )
+    torch.testing.assert_close(sharded, replicated, rtol=1e-5, atol=1e-6)
 
 
 @pytest.mark.parametrize("kind", ["whole", "owned"])
 @pytest.mark.parametrize("forgets_late", [False, True])
 @pytest.mark.parametrize("dropped", [None, 3, 13])
-def test_who_has_no_samples_follows_what_the_others_decide(kind: str, dropped: int | None, forgets_late: bool) -> None:
+def test_a_worker_without_samples_follows_the_decision_of_the_others(
+    kind: str, dropped: int | None, forgets_late: bool
+) -> None:
     """The last batch of an epoch has one sample for three workers; its step may be clipped, or not count at all."""
 
     def scaling(num_workers: int) -> torch.Tensor:
@@ -134,7 +140,7 @@ def test_who_has_no_samples_follows_what_the_others_decide(kind: str, dropped: i
 
 
 @pytest.mark.parametrize("num_workers", [1, 2])
-def test_a_scaler_unscales_and_skips_as_with_whole_gradients(num_workers: int) -> None:
+def test_a_scaler_unscales_and_skips_as_with_replicated_gradients(num_workers: int) -> None:
     def scaling(kind: str) -> tuple[torch.Tensor, list[float]]:
         scales = []
         scalers: dict[int, torch.amp.GradScaler] = {}
@@ -152,13 +158,13 @@ def test_a_scaler_unscales_and_skips_as_with_whole_gradients(num_workers: int) -
 
         return train(kind, script, num_workers=num_workers, num_samples=42), scales
 
-    (whole, expected), (owned, scales) = scaling("whole"), scaling("owned")
+    (replicated, expected), (sharded, scales) = scaling("whole"), scaling("owned")
     assert scales == expected and min(scales) == 512.0
-    torch.testing.assert_close(owned, whole, rtol=1e-5, atol=1e-6)
+    torch.testing.assert_close(sharded, replicated, rtol=1e-5, atol=1e-6)
 
 
 @pytest.mark.parametrize("num_workers", [1, 2])
-def test_whoever_reads_a_part_gets_an_error(num_workers: int) -> None:
+def test_reading_a_sharded_gradient_is_an_error(num_workers: int) -> None:
     def reading(model: torch.nn.Module, optimizer: ht.DistributedOptimizer, x: torch.Tensor, step: int) -> None:
         optimizer.zero_grad()
         (model(x) ** 2).mean().backward()
@@ -178,6 +184,6 @@ def test_whoever_reads_a_part_gets_an_error(num_workers: int) -> None:
     train("owned", reading, num_workers=num_workers, num_samples=14)
 
 
-def test_another_word_is_refused() -> None:
+def test_an_unknown_value_of_gradients_is_refused() -> None:
     with pytest.raises(ConfigError, match="cannot use gradients='half'; need 'replicated' or 'sharded'"):
         train("half", plain, num_workers=1)

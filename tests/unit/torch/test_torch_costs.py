@@ -83,7 +83,7 @@ def test_a_function_may_give_several_features() -> None:
     assert costs.sums(ALL) == pytest.approx((4, 4, 4, 0, 0)), "a feature that is always 0 stays 0"
 
 
-def test_learned_costs_are_never_nothing() -> None:
+def test_learned_costs_are_never_zero() -> None:
     costs = read_costs(TUPLES, ht.LearnedCost(features=[0, 1, 1, 1]), 4)
     assert costs.of(ALL, (0.0, 1.0, 0.0)) == pytest.approx([0.001, 4 / 3, 4 / 3, 4 / 3])
 
@@ -114,6 +114,6 @@ BAD = [
 
 
 @pytest.mark.parametrize(("name", "dataset", "cost", "message"), BAD)
-def test_what_is_no_cost_is_refused(name: str, dataset: Dataset[Any], cost: Any, message: str) -> None:
+def test_an_invalid_cost_is_refused(name: str, dataset: Dataset[Any], cost: Any, message: str) -> None:
     with pytest.raises(DataError, match=message):
         read_costs(dataset, cost, 4)

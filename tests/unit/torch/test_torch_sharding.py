@@ -20,7 +20,7 @@ SPECS = (
 )
 
 
-def test_it_is_asked_for_every_parameter() -> None:
+def test_the_function_is_called_for_every_parameter() -> None:
     asked: list[tuple[str, int, float]] = []
 
     def sharding(name: str, numel: int, frequency: float) -> int | None:
@@ -35,7 +35,7 @@ def test_it_is_asked_for_every_parameter() -> None:
 
 
 @pytest.mark.parametrize("wrong", [2, -1, 1.0, True, "1", torch.tensor(1)])
-def test_what_is_no_server_is_refused(wrong: Any) -> None:
+def test_an_invalid_server_is_refused(wrong: Any) -> None:
     with pytest.raises(ConfigError) as caught:
         choose_servers(SPECS, lambda name, numel, frequency: wrong, num_servers=2)
     assert str(caught.value) == (
@@ -66,7 +66,7 @@ def train(job: Job, sharding: Sharding | None) -> tuple[list[torch.Tensor], list
     return [parameter.detach().clone() for parameter in model.parameters()], places
 
 
-def test_training_is_the_same_wherever_shards_lie() -> None:
+def test_training_is_the_same_for_any_shard_placement() -> None:
     def sharding(name: str, numel: int, frequency: float) -> int | None:
         return {"0.weight": 2, "2.weight": 0}.get(name)
 
@@ -84,7 +84,7 @@ def test_workers_must_choose_alike() -> None:
         run_ranks(lambda job: train(job, lambda name, numel, frequency: job.worker_index), num_workers=2, num_servers=2)
 
 
-def test_one_process_does_not_ask() -> None:
+def test_one_process_does_not_call_the_function() -> None:
     import hpcps
 
     with hpcps.init(routing={"servers": [1, 2]}) as job:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hpcps.transport.link import LinkMeter, Throttle
 
 
-def test_a_throttle_takes_turns_and_never_saves_up() -> None:
+def test_a_throttle_serializes_transfers_and_accumulates_no_credit() -> None:
     throttle = Throttle(100.0)
     assert not throttle.is_real
     assert throttle.reserve(50, now_s=10.0) == 10.5

@@ -25,7 +25,7 @@ def loop() -> Iterator[tuple[select.epoll, int]]:
     os.close(word)
 
 
-def test_who_listens_hears_another_thread() -> None:
+def test_a_waiter_is_woken_by_another_thread() -> None:
     wakeup = WakeupPipe()
     thread = threading.Thread(target=wakeup.notify)
     # `unless` is called once the waiter is registered; a sleep that times out returns False
@@ -35,7 +35,7 @@ def test_who_listens_hears_another_thread() -> None:
     wakeup.close()
 
 
-def test_what_came_before_anybody_listened_is_not_slept_over() -> None:
+def test_a_wakeup_before_the_wait_is_not_lost() -> None:
     wakeup, work = WakeupPipe(), [1]
     wakeup.notify()
     assert wakeup.wait(LONG_S, unless=lambda: work)
@@ -43,7 +43,7 @@ def test_what_came_before_anybody_listened_is_not_slept_over() -> None:
     wakeup.close()
 
 
-def test_another_process_rings_and_one_that_is_gone_is_not_missed() -> None:
+def test_another_process_can_wake_and_a_dead_one_is_ignored() -> None:
     wakeup = WakeupPipe()
     if (child := os.fork()) == 0:
         peers = PeerWakeups({3: (os.getppid(), wakeup.write_fd)})
@@ -63,12 +63,12 @@ def test_another_process_rings_and_one_that_is_gone_is_not_missed() -> None:
     peers.close()
 
 
-def test_files_with_high_numbers_ring_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_high_file_descriptors_wake_too(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wakeup_module, "_SELECT_FILES", 0)
-    test_who_listens_hears_another_thread()
+    test_a_waiter_is_woken_by_another_thread()
 
 
-def test_an_event_loop_rings_as_long_as_it_has_something_to_do(loop: tuple[select.epoll, int]) -> None:
+def test_an_event_loop_wakes_as_long_as_it_has_work(loop: tuple[select.epoll, int]) -> None:
     files, word = loop
     wakeup = WakeupPipe()
     wakeup.add([files.fileno()])
@@ -81,7 +81,7 @@ def test_an_event_loop_rings_as_long_as_it_has_something_to_do(loop: tuple[selec
     wakeup.close()
 
 
-def test_event_loops_are_found_as_they_come_and_go() -> None:
+def test_event_loops_are_found_as_they_open_and_close() -> None:
     before = find_event_loops()
     with select.epoll() as loop:
         assert find_event_loops() - before == {loop.fileno()}

@@ -54,7 +54,7 @@ def facts(**settings: str) -> world.RankFacts:
     )
 
 
-def test_unlike_settings_are_named_with_their_places() -> None:
+def test_differing_settings_are_named_with_their_ranks() -> None:
     script, flag = facts(seed="1 (script)"), facts(seed="1 (command line)")
     world._check_consistent((script, flag))
     message = (

@@ -93,7 +93,7 @@ def test_all_shards_of_a_worker_are_tried_before_one_switches(monkeypatch: pytes
     assert [key for key, _ in bench.switches] == list(range(12))
 
 
-def test_a_shard_without_gradients_keeps_no_other_from_being_chosen_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_shard_without_gradients_does_not_block_the_choice_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench(monkeypatch, 200e6)
     zeros = shard(1, 1000)
     bench.gradient[:1000] = 0.0

@@ -23,7 +23,7 @@ def assignment(
     )
 
 
-def test_batches_are_asked_for_ahead_and_given_one_by_one() -> None:
+def test_batches_are_prefetched_and_yielded_one_by_one() -> None:
     epoch: Epoch[str] = Epoch(loader=0, number=3)
     assert [epoch.request(), epoch.request(), epoch.request()] == [0, 1, 2]
     for index in range(2):
@@ -38,7 +38,7 @@ def test_batches_are_asked_for_ahead_and_given_one_by_one() -> None:
     assert (epoch.has_open_requests, epoch.num_requested, epoch.num_yielded, epoch.num_done) == (False, 3, 2, 1)
 
 
-def test_a_batch_without_samples_may_be_passed_over() -> None:
+def test_a_batch_without_samples_may_be_skipped() -> None:
     epoch: Epoch[None] = Epoch(loader=0, number=3)
     for index, count in enumerate((2, 0)):
         epoch.add(assignment(index, count=count), None)

@@ -32,9 +32,7 @@ def train(job: Job, *, num_loader_workers: int) -> None:
 
 
 @pytest.mark.parametrize("num_loader_workers", [0, 1])
-def test_an_order_that_is_withheld_makes_no_worker_slow(
-    monkeypatch: pytest.MonkeyPatch, num_loader_workers: int
-) -> None:
+def test_a_withheld_assignment_makes_no_worker_slow(monkeypatch: pytest.MonkeyPatch, num_loader_workers: int) -> None:
     wait, clock = ControlClient.wait_assignment, simulate_time(monkeypatch)
 
     def late(self: ControlClient, loader: int, epoch: int, index: int) -> BatchAssignment:

@@ -40,7 +40,7 @@ def observer(*busy_s: float) -> tuple[Observer, Links]:
     return Observer(cast(Channel, links), num_servers=len(busy_s)), links
 
 
-def test_a_link_is_told_for_each_batch_of_a_step() -> None:
+def test_a_link_is_reported_for_each_batch_of_a_step() -> None:
     made, links = observer(1.0, 2.0)
     made.end_step(1)
     links.busy_s = [1.5, 2.5]
@@ -108,7 +108,7 @@ def test_the_cap_allows_for_the_outputs_of_the_previous_batch() -> None:
     assert 850 < 200 + 13 * max(sizes) < 950
 
 
-def test_memory_is_not_measured_where_it_says_nothing() -> None:
+def test_memory_is_not_measured_where_it_is_uninformative() -> None:
     made, _ = observer()
     responses: list[tuple[int, int] | None] = [None, (100 * MiB, GiB), None]
     made.begin_batch(8, alike=True)
@@ -152,8 +152,8 @@ def test_the_memory_of_a_device(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("on_servers")
-def test_a_job_tells_what_it_sees_of_itself(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Memory of a made-up device caps the first worker, whose emulated speed asks for more; links are told too."""
+def test_a_job_reports_its_memory_and_link_measurements(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Memory of a mock device caps the first worker, whose emulated speed asks for more; links are reported too."""
     simulate_time(monkeypatch)
     config = RunConfig(heterogeneous=True, emulate=EmulateConfig(speeds=(3.0, 1.0), sample_s=10.0))
     num_steps = 2 * config.capacity.warmup_steps + config.capacity.history_steps
@@ -183,9 +183,9 @@ def test_a_job_tells_what_it_sees_of_itself(monkeypatch: pytest.MonkeyPatch) -> 
     assert all(error_frac > 0 for error_frac in capacity["error_frac"])
 
 
-def test_links_are_told_by_server_and_direction() -> None:
+def test_links_are_reported_by_server_and_direction() -> None:
     made, links = observer(0.0, 0.0)
-    told = []
+    reported = []
     for step in range(1, 21):
         size = 4_000_000 if step <= 10 else 1_000_000
         links.num_frames += 2
@@ -194,6 +194,6 @@ def test_links_are_told_by_server_and_direction() -> None:
         links.busy_s[1] += 2 * (0.002 + size / 1e8)
         links.responses[1] = LinkUse(step, step * 500_000, step * 0.01)
         made.end_step(1)
-        told.append(made.take().links)
-    assert [bool(numbers) for numbers in told] == [step in (10, 20) for step in range(1, 21)]
-    assert told[-1] == pytest.approx([0.001, 1e9, 0.0, 0.0, 0.002, 1e8, 0.0, 5e7])
+        reported.append(made.take().links)
+    assert [bool(numbers) for numbers in reported] == [step in (10, 20) for step in range(1, 21)]
+    assert reported[-1] == pytest.approx([0.001, 1e9, 0.0, 0.0, 0.002, 1e8, 0.0, 5e7])

@@ -49,7 +49,7 @@ def test_that_job_fails_if_the_widths_are_unknown():
 
 
 @pytest.mark.parametrize("data", [{"worst_gib": 22}, {"worst_gib": 48, "limit": 512}], ids=str)
-def test_the_batch_grows_where_there_is_room(data):
+def test_the_batch_grows_where_memory_is_free(data):
     assert last_size(0, **data) == WANTED
 
 

@@ -24,7 +24,7 @@ class Bench:
         self.sent: list[str] = []
         self.released: Counter[str] = Counter()
 
-    def come(self, clock: int, version: int, *, key: int = 0, kind: Kind = Kind.GRADIENT) -> None:
+    def arrive(self, clock: int, version: int, *, key: int = 0, kind: Kind = Kind.GRADIENT) -> None:
         name = f"{kind.name} {key} {clock} {version}"
         head = ResponseHeader(kind=kind, key=key, clock=clock, version=version).pack()
         values = np.full(0 if kind is Kind.INIT else 2, float(version)).view(np.uint8)
@@ -32,7 +32,7 @@ class Bench:
         self.responses.add(PullResponse(0, head, values, lambda: self.released.update([name])))
 
     def take(self, clock: int) -> float | None:
-        """What is in the model after that step was taken; None: it has not come."""
+        """What is in the model after that step was taken; None: it has not arrived."""
         return float(self.out[0]) if self.responses.take(0, self.out, clock=clock) else None
 
     def take_newest(self, clock: int, kind: Kind = Kind.GRADIENT) -> float | None:
@@ -44,12 +44,12 @@ class Bench:
         return self.released == Counter(self.sent) and max(self.released.values(), default=1) == 1
 
 
-def test_one_group_takes_the_answer_to_one_step_and_no_other() -> None:
+def test_one_group_takes_only_the_response_to_its_step() -> None:
     bench = Bench()
     assert bench.take(1) is None
-    bench.come(1, 1)
-    bench.come(2, 2)
-    bench.come(1, 7, key=1)
+    bench.arrive(1, 1)
+    bench.arrive(2, 2)
+    bench.arrive(1, 7, key=1)
     assert (bench.take(1), bench.protocol.used(0)) == (1.0, 1)
     assert bench.take(3) is None
     assert (bench.take(2), bench.protocol.used(0)) == (2.0, 2)
@@ -58,7 +58,7 @@ def test_one_group_takes_the_answer_to_one_step_and_no_other() -> None:
     assert bench.all_released_once
 
 
-def test_steps_before_the_groups_first_have_no_answer() -> None:
+def test_steps_before_the_first_of_a_grouping_have_no_response() -> None:
     """With slack the first steps of a generation compute on what the model has."""
     bench = Bench()
     bench.protocol.on_regroup(5)
@@ -66,51 +66,51 @@ def test_steps_before_the_groups_first_have_no_answer() -> None:
     assert bench.take(6) is None
 
 
-def test_several_groups_take_the_newest_once_their_own_step_is_answered() -> None:
+def test_several_groups_take_the_newest_once_their_own_step_has_a_response() -> None:
     bench = Bench()
-    bench.come(1, 3)
+    bench.arrive(1, 3)
     assert bench.take_newest(2) is None
-    bench.come(2, 9)
+    bench.arrive(2, 9)
     assert (bench.take_newest(1), bench.protocol.used(0)) == (9.0, 9)
     assert bench.all_released_once
-    assert bench.take_newest(2) == 9.0, "nothing newer has come, and nothing has to"
+    assert bench.take_newest(2) == 9.0, "nothing newer has arrived, and nothing has to"
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations([(1, 4), (2, 5), (3, 8)])))
-def test_an_answer_that_was_overtaken_never_brings_old_values_back(order: list[tuple[int, int]]) -> None:
+def test_an_overtaken_response_never_restores_old_values(order: list[tuple[int, int]]) -> None:
     bench = Bench()
     seen = []
     for clock, version in order:
-        bench.come(clock, version)
+        bench.arrive(clock, version)
         seen.append(bench.take_newest(clock))
     assert seen == sorted(seen, key=lambda value: value or 0.0)
     assert (seen[-1], bench.protocol.used(0)) == (8.0, 8)
     assert bench.all_released_once
 
 
-def test_a_question_is_answered_by_its_own_kind() -> None:
+def test_a_pull_gets_a_response_of_its_own_kind() -> None:
     bench = Bench()
-    bench.come(4, 6)
+    bench.arrive(4, 6)
     assert bench.take_newest(1, Kind.ASK) is None
-    bench.come(1, 7, kind=Kind.ASK)
+    bench.arrive(1, 7, kind=Kind.ASK)
     assert bench.take_newest(1, Kind.ASK) == 7.0
     assert bench.all_released_once
 
 
-def test_first_values_are_only_noted() -> None:
+def test_initial_values_are_only_recorded() -> None:
     bench = Bench()
     for key in (0, 1):
         assert not bench.protocol.has_responses((0, 1), Kind.INIT)
-        bench.come(0, 0, key=key, kind=Kind.INIT)
+        bench.arrive(0, 0, key=key, kind=Kind.INIT)
     assert bench.protocol.has_responses((0, 1), Kind.INIT)
     assert bench.all_released_once
     assert bench.out.tolist() == [-1.0, -1.0]
 
 
-def test_what_nobody_takes_is_given_back() -> None:
+def test_unused_responses_are_released() -> None:
     bench = Bench()
     for clock, key in ((1, 0), (2, 0), (1, 1)):
-        bench.come(clock, clock, key=key)
+        bench.arrive(clock, clock, key=key)
     bench.responses.clear()
     bench.responses.clear()
     assert bench.all_released_once

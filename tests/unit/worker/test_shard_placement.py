@@ -75,7 +75,7 @@ def test_one_process_keeps_each_dtype_in_one_shard_as_it_is() -> None:
     assert {spec.codec for spec in with_rules(TENSORS, (), config=config, roles=ROLES)} == {"fp16"}
 
 
-def test_a_change_says_where_shards_are() -> None:
+def test_a_route_change_says_where_shards_are() -> None:
     route = place_shards(TENSORS, config=CONFIG, roles=ROLES, facts=facts(1e9, 1e9, 1e9), num_moments=0)
     change = RouteChange(epoch=4, keys=[0, 5], servers=[1, 0])
     after = rerouted(route, change)
@@ -124,7 +124,7 @@ def test_servers_that_hold_everything_already_are_fine_without_moves() -> None:
 
 
 @pytest.mark.parametrize(("link_bytes_per_s", "is_even"), [(3e7, True), (1e10, False), (0.0, False)])
-def test_servers_that_are_quicker_than_the_links_get_equal_parts(link_bytes_per_s: float, is_even: bool) -> None:
+def test_servers_that_are_faster_than_the_links_get_equal_parts(link_bytes_per_s: float, is_even: bool) -> None:
     def servers(*rates: float) -> list[int]:
         config = RunConfig(comm=CommConfig(shard_bytes=1024))
         known = {"facts": facts(*rates), "link_bytes_per_s": link_bytes_per_s}

@@ -42,7 +42,7 @@ def test_a_step_goes_through_its_phases() -> None:
     assert (first.phase, first.gradient.present, first.num_gradients) == (Phase.EMPTY, [False, False], 1)
 
 
-def test_the_mean_is_over_those_who_had_a_part() -> None:
+def test_the_mean_is_over_the_members_that_contributed() -> None:
     states = members(2, 2, 4)
     states[2].abort_backward(syncs=True, num_started=0)
     states[2].reset()
@@ -72,7 +72,7 @@ def test_sums_are_not_divided() -> None:
     assert summed(states).divisor == 1
 
 
-def test_members_that_disagree_are_told() -> None:
+def test_members_that_disagree_get_an_error() -> None:
     with pytest.raises(DataError, match="workers are at different batches"):
         summed(members(1, 1), batch_ids=(1, 2))
     states = members(1, 1)

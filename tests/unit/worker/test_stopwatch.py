@@ -33,7 +33,7 @@ class Stream:
 
 
 @pytest.fixture
-def watch(monkeypatch):
+def timer(monkeypatch):
     stream = Stream()
     monkeypatch.setattr(stopwatch, "time", stream)
     made = Stopwatch()
@@ -42,35 +42,35 @@ def watch(monkeypatch):
 
 
 @pytest.mark.parametrize(("host_wait_s", "stream_wait_s", "idle_s"), [(0, 5, 5), (1, 0, 0), (7, 0, 4)])
-def test_a_wait_is_the_time_that_the_device_lost(watch, host_wait_s, stream_wait_s, idle_s):
-    stream = watch.clock
+def test_a_wait_is_the_time_that_the_device_lost(timer, host_wait_s, stream_wait_s, idle_s):
+    stream = timer.clock
     stream.queue(3)
-    watch.pause()
+    timer.pause()
     stream.host_s += host_wait_s
     stream.queue(stream_wait_s)
-    watch.resume()
+    timer.resume()
     stream.queue(2)
-    work = watch.finish()
+    work = timer.finish()
     assert stream.host_s == host_wait_s, "nothing has waited for the device"
-    assert watch.sync() == 5 + idle_s - host_wait_s
-    assert (work.seconds(), watch.take_waits().seconds()) == (5, idle_s)
+    assert timer.sync() == 5 + idle_s - host_wait_s
+    assert (work.seconds(), timer.take_waits().seconds()) == (5, idle_s)
 
 
 @pytest.mark.parametrize(("fetch_s", "cost_s"), [(2, 0), (4, 1)])
-def test_a_fetch_counts_only_where_the_device_is_idle(watch, fetch_s, cost_s):
-    watch.clock.queue(3)
-    watch.finish()
-    watch.clock.host_s += fetch_s
-    watch.resume(fetch_s)
-    assert watch.finish().seconds() == cost_s
+def test_a_fetch_counts_only_where_the_device_is_idle(timer, fetch_s, cost_s):
+    timer.clock.queue(3)
+    timer.finish()
+    timer.clock.host_s += fetch_s
+    timer.resume(fetch_s)
+    assert timer.finish().seconds() == cost_s
 
 
-def test_a_long_evaluation_releases_its_events(watch):
+def test_a_long_evaluation_releases_its_events(timer):
     for _ in range(5000):
-        watch.clock.host_s += 1
-        watch.pause()
-        watch.resume()
-    work = watch.take()
+        timer.clock.host_s += 1
+        timer.pause()
+        timer.resume()
+    work = timer.take()
     assert work.known_s > 3000
     assert work.seconds() == 5000
 

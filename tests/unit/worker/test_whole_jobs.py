@@ -93,7 +93,7 @@ def test_one_process_trains_in_every_mode(mode: str, overlap: int) -> None:
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_leaving_a_loop_early_ends_well(mode: str) -> None:
+def test_leaving_a_loop_early_ends_cleanly(mode: str) -> None:
     def worker(job: Job) -> torch.Tensor:
         model, optimizer = make(job)
         loader = ht.DistributedLoader(DATA, 4, job)
@@ -154,7 +154,7 @@ def test_a_model_without_an_element_needs_no_shard(mode: str) -> None:
     assert [stats.num_pushes for stats in outcome.stats] == [0, 0, 0]
 
 
-def test_a_step_in_which_nobody_has_weight_changes_nothing() -> None:
+def test_a_step_with_zero_total_weight_changes_nothing() -> None:
     def worker(job: Job) -> tuple[torch.Tensor, torch.Tensor]:
         model, optimizer = make(job)
         before = model.weight.detach().clone()
@@ -182,6 +182,6 @@ def test_a_step_in_which_nobody_has_weight_changes_nothing() -> None:
         (lambda job: list(job.epochs(-1)), "cannot run -1 epochs"),
     ],
 )
-def test_what_cannot_be_shared_out_is_refused(build: object, match: str) -> None:
+def test_data_that_cannot_be_split_is_refused(build: object, match: str) -> None:
     with pytest.raises(DataError, match=match):
         run_ranks(build, num_workers=1)  # type: ignore[arg-type]

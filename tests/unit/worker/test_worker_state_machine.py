@@ -22,7 +22,7 @@ def response(key: int, clock: int, version: int, kind: Kind = Kind.GRADIENT) -> 
     return ResponseHeader(kind=kind, key=key, clock=clock, version=version)
 
 
-def test_answers_may_come_late_and_out_of_order() -> None:
+def test_responses_may_arrive_late_and_out_of_order() -> None:
     worker = WorkerProtocol(3, num_keys=2)
     for key in (0, 1):
         assert not worker.has_responses((0, 1), Kind.INIT)
@@ -53,14 +53,14 @@ def test_each_optimizer_has_a_clock() -> None:
     assert worker.has_responses((0, 1))
 
 
-def test_an_answer_of_an_unknown_shard_is_refused() -> None:
+def test_a_response_for_an_unknown_shard_is_refused() -> None:
     with pytest.raises(ProtocolError, match="cannot accept a pull response: key 2, need 0 to 1") as caught:
         WorkerProtocol(3, num_keys=2).on_response(response(2, 0, 0))
     assert (caught.value.rank, caught.value.key) == (3, 2)
 
 
-def test_staleness_is_what_others_did_between_parameters_and_update() -> None:
-    """Pushes on version 4: the first makes version 5, the second comes when others have made three more."""
+def test_staleness_counts_the_updates_of_others_between_pull_and_push() -> None:
+    """Pushes on version 4: the first makes version 5, the second arrives when others have made three more."""
     worker = WorkerProtocol(3, num_keys=1)
     worker.on_taken(0, version=4)
     for clock, version, staleness in ((1, 5, 0), (2, 9, 4)):

@@ -1,4 +1,4 @@
-"""The guard rail over random runs: noise does not move it, divergence does; and no level of it lets groups hang."""
+"""The divergence monitor on random runs: divergence changes its level, noise does not, and no level deadlocks."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from hpcps.server.state_machine import ServerProtocol
 
 
 def levels_of(losses: list[float], *, agreements: list[float] | None = None, hold_steps: int = 50) -> list[int]:
-    """The level after each look, ten steps apart."""
-    rail, memory, levels = DivergencePolicy(GuardConfig(hold_steps=hold_steps)), DivergenceState(), []
-    for look, loss in enumerate(losses):
-        agreement = agreements[look] if agreements else None
-        facts = DivergenceFacts(mode="async", num_groups=4, step=10 * (look + 1), loss=loss, agreement=agreement)
-        decision = rail.decide(facts, memory)
+    """The level after each poll, ten steps apart."""
+    policy, memory, levels = DivergencePolicy(GuardConfig(hold_steps=hold_steps)), DivergenceState(), []
+    for poll, loss in enumerate(losses):
+        agreement = agreements[poll] if agreements else None
+        facts = DivergenceFacts(mode="async", num_groups=4, step=10 * (poll + 1), loss=loss, agreement=agreement)
+        decision = policy.decide(facts, memory)
         assert abs(decision.level - memory.level) <= 1 or decision.level == 3, "down by one, up by one or all the way"
         memory = decision.state
         levels.append(memory.level)
@@ -42,8 +42,8 @@ def levels_of(losses: list[float], *, agreements: list[float] | None = None, hol
 curves = st.sampled_from(["flat", "fall", "to zero", "below zero"])
 
 
-def curve(kind: str, look: int) -> float:
-    fall = math.exp(-look / 40)
+def curve(kind: str, poll: int) -> float:
+    fall = math.exp(-poll / 40)
     return {"flat": 2.0, "fall": 0.3 + 2 * fall, "to zero": 2 * fall, "below zero": 2 * fall - 1}[kind]
 
 
@@ -54,10 +54,10 @@ def curve(kind: str, look: int) -> float:
     noise=st.sampled_from([0.0, 0.01, 0.05, 0.1, 0.2]),
     scale=st.floats(1e-3, 1e3),
 )
-def test_noise_moves_nothing(seed: int, kind: str, noise: float, scale: float) -> None:
-    """Looks whose mean has a spread of up to a fifth, and agreement about what unrelated gradients have."""
+def test_noise_changes_no_level(seed: int, kind: str, noise: float, scale: float) -> None:
+    """Polls whose mean has a spread of up to a fifth, and agreement about what unrelated gradients have."""
     rng = random.Random(seed)
-    losses = [scale * curve(kind, look) * (1 + noise * rng.gauss(0, 1)) for look in range(400)]
+    losses = [scale * curve(kind, poll) * (1 + noise * rng.gauss(0, 1)) for poll in range(400)]
     agreements = [rng.gauss(0.1, 0.05) for _ in losses]
     assert set(levels_of(losses, agreements=agreements)) == {0}
 
@@ -67,22 +67,22 @@ def test_noise_moves_nothing(seed: int, kind: str, noise: float, scale: float) -
     seed=st.integers(0, 2**32),
     kind=st.sampled_from(["flat", "fall"]),
     noise=st.sampled_from([0.0, 0.02, 0.05]),
-    calm_looks=st.integers(12, 80),
+    calm_polls=st.integers(12, 80),
     growth=st.floats(1.2, 100.0),
     scale=st.floats(1e-3, 1e3),
 )
-def test_a_divergence_is_caught_within_ten_looks(
-    seed: int, kind: str, noise: float, calm_looks: int, growth: float, scale: float
+def test_a_divergence_is_caught_within_ten_polls(
+    seed: int, kind: str, noise: float, calm_polls: int, growth: float, scale: float
 ) -> None:
-    """From some look on the loss grows by a factor a look; it is at sync long before it overflows."""
+    """From some poll on the loss grows by a factor per poll; it is at sync long before it overflows."""
     rng = random.Random(seed)
     losses = [
-        scale * curve(kind, min(look, calm_looks)) * growth ** max(0, look - calm_looks) * (1 + noise * rng.gauss(0, 1))
-        for look in range(calm_looks + 14)
+        scale * curve(kind, min(poll, calm_polls)) * growth ** max(0, poll - calm_polls) * (1 + noise * rng.gauss(0, 1))
+        for poll in range(calm_polls + 14)
     ]
     levels = levels_of(losses)
-    assert set(levels[: calm_looks + 1]) == {0}
-    assert levels[calm_looks + 10] > 0
+    assert set(levels[: calm_polls + 1]) == {0}
+    assert levels[calm_polls + 10] > 0
     assert levels[-1] == 3
 
 
@@ -93,8 +93,8 @@ def test_a_divergence_is_caught_within_ten_looks(
     bad=st.integers(2, 12),
     hold=st.sampled_from([20, 50]),
 )
-def test_a_cured_run_is_free_again_and_stays_so(seed: int, noise: float, bad: int, hold: int) -> None:
-    """A loss that was ten times its best for some looks and then is what it was."""
+def test_a_recovered_run_returns_to_level_0_and_stays_there(seed: int, noise: float, bad: int, hold: int) -> None:
+    """A loss that was ten times its best for some polls and then is what it was."""
     rng = random.Random(seed)
     good = [1 + noise * rng.gauss(0, 1) for _ in range(120)]
     losses = good[:30] + [10 * loss for loss in good[30 : 30 + bad]] + good[30 + bad :]
@@ -105,7 +105,7 @@ def test_a_cured_run_is_free_again_and_stays_so(seed: int, noise: float, bad: in
     assert len([change for change in changes if change[1] > change[0]]) <= 2, (
         "it slides once, perhaps by way of level 1"
     )
-    held = [look for look, (a, b) in enumerate(itertools.pairwise(levels)) if b < a]
+    held = [poll for poll, (a, b) in enumerate(itertools.pairwise(levels)) if b < a]
     assert all(b - a >= hold // 10 for a, b in itertools.pairwise(held)), "a level is held"
 
 
@@ -114,7 +114,7 @@ def test_a_cured_run_is_free_again_and_stays_so(seed: int, noise: float, bad: in
 
 @dataclass(slots=True)
 class Group:
-    """A group of workers: its clock, what of it each server has answered, and whether it computes."""
+    """A group of workers: its clock, the last clock that each server has responded to, and whether it computes."""
 
     index: int
     num_steps: int
@@ -157,7 +157,7 @@ class Run:
             action()
 
     def step(self, group: Group) -> None:
-        """The group has a gradient: it pushes, and goes on when so much is answered."""
+        """The group has a gradient: it pushes, and continues once it has enough responses."""
         group.clock += 1
         group.ahead += 1
         for key in range(len(self.servers)):
@@ -190,7 +190,7 @@ class Run:
                 self.after(pace_s, lambda group=group: self.step(group))  # type: ignore[misc]
 
     def take(self, key: int, actions: list[Action]) -> None:
-        """Count what a server does, and send its answers."""
+        """Count what a server does, and send its responses."""
         for action in actions:
             if isinstance(action, Accumulate):
                 name = (key, action.token.group, action.token.clock)
@@ -199,18 +199,18 @@ class Run:
                 self.sent(lambda action=action: self.hear(key, action))  # type: ignore[misc]
         deadline_s = self.servers[key].next_deadline_s
         if deadline_s is not None:
-            self.after(max(0.0, deadline_s - self.now_s), lambda: self.look(key))
+            self.after(max(0.0, deadline_s - self.now_s), lambda: self.poll(key))
 
-    def look(self, key: int) -> None:
+    def poll(self, key: int) -> None:
         deadline_s = self.servers[key].next_deadline_s
         if deadline_s is not None and deadline_s <= self.now_s:
             self.take(key, self.servers[key].on_timer(now_s=self.now_s))
 
-    def hear(self, key: int, answer: Response) -> None:
-        for rank, clock in answer.to:
+    def hear(self, key: int, response: Response) -> None:
+        for rank, clock in response.to:
             group = self.groups[rank - 1]
             group.answered[key] = max(group.answered[key], clock)
-            group.used[key] = max(group.used[key], answer.version)
+            group.used[key] = max(group.used[key], response.version)
         self.resume_from()
 
     def slide(self, level: int) -> None:
@@ -279,7 +279,7 @@ def test_all_groups_reach_their_end_whatever_the_level_and_its_changes(
     delay_s: float,
     changes: list[tuple[float, int]],
 ) -> None:
-    """Groups of unlike speed and length, servers that hear of everything at different times."""
+    """Groups of different speed and length, servers that receive messages at different times."""
     rng = random.Random(seed)
     window = WindowConfig(quorum_frac=quorum, deadline=deadline, fixed_s=0.3, min_history=3)
     run = Run(
@@ -295,7 +295,7 @@ def test_all_groups_reach_their_end_whatever_the_level_and_its_changes(
     for at_s, level in changes:
         run.after(at_s, lambda level=level: run.slide(level))  # type: ignore[misc]
     run.run()
-    assert all(group.ended for group in run.groups), "a group waits for ever"
+    assert all(group.ended for group in run.groups), "a group waits forever"
     sent = {
         (key, index, clock): 1 for key in range(keys) for index, num in enumerate(steps) for clock in range(1, num + 1)
     }
@@ -303,8 +303,8 @@ def test_all_groups_reach_their_end_whatever_the_level_and_its_changes(
 
 
 @pytest.mark.parametrize("seed", [47, 61, 65, 125, 145, 300])
-def test_groups_that_wait_for_each_other_in_windows_of_different_shards_go_on(seed: int) -> None:
-    """Without the rule that a window does not wait for ever where a group waits in line, these six hang."""
+def test_groups_that_wait_for_each_other_on_different_shards_do_not_deadlock(seed: int) -> None:
+    """Without the rule that a window does not wait forever where a group waits in line, these six hang."""
     rng = random.Random(seed)
     steps = [rng.randint(5, 40) for _ in range(rng.randint(3, 5))]
     keys = rng.randint(3, 5)
@@ -322,5 +322,5 @@ def test_groups_that_wait_for_each_other_in_windows_of_different_shards_go_on(se
         level = rng.randint(0, 3)
         run.after(rng.uniform(0, 100), lambda level=level: run.slide(level))  # type: ignore[misc]
     run.run()
-    assert all(group.ended for group in groups), "a group waits for ever"
+    assert all(group.ended for group in groups), "a group waits forever"
     assert len(run.added) == keys * sum(steps)

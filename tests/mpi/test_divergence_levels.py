@@ -1,6 +1,6 @@
-"""The guard rail on real ranks: a level reaches every server, workers become one group and part again, and all leave.
+"""The divergence monitor on real ranks: a level reaches every server, groups merge and split, and all exit.
 
-The script logs a loss that explodes at some step and is well again later, so that it does not depend on luck.
+The script logs a loss that explodes at some step and recovers later, so that it does not depend on luck.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import hpcps
 import hpcps.torch as ht
 
 SAMPLES, BATCH, EPOCHS = 403, 8, 6
-EXPLODES, IS_WELL = 40, 80
+EXPLODES, RECOVERS = 40, 80
 """Steps of a worker from and to which its loss is bad."""
 
 
@@ -47,7 +47,7 @@ def train(folder: Path, **settings: object) -> tuple[list[list[int]], np.ndarray
                     optimizer.zero_grad()
                     (model(x) ** 2).mean().backward()
                     optimizer.step()
-                    job.log(loss=1e3 if EXPLODES <= job.num_steps < IS_WELL else 1.0)
+                    job.log(loss=1e3 if EXPLODES <= job.num_steps < RECOVERS else 1.0)
             return used, torch.cat([param.detach().reshape(-1) for param in model.parameters()]).numpy().copy()
     except SystemExit as left:
         assert left.code == 0
@@ -62,7 +62,7 @@ def events(folder: Path, name: str) -> list[dict[str, object]]:
 
 @pytest.mark.mpi(min_size=3)
 @pytest.mark.parametrize(("mode", "sync_mode"), [("messages", "async"), ("auto", "hybrid")])
-def test_a_run_slides_to_sync_and_back(ranks: Ranks, tmp_path: Path, mode: str, sync_mode: str) -> None:
+def test_a_diverging_run_switches_to_sync_and_back(ranks: Ranks, tmp_path: Path, mode: str, sync_mode: str) -> None:
     num_servers = 2 if ranks.size > 3 else 1
     folder = Path(ranks.comm.bcast(str(tmp_path)))
     outcome = train(

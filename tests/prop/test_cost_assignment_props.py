@@ -1,4 +1,4 @@
-"""Members of a group that find their own samples by cost share out every batch without gap or overlap."""
+"""Members of a group that find their own samples by cost split every batch without gap or overlap."""
 
 from __future__ import annotations
 

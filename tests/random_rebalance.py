@@ -1,4 +1,4 @@
-"""Stands in for the policy of moves: shards go anywhere, all the time."""
+"""A mock rebalancing policy that keeps moving shards to random servers."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ import random
 from hpcps.core.config import RoutingConfig
 from hpcps.policy.rebalance import RebalanceDecision, RoutingFacts, ShardMove
 
-__all__ = ["WHERE", "Wander"]
+__all__ = ["WHERE", "RandomRebalance"]
 
 WHERE = "hpcps.policy.policies.Rebalance"
-"""The name to put it under."""
+"""The name to patch."""
 
 
-class Wander:
-    """Moves up to two shards at each look, and again when they are there."""
+class RandomRebalance:
+    """Moves up to two shards at each decision, and again when they have arrived."""
 
     seed = 0
 
