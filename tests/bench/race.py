@@ -1,11 +1,13 @@
 """The time of a global batch on uneven clusters: hpcps beside torch DDP (gloo) on the same links. As root.
 
 The clusters are those of race_courses.py, in the lab of tests/net/netns.sh. Devices are emulated layer by layer in the
-model, and hpcps is told nothing of speeds or links. "Tuned" DDP has local batch sizes in proportion to the speeds.
+model, and hpcps is told nothing of speeds or links. "Tuned" DDP has local batch sizes in proportion to the speeds,
+and ddp-fp16 is tuned DDP with torch's fp16 hook.
 
     figure                              what it is
     race_lossless_COURSE                step of hpcps over that of tuned DDP
     race_int8_COURSE                    throughput with int8 over that of plain DDP
+    race_int8_to_hook_COURSE            step with int8 over that of tuned DDP with the fp16 hook
     race_auto_COURSE                    step with auto over the best of lossless, fp16 and int8
     race_hybrid_COURSE, race_async_...  step over that of tuned DDP; the bar is what release 8d0fb8c reached while
                                         the clock still stopped with the first worker
@@ -26,8 +28,9 @@ model, and hpcps is told nothing of speeds or links. "Tuned" DDP has local batch
 A global batch ends when its last worker ends, in every mode.
 Contestants take turns, and each number is the median of the runs. By default a course runs those that its figures need.
 A figure that falls short is printed as SHORT and does not make this program fail; a run that fails does.
+--store adds the runs of each finished course to results/race.json, from which ``make docs`` draws the performance page.
 
-    python tests/bench/race.py [--courses mixed,large] [--contestants ddp-tuned,lossless|all] [--runs N] [--out FOLDER]
+    python tests/bench/race.py [--courses mixed,large] [--contestants ddp-tuned,lossless|all] [--runs N] [--store]
 """
 
 from __future__ import annotations
@@ -40,11 +43,13 @@ import statistics
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import date
 from functools import partial
 from pathlib import Path
 
 from net import HERE, open_lab, run_hpcps, run_ranks, shape_links, split_racks
 from race_courses import ALL_COURSES, COURSES, TAIL_STEPS, Course
+from race_results import Series, add_series
 from runs import ROOT, Figure, run_program
 
 LIMIT_S = 600.0
@@ -69,7 +74,7 @@ HPCPS_FLAGS = {
     "script-int8": "--ddp --compression *=int8",
 }
 TORCHRUN = "torch.distributed.run --rdzv-backend=c10d --rdzv-endpoint=127.0.0.1:0 --local-addr=127.0.0.1"
-CONTESTANTS = ("ddp", "ddp-tuned", *HPCPS_FLAGS, "torchrun")
+CONTESTANTS = ("ddp", "ddp-tuned", "ddp-fp16", *HPCPS_FLAGS, "torchrun")
 LAB_COURSES = [name for name, course in COURSES.items() if course.worker_mbit]
 FIVE, PATH_COURSES = ("even", "mixed", "article", "slow-link", "fast-net"), ("mixed", "fast-net")
 FIXED_CODECS = ("lossless", "fp16", "int8")
@@ -121,6 +126,7 @@ COMPARISONS = {
         bars={"mixed": 1.65, "article": 1.65, "slow-link": 2.2},
         at_most=False,
     ),
+    "int8_to_hook": Comparison(contestants=("int8", "ddp-fp16"), ratio=step_ratio, bars=dict.fromkeys(FIVE, 1.0)),
     "auto": Comparison(
         contestants=("auto", *FIXED_CODECS),
         ratio=step_ratio,
@@ -281,6 +287,19 @@ def median_of(runs: Sequence[Result]) -> Result:
     return Result(**{name: statistics.median(getattr(run, name) for run in runs) for name in Result.__slots__})
 
 
+def series_of(course: str, found: Mapping[tuple[str, str], Sequence[Result]]) -> Series | None:
+    """The runs on a course as they are stored; None if there were none."""
+    ran = {contestant: runs for (name, contestant), runs in found.items() if name == course}
+    if not ran:
+        return None
+    return Series(
+        date=date.today().isoformat(),
+        num_runs=min(map(len, ran.values())),
+        step_ms={name: [round(run.step_s * 1e3, 1) for run in runs] for name, runs in ran.items()},
+        peak_mb={name: [round(run.peak_bytes / 1e6, 1) for run in runs] for name, runs in ran.items()},
+    )
+
+
 def render(found: Mapping[tuple[str, str], Sequence[Result]]) -> str:
     lines = [f"{'course':<12}{'contestant':<14}{'ms a batch':>11}{'peak MB':>9}{'loss':>10}  ms of each run"]
     for (course, contestant), runs in found.items():
@@ -294,7 +313,7 @@ def some_of(known: Collection[str]) -> Callable[[str], list[str]]:
     """The type of an option that takes ``all``, or names with commas between them."""
 
     def read(text: str) -> list[str]:
-        names = list(known) if text == "all" else text.split(",")
+        names = list(known) if text == "all" else list(dict.fromkeys(text.split(",")))
         if not set(names) <= set(known):
             raise argparse.ArgumentTypeError(f"got {text!r}, need all or some of {','.join(known)}")
         return names
@@ -308,6 +327,7 @@ def main() -> None:
     parser.add_argument("--contestants", type=some_of(CONTESTANTS), help=f"all, or of {','.join(CONTESTANTS)}")
     parser.add_argument("--runs", type=int, default=3, help="of each contestant on each course")
     parser.add_argument("--out", type=Path, default=ROOT / "out" / "bench-race", help="folder of logs and events")
+    parser.add_argument("--store", action="store_true", help="add the runs to results/race.json")
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # the lab is taken down then too
     found: dict[tuple[str, str], list[Result]] = {}
@@ -317,6 +337,8 @@ def main() -> None:
                 result = run_once(course, contestant, args.out.resolve() / f"{course}-{contestant}-{index}")
                 found.setdefault((course, contestant), []).append(result)
                 print(f"bench: {course}, {contestant}: {result.step_s * 1e3:.0f} ms", file=sys.stderr, flush=True)
+        if args.store and (series := series_of(course, found)):
+            add_series(course, series)
     print(render(found), end="\n\n")
     for figure in figures_of({key: median_of(runs) for key, runs in found.items()}):
         print(figure.line())

@@ -19,6 +19,7 @@ import torch
 from contest import emulate_device, join_ddp, local_part, pace_device
 from race_courses import ALL_COURSES, NUM_LAYERS, SETTLING_STEPS, TAIL_STEPS, Course
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
 DDP_WARMUP_STEPS = 4
 BUCKET_MB = 0.5
@@ -128,13 +129,16 @@ def run_hpcps(course: Course, out: Path) -> None:
         write_worker(out / f"worker-{job.worker_index}.json", course, model, steps)
 
 
-def run_ddp(course: Course, out: Path, *, tuned: bool) -> None:
+def run_ddp(course: Course, out: Path, *, tuned: bool, is_fp16: bool) -> None:
     num_workers, num_steps = len(course.speeds), DDP_WARMUP_STEPS + course.measured_steps + TAIL_STEPS
     rank = join_ddp(num_workers)
     model = Network(course, rank)
     part = local_part(course.batch, course.speeds if tuned else [1] * num_workers, rank)
+    ddp = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=BUCKET_MB)
+    if is_fp16:
+        ddp.register_comm_hook(None, default_hooks.fp16_compress_hook)
     steps = train(
-        nn.parallel.DistributedDataParallel(model, bucket_cap_mb=BUCKET_MB),
+        ddp,
         make_optimizer(model),
         (batch[part] for batch in make_samples(course, num_steps).split(course.batch)),
         stalls=draw_stalls(course, rank, num_steps),
@@ -148,7 +152,7 @@ def run_ddp(course: Course, out: Path, *, tuned: bool) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="One rank of the race.")
-    parser.add_argument("side", choices=("hpcps", "ddp", "ddp-tuned"))
+    parser.add_argument("side", choices=("hpcps", "ddp", "ddp-tuned", "ddp-fp16"))
     parser.add_argument("course", choices=ALL_COURSES)
     parser.add_argument("out", type=Path, help="folder of the workers' files")
     args = parser.parse_args()
@@ -156,7 +160,7 @@ def main() -> None:
     if args.side == "hpcps":
         run_hpcps(ALL_COURSES[args.course], args.out)
     else:
-        run_ddp(ALL_COURSES[args.course], args.out, tuned=args.side == "ddp-tuned")
+        run_ddp(ALL_COURSES[args.course], args.out, tuned=args.side != "ddp", is_fp16=args.side == "ddp-fp16")
 
 
 if __name__ == "__main__":

@@ -1,0 +1,181 @@
+"""The tables of the performance page, from tests/bench/results: the transcribed ones, and those of the race."""
+
+from __future__ import annotations
+
+import statistics
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+from race_results import Series, read_race
+
+if sys.version_info >= (3, 11):
+    import tomllib
+else:
+    import tomli as tomllib
+
+DASH = "–"
+_PEAK = "peak:"
+_CODEC_COURSES = ("even", "mixed", "article", "slow-link", "fast-net")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Cell:
+    """One value as it is printed, with its range, its footnote mark, and the name by which templates quote it.
+
+    Only the race's cells have their own ``runs``.
+    """
+
+    value: str = ""
+    range: str = ""
+    mark: str = ""
+    runs: str = ""
+    name: str = ""
+
+    def __str__(self) -> str:
+        text = f"{self.value} ({self.range})" if self.value and self.range else self.value or self.range
+        return (text + self.mark).replace("*", "\\*")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Table:
+    """Figures with their command and number of runs. ``notes`` are those that only the prose quotes."""
+
+    command: str
+    runs: str
+    columns: Sequence[str] = ()
+    rows: Sequence[Sequence[Cell]] = ()
+    notes: Mapping[str, Cell] = field(default_factory=dict)
+
+
+def read_tables(folder: Path) -> dict[str, Table]:
+    """All tables, by ``file.table``."""
+    tables = {f"race.{name}": table for name, table in _race_tables(read_race(folder / "race.json")).items()}
+    for path in sorted(folder.glob("*.toml")):
+        for name, stored in tomllib.loads(path.read_text(encoding="utf-8"), parse_float=Decimal).items():
+            rows = [[_stored_cell(cell) for cell in row] for row in stored.pop("rows", ())]
+            notes = {key: _stored_cell(cell) for key, cell in stored.pop("notes", {}).items()}
+            table = Table(rows=rows, notes=notes, **stored)
+            for row in rows:
+                if len(row) != len(table.columns):
+                    raise ValueError(f"{path.name}: a row of {name} has {len(row)} cells, need {len(table.columns)}")
+            tables[f"{path.stem}.{name}"] = table
+    return tables
+
+
+def _stored_cell(stored: Any) -> Cell:
+    keys = dict(stored) if isinstance(stored, dict) else {"value": stored}
+    value = _text(keys.pop("value", ""))
+    ends = " to ".join(_text(end) for end in keys.pop("range", ()))
+    return Cell(value=value, range=ends, **keys)
+
+
+def _text(value: str | int | Decimal) -> str:
+    return value if isinstance(value, str) else f"{value:,}".lower().replace("+", "")
+
+
+# --- the race ------------------------------------------------------------------------------------------
+
+
+def _race_tables(race: Mapping[str, Sequence[Series]]) -> dict[str, Table]:
+    def row(course: str, figures: Sequence[str], *labels: str) -> list[Cell]:
+        return [*(Cell(value=label) for label in (course, *labels)), *_race_row(course, race.get(course, ()), figures)]
+
+    def table(columns: Sequence[str], rows: Sequence[Sequence[Cell]]) -> Table:
+        runs = "medians"
+        return Table(command="make bench ONLY=race", runs=runs, columns=("Cluster", *columns, "Runs"), rows=rows)
+
+    exact = ("ddp", "ddp-tuned", "lossless", "ddp/lossless", "lossless/ddp-tuned")
+    compressed = ("ddp-fp16", "int8", "int8/ddp-fp16", "ddp/int8")
+    paths = ("rma/lossless", "p2p/lossless", "mpi/lossless")
+    *async_paths, async_runs = row("fast-net", ("async-rma/async", "async-p2p/async"), "async")
+    return {
+        "exact": table(
+            ("DDP", "Tuned DDP", "hpcps", "Throughput / DDP's", "Step / tuned DDP's"),
+            [row(course, exact) for course in (*_CODEC_COURSES, "two-hosts", "large")],
+        ),
+        "compressed": table(
+            ("Tuned DDP, fp16 hook", "hpcps, int8", "Step / the hook's", "Throughput / uncompressed DDP's"),
+            [row(course, compressed) for course in _CODEC_COURSES],
+        ),
+        "auto": table(("Step, `auto` / int8",), [row(course, ["auto/int8"]) for course in _CODEC_COURSES]),
+        "memory": table(("A worker's peak memory / tuned DDP's",), [row("large", [f"{_PEAK}lossless/ddp-tuned"])]),
+        "full_memory": table(
+            ("DDP", "hpcps loader", "Throughput / DDP's", "`Trainer` script", "Throughput / DDP's"),
+            [row("full-memory", ("ddp", "lossless", "ddp/lossless", "trainer", "ddp/trainer"))],
+        ),
+        "scripts": table(
+            ("Measured", "Ratio"),
+            [
+                row("one-host", ["script/torchrun"], "step / torchrun's, two equal workers"),
+                row("mixed", ["script/lossless"], "step / the hpcps loop's"),
+                row("mixed", ["script-int8/ddp-fp16"], "step with int8 / tuned DDP's with the fp16 hook"),
+                row("mixed", ["ddp/script-int8"], "throughput with int8 / uncompressed DDP's"),
+            ],
+        ),
+        "async": table(
+            ("Async mode", "ms per global batch", "Step / tuned DDP's"),
+            [
+                row("mixed", ("async", "async/ddp-tuned"), "a push every step"),
+                row("mixed", ("async-local", "async-local/ddp-tuned"), "`--local-steps 2`"),
+            ],
+        ),
+        "paths": table(
+            ("Mode", "`rma`", "`p2p`", "`comm.reduce=mpi`"),
+            [
+                row("mixed", paths, "sync"),
+                row("fast-net", paths, "sync"),
+                [*async_paths, Cell(), async_runs],
+            ],
+        ),
+    }
+
+
+def _race_row(course: str, stored: Sequence[Series], figures: Sequence[str]) -> list[Cell]:
+    """The figures and the number of runs, all from one series: the newest of those that have most of the figures."""
+    found: list[list[float]] = [[] for _ in figures]
+    runs = DASH
+    for series in stored:
+        candidate = [_race_figure(series, figure) for figure in figures]
+        if sum(map(bool, candidate)) >= max(1, sum(map(bool, found))):
+            found = candidate
+            runs = _runs(series)
+    cells = []
+    for figure, numbers in zip(figures, found, strict=True):
+        value, *ends = [format(number, ".2f" if "/" in figure else ",.0f") for number in numbers] or [DASH]
+        cells.append(
+            Cell(value=value, range=" to ".join(ends), runs=runs if numbers else DASH, name=f"{course}.{figure}")
+        )
+    return [*cells, Cell(value=runs)]
+
+
+def _race_figure(series: Series, figure: str) -> list[float]:
+    """The value, then the ends of its range if there were several runs; nothing if the series lacks the figure.
+
+    A figure is a contestant's step, ``first/second`` for the ratio of two median steps, or ``peak:first/second`` for
+    that of the peak memory. The range of a ratio is that of the turns, in each of which every contestant ran once.
+    """
+    is_peak = figure.startswith(_PEAK)
+    figure = figure.removeprefix(_PEAK)
+    ratios = series.peak_ratios if is_peak else series.step_ratios
+    if figure in ratios:
+        return [ratios[figure]]
+    runs = series.peak_mb if is_peak else series.step_ms | {name: [ms] for name, ms in series.median_step_ms.items()}
+    first, _, second = figure.partition("/")
+    if first not in runs or (second and second not in runs):
+        return []
+    divisors = runs[second] if second else [1.0] * len(runs[first])
+    value = statistics.median(runs[first]) / statistics.median(divisors)
+    turns = [each / divisor for each, divisor in zip(runs[first], divisors, strict=True)]
+    return [value, min(turns), max(turns)] if len(turns) > 1 else [value]
+
+
+def _runs(series: Series) -> str:
+    if series.num_runs is None:
+        return "not recorded"
+    if series.num_runs == 1:
+        return "one run"
+    return f"{series.num_runs} runs" + ("" if series.step_ms else ", no range recorded")
