@@ -20,7 +20,7 @@ from hpcps.core.settings import reference
 from hpcps.integrations import ddp as adapter
 from hpcps.runtime.job import Job
 
-sys.path.extend(str(Path(__file__).resolve().parents[1] / folder) for folder in ("docs", "tests/bench"))
+sys.path.append(str(Path(__file__).resolve().parent))
 
 from performance_page import markdown_table, performance_files
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Workers and servers on nodes of one partition. Before its time limit and on preemption the job saves a checkpoint,
-# requeues itself, and resumes.
+# requeues itself, and resumes. A DDP script saves and loads its own checkpoints.
 #   sbatch [--nodes=4 ...] jobs/train.sbatch [flags of hpcps launch] train.py [arguments]
 #SBATCH --job-name=hpcps
 #SBATCH --nodes=2

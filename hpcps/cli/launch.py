@@ -189,7 +189,11 @@ def _requeue(environ: Mapping[str, str], what: str) -> None:
     before = signal.signal(signal.SIGTERM, lambda *_: received.append(True))
     try:
         problem = requeue(environ)
-        rest = f", but not requeued: {problem}" if problem else " and requeued; it resumes from the newest checkpoint"
+        rest = (
+            f", but not requeued: {problem}"
+            if problem
+            else " and requeued; it resumes from its newest checkpoint, if it saves any"
+        )
         print(f"hpcps launch: the job was {what}{rest}", file=sys.stderr, flush=True)
     finally:
         signal.signal(signal.SIGTERM, before)

@@ -13,7 +13,7 @@ from hpcps.compression.tuner import Candidate, CodecTuner, ExchangeTime
 from hpcps.policy.chunk_placement import HostRates, Volume
 from hpcps.policy.racks import place_in_racks
 
-__all__ = ["LinkCodecs", "LinkFacts", "choose_link_codecs"]
+__all__ = ["LinkCodecs", "ExchangeFacts", "choose_link_codecs"]
 
 FREE_STEP_FRAC = 0.005
 """A less lossy push codec may cost this fraction of the step time."""
@@ -28,7 +28,7 @@ class LinkCodecs:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LinkFacts:
+class ExchangeFacts:
     """The inputs of `choose_link_codecs`.
 
     Args:
@@ -47,7 +47,7 @@ class LinkFacts:
     compute_s: float
 
 
-def choose_link_codecs(tuner: CodecTuner, facts: LinkFacts, *, step: int) -> tuple[LinkCodecs, str]:
+def choose_link_codecs(tuner: CodecTuner, facts: ExchangeFacts, *, step: int) -> tuple[LinkCodecs, str]:
     """Return the codecs that leave the shortest wait after backward, and the reason."""
     num_nodes = len(facts.others.push_bytes)
     decision = tuner.decide(
@@ -60,7 +60,9 @@ def choose_link_codecs(tuner: CodecTuner, facts: LinkFacts, *, step: int) -> tup
     return LinkCodecs(push=tuple(each.name for each in push), response=response.name), decision.reason
 
 
-def _relax(facts: LinkFacts, response: Candidate, preferred: Sequence[Candidate], *, limit_s: float) -> list[Candidate]:
+def _relax(
+    facts: ExchangeFacts, response: Candidate, preferred: Sequence[Candidate], *, limit_s: float
+) -> list[Candidate]:
     """Return the push codecs: all but the slowest nodes try a preferred codec, starting with the fastest."""
     rates = [host.link_bytes_per_s for host in facts.hosts[: len(facts.others.push_bytes)]]
     push = [response] * len(rates)
@@ -73,7 +75,7 @@ def _relax(facts: LinkFacts, response: Candidate, preferred: Sequence[Candidate]
     return push
 
 
-def _seconds(facts: LinkFacts, push: Sequence[Candidate], response: Candidate) -> ExchangeTime:
+def _seconds(facts: ExchangeFacts, push: Sequence[Candidate], response: Candidate) -> ExchangeTime:
     volume = Volume(
         raw_bytes=facts.others.raw_bytes,
         push_bytes=tuple(fixed + each.num_bytes for fixed, each in zip(facts.others.push_bytes, push, strict=True)),

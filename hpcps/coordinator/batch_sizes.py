@@ -32,6 +32,8 @@ from hpcps.protocol.control import Done
 
 __all__ = ["Progress", "BatchSizer", "Urgency"]
 
+_SETTLING_BAND_FRAC = 0.25
+"""The part of the dead band that applies while the first uneven sizes are refined."""
 _S_STAR_CHANGE_FRAC = 0.01
 """Relative change of the predicted speedup S* that is reported even if the local batch sizes stay the same."""
 
@@ -163,7 +165,7 @@ class BatchSizer:
             current=loader.batch_sizes or loader.early_sizes or equal_batch_sizes(batch, len(self._workers)),
             caps=caps,
             least=self.min_batch_size,
-            dead_band_frac=min(max(self._config.capacity.dead_band_frac, self._speeds.noise_frac), 0.99),
+            dead_band_frac=self._dead_band_frac(loader, step),
             multiples=self.limits.multiples(loader),
         )
         sizes = decide(fits)
@@ -201,6 +203,18 @@ class BatchSizer:
             loader.batch_sizes = sizes.counts
             event = SharesEvent(step=step, workers=tuple(self._workers), counts=sizes.counts, reason=sizes.reason)
             self._report(event)
+
+    def _dead_band_frac(self, loader: Loader, step: int) -> float:
+        """The gain that a change of the sizes needs.
+
+        The first fits come from the warm-up's sizes, and are a few percent off at the sizes that they lead to. The full
+        dead band would keep that error for the whole job, so it is narrower until the fits' history has been renewed.
+        """
+        capacity = self._config.capacity
+        is_uneven = bool(loader.batch_sizes) and max(loader.batch_sizes) - min(loader.batch_sizes) > 1
+        is_settling = self._first_step is not None and step - self._first_step < capacity.history_steps
+        band_frac = capacity.dead_band_frac * (_SETTLING_BAND_FRAC if is_uneven and is_settling else 1.0)
+        return min(max(band_frac, self._speeds.noise_frac), 0.99)
 
     def current(self, loader: Loader, grouping: Grouping, *, index: int, step: int) -> tuple[int, ...]:
         """Each worker's local batch size for a full global batch, in rank order.

@@ -60,7 +60,6 @@ class _Worker:
     num_steps: int = 0
     since_fit: int = 0
     link_s: deque[float] = field(default_factory=lambda: deque(maxlen=KEPT_LINKS))
-    max_samples: int = 0
     may_end_early: bool = False
     """Its warm-up ends as soon as a few steps agree."""
 
@@ -177,18 +176,12 @@ class Speeds:
         """The running median of each worker's link busy time per step, for the links that are known."""
         return {rank: statistics.median(worker.link_s) for rank, worker in self._workers.items() if worker.link_s}
 
-    @property
-    def max_samples(self) -> dict[int, int]:
-        """The memory caps that were passed to `record`. The coordinator keeps its own in `SizeLimits`."""
-        return {rank: worker.max_samples for rank, worker in self._workers.items() if worker.max_samples}
-
     def record(
         self,
         rank: int,
         steps: Sequence[TimedStep],
         *,
         link_s: Sequence[float] = (),
-        max_samples: int = 0,
         micro_batch: int = 0,
     ) -> bool:
         """Record a worker's report.
@@ -197,7 +190,6 @@ class Speeds:
             rank: world rank of the worker.
             steps: its finished steps.
             link_s: the busy time of its link in each step; empty: unknown.
-            max_samples: the number of samples that fit in its memory; 0: unknown. A new one counts as a change.
             micro_batch: its micro-batch size; 0: none. Steps of many micro-batches have little noise.
 
         Returns:
@@ -209,8 +201,7 @@ class Speeds:
         self._fits = None
         worker.link_s.extend(link_s)
         worker.may_end_early = micro_batch > 0 and not self._config.probe
-        moved = max_samples not in (0, worker.max_samples)
-        worker.max_samples = max_samples or worker.max_samples
+        moved = False
         self._spare_fits = min(self._max_fits, self._spare_fits + len(steps) * self._max_fits / len(self._workers))
         for step in steps:
             worker.num_steps += 1

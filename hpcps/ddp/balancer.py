@@ -17,13 +17,13 @@ from dataclasses import dataclass
 import numpy as np
 from torch.utils.hooks import RemovableHandle
 
+from hpcps.ddp.assignment_client import AssignmentClient, LoaderSize
 from hpcps.ddp.datasets import digest_dataset
-from hpcps.ddp.feed import AssignmentClient, LoaderSize
+from hpcps.ddp.even_reasons import EvenReason
 from hpcps.ddp.guards import NUM_SAMPLED, DriftGuard, PassGuard, check_lengths
 from hpcps.ddp.loaders import LoaderPass, Loaders, Match, ScriptLoader, Status
 from hpcps.ddp.notices import Notices
 from hpcps.ddp.padding import agree_on_padding
-from hpcps.ddp.vetoes import EvenReason
 from hpcps.ddp.weighting import NUM_COLUMNS, LossReading, LossWeighting
 from hpcps.errors import DataError
 from hpcps.worker.client import Array, RequestHandle

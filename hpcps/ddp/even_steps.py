@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hpcps.ddp.feed import AssignmentClient, LoaderSize
+from hpcps.ddp.assignment_client import AssignmentClient, LoaderSize
 from hpcps.ddp.loaders import ScriptLoader, Status
 from hpcps.ddp.notices import Notices
 from hpcps.worker.context import WorkerContext

@@ -18,11 +18,11 @@ from typing import Any, NamedTuple, Protocol
 import torch
 
 from hpcps.ddp.datasets import sample_length
+from hpcps.ddp.even_reasons import EvenReason
 from hpcps.ddp.guards import SkipGuard
 from hpcps.ddp.inspection import node_counts
 from hpcps.ddp.lengths import LengthCut
 from hpcps.ddp.replay import GlobalBatch, RankEpoch
-from hpcps.ddp.vetoes import EvenReason
 from hpcps.torch.data.sampler import scaled_part
 from hpcps.torch.trace.padding_trial import ObservedBatch
 

@@ -21,19 +21,19 @@ from torch.utils.data import DataLoader
 from torch.utils.hooks import RemovableHandle
 
 from hpcps.core.events import OptimizerEvent
+from hpcps.ddp.assignment_client import AssignmentClient
 from hpcps.ddp.balancer import Balancer
 from hpcps.ddp.even_steps import explain_even, report_even
-from hpcps.ddp.feed import AssignmentClient
 from hpcps.ddp.gathers import gather_parts, uneven_lengths
 from hpcps.ddp.guards import DriftGuard
 from hpcps.ddp.inspection import BatchNorm, is_scaled, leading_length, size_dependent_layers
 from hpcps.ddp.loaders import Loaders, Match
 from hpcps.ddp.local_steps import LocalSteps
 from hpcps.ddp.micro.collectives import unintercepted
+from hpcps.ddp.micro_batch_slot import MicroBatchSlot
 from hpcps.ddp.models import Model, Models, ModelState, objection
 from hpcps.ddp.notices import Notices
 from hpcps.ddp.phases import Event, Phase
-from hpcps.ddp.place import MicroBatchSlot
 from hpcps.ddp.reduction import Reduction, needs_torch
 from hpcps.ddp.shadows import balanced_copy
 from hpcps.ddp.streams import Streams

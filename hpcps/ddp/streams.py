@@ -21,12 +21,12 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from hpcps.ddp.even_reasons import EvenReason
 from hpcps.ddp.inspection import leading_length
 from hpcps.ddp.loaders import LoaderPass, Loaders, Match, Part, Schedule, ScriptLoader, Status, cut
 from hpcps.ddp.packing import Packer, Unsendable
 from hpcps.ddp.rows import describe_rows, join_rows, surplus_moves, take_rows
 from hpcps.ddp.transfer import transfer
-from hpcps.ddp.vetoes import EvenReason
 from hpcps.torch.trace.nested import tensors_in
 from hpcps.torch.trace.op_trace import untraced
 from hpcps.worker.client import Array

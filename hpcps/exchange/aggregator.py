@@ -217,9 +217,9 @@ class Aggregator:
         while self._next is not None and self._next.num_missing == 0:
             complete = self._next
             self._next = next(self._slot_cycle)
-            self._response(complete)
+            self._respond(complete)
 
-    def _response(self, slot: Slot) -> None:
+    def _respond(self, slot: Slot) -> None:
         began_s = time.monotonic()
         buffer = self._borrow()
         if slot.residual is None and slot.response.is_lossy and self._feedback:

@@ -18,7 +18,7 @@ import numpy as np
 
 from hpcps.compression.costs import try_codec
 from hpcps.compression.limits import CodecLimits
-from hpcps.compression.link_codecs import LinkCodecs, LinkFacts, choose_link_codecs
+from hpcps.compression.link_codecs import ExchangeFacts, LinkCodecs, choose_link_codecs
 from hpcps.compression.rules import AUTO, auto_candidates
 from hpcps.compression.tuner import Candidate, CodecTuner
 from hpcps.core.codecs import CodecSpec
@@ -270,7 +270,7 @@ class ExchangeControl:
         left = [*itertools.accumulate(chunk.end - chunk.begin for chunk in reversed(plan.chunks))][::-1]
         begins = [0, *(stop for _, stop in ready[:-1])]
         current = self._auto or LinkCodecs(push=("none",) * num_nodes, response="none")
-        facts = LinkFacts(
+        facts = ExchangeFacts(
             hosts=self._rates,
             others=Volume(
                 raw_bytes=fixed.raw_bytes + 4 * numel, push_bytes=fixed.push_bytes, response_bytes=fixed.response_bytes

@@ -49,8 +49,11 @@ from pathlib import Path
 
 from net import HERE, open_lab, run_hpcps, run_ranks, shape_links, split_racks
 from race_courses import ALL_COURSES, COURSES, TAIL_STEPS, Course
-from race_results import Series, add_series
 from runs import ROOT, Figure, run_program
+
+sys.path.append(str(ROOT / "docs"))
+
+from race_results import Series, add_series
 
 LIMIT_S = 600.0
 HPCPS_FLAGS = {

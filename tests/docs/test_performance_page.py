@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from pages import ROOT, text_of
 
-sys.path.extend(str(ROOT / folder) for folder in ("docs", "tests/bench"))
+sys.path.append(str(ROOT / "docs"))
 
 from performance_page import PLACEHOLDER, RESULTS, performance_files
 from race_results import Series, add_series, write_race

@@ -15,10 +15,8 @@ import torch
 from ranks import as_read, run_ranks
 from release_jobs import LEARNING_RATE, NUM_STEPS, train, train_plain
 
-from hpcps.checkpoint.config import CheckpointConfig
 from hpcps.cli.main import main
-from hpcps.compression.config import CompressionConfig
-from hpcps.core.config import RunConfig
+from hpcps.core.config import CheckpointConfig, CompressionConfig, RunConfig
 from hpcps.errors import DataError
 from hpcps.telemetry.profile import read_profile
 from hpcps.telemetry.reader import read_run

@@ -52,7 +52,7 @@ DELETED = """
     ddp.weights:looks_like_mean ddp.weights:signature ddp.weights:term_facts entry:begin_anew entry:guard
     policy.codec_choice:ChoiceMemory policy.codec_choice:CodecChoice policy.codec_choice:CodecCost
     policy.codec_choice:CodecFacts policy.codec_choice:PredictedCost policy.codec_choice:SetBack
-    policy.speed_classes:predict_samples_per_s protocol.control:DecodeCosts protocol.control:Recovered
+    policy.speed_classes:predict_samples_per_s protocol.control:DecodeCosts
     protocol.shard_upload:pack_upload server.decoding server.recovery:Recovery settings:pending settings:set_pending
     telemetry.comparison:compare_gradients telemetry.config:FIRST_GRADIENT torch.patches:watch_loaders
     transport.network:PRECISE_PIECES transport.network:PROBE_BYTES transport.worker_comms:Request

@@ -16,13 +16,11 @@ from torch.utils.data import TensorDataset
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.compression.config import CompressionConfig
-from hpcps.core.config import CommConfig, RunConfig
+from hpcps.core.config import CommConfig, CompressionConfig, RoutingConfig, RunConfig, WindowConfig
 from hpcps.core.settings import Layer, nested_layer, resolve
 from hpcps.errors import ConfigError
-from hpcps.policy.config import RoutingConfig, WindowConfig
 from hpcps.protocol.batch_messages import BatchAssignment
-from hpcps.worker.job import Job
+from hpcps.runtime.job import Job
 
 DEPRECATED = [
     ({"comm.num_slots": "3"}, {"comm.max_inflight_pushes": 3}),

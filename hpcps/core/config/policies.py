@@ -34,7 +34,7 @@ class CapacityConfig:
     drop_steps: Count = setting(2, "number of initial steps that the speed model ignores")
     interval_steps: Count = setting(100, "steps between periodic refits of the speed estimate")
     dead_band_frac: Fraction = setting(
-        0.05, "local batch sizes change only if that saves this fraction of the step time"
+        0.05, "local batch sizes change only if that saves this fraction of the step time; less right after the warm-up"
     )
     change_frac: Positive = setting(
         0.15, "relative change in step time that is reported; smaller changes are tracked silently"

@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from hpcps.ddp.feed import LoaderSize
+from hpcps.ddp.assignment_client import LoaderSize
 from hpcps.ddp.micro.collectives import Collective, intercept, num_collectives
 from hpcps.ddp.micro.flow import BatchFlow
 from hpcps.ddp.micro.trial import Objection, Trial, late_objection

@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from hpcps.ddp.feed import LoaderSize
+from hpcps.ddp.assignment_client import LoaderSize
 from hpcps.ddp.guards import NUM_SAMPLED, DriftGuard
 from hpcps.ddp.inspection import leading_length
 from hpcps.ddp.micro.dealer import Dealer, Hand, Offers, features_of

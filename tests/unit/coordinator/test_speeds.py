@@ -228,16 +228,6 @@ def test_link_times_are_separate_from_the_curves() -> None:
     assert described.error_frac == pytest.approx((0.02 / math.sqrt(20),) * 3)
 
 
-def test_a_new_cap_triggers_a_partition() -> None:
-    known = speeds(1, 2)
-    assert known.max_samples == {}
-    assert known.record(1, [], max_samples=40)
-    assert not known.record(1, [], max_samples=40)
-    assert not known.record(1, [], max_samples=0), "no measurement is no change"
-    assert known.record(1, [], max_samples=50)
-    assert known.max_samples == {1: 50}
-
-
 def test_a_short_interval_refits_only_with_enough_steps() -> None:
     known = speeds(config=CapacityConfig(interval_steps=1))
     warm_up(known)

@@ -275,7 +275,7 @@ def test_a_checkpoint_of_the_first_rank_in_mid_training_warns_that_it_holds_one_
 
 
 def test_a_reader_does_not_wait_forever_for_ranks_that_wait_for_it(monkeypatch):
-    monkeypatch.setattr(pauses, "_PATIENCE_S", 0.1)
+    monkeypatch.setattr(pauses, "_MERGE_WAIT_S", 0.1)
     is_saved = threading.Event()
 
     def script(rank):

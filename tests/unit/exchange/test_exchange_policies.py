@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hpcps.compression.limits import CodecLimits
-from hpcps.compression.link_codecs import LinkCodecs, LinkFacts, choose_link_codecs
+from hpcps.compression.link_codecs import ExchangeFacts, LinkCodecs, choose_link_codecs
 from hpcps.compression.tuner import Candidate, CodecTuner
 from hpcps.core.config import CompressionConfig, EmulateConfig, RunConfig
 from hpcps.core.units import KiB, MiB
@@ -100,7 +100,7 @@ def test_chunks_leave_in_the_order_of_backward_and_nodes_sum_at_their_delegates(
 def choose(*mbit: float) -> LinkCodecs:
     """For 5 MB that a backward of 180 ms yields evenly; the last host is a server."""
     sizes = {"none": 5e6, "fp16": 2.5e6, "int8": 1.25e6, "topk:0.01": 4e4}
-    facts = LinkFacts(
+    facts = ExchangeFacts(
         hosts=links(*(each * 1e6 / 8 for each in mbit)),
         others=Volume(raw_bytes=5e6, push_bytes=(0.0,) * (len(mbit) - 1), response_bytes=0.0),
         candidates=[

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-RACE_FILE = Path(__file__).resolve().parent / "results" / "race.json"
+RACE_FILE = Path(__file__).resolve().parents[1] / "tests" / "bench" / "results" / "race.json"
 
 
 class Series(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -40,10 +40,12 @@ def read_race(path: Path = RACE_FILE) -> dict[str, list[Series]]:
 
 
 def write_race(race: Mapping[str, Sequence[Series]], path: Path = RACE_FILE) -> None:
+    """Replace the stored series."""
     path.write_bytes(msgspec.json.format(msgspec.json.encode(race), indent=2) + b"\n")
 
 
 def add_series(course: str, series: Series, path: Path = RACE_FILE) -> None:
+    """Store a further series of a course."""
     race = read_race(path)
     race.setdefault(course, []).append(series)
     write_race(race, path)

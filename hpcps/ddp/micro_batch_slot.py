@@ -7,7 +7,7 @@ from typing import Protocol
 
 import torch
 
-from hpcps.ddp.feed import LoaderSize
+from hpcps.ddp.assignment_client import LoaderSize
 from hpcps.worker.stopwatch import Span
 
 __all__ = ["MicroBatchSlot"]
