@@ -32,7 +32,7 @@ QUICK_EXAMPLES = 15
 """Most examples of a hypothesis test in any tier."""
 QUICK_BUDGET_S = {"device": 2.5, "mpi_launch": 5.0, "integrations": 12.5, "scripts": 0.7, "mpi": 0.9}
 """By folder: the time that all cases of one function may take in the quick tier."""
-OTHER_BUDGET_S = 0.7
+OTHER_BUDGET_S = 0.5
 
 
 def read_limits(tier: str) -> dict[str, int]:

@@ -15,7 +15,7 @@ from typing import Annotated, Any, Generic, TypeAlias, TypeVar
 
 import msgspec
 from msgspec import Meta
-from msgspec.inspect import FloatType, IntType, LiteralType, Type, VarTupleType, type_info
+from msgspec.inspect import FloatType, IntType, type_info
 
 from hpcps.core.config.values import abbreviate
 from hpcps.errors import ConfigError
@@ -77,7 +77,7 @@ def describe(section: Any, name: str) -> str:
     (field,) = (each for each in dataclasses.fields(section) if each.name == name)
     doc = str(field.metadata.get("doc", ""))
     kind = types_of(section)[name]
-    return f"{doc} ({_need(type_info(kind))})" if typing.get_origin(kind) is Annotated else doc
+    return f"{doc} ({_need(kind)})" if typing.get_origin(kind) is Annotated else doc
 
 
 def validated(name: str) -> Callable[[_Section], _Section]:
@@ -113,7 +113,7 @@ def require(ok: bool, key: str, got: object, need: str, remedy: str) -> None:
 
 
 def _check(key: str, value: object, kind: Any, field: dataclasses.Field[Any]) -> None:
-    if not (need := _need_of(kind)):
+    if not (need := _need(kind)):
         return
     try:
         msgspec.convert(_builtin(value), kind, strict=False)
@@ -132,16 +132,14 @@ def _builtin(value: object) -> object:
 
 
 @functools.cache
-def _need_of(kind: Any) -> str:
-    return _need(type_info(kind))
-
-
-def _need(info: Type) -> str:
+def _need(kind: Any) -> str:
     """A type's constraints in words; empty if it has none."""
-    if isinstance(info, VarTupleType):
-        return f"{need} each" if (need := _need(info.item_type)) else ""
-    if isinstance(info, LiteralType):
-        return " or ".join(map(str, info.values))
+    if typing.get_origin(kind) is tuple:
+        return f"{need} each" if (need := _need(typing.get_args(kind)[0])) else ""
+    if typing.get_origin(kind) is typing.Literal:
+        *others, last = map(str, typing.get_args(kind))
+        return f"{', '.join(others)} or {last}"
+    info = type_info(kind)
     if not isinstance(info, IntType | FloatType) or (info.ge is None and info.gt is None):
         return ""
     low = f"above {info.gt:g}" if info.ge is None else f"{info.ge:g}"
