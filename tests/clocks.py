@@ -23,7 +23,6 @@ MEASURING = (
     "hpcps.ddp.timing",
     "hpcps.torch.",
     "hpcps.worker.",
-    "hpcps.compression.device_",
     "hpcps.worker.encoders",
     "hpcps.embedding.load_monitor",
     "hpcps.embedding.tables",

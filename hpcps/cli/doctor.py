@@ -154,16 +154,16 @@ def _examine(environ: Mapping[str, str], *, launcher: str) -> RankHealth:
     cpus, cores, num_cores = probes.cpu_layout(environ)
     speeds, ports = probes.interfaces()
     disk = os.statvfs("/dev/shm") if os.path.isdir("/dev/shm") else None
-    torch = query("software", "torch", "torch.device_info", "torch_versions", {})
-    gpus, gpu_kinds = query("GPUs", "torch", "torch.device_info", "gpus", ((), ())) if torch else ((), ())
-    missing = query("GPUs", "torch", "torch.device_info", "missing_kernels", []) if gpus else []
+    torch = query("software", "torch", "torch.device.info", "torch_versions", {})
+    gpus, gpu_kinds = query("GPUs", "torch", "torch.device.info", "gpus", ((), ())) if torch else ((), ())
+    missing = query("GPUs", "torch", "torch.device.info", "missing_kernels", []) if gpus else []
     errors += [("GPUs", sentence) for sentence in missing]
     versions = {
         "Python": ".".join(map(str, sys.version_info[:2])),
         "hpcps": hpcps.__version__,
         **torch,
         "numpy": importlib.metadata.version("numpy"),
-        "HDF5": query("software", "h5py", "checkpoint.hdf5_file", "hdf5_version", ""),
+        "HDF5": query("software", "h5py", "files.hdf5_file", "hdf5_version", ""),
         "driver": probes.driver_version(),
     }
     if native.fallback_reason():

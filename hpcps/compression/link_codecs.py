@@ -54,7 +54,7 @@ def choose_link_codecs(tuner: CodecTuner, facts: ExchangeFacts, *, step: int) ->
         facts.candidates, lambda each: _seconds(facts, [each] * num_nodes, each), step=step, compute_s=facts.compute_s
     )
     response = decision.codec
-    preferred = list(filter(tuner.is_accurate, facts.candidates[: facts.candidates.index(response)]))
+    preferred = [each for each in facts.candidates[: facts.candidates.index(response)] if tuner.is_accurate(each.error)]
     limit_s = decision.times[response.name].wait_s + FREE_STEP_FRAC * facts.compute_s
     push = _relax(facts, response, preferred, limit_s=limit_s)
     return LinkCodecs(push=tuple(each.name for each in push), response=response.name), decision.reason

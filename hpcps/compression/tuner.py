@@ -73,9 +73,9 @@ class CodecTuner:
         self._excluded_until: dict[str, int] = {}
         self._num_reverts: Counter[str] = Counter()
 
-    def is_accurate(self, candidate: Candidate) -> bool:
-        """Return whether ``compression.max_error`` permits a candidate."""
-        return self._config.error_feedback or candidate.error <= self._config.max_error
+    def is_accurate(self, error: float) -> bool:
+        """Return whether ``compression.max_error`` permits this relative error."""
+        return self._config.error_feedback or error <= self._config.max_error
 
     def forget(self) -> None:
         """Discard what was learned from measured exchanges, because the link has changed."""
@@ -107,7 +107,7 @@ class CodecTuner:
         allowed = {
             each.name: each
             for each in candidates
-            if self.is_accurate(each) and step >= self._excluded_until.get(each.name, 0)
+            if self.is_accurate(each.error) and step >= self._excluded_until.get(each.name, 0)
         }
         name = self._best(allowed, times, compute_s)
         if previous is not None:

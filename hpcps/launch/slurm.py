@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 
+from hpcps.core.hostlist import expand_hosts
 from hpcps.errors import LaunchError
 from hpcps.launch.environment import in_slurm_step, output_of
 
@@ -67,22 +68,10 @@ def job_id(environ: Mapping[str, str]) -> str:
     return f"{array}_{environ.get('SLURM_ARRAY_TASK_ID', '')}" if array else environ.get("SLURM_JOB_ID", "")
 
 
-def job_hosts(environ: Mapping[str, str], run: Callable[[Sequence[str]], str] = output_of) -> list[str]:
-    """The nodes of this allocation; none outside Slurm.
-
-    Raises:
-        LaunchError: scontrol does not list them.
-    """
+def job_hosts(environ: Mapping[str, str]) -> list[str]:
+    """The nodes of this allocation; none outside Slurm."""
     nodes = environ.get("SLURM_JOB_NODELIST", "") if environ.get("SLURM_JOB_ID") else ""
-    if "[" not in nodes:
-        return nodes.split(",") if nodes else []
-    text = run(["scontrol", "show", "hostnames", nodes])
-    if not re.fullmatch(r"([\w.-]+\n)+", text):
-        raise LaunchError(
-            f"cannot list the nodes {nodes}: scontrol printed {text.strip()!r}; name them with --worker-endpoints",
-            op="launch",
-        )
-    return text.split()
+    return list(expand_hosts([nodes])) if nodes else []
 
 
 def settings_of(environ: Mapping[str, str]) -> dict[str, int]:

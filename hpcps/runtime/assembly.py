@@ -156,6 +156,8 @@ def build_single_process(
         Channel(transport, servers=roles.servers, workers=roles.workers, deadline_s=config.comm.deadline_s)
         for transport in single_process_pair()
     )
+    # Nothing is delayed, but the server chooses its responses as it would for such a link.
+    server_end.transport.link.emulated_bytes_per_s = config.emulate.link_bytes_per_s
     server = ServerLoop(
         server_end,
         _with_time_limit(process, config),

@@ -43,32 +43,22 @@ class Fabric:
         self.shared: dict[int, Bytes] = {}
         self.collectives: dict[object, dict[int, tuple[Array, Callable[[], None]]]] = {}
         """For each collective that has begun: the buffer and callback of the members that have joined it."""
-        self._lock = threading.Lock()
+        self._running = threading.Lock()
         self._calls: deque[Callable[[], None]] = deque()
-        self._is_running = False
 
     def call(self, function: Callable[[], None]) -> None:
         """Run a function after all earlier ones."""
-        with self._lock:
-            self._calls.append(function)
-            if self._is_running:
-                return
-            self._is_running = True
-        try:
-            while (queued := self._take()) is not None:
-                queued()
-        except BaseException:  # a script that catches KeyboardInterrupt still has to close its job
-            self._is_running = False
-            raise
+        self._calls.append(function)
+        while self._calls and self._running.acquire(blocking=False):
+            try:
+                while self._calls:
+                    self._calls.popleft()()
+            finally:
+                self._running.release()
 
     def carry(self, source: int, target: int, kind: Tag | Stream, arrive: Callable[[], None]) -> None:
         """Run ``arrive`` as a delivery from ``source`` to ``target``. A subclass may delay it."""
         self.call(arrive)
-
-    def _take(self) -> Callable[[], None] | None:
-        with self._lock:
-            self._is_running = bool(self._calls)
-            return self._calls.popleft() if self._calls else None
 
 
 def single_process_pair() -> tuple[LoopbackTransport, LoopbackTransport]:

@@ -31,6 +31,8 @@ _FIRST_PIECE_BYTES = 64 * KiB
 _MIN_PIECE_BYTES = 8 * KiB
 _MAX_PIECE_BYTES = 4 * MiB
 _PIECES_PER_PROBE = 32
+_LATENCY_BOUND_FACTOR = 2.0
+"""If messages of four times the size raise the rate by this factor, latency has limited it."""
 MAX_IN_TURN = 8
 """Hosts that take turns at the first server; an even number."""
 _MIN_CARRIED_FRAC = 0.25
@@ -77,15 +79,12 @@ def probe_pairs(senders: Sequence[int], server: int) -> list[tuple[int, int]]:
 def send_probe(world: World, receiver: int, *, seconds: float = PROBE_S) -> tuple[str, Bandwidth]:
     """Measure the link to a rank that is in `receive_probe`, on the calling thread.
 
-    A short first probe opens the connection, and sizes the messages of the second.
-
     Returns: the interface that carried the bytes (empty if none of this host's did), and the bandwidth.
     """
     world.data.Recv([np.zeros(1), MPI.DOUBLE], source=receiver, tag=Tag.PROBE)
     before = _sent_bytes()
-    rough = _flood(world, receiver, _FIRST_PIECE_BYTES, _FIRST_S)
-    piece_bytes = np.clip(rough.bytes_per_s * PROBE_S / _PIECES_PER_PROBE, _MIN_PIECE_BYTES, _MAX_PIECE_BYTES)
-    found = _flood(world, receiver, int(piece_bytes), seconds)
+    found = _flood(world, receiver, _choose_piece_bytes(world, receiver), seconds)
+    world.data.Send([np.zeros(2), MPI.DOUBLE], dest=receiver, tag=Tag.PROBE)
     counted = {name: sent - before.get(name, 0) for name, sent in _sent_bytes().items()}
     name = max(counted, key=lambda each: counted[each], default="")
     return name if counted.get(name, 0) > _MIN_CARRIED_FRAC * found.bytes_per_s * seconds else "", found
@@ -94,15 +93,32 @@ def send_probe(world: World, receiver: int, *, seconds: float = PROBE_S) -> tupl
 def receive_probe(world: World, sender: int) -> None:
     """Time what another rank sends with `send_probe`, and tell it the results."""
     world.data.Send([np.zeros(1), MPI.DOUBLE], dest=sender, tag=Tag.PROBE)
-    for _ in range(2):
-        asked = np.zeros(2)
+    asked = np.zeros(2)
+    while True:
         world.data.Recv([asked, MPI.DOUBLE], source=sender, tag=Tag.PROBE)
+        if not asked.any():
+            return
         results: list[Bandwidth] = []
         requests, streams = _streams(world)
         LinkProbe(streams, [sender], Stream.PROBE, piece_bytes=int(asked[0]), seconds=asked[1], done=results.append)
         while not results:
             _poll(requests)
         world.data.Send([np.array(results[0]), MPI.DOUBLE], dest=sender, tag=Tag.PROBE)
+
+
+def _choose_piece_bytes(world: World, receiver: int) -> int:
+    """Size the messages by short probes: small enough for many to arrive, but large enough to hide the latency."""
+    piece_bytes = _FIRST_PIECE_BYTES
+    least_bytes = _MIN_PIECE_BYTES
+    rate = _flood(world, receiver, piece_bytes, _FIRST_S).bytes_per_s
+    while piece_bytes < _MAX_PIECE_BYTES:
+        piece_bytes *= 4
+        larger_rate = _flood(world, receiver, piece_bytes, _FIRST_S).bytes_per_s
+        if larger_rate < _LATENCY_BOUND_FACTOR * rate:
+            break
+        rate = larger_rate
+        least_bytes = piece_bytes
+    return int(np.clip(rate * PROBE_S / _PIECES_PER_PROBE, least_bytes, _MAX_PIECE_BYTES))
 
 
 def _flood(world: World, receiver: int, piece_bytes: int, seconds: float) -> Bandwidth:

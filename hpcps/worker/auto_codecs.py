@@ -106,10 +106,14 @@ class AutoCodecs:
         """Return when a new shard is benchmarked, after that many others."""
         return max(_FIRST_TRIAL_STEP, self._step) + num_earlier
 
-    def codec_of(self, shard: Shard) -> CodecSpec:
+    def codec_of(self, state: ShardState) -> CodecSpec:
         """Return the codec for this step's push of an ``auto`` shard, which it may not fit."""
-        link = self._links[shard.server, shard.dtype]
-        return self.pinned or (NONE if link.is_probing else CodecSpec.parse(link.tuner.current))
+        link = self._links[state.shard.server, state.shard.dtype]
+        spec = CodecSpec.parse(link.tuner.current)
+        # A shard that has joined the link since the choice was not part of the check of the error bound.
+        trial = state.trials.get(spec)
+        is_accurate = link.tuner.is_accurate(math.inf if trial is None else trial.error)
+        return self.pinned or (spec if is_accurate and not link.is_probing else NONE)
 
     def is_trial_due(self, state: ShardState) -> bool:
         """Return whether the shard should be benchmarked in this step."""
@@ -137,7 +141,7 @@ class AutoCodecs:
             self._links[key].monitor.poll(self._channel.link_use(key[0]), number=self._step, counts=self.pinned is None)
         if self.pinned is not None:
             return
-        is_timed = self._last_trial_step != self._step and not any(link.is_probing for link in self._links.values())
+        is_timed = self._last_trial_step != self._step and not any(self._links[key].is_probing for key in by_link)
         if is_timed:
             self._compute_s.append(max(0.0, step_s - exchange_s))
         is_ready = all(each.trials for own in by_link.values() for each in own)

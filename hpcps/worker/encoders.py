@@ -208,7 +208,7 @@ class Compression:
         """Return a shard's state, with the codec of this step."""
         state = self._states.get(shard.key) or self._open(shard)
         if shard.codec == AUTO:
-            spec = self._auto.codec_of(state.shard)
+            spec = self._auto.codec_of(state)
             state.encoder.use(spec if fits(spec, numel=shard.numel, dtype=shard.dtype) else NONE)
         return state
 

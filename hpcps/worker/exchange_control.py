@@ -281,6 +281,7 @@ class ExchangeControl:
             ],
             compute_s=max(0.0, usual.step_s - usual.wait_s),
         )
+        self._tuner.current, _ = self._limits.decide(self._tuner.current)  # a replacement inherits the hold
         chosen, reason = choose_link_codecs(self._tuner, facts, step=self._num_rounds)
         is_held = chosen.response == current.response and self._num_rounds < self._held_until
         if chosen != current and not is_held:

@@ -67,7 +67,7 @@ class Exchange:
     def step(self) -> float:
         if self._auto.is_trial_due(self._state):
             self._auto.run_trials(self._state, np.zeros(self.numel, np.float32), None)
-        sent = self._auto.codec_of(self._state.shard)
+        sent = self._auto.codec_of(self._state)
         noise = 1.0 + 0.05 * abs(self._rng.gauss(0, 1)) + (2.0 if self._rng.random() < 0.03 else 0.0)
         size = sent.wire_bytes(self.numel)
         frames, num_bytes, busy_s = self._use

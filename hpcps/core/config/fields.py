@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import math
 import numbers
+import sys
 import typing
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Annotated, Any, Generic, TypeAlias, TypeVar
 
 import msgspec
@@ -113,22 +115,26 @@ def require(ok: bool, key: str, got: object, need: str, remedy: str) -> None:
 
 
 def _check(key: str, value: object, kind: Any, field: dataclasses.Field[Any]) -> None:
-    if not (need := _need(kind)):
-        return
-    try:
-        msgspec.convert(_builtin(value), kind, strict=False)
-    except msgspec.ValidationError:
+    need = _need(kind)
+    if need and not _fits(value, kind):
         is_choice = typing.get_origin(kind) is typing.Literal
         require(
             False, key, value, need, "choose one" if is_choice else f"try {field.metadata['example'] or field.default}"
         )
 
 
-def _builtin(value: object) -> object:
-    """Replace bools and NumPy's numbers and arrays, which msgspec rejects."""
-    if isinstance(value, numbers.Real):
-        return int(value) if isinstance(value, numbers.Integral) else float(value)
-    return [_builtin(each) for each in value] if isinstance(value, Iterable) and not isinstance(value, str) else value
+def _fits(value: Any, kind: Any) -> bool:
+    """Whether a value meets a type's constraints. Any real number may stand for another, as infinity for an int."""
+    base, *_ = typing.get_args(kind)
+    try:
+        if typing.get_origin(kind) is tuple:
+            return all(_fits(each, base) for each in value)
+        if isinstance(value, numbers.Real):
+            value = float(value) if base is float else math.floor(min(float(value), sys.maxsize))
+        msgspec.convert(value, kind)
+    except (msgspec.ValidationError, TypeError, ValueError, OverflowError):
+        return False
+    return True
 
 
 @functools.cache

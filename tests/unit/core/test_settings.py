@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
+import math
+import pickle
 from dataclasses import replace
 from itertools import permutations
 from pathlib import Path
 
+import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hpcps.core import settings as layered
-from hpcps.core.config import CompressionConfig, RunConfig, WindowConfig
+from hpcps.core.config import CompressionConfig, GroupingConfig, PartitionConfig, RunConfig, WindowConfig
 from hpcps.core.settings import (
     Layer,
     document,
@@ -432,3 +436,19 @@ def test_hybrid_mode_defaults_to_local_steps_unless_it_tunes_pushed_gradients(va
 def test_bad_settings_of_local_steps_are_refused(values, message):
     with pytest.raises(ConfigError, match=message):
         resolve([Layer(source="script", values=values)])
+
+
+def test_a_constructor_takes_any_real_number_in_range_but_no_text() -> None:
+    assert GroupingConfig(hold_steps=math.inf, margin_frac=np.float32(0.5)).hold_steps == math.inf
+    assert RunConfig(overlap=True, seed=2**100).overlap == 1
+    for wrong in ({"overlap": "0"}, {"seed": "1"}, {"seed": math.nan}, {"server_num": 0.5}, {"precision": 3}):
+        with pytest.raises(ConfigError, match=f"cannot accept {next(iter(wrong))}: got"):
+            RunConfig(**wrong)
+
+
+def test_a_section_takes_both_names_and_survives_pickling() -> None:
+    config = RunConfig(fault_tolerant=True, partition=PartitionConfig(min_batch_size=2))
+    assert config == RunConfig(survive=True, partition=PartitionConfig(min_share=2))
+    assert pickle.loads(pickle.dumps(config)) == config
+    assert not dataclasses.replace(config, fault_tolerant=False).survive
+    assert dataclasses.asdict(config)["survive"]

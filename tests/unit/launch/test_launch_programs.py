@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from hpcps.errors import LaunchError
+from hpcps.errors import ConfigError
 from hpcps.launch.gpus import count_gpus
 from hpcps.launch.programs import is_console_script, is_subcommand, launcher_call, python_program
 from hpcps.launch.slurm import job_hosts
@@ -124,6 +124,6 @@ def test_the_hosts_of_a_slurm_job() -> None:
     job = {"SLURM_JOB_ID": "1", "SLURM_JOB_NODELIST": "n[1-2]"}
     assert job_hosts({}) == []
     assert job_hosts({**job, "SLURM_JOB_NODELIST": "a,b"}) == ["a", "b"]
-    assert job_hosts(job, lambda words: "n1\nn2\n") == ["n1", "n2"]
-    with pytest.raises(LaunchError, match="name them with --worker-endpoints"):
-        job_hosts(job, lambda words: "scontrol: error: no configuration\n")
+    assert job_hosts(job) == ["n1", "n2"]
+    with pytest.raises(ConfigError, match="cannot read host list"):
+        job_hosts({**job, "SLURM_JOB_NODELIST": "n[2-1]"})

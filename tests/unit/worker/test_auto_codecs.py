@@ -24,13 +24,13 @@ NUMEL = 250_000
 class Bench:
     """A Compression over links of stated rates, by server. Trials take a microsecond and are not run."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, *bytes_per_s: float) -> None:
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, *bytes_per_s: float, **settings: object) -> None:
         self.bytes_per_s = bytes_per_s
         self.events = EventList(rank=1)
         self.num_trials = 0
         self._use = [LinkUse() for _ in bytes_per_s]
         channel = SimpleNamespace(counters=Counters(), link_use=self._use.__getitem__)
-        config = RunConfig(compression=CompressionConfig(rules=("*=auto",), auto_codecs=("none", "fp16")))
+        config = RunConfig(compression=CompressionConfig(rules=("*=auto",), auto_codecs=("none", "fp16"), **settings))
         self.compression = Compression(channel, config, events=self.events)
         self.gradient = np.random.default_rng(0).standard_normal(NUMEL).astype(np.float32)
         monkeypatch.setattr(auto_codecs, "try_codec", self._try)
@@ -157,3 +157,19 @@ def test_a_migrated_shard_keeps_its_residual_and_takes_the_codec_of_its_new_link
     assert np.array_equal(residual, bench.compression.peek_residual(moved))
     for _ in range(30):
         assert bench.step([moved, shard(1)], plain_s=0.010, encoded_s=0.006) == [Codec.NONE, Codec.FP16]
+
+
+def test_without_error_feedback_a_new_shard_is_compressed_only_after_its_trial(monkeypatch) -> None:
+    bench = Bench(monkeypatch, 200e6, error_feedback=False, max_error=1e-3)
+    for _ in range(20):
+        bench.step([shard(0)], plain_s=0.010, encoded_s=0.006)
+    joined = [bench.step([shard(0), shard(1)], plain_s=0.010, encoded_s=0.006) for _ in range(3)]
+    assert (joined[0], joined[-1]) == ([Codec.FP16, Codec.NONE], [Codec.FP16, Codec.FP16])
+
+
+def test_a_link_that_loses_its_shards_before_its_probe_does_not_stop_the_others(monkeypatch) -> None:
+    bench = Bench(monkeypatch, 200e6, 200e6)
+    bench.compression._auto._links[1, "float32"].is_probing = True
+    for _ in range(20):
+        bench.step([shard(0)], plain_s=0.010, encoded_s=0.006)
+    assert bench.switches == [(0, "fp16")]
