@@ -9,7 +9,7 @@ import numpy as np
 from hpcps.compression import dispatch
 from hpcps.compression.device import DEVICE_CODECS, Device, Task
 from hpcps.compression.error_feedback import ErrorFeedback
-from hpcps.core.codecs import Codec, CodecSpec
+from hpcps.core.codecs import NONE, Codec, CodecSpec
 from hpcps.core.layout import WIRE_DTYPES
 from hpcps.errors import ConfigError
 from hpcps.kernels import Bytes, RealArray
@@ -62,7 +62,7 @@ class ShardEncoder:
         self._dtype = dtype
         self._wants_feedback = feedback
         self._buffer: Bytes = np.empty(0, np.uint8)
-        self.spec = CodecSpec(codec=Codec.NONE)
+        self.spec = NONE
         self.feedback = ErrorFeedback(numel, dtype)
 
     def use(self, spec: CodecSpec) -> None:
@@ -78,7 +78,7 @@ class ShardEncoder:
                 " use none"
             )
         plain = spec.codec is Codec.FP32 and self._dtype == "float32"
-        self.spec = CodecSpec(codec=Codec.NONE) if plain else spec
+        self.spec = NONE if plain else spec
 
     def encode(self, gradient: RealArray) -> Encoded:
         """Encode a gradient of the shard's size and dtype without modifying it.

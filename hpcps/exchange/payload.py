@@ -10,7 +10,7 @@ import numpy as np
 from hpcps import kernels
 from hpcps.compression import dispatch
 from hpcps.compression.encoder import fits
-from hpcps.core.codecs import Codec, CodecSpec
+from hpcps.core.codecs import NONE, Codec, CodecSpec
 from hpcps.core.layout import WIRE_DTYPES
 from hpcps.errors import ProtocolError
 from hpcps.exchange.plan import Chunk, ExchangePlan
@@ -55,7 +55,7 @@ class Format:
     def __init__(self, codec: str, numel: int, dtype: str, checksum: bool) -> None:
         spec = CodecSpec.parse(codec)
         if not fits(spec, numel=numel, dtype=dtype) or (spec.codec is Codec.FP32 and dtype == "float32"):
-            spec = CodecSpec(codec=Codec.NONE)
+            spec = NONE
         self.spec = spec
         self.codec = int(spec.codec)
         self.is_lossy = spec.codec is not Codec.NONE

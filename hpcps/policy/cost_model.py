@@ -138,6 +138,9 @@ class CostModel:
         workers: measured step times by world rank.
         cluster: links, servers, gradient sizes and stalls; None: only compute counts.
         staleness: determines how long a group waits for its responses.
+
+    Attributes:
+        is_timed: step times are known.
     """
 
     def __init__(
@@ -148,7 +151,7 @@ class CostModel:
     ) -> None:
         cluster = cluster or ClusterFacts()
         self._workers = workers
-        self._is_timed = any(worker.step_s for worker in workers.values())
+        self.is_timed = any(worker.step_s for worker in workers.values())
         self._cluster = cluster
         self._staleness = staleness or _DEFAULT_STALENESS
         self._host_of = {rank: number for number, host in enumerate(cluster.hosts) for rank in host}
@@ -195,7 +198,7 @@ class CostModel:
 
     def samples_per_s(self, groups: Ranks, *, period: int = 0) -> float:
         """Predict the throughput of these groups; 0 if step times are unknown."""
-        seconds = self.predict(groups, period=period).seconds if self._is_timed else 0.0
+        seconds = self.predict(groups, period=period).seconds if self.is_timed else 0.0
         return sum(worker.num_samples for worker in self._workers.values()) / seconds if seconds else 0.0
 
     def predict_ddp(self, bucket_bytes: float) -> float:

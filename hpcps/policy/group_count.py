@@ -119,11 +119,10 @@ class ChooseLocalGroups:
         held = tuple(group.workers for group in present.groups)
         candidates = self._candidates(model, by_speed, workers, held=held, has_stalls=bool(cluster.stalls_s))
         periods = [each for each in self._periods if each >= least_period] or self._periods
-        is_timed = any(worker.step_s for worker in workers.values())
         found = {
             (groups, period): model.predict(groups, period=period)
             for groups in candidates
-            for period in ((0,) if len(groups) == 1 else periods if is_timed else periods[:1])
+            for period in ((0,) if len(groups) == 1 else periods if model.is_timed else periods[:1])
         }
         best_s = min(each.cost_s for each in found.values())
         good = [choice for choice, each in found.items() if each.cost_s <= (1 + GAIN_FRAC) * best_s]
@@ -134,9 +133,9 @@ class ChooseLocalGroups:
         chosen = found[groups, period]
         whole = model.predict(together)
         how = f"{period} local steps" if period else "one group"
-        if is_timed:
+        if model.is_timed:
             how += f"; predicted {format_seconds(chosen.seconds)} per global batch"
-        if is_timed and period:
+        if model.is_timed and period:
             how += (
                 f" and {chosen.step_factor:.2f} times the steps, against {format_seconds(whole.seconds)} in one group"
             )

@@ -1,6 +1,6 @@
 """Assembly: builds a server, a worker, or both in one process, and connects them to torch and the failure detector.
 
-Emulated devices enter here, and an emulated link with the transport; no lower layer reads their settings.
+Emulated devices are made here and passed down; an emulated link is part of the transport.
 torch is imported inside the functions, so that a script under ``hpcps run`` can set its environment variables first.
 """
 

@@ -66,6 +66,8 @@ class _Link:
     """The ``auto`` shards of one dtype on one server."""
 
     tuner: CodecTuner
+    spec: CodecSpec = NONE
+    """The tuner's current codec, parsed once rather than for every push."""
     monitor: LinkMonitor = field(default_factory=LinkMonitor)
     exchange_s: deque[float] = field(default_factory=lambda: deque(maxlen=_MEDIAN_SAMPLES))
     choice_step: int = 0
@@ -109,11 +111,10 @@ class AutoCodecs:
     def codec_of(self, state: ShardState) -> CodecSpec:
         """Return the codec for this step's push of an ``auto`` shard, which it may not fit."""
         link = self._links[state.shard.server, state.shard.dtype]
-        spec = CodecSpec.parse(link.tuner.current)
         # A shard that has joined the link since the choice was not part of the check of the error bound.
-        trial = state.trials.get(spec)
+        trial = state.trials.get(link.spec)
         is_accurate = link.tuner.is_accurate(math.inf if trial is None else trial.error)
-        return self.pinned or (spec if is_accurate and not link.is_probing else NONE)
+        return self.pinned or (link.spec if is_accurate and not link.is_probing else NONE)
 
     def is_trial_due(self, state: ShardState) -> bool:
         """Return whether the shard should be benchmarked in this step."""
@@ -183,6 +184,7 @@ class AutoCodecs:
         measured_s = statistics.median(link.exchange_s)
         decision = link.tuner.decide(candidates, predict, step=self._step, compute_s=compute_s, measured_s=measured_s)
         if decision.codec.name != before:
+            link.spec = CodecSpec.parse(decision.codec.name)
             link.exchange_s.clear()
             link.probe_step = self._step
             link.num_probes = 0

@@ -207,8 +207,7 @@ class Compression:
     def _state_of(self, shard: Shard) -> ShardState:
         """Return a shard's state, with the codec of this step."""
         state = self._states.get(shard.key) or self._open(shard)
-        if shard.codec == AUTO:
-            spec = self._auto.codec_of(state)
+        if shard.codec == AUTO and (spec := self._auto.codec_of(state)) != state.encoder.spec:
             state.encoder.use(spec if fits(spec, numel=shard.numel, dtype=shard.dtype) else NONE)
         return state
 
