@@ -28,9 +28,11 @@ _LOCAL_BYTES = MiB
 """Chunk size within one node: the parts stay in cache between the sum and the copies."""
 _MIN_LOCAL_BYTES = 512 * KiB
 """With one node, announcing a smaller chunk during backward costs more than summing it afterwards."""
-_MIN_RAW_BYTES = 32 * KiB
+_MIN_PAYLOAD_BYTES = 32 * KiB
 _CHUNKS_PER_HOST = 6
 """A small gradient is split finer than the link requires, down to the size above, so that every host gets its fraction.
+Compression gives fewer chunks of the same payload size: an uneven split costs time per byte, and CPU time is per
+message.
 """
 _MAX_STRETCH = 4
 """Maximum ratio of a compressed chunk's elements to an uncompressed one's; larger chunks wait for too many layers."""
@@ -119,10 +121,10 @@ def make_plan(
         placement = place_in_racks(rates, volume)
         wire_bytes = chunk_bytes(min(_bottleneck_rate(rates, host, placement) for host in range(len(topology.nodes))))
     spread = len(hosts[0]) if is_local else _CHUNKS_PER_HOST * min(len(hosts), MAX_FAN_IN)
-    min_bytes = _MIN_LOCAL_BYTES if is_local else _MIN_RAW_BYTES
+    min_bytes = _MIN_LOCAL_BYTES if is_local else _MIN_PAYLOAD_BYTES
     whole_bytes = max(volume.raw_bytes, min_bytes) if is_local else volume.raw_bytes  # `_cut` rounds sizes down
-    bound_bytes = min(most_bytes or whole_bytes, max(min_bytes, -(-volume.raw_bytes // spread)))
-    ranges = _cut(segments, wire_bytes, bound_bytes, ready_at)
+    spread_bytes = max(min_bytes, -(-volume.raw_bytes // spread))
+    ranges = _cut(segments, min(wire_bytes, spread_bytes), most_bytes or whole_bytes, ready_at)
     sizes = [end - begin for _, begin, end in ranges]
     racks: tuple[tuple[int, ...], ...] = ()
     if isinstance(placement, RackPlacement):
@@ -173,7 +175,7 @@ def make_collective_plan(
 
 
 def _cut(
-    segments: Sequence[Segment], wire_bytes: int, bound_bytes: float, ready_at: Callable[[int, int, int], int]
+    segments: Sequence[Segment], wire_bytes: float, bound_bytes: float, ready_at: Callable[[int, int, int], int]
 ) -> list[tuple[int, int, int]]:
     """Return the (segment, begin, end) of each chunk, in send order."""
     ranges = [
@@ -196,7 +198,7 @@ def _bottleneck_rate(rates: Sequence[HostRates], host: int, placement: Placement
     return min(own.link_bytes_per_s, uplink)
 
 
-def _chunk_elems(segment: Segment, wire_bytes: int, bound_bytes: float) -> int:
+def _chunk_elems(segment: Segment, wire_bytes: float, bound_bytes: float) -> int:
     """Return the maximum number of elements in a chunk of the segment."""
     itemsize = WIRE_DTYPES[segment.dtype]
     largest = max(payload_bytes(codec, segment.numel, segment.dtype) for codec in {*segment.push, segment.response})

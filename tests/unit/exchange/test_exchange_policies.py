@@ -97,6 +97,15 @@ def test_chunks_leave_in_the_order_of_backward_and_nodes_sum_at_their_delegates(
         assert chunk.aggregator in (0, plan.delegate(0, number), plan.delegate(1, number))
 
 
+@pytest.mark.parametrize(("codec", "num_chunks"), [("none", 49), ("fp16", 25), ("int8", 13), ("topk:0.01", 13)])
+def test_compression_gives_fewer_chunks_instead_of_smaller_messages(codec: str, num_chunks: int) -> None:
+    topology = Topology(nodes=tuple((rank,) for rank in range(2, 8)), servers=((0,), (1,)))
+    segment = Segment(numel=1_258_880, dtype="float32", push=(codec,) * 6, response=codec)
+    plan, _ = make_plan(topology, links(*[1e9] * 8), [segment], ready_at=lambda _, begin, end: begin)
+    assert len(plan.chunks) == num_chunks
+    assert {chunk.aggregator for chunk in plan.chunks} == set(range(8))
+
+
 def choose(*mbit: float) -> LinkCodecs:
     """For 5 MB that a backward of 180 ms yields evenly; the last host is a server."""
     sizes = {"none": 5e6, "fp16": 2.5e6, "int8": 1.25e6, "topk:0.01": 4e4}
