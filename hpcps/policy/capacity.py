@@ -50,6 +50,9 @@ MIN_SLOPE_FRAC = 0.02
 mean cost at a local batch size of 1 is a whole step, so a bound based on that would keep the size at 1 forever.
 """
 
+_LATEST_STEPS = 5
+"""A worker's latest size is the median work of this many steps, since samples may differ in cost."""
+
 EARLY_STEPS, EARLY_STEP_S, EARLY_ERROR_FRAC = 6, 0.2, 0.03
 """The warm-up may end after this many steps, if each takes at least this long and is this close to the line."""
 
@@ -178,14 +181,21 @@ class FitCapacity:
         """Drop a first line's fixed cost unless the steps show it clearly.
 
         The warm-up runs its sizes one after another, so the slope may be mostly noise or drift. A slope that is too
-        small moves too many samples after a change of speed, whereas the mean cost errs towards too few.
+        small moves too many samples after a change of speed, whereas the mean cost errs towards too few. Any fixed cost
+        makes the mean cost depend on the size, so it comes from the half of the steps nearest to the latest size.
+
+        Args:
+            line: the fit of the steps.
+            steps: oldest first.
         """
         works = [step.work for step in steps]
         is_wide = max(works) - min(works) >= RESHAPE_GAP_FRAC * max(works)
         sigmas = WIDE_FIXED_SIGMAS if is_wide else NARROW_FIXED_SIGMAS
         if line.fixed_s >= sigmas * line.slope_error_s * statistics.fmean(works):
             return line
-        per_sample_s = statistics.median(step.seconds / step.work for step in steps)
+        latest = statistics.median(works[-_LATEST_STEPS:])
+        reach = statistics.median(abs(work - latest) for work in works)
+        per_sample_s = statistics.median(step.seconds / step.work for step in steps if abs(step.work - latest) <= reach)
         reason = f"no significant fixed cost in {len(steps)} steps, all cost taken as per sample"
         return replace(line, fixed_s=0.0, per_sample_s=per_sample_s, slope_error_s=0.0, reason=reason)
 

@@ -138,6 +138,17 @@ def test_without_speed_tracking_the_partition_of_the_warm_up_stays() -> None:
     assert [str(each["reason"]).startswith("warm-up") for each in job.named("shares")] == [True, False]
 
 
+@pytest.mark.parametrize(("first_step", "follows"), [(26, True), (150, False)])
+def test_a_gain_within_the_dead_band_is_taken_only_while_the_first_sizes_settle(first_step: int, follows: bool) -> None:
+    job = Job(config(), batch=512)
+    for _ in range(first_step):
+        job.step(MIXED)
+    before = job.counts
+    for _ in range(100):
+        job.step(MIXED | {1: 1.06 * MIXED[1]})
+    assert (job.counts[0] < before[0]) == follows
+
+
 def test_given_caps_hold_in_the_warm_up_and_after() -> None:
     job = Job(config(partition=PartitionConfig(caps=(30, 0, 0, 10))))
     for _ in range(40):

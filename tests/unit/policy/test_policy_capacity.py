@@ -174,3 +174,13 @@ def test_drift_during_the_warm_up_is_not_taken_for_a_fixed_cost() -> None:
     line = policy.decide(steps)
     assert line is not None and line.fixed_s > 0.15
     assert policy.simplify(line, steps).seconds(21) == pytest.approx(0.09, rel=0.05)
+
+
+def test_a_dropped_fixed_cost_leaves_the_time_at_the_latest_size_right() -> None:
+    """60 ms and 15 ms per sample; the median cost of all steps would be 2 % too low at 16 samples."""
+    sizes = [24] * 4 + [18] * 5 + [17] * 2 + [16] * 9
+    steps = [TimedStep(work=size, seconds=0.06 + 0.015 * size) for size in sizes]
+    uncertain = CapacityFit(fixed_s=0.06, per_sample_s=0.015, slope_error_s=0.001)
+    line = FitCapacity(CONFIG).simplify(uncertain, steps)
+    assert line.fixed_s == 0
+    assert line.seconds(16) == pytest.approx(0.3, rel=0.001)
