@@ -49,6 +49,16 @@ class Notices:
         if not any(text.startswith(start) and layers in text for text in self._given):
             self.say(start + layers)
 
+    def say_unused_settings(self) -> None:
+        """Name the given settings that only a native script can follow."""
+        config = self._worker.config
+        if config.precision:
+            self.say("--precision has no effect on a DDP script; use torch.autocast in the script")
+        if config.checkpoint.replicas:
+            self.say("--replicas has no effect on a DDP script, which keeps its own checkpoints")
+        if config.checkpoint.time_limit:
+            self.say("--time-limit does not stop a DDP script, which keeps its own checkpoints; it only ends restarts")
+
     def say_tied(self, cause: str) -> None:
         """Log why the groups of hybrid mode wait for each other."""
         self.say(f"the groups wait for each other in every step, because {cause}; local steps still save their traffic")

@@ -66,6 +66,7 @@ class Session(LoopHooks):
         self.job = job
         self._worker = worker = job.loop.worker
         self.notices = Notices(worker)
+        self.notices.say_unused_settings()
         self._balances = worker.config.heterogeneous and worker.num_workers > 1
         self._compares = worker.config.capacity.compare_batches > 0
         self.loaders = Loaders(worker.worker_index, min_batch_size=worker.config.partition.min_batch_size)

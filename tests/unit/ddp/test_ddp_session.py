@@ -347,3 +347,9 @@ def test_an_untested_framework_version_is_named(monkeypatch):
     monkeypatch.setitem(sys.modules, "lightning", types.SimpleNamespace(__version__="9.1.0"))
     run = with_hpcps(lambda rank: fit(rank, rank.wrap(make_model()), itertools.islice(rank.loader(), 2)))
     assert "tested with lightning 2.6, not with 9.1.0" in run.warnings
+
+
+def test_settings_that_a_ddp_script_cannot_follow_are_named() -> None:
+    run = with_hpcps(lambda rank: None, precision=["bf16"], checkpoint={"replicas": 1, "time_limit": "2h"})
+    assert all(flag in run.notes for flag in ("--precision", "--replicas", "--time-limit"))
+    assert "has no effect" not in with_hpcps(lambda rank: None).notes
