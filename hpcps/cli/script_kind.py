@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import enum
 import os
 import re
 import sys
+import warnings
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -19,19 +21,20 @@ if TYPE_CHECKING:
 __all__ = ["Kind", "explain_if_never_joined", "kind_of", "warn_of_torchrun_script"]
 
 _REMEDY = "to run a script for torchrun, accelerate, Trainer or Lightning unchanged, add --ddp"
-_MICRO_BATCHES = r"(?m)^\s*from hpcps\.integrations\.ddp import micro_batches\s*(#.*)?$"
+_MICRO_BATCHES = "hpcps.integrations.ddp.micro_batches"
 """A script that imports nothing else of hpcps still needs the patches of ``--ddp``."""
+_FOR_TORCHRUN = (
+    r"init_process_group|DistributedDataParallel|Accelerator\(|Trainer\(|Fabric\(|\b(mp|multiprocessing)\.spawn\("
+)
 
 
 class Kind(enum.Enum):
-    """What a script was written for; the value finds it in the source."""
+    """What a script was written for."""
 
-    ADAPTED = r"^\s*(from|import) hpcps(\.| import )integrations\b"
-    NATIVE = r"^\s*(from|import) hpcps\b"
-    TORCHRUN = (
-        r"init_process_group|DistributedDataParallel|Accelerator\(|Trainer\(|Fabric\(|\b(mp|multiprocessing)\.spawn\("
-    )
-    UNKNOWN = ""
+    ADAPTED = enum.auto()
+    NATIVE = enum.auto()
+    TORCHRUN = enum.auto()
+    UNKNOWN = enum.auto()
 
 
 def kind_of(program: Sequence[str]) -> Kind:
@@ -45,9 +48,32 @@ def kind_of(program: Sequence[str]) -> Kind:
     for each in (path, Path(f"{path}.py"), path / "__main__.py"):
         with contextlib.suppress(OSError):
             if each.is_file():
-                source = re.sub(_MICRO_BATCHES, "", each.read_text(encoding="utf-8", errors="replace"))
-                return next(kind for kind in Kind if re.search(kind.value, source, re.MULTILINE))
+                return _kind_of_source(each.read_bytes())
     return Kind.UNKNOWN
+
+
+def _kind_of_source(source: bytes) -> Kind:
+    names = [name.split(".") for name in _imported_names(source) if name != _MICRO_BATCHES]
+    if any(name[:2] == ["hpcps", "integrations"] for name in names):
+        return Kind.ADAPTED
+    if any(name[0] == "hpcps" for name in names):
+        return Kind.NATIVE
+    return Kind.TORCHRUN if re.search(_FOR_TORCHRUN.encode(), source) else Kind.UNKNOWN
+
+
+def _imported_names(source: bytes) -> Iterator[str]:
+    """The dotted names of all absolute imports; none if it is not Python, which the interpreter will report."""
+    try:
+        with warnings.catch_warnings():  # the interpreter warns again when it runs the script
+            warnings.simplefilter("ignore")
+            tree = ast.parse(source)
+    except (SyntaxError, ValueError, RecursionError):
+        return
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and not node.level:
+            yield from (f"{node.module}.{alias.name}" for alias in node.names)
 
 
 def warn_of_torchrun_script(program: Sequence[str]) -> None:

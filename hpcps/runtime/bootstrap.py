@@ -84,8 +84,8 @@ def start(process: ProcessState, settings: Mapping[str, object], *, version: str
     """
     if process.ddp_session is not None:
         raise LaunchError(
-            "cannot start a job with hpcps.init: the script already runs as a DDP script; leave out --ddp and the"
-            " imports from hpcps.integrations"
+            "cannot start a job with hpcps.init: the script already runs as a DDP script; pass --ddp off, and leave"
+            " out the imports from hpcps.integrations"
         )
     if process.servers_exited:
         raise LaunchError(

@@ -121,6 +121,25 @@ def test_micro_batches_alone_leaves_a_script_to_the_patches(tmp_path, names, kin
     assert kind_of([str(script)]) is kind
 
 
+@pytest.mark.parametrize(
+    ("source", "kind"),
+    [
+        ("import os, torch, hpcps, hpcps.torch as ht", Kind.NATIVE),
+        ("import os; import hpcps", Kind.NATIVE),
+        ("def main():\n    from hpcps import torch as ht", Kind.NATIVE),
+        ("import os, hpcps.integrations.ddp as adapter", Kind.ADAPTED),
+        ("from hpcps import (\n    init,\n    integrations,\n)", Kind.ADAPTED),
+        ("from hpcps.integrations.ddp import (\n    micro_batches as parts,\n)\ninit_process_group()", Kind.TORCHRUN),
+        ('"""\nimport hpcps\n"""\nimport hpcps_tools\ninit_process_group()', Kind.TORCHRUN),
+        ("#!/bin/sh\nexec python train.py $1", Kind.UNKNOWN),
+    ],
+)
+def test_any_form_of_import_shows_the_kind_of_a_script(tmp_path, source, kind):
+    script = tmp_path / "train.py"
+    script.write_text(source)
+    assert kind_of([str(script)]) is kind
+
+
 GRAPHS = """
 graphs = []
 layer = torch.compile(nn.Linear(4, 1), backend=lambda graph, _: graphs.append(graph) or graph.forward, dynamic=False)
