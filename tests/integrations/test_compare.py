@@ -59,7 +59,8 @@ def test_compare_stops_an_accumulating_script_after_the_same_batches_and_explain
         "    with model.no_sync() if step % 4 else contextlib.nullcontext():\n"
         "        nn.functional.cross_entropy(model(x), x.argmax(1), ignore_index=3).backward()\n"
     )
-    output = compare(run_mpi, "--batches=16", run_mpi.script(text))
+    # the warm-up would balance unequal workers within these steps
+    output = compare(run_mpi, "--emulate-speeds=1:1", "--batches=16", run_mpi.script(text))
     assert "gradient: agrees" in output and "the reference is the mean over all tokens" in output, output
     assert "raise --batches" in output
 
@@ -115,9 +116,18 @@ def test_rounding_does_not_grow_over_the_compared_steps(run_mpi, casts, verdict)
 
 @pytest.mark.full
 def test_compare_finds_replicas_that_differ(run_mpi):
-    line = "optimizer.param_groups[0]['lr'] = 0.01 * len(x)"
+    line = "layers[1].weight.data.add_(0.01 * len(x))"  # an ordinary run samples only the first and the last parameter
     output = compare(run_mpi, "--batches=16", run_mpi.script(HEAD + STEP.format(line=line, casts=False)))
     assert "replicas: DIFFER" in output, output
+
+
+@pytest.mark.full
+def test_compare_ends_like_an_ordinary_run_if_the_learning_rate_follows_the_batch_size(run_mpi):
+    line = "optimizer.param_groups[0]['lr'] = 0.01 * len(x)"
+    script = run_mpi.script(HEAD + STEP.format(line=line, casts=False))
+    command = [sys.executable, "-m", "hpcps", "compare", "--worker-num=2", *SPEEDS, "--batches=16", script]
+    job = run_mpi.finish(*run_mpi.start(command), timeout_s=240)
+    assert job.rc != 0 and "the workers' parameters drift apart" in job.output, job.output
 
 
 @pytest.mark.full
