@@ -165,7 +165,10 @@ def _table(results: Mapping[str, Result], speeds: Sequence[float]) -> str:
         note = f"Emulated worker speeds {_join(speeds)}: balancing can gain at most {s_star_of_speeds(speeds):.2f}x."
     else:
         note = "Real worker speeds. The model is tiny, so latency counts more here than in a real job."
-    return "\n".join(["", *lines, "", note, "Throughput is measured after the warm-up; the total time includes it."])
+    timing = "Throughput is measured after the warm-up; the total time includes it."
+    return "\n".join(
+        ["", *lines, "", note, timing, "Stale gradients need more steps to a loss, so begin with sync mode."]
+    )
 
 
 def _write_report(directory: Path) -> str:

@@ -57,7 +57,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--restarts",
         metavar="N",
-        help="restart a failed job up to N times, without hosts that were lost; see --checkpoint-dir",
+        help="restart a failed job up to N times, without hosts that were lost; it resumes from its checkpoints",
     )
     parser.add_argument("--launcher", choices=("srun", "mpirun"), help=LAUNCHER_HELP)
     parser.add_argument("--requeue", action="store_true", help="requeue the Slurm job after it checkpoints and stops")

@@ -43,10 +43,11 @@ def _parser() -> argparse.ArgumentParser:
         prog="hpcps",
         usage="hpcps [--help] [--version] command ...",
         description="Train a PyTorch script on heterogeneous workers, with parameter servers over MPI.",
-        epilog=f"commands:\n{listing}\n\nhpcps COMMAND --help shows the flags of a command.",
+        epilog=f"commands:\n{listing}\n\nhpcps COMMAND --help shows its everyday flags, and --help-all all of them.",
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
+    parser.add_argument("--help-all", action="help", help=argparse.SUPPRESS)
     parser.add_argument("--version", action="store_true", help="print the version")
     return parser
 

@@ -1,6 +1,6 @@
 """Encode and decode with any registered codec on the host. The signatures are those of `hpcps.kernels.load.Kernels`.
 
-Built-in codecs go straight to the kernels. For a codec written in numpy (see `registry`), this module adds error
+Built-in codecs go straight to the kernels. For a codec written in numpy (see `core.codecs`), this module adds error
 feedback and appends a status byte to the payload. An input with non-finite elements is sent as the status byte alone:
 it decodes to NaN, so a loss scaler still sees the overflow, and it leaves the residual unchanged.
 """

@@ -99,7 +99,8 @@ class ProgressMeter:
         diagnosis = self._diagnose(is_last=is_last)
         event = ProgressEvent(
             num_samples=progress.num_samples,
-            samples_per_s=sum(_rate(marks[-2], marks[-1]) for marks in moved),
+            # the last interval may be short, and include the script's final work
+            samples_per_s=mean_rate if is_last else sum(_rate(marks[-2], marks[-1]) for marks in moved),
             logged={name: progress.sums[name] / weight for name, weight in progress.weights.items() if weight > 0},
             epoch=progress.epoch,
             num_epochs=progress.num_epochs,

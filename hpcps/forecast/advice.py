@@ -108,4 +108,7 @@ def _verdict(advice: dict[str, Any], *, remove: str = "") -> str:
         return "needed, because the memory of the others does not hold the batch"
     if remove and 1 / gain > 1 + WORTH_FRAC:
         return f"{remove}, for {1 / gain:.2f} times the throughput"
-    return f"{'worth' if advice['is_worth_it'] else 'not worth'} adding, {gain:.2f} times the throughput"
+    worth = "worth" if advice["is_worth_it"] else "not worth"
+    if remove:
+        return f"{worth} keeping, {gain:.2f} times the throughput without them"
+    return f"{worth} adding, {gain:.2f} times the throughput"

@@ -151,7 +151,8 @@ class Partition:
         gain = saved(even, part * SLOPE_SIGMAS)
         is_clear = current != even and saved(even, 0.0) >= CLEAR_GAIN_FRAC
         if is_legal(even) and gain < part * dead_band_frac and not is_clear:
-            why = f"equal batch sizes: the worst-case gain of other sizes is {max(gain, 0):.1%}{note}"
+            why = f"equal batch sizes: the worst-case gain of other sizes is {max(gain, 0):.1%}"
+            why += f", and a change needs {part * dead_band_frac:.1%} at the current noise{note}"
             is_undecided = saved(even, -SLOPE_SIGMAS) > dead_band_frac
             return sizes(counts=even, finish_s=finish_s(fits, even), reason=why, is_undecided=is_undecided)
         gain = saved(current, SLOPE_SIGMAS)

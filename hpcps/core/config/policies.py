@@ -216,9 +216,8 @@ class StalenessConfig:
     )
     patience_s: NonNegative = setting(
         _PULL_WAIT_S,
-        "limits the pull wait to this many seconds or 5 % of a step, whichever is longer; 0: no limit, as when only"
-        f" staleness.pull_wait_frac is set. With a fraction other than {_PULL_WAIT_FRAC}, {_PULL_WAIT_S} also means no"
-        " limit",
+        "limits the pull wait to this many seconds or 5 % of a step, whichever is longer; 0: no limit. The default"
+        " value applies only while staleness.pull_wait_frac has its default too",
     )
     lookahead: bool = setting(
         True, "with several groups and momentum, extrapolate pull responses by the usual gradient staleness"
