@@ -88,17 +88,17 @@ def _race_tables(race: Mapping[str, Sequence[Series]]) -> dict[str, Table]:
         runs = "medians"
         return Table(command="make bench ONLY=race", runs=runs, columns=("Cluster", *columns, "Runs"), rows=rows)
 
-    exact = ("ddp", "ddp-tuned", "lossless", "ddp/lossless", "lossless/ddp-tuned")
-    compressed = ("ddp-fp16", "int8", "int8/ddp-fp16", "ddp/int8")
+    exact = ("ddp", "ddp-tuned", "lossless", "ddp/lossless", "ddp-tuned/lossless")
+    compressed = ("ddp-fp16", "int8", "ddp-fp16/int8", "ddp/int8")
     paths = ("rma/lossless", "p2p/lossless", "mpi/lossless")
     *async_paths, async_runs = row("fast-net", ("async-rma/async", "async-p2p/async"), "async")
     return {
         "exact": table(
-            ("DDP", "Tuned DDP", "hpcps", "Throughput / DDP's", "Step / tuned DDP's"),
+            ("DDP", "Tuned DDP", "hpcps", "Throughput / DDP's", "Throughput / tuned DDP's"),
             [row(course, exact) for course in (*_CODEC_COURSES, "two-hosts", "large")],
         ),
         "compressed": table(
-            ("Tuned DDP, fp16 hook", "hpcps, int8", "Step / the hook's", "Throughput / uncompressed DDP's"),
+            ("Tuned DDP, fp16 hook", "hpcps, int8", "Throughput / the hook's", "Throughput / uncompressed DDP's"),
             [row(course, compressed) for course in _CODEC_COURSES],
         ),
         "auto": table(("Step, `auto` / int8",), [row(course, ["auto/int8"]) for course in _CODEC_COURSES]),

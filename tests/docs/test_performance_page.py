@@ -38,8 +38,8 @@ def shown(results: Path, name: str = "performance.md") -> str:
 
 def test_a_series_reaches_the_page_and_the_readme(results: Path) -> None:
     store(results, {"ddp-fp16": [400, 200, 250], "int8": [200, 220, 300]})
-    assert "| mixed | 250 (200 to 400) | 220 (200 to 300) | 0.88 (0.50 to 1.20) | – | 3 runs |" in shown(results)
-    assert "| 0.88 (0.50 to 1.20) | 3 runs |" in shown(results, "README.md")
+    assert "| mixed | 250 (200 to 400) | 220 (200 to 300) | 1.14 (0.83 to 2.00) | – | 3 runs |" in shown(results)
+    assert "| 1.14 (0.83 to 2.00) | 3 runs |" in shown(results, "README.md")
 
 
 def test_no_ratio_joins_two_series(results: Path) -> None:
@@ -52,7 +52,7 @@ def test_a_row_is_from_the_newest_series_that_has_its_contestants(results: Path)
     store(results, {"ddp": [900], "ddp-tuned": [900], "lossless": [900]})
     store(results, {"ddp": [600], "ddp-tuned": [500], "lossless": [400]})
     store(results, {"ddp-tuned": [100], "lossless": [100]})
-    assert "| mixed | 600 | 500 | 400 | 1.50 | 0.80 | one run |" in shown(results)
+    assert "| mixed | 600 | 500 | 400 | 1.50 | 1.25 | one run |" in shown(results)
 
 
 def test_a_median_without_its_runs_has_no_range(results: Path) -> None:
