@@ -119,10 +119,8 @@ def test_what_help_suggests_is_accepted() -> None:
     advice = set()
     for command, parser in PARSERS.items():
         for action in (each for each in parser._actions if each.option_strings and each.nargs != 0):
-            flag, shown = (
-                action.option_strings[-1],
-                str(action.metavar or "").removesuffix(",...").replace("[on|off]", "on|off"),
-            )
+            flag = action.option_strings[-1]
+            shown = str(action.metavar or "").removesuffix(",...").replace("[on|off]", "on|off")
             values = [*(action.choices or ()), *(shown.split("|") if shown == shown.lower() else ())]
             values += examples_in(action.help or "")
             advice |= {(command, flag, value.removeprefix(f"{flag}=")) for value in values if value}
