@@ -17,6 +17,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
+REFERENCE_RUN = str(ROOT / "tests" / "reference_run.py")
+"""Goes before a script that torchrun runs for its results."""
 MARK = "HPCPS_TEST_MARK"
 _INHERITED = ("OMPI_", "PMIX", "PMI_", "PMI2_", "HYD", "PRTE_", "MPI_LOCAL", "SLURM_")
 """Of a run that this process may itself be a part of."""

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from launching import ROOT, RunMpi
+from launching import REFERENCE_RUN, ROOT, RunMpi
 
 SCRIPTS = Path(__file__).parent / "scripts"
 FRAMEWORKS = ("ddp", "accelerate", "trainer", "lightning")
@@ -40,7 +40,8 @@ def torchrun(tmp_path_factory):
     def reference(name, num_workers):
         runner = RunMpi(tmp_path_factory.mktemp("torchrun"))
         flags = ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", f"--nproc-per-node={num_workers}"]
-        run(runner, "torch.distributed.run", *flags, "--local-addr=127.0.0.1", str(SCRIPTS / f"train_{name}.py"))
+        script = str(SCRIPTS / f"train_{name}.py")
+        run(runner, "torch.distributed.run", *flags, "--local-addr=127.0.0.1", REFERENCE_RUN, script)
         return results(runner.folder, num_workers)
 
     return reference

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from launching import ROOT, RunMpi
+from launching import REFERENCE_RUN, ROOT, RunMpi
 
 SCRIPTS = Path(__file__).parent / "scripts"
 LIMIT_S = 180
@@ -22,7 +22,7 @@ def run(folder, launcher, script, *arguments):
     folder.mkdir()
     runner = RunMpi(folder)
     libraries = [each for each in sys.path if Path(each, "deepspeed").is_dir()]
-    words = ["env", f"PYTHONPATH={':'.join([str(ROOT), *libraries])}", sys.executable, "-m", *launcher.split()]
+    words = ["env", f"PYTHONPATH={':'.join([str(ROOT), *libraries])}", sys.executable, "-m", *launcher]
     try:
         job = runner.finish(*runner.start([*words, str(SCRIPTS / script), *arguments]), timeout_s=LIMIT_S)
     finally:
@@ -33,8 +33,8 @@ def run(folder, launcher, script, *arguments):
 
 def compare(folder, script, *arguments):
     """Return hpcps's output, and for each part of the script the pairs of local batch sizes."""
-    output, found = run(folder / "hpcps", f"{HPCPS} --ddp", script, *arguments)
-    _, expected = run(folder / "torchrun", f"{TORCHRUN} --nproc-per-node=2", script, *arguments)
+    output, found = run(folder / "hpcps", [*HPCPS.split(), "--ddp"], script, *arguments)
+    _, expected = run(folder / "torchrun", [*TORCHRUN.split(), "--nproc-per-node=2", REFERENCE_RUN], script, *arguments)
     first, second = (each.pop("sizes") for each in found)
     even, _ = (each.pop("sizes") for each in expected)
     torch.testing.assert_close(found, expected, atol=1e-5, rtol=0)

@@ -10,7 +10,7 @@ from importlib import metadata
 from pathlib import Path
 
 import torch
-from launching import ROOT, RunMpi
+from launching import REFERENCE_RUN, ROOT, RunMpi
 
 HERE = Path(__file__).resolve().parent
 DRIVERS = HERE / "drivers"
@@ -87,7 +87,7 @@ def under_torchrun(name: str, libraries: Path) -> Run:
     digest = hashlib.sha256(repr([*versions, *(each.read_text() for each in sources)]).encode()).hexdigest()
     folder = libraries / "torchrun" / name
     if not (folder / digest).exists():
-        run_driver(name, TORCHRUN, libraries=libraries, folder=folder)
+        run_driver(name, [*TORCHRUN, REFERENCE_RUN], libraries=libraries, folder=folder)
         (folder / digest).touch()
     return Run.read(folder)
 
