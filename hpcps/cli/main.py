@@ -43,7 +43,7 @@ def _parser() -> argparse.ArgumentParser:
         prog="hpcps",
         usage="hpcps [--help] [--version] command ...",
         description="Train a PyTorch script on heterogeneous workers, with parameter servers over MPI.",
-        epilog=f"commands:\n{listing}\n\nhpcps COMMAND --help shows its everyday flags, and --help-all all of them.",
+        epilog=f"commands:\n{listing}\n\nhpcps COMMAND --help shows its flags; where it omits some, use --help-all.",
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
