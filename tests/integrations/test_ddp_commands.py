@@ -39,7 +39,7 @@ def test_a_script_for_torchrun_is_told_about_the_flag(run_mpi):
 @pytest.mark.full
 def test_a_script_for_hpcps_is_told_to_leave_the_flag_out(run_mpi):
     job = run_mpi.launch(3, "--ddp", str(ROOT / "examples" / "digits.py"), timeout_s=120)
-    assert job.rc and "leave out --ddp" in job.output
+    assert job.rc and "already runs as a DDP script; pass --ddp off" in job.output, job.output
 
 
 @pytest.mark.full
