@@ -220,7 +220,7 @@ def run_ranks(
     def count(update: WorkerUpdate, gradients: Any, optimizer_index: int, **options: Any) -> float:
         if update._worker.worker_index == 0:
             num_shards = sum(shard.part == optimizer_index for shard in update._client.route.shards)
-            stepped.append(num_shards * gradients.state.last.total_weight)
+            stepped.append(num_shards * gradients.state.last.step_weight)
         return apply(update, gradients, optimizer_index, **options)
 
     WorkerUpdate.apply = count

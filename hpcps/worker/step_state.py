@@ -97,6 +97,8 @@ class GroupSum:
 
     Args:
         total_weight: the samples, or the script's own weights, that it is the mean of.
+        step_weight: its weight among the gradients of all groups: ``total_weight``, plus the weight of the reduced
+            gradients that the script has added it to; 0 if ``total_weight`` is.
         present: per parameter, whether any member had a gradient.
         computed: per member, whether it contributed.
         rows: per member, the extra numbers that it put into the summary.
@@ -108,6 +110,7 @@ class GroupSum:
     """
 
     total_weight: float = 0.0
+    step_weight: float = 0.0
     present: Sequence[bool] = ()
     computed: Sequence[bool] = ()
     rows: Floats = field(default_factory=lambda: np.empty((0, 0)))
@@ -134,6 +137,7 @@ class _Gradient:
         present: per parameter, whether this worker has a gradient.
         computed: this worker contributes.
         weight: the weight of its contribution.
+        kept_weight: the step weight of the reduced gradient that it adds to.
         group_weight: the group's samples in the accumulated batches.
         first_batch_id: the id of the first of those batches.
         micro: the micro-batch of the last backward pass, if it had one.
@@ -150,6 +154,7 @@ class _Gradient:
     present: list[bool]
     computed: bool = False
     weight: float = 0.0
+    kept_weight: float = 0.0
     group_weight: float = 0.0
     first_batch_id: float = 0.0
     micro: MicroBatch | None = None
@@ -248,11 +253,11 @@ class StepState:
         """Set the script's own weight for the next backward pass."""
         self.custom_weight = weight
 
-    def reset(self, *, is_lost: bool = False) -> None:
-        """Begin the next step."""
+    def reset(self, *, kept: bool = False, is_lost: bool = False) -> None:
+        """Begin the next gradient; it adds to the last reduced one if that is ``kept``."""
         self.phase = Phase.EMPTY
         self.is_lost = is_lost
-        self.gradient = _Gradient([False] * len(self.gradient.present))
+        self.gradient = _Gradient([False] * len(self.gradient.present), kept_weight=kept * self.last.step_weight)
 
     def leave_group(self) -> None:
         """Restart the count for a new group, and keep further optimizers from applying the old group's gradient."""
@@ -351,7 +356,8 @@ class StepState:
         gradient = self.gradient
         has_weight = self.gradient.weight > 0
         self.num_reduced += 1
-        own = [gradient.computed, gradient.group_weight, batch_id, gradient.lost_from, gradient.weight, *row]
+        own = [gradient.computed, gradient.group_weight, batch_id, gradient.lost_from, gradient.weight]
+        own += [gradient.kept_weight, *row]
         is_custom = self.custom_weight is not None or (gradient.micro is not None and gradient.is_custom)
         head = [gradient.weight, has_weight, has_weight and is_custom]
         head += [gradient.first_batch_id not in (0, batch_id), gradient.is_sum]
@@ -369,7 +375,7 @@ class StepState:
         weight, num_weights, num_custom, num_accumulating, num_sums = summary[:5].tolist()
         is_sum = self.sums_loss or num_sums > 0
         rows = summary[5 + num_shared :].reshape(num_members, -1)
-        computed, group_weights, batch_ids, lost_from, weights = rows[:, :5].T.tolist()
+        computed, group_weights, batch_ids, lost_from, weights, kept_weights = rows[:, :6].T.tolist()
         self._check(batch_ids, num_custom=num_custom, num_weights=num_weights)
         # A member may have skipped batches; the mean is over the contributions.
         full_weight = 1.0 if num_custom else max(group_weights)
@@ -381,9 +387,10 @@ class StepState:
         firsts = sorted({0, *(first for first, _ in failures)})
         self.last = GroupSum(
             total_weight=weight,
+            step_weight=weight + max(kept_weights) if weight > 0 else 0.0,  # a member without samples kept nothing
             present=(summary[5 : 5 + num_shared] > 0).tolist(),
             computed=[each > 0 for each in computed],
-            rows=rows[:, 5:],
+            rows=rows[:, 6:],
             divisor=divisor(0.0),
             bucket_divisors=[(at, divisor(sum(lost for first, lost in failures if first <= at))) for at in firsts],
             accumulates=num_accumulating > 0,

@@ -146,7 +146,7 @@ class GroupGradients:
         self.reducer.decisions.end(commits=False)
         self.reducer.wait_idle()
         self.reducer.reset(discarded=is_dropped and not kept)
-        self.state.reset(is_lost=is_lost)
+        self.state.reset(kept=kept, is_lost=is_lost)
         self._readiness.reset(self.reducer.buckets)
         for hook in self.hooks:
             hook.start_step(kept=kept, carries=carries)

@@ -69,7 +69,7 @@ class LocalUpdate(WorkerUpdate):
         even_frac = len(self._client.group.workers) / self._worker.num_workers
         return waited_s + self.merger.after_step(
             optimizer_index,
-            weight=summed.total_weight,
+            weight=summed.step_weight,
             batch_frac=assignment.batch_frac if assignment is not None else even_frac,
             num_arrived=int(summed.rows[:, _FIRST_COUNT + optimizer_index].min()),
         )

@@ -131,7 +131,7 @@ class ServerUpdate:
         encoded = self._encode(optimizer_index)
         assignment = self._worker.batch.assignment
         contribution = Contribution(
-            weight=summed.total_weight,
+            weight=summed.step_weight,
             share_frac=assignment.batch_frac if assignment is not None else 1.0,
             options=self._group_options(optimizer_index, num_steps),
             present=present,
