@@ -65,16 +65,26 @@ def test_compare_stops_an_accumulating_script_after_the_same_batches_and_explain
     assert "raise --batches" in output
 
 
+TOKEN_MEAN = """
+model = nn.parallel.DistributedDataParallel(nn.Linear(4, 3))
+for x, y in loader:
+    nn.functional.cross_entropy(model({inputs}), x.argmax(1), ignore_index=3).backward()
+"""
+
+
 @pytest.mark.full
-@pytest.mark.parametrize(("inputs", "verdict"), [("x", "agrees"), ("x - x.mean(0)", "DIFFERS")])
+@pytest.mark.parametrize(("inputs", "verdict"), [("x", "agrees"), ("x + torch.randn_like(x)", "DIFFERS")])
 def test_a_token_mean_is_checked_against_the_pooled_gradient(run_mpi, inputs, verdict):
-    text = HEAD + (
-        "model = nn.parallel.DistributedDataParallel(nn.Linear(4, 3))\n"
-        "for x, y in loader:\n"
-        f"    nn.functional.cross_entropy(model({inputs}), x.argmax(1), ignore_index=3).backward()\n"
-    )
-    output = compare(run_mpi, "--batches=16", run_mpi.script(text))
+    output = compare(run_mpi, "--batches=16", run_mpi.script(HEAD + TOKEN_MEAN.format(inputs=inputs)))
+    assert "running equal batches, weighted by their counts" in output, output
     assert f"gradient: {verdict}" in output and "4 with uneven batches" in output, output
+
+
+@pytest.mark.full
+def test_compare_says_that_a_statistic_of_the_batch_keeps_the_batches_even(run_mpi):
+    output = compare(run_mpi, "--batches=16", run_mpi.script(HEAD + TOKEN_MEAN.format(inputs="x - x.mean(0)")))
+    assert "uses a statistic of the local batch" in output and "never uneven" in output, output
+    assert "gradient: agrees" in output, output
 
 
 @pytest.mark.full
