@@ -20,6 +20,7 @@ NEED_VISION = ("timm", "ultralytics")
 TORCHRUN = [
     *("torch.distributed.run", "--nproc-per-node=2"),
     *("--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"),
+    REFERENCE_RUN,
 ]
 HPCPS = [
     *("hpcps", "launch", "--ddp", "--worker-num=2", "--capacity-prior=3:1", "--set=capacity.rebalance=off"),
@@ -87,7 +88,7 @@ def under_torchrun(name: str, libraries: Path) -> Run:
     digest = hashlib.sha256(repr([*versions, *(each.read_text() for each in sources)]).encode()).hexdigest()
     folder = libraries / "torchrun" / name
     if not (folder / digest).exists():
-        run_driver(name, [*TORCHRUN, REFERENCE_RUN], libraries=libraries, folder=folder)
+        run_driver(name, TORCHRUN, libraries=libraries, folder=folder)
         (folder / digest).touch()
     return Run.read(folder)
 
