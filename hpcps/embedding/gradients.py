@@ -62,6 +62,25 @@ class RowGradients(GradientHooks):
         if not kept:
             self.incomplete = set()
 
+    def clear_reduced(self, table: int) -> None:
+        """Drop a table's rows of a reduced gradient: the script has cleared the ``grad`` of its weight."""
+        if self._dense.state.is_reduced or self._dense.is_restored:
+            self._rows = [each for each in self._rows if each.table != table]
+            self._carried = [each for each in self._carried if each[0] != table]
+
+    def has_unapplied(self) -> bool:
+        return bool(self._rows or self._carried)
+
+    def save_unapplied(self) -> Callable[[], None]:
+        carried = self.take(None)
+        incomplete = self.incomplete
+
+        def restore() -> None:
+            self._carried = carried
+            self.incomplete = incomplete
+
+        return restore
+
     def add_to_applied(self, params: Collection[int]) -> None:
         if self._exchange_ids is not None:
             dense = self._dense.reducer.params

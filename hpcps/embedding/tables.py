@@ -25,7 +25,7 @@ from hpcps.embedding.modules import ANY_ID, ServerTable
 from hpcps.embedding.optimizers import state_dim
 from hpcps.embedding.specs import TrainedTable, check_optimizer_state, check_settings
 from hpcps.embedding.staging import RowStaging
-from hpcps.embedding.weight import CHUNK_ROWS, concat_chunks, iter_chunks
+from hpcps.embedding.weight import CHUNK_ROWS, concat_chunks, iter_chunks, watch_clearing
 from hpcps.errors import ConfigError, DataError
 from hpcps.protocol.table_spec import TableSpec
 from hpcps.torch.gradient.hooks import StepHooks
@@ -86,6 +86,7 @@ class Tables(StepHooks):
         """Prefetch requests for the next batches, oldest first."""
         for number, table in enumerate(tables):
             table.module.join(self, number, name=table.spec.name)
+            watch_clearing(table.module.weight, partial(self.gradients.clear_reduced, number))
 
     def load(self) -> None:
         """Send the first worker's initial rows to the servers. Collective over the workers."""

@@ -29,7 +29,16 @@ from hpcps.errors import ConfigError
 from hpcps.torch.trace.nested import tensors_in
 from hpcps.worker.client import Array
 
-__all__ = ["CHUNK_ROWS", "TableFacts", "TableWeight", "concat_chunks", "guard", "iter_chunks", "refuse_gradients"]
+__all__ = [
+    "CHUNK_ROWS",
+    "TableFacts",
+    "TableWeight",
+    "concat_chunks",
+    "guard",
+    "iter_chunks",
+    "refuse_gradients",
+    "watch_clearing",
+]
 
 logger = logging.getLogger(__name__)
 
@@ -69,6 +78,7 @@ class TableFacts:
         is_live: the weight stands for rows on the servers. That of a copy of the table does not.
         is_pickling: the table is being pickled, which saves its rows.
         warned: the warnings so far.
+        on_clear: called when the script clears the weight's gradient.
     """
 
     shape: tuple[int, int] | None
@@ -77,6 +87,7 @@ class TableFacts:
     is_live: bool = False
     is_pickling: bool = False
     warned: set[str] = field(default_factory=set)
+    on_clear: Callable[[], None] = lambda: None
 
 
 class _Guarded(torch.Tensor):
@@ -133,11 +144,23 @@ def _unchecked_property(name: str) -> Any:
 class TableWeight(_Guarded, torch.nn.Parameter):
     """A guarded parameter whose version counter also sees in-place changes through ``data``, which torch hides."""
 
-    requires_grad, grad, dtype, device, _version = map(
-        _unchecked_property, ("requires_grad", "grad", "dtype", "device", "_version")
-    )
+    requires_grad, dtype, device, _version = map(_unchecked_property, ("requires_grad", "dtype", "device", "_version"))
+    _plain_grad = _unchecked_property("grad")
     numel = _unchecked(torch.Tensor.numel)
     data_ptr = _unchecked(torch.Tensor.data_ptr)
+
+    @property
+    def grad(self) -> Any:
+        """None, because the job holds the gradients of the rows. So all that a ``zero_grad`` does is read it."""
+        if self.facts is not None and sys._getframe(1).f_code.co_name == "zero_grad":
+            self.facts.on_clear()
+        return self._plain_grad
+
+    @grad.setter
+    def grad(self, value: torch.Tensor | None) -> None:
+        if self.facts is not None and value is None and not _caller(sys._getframe(1)).startswith(_TRUSTED):
+            self.facts.on_clear()
+        self._plain_grad = value
 
     @property
     def data(self) -> torch.Tensor:
@@ -153,6 +176,12 @@ def guard(weight: torch.nn.Parameter, facts: TableFacts) -> None:
     """Make a parameter the weight of a table. It stays the same object, which an optimizer may already have."""
     weight.__class__ = TableWeight
     vars(weight).update(facts=facts, weight=weakref.ref(weight))
+
+
+def watch_clearing(weight: torch.Tensor, on_clear: Callable[[], None]) -> None:
+    """Call ``on_clear`` whenever the script clears the gradient of a table's weight."""
+    if isinstance(weight, TableWeight) and weight.facts is not None:
+        weight.facts.on_clear = on_clear
 
 
 def refuse_gradients(weight: torch.Tensor, name: str) -> None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 import numpy as np
@@ -118,6 +118,11 @@ class GroupSum:
     bucket_divisors: Sequence[tuple[int, float]] = ((0, 1.0),)
     accumulates: bool = False
     is_sum: bool = False
+
+    @property
+    def adds_to_reduced(self) -> bool:
+        """True if the members that computed have added to an earlier reduced gradient."""
+        return self.step_weight > self.total_weight
 
     @property
     def is_partial(self) -> bool:
@@ -253,11 +258,15 @@ class StepState:
         """Set the script's own weight for the next backward pass."""
         self.custom_weight = weight
 
-    def reset(self, *, kept: bool = False, is_lost: bool = False) -> None:
-        """Begin the next gradient; it adds to the last reduced one if that is ``kept``."""
+    def reset(self, *, carries: bool = False, is_lost: bool = False) -> None:
+        """Begin the next gradient; it adds to the last reduced one if that ``carries`` over."""
         self.phase = Phase.EMPTY
         self.is_lost = is_lost
-        self.gradient = _Gradient([False] * len(self.gradient.present), kept_weight=kept * self.last.step_weight)
+        self.gradient = _Gradient([False] * len(self.gradient.present), kept_weight=carries * self.last.step_weight)
+
+    def restore_weight(self, step_weight: float) -> None:
+        """Record that a gradient of this weight is restored, for the next one to add to."""
+        self.last = replace(self.last, step_weight=step_weight)
 
     def leave_group(self) -> None:
         """Restart the count for a new group, and keep further optimizers from applying the old group's gradient."""

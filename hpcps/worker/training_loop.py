@@ -292,7 +292,7 @@ class TrainingLoop:
         """End an epoch early.
 
         The group still needs a step for a batch that the script got and did not train on, unless it only peeked at the
-        first one. A batch that it left between backward and step is dropped, which all members must do alike.
+        first one. A batch that it left between backward and step makes no update, and all members must leave it alike.
         """
         epoch.peeked = epoch.exited and self.only_peeked(epoch)
         if epoch.peeked and epoch.peeked_before and epoch.trains and not self._warned_peek:
@@ -302,7 +302,7 @@ class TrainingLoop:
                 " to draw other batches keep an iterator: it = iter(loader), then next(it)"
             )
         if self.stepper is not None and epoch.trains and not epoch.peeked:
-            self.stepper.drop_reduced()
+            self.stepper.leave_loop()
             if epoch.num_yielded > epoch.num_done:
                 self.stepper.end_batch(epoch.gradients_before)
         self.request_assignment(epoch, leaves_after=0 if epoch.peeked else epoch.num_yielded)

@@ -140,6 +140,30 @@ def test_all_may_skip_a_batch_of_those_that_they_accumulate(skipped: int, num_wo
         assert found == pytest.approx(-0.7)
 
 
+@pytest.mark.parametrize("mode", ["sync", "async"])
+@pytest.mark.parametrize("skipped", [(0,), (1,), (1, 2), (3,)])
+def test_a_step_without_no_sync_keeps_the_weight_from_before_a_skipped_batch(
+    skipped: tuple[int, ...], mode: str
+) -> None:
+    def worker(job: Job) -> float:
+        model, optimizer = made(job)
+        for index, (x,) in enumerate(ht.DistributedLoader(ones(32), 4, job)):
+            if index in skipped:
+                continue
+            model(x).mean().backward()
+            if index % 4 == 3:
+                optimizer.step()
+                optimizer.zero_grad()
+        job.finish()
+        return model.weight.item()
+
+    config = RunConfig(sync_mode=mode, heterogeneous=False)
+    outcome = run_ranks(worker, num_workers=2, config=config, timeout_s=10)
+    assert outcome.applied_weight == 4 * (8 - len(skipped))
+    if mode == "sync":
+        assert outcome.results == pytest.approx([-0.1 * (8 - len(skipped))] * 2)
+
+
 def skip_alone(skipped: int, num_batches: int, *, first: int = 1, every: int = 2, mode: str = "sync") -> list[float]:
     """The second worker skips a batch; the others of its group step after one of ``every``."""
 

@@ -20,6 +20,7 @@ import torch
 
 from hpcps.errors import DataError
 from hpcps.torch.device.precision import Precision
+from hpcps.torch.gradient.exposed import Exposed, SavedGradient
 from hpcps.torch.gradient.hooks import GradientHooks
 from hpcps.torch.gradient.inflight import InflightGradient
 from hpcps.torch.gradient.sharded import ShardedGradient
@@ -95,7 +96,9 @@ class GroupGradients:
         """The running backward pass was started by ``job.backward``."""
         self._syncs = True
         """It ends with a reduction."""
-        self._exposed = _Exposed()
+        self._is_abandoned = False
+        """The script has left a loop between backward and step. It may never step, so no checkpoint waits for that."""
+        self._exposed = Exposed()
         self._handles: list[Any] = []
         self._frozen_handles: dict[int, Any] = {}
         self._hook_new()
@@ -104,7 +107,13 @@ class GroupGradients:
     @property
     def is_between_steps(self) -> bool:
         """True if no gradient is waiting for a step."""
-        return self.state.is_between_steps and not self._exposed.is_restored
+        is_waiting = self.is_restored and not self._is_abandoned and self._carries(self._has_uncleared())
+        return self.state.is_between_steps and not is_waiting
+
+    @property
+    def is_restored(self) -> bool:
+        """True from `restore` until the next gradient begins."""
+        return self._exposed.is_restored
 
     def use_reducer(self, reducer: Reducer) -> None:
         """Close the reducer, and use another one for the same parameters from the next step on."""
@@ -146,12 +155,12 @@ class GroupGradients:
         self.reducer.decisions.end(commits=False)
         self.reducer.wait_idle()
         self.reducer.reset(discarded=is_dropped and not kept)
-        self.state.reset(kept=kept, is_lost=is_lost)
+        self.state.reset(carries=carries, is_lost=is_lost)
         self._readiness.reset(self.reducer.buckets)
         for hook in self.hooks:
             hook.start_step(kept=kept, carries=carries)
         self.sparse.reset()
-        self._exposed = _Exposed()
+        self._exposed = Exposed()
 
     def abort_failed_backward(self) -> bool:
         """Drop the batch of a backward pass that raised, e.g. an out-of-memory error that the script caught.
@@ -192,35 +201,51 @@ class GroupGradients:
         for hook in self.hooks:
             hook.zero_grad(optimizer_index, params)
         for index in params:
-            if self.state.is_reduced:
+            if self.state.is_reduced or self.is_restored:
                 self._exposed.tensors.pop(index, None)
             else:
                 self.state.set_present(index, False)
-        if not (self.state.is_reduced or any(self.state.gradient.present)):
+        if not (self.state.is_reduced or self.is_restored or any(self.state.gradient.present)):
             self.start_step()
 
     def release_cleared(self) -> None:
         """Release the references to gradients that the script has cleared."""
-        params = self.reducer.params
-        exposed = self._exposed.tensors
-        self._exposed.tensors = {index: grad for index, grad in exposed.items() if params[index].grad is grad}
+        self._exposed.tensors = self._exposed.find_uncleared(self.reducer.params)
 
     def discard_reduced(self) -> None:
         """Discard a reduced gradient that no step has applied."""
         if self.state.phase is Phase.REDUCED:
             self.start_step(is_lost=True)
 
-    def copy_exposed(self) -> dict[int, torch.Tensor]:
-        """Return copies of the unapplied group gradients that are still in ``p.grad``, by parameter index."""
-        exposed = {} if self._sharded or self.is_between_steps else self._exposed.tensors
-        return {index: grad.clone() for index, grad in exposed.items() if self.reducer.params[index].grad is grad}
+    def save_unapplied(self) -> SavedGradient:
+        """Copy the unapplied ``p.grad`` that the script has not cleared, and take the features' part of it."""
+        is_unapplied = self.is_restored or not self.state.is_between_steps
+        uncleared = self._exposed.find_uncleared(self.reducer.params) if is_unapplied and not self._sharded else {}
+        tensors = {index: grad.clone() for index, grad in uncleared.items()}
+        if not ((self.state.phase is Phase.REDUCED or self.is_restored) and self._carries(bool(tensors))):
+            return SavedGradient(tensors=tensors)
+        features = [hook.save_unapplied() for hook in self.hooks]
+        return SavedGradient(tensors=tensors, weight=self.state.last.step_weight, features=features)
 
-    def restore_exposed(self, kept: dict[int, torch.Tensor]) -> None:
-        """Put the copies from `copy_exposed` back into ``p.grad`` if all members skipped the batch."""
-        if not any(self.state.last.computed):
-            for index, grad in kept.items():
-                self.expose(index, grad)
-            self._exposed.is_restored = bool(kept)
+    def restore(self, saved: SavedGradient) -> None:
+        """End the group's step and restore a saved gradient, for the script to add to, step with or clear."""
+        if not (saved.tensors or saved.features):
+            return
+        if self.state.phase is Phase.APPLIED:
+            self.reducer.wait_free()
+        self.start_step()
+        for index, grad in saved.tensors.items():
+            self.expose(index, grad)
+        saved.restore_features()
+        self.state.restore_weight(saved.weight)
+        self._exposed.is_restored = True
+
+    def abandon_step(self) -> None:
+        """End the group's step without an update, and keep its gradient for a script that continues to add to it."""
+        saved = self.save_unapplied()
+        self.start_step()
+        self.restore(saved)
+        self._is_abandoned = True
 
     def expose(self, index: int, gradient: torch.Tensor) -> None:
         """Put the group's gradient, or a placeholder for it, into ``p.grad``."""
@@ -228,7 +253,9 @@ class GroupGradients:
 
     def finish_backward(self) -> None:
         """Make sure that the gradient is reduced, even if this worker computed none."""
-        if self.state.phase is Phase.APPLIED:
+        if self.is_restored:
+            self._add_to_restored()
+        elif self.state.phase is Phase.APPLIED:
             self.reducer.wait_free()
             self.start_step()
         if not self.state.is_reduced:
@@ -293,14 +320,16 @@ class GroupGradients:
         self._trainer.find_parameters()
         state = self.state
         batch = self.losses.local_batch()
-        params = self.reducer.params
         # The script has either cleared the last gradient, or left it in p.grad to add to.
-        kept = {index for index, exposed in self._exposed.tensors.items() if params[index].grad is exposed}
+        kept = set(self._exposed.find_uncleared(self.reducer.params))
         was_applied = state.phase is Phase.APPLIED
         is_discarded = state.gradient.is_discarded and not was_applied and bool(kept)
-        closes = (state.sums_loss and batch.num_members > 1) or (state.custom_weight is not None and not was_applied)
+        closes = state.sums_loss and batch.num_members > 1
+        closes |= state.custom_weight is not None and not (was_applied or self.is_restored)
         closes |= batch.micro is not None and batch.micro == state.gradient.micro
-        if was_applied:
+        if self.is_restored:
+            self._add_to_restored()
+        elif was_applied:
             self.reducer.wait_free()
             self.start_step()
             for hook in self.hooks:
@@ -311,6 +340,7 @@ class GroupGradients:
         self._exposed.closed = kept if closes else set()
         self._syncs = state.syncs and (batch.micro is None or batch.micro.is_last)
         self.is_assigned = False
+        self._is_abandoned = False
         if state.custom_weight is None and not state.sums_loss:
             self._worker.metrics.loader_use.check_samples_known()
         self.losses.begin_gradient(is_scaled=self._by_job and self._precision.scales, is_discarded=is_discarded)
@@ -323,7 +353,21 @@ class GroupGradients:
                 " backward calls of a step but the last into optimizer.no_sync(), or skip a batch on all workers"
                 " with job.any(flag)"
             )
-        self.start_step(kept=is_kept, carries=is_kept or not any(param.numel() for param in self.reducer.params))
+        self.start_step(kept=is_kept, carries=self._carries(is_kept))
+
+    def _add_to_restored(self) -> None:
+        """Begin a gradient after a restored one."""
+        is_kept = self._has_uncleared()
+        self.start_step(kept=is_kept, carries=self._carries(is_kept))
+
+    def _has_uncleared(self) -> bool:
+        return bool(self._exposed.find_uncleared(self.reducer.params))
+
+    def _carries(self, is_kept: bool) -> bool:
+        """Whether an unapplied gradient counts toward the next; without dense parameters, only the features know."""
+        if any(param.numel() for param in self.reducer.params):
+            return is_kept
+        return any(hook.has_unapplied() for hook in self.hooks)
 
     def _enter_backward(self) -> None:
         """Begin a backward pass, unless one is already running."""
@@ -478,19 +522,3 @@ class GroupGradients:
                     self.expose(index, ShardedGradient(param, index, self.reducer.decisions.unscale))
                 else:
                     self.expose(index, self.reducer.visible_gradient(index))
-
-
-class _Exposed:
-    """What the script can see of the gradient in progress."""
-
-    __slots__ = ("closed", "is_restored", "kept", "tensors")
-
-    def __init__(self) -> None:
-        self.tensors: dict[int, torch.Tensor] = {}
-        """By parameter index, the tensor that was in ``p.grad`` when control last returned to the script."""
-        self.kept: set[int] = set()
-        """Parameters whose last group gradient the script had not cleared when this gradient began."""
-        self.closed: set[int] = set()
-        """Kept parameters that this gradient must not add to: the old and the new part need different weights."""
-        self.is_restored = False
-        """``p.grad`` is from before a batch that all members skipped."""

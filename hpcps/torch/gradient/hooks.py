@@ -5,7 +5,7 @@ A feature subclasses these and overrides what it needs; the defaults do nothing.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -26,6 +26,14 @@ class GradientHooks:
             kept: the script has not cleared the reduced gradient in ``p.grad``, and adds to it.
             carries: the feature's part of that gradient counts toward the new one too.
         """
+
+    def has_unapplied(self) -> bool:
+        """Return whether the feature holds gradients that are neither applied nor cleared."""
+        return False
+
+    def save_unapplied(self) -> Callable[[], None]:
+        """Remove the feature's part of the reduced gradient, and return a function that restores it."""
+        return lambda: None
 
     def add_to_applied(self, params: Collection[int]) -> None:
         """Record that the script adds to the gradients of these parameters although a step has applied them."""

@@ -43,7 +43,9 @@ class AssignedGradients:
                 self._check_unsummed(added)
         else:
             made_none = state.phase is Phase.APPLIED or not (state.gradient.computed or state.is_lost)
-            is_assigned = made_none and any(_is_full(param.grad) for param in model.all_params)
+            # A restored gradient is reduced for all optimizers at once, like that of a backward pass.
+            params = gradients.reducer.params if gradients.is_restored else model.all_params
+            is_assigned = made_none and any(_is_full(param.grad) for param in params)
         if is_assigned and model.sharded:
             raise DataError(
                 "cannot use gradients that the script has assigned to p.grad with gradients='sharded'; pass"

@@ -18,6 +18,7 @@ import torch
 from hpcps.errors import ConfigError, DataError
 from hpcps.torch.device.devices import DeviceClock
 from hpcps.torch.device.precision import Precision
+from hpcps.torch.gradient.exposed import SavedGradient
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.intercept.autograd import uncompiled
@@ -230,9 +231,12 @@ class Steps:
             self._miss_batch()
             self._idle_step()
 
-    def drop_reduced(self) -> None:
-        """Drop a gradient that no step will apply, unless it is still being accumulated."""
-        if not self.gradients.state.accumulating:
+    def leave_loop(self) -> None:
+        """End the step of a loop that the script has left, unless its gradient is still being accumulated."""
+        state = self.gradients.state
+        if state.phase is Phase.REDUCED and all(state.last.computed) and not state.sums_loss:
+            self.gradients.abandon_step()
+        elif not (state.accumulating or self.gradients.is_restored):
             self._drop_gradients()
 
     def before_barrier(self) -> None:
@@ -318,19 +322,22 @@ class Steps:
     def _idle_step(self) -> None:
         """Take part in the group's step without samples."""
         gradients = self.gradients
-        kept = {}
+        saved = SavedGradient()
         if not gradients.abort_failed_backward():
             if not gradients.state.awaits_sum:
                 self._client.skip_batch(gradients.state.num_reduced, self.worker.batch.global_id)
                 return
-            kept = gradients.copy_exposed()
+            saved = gradients.save_unapplied()
             self._drop_gradients()
         if self._finish_gradient():
+            if gradients.state.last.adds_to_reduced:
+                saved.restore_features()  # the other members have a copy of p.grad, but not of these
             self._apply(0, None)
         # The script never saw this gradient. It may clear gradients only after its own steps.
         for param in gradients.reducer.params:
             param.grad = None
-        gradients.restore_exposed(kept)
+        if not any(gradients.state.last.computed):
+            gradients.restore(saved)
 
     def _drop_gradients(self) -> None:
         """Drop the gradients that no step has applied, including accumulated ones."""
