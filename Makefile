@@ -243,7 +243,7 @@ $(PROGRAMS_DIR)/.installed: $(wildcard tests/programs/*.txt) tests/programs/inst
 	@tests/programs/install.sh $(PY) $(@D)
 	@touch $@
 
-chaos: build # 200 ranks killed at any moment of jobs in all modes: each job ends as if nothing had happened (40 min)
+chaos: build # 200 ranks killed at any moment of jobs in all modes: each job ends as if nothing had happened (an hour)
 	HPCPS_CHAOS_KILLS=200 $(PY) -m pytest tests/mpi_launch/test_chaos.py tests/mpi_launch/test_fault_tolerance.py
 
 test-net: build .mpi/openmpi .mpi/mpich # as root: a network namespace a rank, on Open MPI and on MPICH
