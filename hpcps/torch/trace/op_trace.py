@@ -20,6 +20,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpcps.torch.intercept.patches import is_fetching, watch_fetches
+from hpcps.torch.intercept.sites import script_site
 from hpcps.torch.trace.nested import tensors_in
 
 __all__ = ["Op", "OpTrace", "View", "set_modes", "take_modes", "untraced", "views_in"]
@@ -48,6 +49,8 @@ class Op:
         name: without the underscore of an in-place variant.
         args: the arguments by name, with a `View` for each tensor.
         outputs: its results, or else the arguments that it has written.
+        written: the arguments that its schema says it writes.
+        site: the script's file and line that called it, for messages; "" in a backward pass.
         node: the sequence number of its autograd node; -1 without one.
         value: the number that it has returned to Python or taken from it, or the count of a mean NLL loss.
     """
@@ -55,6 +58,8 @@ class Op:
     name: str
     args: dict[str, Any] = field(default_factory=dict)
     outputs: list[View] = field(default_factory=list)
+    written: list[View] = field(default_factory=list)
+    site: str = ""
     node: int = -1
     value: Any = None
     is_pointwise: bool = False
@@ -154,13 +159,14 @@ class OpTrace(TorchDispatchMode):
             is_collective=schema.is_collective,
             is_backward=torch._C._current_graph_task_id() != -1,
         )
+        op.site = "" if op.is_backward else script_site()
+        op.written = list(views_in(op.args.get(name) for name in schema.written))
         if torch.is_grad_enabled() and any(view.requires_grad for view in views_in(op.args.values())):
             op.node = torch._C._autograd._get_sequence_nr() - 1  # autograd has just made the node
         self.overhead_s += time.monotonic() - began_s
         result = func(*args, **kwargs)
         began_s = time.monotonic()
-        op.outputs = list(views_in([self.describe(result)]))
-        op.outputs = op.outputs or list(views_in(op.args.get(name) for name in schema.written))
+        op.outputs = list(views_in([self.describe(result)])) or op.written
         _keep_value(op, result)
         if len(self._ops) < _MAX_OPS:
             self._ops.append(op)
