@@ -1,4 +1,4 @@
-"""The option ``--tier`` (see ``tiers.py``). This file also puts its folder on the path: tests import ``ranks``."""
+"""The option ``--tier`` (see ``support/tiers.py``), and fixtures for all suites."""
 
 from __future__ import annotations
 

@@ -3,7 +3,7 @@
 Two workers and a server train; a step sleeps 7 ms and really computes and exchanges for the rest. All workers write
 their events for ten steps and none for the next ten, so the host's load affects both alike. The large run is synthetic.
 
-    PYTHONPATH=tests python tests/bench/events.py
+    PYTHONPATH=tests/support python tests/bench/events.py
 """
 
 from __future__ import annotations

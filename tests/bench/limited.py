@@ -15,7 +15,7 @@ import hpcps
 import hpcps.torch as ht
 from hpcps.launch.environment import launcher_hint
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "lab"))
+sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
 
 from quota import enter
 

@@ -19,7 +19,7 @@ from runs import ROOT, Figure, launch_words, run_program
 
 from hpcps.telemetry.reader import RunEvents, read_run
 
-sys.path.append(str(ROOT / "tests" / "lab"))
+sys.path.append(str(ROOT / "tests" / "support"))
 
 from quota import Change, at_step, changing, cpu_quota, why_not
 

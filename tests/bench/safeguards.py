@@ -22,7 +22,7 @@ import torch
 from runs import Figure
 from sklearn.metrics import roc_auc_score
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
 sys.path += [str(Path(__file__).resolve().parents[1] / "unit" / name) for name in ("coordinator", "embedding")]
 
 import test_real_clicks as clicks

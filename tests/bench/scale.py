@@ -1,7 +1,7 @@
 """What the first server spends on coordination as the workers grow, and how many messages a rank handles in a step.
 
 The coordinator, its policies, the wire format, the event file and the progress line are the real ones; the workers are
-numbers (tests/simulated_job.py). They have speeds 3:2:1:1 with 2 % noise, four to a host, and steps of about 0.5 s.
+numbers (simulated_job.py). They have speeds 3:2:1:1 with 2 % noise, four to a host, and steps of about 0.5 s.
 A run has 128 steps, that of 1,024 workers 512, warm-up included. At step 80 every 50th worker becomes half as fast.
 Each run is a process.
 

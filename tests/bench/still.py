@@ -32,7 +32,7 @@ import hpcps.torch as ht
 from hpcps.core.config import EmulateConfig, RunConfig
 from hpcps.runtime.job import Job
 
-sys.path.append(str(ROOT / "tests"))
+sys.path.append(str(ROOT / "tests" / "support"))
 
 from ranks import run_ranks
 

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 os.environ.setdefault("STANDIN_DELAY_US", "300")
+# not in pytest's pythonpath: in other tests, transformers would take kernels.py for the package of that name
 sys.path.insert(0, str(Path(__file__).parent))
 
 import collectives

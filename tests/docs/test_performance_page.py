@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import re
 import shutil
-import sys
 from pathlib import Path
 
 import pytest
-from pages import ROOT, text_of
-
-sys.path.append(str(ROOT / "docs"))
-
+from pages import text_of
 from performance_page import PLACEHOLDER, RESULTS, performance_files
 from race_results import Series, add_series, write_race
 from result_tables import read_tables

@@ -36,7 +36,7 @@ for stack; do
     TIMEOUT_S=120 check "$stack: one-sided ring of 16 MiB" \
         tests/net/run.sh "$stack" 3 --min-bytes 16777216 -- python tests/net/put_probe.py
     TIMEOUT_S=420 check "$stack: tests/mpi" \
-        "$python" tests/mpi_suite.py run --net --stack "$stack" --sizes 2 4 "${quick[@]}"
+        "$python" tests/support/mpi_suite.py run --net --stack "$stack" --sizes 2 4 "${quick[@]}"
     TIMEOUT_S=180 check "$stack: examples/digits.py" \
         tests/net/run.sh "$stack" 4 --min-bytes 100000 -- python -m hpcps run --server-num 1 \
         --log-dir "build/reports/$stack-net/digits" examples/digits.py

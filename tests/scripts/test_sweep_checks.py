@@ -1,4 +1,4 @@
-"""The checks of ``tests/sweep.py`` fail when training is lost."""
+"""The checks of ``tests/support/sweep.py`` fail when training is lost."""
 
 from __future__ import annotations
 

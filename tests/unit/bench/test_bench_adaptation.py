@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 import pytest
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "bench"))
-
 from adaptation import Phase, moving_s_star, phases_of, run_seconds, steps_until_balanced
 
 from hpcps.core.config import EmulateConfig

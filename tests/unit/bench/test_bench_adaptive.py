@@ -3,26 +3,21 @@
 from __future__ import annotations
 
 import gzip
-import sys
 from pathlib import Path
 
+import classes
 import numpy as np
 import pytest
+import quota
+import relief
+import replay
+from runs import DATA
 
-BENCH = Path(__file__).resolve().parents[2] / "bench"
-sys.path[:0] = [str(BENCH), str(BENCH.parent / "lab")]
-
-import classes  # noqa: E402
-import quota  # noqa: E402
-import relief  # noqa: E402
-import replay  # noqa: E402
-from runs import DATA  # noqa: E402
-
-from hpcps.core.emulation import read_trace  # noqa: E402
-from hpcps.core.events import SharesEvent, StepEvent  # noqa: E402
-from hpcps.policy.early_speeds import MIN_STEPS  # noqa: E402
-from hpcps.telemetry.reader import RunEvents  # noqa: E402
-from hpcps.telemetry.step_tables import as_steps  # noqa: E402
+from hpcps.core.emulation import read_trace
+from hpcps.core.events import SharesEvent, StepEvent
+from hpcps.policy.early_speeds import MIN_STEPS
+from hpcps.telemetry.reader import RunEvents
+from hpcps.telemetry.step_tables import as_steps
 
 HEAD = ",worker,gpu,time,batch_time_norm\n"
 ROWS = [(0, 1, 100), (1, 11, 40), (0, 11, 80), (2, 21, 20), (0, 31, 60), (1, 41, 50), (2, 41, 30)]

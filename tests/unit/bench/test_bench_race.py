@@ -7,9 +7,6 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "bench"))
-
 import race
 from converge import seconds_to
 from race import Result, batch_seconds, figures_of, needed_on

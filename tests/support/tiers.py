@@ -5,7 +5,7 @@
     rest    the ci tier without the quick one
 
 The selection depends only on the collected tests, so MPI ranks and xdist workers agree on it. A new test is in every
-tier. ``python tests/tiers.py`` rewrites ``quick.toml`` from the durations that ``.ci/run`` left in build/reports.
+tier. ``python tiers.py`` rewrites ``quick.toml`` from the durations that ``.ci/run`` left in build/reports.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ else:
 
 __all__ = ["case_limit", "limit_examples", "pick_cases", "read_limits", "select_tier"]
 
-TESTS = Path(__file__).resolve().parent
+TESTS = Path(__file__).resolve().parents[1]
 QUICK_EXAMPLES = 15
 """Most examples of a hypothesis test in any tier."""
 QUICK_BUDGET_S = {"device": 2.5, "mpi_launch": 5.0, "integrations": 12.5, "scripts": 0.7, "mpi": 0.9}
@@ -73,7 +73,9 @@ def pick_cases(cases: Sequence[Mapping[str, object]], limit: int) -> list[int]:
 def select_tier(items: Sequence[pytest.Item], tier: str) -> set[pytest.Item]:
     """The items of a tier."""
     in_ci = _within(items, read_limits("ci"))
-    quick = _within([item for item in items if item in in_ci], read_limits("quick"))
+    quick = _within(
+        [item for item in items if item in in_ci and not item.get_closest_marker("slow")], read_limits("quick")
+    )
     return {"ci": in_ci, "quick": quick, "rest": in_ci - quick}[tier]
 
 
@@ -123,7 +125,5 @@ def quick_limits(reports: Path) -> dict[str, int]:
 
 if __name__ == "__main__":
     found = quick_limits(Path(sys.argv[1] if len(sys.argv) > 1 else TESTS.parent / "build" / "reports"))
-    head = (
-        "# Most cases of each slow test function in `make test`; CI runs the others. tests/tiers.py writes this file.\n"
-    )
+    head = "# Most cases of each slow test function in `make test`; CI runs the others. tiers.py writes this file.\n"
     (TESTS / "quick.toml").write_text(head + "".join(f'"{name}" = {limit}\n' for name, limit in found.items()))

@@ -16,8 +16,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
-REFERENCE_RUN = str(ROOT / "tests" / "reference_run.py")
+ROOT = Path(__file__).resolve().parents[2]
+REFERENCE_RUN = str(ROOT / "tests" / "support" / "reference_run.py")
 """Goes before a script that torchrun runs for its results."""
 MARK = "HPCPS_TEST_MARK"
 _INHERITED = ("OMPI_", "PMIX", "PMI_", "PMI2_", "HYD", "PRTE_", "MPI_LOCAL", "SLURM_")

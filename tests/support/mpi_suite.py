@@ -1,6 +1,6 @@
 """Runs tests/mpi under mpirun at several rank counts and judges all ranks together.
 
-    python tests/mpi_suite.py run --stack system --sizes 1 2 4 [--net] [--reports DIR] [-- PYTEST ARGS...]
+    python tests/support/mpi_suite.py run --stack system --sizes 1 2 4 [--net] [--reports DIR] [-- PYTEST ARGS...]
 
 Each size is one mpirun of ``python -m pytest --with-mpi tests/mpi``. Rank 0 writes to the terminal; every other rank to
 DIR/nN/rankR.log, which is shown when that rank fails. Each rank writes a junit file of its own. A test passes at a size
@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from xml.etree import ElementTree
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 RANK_VARIABLES = ("OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK")
 STACKS_S = 45  # of one test; then every rank that is still in it prints its stacks
 TEST_TIMEOUT_S = 60  # of one test; pytest-timeout then ends the rank, and with it all

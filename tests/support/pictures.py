@@ -2,7 +2,7 @@
 
 Each report also in grey and as seen without green cones. The run of 8 ranks is a recorded one.
 
-    python tests/pictures.py
+    python tests/support/pictures.py
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from terminal import terminal
 from hpcps.cli.main import main as hpcps
 
 BROWSER = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), "")
-OUT = Path(__file__).resolve().parents[1] / "out" / "pictures"
+OUT = Path(__file__).resolve().parents[2] / "out" / "pictures"
 EYES = {
     "grey": [[0.2126, 0.7152, 0.0722]] * 3,
     "deuteranopia": [[0.367, 0.861, -0.228], [0.280, 0.673, 0.047], [-0.012, 0.043, 0.969]],

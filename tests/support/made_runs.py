@@ -146,7 +146,7 @@ def save(run: RunEvents, folder: Path) -> Path:
 
 def recorded(kind: str, folder: Path) -> Path:
     """The files of a real run with one injected bottleneck; tests/bench/diagnosis.py says which, and records them."""
-    with tarfile.open(Path(__file__).parent / "recorded" / f"{kind}.tar.xz") as archive:
+    with tarfile.open(Path(__file__).parents[1] / "recorded" / f"{kind}.tar.xz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(folder)
     return folder
